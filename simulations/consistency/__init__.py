@@ -1,0 +1,1 @@
+"""Checks the write guarantees in docs/trust.md against randomized histories."""

@@ -1,0 +1,68 @@
+"""An in-memory object store with latency and injectable failures."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Sequence
+
+from ...protocol.cloud.objects import AccessDenied, Buffer, ObjectStoreError, Part
+
+LATENCY_S = 0.005, 0.05
+
+
+class Bucket:
+    """The objects that all clients share."""
+
+    def __init__(self, seed: object = 0) -> None:
+        self.objects: dict[str, bytes] = {}
+        self.is_down = False
+        self.denies_deletes = False
+        self.rng = random.Random(f"{seed}:bucket")
+
+
+class BucketClient:
+    """One process's connection to a `Bucket`. Implements `protocol.cloud.objects.Objects`."""
+
+    def __init__(self, bucket: Bucket) -> None:
+        self.is_connected = True
+        self._bucket = bucket
+
+    async def open(self, name: str, start: int = 0, end: int | None = None, etag: str | None = None) -> Part | None:
+        await self._transmit()
+        data = self._bucket.objects.get(name)
+        await self._transmit()
+        return None if data is None else Part(None, len(data), _chunks(data[start:end]))
+
+    async def size(self, name: str) -> int | None:
+        part = await self.open(name)
+        return None if part is None else part.size
+
+    async def put(self, name: str, data: Buffer) -> None:
+        await self._transmit()
+        self._bucket.objects[name] = bytes(data)
+        await self._transmit()
+
+    async def delete(self, names: Sequence[str]) -> None:
+        await self._transmit()
+        if self._bucket.denies_deletes:
+            raise AccessDenied("these credentials may not delete")
+        for name in names:
+            self._bucket.objects.pop(name, None)
+        await self._transmit()
+
+    async def list(self, prefix: str) -> AsyncIterator[tuple[str, int]]:
+        await self._transmit()
+        for name, data in sorted(self._bucket.objects.items()):
+            if name.startswith(prefix):
+                yield name, len(data)
+
+    async def _transmit(self) -> None:
+        """Carry a request or a response. Either can fail, so a failed call may still have taken effect."""
+        await asyncio.sleep(self._bucket.rng.uniform(*LATENCY_S))
+        if self._bucket.is_down or not self.is_connected:
+            raise ObjectStoreError("the bucket is unreachable")
+
+
+async def _chunks(data: bytes) -> AsyncIterator[Buffer]:
+    yield data
