@@ -6,13 +6,14 @@ The node or client that makes a payload quantises it, once; nothing changes it a
     16  header bytes u32   20  tokens u32              24  dim u32         28  fidelity f32
     32  stored body bytes u64                          40  codec u8        41  compression u8
     42  name bytes u8      43  version bytes u8        44  knows u64       52  type u8     53  open u8, zeros
-    56  note bytes u32     60  zeros
+    56  note bytes u32     60  created u32
     64  image digest 32    96  encoder fingerprint 32  128 name, version, zeros up to a multiple of 64
      …  body, as its codec writes it (`codecs.py`)      …  note (`notes.py`)
 
 The header holds the whole key, so a payload cannot answer for another one; and the body starts at a multiple of 64, so
-that `numpy.frombuffer` reads it without a copy. `knows` is the stamp of the last removal of this image or key that its
-maker had heard of (`node/validity/removals.py`); nearly always 0. `type` is the type that the model computed in.
+that `numpy.frombuffer` reads it without a copy. `knows` is the stamp of the write that stored the features or, for a
+cache fill, of the last write to the key (`node/validity/write_order.py`). `created` is a Unix time that only nodes with
+`--max-age` set; otherwise it is 0. `type` is the type that the model computed in.
 `open` is 1 if the digest is known to be in no namespace, so that the features may be listed (`node/lookup/similar.py`).
 
 Format version 1 has the codecs FLOAT32, FLOAT16 and INT8, bodies of up to 64 MiB, and no note. We write it whenever it
@@ -27,6 +28,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import lru_cache
+from typing import NamedTuple
 
 import lz4.block
 import numpy as np
@@ -55,7 +57,9 @@ SAME_BYTES = 16  # format and checksum of everything else: payloads of one key t
 
 _HEADER = struct.Struct("<4sIQIIIfQBBBBQB3xI4x32s32s")
 _BODY_AT_AT, _FIDELITY_AT, _NAME_BYTES_AT, _KNOWS_AT, _TYPE_AT, _NOTE_BYTES_AT, _DIGEST_AT = 16, 28, 42, 44, 52, 56, 64
-_OPEN_AT = 53
+_OPEN_AT, _CREATED_AT = 53, 60
+_LABEL = struct.Struct("<4s40xQ8xI")
+LABEL_BYTES = _LABEL.size
 _ALIGNMENT = 64
 _CHECKED_FROM = SAME_BYTES
 
@@ -77,6 +81,24 @@ class Compression(IntEnum):
 _CODECS = {codec.value: codec for codec in Codec}
 _COMPRESSIONS = {compression.value: compression for compression in Compression}
 _TYPES = {kind.value: kind for kind in FloatType}
+
+
+class Label(NamedTuple):
+    """The header fields that decide whether an entry has been superseded or has expired."""
+
+    stamp: int = 0
+    created_s: int = 0
+
+
+NO_LABEL = Label()
+
+
+def read_label(data: bytes | bytearray | memoryview) -> Label:
+    """Return the label in the first `LABEL_BYTES` of a payload, without verifying the checksum."""
+    if len(data) < LABEL_BYTES:
+        return NO_LABEL
+    magic, stamp, created_s = _LABEL.unpack_from(data)
+    return Label(stamp, created_s) if magic == MAGIC and (stamp or created_s) else NO_LABEL
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -120,13 +142,26 @@ class Payload:
             self.checksum, self.body_at, self.knows,
         )  # fmt: skip
 
+    @property
+    def label(self) -> Label:
+        return read_label(self.sendable)
+
+    def labelled(self, label: Label) -> Payload:
+        """Return this payload with `label`. The bytes are copied unless the label is unchanged."""
+        if label == self.label:
+            return self
+        data = bytearray(self.data)
+        struct.pack_into("<Q", data, _KNOWS_AT, label.stamp)
+        struct.pack_into("<I", data, _CREATED_AT, label.created_s)
+        return self._rewritten(data, self.fidelity)
+
     def knowing(self, knows: int) -> Payload:
-        """This payload with the stamp `knows` of a removal that its maker knew: a copy, unless it has that already."""
-        return self if knows == self.knows else self._with("<Q", _KNOWS_AT, knows=knows)
+        """Return this payload with the stamp `knows` and the same creation time."""
+        return self.labelled(Label(knows, self.label.created_s))
 
     def of_fidelity(self, fidelity: float) -> Payload:
         """A copy with another `fidelity`, for features that were inexact before they were encoded here."""
-        return self._with("<f", _FIDELITY_AT, fidelity=_float32_below(fidelity))
+        return self._rewritten(bytearray(self.data), _float32_below(fidelity))
 
     def under(self, key: FeatureKey) -> Payload:
         """A copy under `key`."""
@@ -145,12 +180,14 @@ class Payload:
         struct.pack_into("<Q", view, 8, checksum)
         return replace(self, held=view, key=key, checksum=checksum, body_at=body_at)
 
-    def _with(self, form: str, at: int, **changed: float) -> Payload:
-        data = bytearray(self.data)
-        struct.pack_into(form, data, at, *changed.values())
+    def _rewritten(self, data: bytearray, fidelity: float) -> Payload:
+        struct.pack_into("<f", data, _FIDELITY_AT, fidelity)
         checksum = xxhash.xxh3_64_intdigest(memoryview(data)[_CHECKED_FROM:])
         struct.pack_into("<Q", data, 8, checksum)
-        return replace(self, held=memoryview(data), checksum=checksum, **changed)  # type: ignore[arg-type]
+        return Payload(
+            memoryview(data), self.key, self.codec, self.compression, self.tokens, self.dim, fidelity,
+            checksum, self.body_at, read_label(data).stamp,
+        )  # fmt: skip
 
     @property
     def is_version_1(self) -> bool:
@@ -300,7 +337,7 @@ def for_version_1(payload: Payload) -> Payload | None:
         converted = encode(given, payload.key, codec=codec)
     except InvalidValue:  # float16 cannot hold the values
         converted = encode(given, payload.key, codec=Codec.FLOAT32)
-    return converted.of_fidelity(chained(payload.fidelity, converted.fidelity)).knowing(payload.knows)
+    return converted.of_fidelity(chained(payload.fidelity, converted.fidelity)).labelled(payload.label)
 
 
 def chained(*fidelities: float) -> float:

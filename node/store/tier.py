@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
+    from ...protocol.payload import Label
 
 Bytes = bytes | bytearray | memoryview
 
@@ -112,6 +113,9 @@ class DiskTier(Tier, Protocol):
 
     def count_of(self, encoder: bytes) -> int:
         """The number of entries of an encoder, by the digest of its identity."""
+
+    def label_of(self, key: bytes) -> Label | None:
+        """Return the label of an entry without any I/O, or None if there is no such entry."""
 
     on_drop: Callable[[bytes], None] | None
     """Called with the key of each entry that is lost, other than by `remove`."""

@@ -66,4 +66,4 @@ def convert(old: Payload, conversion: Conversion) -> Payload | None:
     except InvalidValue:  # another dim than the map was fitted on, or values that floats cannot hold
         return None
     angle = math.acos(max(-1.0, conversion.fidelity)) + math.acos(min(1.0, stored.fidelity))
-    return stored.of_fidelity(math.cos(min(math.pi, angle))).knowing(old.knows)
+    return stored.of_fidelity(math.cos(min(math.pi, angle))).labelled(old.label)

@@ -8,6 +8,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 
 from ...protocol.keys import DIGEST_BYTES
+from ...protocol.payload import Label, read_label
 from .devices import Device
 from .links import Channel
 from .modelled import Bodies
@@ -40,6 +41,10 @@ class Held:
             return None
         self.touch(key)
         return b"".join(parts)
+
+    def label_of(self, key: bytes) -> Label | None:
+        parts = self._parts.get(key)
+        return None if parts is None else read_label(parts[0])
 
     def touch(self, key: bytes) -> None:
         """Count a use of `key`, if it is held."""
@@ -116,6 +121,9 @@ class ModelledDisk:
     def keys_of_image(self, digest: bytes) -> list[bytes]:
         """The keys of the image."""
         return self._held.keys_of_image(digest)
+
+    def label_of(self, key: bytes) -> Label | None:
+        return self._held.label_of(key)
 
     async def get(self, key: bytes) -> bytes | None:
         """The bytes of `key`, after the time of a seek and a read."""

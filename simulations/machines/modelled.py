@@ -22,7 +22,7 @@ from ...node.store.memory.memory import MemoryStore
 from ...protocol import payload as payloads
 from ...protocol.errors import EncoderUnavailable
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
-from ...protocol.payload import Codec, Payload
+from ...protocol.payload import Codec, Label, Payload, read_label
 from ...protocol.quantization import CODE_MAX
 
 WAITING_IMAGES_MAX = 64  # as in encoder/worker/worker.py
@@ -138,6 +138,10 @@ class HeadOnly(Payload):
     def held(self) -> memoryview:
         """The whole payload."""
         return memoryview(self.head + self._tail)
+
+    @property
+    def label(self) -> Label:
+        return read_label(self.head)
 
     @property
     def nbytes(self) -> int:

@@ -42,7 +42,7 @@ from edgecache.protocol import messages
 from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.keys import EncoderIdentity
-from edgecache.protocol.payload import Payload
+from edgecache.protocol.payload import Payload, read_label
 from numpy.typing import NDArray
 
 OWN = EncoderIdentity("edgecache/tiny", "1", sha256(b"weights").digest())
@@ -268,6 +268,9 @@ class FakeTier:
 
     async def flush(self, key: bytes | None = None) -> bool:
         return self.is_durable and (key is None or key in self.held)
+
+    def label_of(self, key):
+        return read_label(self.held[key]) if key in self.held else None
 
     async def ready(self) -> None:
         await asyncio.sleep(0)

@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import xxhash
 
 from ....protocol.errors import CorruptPayload
+from ....protocol.payload import Label, read_label
 from .history import USE_BYTES_MAX
 from .index import DiskIndex, Entry
 from .queue import PutQueue
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
 BATCH_S = 0.1
 BATCH_BYTES = 8 * 1024 * 1024
 SYNC_S = 2.0
+ZERO_BYTES = 2 * 1024 * 1024  # Freed slots zeroed per batch. A durable put may have to wait for this much.
 QUEUE_BYTES_MAX = 32 * 1024 * 1024
 READS_MAX = 4  # SD cards and eMMC serve two to four requests at once, and callers wait for reads
 RETRY_S = 30.0
@@ -190,6 +192,13 @@ class DiskStore:
         queued = [key for key in self._queue if key.startswith(digest)]  # one batch or two, so never many
         return [key for key in dict.fromkeys([*self._index.keys_of_image(digest), *queued]) if key in self]
 
+    def label_of(self, key: bytes) -> Label | None:
+        """Return the label of an entry without any I/O, or None if there is no such entry."""
+        if (put := self._queue.get(key)) is not None:
+            return None if put.data is None else read_label(put.data)
+        entry = self._index.entries.get(key)
+        return None if entry is None else entry.label
+
     def by_worth(self) -> list[bytes]:
         """The keys on disk, the most valuable first."""
         return self._index.by_worth()
@@ -306,6 +315,8 @@ class DiskStore:
                     break
             while self._has_writes:
                 await self._write_batch()
+            if self._has_remnants:
+                await self._zero_freed_slots()
             if self._dirty and (self._hurry.is_set() or self._now() - self._synced_at >= SYNC_S):
                 await self._sync()
             elif not self._dirty:
@@ -334,8 +345,12 @@ class DiskStore:
         return bool(self._queue or (self._index.to_erase and self.trouble is None))
 
     @property
+    def _has_remnants(self) -> bool:
+        return bool(self._index.to_zero) and (self.trouble is None or self._is_full)
+
+    @property
     def _has_work(self) -> bool:
-        return bool(self._dirty or self._has_writes)
+        return bool(self._dirty or self._has_writes or self._has_remnants)
 
     async def _wait_for_work(self) -> None:
         """Sleep until a batch is ready, a sync is due or wanted, or it is time to try the disk again."""
@@ -364,14 +379,14 @@ class DiskStore:
                 self._index.drop(key)  # else the old entry would answer after the new one was acknowledged
                 self.stats.dropped += put.data is not None
                 continue
-            entry = Entry(place, len(put.data), self._index.next_sequence())
+            entry = Entry(place, len(put.data), self._index.next_sequence(), *read_label(put.data))
             batch.append((key, entry))
             writes.append(Write(place, entry.sequence, key, put.data))
-        self._index.taken(write.place for write in writes)
+        reused = self._index.taken(write.place for write in writes)
         erase, self._index.to_erase = self._index.to_erase, []
         self._dirty.update(dict.fromkeys(place.segment for place in (*(write.place for write in writes), *erase)))
         try:
-            await self._threads.write(self._files.write, writes, erase)
+            await self._threads.write(self._files.write, writes, erase, reused)
         except OSError as error:
             self._cannot("be written to", error)
             self._index.to_erase.extend(erase)  # do this when the disk works again
@@ -386,6 +401,17 @@ class DiskStore:
             if put.was_used:
                 self._index.touch(key, self._now())
             self._queue.done(key, put)
+
+    async def _zero_freed_slots(self) -> None:
+        assert self._files is not None
+        places = self._index.next_to_zero(ZERO_BYTES)
+        self._dirty.update(dict.fromkeys(place.segment for place in places))
+        try:
+            await self._threads.write(self._files.zero, places)
+        except OSError as error:
+            self._cannot("be written to", error)
+        else:
+            self._index.mark_zeroed(places)
 
     async def _sync(self) -> None:
         assert self._files is not None
@@ -458,9 +484,9 @@ def _loaded(open_directory: Callable[[], Directory], capacity_bytes: int) -> _Fo
     directory = open_directory()
     try:
         files = SegmentFiles(directory)
-        segments, found = files.load(capacity_bytes)
+        segments, found, remnants = files.load(capacity_bytes)
         kept, stale = newest(found, files)
-        return _Found(files, segments, kept, stale, files.load_history())
+        return _Found(files, segments, kept, stale + remnants, files.load_history())
     except BaseException:
         directory.close()
         raise

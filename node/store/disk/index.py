@@ -1,7 +1,8 @@
 """Keeps in memory where each entry lies on disk, and picks the next to evict. Pure.
 
-When a key is put again its old record stays in its slot until the new one is synced. For any other entry that leaves,
-the slot's header is wiped (`to_erase`): an entry that was evicted and then forgotten must not return after a restart.
+When a key is put again its old record stays in its slot until the new one is synced. Every freed slot is erased in two
+steps. Its header is wiped with the next batch, so that the entry cannot return after a restart. The rest is zeroed in
+the background. This includes evicted entries, because a later delete could no longer find their bytes.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from ....protocol.keys import DIGEST_BYTES
+from ....protocol.payload import Label
 from .history import USES_MAX, AccessHistory
 from .slots import Place, Segment, Slots
 
@@ -34,6 +36,12 @@ class Entry:
     place: Place
     data_bytes: int
     sequence: int
+    stamp: int = 0
+    created_s: int = 0
+
+    @property
+    def label(self) -> Label:
+        return Label(self.stamp, self.created_s)
 
 
 class DiskIndex:
@@ -50,6 +58,8 @@ class DiskIndex:
         """Called with each key that is lost."""
         self.to_erase: list[Place] = []
         """Free slots whose headers must still be wiped."""
+        self.to_zero: dict[Place, None] = {}
+        """Free slots that still contain data."""
         self._policy = policy
         self._entries_max = entries_max
         self._sequence = 0
@@ -65,15 +75,16 @@ class DiskIndex:
         """
         for segment in segments:
             self.slots.add(segment)
-        for number, (place, (key, sequence, data_bytes, _)) in enumerate(kept, start=1):
+        for number, (place, (key, sequence, data_bytes, _), label) in enumerate(kept, start=1):
             self.slots.occupy(place, key)
-            self.entries[key] = Entry(place, data_bytes, sequence)
+            self.entries[key] = Entry(place, data_bytes, sequence, *label)
             self._encoders[key[DIGEST_BYTES:]] += 1
             self._policy.admit(key, self.slots.shape(place.segment).slot_bytes)
             self._sequence = max(self._sequence, sequence)
             if number % LOADED_TOGETHER == 0:
                 yield
         self.to_erase.extend(stale)
+        self.to_zero.update(dict.fromkeys(self.to_erase))
         while len(self.entries) > self._entries_max:
             self.evict()
 
@@ -148,7 +159,8 @@ class DiskIndex:
     def move(self, key: bytes, place: Place) -> None:
         """Note that a record was moved to `place`, and synced."""
         old = self.entries[key]
-        self.entries[key] = Entry(place, old.data_bytes, old.sequence)
+        self.entries[key] = Entry(place, old.data_bytes, old.sequence, *old.label)
+        self.release([old.place])
         self._unsynced.pop(key, None)
 
     def evict(self) -> bool:
@@ -167,20 +179,39 @@ class DiskIndex:
             self._forget(key)
 
     def release(self, places: Iterable[Place]) -> None:
-        """Free these slots, and have their headers wiped."""
+        """Free these slots, and schedule their erasure."""
         for place in places:
             self.slots.free(place)
             self.to_erase.append(place)
+            self.to_zero[place] = None
 
-    def taken(self, places: Iterable[Place]) -> None:
-        """These slots are about to be overwritten: do not wipe the new records."""
+    def taken(self, places: Iterable[Place]) -> set[Place]:
+        """Cancel the erasure of slots that are about to get new records, and return those that still contain data."""
         written = set(places)
         self.to_erase = [place for place in self.to_erase if place not in written]
+        reused = {place for place in written if place in self.to_zero}
+        self.mark_zeroed(reused)
+        return reused
+
+    def next_to_zero(self, budget_bytes: int) -> list[Place]:
+        """Return the slots that have waited longest to be zeroed, about `budget_bytes` in total."""
+        places = []
+        for place in self.to_zero:
+            places.append(place)
+            budget_bytes -= self.slots.shape(place.segment).slot_bytes
+            if budget_bytes <= 0:
+                break
+        return places
+
+    def mark_zeroed(self, places: Iterable[Place]) -> None:
+        for place in places:
+            del self.to_zero[place]
 
     def lose_segment(self, number: int) -> None:
         """A segment was deleted after its wanted entries moved."""
         self.slots.lose(number)
         self.to_erase = [place for place in self.to_erase if place.segment != number]
+        self.to_zero = {place: None for place in self.to_zero if place.segment != number}
         for key, places in list(self._replaced.items()):
             self._replaced[key] = [place for place in places if place.segment != number]
 

@@ -114,10 +114,9 @@ class DiskRoom:
                 assert target is not None, "to_drain counted the free slots"
                 moved.append((key, entry, target))
                 writes.append(Write(target, entry.sequence, key, data))
-            self._index.taken(target for _, _, target in moved)
-            await self._threads.write(self._files.write, writes, ())
+            reused = self._index.taken(target for _, _, target in moved)
+            await self._threads.write(self._files.write, writes, (), reused)
             await self._threads.write(self._files.sync, {target.segment for _, _, target in moved})
-            await self._threads.write(self._files.delete, number)
         except OSError as error:
             self._on_trouble("be written to", error)
             self._index.release(target for _, _, target in moved)
@@ -125,6 +124,19 @@ class DiskRoom:
         for key, _, target in moved:
             self._index.move(key, target)
         self._stats.moved += len(moved)
+        return await self._delete(number)
+
+    async def _delete(self, number: int) -> bool:
+        """Zero a drained segment and delete it. Unlinking alone would leave copies that no later delete can reach."""
+        used = [place for place, _ in self._index.slots.occupants(number)]
+        used += [place for place in self._index.to_zero if place.segment == number]
+        try:
+            await self._threads.write(self._files.zero, used)
+            await self._threads.write(self._files.sync, [number])
+            await self._threads.write(self._files.delete, number)
+        except OSError as error:
+            self._on_trouble("be written to", error)
+            return False
         self._index.lose_segment(number)
         self._on_deleted(number)
         return True

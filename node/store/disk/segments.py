@@ -11,11 +11,12 @@ import errno
 import logging
 import re
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import xxhash
 
+from ....protocol.payload import LABEL_BYTES, Label, read_label
 from .files import Directory, File
 from .history import USE_BYTES_MAX, USES_MAX, unpack_history
 from .records import ERASED, HEADER_BYTES, Header, data_of, header_of, read_header
@@ -30,6 +31,9 @@ _PROBE = "probe"
 _HISTORY, _NEW_HISTORY = "history", "history.new"
 # Records below a page share pages, so read those segments whole; of others read only the pages with headers.
 _SCAN_WHOLE_SLOT_BYTES_MAX = 8192
+_SCANNED_BYTES = HEADER_BYTES + LABEL_BYTES
+_EMPTY = bytes(_SCANNED_BYTES)
+_ZERO_CHUNK_BYTES = 1024 * 1024
 
 _log = logging.getLogger(__name__)
 
@@ -48,6 +52,7 @@ class Loaded(NamedTuple):
 
     place: Place
     header: Header
+    label: Label
 
 
 class SegmentFiles:
@@ -61,9 +66,13 @@ class SegmentFiles:
 
     # -- start --------------------------------------------------------------------------------------------------
 
-    def load(self, capacity_bytes: int) -> tuple[list[Segment], list[Loaded]]:
-        """Open the segments, the newest first as long as they fit, and delete the rest; the headers in their slots."""
+    def load(self, capacity_bytes: int) -> tuple[list[Segment], list[Loaded], list[Place]]:
+        """Open the newest segments that fit, and delete the rest.
+
+        Returns the segments, their records, and the free slots that still contain data.
+        """
         found: list[Loaded] = []
+        remnants: list[Place] = []
         held_bytes = self.set_aside_bytes()
         for name in reversed(self._directory.names()):
             match = _NAME.fullmatch(name)
@@ -73,7 +82,7 @@ class SegmentFiles:
                 continue
             try:
                 segment, file = self._opened(name, int(match[1], 16))
-                headers = list(_headers(segment, file))
+                slots = list(_scan(segment, file))
             except (OSError, ValueError) as error:
                 if isinstance(error, OSError) and error.errno != errno.EIO:
                     raise  # no permission or no descriptors: the file may be fine
@@ -84,8 +93,9 @@ class SegmentFiles:
                 continue
             held_bytes += segment.nbytes
             self._open[segment.number] = segment, file
-            found.extend(headers)
-        return [segment for segment, _ in self._open.values()], found
+            found.extend(slot for slot in slots if isinstance(slot, Loaded))
+            remnants.extend(slot for slot in slots if isinstance(slot, Place))
+        return [segment for segment, _ in self._open.values()], found, remnants
 
     def set_aside_bytes(self) -> int:
         """The size of the file that was set aside."""
@@ -173,15 +183,27 @@ class SegmentFiles:
 
     # -- records ------------------------------------------------------------------------------------------------
 
-    def write(self, writes: Iterable[Write], erase: Iterable[Place]) -> None:
-        """Write records to their slots, then wipe the headers of others. OSError."""
+    def write(self, writes: Iterable[Write], erase: Iterable[Place], reused: Container[Place] = ()) -> None:
+        """Write records to their slots, then wipe the headers in `erase`. Raises OSError.
+
+        Records in `reused` slots are padded with zeros, since the previous record may have been longer.
+        """
         for place, sequence, key, data in writes:
             segment, file = self._open[place.segment]
-            self._write(file, [header_of(key, sequence, data), data], segment.offset(place.slot))
+            padding = [bytes(segment.slot_bytes - HEADER_BYTES - len(data))] if place in reused else []
+            self._write(file, [header_of(key, sequence, data), data, *padding], segment.offset(place.slot))
         for place in erase:
             if (known := self._open.get(place.segment)) is not None:
                 segment, file = known
                 self._write(file, [ERASED], segment.offset(place.slot))
+
+    def zero(self, places: Iterable[Place]) -> None:
+        """Overwrite whole slots, from back to front so that `load` notices an interrupted run. Raises OSError."""
+        for place in places:
+            segment, file = self._open[place.segment]
+            for at in reversed(range(0, segment.slot_bytes, _ZERO_CHUNK_BYTES)):
+                zeros = bytes(min(_ZERO_CHUNK_BYTES, segment.slot_bytes - at))
+                self._write(file, [zeros], segment.offset(place.slot) + at)
 
     def _write(self, file: File, parts: Sequence[bytes | memoryview], offset: int) -> None:
         file.write(parts, offset)
@@ -232,16 +254,19 @@ def is_full(error: OSError) -> bool:
     return error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
-def _headers(segment: Segment, file: File) -> Iterator[Loaded]:
+def _scan(segment: Segment, file: File) -> Iterator[Loaded | Place]:
+    """Yield each record, and the place of each slot that has no record but is not empty."""
     if segment.slot_bytes <= _SCAN_WHOLE_SLOT_BYTES_MAX:
         whole = memoryview(file.read(segment.nbytes, 0))
-        pieces = (whole[segment.offset(slot) :][:HEADER_BYTES] for slot in range(segment.slots))
+        pieces = (whole[segment.offset(slot) :][:_SCANNED_BYTES] for slot in range(segment.slots))
     else:
-        pieces = (memoryview(file.read(HEADER_BYTES, segment.offset(slot))) for slot in range(segment.slots))
+        pieces = (memoryview(file.read(_SCANNED_BYTES, segment.offset(slot))) for slot in range(segment.slots))
     for slot, piece in enumerate(pieces):
         header = read_header(piece)
         if header is not None and header.data_bytes <= segment.slot_bytes - HEADER_BYTES:
-            yield Loaded(Place(segment.number, slot), header)
+            yield Loaded(Place(segment.number, slot), header, read_label(piece[HEADER_BYTES:]))
+        elif bytes(piece) != _EMPTY:
+            yield Place(segment.number, slot)
 
 
 def _name(number: int) -> str:

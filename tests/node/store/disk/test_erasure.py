@@ -1,0 +1,49 @@
+"""Freed slots are overwritten, however they were freed."""
+
+import random
+
+import pytest
+from edgecache.node.store.disk.segments import SegmentFiles
+from edgecache.simulations.machines.memory_directory import MemoryDirectory
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .test_disk import MIB, data, key, loaded
+
+
+def contains(contents, value):
+    return any(bytes(part) in content for content in contents for part in (value[:16], value[-16:]))
+
+
+@pytest.mark.parametrize("seed", range(3))
+@in_virtual_time
+async def test_only_live_entries_remain_after_deletes_overwrites_evictions_and_drains(seed):
+    rng, directory, values, files = random.Random(seed), MemoryDirectory(), [], set()
+    store = await loaded(directory, MIB)
+    for number in range(150):
+        values.append(data(number, (40_000, 9_000, 25_000)[number // 50] - rng.randrange(100)))
+        store.put(key(rng.randrange(60)), values[-1])
+        store.remove(key(rng.randrange(200)))
+        await store.flush()
+        files.update(map(directory.open, directory.names()))
+    live = [bytes(await store.get(name)) for name in store]
+    assert store.evictions
+    assert len(files) > len(directory.names()), "the scan must include unlinked segments"
+    await store.close()
+    for value in values:
+        assert contains([file.durable for file in files], value) == (bytes(value) in live)
+
+
+@in_virtual_time
+async def test_data_left_by_a_crash_or_an_earlier_release_is_erased_after_a_restart(monkeypatch):
+    directory, value = MemoryDirectory(), data(1, 3 * MIB)
+    with monkeypatch.context() as patch:
+        patch.setattr(SegmentFiles, "zero", lambda self, places: None)
+        store = await loaded(directory)
+        store.put(key(1), value)
+        await store.flush()
+        store.remove(key(1))
+        await store.close()
+    contents = [directory.open(name).durable for name in directory.names()]
+    assert contains(contents, value)
+    await (await loaded(directory)).close()
+    assert not contains(contents, value)
