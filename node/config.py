@@ -30,6 +30,7 @@ DISK_BYTES_USUAL_MAX = 4 * 1024**3
 _RENAMED = {
     "memory": "memory_bytes",
     "disk": "disk_bytes",
+    "max_age": "max_age_s",
     "seed": "seeds",
     "convert": "conversions",
     "host_name": "host_names",
@@ -98,6 +99,10 @@ class Config:
     """`text` or `json`."""
     config_file: Path | None = None
     """The TOML file; on SIGHUP the node reads it again, and applies `memory`."""
+    max_age_s: float | None = None
+    """The age at which features are deleted; default: no limit; `docs/retention.md`."""
+    strict_width: bool = False
+    """Refuse a put whose width differs from that of its encoder's other features, instead of warning."""
 
     def peer_candidates(self, http_port: int) -> list[Address]:
         """The addresses to try for the peer port, in order."""
@@ -205,6 +210,10 @@ def flag_parser() -> argparse.ArgumentParser:
         "free space in --data-dir, at most 4GiB)")  # fmt: skip
     add("--disk-admit", metavar="always|second-use", help="second-use: write only features requested twice, to spare "
         "an SD card (default: always)")  # fmt: skip
+    add("--max-age", metavar="DURATION", help="delete features at this age, such as 12h or 7d. Features stored without "
+        "this flag have no age and are deleted at startup, so set it on every node (default: off)")  # fmt: skip
+    add("--strict-width", action="store_true", default=None, help="refuse a put whose width differs from that of its "
+        "encoder's other features (default: accept it with a warning)")  # fmt: skip
     add("--eviction", metavar="POLICY", help="which features to evict when memory is full: one of "
         f"{', '.join(POLICIES)} (default: {POLICY_USUAL})")  # fmt: skip
     add("--encoder", metavar="SPEC", help="edgecache/tiny, hf:ID-or-directory, vit:FILE, onnx:FILE, PROFILE.toml or "

@@ -6,7 +6,6 @@ import asyncio
 import importlib.util
 import logging
 import random
-import time
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -31,8 +30,9 @@ from .store.disk.index import ENTRY_MEMORY_BYTES
 from .store.disk.threads import RealThreads
 from .store.memory.readings import MemoryReadings
 from .store.memory.shared import SharedMemory
-from .validity.remembered_removals import RememberedRemovals
+from .validity.legacy import read_removals_file
 from .validity.remembered_versions import RememberedVersions
+from .validity.write_log import WriteLog
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
 TINY = "edgecache/tiny"
 DISK_DIRECTORY = "features"
+WRITES_DIRECTORY = "writes"
 # Hot entries of the disk are in memory too, and the disk hears of their uses there; S3-FIFO keeps out those used once.
 DISK_POLICY = "s3-fifo"
 # The disk's index is memory too: an eighth of the memory tier's bytes at most.
@@ -90,8 +91,15 @@ async def machine_of(
         no_disk=no_disk,
         has_route=has_route,
         remembered=RememberedVersions(_kept(identity, "versions.json")),
-        remembered_removals=RememberedRemovals(_kept(identity, "removals.msgpack"), time.time),
+        write_log=_write_log(identity),
     )
+
+
+def _write_log(identity: Identity) -> WriteLog | None:
+    if identity.data_dir is None:
+        return None
+    legacy = read_removals_file(identity.data_dir / "removals.msgpack")
+    return WriteLog(partial(RealDirectory, identity.data_dir / WRITES_DIRECTORY), RealThreads(1), legacy)
 
 
 def _shared(config: Config, memory_bytes: int) -> SharedMemory | None:

@@ -55,10 +55,13 @@ class KnownEncoders:
         uses: EncoderUses,
         neighbourhood: Neighbourhood,
         expects_others: bool = False,
+        strict_width: bool = False,
     ) -> None:
         """`expects_others`: this node looks for members, and may just not have met any yet."""
         self._meets_until = asyncio.get_running_loop().time() + (MEET_S if expects_others else 0.0)
         self._own = own
+        self._strict_width = strict_width
+        self._mixed: set[bytes] = set()  # Encoders whose mixed widths have been logged.
         self._versions = versions
         self._store = store
         self._links = roster.links
@@ -122,10 +125,12 @@ class KnownEncoders:
         listed = [it for it in listed if version in (None, it.version) or it.is_spelled(version)][:CLOUD_ENCODERS_MAX]
         return sum(map(self._versions.learn, listed)) > 0
 
-    async def introduce(self, encoder: EncoderIdentity, dim: int = 0) -> None:
+    async def introduce(self, encoder: EncoderIdentity, dim: int = 0) -> str | None:
         """Announce to every member the `encoder` of features that a user stores, if it is new to this node.
 
-        The features have `dim` numbers a token (0: unknown); AnotherLength when a node has some of another length.
+        The features have `dim` numbers a token (0: unknown). If its other features have a different width, this
+        returns a warning, or raises AnotherLength with `strict_width`.
+
         Rumors would take a second or two, but programs ask other members for the features, by the encoder's name, as
         soon as this node has acknowledged them. It does not wait for a member that answers late: that one hangs, and
         reads this message before any later question for those features, or hears the rumor.
@@ -135,15 +140,25 @@ class KnownEncoders:
             self._versions.saw(next(held for held in self._store.memory if held.key.encoder == encoder))
         try:
             is_news = self._versions.bring(encoder, dim)
-        except AnotherLength:
+        except AnotherLength as error:
             # Members that we cannot reach may hold thousands of features, so do not change the length for all.
             if self._membership.gone_ids or await self._uses.is_used(encoder):
-                raise
+                if self._strict_width:
+                    raise
+                return self._warn_of_widths(encoder, error)
             self._versions.end(encoder)
             is_news = self._versions.bring(encoder, dim)
         if is_news:
             said = messages.State([], [self._gossip.encoder(encoder)], [])
             await self._links.tell(said, TELL_TIMEOUT_S, patience_s=self._neighbourhood.late_after_s)
+        return None
+
+    def _warn_of_widths(self, encoder: EncoderIdentity, error: AnotherLength) -> str:
+        warning = f"stored features of mixed widths, which --strict-width would refuse: {error}"
+        if encoder.digest not in self._mixed and len(self._mixed) < messages.ENCODERS_MAX:
+            self._mixed.add(encoder.digest)
+            _log.warning("%s", warning)
+        return warning
 
     # -- which are in use -----------------------------------------------------------------------------------------
 

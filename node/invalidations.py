@@ -1,24 +1,30 @@
-"""Makes a version of an encoder current on all members: when a user asks for it, or when a node runs a coming one."""
+"""Invalidates an encoder's features on all members, by making another version current or by clearing them."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from ..protocol import messages
 from ..protocol.errors import EncoderUnavailable
+from ..protocol.links import with_derived
 from .validity.versions import Invalidated
+from .validity.write_order import clear_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
 
     from ..protocol.keys import EncoderIdentity
+    from .lookup.lookup import Lookup
     from .members.encoder_uses import EncoderUses
     from .members.roster import Roster
+    from .peers.writes import WriteSender
+    from .placement.cloud_repair import CloudRepair
     from .restart import Lasting
     from .store.tiers import Tiers
-    from .validity.admission import Sweep
+    from .validity.sweep import Sweep
     from .validity.versions import Current, Versions
 
 
@@ -40,6 +46,9 @@ class Invalidations:
         uses: EncoderUses,
         sweep: Sweep,
         lasting: Lasting,
+        cloud: CloudRepair | None,
+        lookup: Lookup,
+        sender: WriteSender,
     ) -> None:
         """`own` waits for the identity of this node's encoder."""
         self._own = own
@@ -50,8 +59,23 @@ class Invalidations:
         self._gossip = roster.gossip
         self._sweep = sweep
         self._lasting = lasting
+        self._cloud = cloud
+        self._lookup = lookup
+        self._sender = sender
         self._uses = uses
         self._asked_of: set[tuple[int, bytes]] = set()  # for each coming version by its counter: encoders asked for
+
+    async def clear(self, name: str, *, by: str = "") -> int:
+        """Delete the features, links and thumbnails of all versions of an encoder, and return the number of copies."""
+        _log.info("clearing %s, requested by %s", name, by or "an unknown user")
+        known = dict.fromkeys([*self._versions.known(), *(await self._store.encoders_in_cloud() or ())])
+        encoders = [each for encoder in known if encoder.name == name for each in with_derived(encoder)]
+        dropped = 0
+        for each in dict.fromkeys([name, *(encoder.name for encoder in encoders)]):
+            dropped += await self._lookup.forget([clear_name(each)], by) or 0
+        digests = [encoder.digest for encoder in encoders][: messages.KEYS_MAX]
+        await asyncio.gather(self._sender.clear_legacy(digests), self._lasting.save_writes())
+        return dropped
 
     # -- which are current ------------------------------------------------------------------------------------------
 
@@ -82,7 +106,8 @@ class Invalidations:
         gone = await self._apply_current(name)
         if others:
             gone += sum([await self._store.remove_encoder(other.digest) for other in others])
-            self._store.remove_encoders_from_cloud(others)
+            if self._cloud is not None:
+                self._cloud.remove_encoders(others)
             await self._links.tell(messages.Forget([], [other.digest for other in others]), TELL_TIMEOUT_S)
         return Invalidated(version, is_current=True, forgotten=gone)
 
@@ -97,7 +122,8 @@ class Invalidations:
             gone,
         )
         known = [known for known in self._versions.known() if known.name == name]
-        self._store.remove_encoders_from_cloud(each for each in known if not self._versions.is_current(each))
+        if self._cloud is not None:
+            self._cloud.remove_encoders(each for each in known if not self._versions.is_current(each))
         await self._lasting.save_versions()
         self._gossip.announce_current(name)
         self._roster.spread()

@@ -12,6 +12,7 @@ from .discovery.address_book import AddressBook
 from .discovery.interfaces import OwnAddresses
 from .plumbing.stats import Stats
 from .validity.remembered_versions import RememberedVersions
+from .validity.retention import uptime_s
 
 if TYPE_CHECKING:
     from ..protocol.conversion import Conversion
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from .store.memory.pressure import Reading
     from .store.memory.shared import SharedMemory
     from .store.tier import Cloud, DiskTier
-    from .validity.remembered_removals import RememberedRemovals
+    from .validity.write_log import WriteLog
 
 
 def _hour_of_the_day() -> int:
@@ -48,6 +49,9 @@ class Machine:
     """Hears which images programs ask for."""
     hour: Callable[[], int] = _hour_of_the_day
     """The hour of the day, for forecasts by daily habits."""
+    wall: Callable[[], float] = time.time
+    """The wall clock, which may be wrong."""
+    uptime: Callable[[], float] = uptime_s
 
     has_route: Callable[[Address], bool] = lambda address: True
     """Whether the machine's network leads to an address."""
@@ -71,4 +75,4 @@ class Machine:
     address_book: AddressBook = field(default_factory=lambda: AddressBook(None))
     """The peers' addresses from the node's last run; the next two fields hold what else it remembered."""
     remembered: RememberedVersions = field(default_factory=lambda: RememberedVersions(None))
-    remembered_removals: RememberedRemovals | None = None
+    write_log: WriteLog | None = None

@@ -23,7 +23,7 @@ from .eviction.policies import POLICIES
 from .invalidations import Invalidations
 from .lookup.delegation import Delegation
 from .lookup.found import PATIENCE_S, Unanswered
-from .lookup.here import Keeping
+from .lookup.keeping import Keeping
 from .lookup.lookup import Lookup
 from .lookup.prefetching import Prefetching
 from .machine import Machine
@@ -40,6 +40,8 @@ from .peers.cost import Costs
 from .peers.leases import LeaseDesk
 from .peers.peers import Neighbourhood
 from .peers.streams import Streams
+from .peers.writes import WriteSender
+from .placement.cloud_repair import CloudRepair
 from .placement.copies import Copies
 from .placement.handover import hand_over
 from .placement.moving import Moving
@@ -56,11 +58,12 @@ from .store.memory.memory import MemoryStore
 from .store.memory.resizing import Resizing
 from .store.second_use import SecondUse
 from .store.tiers import Tiers, count_of
-from .validity.admission import Sweep, Validity
+from .validity.admission import Validity
 from .validity.conversions import Conversions
-from .validity.remembered_removals import RememberedRemovals
-from .validity.removals import Removals
+from .validity.retention import Retention
+from .validity.sweep import Sweep
 from .validity.versions import Versions
+from .validity.write_order import WriteOrder
 
 if TYPE_CHECKING:
     from .identity import Identity
@@ -76,6 +79,7 @@ REMEMBERED_TIMEOUT_S = 2.0
 BINDS_MAX = 5  # a port that is free for TCP may be taken for UDP
 HANDOVER_TIMEOUT_S = 10.0
 DEMOTE_TIMEOUT_S = 5.0
+OUTBOX_TIMEOUT_S = 15.0
 
 _log = logging.getLogger(__name__)
 
@@ -101,27 +105,29 @@ class Node:
         if memory is None:
             memory = _usual_memory(settings, machine.shared)
         self.versions = Versions(held=partial(count_of, memory, machine.disk))
-        self.removals = Removals(random.Random(f"{machine.seed}:{self.id}:{self.boot}:removals"))
-        validity = Validity(self.versions, self.removals, Conversions(machine.conversions))
+        rng = random.Random(f"{machine.seed}:{self.id}:{self.boot}:writer")
+        self.order = WriteOrder(rng, settings.tombstones_max, has_cloud=machine.cloud is not None)
+        retention = Retention(settings.max_age_s, machine.wall, machine.uptime)
+        validity = Validity(self.versions, self.order, Conversions(machine.conversions), retention)
         self.store = Tiers(
             memory,
             disk=machine.disk,
             cloud=machine.cloud,
             is_wanted=validity.is_wanted,
+            is_wanted_from_cloud=validity.is_wanted_from_cloud,
             hour=machine.hour,
             second_use=SecondUse() if settings.spares_disk else None,
         )
         if machine.cloud is not None:
             machine.cloud.use_names_of(self.versions.known)
-        self._sweep = Sweep(validity, self.store, now)
+        self._sweep = Sweep(validity, self.store)
         expects_others = machine.discovery is not None or bool(settings.seeds)
         self.lasting = Lasting(
             store=self.store,
             sweep=self._sweep,
-            versions=self.versions,
-            removals=self.removals,
+            validity=validity,
             remembered_versions=machine.remembered,
-            remembered_removals=machine.remembered_removals or RememberedRemovals(None, now),
+            write_log=machine.write_log,
             address_book=machine.address_book,
             expects_others=expects_others,
             now=now,
@@ -152,14 +158,16 @@ class Node:
             is_cloud=settings.is_cloud,
         )
         self.membership, self.directory, self.twin = self.roster.membership, self.roster.directory, self.roster.twin
+        self.roster.sync.was_away = self.lasting.was_away
         self._rings = RingHistory(self.membership, placed_bytes, settings.copies, now)
 
         # Getting features from other members, and leaving copies with them.
         streams = Streams()
+        self._sender = WriteSender(self.roster.links, self.roster.sync)
         self.peers = PeerCalls(
             self.roster,
             self.stats,
-            self._sweep.restamped,
+            self._sender,
             Partials.beside(memory.capacity_bytes),
             streams,
             self.store.peek,
@@ -177,9 +185,12 @@ class Node:
         self.desk = LeaseDesk(self.neighbourhood, held=self.store.peek, now=now)
         copies = Copies(self.neighbourhood, now)
         self.moving = Moving(self.neighbourhood, store=self.store, copies=copies, stats=self.stats, now=now)
+        self._cloud_repair = None
+        if machine.cloud is not None:
+            self._cloud_repair = CloudRepair(machine.cloud, self.store, validity, self.neighbourhood, self.roster, now)
 
         # Answering this node's users.
-        self.keeping = Keeping(self.store, validity, self.desk, copies, now)
+        self.keeping = Keeping(self.store, validity, self._sweep, self.desk, copies, now, is_cloud=settings.is_cloud)
         self._prefetching = Prefetching(self.store, self.neighbourhood, self.keeping, now=now, hour=machine.hour)
         self.resizing = Resizing(memory, machine.pressure, self._prefetching.resized)
         self.lookup = Lookup(
@@ -191,6 +202,7 @@ class Node:
             streams=streams,
             keeping=self.keeping,
             validity=validity,
+            persistence=self.lasting,
             encoder=machine.encoder,
             delegation=Delegation(
                 self.neighbourhood,
@@ -215,6 +227,7 @@ class Node:
             uses=uses,
             neighbourhood=self.neighbourhood,
             expects_others=expects_others,
+            strict_width=settings.strict_width,
         )
         self._invalidations = Invalidations(
             self._encoders.own,
@@ -224,10 +237,13 @@ class Node:
             uses=uses,
             sweep=self._sweep,
             lasting=self.lasting,
+            cloud=self._cloud_repair,
+            lookup=self.lookup,
+            sender=self._sender,
         )
         self.own_encoder, self.introduce = self._encoders.own, self._encoders.introduce
         self.ask_cloud_for, self.ask_who_runs = self._encoders.ask_cloud_for, self._encoders.ask_who_runs
-        self.invalidate = self._invalidations.invalidate
+        self.invalidate, self.clear = self._invalidations.invalidate, self._invalidations.clear
 
         # Answering peers and programs.
         self.programs = Programs(self.lookup, self.versions, self._introduction.hello, machine.access_log)
@@ -253,7 +269,7 @@ class Node:
                 self.lookup, versions=self.versions, costs=self._costs, stats=self.stats, now=now
             ),
             is_cloud=settings.is_cloud,
-            heard_removed=self.roster.heard_removed,
+            sync=self.roster.sync,
         )
         self.inbound = Inbound(
             introduction=self._introduction,
@@ -302,7 +318,8 @@ class Node:
             await self._machine.discovery.start(me, self.roster.sighted)
         self._tasks.append(asyncio.ensure_future(self._encoders.load()))
         self._housekeeping = asyncio.get_running_loop().call_later(HOUSEKEEPING_S, self._keep_time)
-        self._tasks.append(asyncio.ensure_future(self.lasting.catch_up()))
+        self._tasks.append(asyncio.ensure_future(self.lasting.catch_up(lambda: self.roster.sync.is_catching_up)))
+        self._tasks.append(asyncio.ensure_future(self._sweep.expire_forever()))
         self._tasks.append(asyncio.ensure_future(self.lasting.recall()))
         self._tasks.append(asyncio.ensure_future(self.resizing.watch()))
 
@@ -328,7 +345,7 @@ class Node:
         now = loop.time()
         self.roster.links.tidy(now)
         self._look_where_it_is()
-        self.removals.tick(now)
+        self._maintain_writes()
         if not self._settings.is_cloud:
             if self.membership.size == 1 and (peers := self.lasting.peers()):
                 has_network = any(self._machine.has_route(peer.address) for peer in peers)
@@ -347,6 +364,17 @@ class Node:
             self._begin(self.lookup.renew)
         if self.lasting.has_news(now):
             self._begin(self.lasting.save)
+
+    def _maintain_writes(self) -> None:
+        self.roster.sync.tick()
+        if not (self.lasting.has_recalled.is_set() and self.lasting.has_caught_up.is_set()):
+            return
+        if not self._sweep.is_disk_checked:  # The disk failed to open at startup.
+            self._begin(self._sweep.check_disk)
+        if self.order.needs_trim:
+            self._begin(self._sweep.trim)
+        for job in self._cloud_repair.due() if self._cloud_repair is not None else ():
+            self._begin(job)
 
     def _begin(self, chore: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Start a `chore`, unless it is still under way."""
@@ -390,10 +418,6 @@ class Node:
     def probe_answered(self, node: NodeId, round_trip_s: float) -> None:
         """Update how fast `node` answers."""
         self._costs.answered(asyncio.get_running_loop().time(), node, round_trip_s)
-
-    def removals_were_missed(self) -> None:
-        """Drop the features that the last process left on disk."""
-        self.lasting.missed_removals()
 
     def has_caught_up(self) -> None:
         """Let the disk answer."""
@@ -481,6 +505,7 @@ class Node:
         if self._machine.discovery is not None:
             await self._machine.discovery.stop()
         loop = asyncio.get_running_loop()
+        drain_until = loop.time() + OUTBOX_TIMEOUT_S
         others = {m.id: m.capacity_bytes for m in self.membership.in_ring() if self.roster.links.is_healthy(m.id)}
         if others:
             ring = Ring(others, self._settings.copies)
@@ -488,6 +513,8 @@ class Node:
             _log.info("handed %d features over", handed)
             await self.roster.leave()
         await self.store.demote_all(DEMOTE_TIMEOUT_S)
+        if self._cloud_repair is not None:
+            await self._cloud_repair.drain(drain_until - loop.time())
         await self.stop()
 
     async def stop(self) -> None:
@@ -508,7 +535,7 @@ class Node:
         if self._server is not None:
             self._server.close()
         await self.roster.close()
-        await self._sweep.close()
+        await self._sender.close()
         self.inbound.close()
         self.programs.close()
         if self.sharing is not None:
@@ -517,4 +544,4 @@ class Node:
             await self._machine.encoder.close()
         self.store.report_uses()
         await self.store.close()
-        await self.lasting.save(at_once=True)
+        await self.lasting.close()

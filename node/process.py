@@ -170,6 +170,8 @@ async def _start_node(
             delegate=config.delegate,
             is_cloud=config.role == "cloud",
             share_with=config.share_with,
+            max_age_s=config.max_age_s,
+            strict_width=config.strict_width,
         )
         node = Node(settings, identity, await machine_of(config, keys, identity, settings, access_log))
         try:

@@ -1,4 +1,4 @@
-"""Keeps what a node needs after a restart: versions, removals, peers' addresses, and the features on its disk.
+"""Keeps what a node needs after a restart: versions, tombstones, peers' addresses, and the features on its disk.
 
 The disk answers nothing until this node knows what is current now: else it could answer features that were removed or
 outdated while the node was down.
@@ -9,27 +9,27 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from .discovery.address_book import AddressBook, RememberedPeer
 from .store.warm_start import warm_memory
-from .validity.removals import KEPT_S
+from .validity.legacy import KEPT_S
 
 if TYPE_CHECKING:
     from .members.membership import Member
     from .store.tiers import Tiers
-    from .validity.admission import Sweep
-    from .validity.remembered_removals import RememberedRemovals
+    from .validity.admission import Validity
     from .validity.remembered_versions import RememberedVersions
-    from .validity.removals import Removals
-    from .validity.versions import Versions
+    from .validity.sweep import Sweep
+    from .validity.write_log import WriteLog
 
 # After a start, this node waits so long for a member to send the known encoders and current versions: if there is one,
 # mDNS finds it in 1.1 s.
 CATCH_UP_TIMEOUT_S = 2.0
-# A device that by its clock was off for longer than removals are remembered waits longer for a member.
+# A device that by its clock was off for more than a month waits longer for a member.
 CATCH_UP_LATE_TIMEOUT_S = 60.0
+DOWNTIME_S_MAX = 10 * 365 * 24 * 3600.0  # A longer downtime means that the clock had not been set before.
 
 _log = logging.getLogger(__name__)
 
@@ -42,10 +42,9 @@ class Lasting:
         *,
         store: Tiers,
         sweep: Sweep,
-        versions: Versions,
-        removals: Removals,
+        validity: Validity,
         remembered_versions: RememberedVersions,
-        remembered_removals: RememberedRemovals,
+        write_log: WriteLog | None,
         address_book: AddressBook,
         expects_others: bool,
         now: Callable[[], float],
@@ -57,17 +56,20 @@ class Lasting:
         """Set when this node has taken in all that a member knows, or has waited long enough for one."""
         self._store = store
         self._sweep = sweep
-        self._versions = versions
-        self._removals = removals
+        self._versions, self._retention = validity.versions, validity.retention
         self._remembered_versions = remembered_versions
-        self._remembered_removals = remembered_removals
+        self._write_log = write_log
         self._address_book = address_book
         self._expects_others = expects_others
         self._now = now
-        self._has_missed = False
-        remembered_versions.restore(versions)
-        remembered_removals.restore(removals, now())
-        removals.was_away = remembered_removals.off_s >= KEPT_S
+        self.was_away = False
+        """Whether this device's clock says that it was off for more than a month."""
+        remembered_versions.restore(self._versions)
+        if write_log is not None:
+            write_log.open(validity.order, self._retention)
+            if write_log.saved_wall_s is not None:
+                self.was_away = KEPT_S <= self._retention.wall() - write_log.saved_wall_s < DOWNTIME_S_MAX
+        self._writable_at = now() + CATCH_UP_TIMEOUT_S if expects_others or self.peers() else 0.0
         if store.disk is not None:
             store.close_disk()
 
@@ -82,30 +84,28 @@ class Lasting:
 
     def caught_up(self) -> None:
         """Let the disk open: this node and a member have exchanged all that they know."""
-        self._removals.agree()
+        self._retention.finish_startup()
         self.has_caught_up.set()
 
-    async def catch_up(self) -> None:
+    async def catch_up(self, is_syncing: Callable[[], bool]) -> None:
         """Wait until a member has sent what it knows, if there may be any; not for ever, since all may be off."""
         peers = self.peers()
         if self._expects_others or peers:
             # While this node was down, another version may have become current, or a user may have removed features.
-            is_late = self._removals.was_away and peers and self._store.disk is not None
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(
-                    self.has_caught_up.wait(), CATCH_UP_LATE_TIMEOUT_S if is_late else CATCH_UP_TIMEOUT_S
-                )
-        self.has_caught_up.set()
+            is_late = self.was_away and peers and self._store.disk is not None
+            await self._wait_for_peers(CATCH_UP_LATE_TIMEOUT_S if is_late else CATCH_UP_TIMEOUT_S)
+            while is_syncing() and not self.has_caught_up.is_set():  # Many tombstones take a while to arrive.
+                await self._wait_for_peers(CATCH_UP_TIMEOUT_S)
+        self.caught_up()
 
-    def missed_removals(self) -> None:
-        """Drop all features from before the start: while the node was away, members forgot removals that it missed."""
-        self._has_missed = True
-        if self._store.is_disk_open:
-            self._distrust(self._store.keys())
+    async def wait_until_writable(self) -> None:
+        """Wait briefly after startup. A write made before this node meets its peers could lose to an older one."""
+        if not self.has_caught_up.is_set() and (left_s := self._writable_at - self._now()) > 0:
+            await self._wait_for_peers(left_s)
 
-    def _distrust(self, keys: Iterable[bytes]) -> None:
-        if dropped := sum(map(self._store.remove, keys)):
-            _log.warning("away for longer than removals are remembered: %d features are not trusted", dropped)
+    async def _wait_for_peers(self, timeout_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self.has_caught_up.wait(), timeout_s)
 
     async def recall(self) -> None:
         """Restore the encoders of features on disk, open the disk, and load its best features into memory."""
@@ -117,10 +117,7 @@ class Lasting:
             self._versions.saw(held)
         if len(self._store.disk.tier):
             await self.has_caught_up.wait()
-        if self._has_missed:  # features in memory came after the start
-            self._distrust([key for key in self._store.disk.tier if key not in self._store.memory])
-        self._sweep.outdated()
-        self._sweep.removed(self._removals.names())
+        await self._sweep.check_disk()
         await self._store.open_disk()
         self.has_recalled.set()
         if came := await warm_memory(self._store):
@@ -130,7 +127,7 @@ class Lasting:
         """Whether there is something to save."""
         return (
             self._remembered_versions.has_news(self._versions)
-            or self._remembered_removals.has_news(self._removals, now)
+            or (self._write_log is not None and self._write_log.is_due(now))
             or self._address_book.has_news
         )
 
@@ -138,8 +135,23 @@ class Lasting:
         """Save which versions are current."""
         await self._remembered_versions.save(self._versions)
 
-    async def save(self, *, at_once: bool = False) -> None:
-        """Save all changes; with `at_once`, also those that are usually saved rarely."""
+    async def save_writes(self) -> bool:
+        """Make all tombstones durable, and return whether that succeeded."""
+        return self._write_log is None or await self._write_log.save(self._flush_store)
+
+    async def _flush_store(self) -> bool:
+        return self._store.disk is None or (self._sweep.is_disk_checked and await self._store.flush())
+
+    async def save(self) -> None:
+        """Save the changes that are due."""
         await self.save_versions()
-        await self._remembered_removals.save(self._removals, self._now(), at_once=at_once)
+        if self._write_log is not None and self._write_log.is_due(self._now()):
+            await self.save_writes()
         await self._address_book.save()
+
+    async def close(self) -> None:
+        """Save all changes and close the write log."""
+        await self.save_writes()
+        await self.save()
+        if self._write_log is not None:
+            await self._write_log.close()

@@ -31,6 +31,7 @@ NAME_BYTES_MAX = 200  # so that it fits into an announcement, and into a line of
 MEMORY_BYTES_MIN = 1024 * 1024
 MEMORY_BYTES_MAX = 1024**4  # the table of pages takes 1/1024 of that, and no edge device has more
 DISK_BYTES_MIN = 16 * 1024 * 1024
+AGE_S_MIN, AGE_DAYS_MAX = 2, 3650  # Creation times are rounded down to whole seconds.
 
 _UNITS = {"": 1, "b": 1} | {
     f"{prefix}{suffix}": base**power
@@ -38,6 +39,8 @@ _UNITS = {"": 1, "b": 1} | {
     for suffix, base in (("", 1024), ("ib", 1024), ("b", 1000))
 }
 _SIZE = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,6})?)\s*([a-z]{0,3})", re.ASCII | re.IGNORECASE)
+_SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400, "w": 604_800}
+_DURATION = re.compile(r"([0-9]{1,10}(?:\.[0-9]{1,6})?)\s*(s|m|min|h|d|w)", re.ASCII)
 _HOST_NAME = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*", re.ASCII)
 
 
@@ -102,6 +105,18 @@ def _name(value: object) -> str:
     if len(text.encode()) > NAME_BYTES_MAX:
         raise InvalidValue(f"name of {len(text.encode())} bytes: at most {NAME_BYTES_MAX}")
     return text
+
+
+def _max_age(value: object) -> float | None:
+    text = str(value).strip()
+    if text == "off":
+        return None
+    if (match := _DURATION.fullmatch(text)) is None:
+        raise InvalidValue(f"{text[:40]!a}: expected off, or a number with the unit s, m, h, d or w, such as 7d")
+    seconds = float(match[1]) * _SECONDS[match[2]]
+    if not AGE_S_MIN <= seconds <= AGE_DAYS_MAX * _SECONDS["d"]:
+        raise InvalidValue(f"{text!a}: expected between {AGE_S_MIN}s and {AGE_DAYS_MAX}d")
+    return seconds
 
 
 def _cloud(value: object) -> str:
@@ -277,6 +292,8 @@ READERS: dict[str, Callable[[object], Any]] = {
     "memory": _memory,
     "disk": _disk,
     "disk_admit": _disk_admit,
+    "max_age": _max_age,
+    "strict_width": _flag,
     "eviction": _eviction,
     "encoder": _text,
     "no_encoder": _flag,

@@ -10,6 +10,7 @@ from .eviction.policies import POLICY_USUAL
 from .lookup.lookup import Encoder
 from .peers.cost import ONLY_TIME, Prices
 from .peers.offers import Delegate
+from .validity.write_order import TOMBSTONES_MAX
 
 if TYPE_CHECKING:
     from ..protocol.keys import EncoderIdentity
@@ -69,6 +70,11 @@ class Settings:
     """When another member encodes an image for this node."""
     share_with: int | None = None
     """The group whose programs may read this node's memory, besides those of its own user."""
+    max_age_s: float | None = None
+    """The age at which entries expire, or None for no limit."""
+    strict_width: bool = False
+    """Whether to refuse a put whose width differs from that of its encoder's other features."""
+    tombstones_max: int = TOMBSTONES_MAX
     abilities: int = (
         messages.ZSTD
         | messages.CUT
@@ -78,5 +84,6 @@ class Settings:
         | messages.LOOKS
         | messages.ACTIVITY
         | messages.ALIKE
+        | messages.ORDERED
     )
     """The abilities that its Hello announces."""

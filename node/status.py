@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 # Why features leave memory: to make room; the device is short of memory; the user gave the tier less; another version
 # is current; a user removed them.
-EVICTION_REASONS = ("capacity", "pressure", "resized", "version", "forgotten")
+EVICTION_REASONS = ("capacity", "pressure", "resized", "version", "forgotten", "expired")
 
 
 def member(

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 _ROUNDING = 1e-6  # of a promise in float32
 _LINKER = "reuse/"
+_TARGET_STAMP = "target stamp"
 
 
 def linker(encoder: EncoderIdentity) -> EncoderIdentity:
@@ -25,15 +26,32 @@ def linker(encoder: EncoderIdentity) -> EncoderIdentity:
     return EncoderIdentity.declared(f"{_LINKER}{encoder.digest.hex()}", "1")
 
 
+def thumbnailer(encoder: EncoderIdentity) -> EncoderIdentity:
+    """Return the pseudo-encoder under which streams store the thumbnails of their key frames."""
+    return EncoderIdentity.declared(f"{_LINKER}thumbnails/{encoder.digest.hex()}", "1")
+
+
+def with_derived(encoder: EncoderIdentity) -> tuple[EncoderIdentity, ...]:
+    """Return `encoder` and the pseudo-encoders whose entries are deleted along with its features."""
+    return (encoder,) if is_linker(encoder) else (encoder, linker(encoder), thumbnailer(encoder))
+
+
 def is_linker(encoder: EncoderIdentity) -> bool:
-    """Whether links pass for features of `encoder`."""
+    """Whether links or thumbnails pass for features of `encoder`."""
     return encoder.is_declared and encoder.name.startswith(_LINKER)
 
 
-def link(key: FeatureKey, earlier: bytes, promise: float) -> Payload:
+def link(key: FeatureKey, earlier: bytes, promise: float, target_stamp: int = 0) -> Payload:
     """What is kept for `key`, whose features are at `promise` or more to those of the image `earlier`, as a cosine."""
     values = np.array([[*earlier, promise]], np.float32)
-    return payloads.encode(values, FeatureKey(key.digest, linker(key.encoder)), exact=True)
+    note = {_TARGET_STAMP: str(target_stamp)} if target_stamp else {}
+    return payloads.encode(values, FeatureKey(key.digest, linker(key.encoder)), exact=True, note=note)
+
+
+def is_intact(link: Payload, target: Payload) -> bool:
+    """Return whether `target` has not been written since `link` was created."""
+    stamp = link.note().get(_TARGET_STAMP)
+    return stamp == str(target.knows) if isinstance(stamp, str) else target.knows < payloads.ORDERED_STAMP_MIN
 
 
 def earlier_of(payload: Payload, promise: float) -> bytes | None:

@@ -26,6 +26,7 @@ INCARNATION_MAX = 2**53
 # the node reads payloads of format version 2, and larger ones than those of version 1 (`payload.py`). IMAGES: the node
 # knows the messages about images that one member encodes for another. LOOKS: the node answers programs (Look,
 # LookMany). ACTIVITY: the node says what it has done (GetActivity). ALIKE: it finds similar pictures (FindAlike).
+# ORDERED: the node orders puts as well as deletes (Apply, GetTombstones, Put.previous).
 ZSTD: Final = 1
 CUT: Final = 2
 DELTA: Final = 4
@@ -34,6 +35,7 @@ IMAGES: Final = 16
 LOOKS: Final = 32
 ACTIVITY: Final = 64
 ALIKE: Final = 128
+ORDERED: Final = 256
 
 # Names and addresses of nodes end up in tables, logs and calls to connect, so they are checked when they arrive.
 Id = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[!-~]*\Z")]
@@ -215,11 +217,15 @@ class Held(Message, frozen=True, array_like=True):
 
 
 class Put(Message, frozen=True, array_like=True):
-    """Keep the payload that follows; its encode began `age_ms` ago. Answer: Done(1), or Done(0) if it was not kept."""
+    """Store the payload that follows, whose encode began `age_ms` ago. Answer: Done(1), or Done(0) if it was refused.
+
+    With `previous`, the message also acts as an Apply for the payload's key and stamp, and the answer is Applied.
+    """
 
     kind = 17
 
     age_ms: int
+    previous: Stamp | None = None
 
 
 class Forget(Message, frozen=True, array_like=True):
@@ -240,10 +246,7 @@ class Done(Message, frozen=True, array_like=True):
 
 
 class Remove(Message, frozen=True, array_like=True):
-    """A user removes keys (64 bytes) and images (32 bytes): drop them, and all copies made before.
-
-    `node/validity/removals.py` says why; `by` says who asked, for the log. Answer: AllRemoved.
-    """
+    """A delete of keys (64 bytes) and images (32 bytes), to or from a node without ORDERED. Answer: Applied."""
 
     kind = 20
 
@@ -252,8 +255,8 @@ class Remove(Message, frozen=True, array_like=True):
     by: Name = ""
 
 
-class AllRemoved(Message, frozen=True, array_like=True):
-    """How many entries went, and the removal's stamp from now on: a later one if the one in Remove was taken."""
+class Applied(Message, frozen=True, array_like=True):
+    """The number of entries dropped (for a Put: stored), and the highest stamp that the node knows for the names."""
 
     kind = 21
 
@@ -406,6 +409,71 @@ class RemovedPart(Message, frozen=True, array_like=True):
     names: list[bytes]
     stamps: list[Stamp]
     ages: list[Age]
+
+
+# -- ordered writes: only to nodes with the ability ORDERED -----------------------------------------------------
+
+WRITERS_MAX = 1024
+TIME_S_MAX = 2**32 - 1
+Vector = Annotated[list[Stamp], Meta(min_length=1, max_length=1 + WRITERS_MAX)]
+Cursor = Annotated[int, Meta(ge=0, lt=4096)]
+UnixTime = Annotated[float, Meta(ge=0, le=TIME_S_MAX)]
+
+
+class Apply(Message, frozen=True, array_like=True):
+    """Record a write's tombstones and drop older values (`node/validity/write_order.py`). Answer: Applied."""
+
+    kind = 37
+
+    names: list[bytes]
+    stamp: Annotated[int, Meta(ge=1, le=2**53)]
+    previous: Stamp
+    deleted_by: Name | None = None
+
+
+class Progress(msgspec.Struct, frozen=True, array_like=True):
+    """Version vectors, each a floor followed by one stamp per writer (`node/validity/stamps.py`)."""
+
+    applied: Vector
+    latest: Vector
+    discarded: Vector
+    uploaded: Vector
+
+
+class ClusterTime(msgspec.Struct, frozen=True, array_like=True):
+    """The clock by which entries expire. Entries created before `valid_from_s` have an unknown age."""
+
+    now_s: UnixTime
+    valid_from_s: UnixTime
+
+
+class WriteSummary(msgspec.Struct, frozen=True, array_like=True):
+    """The sender's progress, the checksum of its tombstones unless it is discarding some, and its clock."""
+
+    progress: Progress
+    checksum: int | None
+    time: ClusterTime | None
+    writer: int | None
+    """The sender's writer ID, once it has coordinated a write."""
+
+
+class GetTombstones(Message, frozen=True, array_like=True):
+    """Request a page of the tombstones that `summary` does not cover, or of all tombstones. Answer: Tombstones."""
+
+    kind = 38
+
+    summary: WriteSummary
+    cursor: Cursor
+    wants_all: bool
+
+
+class Tombstones(Message, frozen=True, array_like=True):
+    """One page. The blob is a MessagePack array of [name, stamp], and `cursor` is 0 on the last page."""
+
+    kind = 39
+
+    summary: WriteSummary
+    cursor: Cursor
 
 
 # -- the directory: which node holds which keys ----------------------------------------------------------------
@@ -593,10 +661,10 @@ MESSAGES: Final[dict[int, type[Message]]] = {
     message.kind: message
     for message in (
         Hello, Refused, Cancel, Pace, Get, Found, Missing, BatchGet, Batch, Has, Held, Put, Forget, Done,
-        Remove, AllRemoved, Claim, Granted, Leased, Await, Release, Difference,
+        Remove, Applied, Claim, Granted, Leased, Await, Release, Difference,
         Ping, Ack, GetState, State, Leave, RemovedSums, RemovedPart, GetKeys, Keys,
         HowSoon, Soon, Encode, Encoded, NotEncoded, Look, LookMany,
-        GetActivity, Activity, FindAlike, Alike,
+        GetActivity, Activity, FindAlike, Alike, Apply, GetTombstones, Tombstones,
     )
 }  # fmt: skip
 
@@ -604,18 +672,20 @@ REQUESTS: Final = frozenset(
     m.kind for m in (
         Get, BatchGet, Has, Put, Forget, Remove, Claim, Await, Release,
         Ping, GetState, State, Leave, RemovedSums, RemovedPart, GetKeys, HowSoon, Encode, Look, LookMany,
-        GetActivity, FindAlike,
+        GetActivity, FindAlike, Apply, GetTombstones,
     )
 )  # fmt: skip
 ANSWERS: Final = frozenset(
     m.kind for m in (
-        Found, Difference, Missing, Batch, Held, Done, AllRemoved, Granted, Leased,
-        Ack, State, Refused, RemovedSums, RemovedPart, Keys, Soon, Encoded, NotEncoded, Activity, Alike,
+        Found, Difference, Missing, Batch, Held, Done, Applied, Granted, Leased,
+        Ack, State, Refused, RemovedSums, RemovedPart, Keys, Soon, Encoded, NotEncoded, Activity, Alike, Tombstones,
     )
 )  # fmt: skip
 TO_CLOUD_NODE: Final = frozenset(m.kind for m in (Get, BatchGet, Has, Put, Forget, Ping, GetState, Look, LookMany))
 TO_PROGRAMS: Final = frozenset(m.kind for m in (Look, LookMany))
-WITH_BLOB: Final = frozenset(m.kind for m in (Found, Difference, Batch, Put, Keys, Encode, Encoded, FindAlike))
+WITH_BLOB: Final = frozenset(
+    m.kind for m in (Found, Difference, Batch, Put, Keys, Encode, Encoded, FindAlike, Tombstones)
+)
 
 _encoder = msgspec.msgpack.Encoder()
 _decoders: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {

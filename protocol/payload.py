@@ -53,6 +53,7 @@ FIDELITY_USUAL = 0.99
 # For encoders that make one vector: its cosines to texts differ by hundredths, and 8 bits change them by up to 0.003.
 FIDELITY_OF_VECTOR = 0.9999
 STAMP_MAX = 2**53
+ORDERED_STAMP_MIN = 2**32  # Lower stamps were issued by releases that did not order puts.
 SAME_BYTES = 16  # format and checksum of everything else: payloads of one key that begin alike are the same
 
 _HEADER = struct.Struct("<4sIQIIIfQBBBBQB3xI4x32s32s")

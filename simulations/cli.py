@@ -20,6 +20,7 @@ from .. import command_line
 from ..command_line import WRONG_USAGE, OneLineParser, nearest
 from ..protocol.errors import EdgeCacheError, InvalidValue
 from . import outputs, processes, soak
+from .consistency.checker import check_history
 from .machines.devices import DEVICES, MODELS
 from .machines.links import LINKS
 from .policies import policies, policies_report, traces
@@ -206,6 +207,7 @@ def run_soak(arguments: argparse.Namespace) -> int:
     with Progress("soak", is_shown=not arguments.quiet) as progress:
         for number in range(arguments.seeds):
             happened.update(soak.soak(arguments.first + number, arguments.minutes))
+            happened.update(check_history(arguments.first + number, rounds=max(1, round(1.5 * arguments.minutes))))
             progress.show((number + 1) / arguments.seeds, f"{number + 1} of {arguments.seeds} seeds")
     counted = ", ".join(f"{count:,} × {what}" for what, count in happened.most_common())
     print(f"{arguments.seeds} seeds of {arguments.minutes:g} virtual minutes, no invariant broken: {counted}")

@@ -8,6 +8,7 @@ from array import array
 from collections.abc import Callable, Sequence
 from hashlib import sha256
 from types import TracebackType
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,13 +23,13 @@ from ..node.peers.offers import Delegate
 from ..node.settings import Settings
 from ..node.store.memory.memory import MemoryStore
 from ..node.store.tier import Cloud, DiskTier
-from ..node.validity.remembered_removals import RememberedRemovals
+from ..node.validity.write_log import WriteLog
 from ..protocol import payload as payloads
 from ..protocol.conversion import Conversion
 from ..protocol.errors import UndecodableImage
 from ..protocol.fingerprints import fingerprint
 from ..protocol.keys import EncoderIdentity, FeatureKey, digest_of
-from ..protocol.messages import CUT, IMAGES, PAYLOAD_2
+from ..protocol.messages import CUT, IMAGES, ORDERED, PAYLOAD_2
 from ..protocol.payload import Payload
 from .machines.discovery import InMemoryDiscovery, Lan
 from .machines.links import LINKS, Link
@@ -37,6 +38,7 @@ from .machines.network import InMemoryNetwork
 from .machines.virtual_time import hour_of_the_day
 
 PEER_PORT = 7441
+EPOCH_S = 1_800_000_000  # The Unix time at which virtual time starts.
 # Devices switched on at the same moment; the others follow one by one. If a hundred start without knowing any other,
 # each calls each, which took 8.1 s to simulate instead of 5.2.
 AT_ONCE_MAX = 32
@@ -100,12 +102,13 @@ class Cluster:
         delegate: Delegate = Delegate.AUTO,
         is_secured: bool = False,
         abilities: int = CUT | PAYLOAD_2 | IMAGES,
-        removals: Callable[[int], RememberedRemovals | None] = lambda index: None,
+        write_log: Callable[[int], WriteLog | None] = lambda index: None,
         can_move: bool = False,
+        **settings: Any,
     ) -> None:
         """The nodes have `ids`, or random ones. The functions get a device's number and return its part.
 
-        With `can_move`, each listens on every address, as a device must that gets others.
+        With `can_move`, each listens on every address, as a device must that gets others. `settings` go to `Settings`.
 
         `memory_bytes` sizes the usual memory tier. The usual `abilities` exclude coding: it takes processor time, which
         virtual time does not show. `is_secured` is only what the nodes are told: nothing is encrypted.
@@ -113,6 +116,8 @@ class Cluster:
         self.network = InMemoryNetwork(seed=seed)
         self.nodes: list[Node] = []
         self.encoders: list[ModelledEncoder | DeviceEncoder | None] = []
+        self.clock_errors_s: dict[int, float] = {}
+        """How far the wall clock of each device is ahead."""
         self._size = size
         self._ids = ids
         self._seed = seed
@@ -129,7 +134,8 @@ class Cluster:
         self._delegate = delegate
         self._is_secured = is_secured
         self._abilities = abilities
-        self._removals = removals
+        self._write_log = write_log
+        self._settings = settings
         self._can_move = can_move
         self._lan = Lan()
         self._rng = random.Random(f"{seed}:cluster")
@@ -152,7 +158,7 @@ class Cluster:
             await node.stop()
             node.store.check()
             node.membership.check()
-            node.removals.check()
+            node.order.tombstones.check()
 
     async def join(
         self,
@@ -204,6 +210,7 @@ class Cluster:
         seeds: Sequence[Address] = (),
     ) -> Node:
         self._boots += 1
+        now = asyncio.get_running_loop().time
         host = self.network.host(f"n{index}", self._link(index))
         listen_host = "0.0.0.0" if self._can_move else host.name
         node = Node(
@@ -218,7 +225,8 @@ class Cluster:
                 seeds=tuple(seeds),
                 is_secured=self._is_secured,
                 delegate=self._delegate,
-                abilities=self._abilities,
+                abilities=self._abilities | ORDERED,
+                **self._settings,
             ),
             Identity(node_id, f"{self._boots:032x}", None, 0),
             Machine(
@@ -233,7 +241,9 @@ class Cluster:
                 memory=self._memory(index),
                 pack=self._pack(index),
                 conversions=self._conversions,
-                remembered_removals=self._removals(index),
+                write_log=self._write_log(index),
+                wall=lambda: EPOCH_S + now() + self.clock_errors_s.get(index, 0.0),
+                uptime=now,
             ),
         )
         await node.start()

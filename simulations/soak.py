@@ -312,7 +312,7 @@ class Soak:
                     continue
                 if not node.versions.is_current(held.key.encoder):
                     self._break(f"{node.name} still holds {held.key}")
-                if any(not other.removals.allows(held) for other in nodes):
+                if any(not other.order.allows(held) for other in nodes):
                     self._break(f"{node.name} still holds {held.key}, which was removed")
         await asyncio.sleep(2 * HOUSEKEEPING_S)  # so that each node notices the final ring
         try:
@@ -372,7 +372,7 @@ class Soak:
         current = {
             tuple(sorted((name, now.version) for name, now in node.versions.current().items())) for node in nodes
         }
-        removed = {node.removals.sum for node in nodes}
+        removed = {node.order.tombstones.checksum for node in nodes}
         return len(rings) == len(current) == len(removed) == 1 and self._cluster.has_met() and self._cluster.has_found()
 
     def _count(self, what: str, times: int = 1) -> None:

@@ -194,6 +194,7 @@ class Stored(msgspec.Struct):
 
     copies: int
     version: str = ""
+    warning: str = ""
 
 
 class _Alike(msgspec.Struct):

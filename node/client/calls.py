@@ -11,7 +11,7 @@ from ...protocol.errors import InvalidValue
 from ...protocol.features import Features
 from ...protocol.keys import FeatureKey
 from ...protocol.notes import NOTHING
-from ..http.answers import BATCH_BYTES_MAX, UNBOUND, UNBOUND_OPEN_KEY, VERSION_2, BatchForm, Form
+from ..http.answers import BATCH_BYTES_MAX, FILL_HEADER, UNBOUND, UNBOUND_OPEN_KEY, VERSION_2, BatchForm, Form
 from ..http.tensors import npy_head
 from ..plumbing.tasks import aside
 from . import answers
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 # Do not wait for nodes that are silent (RFC 7240, 4.3).
 NO_WAIT = {"Prefer": "wait=0"}
+FILL = {FILL_HEADER: "true"}
 JSON_HEADERS = {"Content-Type": "application/json"}
 
 
@@ -148,6 +149,7 @@ class Calls:
         note: Note = NOTHING,
         key: FeatureKey = UNBOUND_OPEN_KEY,
         fidelity: float = 1.0,
+        fill: bool = False,
     ) -> answers.Stored:
         """Store `given`, whose own fidelity to what the encoder made is `fidelity`."""
         packed = await aside(given.values.nbytes, payloads.encode, given, key, exact=exact, note=note)
@@ -156,7 +158,8 @@ class Calls:
         query = ask.query() | ({"durable": "true"} if durable else {})
         send = partial(self._nodes.ask, "PUT", path_of(digest), answers.stored)
         try:
-            return await send(query=query, headers={"Content-Type": UNBOUND, **ask.headers()}, body=packed.data)
+            headers = {"Content-Type": UNBOUND, **ask.headers(), **(FILL if fill else {})}
+            return await send(query=query, headers=headers, body=packed.data)
         except Refused as refusal:
             if refusal.status != 415:
                 raise

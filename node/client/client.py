@@ -23,9 +23,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
-from ...protocol.errors import EdgeCacheError, InvalidValue
+from ...protocol.errors import InvalidValue
 from ...protocol.features import Features, Source, given_of
 from ...protocol.keys import (
     DIGEST_BYTES,
@@ -41,6 +39,7 @@ from ...protocol.namespaces import Namespace
 from ...protocol.texts import file_of
 from ..http.answers import UNBOUND_KEY, UNBOUND_OPEN_KEY
 from ..network.cluster_key import read_keys
+from ..plumbing.logs import escaped
 from ..plumbing.tasks import aside
 from . import answers, environment, tensors
 from .alike import Similar, similar, similar_among
@@ -58,10 +57,11 @@ from .arguments import (
     version_text,
     whose,
 )
-from .calls import JSON_HEADERS, Calls, path_of, viewed
+from .calls import FILL, JSON_HEADERS, Calls, path_of, viewed
 from .images import Held, ImageLike, held
 from .nodes import HolderSilent, Nodes, NoNodeAnswers, Refused
 from .urls import urls_of_members
+from .video.key_frames import KeyFrameStore
 from .video.reuse import PROMISE
 from .video.sampling import FPS
 from .video.shared import Shared
@@ -145,8 +145,8 @@ class Client:
         self._version = version
         self._namespace = None if namespace is None else Namespace(namespace)
         self._asked = lru_cache(ASKED_MAX, typed=True)(self._asking_anew)  # a program asks the same way each time
-        # Of names that another encoder has, too: how long the vectors of this program's `encode` are.
-        self._own_dims: dict[tuple[str | None, str | None], int] = {}
+        # The widths that each `encode` function has produced. A different model may be using the same encoder name.
+        self._own_dims: dict[tuple[str | None, str | None, object], set[int]] = {}
         self._warned: set[str] = set()
         self._streams: dict[tuple[str, float], Stream] = {}
 
@@ -195,10 +195,11 @@ class Client:
             self._warn_of_no_name()
             made, note = tensors.made(await _called(encode, given))
             return _made_here(made, note, FeatureKey(given.digest, _NOBODYS))
-        name = ask.encoder, ask.version
+        name = ask.encoder, ask.version, getattr(encode, "__code__", type(encode))
+        found = None
         try:
             found = await self._calls.get(given.digest, ask, has_image=True)
-            if found is not None and self._own_dims.get(name, found.shape[1]) == found.shape[1]:
+            if found is not None and (name not in self._own_dims or found.shape[1] in self._own_dims[name]):
                 return found
             is_answered = True
         except (Refused, HolderSilent):
@@ -206,16 +207,17 @@ class Client:
         except NoNodeAnswers:
             is_answered = False
         made, note = tensors.made(await _called(encode, given))
+        if name in self._own_dims or len(self._own_dims) < _WARNINGS_MAX:
+            self._own_dims.setdefault(name, set()).add(made.dim)
         version = ask.version
         if is_answered:
             # The caller has its features, even if storing them for others fails.
             try:
                 exact = ask.min_fidelity == 1.0
-                version = (await self._calls.put(given.digest, made, ask, exact=exact, note=note)).version or version
+                stored = await self._calls.put(given.digest, made, ask, exact=exact, note=note, fill=found is None)
+                version = self._reported(stored, ask).version or version
             except Refused as refusal:  # for example, two encoders have one name
                 self._warn(f"what encode= makes as {ask.encoder} is not kept", refusal.detail)
-                if refusal.status == 409 and len(self._own_dims) < _WARNINGS_MAX:
-                    self._own_dims[name] = made.dim
             except NoNodeAnswers:
                 pass
         return _made_here(made, note, FeatureKey(given.digest, _declared(ask.encoder, version)))
@@ -304,6 +306,7 @@ class Client:
         durable: bool = False,
         exact: bool = False,
         note: Mapping[str, object] | None = None,
+        fill: bool = False,
     ) -> int:
         """Store features (tokens, dim) made elsewhere; returns how many nodes now hold them.
 
@@ -315,6 +318,9 @@ class Client:
 
         `Features` that this client returned are kept as they are, with their encoder and note: under a name of your
         own, for example, for others to find without the picture.
+
+        A put replaces the previous value on every node. Pass `fill=True` if the digest and the encoder determine the
+        features, so that there is nothing to replace. A fill contacts only the replicas. It has no effect on names.
         """
         fidelity = 1.0
         if isinstance(array, Features):
@@ -324,7 +330,9 @@ class Client:
         key = UNBOUND_KEY if isinstance(digest, str) and is_name(digest) else UNBOUND_OPEN_KEY
         put = partial(self._calls.put, digest_bytes(digest), given, ask, durable=durable, exact=exact, note=beside)
         try:
-            return (await put(key=key, fidelity=fidelity)).copies
+            return self._reported(
+                await put(key=key, fidelity=fidelity, fill=fill and key is not UNBOUND_KEY), ask
+            ).copies
         except NoNodeAnswers:
             if self._encode is None:
                 raise
@@ -343,12 +351,16 @@ class Client:
 
         Only `get` with `reuse=` follows it: for all others, nobody holds features of `digest`. Returns how many nodes
         have it. Refused, also by older nodes; InvalidValue within a namespace; NoNodeAnswers.
+
+        Store the features of `earlier` first: any later put or delete of them breaks the link.
         """
         check_share("promise", promise)
-        name, ask = digest_bytes(digest), self._ask(encoder, version, None)
+        return await self._link(self._ask(encoder, version, None), promise, {}, digest, earlier)
+
+    async def _link(self, ask: Wanted, promise: float, headers: dict[str, str], digest: Digest, earlier: Digest) -> int:
+        path, headers = path_of(digest_bytes(digest)), ask.headers() | headers
         query = ask.query() | {"reused_from": digest_bytes(earlier).hex(), "reuse": f"{promise:.9f}"}
-        stored = await self._nodes.ask("PUT", path_of(name), answers.stored, query=query, headers=ask.headers())
-        return stored.copies
+        return (await self._nodes.ask("PUT", path, answers.stored, query=query, headers=headers)).copies
 
     async def has(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
         """Whether any node holds the features; moves none. Refused and NoNodeAnswers."""
@@ -416,7 +428,7 @@ class Client:
         same stream, and devices that use one name share its latest key frames. It asks for the features of this
         client's `encoder`, as `Client.encode` does.
         """
-        return self._stream(name, promise, Shared(name, self._known, self._note))
+        return self._stream(name, promise, Shared(name, KeyFrameStore(self._calls, self._asking)))
 
     def _stream(self, name: str, promise: float, shared: Shared | None) -> Stream:
         stream = self._streams.pop((name, promise), None) or Stream(
@@ -448,19 +460,8 @@ class Client:
             stream = self._stream(f"watch {os.fspath(source)}", promise, None)
         else:
             stream = self.stream(name, promise=promise)
-        return Watch(source, fps, stream, partial(self.link, promise=promise) if links else None)
-
-    async def _known(self, digest: bytes, encoder: str | None) -> Features | None:
-        """The features that a node has, without waiting for silent ones; None also when no node answers."""
-        try:
-            return await self._calls.get(digest, self._asking(encoder, None, None), has_image=True)
-        except EdgeCacheError:
-            return None
-
-    async def _note(self, digest: bytes, note: Mapping[str, object]) -> None:
-        """Keep a `note` for other devices, if a node answers that can."""
-        with suppress(EdgeCacheError):
-            await self.put(digest, np.zeros((1, 1), np.float32), encoder=UNNAMED, note=note)
+        link = partial(self._link, self._ask(None, None, None), promise, FILL)
+        return Watch(source, fps, stream, link if links else None)
 
     # -- what the nearest node has in memory ------------------------------------------------------------------------
 
@@ -546,6 +547,24 @@ class Client:
             "POST", "/v1/invalidations", answers.invalidation, headers=JSON_HEADERS, body=json.dumps(body).encode()
         )
 
+    async def clear(self, encoder: str, *, known: bool = False) -> int:
+        """Delete the features of all versions of `encoder` everywhere, and return the number of copies dropped.
+
+        Devices that are off delete theirs when they return. `known` refuses a name that looks like a typo.
+
+        Raises:
+            Refused: If this client has a namespace, or if the node runs an older release.
+        """
+        body = json.dumps({"encoder": encoder, "clear": True, "known": known}).encode()
+        headers = JSON_HEADERS | self._ask(encoder, None, None).headers()
+        try:
+            done = await self._nodes.ask("POST", "/v1/invalidations", answers.invalidation, headers=headers, body=body)
+        except Refused as refusal:
+            if refusal.status == 400 and "`clear`" in refusal.detail:
+                raise Refused(400, "the node runs an older release that cannot clear an encoder; upgrade it") from None
+            raise
+        return int(done["forgotten"])
+
     async def cluster(self) -> dict[str, Any]:
         """The body of GET /v1/cluster: `node`, `members`, `ring`."""
         return await self._nodes.ask("GET", "/v1/cluster", answers.cluster)
@@ -592,6 +611,11 @@ class Client:
             return ask
         self._warn_of_no_name()
         return replace(ask, encoder=UNNAMED)
+
+    def _reported(self, stored: answers.Stored, ask: Wanted) -> answers.Stored:
+        if stored.warning:
+            self._warn(f"put as {ask.encoder}", escaped(stored.warning))
+        return stored
 
     def _warn_of_no_name(self) -> None:
         self._warn("encode= has no name, so nothing keeps its features", "give encoder= and version= as well")

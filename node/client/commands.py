@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import json
 import shutil
+import signal
 import sys
 import time
 from functools import partial
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ...protocol.errors import InvalidValue
+from ...protocol.keys import check_names
 from ..network.cluster_key import new_key, read_keys, retire, rotate
 from ..plumbing.logs import escaped
 from . import top as client_top
@@ -42,6 +44,29 @@ async def invalidate(cache: Client, arguments: argparse.Namespace) -> int:
     done = f"{arguments.encoder}: {answer['forgotten']} older feature(s) gone from this node, and the others told"
     print(json.dumps(answer) if arguments.json else escaped(str(answer.get("detail", done))))
     return DONE
+
+
+async def clear(cache: Client, arguments: argparse.Namespace) -> int:
+    """`edgecache clear`: delete all features of an encoder, after confirmation."""
+    name = arguments.encoder
+    check_names(name, None)
+    if not arguments.yes and not _confirm(f"Delete all features of {name} from every device and the cloud?"):
+        print("Nothing was deleted.", file=sys.stderr)
+        return NOT_FOUND
+    dropped = await cache.clear(name, known=not arguments.new)
+    done = f"Cleared {name}. Copies deleted: {dropped}. Devices that are off will delete theirs when they return."
+    print(json.dumps({"encoder": name, "forgotten": dropped}) if arguments.json else done)
+    return DONE
+
+
+def _confirm(question: str) -> bool:
+    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    if sys.stdin is not None and sys.stdin.isatty():
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # asyncio's handler cannot interrupt a read.
+    if sys.stdin is None or not (answer := sys.stdin.readline(80)):
+        print(file=sys.stderr)
+        raise InvalidValue("no confirmation on standard input; pass --yes to skip the question")
+    return answer.strip().lower() in ("y", "yes")
 
 
 async def status(cache: Client, arguments: argparse.Namespace) -> int:

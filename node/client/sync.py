@@ -210,10 +210,13 @@ class SyncClient:
         durable: bool = False,
         exact: bool = False,
         note: Mapping[str, object] | None = None,
+        fill: bool = False,
     ) -> int:
         """See `Client.put`."""
         put = self._here().put
-        return self._wait(put(digest, array, encoder=encoder, version=version, durable=durable, exact=exact, note=note))
+        return self._wait(
+            put(digest, array, encoder=encoder, version=version, durable=durable, exact=exact, note=note, fill=fill)
+        )
 
     def link(
         self,
@@ -282,6 +285,10 @@ class SyncClient:
     ) -> dict[str, Any]:
         """See `Client.invalidation`."""
         return self._wait(self._here().invalidation(encoder, version, now=now, known=known))
+
+    def clear(self, encoder: str, *, known: bool = False) -> int:
+        """See `Client.clear`."""
+        return self._wait(self._here().clear(encoder, known=known))
 
     def cluster(self) -> dict[str, Any]:
         """See `Client.cluster`."""

@@ -50,6 +50,7 @@ _SAFETENSORS_TYPES = {FloatType.FLOAT32: "F32", FloatType.FLOAT16: "F16", FloatT
 UNBOUND = "application/vnd.edgecache.features"
 UNBOUND_KEY = FeatureKey(bytes(DIGEST_BYTES), EncoderIdentity.declared("unbound", "0"))
 # For what others may find as a similar picture; of a name, the request has only the digest.
+FILL_HEADER = "EdgeCache-Fill"  # Not a query parameter, because older nodes refuse those that they do not know.
 UNBOUND_OPEN_KEY = OpenKey(UNBOUND_KEY.digest, UNBOUND_KEY.encoder)
 
 

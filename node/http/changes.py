@@ -13,11 +13,11 @@ from aiohttp import hdrs, web
 from ...command_line import nearest
 from ...protocol import links
 from ...protocol.errors import InvalidValue
-from ...protocol.keys import FeatureKey, format_digest, parse_digest
+from ...protocol.keys import FeatureKey, check_names, format_digest, parse_digest
 from ...protocol.names import is_name
 from ..lookup.found import Unanswered
 from ..validity.versions import SeveralEncoders, UnknownEncoder
-from .answers import key_headers
+from .answers import FILL_HEADER, key_headers
 from .bodies import content_type, expected, read_json, uploaded
 from .features import Digests
 from .problems import Problem
@@ -34,6 +34,7 @@ class Invalidation(msgspec.Struct, forbid_unknown_fields=True):
 
     Without a version, the present one is meant. A number as version means its digits, as in a query. `now`: make the
     version current even if no node runs it. `known`: refuse a name that nobody knows and that is like a known one.
+    `clear`: delete the features of all versions of the encoder instead.
     """
 
     encoder: str | None = None
@@ -41,6 +42,7 @@ class Invalidation(msgspec.Struct, forbid_unknown_fields=True):
     digests: Digests | None = None
     now: bool = False
     known: bool = False
+    clear: bool = False
 
 
 class ChangesApi:
@@ -61,9 +63,11 @@ class ChangesApi:
     async def put(self, request: web.Request) -> web.StreamResponse:
         """PUT /v1/features/DIGEST: store features made elsewhere, or a link to those of an earlier image."""
         digest, ask = digest_in(request), Ask.of(request, PUT_PARAMETERS)
+        is_named = is_name(request.match_info["digest"])
+        is_fill = request.headers.get(FILL_HEADER) == "true" and not is_named
         if ask.reused_from is not None or ask.reuse is not None:
-            return await self._put_link(digest, ask)
-        ask = replace(ask, is_named=is_name(request.match_info["digest"]))
+            return await self._put_link(digest, ask, is_fill)
+        ask = replace(ask, is_named=is_named)
         async with deadline(ask), self._features.bodies.read(request) as body:
             started = time.perf_counter()
             await self._features.meaning.own_or_none()  # otherwise its name and version would count as a user's encoder
@@ -77,8 +81,9 @@ class ChangesApi:
                 await self._node.ask_who_runs()
                 payload = await uploaded(content_type(request), body, digest, ask, versions)
             del body  # otherwise large features would be in memory twice
-            await self._node.introduce(payload.key.encoder, payload.dim)
-            stored = await self._node.lookup.put(payload, stream=stream_of(request, ask))
+            warning = await self._node.introduce(payload.key.encoder, payload.dim)
+            stored = await self._node.lookup.put(payload, stream=stream_of(request, ask), is_fill=is_fill)
+            payload = stored.payload
             versions.saw(payload)  # in case the encoder was forgotten a moment ago
             if stored.copies == 0:
                 raise Problem(507, f"no node has room for these {payload.nbytes} bytes")
@@ -103,19 +108,23 @@ class ChangesApi:
             "codec": payload.codec.label,
             "fidelity": payload.fidelity,
             "copies": stored.copies,
+            **({"warning": warning} if warning else {}),
         }
         return web.json_response(body_of_answer, status=201, headers=headers)
 
-    async def _put_link(self, digest: bytes, ask: Ask) -> web.StreamResponse:
+    async def _put_link(self, digest: bytes, ask: Ask, is_fill: bool) -> web.StreamResponse:
         if ask.reused_from is None or ask.reuse is None:
             raise InvalidValue("a link: expected reused_from=DIGEST and reuse=COSINE, both")
         if ask.namespace is not None:
             raise InvalidValue("a link within a namespace is not allowed: it would reveal which images are alike")
         async with deadline(ask):
             encoder = await self._features.meaning.encoder(ask)
-            payload = links.link(FeatureKey(digest, encoder), ask.reused_from, ask.reuse)
+            target_stamp = await self._node.lookup.current_stamp(FeatureKey(ask.reused_from, encoder))
+            payload = links.link(FeatureKey(digest, encoder), ask.reused_from, ask.reuse, target_stamp)
             await self._node.introduce(payload.key.encoder, payload.dim)
-            stored = await self._node.lookup.put(payload)
+            stored = await self._node.lookup.put(payload, is_fill=is_fill)
+            if ask.durable:
+                await self._features.make_durable(stored.payload)
         made = {"digest": format_digest(digest), "reused_from": format_digest(ask.reused_from), "copies": stored.copies}
         return web.json_response(made, status=201, headers=key_headers(digest, encoder))
 
@@ -126,11 +135,12 @@ class ChangesApi:
             names, meant = [ask.kept_as(digest)], Meant([])
             if ask.encoder is not None or ask.version is not None:
                 meant = await self._features.meaning.of(ask)
-                names = [FeatureKey(names[0], encoder).packed for encoder in meant.encoders]
-            # None: an absent member may have some, and will forget them when it returns.
-            if await self._node.lookup.forget(names, self._asker(request)) == 0:
+                names = [names[0] + each.digest for encoder in meant.encoders for each in links.with_derived(encoder)]
+            dropped = await self._node.lookup.forget(names, self._asker(request))
+            is_saved = not ask.durable or await self._node.lookup.flush()
+            if dropped == 0:  # None means that an absent member may have some, and will drop them when it returns.
                 raise meant.trouble or Problem(404, f"nobody held features of {named_in(request, digest)}")
-            if ask.durable and not await self._node.lookup.flush():
+            if not is_saved:
                 raise Problem(507, "durable: forgotten, but this node's disk could not record it")
         return web.Response(status=204)
 
@@ -139,6 +149,8 @@ class ChangesApi:
         ask = Ask.of(request)
         async with deadline(ask):
             what = await read_json(request, Invalidation)
+            if what.clear:
+                return await self._clear(request, ask, what)
             if what.digests is not None and what.encoder is None and what.version is None:
                 names = [ask.kept_as(parse_digest(digest)) for digest in what.digests]
                 forgotten = await self._node.lookup.forget(names, self._asker(request)) or 0
@@ -160,6 +172,18 @@ class ChangesApi:
             unheard = f"version {version} of {what.encoder} is current, but this node knows no encoder of that name"
             more = {"detail": unheard + near}
         return web.json_response({"encoder": what.encoder, "version": version, "forgotten": done.forgotten, **more})
+
+    async def _clear(self, request: web.Request, ask: Ask, what: Invalidation) -> web.StreamResponse:
+        if what.encoder is None or what.version is not None or what.digests is not None:
+            raise InvalidValue('body: expected {"encoder": NAME, "clear": true}; a clear covers all versions')
+        if ask.namespace is not None:
+            raise InvalidValue("clear cannot be limited to a namespace; omit the namespace to clear all of them")
+        check_names(what.encoder, None)
+        await self._features.meaning.own_or_none()
+        if what.known and not self._node.versions.has_name(what.encoder):
+            await self._refuse_misspelt(what.encoder)
+        dropped = await self._node.clear(what.encoder, by=self._asker(request))
+        return web.json_response({"encoder": what.encoder, "forgotten": dropped})
 
     async def _refuse_misspelt(self, name: str) -> None:
         """UnknownEncoder if no node and no cloud knows `name`, but another one that the user may have meant."""

@@ -34,10 +34,10 @@ class NodeFace(Protocol):
     async def ask_who_runs(self) -> None:
         """Ask members which encoders they run, and of which they have features, since a name may fit several."""
 
-    async def introduce(self, encoder: EncoderIdentity, dim: int = 0) -> None:
+    async def introduce(self, encoder: EncoderIdentity, dim: int = 0) -> str | None:
         """Announce to every member the `encoder` of features that a user stores, with `dim` numbers a token.
 
-        AnotherLength when a node has features of it with another length.
+        Returns a warning if its other features have a different width, or raises AnotherLength with `--strict-width`.
         """
 
     async def invalidate(self, name: str, version: str, *, at_once: bool, by: str) -> Invalidated:
@@ -45,6 +45,9 @@ class NodeFace(Protocol):
 
         `by` is what the log calls the user.
         """
+
+    async def clear(self, name: str, *, by: str) -> int:
+        """Delete all features of the encoder `name` everywhere, and return the number of copies dropped."""
 
     def is_serving(self) -> tuple[bool, Mapping[str, str]]:
         """Whether clients should send requests to this node, and the state of each part by name, for `/readyz`."""

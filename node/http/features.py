@@ -255,6 +255,8 @@ class FeaturesApi:
         if (earlier := links.earlier_of(link.payload, promise)) is None:
             return None, {}
         found = await look(FeatureKey(earlier, key.encoder), min_fidelity=ask.min_fidelity)
+        if found is not None and not links.is_intact(link.payload, found.payload):
+            return None, {}
         return found, {"EdgeCache-Reused-From": format_digest(earlier)}
 
     async def _many(

@@ -121,7 +121,7 @@ def document() -> _Json:
             ),
             "/v1/invalidations": {
                 "post": _operation(
-                    "invalidate", "Make a version current, so that features of others are dropped; or forget images",
+                    "invalidate", "Make a version current, clear an encoder, or forget images",
                     _json("How many entries were dropped", _FORGOTTEN),
                     (404, 413, 415, 504),
                     body={"application/json": {"schema": {"$ref": "#/components/schemas/Invalidation"}}},
@@ -202,6 +202,12 @@ _TOKEN: _Json = {
 
 _PARAMETERS: _Json = {
     "digest": {"name": "digest", "in": "path", "required": True, "schema": _ASKED},
+    "fill": {
+        "name": "EdgeCache-Fill",
+        "in": "header",
+        "description": "The digest and the encoder determine these features, so only the replicas need to be contacted",
+        "schema": {"type": "boolean"},
+    },
     "prefer": {
         "name": "Prefer",
         "in": "header",
@@ -352,6 +358,7 @@ _SCHEMAS: _Json = {
                     "version": {**_VERSION, "type": ["string", "integer"]},
                     "now": {"type": "boolean", "description": "Even if no node runs that version yet"},
                     "known": {"type": "boolean", "description": "Refuse a name that is unknown but like a known one"},
+                    "clear": {"type": "boolean", "description": "Delete the features of all versions instead"},
                 },
                 "required": ["encoder"],
                 "additionalProperties": False,
@@ -369,6 +376,7 @@ _SCHEMAS: _Json = {
             "codec": {"enum": ["int8", "float16", "bfloat16", "float32"]},
             "fidelity": {"type": "number"},
             "copies": {"type": "integer"},
+            "warning": {"type": "string"},
         },
     },
     "Similar": {
@@ -478,6 +486,7 @@ def _operation(name: str, summary: str, answers: _Json, problems: tuple[int, ...
             for parameter in (
                 *(("namespace",) if name != "findSimilar" else ()),
                 *(("prefer",) if name in _READS else ()),
+                *(("fill",) if name == "putFeatures" else ()),
                 *_QUERIES.get(name, WRITE_PARAMETERS if name in _WRITES else PARAMETERS),
             )
         ],

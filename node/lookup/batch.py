@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from .found import FoundFeatures, Reach, Unanswered, patiently
+from .found import FoundFeatures, Overwritten, Reach, Unanswered, patiently
 from .search import CLOUD_TIMEOUT_S, FETCH_TIMEOUT_S
 
 if TYPE_CHECKING:
@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from ..peers.streams import Streams
     from ..plumbing.stats import Stats
     from ..store.tiers import Tiers
-    from .here import Here, Keeping
+    from ..validity.write_order import WriteOrder
+    from .here import Here
+    from .keeping import Keeping
     from .search_many import SearchMany
 
 # A request begins no further reads after so long: a hung disk would take this long for each.
@@ -52,6 +54,7 @@ class Batch:
         store: Tiers,
         search: SearchMany,
         keeping: Keeping,
+        order: WriteOrder,
         streams: Streams,
         doubt: Callable[[], Unanswered | None],
         now: Callable[[], float],
@@ -61,6 +64,7 @@ class Batch:
         self._store = store
         self._search = search
         self._keeping = keeping
+        self._order = order
         self._streams = streams
         self._doubt = doubt
         self._now = now
@@ -111,6 +115,7 @@ class Batch:
     ) -> dict[FeatureKey, FoundFeatures]:
         """Look everywhere once, on other nodes no longer than `until`. SomeUnanswered."""
         found = {key: here for key in keys if (here := self._here.in_memory(key, min_fidelity)) is not None}
+        stamps = {key: self._order.stamp_of(key) for key in keys if key not in found}
         on_disk = partial(self._here.on_disk, min_fidelity=min_fidelity, facts=facts)
         is_read = await self._read_together(keys, found, on_disk, DISK_TIMEOUT_S)
         missing = [key for key in keys if key not in found]
@@ -128,6 +133,7 @@ class Batch:
             in_cloud = partial(self._here.in_cloud, min_fidelity=min_fidelity, facts=facts)
             await self._read_together(keys, found, in_cloud, CLOUD_TIMEOUT_S)
             doubts = {key: doubts[key] or self._here.cloud_doubt(key) for key in missing}
+        doubts |= {key: Overwritten() for key in missing if self._order.stamp_of(key) != stamps[key]}
         unanswered = {key: doubt for key, doubt in doubts.items() if doubt is not None and key not in found}
         if unanswered:
             raise SomeUnanswered(next(iter(unanswered.values())), found, list(unanswered))

@@ -89,6 +89,13 @@ class Unanswered(EdgeCacheError):
         self.is_lasting = is_lasting
 
 
+class Overwritten(Unanswered):
+    """A write arrived during the lookup, so finding nothing does not prove a miss."""
+
+    def __init__(self) -> None:
+        super().__init__("the key was written during the lookup")
+
+
 def silent(names: Sequence[str]) -> Unanswered:
     """The error for nodes that do not answer, by their names."""
     shown = ", ".join(names[:NAMED_MAX]) + (f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else "")

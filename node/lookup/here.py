@@ -1,32 +1,24 @@
-"""What this node holds itself: `Here` finds features in its tiers, and `Keeping` decides which to keep there."""
+"""Looks up features in this node's own tiers."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
 from ...protocol.features import Source
-from ...protocol.keys import PACKED_KEY_BYTES
-from ..eviction.policy import NO_FACTS, Facts
-from ..validity.removals import Tombstones, removal_line
+from ..eviction.policy import Facts
 from .found import FoundFeatures, Unanswered
 from .search import CLOUD_TIMEOUT_S
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
-    from ..peers.leases import LeaseDesk
-    from ..placement.copies import Copies
     from ..store.tiers import Tiers
-    from ..validity.admission import Validity
 
 
 # How long an image that this node cannot encode waits after a start for this node's disk, which may have its features.
 OPENING_S = 5.0
-
-_log = logging.getLogger(__name__)
 
 
 class Here:
@@ -93,72 +85,3 @@ class Here:
         if payload is None or payload.fidelity < min_fidelity:
             return None
         return FoundFeatures(payload, source, self._name)
-
-
-class Keeping:
-    """Puts payloads into this node's store, and drops those that a user forgets.
-
-    While features are on their way, a user may forget them or make another encoder version current. So the node keeps a
-    payload only if nobody has forgotten it since its making began, and if it may still be answered
-    (`validity/admission.py`).
-    """
-
-    def __init__(
-        self, store: Tiers, validity: Validity, desk: LeaseDesk, copies: Copies, now: Callable[[], float]
-    ) -> None:
-        """`desk` wakes the peers that wait for kept features; `copies` passes on those that peers leave here."""
-        self._store = store
-        self._validity = validity
-        self._desk = desk
-        self._copies = copies
-        self._now = now
-        self._tombstones = Tombstones()
-
-    def keep(
-        self,
-        payload: Payload,
-        began: float,
-        *,
-        is_new: bool = False,
-        cost_s: float | None = None,
-        facts: Facts = NO_FACTS,
-    ) -> bool:
-        """Keep `payload`, whose making or fetching `began` then; False when it may not be kept, or does not fit.
-
-        `is_new`: nobody had it before. `cost_s`: how long it took to make or fetch, if known.
-        """
-        validity = self._validity
-        if self._tombstones.forbids(payload.key, began) or not validity.versions.is_current(payload.key.encoder):
-            return False
-        validity.removals.saw(payload)
-        if cost_s is not None:
-            facts = facts._replace(cost_ms=1000 * cost_s)
-        is_kept = validity.is_sound(payload) and self._store.put(payload, is_new=is_new, facts=facts)
-        if is_kept:
-            self._desk.made(payload.key.packed)
-        return is_kept
-
-    def accept(self, payload: Payload, age_s: float) -> bool:
-        """Keep a peer's copy, whose making began `age_s` ago; False as for `keep`."""
-        is_kept = self.keep(payload, self._now() - age_s)
-        if is_kept:
-            self._copies.took_in(payload)
-        return is_kept
-
-    def forget(self, names: Iterable[bytes]) -> int:
-        """Drop keys (64 bytes) and images (32 bytes) here, and refuse their features that are still on the way.
-
-        Returns how many entries went.
-        """
-        gone = 0
-        for name in names:
-            self._tombstones.add(name, self._now())
-            gone += self._store.remove(name) if len(name) == PACKED_KEY_BYTES else self._store.remove_image(name)
-        return gone
-
-    def remove_for_peer(self, names: Sequence[bytes], stamp: int, by: str = "") -> tuple[int, int]:
-        """Drop `names` for good, for another member's user; how many entries went, and the removal's stamp now."""
-        if not self._validity.removals.are_known(names, stamp):
-            _log.info("%s", removal_line(names, by))
-        stamp = self._validity.removals.take_over(names, stamp, self._now(), by)
-        return self.forget(names), stamp

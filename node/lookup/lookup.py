@@ -15,7 +15,7 @@ A step that fails leads to the next one. With an image, steps 4 and 6 may take o
 an answer from every node that may have them, so steps 3 and 4 are repeated while one of them is silent
 (`found.py`).
 
-`batch.py` answers for many images at once, and `storing.py` puts and forgets features.
+`batch.py` answers for many images at once, and `coordinator.py` puts and forgets features.
 """
 
 from __future__ import annotations
@@ -37,20 +37,20 @@ from ..eviction.policy import NO_FACTS, Facts
 from ..peers.streams import Streams
 from ..plumbing.tasks import aside
 from .batch import Batch
+from .coordinator import Coordinator, Persistence
 from .everywhere import similar_everywhere
-from .found import NAMED_MAX, RETRY_S, Asker, FoundFeatures, Reach, Unanswered, patiently
+from .found import NAMED_MAX, RETRY_S, Asker, FoundFeatures, Overwritten, Reach, Unanswered, patiently
 from .here import Here
 from .search import Question, Search
 from .search_many import SearchMany
 from .similar import Likeness, Similar
 from .stand_ins import StandIns
-from .storing import Storing
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from ...protocol.keys import FeatureKey
-    from ...protocol.payload import Payload
+    from ...protocol.payload import Label, Payload
     from ..peers.leases import LeaseDesk
     from ..peers.peers import Neighbourhood
     from ..placement.copies import Copies
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from ..store.tiers import Tiers
     from ..validity.admission import Validity
     from .delegation import Delegation
-    from .here import Keeping
+    from .keeping import Keeping
 
 # The encoder counts as idle when no request has needed it for so long.
 IDLE_S = 2.0
@@ -66,6 +66,7 @@ IDLE_S = 2.0
 # takes nearly as long as answering it, and a program that asks thousands of times a second finds all in memory anyway.
 LEARN_S = 0.05
 LEARNT_MAX = 64
+LOOKS_MAX = 8  # Immediate attempts to find a key that keeps being overwritten.
 THIS_DEVICE = "127.0.0.1"
 """The stream of all programs on the node's own device that ask its memory."""
 
@@ -98,6 +99,7 @@ class Lookup:
         streams: Streams,
         keeping: Keeping,
         validity: Validity,
+        persistence: Persistence,
         encoder: Encoder | None,
         delegation: Delegation | None = None,
         now: Callable[[], float],
@@ -122,7 +124,7 @@ class Lookup:
         self._keeping = keeping
         self._validity = validity
         self._versions = validity.versions
-        self._removals = validity.removals
+        self._order = validity.order
         self.doubt = doubt
         self._here = Here(store, name)
         self.likeness = Likeness(store)
@@ -147,25 +149,27 @@ class Lookup:
             store=store,
             search=SearchMany(neighbourhood, wants=validity.may_answer, now=now),
             keeping=keeping,
+            order=validity.order,
             streams=self._streams,
             doubt=doubt,
             now=now,
             stats=stats,
         )
-        storing = Storing(
+        self._coordinator = coordinator = Coordinator(
             store=store,
             neighbourhood=neighbourhood,
             copies=copies,
             keeping=keeping,
             validity=validity,
+            persistence=persistence,
             streams=self._streams,
             doubt=doubt,
             now=now,
             stats=stats,
         )
         self.get_many = batch.get
-        self.put, self.forget = storing.put, storing.forget
-        self.make_durable, self.flush = storing.make_durable, storing.flush
+        self.put, self.forget = coordinator.put, coordinator.forget
+        self.make_durable, self.flush = coordinator.make_durable, coordinator.flush
 
     # -- get ----------------------------------------------------------------------------------------------------
 
@@ -210,19 +214,24 @@ class Lookup:
         asker: Asker,
     ) -> FoundFeatures | None:
         """Look in memory, and then everywhere, together with equal requests."""
-        if (found := self._here.in_memory(key, min_fidelity)) is not None:
-            return found
-        flight = (key.packed, image is not None, reach, min_fidelity, may_stand_in)
-        if (task := self._flights.get(flight)) is not None:
-            self._stats.coalesced += 1
-        else:
-            self._image_at = self._now() if image is not None else self._image_at
-            facts = self._streams.facts(stream)
-            task = asyncio.ensure_future(self._find(key, image, reach, min_fidelity, may_stand_in, facts, asker))
-            self._flights[flight] = task
-            task.add_done_callback(lambda done: self._landed(flight, done))
-        # Shielded: when one caller gives up, the others and the cache still get the answer.
-        return await asyncio.shield(task)
+        for _ in range(LOOKS_MAX):
+            if (found := self._here.in_memory(key, min_fidelity)) is not None:
+                return found
+            stamp = self._order.stamp_of(key)  # A request must not join a lookup that began before the last write.
+            flight = (key.packed, stamp, image is not None, reach, min_fidelity, may_stand_in)
+            if (task := self._flights.get(flight)) is not None:
+                self._stats.coalesced += 1
+            else:
+                self._image_at = self._now() if image is not None else self._image_at
+                facts = self._streams.facts(stream)
+                task = asyncio.ensure_future(self._find(key, image, reach, min_fidelity, may_stand_in, facts, asker))
+                self._flights[flight] = task
+                task.add_done_callback(partial(self._landed, flight))
+            # Shielded: when one caller gives up, the others and the cache still get the answer.
+            found = await asyncio.shield(task)
+            if found is not None or self._order.stamp_of(key) == stamp:
+                return found
+        raise Overwritten
 
     def at_once(self, key: bytes, min_fidelity: float = -1.0, stream: str | None = None) -> Payload | None:
         """The payload of the packed `key` if memory has it; otherwise None, and no counter changes."""
@@ -288,7 +297,7 @@ class Lookup:
         facts: Facts = NO_FACTS,
         asker: Asker = Asker.USER,
     ) -> FoundFeatures | None:
-        started = self._now()
+        started, label = self._now(), self._keeping.label_for_fill(key)
         if (found := await self._here.on_disk(key, min_fidelity, facts)) is not None:
             return found
         if self._converts and (waiting := self._stand_ins.renewals.pop(key)) is not None:
@@ -303,7 +312,7 @@ class Lookup:
             if may_stand_in and (old := await self._stand_in(key, min_fidelity)) is not None:
                 self._stand_ins.renewals.add(key, image)
                 return old
-            encode = partial(self._encode, key, image, min_fidelity, question, asker)
+            encode = partial(self._encode, key, image, min_fidelity, question, asker, label)
             if sooner is None:
                 return await encode()
             return await sooner.encode_soonest(
@@ -388,10 +397,10 @@ class Lookup:
         return self._encoding or int(self._encoder.is_finishing)
 
     async def _encode(
-        self, key: FeatureKey, image: bytes, min_fidelity: float, question: Question, asker: Asker
+        self, key: FeatureKey, image: bytes, min_fidelity: float, question: Question, asker: Asker, label: Label
     ) -> FoundFeatures:
         assert self._encoder is not None
-        began, knows = self._now(), self._removals.known(key)
+        began = self._now()
         ahead = self.ahead
         is_users = asker is Asker.USER
         self._count_encoding(1, is_users)
@@ -407,7 +416,7 @@ class Lookup:
             self._costs.encoded(took_s, ahead)
         self._stats.encodes += 1
         usual = payloads.FIDELITY_OF_VECTOR if len(array) == 1 else payloads.FIDELITY_USUAL
-        payload = self._pack(array, key, min_fidelity=max(min_fidelity, usual)).knowing(knows)
+        payload = self._pack(array, key, min_fidelity=max(min_fidelity, usual)).labelled(label)
         self._keeping.keep(payload, question.started, is_new=True, cost_s=took_s, facts=question.facts)
         question.made()
         if question.reach is not Reach.LOCAL:
@@ -485,6 +494,8 @@ class Lookup:
                 doubt = unanswered
         if reach is Reach.ANY:
             is_there = await self._store.is_in_cloud(packed)
+            if is_there and self._validity.may_reject_cloud(key):
+                is_there = True if await self._store.get_from_cloud(packed) is not None else None
             if is_there:
                 return Source.CLOUD, self._name
             doubt = doubt or (self._here.cloud_doubt(key) if is_there is None else None)
@@ -501,6 +512,13 @@ class Lookup:
             return await self.likeness.to(payload.key.packed, mean, count, patience_s)
         return await similar_everywhere(self.likeness, self._neighbourhood, payload, count, patience_s)
 
+    async def current_stamp(self, key: FeatureKey) -> int:
+        """Return the stamp of the current value of `key`, or the stamp that a fill would get."""
+        if key.packed not in self._store and not self._order.stamp_of(key):
+            with contextlib.suppress(Unanswered):  # The value may have outlived its tombstone.
+                await self._find(key, None, Reach.ANY, -1.0, may_stand_in=False)
+        return self._keeping.label_for_fill(key).stamp
+
     def peek(self, key: FeatureKey) -> FoundFeatures | None:
         """The features of `key` if this node has them in memory; counts neither as a request nor as a use."""
         payload = self._store.peek(key.packed)
@@ -511,6 +529,7 @@ class Lookup:
         if self._learning is not None:
             self._learning.cancel()
         await self.likeness.close()
+        await self._coordinator.close()
         await self._copies.close()
         if self._delegation is not None:
             await self._delegation.close()

@@ -14,7 +14,7 @@ from .search import CLOUD_TIMEOUT_S, FETCH_TIMEOUT_S
 if TYPE_CHECKING:
     from ..peers.peers import Neighbourhood
     from ..store.tiers import Tiers
-    from .here import Keeping
+    from .keeping import Keeping
 
 # At a time: half of the disk's parallel reads, so that requests find room.
 FETCHES_MAX = 2

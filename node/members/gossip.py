@@ -1,4 +1,4 @@
-"""Exchanges knowledge between nodes: members, encoders, current versions and removals. Pure.
+"""Exchanges knowledge between nodes: members, encoders and current versions. Pure.
 
 News travels as rumors with the probes (`rumors.py`). Every probe and answer also carries a digest of all that its
 sender knows. If two digests differ for longer than rumors take, the two nodes exchange everything. This replaces
@@ -17,8 +17,7 @@ from ...protocol import datagrams, messages
 from ...protocol.datagrams import Alive, Exists, Gone, NowCurrent, Removed, Rumor, Said, Suspected
 from ...protocol.errors import InvalidValue, RemoteProtocolError
 from ...protocol.frames import HEAD_BYTES_MAX
-from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES, UNNAMED, EncoderIdentity
-from ...protocol.messages import RemovedPart, RemovedSums
+from ...protocol.keys import UNNAMED, EncoderIdentity
 from ..discovery.sightings import Sighting
 from ..validity.lengths import RUN_WEIGHT
 from ..validity.versions import Current
@@ -28,8 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from ...protocol.frames import Buffer
-    from ..validity.removals import Removals
     from ..validity.versions import Versions
+    from ..validity.write_order import WriteOrder
     from .membership import Member, Membership
     from .ring import NodeId
     from .rumors import Rumors
@@ -39,6 +38,8 @@ _LIST_HEADER_BYTES = 5  # MessagePack's for the longest list
 HEARD_MAX = 512
 # Rumors reach all of 200 nodes in 2 s: a difference that lasts longer means that one was missed.
 SETTLED_S = 3.0
+# Under a steady stream of writes the digest never settles, so a node also exchanges this often while digests differ.
+UNSETTLED_S = 15.0
 
 
 @dataclass(slots=True)
@@ -50,25 +51,21 @@ class Heard:
     """Names of encoders with a new current version."""
     coming: list[str] = field(default_factory=list)
     """Names of encoders with a new coming version."""
-    removed: list[bytes] = field(default_factory=list)
-    """Keys and images that users have removed."""
-    news: list[bytes] = field(default_factory=list)
-    """Of these, those for the log: the others only have a later stamp."""
+    removed: list[tuple[bytes, int]] = field(default_factory=list)
+    """Tombstones from older releases, which spread them as rumors."""
     to_call: list[Sighting] = field(default_factory=list)
     """Addresses where another node may have this node's id."""
     is_all: bool = False
     """Whether the message contained all that a member knows."""
-    has_missed: bool = False
-    """Whether removals have expired of which this node never heard."""
 
 
 class Gossip:
     """Makes and takes in the messages by which one node exchanges knowledge."""
 
-    def __init__(self, membership: Membership, versions: Versions, removals: Removals, rumors: Rumors) -> None:
+    def __init__(self, membership: Membership, versions: Versions, order: WriteOrder, rumors: Rumors) -> None:
         self._membership = membership
         self._versions = versions
-        self._removals = removals
+        self._order = order
         self._rumors = rumors
         self._announced: dict[bytes, messages.Encoder] = {}
         self._sent_until = 0
@@ -76,6 +73,7 @@ class Gossip:
         self._sum = b""
         self._digest = b""
         self._changed_at = 0.0
+        self._exchanged_at = 0.0
         self._exchanged: dict[NodeId, tuple[bytes, bytes]] = {}
         self._heard: dict[int, None] = {}
         self._forgotten = 0
@@ -84,7 +82,7 @@ class Gossip:
 
     def digest(self) -> bytes:
         """16 bytes that differ between nodes with different knowledge."""
-        seen = self._membership.sum, self._versions.changes, self._removals.sum, self._removals.forgotten
+        seen = self._membership.sum, self._versions.changes, self._order.tombstones.checksum, self._order.horizon
         if seen != self._summed:
             first = self._membership.digest()
             if coming := self._versions.coming():  # not in the second half, which old nodes compare without it
@@ -102,8 +100,6 @@ class Gossip:
 
     def beside(self, said: Said, to: NodeId | None, news: datagrams.ListNews | None = None) -> list[bytes]:
         """The rumors to send with `said` and `news`; a suspicion against the receiver itself goes first."""
-        if self._removals.has_news:
-            self._announce_removed()
         first = self._membership.doubts(to) if to is not None else None
         if first is None and not len(self._rumors):
             return []
@@ -165,11 +161,6 @@ class Gossip:
         now = self._versions.current()[name]
         self._rumors.add(f"current {name}", datagrams.encode_rumor(NowCurrent(name, now.version, now.counter, now.by)))
 
-    def _announce_removed(self) -> None:
-        for removal, age_s in self._removals.take_news():
-            said = Removed(removal.name, removal.stamp, age_s, removal.by)
-            self._rumors.add(f"removed {removal.name.hex()}", datagrams.encode_rumor(said))
-
     # -- in -----------------------------------------------------------------------------------------------------
 
     def hear_encoded(self, now: float, encoded: Sequence[Buffer]) -> Heard | None:
@@ -213,7 +204,7 @@ class Gossip:
                 case NowCurrent():
                     self._hear_current(rumor.encoder, Current(rumor.counter, rumor.version, rumor.by), heard)
                 case Removed():
-                    self._hear_removed(now, rumor.name, rumor.stamp, rumor.age_s, heard, rumor.by)
+                    heard.removed.append((rumor.name, rumor.stamp))
         return heard
 
     def merge(self, now: float, state: messages.State) -> Heard:
@@ -260,57 +251,6 @@ class Gossip:
         except InvalidValue as error:
             raise RemoteProtocolError(f"state: {error}") from None
 
-    def _hear_removed(self, now: float, name: bytes, stamp: int, age_s: float, heard: Heard, by: str = "") -> None:
-        if len(name) not in (PACKED_KEY_BYTES, DIGEST_BYTES):
-            raise RemoteProtocolError(f"removal of {len(name)} bytes: {PACKED_KEY_BYTES} or {DIGEST_BYTES} expected")
-        before = self._removals.asked_by(name)
-        try:
-            is_news = self._removals.hear(name, stamp, age_s, now, by)
-        except InvalidValue as error:
-            raise RemoteProtocolError(f"state: {error}") from None
-        if is_news:
-            heard.removed.append(name)
-            if before is None or by not in ("", before):
-                heard.news.append(name)
-
-    # -- removals, in parts, since there may be many --------------------------------------------------------------
-
-    def heard_digest(self, theirs: bytes) -> None:
-        """Compare a member's digest: if at most the half about members differs, both nodes know the same removals."""
-        if theirs[8:] == self.digest()[8:]:
-            self._removals.agree()
-
-    def removed_sums(self) -> RemovedSums:
-        """Checksums of the removals, which two nodes compare first."""
-        return RemovedSums(self._removals.sums(), self._removals.forgotten)
-
-    def hear_sums(self, theirs: RemovedSums) -> Heard:
-        """Take over which removals have expired for a peer; call this before taking in its removals."""
-        return Heard(has_missed=self._removals.compare(theirs.forgotten))
-
-    def removed_parts(self, theirs: RemovedSums) -> list[int]:
-        """The parts to exchange with the node that sent `theirs`."""
-        return self._removals.differing(theirs.sums)
-
-    def removed_part(self, now: float, number: int) -> RemovedPart:
-        """The removals of part `number`, or the latest if they are too many for a message."""
-        removals = self._removals.part(number, messages.KEYS_MAX)
-        return RemovedPart(
-            number,
-            [removal.name for removal in removals],
-            [removal.stamp for removal in removals],
-            [max(0, round(now - removal.since)) for removal in removals],
-        )
-
-    def merge_removed(self, now: float, part: RemovedPart) -> Heard:
-        """Take in a part of a peer's removals; RemoteProtocolError for one that no correct peer sends."""
-        if not len(part.names) == len(part.stamps) == len(part.ages) <= messages.KEYS_MAX:
-            raise RemoteProtocolError(f"{len(part.names)} removals at once, at most {messages.KEYS_MAX}, each with all")
-        heard = Heard()
-        for name, stamp, age_s in zip(part.names, part.stamps, part.ages, strict=True):
-            self._hear_removed(now, name, stamp, age_s, heard)
-        return heard
-
     # -- when to exchange everything ----------------------------------------------------------------------------
 
     def is_worth_an_exchange(self, now: float, node: NodeId, theirs: bytes) -> bool:
@@ -318,7 +258,15 @@ class Gossip:
         mine = self.digest()
         if mine != self._digest:
             self._digest, self._changed_at = mine, now
-        return now - self._changed_at >= SETTLED_S and self._exchanged.get(node) != (mine, theirs)
+        is_busy = self._order.recorded > 0 and now - self._exchanged_at >= UNSETTLED_S
+        if self._exchanged.get(node) == (mine, theirs) or not (is_busy or now - self._changed_at >= SETTLED_S):
+            return False
+        self._exchanged_at = now
+        return True
+
+    def may_differ_in_writes(self, theirs: bytes) -> bool:
+        """Return whether the half of a peer's digest that covers tombstones differs from this node's."""
+        return theirs != b"" and theirs[8:] != self.digest()[8:]
 
     def exchanged(self, node: NodeId, theirs: bytes) -> None:
         """Note the exchange with `node`, so that a difference that remains does not cause another."""

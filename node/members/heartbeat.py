@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from .membership import Member, Membership
     from .ring import NodeId
     from .rumors import Rumors
+    from .write_sync import WriteSync
 
 # Rumors do not wait for a probe: while there are any, they go to a few random members (memberlist's numbers).
 NEWS_S = 0.2
@@ -50,6 +51,7 @@ class Heartbeat:
         membership: Membership,
         contact: Contact,
         gossip: Gossip,
+        sync: WriteSync,
         following: Following,
         rumors: Rumors,
         links: Links,
@@ -64,6 +66,7 @@ class Heartbeat:
         self._membership = membership
         self._contact = contact
         self._gossip = gossip
+        self._sync = sync
         self._following = following
         self._rumors = rumors
         self._links = links
@@ -184,8 +187,6 @@ class Heartbeat:
             _log.debug("a datagram from %s:%d: %s", *address, error)
             return
         self._contact.heard(now)
-        if isinstance(said, _WITH_NEWS):
-            self._gossip.heard_digest(said.digest)
         is_probe = isinstance(said, Probe)
         used_bytes = self._store.used_bytes if is_probe else 0
         self._do(self._prober.received(now, address, said, self._gossip.digest(), used_bytes))
@@ -249,7 +250,8 @@ class Heartbeat:
         elif digest is not None:
             self._contact.heard(now)
         if isinstance(digest, bytes):
-            self._gossip.heard_digest(digest)
+            if self._gossip.may_differ_in_writes(digest):
+                self._sync.mark_differing(call.node)
             self._following.called(call.node)
             self._do(self._prober.answered(now, call.number, self._gossip.digest()))
         elif digest is False:
@@ -259,6 +261,8 @@ class Heartbeat:
         self._schedule()
 
     def _compare(self, compare: Compare) -> None:
+        if self._gossip.may_differ_in_writes(compare.their_digest):
+            self._sync.mark_differing(compare.node)
         is_differing = compare.their_digest != b""
         now = self._loop.time()
         if is_differing and not self._gossip.is_worth_an_exchange(now, compare.node, compare.their_digest):
@@ -278,7 +282,7 @@ class Heartbeat:
 
     async def exchange(self, link: Link) -> bool:
         """Exchange all knowledge with the other side; False when it did not answer everything."""
-        if not await self._exchange_removals(link):  # first: after the full state, a node may answer from its disk
+        if not await self._sync.pull(link):  # first: after the full state, a node may answer from its disk
             return False
         state = await link.ask(messages.GetState(), EXCHANGE_TIMEOUT_S)
         if state is None or not isinstance(state.answer, messages.State):
@@ -290,19 +294,3 @@ class Heartbeat:
             return False
         said = understandable(self._gossip.state(state.answer), link.hello)
         return await link.ask(said, EXCHANGE_TIMEOUT_S) is not None
-
-    async def _exchange_removals(self, link: Link) -> bool:
-        theirs = await link.ask(self._gossip.removed_sums(), EXCHANGE_TIMEOUT_S)
-        if theirs is None or not isinstance(theirs.answer, messages.RemovedSums):
-            return False
-        self._on_heard(self._gossip.hear_sums(theirs.answer))
-        for number in self._gossip.removed_parts(theirs.answer):
-            part = await link.ask(self._gossip.removed_part(self._loop.time(), number), EXCHANGE_TIMEOUT_S)
-            if part is None or not isinstance(part.answer, messages.RemovedPart):
-                return False
-            try:
-                self._on_heard(self._gossip.merge_removed(self._loop.time(), part.answer))
-            except RemoteProtocolError as error:
-                self._links.offended(link, error)
-                return False
-        return True

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Protocol
 from ...protocol import messages
 from ..discovery.sightings import Sighting
 from ..network.link import shown
-from ..validity.removals import removal_line
 from .contact import Contact
 from .directory import Directory, Following
 from .gossip import Gossip
@@ -25,13 +24,15 @@ from .links import Links
 from .meeting import Meeting
 from .membership import Membership, State
 from .rumors import Rumors
+from .write_sync import WriteSync
 
 if TYPE_CHECKING:
     from ..discovery.interfaces import OwnAddresses
     from ..network.link import Address, Link, Network, PeerProtocol
     from ..plumbing.stats import Stats
     from ..store.tiers import Tiers
-    from ..validity.admission import Sweep, Validity
+    from ..validity.admission import Validity
+    from ..validity.sweep import Sweep
     from .gossip import Heard
     from .introduction import Introduction
     from .membership import Member
@@ -53,9 +54,6 @@ class RosterListener(Protocol):
 
     def probe_answered(self, node: NodeId, round_trip_s: float) -> None:
         """`node` answered a small question after `round_trip_s`."""
-
-    def removals_were_missed(self) -> None:
-        """This node was away during removals that no member remembers any more."""
 
     def has_caught_up(self) -> None:
         """This node has taken in all that a member knows."""
@@ -87,15 +85,15 @@ class Roster:
         """Set when another live node has this node's id and was started earlier."""
         self._introduction = introduction
         self._network = network
-        self._versions, self._removals = validity.versions, validity.removals
-        self._caught_up = 0  # removals from before this node met a member, for one line in the log
+        self._versions = validity.versions
+        self._has_state = False
         self._sweep = sweep
         self._listener = listener
         self._is_cloud = is_cloud
         self._lan: tuple[str, ...] = ()
         rumors = Rumors()
         self.membership = Membership(me, boot, rumors, tells_loopback=tells_loopback)
-        self.gossip = Gossip(self.membership, validity.versions, validity.removals, rumors)
+        self.gossip = Gossip(self.membership, validity.versions, validity.order, rumors)
         self.links = Links(
             introduction=introduction,
             network=network,
@@ -105,6 +103,9 @@ class Roster:
             on_lost=self._lost,
             on_twin=self._met_twin,
             receive_into=store.memory.arriving,
+        )
+        self.sync = WriteSync(
+            self.links, self.membership, validity=validity, sweep=sweep, store=store, on_synced=self._check_caught_up
         )
         self._meeting = Meeting(
             self.membership, self.links, random.Random(f"{seed}:{me}:links"), on_met=self._met_stranger
@@ -120,6 +121,7 @@ class Roster:
             membership=self.membership,
             contact=self.contact,
             gossip=self.gossip,
+            sync=self.sync,
             following=self.following,
             rumors=rumors,
             links=self.links,
@@ -169,6 +171,7 @@ class Roster:
     async def close(self) -> None:
         """End all datagrams and connections."""
         self._heartbeat.close()
+        await self.sync.close()
         await self.following.close()
         await self._meeting.close()
         await self.links.close()
@@ -219,18 +222,9 @@ class Roster:
         """A peer has sent all that it knows."""
         self._heard(self.gossip.merge(asyncio.get_running_loop().time(), state))
 
-    def heard_removed(self, said: messages.RemovedSums | messages.RemovedPart) -> None:
-        """A peer has sent the checksums of its removals, or a part of them."""
-        if isinstance(said, messages.RemovedSums):
-            self._heard(self.gossip.hear_sums(said))
-        else:
-            self._heard(self.gossip.merge_removed(asyncio.get_running_loop().time(), said))
-
     def _heard(self, heard: Heard) -> None:
         for sighting in heard.to_call:
             self.sighted(sighting)
-        if heard.has_missed:
-            self._listener.removals_were_missed()
         if heard.outdated:
             gone = self._sweep.outdated()
             for name in heard.outdated:
@@ -241,25 +235,27 @@ class Roster:
             coming = self._versions.coming()[name]
             version = f"{name}@{coming.version}"
             _log.info("%s will be current when a node runs it, requested by %s", version, coming.by)
-        if heard.news:
-            if by := self._removals.asked_by(heard.news[0]):
-                _log.info("%s", removal_line(heard.news, by))
-            else:
-                self._caught_up += len(heard.news)
-        self._sweep.removed(heard.removed)
         self._changed(heard.changed)
-        if heard.changed or heard.outdated or heard.removed:
+        if heard.changed or heard.outdated:
             self.spread()
+        if heard.removed:
+            self.sync.merge(heard.removed)
         if heard.is_all:
-            if self._caught_up:
-                _log.info("removed the features of %d image(s), as other members had before", self._caught_up)
-                self._caught_up = 0
+            self._has_state = True
+            self._check_caught_up()
+
+    def _check_caught_up(self) -> None:
+        if self.sync.dropped:
+            _log.info("dropped %d features that were deleted or replaced through other members", self.sync.dropped)
+            self.sync.dropped = 0
+        if self._has_state and self.sync.has_synced:
             self._listener.has_caught_up()
 
     def _changed(self, members: list[Member]) -> None:
         """React to members that joined, left, died or returned."""
         for member in members:
             if member.state is State.ALIVE:
+                self.sync.mark_responsive(member.id)
                 self._listener.member_is_there(member)
             else:
                 self._listener.member_is_away(member)

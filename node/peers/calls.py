@@ -37,7 +37,9 @@ if TYPE_CHECKING:
     from ..network.link import Link
     from ..network.partials import Partials
     from ..plumbing.stats import Stats
+    from ..validity.write_order import Write
     from .streams import Streams
+    from .writes import WriteSender
 
 # Extra time for an owner to answer that the features did not come.
 AWAIT_SPARE_S = 0.1
@@ -52,18 +54,16 @@ class PeerCalls:
         self,
         roster: Roster,
         stats: Stats,
-        on_removed: Callable[[Sequence[bytes], int], None],
+        sender: WriteSender,
         partials: Partials,
         streams: Streams,
         held: Callable[[bytes], Payload | None],
     ) -> None:
-        """`on_removed` gets the keys of a removal and its new stamp, when a member has replaced this node's stamp.
-
-        `held` reads a payload from this node's memory, without counting a use.
-        """
+        """`held` reads a payload from this node's memory, without counting a use."""
         self._streams = streams
         self._held = held
-        self._on_removed = on_removed
+        self._sender = sender
+        self._trusts = roster.sync.trusts
         self._partials = partials
         self._links = roster.links
         self._membership = roster.membership
@@ -136,13 +136,13 @@ class PeerCalls:
     ) -> Reply | None:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        link = self._links.link(node) or await self._links.to(node, timeout_s)
+        link = await self._trusted_link(node, timeout_s)
         on_broken = partial(self._keep_begun, key)
         base = self._base(link, request) if link is not None and may_differ else None
         if base is not None:
             request = msgspec.structs.replace(request, like=messages.Like(base.key.packed, delta.same(base)))
         answered = await link.ask(request, timeout_s, on_broken=on_broken) if link is not None else None
-        if link is None or answered is None:
+        if link is None or answered is None or not self._trusts(node):
             return None
         match answered.answer:
             case messages.Found(start):
@@ -173,6 +173,12 @@ class PeerCalls:
                 return Reply(None, Busy(expected_ms / 1000))
             case _:
                 return None
+
+    async def _trusted_link(self, node: NodeId, timeout_s: float) -> Link | None:
+        """Return a connection for reading from `node`, or None while it may hold unrecognizable deleted data."""
+        if not self._trusts(node):
+            return None
+        return self._links.link(node) or await self._links.to(node, timeout_s)
 
     def _base(self, link: Link, request: messages.Get | messages.Claim | messages.Await) -> Payload | None:
         """A payload here that may resemble the requested one, if its difference would arrive sooner than the whole."""
@@ -231,13 +237,13 @@ class PeerCalls:
         deadline = loop.time() + timeout_s
         found: dict[bytes, Payload | None] = {}
         wanted = list(keys)
-        link = self._links.link(node) or await self._links.to(node, timeout_s)
+        link = await self._trusted_link(node, timeout_s)
         while wanted and link is not None:
             batch, wanted = wanted[: messages.KEYS_MAX], wanted[messages.KEYS_MAX :]
             left_s = deadline - loop.time()
             on_broken = partial(self._rescue, link, batch, found)
             answered = await link.ask(messages.BatchGet(batch, _ms(left_s)), left_s, on_broken=on_broken)
-            if answered is None or not isinstance(answered.answer, messages.Batch):
+            if answered is None or not isinstance(answered.answer, messages.Batch) or not self._trusts(node):
                 return found or None
             sizes = answered.answer.sizes
             if len(sizes) != len(batch) or sum(size for size in sizes if size > 0) != len(answered.blob):
@@ -293,7 +299,7 @@ class PeerCalls:
     async def has(self, node: NodeId, keys: Sequence[bytes], timeout_s: float) -> set[bytes] | None:
         """Which of `keys` the node has; None unless it has answered for all of them."""
         held: set[bytes] = set()
-        link = self._links.link(node) or await self._links.to(node, timeout_s)
+        link = await self._trusted_link(node, timeout_s)
         for at in range(0, len(keys), messages.KEYS_MAX):
             batch = list(keys[at : at + messages.KEYS_MAX])
             request = messages.Has(batch, _ms(timeout_s))
@@ -307,39 +313,27 @@ class PeerCalls:
                     self._directory.correct(node, key)
         return held
 
-    async def put(self, node: NodeId, given: Payload, age_s: float, timeout_s: float) -> bool | None:
-        """Store a payload on `node`; whether it kept it, or None when it did not answer."""
+    async def put(
+        self, node: NodeId, given: Payload, age_s: float, timeout_s: float, previous: int | None = None
+    ) -> messages.Applied | None:
+        """Send a payload, as in `messages.Put`. The response's stamp is 0 unless the node recorded a tombstone."""
         link = self._links.link(node) or await self._links.to(node, timeout_s)
         sent = readable(given, link.hello) if link is not None else None
         if link is None or sent is None or sent.nbytes > link.hello.capacity_bytes:
-            return None if link is None else False
-        request = messages.Put(round(age_s * 1000))
+            return None if link is None else messages.Applied(0, 0)
+        request = messages.Put(round(age_s * 1000), previous)
         if sent.nbytes > LARGE_BYTES:
             timeout_s += sent.nbytes / LARGE_BYTES_PER_S
         answered = await link.ask(request, timeout_s, (sent.data,), sent.nbytes)
-        if answered is None or not isinstance(answered.answer, messages.Done):
+        if answered is None or not isinstance(answer := answered.answer, messages.Done | messages.Applied):
             return None
-        if not answered.answer.count:
-            return False
-        self._stats.bytes_out += sent.nbytes
-        return True
+        is_stored = answer.count > 0
+        self._stats.bytes_out += sent.nbytes * is_stored
+        return messages.Applied(int(is_stored), answer.stamp if isinstance(answer, messages.Applied) else 0)
 
-    async def forget(
-        self, node: NodeId, names: Sequence[bytes], timeout_s: float, stamp: int = 0, by: str = ""
-    ) -> int | None:
-        """Drop keys and images on `node`; how many entries went, or None when it did not answer."""
-        link = self._links.link(node) or await self._links.to(node, timeout_s)
-        gone = 0
-        for at in range(0, len(names), messages.KEYS_MAX):
-            batch = list(names[at : at + messages.KEYS_MAX])
-            request = messages.Remove(batch, stamp, by) if stamp else messages.Forget(batch)
-            answered = await link.ask(request, timeout_s) if link is not None else None
-            if answered is None or not isinstance(answered.answer, messages.Done | messages.AllRemoved):
-                return None
-            gone += answered.answer.count
-            if isinstance(answered.answer, messages.AllRemoved) and answered.answer.stamp > stamp:
-                self._on_removed(batch, answered.answer.stamp)
-        return gone
+    async def apply(self, node: NodeId, write: Write) -> messages.Applied | None:
+        """Send the tombstones of a write."""
+        return await self._sender.send(node, write)
 
     async def how_soon(self, node: NodeId, encoder: bytes, timeout_s: float) -> Offer | None:
         """How soon `node` could encode an image with the encoder of that digest."""
@@ -367,7 +361,7 @@ class PeerCalls:
         self, node: NodeId, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float
     ) -> messages.Alike | None:
         """The images on `node` that are most like that of `key`, whose tokens have this `mean`."""
-        link = self._links.link(node) or await self._links.to(node, timeout_s)
+        link = await self._trusted_link(node, timeout_s)
         if link is None or not link.hello.abilities & messages.ALIKE:
             return None
         data = mean.astype("<f4", copy=False).tobytes()
@@ -393,7 +387,7 @@ class PeerCalls:
         is_leased: bool = False,
     ) -> Made | ImageError | EncoderUnavailable | None:
         """The features of `image`, which has that `digest`, to keep under `key`; or why `node` made none."""
-        link = self._links.link(node) or await self._links.to(node, timeout_s)
+        link = await self._trusted_link(node, timeout_s)
         if link is None or not link.hello.abilities & messages.IMAGES:
             return None
         request = messages.Encode(key, digest, _ms(timeout_s), min_fidelity, is_leased)

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from ...protocol.errors import EncoderUnavailable, ImageError
     from ...protocol.payload import Payload
     from ..members.ring import NodeId, RingHistory
+    from ..validity.write_order import Write
     from .cost import Costs
     from .leases import Busy, Grant
     from .offers import Offer
@@ -105,16 +106,13 @@ class Peers(Protocol):
     async def has(self, node: NodeId, keys: Sequence[bytes], timeout_s: float) -> set[bytes] | None:
         """Which of `keys` the node has; None unless it has answered for all of them."""
 
-    async def put(self, node: NodeId, payload: Payload, age_s: float, timeout_s: float) -> bool | None:
-        """Store a payload whose making began `age_s` ago; whether the node kept it."""
+    async def put(
+        self, node: NodeId, payload: Payload, age_s: float, timeout_s: float, previous: int | None = None
+    ) -> messages.Applied | None:
+        """Send a payload, as in `messages.Put`. The response's stamp is 0 unless the node recorded a tombstone."""
 
-    async def forget(
-        self, node: NodeId, names: Sequence[bytes], timeout_s: float, stamp: int = 0, by: str = ""
-    ) -> int | None:
-        """Drop keys (64 bytes) and images (32 bytes: every key of it); how many entries went.
-
-        With a removal's `stamp`, they are dropped for good, and the node's log names the user `by`.
-        """
+    async def apply(self, node: NodeId, write: Write) -> messages.Applied | None:
+        """Send the tombstones of a write."""
 
     async def how_soon(self, node: NodeId, encoder: bytes, timeout_s: float) -> Offer | None:
         """How soon the node could encode an image with the encoder of that digest."""
@@ -243,13 +241,14 @@ class Neighbourhood:
 
     async def put(self, node: NodeId, payload: Payload, age_s: float, timeout_s: float) -> bool:
         """Store `payload` on `node`; whether it kept it."""
-        return bool(await self._watched(node, self.peers.put(node, payload, age_s, timeout_s), _unknown))
+        response = await self.replicate(node, payload, age_s, timeout_s)
+        return response is not None and response.count > 0
 
-    async def forget(
-        self, node: NodeId, names: Sequence[bytes], timeout_s: float, stamp: int = 0, by: str = ""
-    ) -> int | None:
-        """Have `node` drop keys and images; how many entries went, or None if it does not answer."""
-        return await self._watched(node, self.peers.forget(node, names, timeout_s, stamp, by), _unknown)
+    async def replicate(
+        self, node: NodeId, payload: Payload, age_s: float, timeout_s: float, previous: int | None = None
+    ) -> messages.Applied | None:
+        """Like `put`, but return the node's response."""
+        return await self._watched(node, self.peers.put(node, payload, age_s, timeout_s, previous), _unknown)
 
     async def _watched(
         self,

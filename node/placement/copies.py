@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
-from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from ..plumbing.tasks import Tasks
 
 if TYPE_CHECKING:
+    from ...protocol.messages import Applied
     from ...protocol.payload import Payload
     from ..members.ring import NodeId
     from ..peers.peers import Neighbourhood
@@ -22,8 +22,6 @@ BEHIND_MAX = 64
 OWED_MAX = 1024  # beyond, the oldest is forgotten, and its key has one copy too few
 TRIES_MAX = 8
 
-NOBODY: Mapping[NodeId, Awaitable[object]] = MappingProxyType({})
-
 
 class Copies:
     """Copies payloads to other nodes."""
@@ -33,31 +31,31 @@ class Copies:
         """The copies that their holders could not take yet."""
         self._neighbourhood = neighbourhood
         self._now = now
-        self._behind: Tasks[int] = Tasks()
+        self._behind: Tasks[dict[NodeId, Applied]] = Tasks()
 
-    async def leave(
-        self, payload: Payload, started: float, forgetting: Mapping[NodeId, Awaitable[object]] = NOBODY
-    ) -> int:
-        """Copy `payload`, whose making began at `started`, to as many nodes as the ring wants; how many took it.
+    async def leave(self, payload: Payload, started: float, previous: int | None = None) -> dict[NodeId, Applied]:
+        """Copy `payload` to as many nodes as the ring requires, and return the responses by node.
 
-        `forgetting`: nodes that are dropping an older copy, each with what to await before it gets the new one.
+        Args:
+            started: When its encode started.
+            previous: For a put, the coordinator's previous stamp. The replicas then record the put's tombstone.
         """
         ring, me = self._neighbourhood.rings.ring(), self._neighbourhood.me
         wanted = ring.copies - (me in ring.holders(payload.key.packed))
         walk = ring.walk(payload.key.packed)  # lazy: usually only the first few nodes are needed
         candidates = (node for node in walk if node != me and self._neighbourhood.may_ask(node))
         took: list[NodeId] = []
+        responses: dict[NodeId, Applied] = {}
         while len(took) < wanted and (batch := list(islice(candidates, wanted - len(took)))):
-            puts = [self._put(node, payload, started, forgetting.get(node)) for node in batch]
-            took += [node for node, was_kept in zip(batch, await asyncio.gather(*puts), strict=True) if was_kept]
+            age_s = self._now() - started
+            puts = [self._neighbourhood.replicate(node, payload, age_s, PUT_TIMEOUT_S, previous) for node in batch]
+            results = zip(batch, await asyncio.gather(*puts), strict=True)
+            responses |= {node: response for node, response in results if response is not None}
+            took = [node for node, response in responses.items() if response.count]
+            if any(response.stamp > payload.knows for response in responses.values()):
+                break  # The payload has been superseded, so other nodes would refuse it too.
         self._owe(payload.key.packed, took)
-        return len(took)
-
-    async def _put(self, node: NodeId, payload: Payload, started: float, forgetting: Awaitable[object] | None) -> bool:
-        if forgetting is not None:  # the node refuses features made before it forgot the key, so date these later
-            await forgetting
-            started = self._now()
-        return await self._neighbourhood.put(node, payload, self._now() - started, PUT_TIMEOUT_S)
+        return responses
 
     def took_in(self, payload: Payload) -> None:
         """A peer has copied `payload` here: note the holders that may still lack it.

@@ -32,8 +32,8 @@ async def hand_over(store: Tiers, ring: Ring, peers: Peers, deadline: float, now
             payload = await store.read(key) if peers.is_healthy(node) else None
             if (left_s := deadline - now()) <= 0:
                 return
-            if payload is not None and await peers.put(node, payload, 0.0, min(PUT_TIMEOUT_S, left_s)):
-                accepted += 1
+            if payload is not None and (response := await peers.put(node, payload, 0.0, min(PUT_TIMEOUT_S, left_s))):
+                accepted += response.count
 
     async def put_all(copies: Iterable[tuple[NodeId, bytes]]) -> None:
         waiting = iter(copies)

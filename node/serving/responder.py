@@ -22,16 +22,18 @@ from ...protocol.readers import readable, understandable
 from ...protocol.refusals import refusal
 from ..peers.leases import Busy, Grant
 from ..store.tiers import DISK_TIMEOUT_S
+from ..validity.write_order import Write
 from .answer import Answer, batch
 from .delegated import is_new
 
 if TYPE_CHECKING:
     from ...protocol.messages import Hello, Message
     from ...protocol.payload import Payload
-    from ..lookup.here import Keeping
+    from ..lookup.keeping import Keeping
     from ..lookup.similar import Likeness
     from ..members.gossip import Gossip
     from ..members.journal import Journal
+    from ..members.write_sync import WriteSync
     from ..peers.leases import LeaseDesk
     from ..plumbing.stats import Stats
     from ..store.tiers import Tiers
@@ -66,7 +68,7 @@ class Responder:
         stats: Stats,
         now: Callable[[], float],
         heard_state: Callable[[messages.State], None],
-        heard_removed: Callable[[messages.RemovedSums | messages.RemovedPart], None],
+        sync: WriteSync,
         activity: Callable[[], messages.Activity],
         likeness: Likeness,
         delegated: DelegatedImages | None = None,
@@ -83,7 +85,7 @@ class Responder:
         self._now = now
         self._heard_state = heard_state
         self._is_cloud = is_cloud
-        self._heard_removed = heard_removed
+        self._sync = sync
         self._activity = activity
         self._likeness = likeness
         self.delegated = delegated
@@ -114,14 +116,20 @@ class Responder:
                     return self._once_open(request.left_ms, lambda: self._held(keys, encoders))
                 return self._held(keys, encoders)
             case messages.Put():
-                return self._put(request, blob)
+                return self._put(peer, request, blob)
             case messages.Forget():
                 return self._forget(request)
             case messages.Remove():
                 names = _checked(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES})
-                return Answer(
-                    messages.AllRemoved(*self._keeping.remove_for_peer(names, request.stamp, request.by or peer.name))
-                )
+                return Answer(self._keeping.apply_legacy_delete(names, request.stamp, request.by or peer.name))
+            case messages.Apply():
+                names = _checked(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES})
+                applied = self._keeping.apply(Write(names, request.stamp, request.previous, request.deleted_by))
+                self._sync.mark_received(peer.id, request.stamp)
+                return Answer(applied)
+            case messages.GetTombstones():
+                page, rows = self._sync.respond(peer.id, request)
+                return Answer(page, (rows,), len(rows))
             case messages.Ping():
                 return Answer(messages.Ack(self._gossip.digest(), self._store.used_bytes))
             case messages.GetState():
@@ -129,13 +137,8 @@ class Responder:
             case messages.State():
                 self._heard_state(request)
                 return Answer(messages.Done(1))
-            case messages.RemovedSums():
-                self._heard_removed(request)
-                return Answer(self._gossip.removed_sums())
-            case messages.RemovedPart():
-                mine = self._gossip.removed_part(self._now(), request.part)
-                self._heard_removed(request)
-                return Answer(mine)
+            case messages.RemovedSums() | messages.RemovedPart():
+                return Answer(self._sync.respond_to_legacy(request))
             case messages.GetKeys():
                 listed, coded = self._journal.answer(request.has)
                 return Answer(listed, (coded,), len(coded))
@@ -303,16 +306,16 @@ class Responder:
                 self._versions.forget(encoder)
         return Answer(messages.Done(gone))
 
-    def _put(self, request: messages.Put, blob: memoryview) -> Answer | Coroutine[Any, Any, Answer]:
+    def _put(self, peer: Hello, request: messages.Put, blob: memoryview) -> Answer | Coroutine[Any, Any, Answer]:
         if len(blob) > LARGE_BYTES:
-            return self._put_large(request, blob)
-        return self._kept(self._parsed(blob), request.age_ms / 1000)
+            return self._put_large(peer, request, blob)
+        return self._kept(peer, request, self._parsed(blob), request.age_ms / 1000)
 
-    async def _put_large(self, request: messages.Put, blob: memoryview) -> Answer:
+    async def _put_large(self, peer: Hello, request: messages.Put, blob: memoryview) -> Answer:
         """Check a large payload on a thread: peers would take a node that is silent for so long for dead."""
         came_at = self._now()
         given = await asyncio.to_thread(self._parsed, blob)
-        return self._kept(given, request.age_ms / 1000 + self._now() - came_at)
+        return self._kept(peer, request, given, request.age_ms / 1000 + self._now() - came_at)
 
     def _parsed(self, blob: memoryview) -> Payload:
         try:
@@ -321,12 +324,18 @@ class Responder:
             self._stats.rejected_payloads += 1
             raise
 
-    def _kept(self, given: Payload, age_s: float) -> Answer:
+    def _kept(self, peer: Hello, request: messages.Put, given: Payload, age_s: float) -> Answer:
         self._stats.bytes_in += given.nbytes
-        kept = self._keeping.accept(given, age_s=max(0.0, age_s))
-        if kept:
+        response: messages.Applied | messages.Done = messages.Done(0)
+        is_ordered = bool(peer.abilities & messages.ORDERED) and not self._is_cloud
+        if is_ordered and request.previous is not None and given.knows:
+            response = self._keeping.apply_put(given, request.previous)
+            self._sync.mark_received(peer.id, given.knows)
+        elif not is_ordered or self._sync.trusts(peer.id):
+            response = messages.Done(int(self._keeping.accept(given, max(0.0, age_s), may_be_put=not is_ordered)))
+        if response.count:
             self._versions.saw(given)
-        return Answer(messages.Done(int(kept)))
+        return Answer(response)
 
 
 def _checked(names: Sequence[bytes], lengths: Collection[int] = (PACKED_KEY_BYTES,)) -> Sequence[bytes]:

@@ -58,6 +58,8 @@ class LowerTier(Generic[_TierT]):
     def __init__(self, tier: _TierT, is_wanted: Callable[[Payload], bool]) -> None:
         self.tier = tier
         self.counters = TierCounters()
+        self.on_unwanted: Callable[[Payload], object] = lambda payload: tier.remove(payload.key.packed)
+        """Called with each payload that was read but may not be served."""
         self._is_wanted = is_wanted
         self._places = asyncio.Semaphore(READS_MAX)
         self._reads: dict[bytes, asyncio.Task[Payload | None]] = {}
@@ -75,7 +77,9 @@ class LowerTier(Generic[_TierT]):
         if not done:
             self.counters.late += 1
             return None
-        return None if task.cancelled() else task.result()
+        payload = None if task.cancelled() else task.result()
+        # A write may have arrived between the end of the read and this task's wakeup.
+        return payload if payload is not None and self._is_wanted(payload) else None
 
     async def _read(self, key: bytes, promote: Promote) -> Payload | None:
         me = asyncio.current_task()
@@ -100,7 +104,7 @@ class LowerTier(Generic[_TierT]):
                 del self._reads[key]
         if not self._is_wanted(payload):
             counters.misses += 1
-            self.tier.remove(key)
+            self.on_unwanted(payload)
             return None
         counters.hits += 1
         counters.bytes_out += payload.nbytes
@@ -116,10 +120,10 @@ class LowerTier(Generic[_TierT]):
         return len(self._tasks)
 
     def forget_reads(self, name: bytes) -> None:
-        """Let reads of `name`, a key or an image, answer nothing: their result is out of date."""
+        """Let reads of `name`, a key, an image or b"" for all, answer nothing: their result is out of date."""
         if name in self._reads:
             del self._reads[name]
-        elif len(name) == DIGEST_BYTES:
+        elif len(name) <= DIGEST_BYTES:
             for key in [key for key in self._reads if key.startswith(name)]:
                 del self._reads[key]
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
     from ...protocol.payload import Label
+    from .cloud.queue import Write
 
 Bytes = bytes | bytearray | memoryview
 
@@ -69,6 +70,27 @@ class Tier(Protocol):
 class Cloud(Tier, Protocol):
     """A tier that devices share: a put or removal by one node counts for all."""
 
+    on_written: Callable[[Write], None]
+    """Called with each queued change once it is complete."""
+    on_withdrawn: Callable[[bytes], None]
+    """Called with the name passed to `withdraw`."""
+
+    @property
+    def is_available(self) -> bool:
+        """Whether its circuit breaker would let a request through."""
+
+    def is_queued(self, name: bytes) -> bool:
+        """Return whether a change to a key or an image is waiting or in flight."""
+
+    def mark_missing(self, key: bytes) -> None:
+        """Treat `key` as absent for a while, because its object may not be served."""
+
+    async def get(self, key: bytes, *, is_fresh: bool = False) -> Bytes | None:
+        """Like `Tier.get`. `is_fresh` bypasses the negative cache."""
+
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> None:
+        """Delete an encoder's objects whose labels match. Raises OSError."""
+
     def use_names_of(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
         """Use the encoders that `known` returns if the cloud does not permit this node to list its own."""
 
@@ -89,7 +111,7 @@ class Cloud(Tier, Protocol):
     async def has(self, key: bytes) -> bool:
         """Whether it has `key`; OSError if it cannot say now."""
 
-    async def encoders(self) -> list[EncoderIdentity]:
+    async def encoders(self, *, is_fresh: bool = False) -> list[EncoderIdentity]:
         """The encoders of its features, as far as it can list them; the list may be a moment old. OSError."""
 
     async def has_encoder(self, encoder: bytes) -> bool:
@@ -98,7 +120,7 @@ class Cloud(Tier, Protocol):
     def withdraw(self, name: bytes) -> None:
         """Cancel waiting writes of `name`, a key or an image: another node removes what is in the cloud."""
 
-    async def remove_now(self, names: Sequence[bytes], timeout_s: float) -> int:
+    async def remove_now(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
         """Remove keys and images, waiting at most `timeout_s`; the number found by then."""
 
     def remove_encoder(self, encoder: bytes) -> None:

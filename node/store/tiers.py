@@ -26,7 +26,7 @@ from .lower_tier import LowerTier
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
-    from ...protocol.payload import Payload
+    from ...protocol.payload import Label, Payload
     from .memory.memory import MemoryStore
     from .second_use import SecondUse
     from .tier import Cloud, DiskTier, Tier
@@ -87,6 +87,7 @@ class Tiers:
         disk: DiskTier | None = None,
         cloud: Cloud | None = None,
         is_wanted: Callable[[Payload], bool] = lambda payload: True,
+        is_wanted_from_cloud: Callable[[Payload], bool] | None = None,
         hour: Callable[[], int] | None = None,
         second_use: SecondUse | None = None,
     ) -> None:
@@ -96,11 +97,10 @@ class Tiers:
         are used only once from the disk.
         """
         self.memory = memory
-        self._is_wanted = is_wanted
         self._hour = hour
         self._second_use = second_use
         self.disk = LowerTier(disk, is_wanted) if disk is not None else None
-        self.cloud = LowerTier(cloud, is_wanted) if cloud is not None else None
+        self.cloud = LowerTier(cloud, is_wanted_from_cloud or is_wanted) if cloud is not None else None
         self._cloud = cloud
         self._disk_opened = asyncio.Event()
         self._disk_opened.set()
@@ -181,6 +181,12 @@ class Tiers:
         """Whether to wait for `get_from_disk`."""
         return self.disk is not None and self.is_disk_open and key in self.disk.tier
 
+    def label_of(self, key: bytes) -> Label | None:
+        """Return the label of an entry in memory or on disk without any I/O, or None if there is no such entry."""
+        if (held := self.memory.peek(key)) is not None:
+            return held.label
+        return None if self.disk is None else self.disk.tier.label_of(key)
+
     def is_unread(self, key: bytes) -> bool:
         """Whether the disk may have `key`, but has not opened yet or reads too slowly to say."""
         return self.disk is not None and (not self.is_disk_open or self.disk.is_late(key))
@@ -210,7 +216,8 @@ class Tiers:
         """The payload of `key` from disk, promoted to memory; its policy gets the `facts`."""
         if self.disk is None or not self.is_on_disk(key):
             return None
-        return await self.disk.get(key, timeout_s, partial(self._promote_from_disk, facts))
+        read = await self.disk.get(key, timeout_s, partial(self._promote_from_disk, facts))
+        return read or self.memory.peek(key)  # A put cancels the read that it overtakes.
 
     async def get_from_cloud(
         self,
@@ -365,7 +372,7 @@ class Tiers:
             was_here |= self.disk.tier.remove(key)
             if self._on_change is not None:
                 self._on_change(key)
-        self._withdraw(key)
+        self.withdraw(key)
         return was_here
 
     def remove_image(self, digest: bytes) -> int:
@@ -374,23 +381,22 @@ class Tiers:
         if self.disk is not None:
             self.disk.forget_reads(digest)
             self.disk.tier.remove_image(digest)
-        self._withdraw(digest)
+        self.withdraw(digest)
         return gone
 
-    def _withdraw(self, name: bytes) -> None:
+    def withdraw(self, name: bytes) -> None:
+        """Cancel pending cloud reads and uploads of a key or an image."""
         if self.cloud is not None and self._cloud is not None:
             self.cloud.forget_reads(name)
             self._cloud.withdraw(name)
 
-    async def remove_from_cloud(self, names: Sequence[bytes], timeout_s: float) -> int:
-        """Remove keys and images from the cloud, for all nodes; the number found within `timeout_s`."""
-        return await self._cloud.remove_now(names, timeout_s) if self._cloud is not None else 0
+    def cancel_transfers(self) -> None:
+        """Cancel all pending cloud reads and uploads."""
+        self.withdraw(b"")
 
-    def remove_encoders_from_cloud(self, outdated: Iterable[EncoderIdentity]) -> None:
-        """Remove all features of these encoders from the cloud, for all nodes, in the background."""
-        if self._cloud is not None:
-            for identity in outdated:
-                self._cloud.remove_encoder(identity.digest)
+    async def remove_from_cloud(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
+        """Remove keys and images from the cloud, for all nodes; the number found within `timeout_s`."""
+        return await self._cloud.remove_now(names, timeout_s, stamp) if self._cloud is not None else 0
 
     def count_of(self, encoder: bytes) -> int:
         """The number of an encoder's features in memory or on disk, whichever has more, by its identity's digest."""
@@ -402,20 +408,6 @@ class Tiers:
         if self.disk is not None:
             keys.update(dict.fromkeys(self.disk.tier.keys_of_image(digest)))
         return list(keys)
-
-    def remove_unwanted(self, name: bytes) -> list[bytes]:
-        """Forget the unwanted entries of a key or image in memory; the keys on disk that the caller must read.
-
-        A `read` is enough: it removes an unwanted entry.
-        """
-        unread = []
-        for key in self.keys_of_image(name) if len(name) == DIGEST_BYTES else [name]:
-            held = self.memory.peek(key)
-            if held is not None and not self._is_wanted(held):
-                self.remove(key)
-            elif held is None and self.disk is not None and key in self.disk.tier:
-                unread.append(key)
-        return unread
 
     def remove_outdated(self, is_current: Callable[[EncoderIdentity], bool], known: Sequence[EncoderIdentity]) -> int:
         """Forget the entries of outdated encoders; the number of entries removed.

@@ -36,7 +36,7 @@ RIGHTS = {
 }
 _LOST = {
     "write": "nothing is uploaded",
-    "delete": "removed features stay there",
+    "delete": "removed features are overwritten instead",
     "list": "features are kept there and found, except those in packs",
 }
 

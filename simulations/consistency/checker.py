@@ -71,16 +71,19 @@ class Checker:
         self._rng = random.Random(f"{seed}:history")
         self._devices = range(self._rng.randint(3, 5))
         self._overflows = seed % 3 == 2
-        limits = {"queue_max": SMALL_QUEUE} if self._overflows else {}
+        limits = {"queue_max": SMALL_QUEUE, "tombstones_max": SMALL_TABLE} if self._overflows else {}
         memory_bytes = self._rng.choice([30_000, 2_000_000])
         self._fleet = Fleet(
             len(self._devices), seed=seed, has_cloud=bool(seed % 2), memory_bytes=memory_bytes, **limits
         )
         self._cluster = self._fleet.cluster
+        if self._rng.random() < 0.75:  # The order must not depend on correct clocks.
+            self._cluster.clock_errors_s = {device: self._rng.uniform(-1e6, 1e6) for device in self._devices}
         self._histories: defaultdict[int, History] = defaultdict(History)
         self._values = itertools.count(1)
         self._paused: set[int] = set()
         self._separations: dict[frozenset[int], float] = {}  # One side of a fault, and when it is reachable again.
+        self._missed: dict[int, list[int]] = {}
         self._requests: Tasks[None] = Tasks()
         self._events: Counter[str] = Counter()
         self._violations: list[str] = []
@@ -223,6 +226,12 @@ class Checker:
     # Checks after each round
 
     async def _check_settled(self) -> None:
+        for device, node in enumerate(self._cluster.nodes):
+            if self._overflows and (missed := node.order.missed.pack()) != self._missed.get(device, [0]):
+                self._missed[device] = missed
+                self._events["device that distrusted its data"] += 1
+                for write in self._writes():
+                    write.replicas.discard(device)
         current = set(await asyncio.gather(*map(self._check_key, list(self._histories))))
         for name, content in self._fleet.files():
             if replaced := {int(digits) for digits in _VALUE.findall(content)} - current:

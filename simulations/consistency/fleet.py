@@ -14,6 +14,7 @@ from ...node.store.cloud.objects import ObjectsRemote
 from ...node.store.cloud.queue import REMOVALS_MAX, WriteQueue
 from ...node.store.disk.disk import DiskStore
 from ...node.store.disk.threads import NoThreads
+from ...node.validity.write_log import WriteLog
 from ..cluster import Cluster
 from ..machines.bucket import Bucket, BucketClient
 from ..machines.memory_directory import MemoryDirectory
@@ -34,7 +35,9 @@ class Fleet:
         self._queue_max = queue_max
         self._rng = random.Random(f"{seed}:fleet")
         options.setdefault("encoder", lambda index: None)
-        self.cluster = Cluster(size, seed=seed, disk=self._disk, cloud=self._cloud, **options)
+        self.cluster = Cluster(
+            size, seed=seed, disk=self._disk, cloud=self._cloud, write_log=self._write_log, **options
+        )
 
     async def kill(self, index: int, *, is_power_cut: bool = False) -> None:
         """Kill a node. Nothing that it does from now on reaches its disk or the bucket."""
@@ -64,6 +67,10 @@ class Fleet:
         disk = DiskStore(lambda: directory, DISK_BYTES, LRU, threads=NoThreads(), entries_max=10_000, now=now)
         disk.start()
         return disk
+
+    def _write_log(self, index: int) -> WriteLog:
+        directory = self.directories[index, "writes"]
+        return WriteLog(lambda: directory, NoThreads())
 
     def _cloud(self, index: int) -> CloudTier | None:
         if not self._has_cloud:

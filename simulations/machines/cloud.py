@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from ...protocol.payload import Label
 from .disk import Held
 from .links import PACKET_BYTES, Access, Link, Path
 from .modelled import Bodies
@@ -155,7 +156,7 @@ class SiteRemote:
 
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
         """Send the data, unless it is there."""
-        if await self._site.has(key):
+        if not must_replace and await self._site.has(key):
             return False
         await self._site.put(key, data)
         return True
@@ -171,6 +172,10 @@ class SiteRemote:
     async def remove_encoder(self, encoder: bytes) -> int:
         """Forget all objects of an encoder."""
         return self._site.remove_encoder(encoder)
+
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
+        """Remove all objects of a cleared encoder. Expiry is not modelled."""
+        return await self.remove_encoder(encoder) if is_obsolete(Label()) else 0
 
     async def close(self) -> None:
         """Do nothing: callers wait for all requests."""

@@ -33,7 +33,7 @@ def _knows_version(node: Node) -> bool:
 
 
 def _knows_removal(node: Node) -> bool:
-    return node.removals.known(FeatureKey(IMAGE, OLD)) > 0
+    return node.order.stamp_of(FeatureKey(IMAGE, OLD)) > 0
 
 
 def _all(knows: Callable[[Node], bool], cluster: Cluster) -> bool:

@@ -21,7 +21,7 @@ from edgecache.node.eviction.lru import LRU
 from edgecache.node.eviction.policy import EvictionPolicy
 from edgecache.node.http.app import http_app
 from edgecache.node.http.server import http_runner
-from edgecache.node.lookup.here import Keeping
+from edgecache.node.lookup.keeping import Keeping
 from edgecache.node.lookup.lookup import Lookup
 from edgecache.node.members.membership import Membership
 from edgecache.node.members.ring import Ring, RingHistory
@@ -36,8 +36,10 @@ from edgecache.node.store.memory.memory import MemoryStore
 from edgecache.node.store.tiers import Tiers
 from edgecache.node.validity.admission import Validity
 from edgecache.node.validity.conversions import Conversions
-from edgecache.node.validity.removals import Removals
+from edgecache.node.validity.retention import Retention
+from edgecache.node.validity.sweep import Sweep
 from edgecache.node.validity.versions import Invalidated, Versions
+from edgecache.node.validity.write_order import WriteOrder, clear_name
 from edgecache.protocol import messages
 from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.errors import EncoderUnavailable
@@ -96,24 +98,22 @@ class FakePeers:
     async def has(self, node: str, keys: Sequence[bytes], timeout_s: float) -> set[bytes] | None:
         return set(keys) & set(self.held[node]) if node in self.held and node not in self.silent else None
 
-    async def put(self, node: str, payload: Payload, age_s: float, timeout_s: float) -> bool:
+    async def put(self, node, payload, age_s, timeout_s, previous=None):
         self.held[node][payload.key.packed] = payload
-        return True
+        return messages.Applied(1, 0 if previous is None else payload.knows)
 
     async def alike(
         self, node: str, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float
     ) -> messages.Alike | None:
         return None
 
-    async def forget(
-        self, node: str, names: Sequence[bytes], timeout_s: float, stamp: int = 0, by: str = ""
-    ) -> int | None:
+    async def apply(self, node, write):
         if node in self.silent:
             return None
-        gone = [key for key in self.held[node] if key in names or key[:32] in names]
+        gone = [key for key in self.held[node] if key in write.names or key[:32] in write.names]
         for key in gone:
             del self.held[node][key]
-        return len(gone)
+        return messages.Applied(len(gone), write.stamp)
 
 
 class FakeRings(RingHistory):
@@ -233,6 +233,10 @@ class FakeTier:
 
     is_degraded = False
     miss_s = 0.0
+    is_available = False  # Keeps background repair away.
+
+    def mark_missing(self, key):
+        pass
 
     def use_names_of(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
         pass
@@ -255,7 +259,7 @@ class FakeTier:
     def withdraw(self, name: bytes) -> None:
         self.withdrawn.append(name)
 
-    async def remove_now(self, names: Sequence[bytes], timeout_s: float) -> int:
+    async def remove_now(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
         return sum(self.remove(name) if len(name) == 64 else self.remove_image(name) for name in names)
 
     def remove_encoder(self, encoder: bytes) -> None:
@@ -317,7 +321,7 @@ class FakeNode:
             MemoryStore(capacity, LRU() if policy is None else policy), disk=disk, cloud=cloud, hour=lambda: 9
         )
         self.versions = Versions(own, held=self.store.count_of)
-        self.removals = Removals(random.Random(1))
+        self.order = WriteOrder(random.Random(1))
         self.rings = FakeRings(self.id, self.peers)
         self.neighbourhood = Neighbourhood(
             self.id,
@@ -328,9 +332,10 @@ class FakeNode:
             now=time.monotonic,
         )
         self.desk = LeaseDesk(self.neighbourhood, held=self.store.peek, now=time.monotonic)
-        validity = Validity(self.versions, self.removals, Conversions(conversions))
+        self.validity = validity = Validity(self.versions, self.order, Conversions(conversions), Retention())
+        self.sweep = Sweep(validity, self.store)
         self.copies = Copies(self.neighbourhood, time.monotonic)
-        self.keeping = Keeping(self.store, validity, self.desk, self.copies, time.monotonic)
+        self.keeping = Keeping(self.store, validity, self.sweep, self.desk, self.copies, time.monotonic)
         self.streams: list[str] = []
         self.lookup = Lookup(
             name=name,
@@ -341,12 +346,22 @@ class FakeNode:
             streams=Streams(),
             keeping=self.keeping,
             validity=validity,
+            persistence=self,
             encoder=None if own is None else self.encoder,
             delegation=delegation,
             now=time.monotonic,
             stats=self.stats,
             on_asked=lambda stream, key: self.streams.append(stream),
         )
+
+    async def wait_until_writable(self):
+        pass
+
+    async def save_writes(self):
+        return True
+
+    async def clear(self, name, *, by):
+        return await self.lookup.forget([clear_name(name)], by)
 
     async def own_encoder(self) -> EncoderIdentity | None:
         if self.own_error is not None:

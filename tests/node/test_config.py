@@ -270,3 +270,14 @@ def test_maps_from_old_features_are_files(tmp_path: Path) -> None:
 def test_energy_is_three_prices() -> None:
     assert load(["--energy", "0.1,1e-6,2.4"], {}).energy == Prices(0.1, 1e-6, 2.4)
     assert load([], {}).energy == ONLY_TIME
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("7d", 604_800), ("1.5h", 5400), ("2s", 2), ("off", None)])
+def test_max_age_is_a_duration(text, seconds):
+    assert load(["--max-age", text], {}).max_age_s == seconds
+
+
+@pytest.mark.parametrize("text", ["7", "1s", "3651d", "3M", "nan", ""])
+def test_invalid_max_age_is_named_in_the_error(text):
+    with pytest.raises(InvalidValue, match=f"--max-age: '{text}': expected"):
+        load(["--max-age", text], {})

@@ -209,7 +209,7 @@ async def test_an_incomplete_frame_times_out_and_stores_nothing(node: Node, monk
     monkeypatch.setattr(limits, "FRAME_TIMEOUT_S", 0.05)
     put = frame(Put(0), 1, bytes(features(b"another").data))
     assert b"part of a message, and no more of it" in await _attack(node, frame(hello()), put[:-1])
-    opening = struct.pack("<IBBHII", 2 + 9, Put.kind, 0, 2, 1, 500_000) + encode(Put(0)) + bytes(9)
+    opening = struct.pack("<IBBHII", 3 + 9, Put.kind, 0, 3, 1, 500_000) + encode(Put(0)) + bytes(9)
     assert b"part of a message, and no more of it" in await _attack(node, frame(hello()), opening)
     assert len(node.store.memory) == 1
     assert node.stats.protocol_errors == 2

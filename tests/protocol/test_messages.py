@@ -24,13 +24,15 @@ from edgecache.protocol.messages import (
     Ack,
     Activity,
     Alike,
-    AllRemoved,
+    Applied,
+    Apply,
     Await,
     Batch,
     BatchGet,
     Begun,
     Cancel,
     Claim,
+    ClusterTime,
     CurrentVersion,
     Difference,
     Done,
@@ -44,6 +46,7 @@ from edgecache.protocol.messages import (
     GetActivity,
     GetKeys,
     GetState,
+    GetTombstones,
     Granted,
     Has,
     Held,
@@ -62,6 +65,7 @@ from edgecache.protocol.messages import (
     NotEncoded,
     Pace,
     Ping,
+    Progress,
     Put,
     Refused,
     Release,
@@ -70,6 +74,8 @@ from edgecache.protocol.messages import (
     RemovedSums,
     Soon,
     State,
+    Tombstones,
+    WriteSummary,
     decode,
     encode,
 )
@@ -93,7 +99,10 @@ EXAMPLES: list[Message] = [
     Forget([bytes(64), bytes(32)], [bytes(32)]),
     Done(3),
     Remove([bytes(64), bytes(32)], 7),
-    AllRemoved(3, 2**53),
+    Applied(3, 2**53),
+    Apply([bytes(64)], 9, 7, "127.0.0.1 at n0"),
+    GetTombstones(WriteSummary(Progress([0, 7], [0, 9], [0], [0]), 2**64 - 1, None, 7), 0, False),
+    Tombstones(WriteSummary(Progress([0], [0], [0, 7], [0, 7]), None, ClusterTime(1.8e9, 0.0), None), 4095),
     Claim(bytes(64), 60, 6, Begun(1, bytes(16)), Like(bytes(64), bytes(16))),
     Granted(120),
     Leased(45),
@@ -143,7 +152,7 @@ def test_every_message_has_an_example_and_its_own_number() -> None:
 def test_a_message_is_a_request_or_an_answer_or_neither() -> None:
     assert {State.kind, RemovedSums.kind, RemovedPart.kind} == REQUESTS & ANSWERS  # sent unasked, or answered in kind
     assert set(MESSAGES) - REQUESTS - ANSWERS == {Hello.kind, Cancel.kind, Pace.kind}
-    with_blob = (Found, Difference, Batch, Put, Keys, Encode, Encoded, FindAlike)
+    with_blob = (Found, Difference, Batch, Put, Keys, Encode, Encoded, FindAlike, Tombstones)
     assert {message.kind for message in with_blob} == WITH_BLOB
 
 

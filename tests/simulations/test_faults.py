@@ -43,7 +43,7 @@ def test_a_holder_killed_while_it_sends_causes_no_error(seed: int) -> None:
             assert found is not None
             assert found.source is Source.PEER
             assert found.node != f"n{first}"
-            assert found.payload.data == given.data
+            assert found.payload.knowing(0).data == given.data
 
     story()
 

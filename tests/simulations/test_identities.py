@@ -33,7 +33,7 @@ def lengths(cluster: Cluster) -> set[int]:
 
 @in_virtual_time
 async def test_the_first_length_of_a_users_features_holds_on_all_nodes() -> None:
-    async with Cluster(5) as cluster:
+    async with Cluster(5, strict_width=True) as cluster:
         await put(cluster.nodes[0], b"first", 512)
         for node in cluster.nodes:
             with pytest.raises(AnotherLength, match="512"):
@@ -75,7 +75,7 @@ async def test_halves_that_settled_different_lengths_agree_when_they_meet_again(
 
 @in_virtual_time
 async def test_a_removed_encoders_name_takes_another_length_at_once() -> None:
-    async with Cluster(5) as cluster:
+    async with Cluster(5, strict_width=True) as cluster:
         key = await put(cluster.nodes[0], b"first", 512)
         await cluster.nodes[1].lookup.forget([key.digest])
         await put(cluster.nodes[2], b"second", 768)
@@ -86,7 +86,7 @@ async def test_a_removed_encoders_name_takes_another_length_at_once() -> None:
 
 @in_virtual_time
 async def test_a_node_that_is_cut_off_settles_no_other_length() -> None:
-    async with Cluster(5) as cluster:
+    async with Cluster(5, strict_width=True) as cluster:
         key = await put(cluster.nodes[0], b"first", 512)
         alone = next(node for node in cluster.nodes if key.packed not in node.store)
         for other in cluster.nodes:

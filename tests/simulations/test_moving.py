@@ -180,9 +180,10 @@ def test_an_owed_copy_is_brought_even_by_a_node_without_its_own(is_owner_silent:
             others = [node for node in cluster.nodes if node not in (owner, replica)]
             cluster.network.freeze(replica.name)
             await others[0].lookup.put(made)
-            for node in others:
-                node.keeping.forget([made.key.packed])
             cluster.network.thaw(replica.name)
+            await asyncio.sleep(0.01)  # The put that timed out may still arrive.
+            for node in (*others, replica):
+                node.keeping.forget([made.key.packed])
             if is_owner_silent:  # time for one attempt: a silent holder may have it
                 cluster.network.slow_down(owner.name, 2 * limits.ASK_TIMEOUT_S)
                 await asyncio.sleep(2 * limits.OWED_EVERY_S)

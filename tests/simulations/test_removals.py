@@ -7,10 +7,7 @@ import random
 
 import numpy as np
 import pytest
-from edgecache.node.discovery.address_book import AddressBook, RememberedPeer
 from edgecache.node.lookup.found import Reach
-from edgecache.node.validity.remembered_removals import RememberedRemovals
-from edgecache.node.validity.removals import KEPT_S
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster
@@ -19,7 +16,6 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 from .test_restart import Devices
 
 IMAGE = b"a photograph"
-PEER = RememberedPeer("2" * 32, "n9", ("n9", 7441), "3" * 32)
 
 
 def given(value: float, image: bytes = IMAGE) -> payloads.Payload:
@@ -59,7 +55,7 @@ async def test_only_puts_after_the_removal_stay() -> None:
         await asyncio.sleep(20)
         await cluster.nodes[0].lookup.forget([digest_of(IMAGE)])
         await cluster.nodes[0].lookup.put(given(2.0))
-        await cluster.nodes[2].lookup.put(given(1.0))
+        await cluster.nodes[2].lookup.put(given(1.0), is_fill=True)
         cluster.network.heal()
         await asyncio.sleep(30)
         assert {"n0", "n1"} <= set(holders(cluster, given(2.0).key))
@@ -73,7 +69,7 @@ async def test_only_puts_after_the_removal_stay() -> None:
 async def test_an_old_copy_is_not_taken_from_an_uninformed_node() -> None:
     async with Cluster(2, encoder=lambda index: None) as cluster:
         cluster.nodes[1].store.put(given(1.0))
-        cluster.nodes[0].removals.make([digest_of(IMAGE)], asyncio.get_running_loop().time())
+        cluster.nodes[0].order.record([(digest_of(IMAGE), 7)])
         assert await cluster.nodes[0].lookup.get(given(1.0).key) is None
         assert await cluster.nodes[0].lookup.get_many([given(1.0).key]) == {}
 
@@ -101,29 +97,6 @@ async def test_a_restarted_node_drops_removed_features_from_its_disk() -> None:
         await asyncio.sleep(5)
         found = await node.lookup.get(given(2.0).key, reach=Reach.LOCAL)
         assert found is not None
-
-
-@pytest.mark.parametrize("off_s", [KEPT_S - 1, KEPT_S])
-def test_a_node_off_for_too_long_trusts_none_of_its_features(monkeypatch: pytest.MonkeyPatch, off_s: float) -> None:
-    @in_virtual_time
-    async def story() -> None:
-        devices = Devices(3)
-        async with devices.cluster as cluster:
-            for node in cluster.nodes:
-                node.store.put(given(1.0))
-                assert await node.lookup.flush()
-            await cluster.crash(1)
-            await cluster.nodes[0].lookup.forget([digest_of(IMAGE)])
-            await asyncio.sleep(20)
-            for node in (cluster.nodes[0], cluster.nodes[2]):
-                node.removals.tick(asyncio.get_running_loop().time() + KEPT_S)  # it is over
-            monkeypatch.setattr(RememberedRemovals, "restore", lambda self, *_: setattr(self, "off_s", off_s))
-            monkeypatch.setattr(AddressBook, "peers", lambda self: [PEER])
-            node = await cluster.restart(1)
-            await node.lasting.has_recalled.wait()
-            assert (given(1.0).key.packed in node.store) == (off_s < KEPT_S)
-
-    story()
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -156,7 +129,7 @@ def test_after_any_splits_and_removals_all_nodes_agree(seed: int) -> None:
                 else:
                     await node.lookup.put(given(7.0, image))
             await asyncio.sleep(5)
-            assert len({node.removals.sum for node in cluster.nodes}) == 1, f"seed {seed}"
+            assert len({node.order.tombstones.checksum for node in cluster.nodes}) == 1, f"seed {seed}"
             for node in cluster.nodes:
                 for image in images:
                     found = await node.lookup.get(given(0, image).key)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from edgecache.node.lookup import storing
 from edgecache.node.lookup.found import FoundFeatures, Reach
 from edgecache.node.node import Node
 from edgecache.node.restart import CATCH_UP_TIMEOUT_S
@@ -91,29 +90,6 @@ async def test_features_put_again_replace_the_former_ones_of_a_device_that_was_o
         found = await node.lookup.get(new.key)
         assert found is not None
         assert found.payload.array()[0, 0] == 2.0
-
-
-@in_virtual_time
-async def test_a_put_makes_a_removal_only_if_it_replaces_features_that_a_member_away_may_have(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    async with Devices(3).cluster as cluster:
-        lookup, removals = cluster.nodes[0].lookup, cluster.nodes[0].removals
-        versions = [made_elsewhere(IMAGES[0], value) for value in (1.0, 2.0, 3.0, 4.0)]
-        await lookup.put(versions[0])
-        await lookup.put(versions[1])
-        assert len(removals) == 0, "all members have heard of the put"
-        await cluster.crash(2)
-        await asyncio.sleep(2)
-        await lookup.put(versions[1])
-        await lookup.put(made_elsewhere(IMAGES[1], 1.0))
-        assert len(removals) == 0, "the same, and the first of another"
-        monkeypatch.setattr(storing, "REPLACED_MAX", 0)
-        await lookup.put(versions[2])
-        assert len(removals) == 0, "there is no room for more of them"
-        monkeypatch.undo()
-        await lookup.put(versions[3])
-        assert len(removals) == 1
 
 
 @in_virtual_time

@@ -1,7 +1,7 @@
 """Key frames of all devices that watch a stream by the same name: what one has encoded, the others need not.
 
-The cluster keeps a record for each name and encoder, as it keeps features: the digests and thumbnails of the latest key
-frames. A device that would have to encode a frame looks whether another has encoded one that looks the same, and gets
+The cluster keeps the digests and thumbnails of the latest key frames for each name and encoder
+(`key_frames.py`). Before a device encodes a frame, it looks for a key frame that looks the same, and gets
 its features by that digest. It believes a record no further than itself: how far apart two frames may be, and when that
 is checked, its own stream has learnt (`reuse.py`).
 """
@@ -11,9 +11,8 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import numpy as np
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
 
     from ....protocol.features import Features
     from ....protocol.keys import EncoderIdentity
+    from .key_frames import KeyFrameStore
 
 KEYS_MAX = 16  # in a record: 50 KB, half of what one frame's features take
 # How often a device reads the record and adds to it, while it has frames to encode.
@@ -43,11 +43,6 @@ class KeyFrame(NamedTuple):
 
     digest: bytes
     thumbnail: Thumbnail
-
-
-def digest_of_record(name: str, encoder: EncoderIdentity) -> bytes:
-    """Under which digest the record of the stream `name` is kept."""
-    return sha256(b"edgecache stream\0" + encoder.digest + name.encode("utf-8", "surrogatepass")).digest()
 
 
 def entry_name(key: KeyFrame) -> str:
@@ -76,19 +71,9 @@ def merged(new: Record, older: Record) -> dict[str, object]:
 class Shared:
     """One device's part in a stream's record."""
 
-    def __init__(
-        self,
-        name: str,
-        get: Callable[[bytes, str | None], Awaitable[Features | None]],
-        put: Callable[[bytes, Record], Awaitable[None]],
-    ) -> None:
-        """`get(digest, encoder)`: features that a node has, None for whose the stream asks; `put` keeps a note.
-
-        Neither waits long or raises where no node answers.
-        """
+    def __init__(self, name: str, store: KeyFrameStore) -> None:
         self._name = name
-        self._get = get
-        self._put = put
+        self._store = store
         self._encoder: EncoderIdentity | None = None
         self._theirs: Record = {}
         self._new: dict[str, object] = {}
@@ -115,7 +100,7 @@ class Shared:
             if distances.min() > limit:
                 break
             self._theirs = {name: pixels for name, pixels in self._theirs.items() if name != entry_name(nearest)}
-            features = await self._get(nearest.digest, None)
+            features = await self._store.get_features(nearest.digest)
             if features is not None and features.key.encoder == self._encoder and features.converted_from is None:
                 return nearest.thumbnail, features
         return None
@@ -142,11 +127,20 @@ class Shared:
             return
         self._told_at = time.monotonic()
         new, encoder = self._new, self._encoder
+        put = self._store.put_thumbnail
+        await asyncio.gather(*(put(_digest_in(name), encoder, name, pixels) for name, pixels in new.items()))
         self._theirs = merged(new, await self._read(encoder))
-        await self._put(digest_of_record(self._name, encoder), self._theirs)
+        await self._store.put_record(self._name, encoder, self._theirs)
         self._new = {name: pixels for name, pixels in self._new.items() if name not in new}
 
     async def _read(self, encoder: EncoderIdentity) -> Record:
         self._read_at = time.monotonic()
-        record = await self._get(digest_of_record(self._name, encoder), UNNAMED)
-        return {} if record is None else record.note
+        listed = await self._store.get_record(self._name, encoder)
+        record = merged({}, {name: self._theirs.get(name, listed[name]) for name in listed if _NAME.fullmatch(name)})
+        missing = [name for name, pixels in record.items() if not isinstance(pixels, np.ndarray)]
+        found = await asyncio.gather(*(self._store.get_thumbnail(_digest_in(name), encoder, name) for name in missing))
+        return record | dict(zip(missing, found, strict=True))
+
+
+def _digest_in(entry: str) -> bytes:
+    return bytes.fromhex(entry.partition(" ")[0])

@@ -102,7 +102,9 @@ class Sharing:
         def hand_over() -> None:
             try:
                 for digest, features in made.items():
-                    self._client.put(digest, features, encoder=encoder, version=version, exact=self._exact, note=note)
+                    self._client.put(
+                        digest, features, encoder=encoder, version=version, exact=self._exact, note=note, fill=True
+                    )
             except (EdgeCacheError, RuntimeError) as error:
                 self._warn("a picture's features are not kept", error)
             finally:

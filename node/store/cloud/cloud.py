@@ -19,8 +19,8 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ....protocol.cloud.objects import AccessDenied, ObjectStoreError, Refused
-from ....protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES, EncoderIdentity
-from ....protocol.payload import parse
+from ....protocol.keys import PACKED_KEY_BYTES, EncoderIdentity
+from ....protocol.payload import Label, read_label
 from ...network.breaker import Breaker, BreakerState
 from .queue import Kind, Write, WriteQueue
 from .worth import CloudWorth
@@ -41,7 +41,6 @@ MISSING_S = 60.0
 MISSING_MAX = 16_384
 # The longest wait for writes when the node stops, while the cloud answers.
 CLOSE_TIMEOUT_S = 5.0
-_ENCODERS_MAX = 1024
 # A cloud that now answers and now does not gets a line in the log so often at most.
 TELL_EVERY_S = 60.0
 
@@ -83,6 +82,9 @@ class Remote(Protocol):
     async def remove_encoder(self, encoder: bytes) -> int:
         """Remove all features of an encoder, by the digest of its identity; the number found."""
 
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
+        """Remove an encoder's features whose labels match, and return their number."""
+
     async def close(self) -> None:
         """Cancel what is under way, and close."""
 
@@ -99,6 +101,8 @@ class CloudTier:
         self.removals = 0
         self.write_failures = 0
         self.breaker = Breaker(rng)
+        self.on_written: Callable[[Write], None] = lambda write: None
+        self.on_withdrawn: Callable[[bytes], None] = lambda name: None
         self.trouble = ""
         """Why the last request failed; empty after a success."""
         self._told = ""  # the trouble that the log has
@@ -113,7 +117,6 @@ class CloudTier:
         self._encoders: list[EncoderIdentity] = []  # as listed at `_encoders_at`
         self._encoders_at = -math.inf
         self._asking_encoders = asyncio.Lock()
-        self._is_declared: dict[bytes, bool] = {}
         self._removals: dict[Write, asyncio.Future[int]] = {}
         self._waiting: deque[asyncio.Future[None]] = deque()  # writers with nothing to write
         self._is_idle = asyncio.Event()
@@ -145,6 +148,15 @@ class CloudTier:
     def is_degraded(self) -> bool:
         """Whether its latest answers are missing."""
         return self.breaker.state is not BreakerState.CLOSED
+
+    @property
+    def is_available(self) -> bool:
+        """Whether the circuit breaker would let a request through."""
+        return self.breaker.would_allow(self._now())
+
+    def is_queued(self, name: bytes) -> bool:
+        """Return whether a change to a key or an image is waiting or in flight."""
+        return self._queue.pending(name) is not None
 
     def counters(self) -> dict[str, Any]:
         """Its counters, for GET /v1/stats."""
@@ -184,18 +196,22 @@ class CloudTier:
         """The expected time until the cloud answers that it lacks a key."""
         return self._worth.miss_s(self._now())
 
-    async def get(self, key: bytes) -> Buffer | None:
+    async def get(self, key: bytes, *, is_fresh: bool = False) -> Buffer | None:
         """The unchecked bytes of `key`; None if it is not there. OSError if the cloud cannot answer now."""
         if (write := self._queue.pending(key)) is not None:
             return write.data
-        if self._is_missing(key, self._now()):
+        if not is_fresh and self._is_missing(key, self._now()):
             return None
         data = await self._answer(self._remote.get(key))
         if data is None and self._queue.pending(key) is None:
-            self._missing[key] = self._now()
-            if len(self._missing) > MISSING_MAX:
-                self._missing.popitem(last=False)
+            self.mark_missing(key)
         return data
+
+    def mark_missing(self, key: bytes) -> None:
+        """Treat `key` as absent for `MISSING_S`."""
+        self._missing[key] = self._now()
+        if len(self._missing) > MISSING_MAX:
+            self._missing.popitem(last=False)
 
     async def has(self, key: bytes) -> bool:
         """Whether `key` is there; OSError if the cloud cannot answer now."""
@@ -203,10 +219,10 @@ class CloudTier:
             return write.kind is Kind.PUT
         return not self._is_missing(key, self._now()) and await self._answer(self._remote.has(key))
 
-    async def encoders(self) -> list[EncoderIdentity]:
+    async def encoders(self, *, is_fresh: bool = False) -> list[EncoderIdentity]:
         """The encoders of its features, as far as it can list them; the list may be a moment old. OSError."""
         async with self._asking_encoders:  # callers that ask meanwhile share the answer
-            if self._now() - self._encoders_at >= MISSING_S:
+            if is_fresh or self._now() - self._encoders_at >= MISSING_S:
                 self._encoders = await self._answer(self._remote.encoders())
                 self._encoders_at = self._now()
             return self._encoders
@@ -274,19 +290,10 @@ class CloudTier:
     def put(self, key: bytes, data: memoryview) -> bool:
         """Write `data` under `key` when its turn comes; False if it is larger than the whole queue."""
         self._missing.pop(key, None)
-        must_replace = self._must_replace(key, data)
+        must_replace = read_label(data).stamp > 0
         is_taken = not self._is_closed and self._queue.put(key, data, self._now(), must_replace=must_replace)
         self._woken()
         return is_taken
-
-    def _must_replace(self, key: bytes, data: memoryview) -> bool:
-        """Whether other features may exist under this key: a user's may differ, an encoder's do not."""
-        encoder = key[DIGEST_BYTES:]
-        if encoder not in self._is_declared:
-            if len(self._is_declared) >= _ENCODERS_MAX:
-                self._is_declared.clear()
-            self._is_declared[encoder] = parse(data, key).key.encoder.is_declared
-        return self._is_declared[encoder]
 
     def remove(self, key: bytes) -> bool:
         """Remove `key` in the background; until then this node no longer answers with it."""
@@ -305,7 +312,7 @@ class CloudTier:
         self._queue.remove(Kind.REMOVE_ENCODER, encoder)
         self._woken()
 
-    async def remove_now(self, names: Sequence[bytes], timeout_s: float) -> int:
+    async def remove_now(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
         """Remove keys (64 bytes) and images (32 bytes), waiting at most `timeout_s`; the number found by then.
 
         The rest goes on in the background.
@@ -313,7 +320,7 @@ class CloudTier:
         waiting: dict[Write, asyncio.Future[int]] = {}
         for name in names:
             kind = Kind.REMOVE if len(name) == PACKED_KEY_BYTES else Kind.REMOVE_IMAGE
-            waiting[self._queue.remove(kind, name)] = asyncio.get_running_loop().create_future()
+            waiting[self._queue.remove(kind, name, stamp)] = asyncio.get_running_loop().create_future()
         self._removals |= waiting
         self._woken()
         try:
@@ -324,13 +331,20 @@ class CloudTier:
                 self._removals.pop(write, None)
         return sum(future.result() for future in waiting.values() if future.done())
 
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> None:
+        """Delete an encoder's objects whose labels match. This bypasses the queue, since it can take minutes."""
+        removed = await self._remote.purge(encoder, is_obsolete)
+        self.removals += removed
+
     def use_names_of(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
         """Use the encoders that `known` returns if the cloud does not permit this node to list its own."""
         self._known_here = known
 
     def withdraw(self, name: bytes) -> None:
         """Cancel waiting writes of `name`, a key or an image: another node removes what is in the cloud."""
+        self._missing.pop(name, None)
         self._queue.withdraw(name)
+        self.on_withdrawn(name)
         self._woken()
 
     async def flush(self) -> bool:
@@ -412,6 +426,8 @@ class CloudTier:
             self.breaker.gave_up(self._now())
             self.write_failures += 1
             self._queue.refused(writes)
+            if writes[0].kind is Kind.REMOVE_ENCODER:  # Outdated versions are never served, so do not retry.
+                self.on_written(writes[0])
             self._report_removals(writes, 0)
             return True
         except OSError as error:
@@ -426,6 +442,8 @@ class CloudTier:
             return True
         self._succeeded()
         self._queue.done(writes)
+        for write in writes:
+            self.on_written(write)
         self._report_removals(writes, found)
         return True
 

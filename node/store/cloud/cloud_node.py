@@ -7,7 +7,7 @@ callers send a Hello without a port, so it never calls back. All requests share 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -15,7 +15,7 @@ from ....protocol import messages
 from ....protocol.cloud.objects import ObjectStoreError
 from ....protocol.errors import CorruptPayload, InvalidValue
 from ....protocol.keys import EncoderIdentity
-from ....protocol.payload import is_version_1, parse
+from ....protocol.payload import Label, is_version_1, parse
 from ....protocol.readers import readable
 from ...network.link import dial
 from .cloud import READ_TIMEOUT_S, UPLINK_BYTES_PER_S, WRITE_TIMEOUT_S
@@ -112,6 +112,8 @@ class NodeRemote:
         if not is_version_1(data):
             sent = readable(parse(data, key), (await self._connected()).hello)
             if sent is None:
+                if must_replace:
+                    await self.remove([key])
                 return False
             data = sent.data
         if len(data) > LOOK_FIRST_BYTES and not must_replace and await self.has(key):
@@ -131,6 +133,10 @@ class NodeRemote:
     async def remove_encoder(self, encoder: bytes) -> int:
         """Remove all features of an encoder; the number it had."""
         return await self._forget(messages.Forget([], [encoder]))
+
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
+        """Remove all features of a cleared encoder. A cloud node expires entries by its own `--max-age`."""
+        return await self.remove_encoder(encoder) if is_obsolete(Label()) else 0
 
     async def close(self) -> None:
         """Close the connection."""

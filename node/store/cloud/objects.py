@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from ....protocol.cloud import names
 from ....protocol.cloud.download import download
-from ....protocol.cloud.objects import AccessDenied
+from ....protocol.cloud.objects import AccessDenied, ObjectStoreError
 from ....protocol.keys import DIGEST_BYTES
-from ....protocol.payload import PAYLOAD_BYTES_MAX, SAME_BYTES, is_version_1, parse
+from ....protocol.payload import LABEL_BYTES, PAYLOAD_BYTES_MAX, SAME_BYTES, Label, is_version_1, parse, read_label
 from .packs import Packs
 
 if TYPE_CHECKING:
@@ -25,6 +25,8 @@ _ASKED_TOGETHER = 16
 _DESCRIPTIONS_MAX, _DESCRIPTION_BYTES_MAX = 256, 4096
 # For fewer bytes, checking whether they are there costs as much as sending them: a round trip.
 _LOOK_FIRST_BYTES = 16 * 1024
+# Replaces an object that cannot be deleted. It is shorter than any payload, but long enough for range requests.
+ERASED = b"Erased by edgecache. This object may be deleted.".ljust(LABEL_BYTES)
 
 
 class ObjectsRemote:
@@ -47,7 +49,8 @@ class ObjectsRemote:
         found = await asyncio.gather(
             *(download(self._objects, name, bytes_max=PAYLOAD_BYTES_MAX) for name in _names(key))
         )
-        return next((data for data in found if data is not None), None)
+        live = [data for data in found if data is not None and data != ERASED]
+        return max(live, key=read_label, default=None)
 
     async def has(self, key: bytes) -> bool:
         """Whether a pack or an object has `key`."""
@@ -57,20 +60,36 @@ class ObjectsRemote:
 
     async def _own_objects(self, key: bytes) -> list[str]:
         """The name of the object that holds only `key`, if there is one."""
-        return [name for name in _names(key) if await self._objects.size(name) is not None]
+        return [name for name in _names(key) if await self._objects.size(name) not in (None, len(ERASED))]
 
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
         """Write the object of `key`; False if the same payload was there."""
         await self._describe(key[DIGEST_BYTES:], data)
         name, other = _names(key) if is_version_1(data) else reversed(_names(key))
+        is_new = True
         if len(data) > _LOOK_FIRST_BYTES:
-            there = await download(self._objects, name, 0, SAME_BYTES, bytes_max=SAME_BYTES)
-            if there == data[:SAME_BYTES]:
-                return False
-        await self._objects.put(name, data)
+            is_new = await download(self._objects, name, 0, SAME_BYTES, bytes_max=SAME_BYTES) != data[:SAME_BYTES]
+        if is_new:
+            await self._objects.put(name, data)
         if must_replace:
-            await self._objects.delete([other])
-        return True
+            await self._erase([other])
+            await self.packs.look(key)
+            await self._hide_in_packs([key])
+        return is_new
+
+    async def _erase(self, objects: Sequence[str]) -> None:
+        """Delete objects, or overwrite them if the store fails or refuses to delete."""
+        try:
+            await self._objects.delete(objects)
+        except ObjectStoreError:
+            for name in objects:
+                if await self._objects.size(name) not in (None, len(ERASED)):
+                    await self._objects.put(name, ERASED)
+
+    async def _hide_in_packs(self, keys: Sequence[bytes]) -> None:
+        for key in filter(self.packs.may_have, keys):
+            await self._objects.put(names.removed(key), b"")
+            self.packs.forget(key)
 
     async def encoders(self) -> list[EncoderIdentity]:
         """The encoders described in the store, up to a limit; none without permission to list."""
@@ -83,7 +102,7 @@ class ObjectsRemote:
 
     async def has_encoder(self, encoder: bytes) -> bool:
         """Whether an object or pack has features of an encoder, by the digest of its identity."""
-        for kind in (names.FEATURES, names.PACKS):
+        for kind in (names.FEATURES, names.FEATURES_2, names.PACKS):
             if await anext(self._objects.list(names.of_encoder(kind, encoder)), None) is not None:
                 return True
         return False
@@ -106,12 +125,10 @@ class ObjectsRemote:
         for encoder in dict.fromkeys(key[DIGEST_BYTES:] for key in keys):
             await self.packs.refresh(encoder)
         packed = [key for key in keys if self.packs.find(key) is not None]
-        for key in filter(self.packs.may_have, keys):
-            await self._objects.put(names.removed(key), b"")
-            self.packs.forget(key)
+        await self._hide_in_packs(keys)
         own = dict(zip(keys, await asyncio.gather(*map(self._own_objects_in_turn, keys)), strict=True))
         if objects := [name for each in own.values() for name in each]:
-            await self._objects.delete(objects)
+            await self._erase(objects)
         return len({*packed, *(key for key, each in own.items() if each)})
 
     async def _own_objects_in_turn(self, key: bytes) -> list[str]:
@@ -139,6 +156,31 @@ class ObjectsRemote:
                 deleted += len(batch)
         await self._objects.delete([names.encoder(encoder)])
         return deleted
+
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
+        """Delete an encoder's objects whose labels match, and return their number. Packs have an empty label."""
+        deleted = 0
+        for kind in (names.FEATURES, names.FEATURES_2):
+            batch: list[str] = []
+            async for name, size in self._objects.list(names.of_encoder(kind, encoder)):
+                if size > len(ERASED):
+                    batch.append(name)
+                if len(batch) == _ASKED_TOGETHER:
+                    deleted, batch = deleted + await self._purge(batch, is_obsolete), []
+            deleted += await self._purge(batch, is_obsolete)
+        if is_obsolete(Label()):
+            async for name, _ in self._objects.list(names.of_encoder(names.PACKS, encoder)):
+                await self._erase([name])
+                deleted += 1
+            self.packs.forget_encoder(encoder)
+        return deleted
+
+    async def _purge(self, objects: Sequence[str], is_obsolete: Callable[[Label], bool]) -> int:
+        reads = (download(self._objects, name, 0, LABEL_BYTES, bytes_max=LABEL_BYTES) for name in objects)
+        headers = zip(objects, await asyncio.gather(*reads), strict=True)
+        if obsolete := [name for name, header in headers if header is not None and is_obsolete(read_label(header))]:
+            await self._erase(obsolete)
+        return len(obsolete)
 
     async def close(self) -> None:
         """Cancel what is under way, and close."""

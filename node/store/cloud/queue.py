@@ -6,8 +6,8 @@
     refused          the cloud does not permit the write; another attempt would not help
 
 Bounded: puts by their bytes, removals by their number. If puts come faster than they go, because the uplink is slow or
-the cloud is down, the oldest is dropped. Only its copy in the cloud is lost: the devices keep theirs, and at worst
-encode the image again when all have evicted it.
+the cloud is down, the oldest is dropped. A user's put or delete is then retried from the outbox
+(`placement/cloud_repair.py`). A cache fill only loses its copy in the cloud.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from ....protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
+from ....protocol.payload import read_label
 
 # 200 payloads of 151 KB: 13 minutes of a camera that sees a new scene every 4 s.
 PUTS_BYTES_MAX = 32 * 1024 * 1024
@@ -48,6 +49,8 @@ class Write:
     must_replace: bool = False
     """Whether an older payload in the cloud would be wrong, not merely old."""
     attempts: int = 0
+    stamp: int = 0
+    """The stamp of the put or delete that this change carries out, or 0."""
 
     @property
     def nbytes(self) -> int:
@@ -87,7 +90,7 @@ class WriteQueue:
         """Write `data`, given at `now`, under `key` later; False if it is larger than the whole queue."""
         self._forget_put(key)
         self._removals.pop((Kind.REMOVE, key), None)
-        write = Write(Kind.PUT, key, data, now, must_replace)
+        write = Write(Kind.PUT, key, data, now, must_replace, stamp=read_label(data).stamp)
         if write.nbytes > self._puts_bytes_max:
             self._drop(write)
             return False
@@ -97,9 +100,9 @@ class WriteQueue:
             self._drop(self._forget_put(next(iter(self._puts))))
         return key in self._puts
 
-    def remove(self, kind: Kind, name: bytes) -> Write:
+    def remove(self, kind: Kind, name: bytes, stamp: int = 0) -> Write:
         """Remove what `name` covers, waiting puts included."""
-        write = Write(kind, name)
+        write = Write(kind, name, stamp=stamp)
         self._forget_puts(write)
         self._removals.pop((kind, name), None)
         self._removals[kind, name] = write
@@ -107,11 +110,12 @@ class WriteQueue:
         return write
 
     def withdraw(self, name: bytes) -> None:
-        """Cancel waiting puts of `name`, a key or an image; a put under way is removed once written."""
-        whose = Write(Kind.REMOVE if len(name) == PACKED_KEY_BYTES else Kind.REMOVE_IMAGE, name)
-        self._forget_puts(whose)
-        if any(write.kind is Kind.PUT and _covers(whose, write) for write in self._under_way):
-            self.remove(whose.kind, name)
+        """Cancel waiting puts whose keys start with `name`. A put in flight is removed once it has been written."""
+        for key in [name] if len(name) == PACKED_KEY_BYTES else [key for key in self._puts if key.startswith(name)]:
+            self._forget_put(key)
+        for write in self._under_way:
+            if write.kind is Kind.PUT and write.name.startswith(name):
+                self.remove(Kind.REMOVE, write.name)
 
     def pending(self, key: bytes) -> Write | None:
         """The write that decides what becomes of `key`; None if no write here touches it."""
@@ -159,7 +163,7 @@ class WriteQueue:
             self._under_way.remove(write)
             if write.kind is Kind.PUT:
                 self.queued_bytes -= write.nbytes
-                self._drop(write)
+                self._drop(write, is_final=True)
             else:
                 self.dropped_removals += 1
 
@@ -222,11 +226,12 @@ class WriteQueue:
             self._removals.popitem(last=False)
             self.dropped_removals += 1
 
-    def _drop(self, write: Write | None) -> None:
+    def _drop(self, write: Write | None, *, is_final: bool = False) -> None:
+        """Give up a put. Unless that `is_final`, it stays in the node's outbox and is retried from there."""
         assert write is not None
         self.dropped_puts += 1
         if write.must_replace:  # better no payload than an outdated one
-            self.remove(Kind.REMOVE, write.name)
+            self.remove(Kind.REMOVE, write.name, write.stamp if is_final else 0)
 
 
 def _covers(removal: Write, write: Write) -> bool:

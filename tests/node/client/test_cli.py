@@ -179,6 +179,7 @@ async def test_invalidate_asks_a_node_of_an_older_release_as_it_did(
         digests: None = None
         now: bool = False
         known: ClassVar[bool] = False
+        clear: ClassVar[bool] = False
 
     monkeypatch.setattr(changes, "Invalidation", Invalidation)
     assert (await run("invalidate", "--encoder", "edgecache/tinny", "--version", "2"))[0] == 0

@@ -43,7 +43,7 @@ async def test_stats_and_metrics_count_evictions_by_reason(client: Client, node:
     await client.post("/v1/features", data=PHOTO)
     await client.delete(f"/v1/features/{sha256(PHOTO).hexdigest()}")
     reasons = (await (await client.get("/v1/stats")).json())["evictions_by_reason"]
-    assert reasons == {"capacity": 0, "pressure": 0, "resized": 0, "version": 0, "forgotten": 1}
+    assert reasons == {"capacity": 0, "pressure": 0, "resized": 0, "version": 0, "forgotten": 1, "expired": 0}
     text = await (await client.get("/metrics")).text()
     assert 'edgecache_evictions_by_reason_total{reason="forgotten"} 1.0' in text
     assert 'edgecache_hit_ratio_by_source{source="memory"} 0.0' in text
@@ -169,7 +169,7 @@ def test_openapi_refers_only_to_what_it_defines() -> None:
     described = document()
     references = set(re.findall(r"'\$ref': '#/components/(\w+)/(\w+)'", str(described)))
     assert references <= {(kind, name) for kind, parts in described["components"].items() for name in parts}
-    assert set(described["components"]["parameters"]) == {"digest", "namespace", "prefer", "k", *PUT_PARAMETERS}
+    assert set(described["components"]["parameters"]) == {"digest", "namespace", "prefer", "fill", "k", *PUT_PARAMETERS}
     operations = [
         operation
         for item in described["paths"].values()

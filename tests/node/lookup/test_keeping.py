@@ -31,10 +31,10 @@ async def test_features_forgotten_while_on_their_way_are_not_kept(node: FakeNode
 async def test_a_peers_removal_covers_later_features_of_nodes_that_do_not_know_it(node: FakeNode) -> None:
     payload = made()
     assert node.keeping.accept(payload, age_s=0.0)
-    gone, stamp = node.keeping.remove_for_peer([payload.key.digest], 7)
-    assert gone == 1
+    applied = node.keeping.apply_legacy_delete([payload.key.digest], 7, "")
+    assert applied.count == 1
     assert not node.keeping.accept(payload, age_s=-5.0)
-    assert node.keeping.accept(payload.knowing(stamp), age_s=-5.0)
+    assert node.keeping.accept(payload.knowing(applied.stamp), age_s=-5.0)
 
 
 async def test_only_current_versions_of_the_right_shape_are_kept(node: FakeNode) -> None:

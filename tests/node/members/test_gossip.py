@@ -10,8 +10,8 @@ from edgecache.node.discovery.sightings import Sighting
 from edgecache.node.members.gossip import SETTLED_S, Gossip
 from edgecache.node.members.membership import GONE_REMEMBERED_S, Membership, State
 from edgecache.node.members.rumors import Rumors
-from edgecache.node.validity.removals import Removals
 from edgecache.node.validity.versions import Versions
+from edgecache.node.validity.write_order import WriteOrder
 from edgecache.protocol import datagrams, messages
 from edgecache.protocol.datagrams import Alive, Gone, News, NowCurrent, Suspected
 from edgecache.protocol.errors import RemoteProtocolError
@@ -30,8 +30,8 @@ class Room:
         self.membership.introduce(hello(node))
         for other in met:
             self.membership.met(0.0, hello(other), (f"at-{other}", 7441), (f"at-{other}", 7440))
-        self.removals = Removals(random.Random(node))
-        self.gossip = Gossip(self.membership, self.versions, self.removals, self.rumors)
+        self.order = WriteOrder(random.Random(node))
+        self.gossip = Gossip(self.membership, self.versions, self.order, self.rumors)
 
     def encoded(self, to: str | None = None) -> Sequence[bytes | memoryview]:
         said = datagrams.encode_datagram(News(), self.gossip.beside(News(), to))

@@ -16,13 +16,17 @@ from edgecache.node.network.link import PeerProtocol
 from edgecache.node.plumbing.stats import Stats
 from edgecache.node.store.memory.memory import MemoryStore
 from edgecache.node.store.tiers import Tiers
-from edgecache.node.validity.admission import Sweep, Validity
+from edgecache.node.validity.admission import Validity
 from edgecache.node.validity.conversions import Conversions
-from edgecache.node.validity.removals import Removals
+from edgecache.node.validity.retention import Retention
+from edgecache.node.validity.sweep import Sweep
 from edgecache.node.validity.versions import Versions
+from edgecache.node.validity.write_order import WriteOrder
 from edgecache.protocol import messages
 from edgecache.protocol import payload as payloads
+from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.machines.network import InMemoryNetwork
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -44,9 +48,6 @@ class Follows:
 
     def probe_answered(self, node: str, round_trip_s: float) -> None:
         self.heard.append(f"{node} answered")
-
-    def removals_were_missed(self) -> None:
-        self.heard.append("missed removals")
 
     def has_caught_up(self) -> None:
         self.heard.append("caught up")
@@ -71,7 +72,7 @@ class Room:
         self.follows = Follows()
         self.versions = Versions()
         self.store = Tiers(MemoryStore(CAPACITY, LRU()))
-        validity = Validity(self.versions, Removals(random.Random(1)), Conversions(()))
+        validity = Validity(self.versions, WriteOrder(random.Random(1)), Conversions(()), Retention())
         introduction = Introduction(
             "me", "b", "me", cluster="home", http=("me", 7440), capacity_bytes=CAPACITY, abilities=0
         )
@@ -82,7 +83,7 @@ class Room:
             self.network.host("me"),
             store=self.store,
             validity=validity,
-            sweep=Sweep(validity, self.store, lambda: 0.0),
+            sweep=Sweep(validity, self.store),
             listener=self.follows,
             stats=Stats(),
             seed="0",
@@ -110,6 +111,7 @@ def member(node: str, state: int = 0, incarnation: int = 0) -> messages.Member:
 async def test_the_node_follows_as_members_come_and_say_goodbye(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     room = Room()
+    room.roster.sync.has_synced = True
     room.roster.heard_state(messages.State([member("a"), member("c")], [], []))
     room.roster.heard_state(messages.State([member("a", incarnation=1)], [], []))
     assert room.follows.heard == ["a is there", "c is there", "caught up", "a is there", "caught up"]
@@ -141,10 +143,11 @@ async def test_removals_from_before_a_node_came_take_one_line_of_the_log(caplog:
     caplog.set_level("INFO", "edgecache")
     room = Room()
     for number in (1, 2):
-        room.roster.heard_removed(messages.RemovedPart(number, [bytes([number]) * 32], [1], [0]))
+        room.store.put(numbered_payload(numbered_key(number), 1))
+        room.roster.sync.respond_to_legacy(messages.RemovedPart(number, [numbered_key(number).digest], [1], [0]))
     room.roster.heard_state(messages.State([member("a")], [], []))
-    assert [line for line in caplog.messages if "removed" in line] == [
-        "removed the features of 2 image(s), as other members had before"
+    assert [line for line in caplog.messages if "deleted" in line] == [
+        "dropped 2 features that were deleted or replaced through other members"
     ]
     await room.roster.close()
 
@@ -171,4 +174,13 @@ async def test_a_cloud_node_refuses_members_and_serves_callers_without_a_port() 
     room = Room(is_cloud=True)
     assert "cloud node" in room.greets("a")
     assert room.greets("a", port=0) == ""
+    await room.roster.close()
+
+
+@pytest.mark.parametrize("row", [(bytes(32), 0), (bytes(32), -1), (bytes(64), 2**53 + 1), (bytes(33), 1)])
+@in_virtual_time
+async def test_invalid_tombstone_is_refused(row):
+    room = Room()
+    with pytest.raises(RemoteProtocolError, match="invalid tombstone"):
+        room.roster.sync.merge([row])
     await room.roster.close()

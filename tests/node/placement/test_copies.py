@@ -13,6 +13,7 @@ from edgecache.node.placement import handover
 from edgecache.node.placement.handover import hand_over
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import FeatureKey, digest_of
+from edgecache.protocol.messages import Applied
 from edgecache.protocol.payload import Payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -27,8 +28,8 @@ def _refuse(node: FakeNode, refusing: str) -> None:
     """`refusing` keeps nothing that it is given."""
     put = node.peers.put
 
-    async def put_elsewhere(node: str, payload: Payload, age_s: float, timeout_s: float) -> bool:
-        return node != refusing and await put(node, payload, age_s, timeout_s)
+    async def put_elsewhere(to, *arguments):
+        return Applied(0, 0) if to == refusing else await put(to, *arguments)
 
     node.peers.put = put_elsewhere  # type: ignore[method-assign]
 
@@ -38,7 +39,8 @@ async def test_each_holder_and_no_other_node_gets_a_copy(node: FakeNode) -> None
     for made in MADE:
         key = made.key.packed
         others = [holder for holder in node.rings.ring().holders(key) if holder != node.id]
-        assert await node.copies.leave(made, time.monotonic()) == len(others)
+        responses = await node.copies.leave(made, time.monotonic())
+        assert sum(response.count for response in responses.values()) == len(others)
         assert [name for name, held in node.peers.held.items() if key in held] == sorted(others)
     assert not len(node.copies.owed)
 
@@ -48,7 +50,8 @@ async def test_the_next_node_takes_the_copy_of_a_holder_that_refuses_it(node: Fa
     _refuse(node, "b")
     for made in MADE:
         holders = node.rings.ring().holders(made.key.packed)
-        assert await node.copies.leave(made, time.monotonic()) == len([it for it in holders if it != node.id])
+        responses = await node.copies.leave(made, time.monotonic())
+        assert sum(response.count for response in responses.values()) == len([it for it in holders if it != node.id])
         owed = [("b", made.key.packed)] if "b" in holders else []
         assert node.copies.owed.take() == owed
         for name, key in owed:

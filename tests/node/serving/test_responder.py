@@ -36,11 +36,10 @@ class Room:
         self.store, self.stats, self.versions = self.node.store, self.node.stats, self.node.versions
         rumors = Rumors()
         self.membership = Membership(self.node.id, "boot", rumors)
-        self.gossip = Gossip(self.membership, self.versions, self.node.removals, rumors)
+        self.gossip = Gossip(self.membership, self.versions, self.node.order, rumors)
         self.journal = Journal("boot", self.store.__contains__)
         self.store.report_changes(self.journal.touch)
         self.heard: list[messages.State] = []
-        self.heard_removed: list[messages.RemovedSums | messages.RemovedPart] = []
         self.responder = Responder(
             store=self.store,
             keeping=self.node.keeping,
@@ -54,7 +53,7 @@ class Room:
             activity=lambda: messages.Activity("", 0, 0, 0, 0, 0, 0, 0),
             likeness=self.node.lookup.likeness,
             is_cloud=is_cloud,
-            heard_removed=self.heard_removed.append,
+            sync=None,
         )
 
     def ask(self, request: messages.Message, blob: bytes | memoryview = b"") -> Answer:

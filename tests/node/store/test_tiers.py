@@ -376,7 +376,7 @@ async def test_features_replaced_during_a_read_do_not_come_back(room: Room) -> N
     await asyncio.sleep(0.001)
     room.tiers.put(newer)
     room.disk.gate.set()
-    assert await asked is None
+    assert await asked is newer
     assert room.tiers.get(older.key.packed) is newer
 
 

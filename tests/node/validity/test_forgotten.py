@@ -1,8 +1,8 @@
-"""Tombstones: forgotten features stay forgotten."""
+"""RecentlyForgotten: forgotten features stay forgotten."""
 
 from __future__ import annotations
 
-from edgecache.node.validity.removals import FORGOTTEN_MAX, FORGOTTEN_S, Tombstones
+from edgecache.node.validity.legacy import FORGOTTEN_MAX, FORGOTTEN_S, RecentlyForgotten
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 KEY = FeatureKey(b"i" * 32, EncoderIdentity.declared("mine", "1"))
@@ -10,20 +10,20 @@ KEY = FeatureKey(b"i" * 32, EncoderIdentity.declared("mine", "1"))
 
 def test_only_features_made_before_a_tombstone_are_forbidden() -> None:
     for name in (KEY.packed, KEY.digest):
-        tombstones = Tombstones()
+        tombstones = RecentlyForgotten()
         tombstones.add(name, now=10.0)
         assert tombstones.forbids(KEY, started=9.9)
         assert not tombstones.forbids(KEY, started=10.1)
 
 
 def test_other_images_are_not_forbidden() -> None:
-    tombstones = Tombstones()
+    tombstones = RecentlyForgotten()
     tombstones.add(b"j" * 32, now=10.0)
     assert not tombstones.forbids(KEY, started=0.0)
 
 
 def test_tombstones_are_bounded_in_time_and_number() -> None:
-    tombstones = Tombstones()
+    tombstones = RecentlyForgotten()
     tombstones.add(b"old", now=0.0)
     for number in range(FORGOTTEN_MAX + 10):
         tombstones.add(number.to_bytes(4), now=FORGOTTEN_S + 1)

@@ -58,8 +58,9 @@ async def test_reused_features_are_stored_nowhere(connect: Connect, node: FakeNo
     camera = cache.stream("cam1")
     made = [await camera.encode(seen(CORRIDOR)) for _ in range(20)]
     await cache.close()
-    records = 1  # of the key frames, for other devices
-    assert len(node.store.keys()) - records == sum(features.reused_from is None for features in made) < 10
+    assert (
+        node.store.count_of(made[0].key.encoder.digest) == sum(features.reused_from is None for features in made) < 10
+    )
 
 
 async def test_the_same_name_is_the_same_stream(monkeypatch: pytest.MonkeyPatch) -> None:

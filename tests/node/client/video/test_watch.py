@@ -352,7 +352,7 @@ async def test_watch_survives_an_interruption_of_rtsp(
 SERVER = """
 import sys
 from tests.node.client.video.films import CORRIDOR, film
-for _ in range(2):
+for _ in range(10):  # A busy reader may consume a whole session before it sees the first interruption.
     film(sys.argv[1], [CORRIDOR] * 30, codec="flv", waits_s=60)
 """
 

@@ -32,7 +32,15 @@ class Shelf:
         return self.held.get((digest, encoder, version))
 
     def put(
-        self, digest: bytes, array: Any, *, encoder: str, version: str, exact: bool, note: Mapping[str, object]
+        self,
+        digest: bytes,
+        array: Any,
+        *,
+        encoder: str,
+        version: str,
+        exact: bool,
+        note: Mapping[str, object],
+        fill: bool = False,
     ) -> int:
         self._answer()
         key = FeatureKey(digest, EncoderIdentity.declared(encoder, version))

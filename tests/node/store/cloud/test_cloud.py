@@ -91,8 +91,8 @@ async def test_another_node_reads_what_one_node_put() -> None:
 @in_virtual_time
 async def test_newer_formats_have_names_that_older_nodes_do_not_read() -> None:
     async with cloud() as (tier, objects):
-        plain = payload(1, DECLARED)
-        newer = payloads.encode(plain.array(), plain.key, note={"prompt": "?"})
+        plain = payload(1, DECLARED).knowing(1)
+        newer = payloads.encode(plain.array(), plain.key, note={"prompt": "?"}).knowing(2)
         key, second = plain.key.packed, names.feature_2(plain.key.packed)
         for made, there, gone in ((plain, object_of(plain), second), (newer, second, object_of(plain))) * 2:
             put(tier, made)  # a user's own features: each takes the place of what was there
@@ -342,7 +342,7 @@ def test_new_features_of_a_key_replace_older_ones(dim: int) -> None:
 async def test_older_features_do_not_outlive_newer_ones_that_were_not_sent() -> None:
     size = payload(1, DECLARED).nbytes
     async with cloud(queue_bytes=2 * size) as (tier, objects):
-        older, newer = (payload(1, DECLARED, seed) for seed in (1, 2))
+        older, newer = (payload(1, DECLARED, seed).knowing(seed) for seed in (1, 2))
         put(tier, older)
         await tier.flush()
         objects.is_out = True

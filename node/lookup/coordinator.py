@@ -1,0 +1,188 @@
+"""Coordinates the puts and deletes that users send to this node.
+
+1. Stamp the write (`validity/write_order.py`).
+2. Send the payload to its replicas, and the tombstone to every other member. Each responds with the highest stamp
+   that it knows for the key.
+3. If any response is higher, repeat once with a stamp above it. The write then beats every write that was acknowledged
+   before it started. If it loses again, the winner is a concurrent write, which is not an error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+from ...protocol.messages import KEYS_MAX, Applied
+from ...protocol.payload import Label
+from ..plumbing.tasks import Tasks, aside
+from ..validity.write_order import is_clear
+from .found import Stored
+
+if TYPE_CHECKING:
+    from ...protocol.payload import Payload
+    from ..eviction.policy import Facts
+    from ..members.ring import NodeId
+    from ..peers.peers import Neighbourhood
+    from ..peers.streams import Streams
+    from ..placement.copies import Copies
+    from ..plumbing.stats import Stats
+    from ..store.tiers import Tiers
+    from ..validity.admission import Validity
+    from ..validity.write_order import Write
+    from .found import Unanswered
+    from .keeping import Keeping
+
+ATTEMPTS = 2
+CLOUD_TIMEOUT_S = 2.0
+
+_T = TypeVar("_T")
+
+
+class Persistence(Protocol):
+    """The part of a node that restores and saves its state."""
+
+    async def wait_until_writable(self) -> None:
+        """Wait after startup until this node has met its peers, or has given up on them."""
+
+    async def save_writes(self) -> bool:
+        """Make all tombstones durable, and return whether that succeeded."""
+
+
+class Coordinator:
+    """Runs puts and deletes across the cluster."""
+
+    def __init__(
+        self,
+        *,
+        store: Tiers,
+        neighbourhood: Neighbourhood,
+        copies: Copies,
+        keeping: Keeping,
+        validity: Validity,
+        persistence: Persistence,
+        streams: Streams,
+        doubt: Callable[[], Unanswered | None],
+        now: Callable[[], float],
+        stats: Stats,
+    ) -> None:
+        self._store = store
+        self._neighbourhood = neighbourhood
+        self._copies = copies
+        self._keeping = keeping
+        self._validity = validity
+        self._order, self._retention = validity.order, validity.retention
+        self._persistence = persistence
+        self._streams = streams
+        self._doubt = doubt
+        self._now = now
+        self._stats = stats
+        self._writes: Tasks[Any] = Tasks()
+
+    async def put(self, payload: Payload, *, stream: str | None = None, is_fill: bool = False) -> Stored:
+        """Store `payload` here and on its replicas, superseding all older values.
+
+        `is_fill` means that the key determines the features. Unless the key has been written before, a fill goes only
+        to the replicas and leaves no tombstone.
+        """
+        self._stats.puts += 1
+        facts = self._streams.facts(stream)
+        if not is_fill or self._order.tombstones.get(payload.key.packed):
+            return await self._run(self._put(payload, facts))
+        started = self._now()
+        payload = await aside(payload.nbytes, payload.labelled, self._keeping.label_for_fill(payload.key))
+        is_kept = self._keeping.keep(payload, started, is_new=True, facts=facts)
+        return self._stored(payload, is_kept, (await self._copies.leave(payload, started)).values())
+
+    async def _put(self, payload: Payload, facts: Facts) -> Stored:
+        await self._persistence.wait_until_writable()
+        key = payload.key.packed
+        for _ in range(ATTEMPTS):
+            write = self._order.issue([key], self._retention.wall())
+            label = Label(write.stamp, self._retention.creation_time())
+            payload = await aside(payload.nbytes, payload.labelled, label)
+            told: list[NodeId] = []
+            early = None
+            if not self._may_exist(key):  # With no value to protect, one round trip is enough.
+                holders = self._neighbourhood.holders(key)
+                told = [node for node in self._neighbourhood.peers.others() if node not in holders]
+                early = self._send(write, told)
+            # An overwrite reaches the replicas first. A node that drops the old value can then fetch the new one.
+            replicas = await self._copies.leave(payload, self._now(), write.previous)
+            self._order.add_to_outbox([(key, write.stamp)])
+            local = self._keeping.apply_put(payload, write.previous, is_new=True, facts=facts)
+            told += [node for node, response in replicas.items() if response.stamp]
+            responses = [local, *replicas.values(), *await self._broadcast(write, set(told))]
+            if self._settle(write, responses + (await early if early is not None else [])):
+                return self._stored(payload, bool(local.count), replicas.values())
+        return Stored(max(1, local.count + sum(response.count for response in replicas.values())), payload)
+
+    def _may_exist(self, key: bytes) -> bool:
+        return bool(self._order.tombstones.get(key) or key in self._store or self._neighbourhood.peers.believed(key))
+
+    def _stored(self, payload: Payload, is_kept: bool, replicas: Iterable[Applied]) -> Stored:
+        copies = is_kept + sum(response.count for response in replicas)
+        return Stored(copies or int(not self._order.allows(payload)), payload)
+
+    async def forget(self, names: Sequence[bytes], by: str = "") -> int | None:
+        """Delete keys, images or encoders from every member and from the cloud. `by` names the user in logs.
+
+        Returns the number of entries dropped, or None if there were none but some member or tier did not respond.
+        """
+        return await self._run(self._forget(names, by))
+
+    async def _forget(self, names: Sequence[bytes], by: str) -> int | None:
+        await self._persistence.wait_until_writable()
+        is_unsure = self._doubt() is not None or not self._store.is_disk_open or self._store.cloud_state == "degraded"
+        batches = [names[at : at + KEYS_MAX] for at in range(0, len(names), KEYS_MAX)]
+        results = await asyncio.gather(*(self._forget_batch(batch, by) for batch in batches))
+        dropped = sum(count or 0 for count in results)
+        return None if not dropped and (is_unsure or None in results) else dropped
+
+    async def _forget_batch(self, names: Sequence[bytes], by: str) -> int | None:
+        dropped, objects = 0, [name for name in names if not is_clear(name)]
+        for _ in range(ATTEMPTS):
+            write = self._order.issue(names, self._retention.wall(), by)
+            self._order.add_to_outbox((name, write.stamp) for name in names)
+            local, remote = self._keeping.apply(write), self._broadcast(write)
+            dropped += await self._store.remove_from_cloud(objects, CLOUD_TIMEOUT_S, write.stamp)
+            responses = [local, *await remote]
+            dropped += sum(response.count for response in responses if response is not None)
+            if self._settle(write, responses):
+                break
+        return None if not dropped and None in responses else dropped
+
+    async def make_durable(self, payload: Payload) -> bool:
+        """Wait until `payload`, or a write that superseded it, would survive a power cut. Return False on failure."""
+        key = payload.key.packed
+        if not self._store.is_on_disk(key) and self._validity.is_sound(payload):
+            self._store.put(self._store.peek(key) or payload, is_durable=True)
+        if payload.knows and not await self._persistence.save_writes():
+            return False
+        if await self._store.flush(key):
+            return True
+        return not self._order.allows(payload) and await self.flush()
+
+    async def flush(self) -> bool:
+        """Wait until all writes on this node would survive a power cut. Return False on failure."""
+        return await self._persistence.save_writes() and await self._store.flush()
+
+    async def close(self) -> None:
+        await self._writes.close()
+
+    async def _run(self, write: Coroutine[Any, Any, _T]) -> _T:
+        """Finish a write even if its caller gives up, because a half-delivered write leaves the nodes disagreeing."""
+        result: _T = await asyncio.shield(self._writes.start(write))
+        return result
+
+    def _broadcast(self, write: Write, told: Container[NodeId] = ()) -> Awaitable[list[Applied | None]]:
+        return self._send(write, [node for node in self._neighbourhood.peers.others() if node not in told])
+
+    def _send(self, write: Write, nodes: Sequence[NodeId]) -> Awaitable[list[Applied | None]]:
+        return asyncio.gather(*(self._neighbourhood.peers.apply(node, write) for node in nodes))
+
+    def _settle(self, write: Write, responses: Sequence[Applied | None]) -> bool:
+        """Advance the clock past all responses, and return whether `write` has the highest stamp."""
+        highest = max(response.stamp for response in responses if response is not None)
+        self._order.observe(highest)
+        return highest <= write.stamp

@@ -1,0 +1,342 @@
+"""Anti-entropy for tombstones: pulls the writes that this node missed from its peers.
+
+A pull sends this node's version vectors and receives, page by page, the tombstones that they do not cover. It runs
+when two nodes meet, when their digests differ, and after a write could not be delivered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ...protocol import messages
+from ...protocol.errors import RemoteProtocolError
+from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
+from ...protocol.payload import STAMP_MAX
+from ..plumbing.tasks import Tasks
+from ..validity.legacy import LegacyView
+from ..validity.stamp_table import BUCKETS, Row
+from ..validity.stamps import Progress
+
+if TYPE_CHECKING:
+    from ..network.link import Link
+    from ..store.tiers import Tiers
+    from ..validity.admission import Validity
+    from ..validity.sweep import Sweep
+    from .links import Links
+    from .membership import Membership
+    from .ring import NodeId
+
+TIMEOUT_S = 2.0
+PAGE_ROWS, PAGE_SLICES = 1024, 128  # A page ends after this many rows found or table slices scanned.
+PAGE_BYTES_MAX = 16 * 1024 * 1024
+PULLS_PER_TICK = 8
+GOSSIP_S = 5.0  # Clocks and upload progress are not in the digest, so a node passes them to one peer this often.
+REPAIR_ROWS_PER_S = 2000  # Limits how often whole tables are transferred.
+
+_decode_rows = msgspec.msgpack.Decoder(list[Row]).decode
+
+
+@dataclass(slots=True)
+class _Peer:
+    progress: bytes = b""
+    """Its version vectors when it was last heard from, encoded to save memory."""
+    verdict: tuple[int, bool] = -1, False
+    """The cached result of `trusts`, with the number of discards that it applies to."""
+    recorded: int = 0
+    """The value of `WriteOrder.recorded` when it was last heard from."""
+    expected: int = 0
+    """The last stamp received from it."""
+    difference: int = 0
+    """The XOR of both table checksums, if the version vectors do not explain it."""
+    writer: int | None = None
+    repaired: int = 0
+    pulled_at: float = -math.inf
+    is_due: bool = False
+    is_pulling: bool = False
+    is_lagging: bool = False
+    is_legacy: bool = False
+
+
+class WriteSync:
+    """Keeps one node's tombstones in step with those of the other members."""
+
+    def __init__(
+        self,
+        links: Links,
+        membership: Membership,
+        *,
+        validity: Validity,
+        sweep: Sweep,
+        store: Tiers,
+        on_synced: Callable[[], None],
+    ) -> None:
+        self.has_synced = False
+        """Whether this node has received all tombstones of some peer since startup."""
+        self.is_catching_up = False
+        """Whether a pull of several pages is in progress."""
+        self.was_away = False
+        """Whether this device was off for longer than 3417c24 keeps tombstones. That release does not report expiry."""
+        self.dropped = 0
+        """The number of entries that missed writes have superseded. The caller may reset it."""
+        self._links = links
+        self._membership = membership
+        self._order, self._retention = validity.order, validity.retention
+        self._sweep = sweep
+        self._store = store
+        self._on_synced = on_synced
+        self._legacy = LegacyView(self._order)
+        self._peers: dict[NodeId, _Peer] = {}
+        self._tasks: Tasks[None] = Tasks()
+        self._now = asyncio.get_running_loop().time
+        self._repair_at = self._compare_at = self._digest_at = 0.0
+        self._uploads_shared = 0
+
+    # The state of each peer
+
+    def trusts(self, node: NodeId) -> bool:
+        """Return whether `node` is known to have applied every discarded tombstone, and start a sync if it is not.
+
+        Any other peer may hold deleted data that this node can no longer recognize.
+        """
+        if not self._order.horizon:
+            return True
+        peer, mine = self._peer(node), self._order.progress
+        if peer.progress and peer.verdict[0] != mine.discarded.changes:
+            theirs = Progress.unpack(msgspec.msgpack.decode(peer.progress, type=messages.Progress))
+            peer.verdict = mine.discarded.changes, not theirs.missed(mine)
+        if not (is_trusted := peer.is_legacy or peer.verdict[1]):
+            self._start(node)
+        return is_trusted
+
+    def is_lagging(self, node: NodeId) -> bool:
+        """Return whether a write to `node` timed out and it has not responded since."""
+        return (peer := self._peers.get(node)) is not None and peer.is_lagging
+
+    def mark_responsive(self, node: NodeId) -> None:
+        if (peer := self._peers.get(node)) is not None:
+            peer.is_lagging = False
+
+    def mark_undelivered(self, node: NodeId, *, timed_out: bool) -> None:
+        """Keep trying to sync with `node`, which missed a write. It will respond by pulling from this node."""
+        peer = self._peer(node)
+        peer.is_due, peer.is_lagging = True, peer.is_lagging or timed_out
+
+    def mark_received(self, node: NodeId, stamp: int) -> None:
+        """Pull from `node` at the next tick if any of its writes before `stamp` are still missing."""
+        if not self._order.progress.applied.covers(stamp):
+            self._peer(node).expected = stamp
+
+    def mark_differing(self, node: NodeId) -> None:
+        """Pull from a peer whose digest differs, at most once a second. Writes in flight also cause differences."""
+        if self._now() >= self._digest_at and not self._peer(node).is_legacy:
+            self._digest_at = self._now() + 1.0
+            self._start(node)
+
+    def _peer(self, node: NodeId) -> _Peer:
+        if node not in self._peers:
+            self._peers[node] = _Peer()
+        return self._peers[node]
+
+    # Scheduling
+
+    def tick(self) -> None:
+        """Start the pulls that are due. Call this every second."""
+        order, members = self._order, self._membership.in_ring_ids
+        if len(self._peers) > len(members):
+            self._peers = {node: self._peers[node] for node in members if node in self._peers}
+        if order.horizon or len(order.tombstones) > order.capacity // 2:  # Refresh what `trusts` relies on in time.
+            for peer in map(self._peer, members):
+                is_stale = not peer.progress or order.recorded - peer.recorded > order.capacity // 4
+                peer.is_due |= is_stale and not peer.is_legacy
+        has_news = self._retention.max_age_s is not None or self._uploads_shared != order.progress.uploaded.changes
+        is_waiting = self._store.cloud is not None and order.is_cloud_behind
+        if members and (has_news or is_waiting) and self._now() >= self._compare_at:
+            self._compare_at, self._uploads_shared = self._now() + GOSSIP_S, order.progress.uploaded.changes
+            min(map(self._peer, members), key=lambda peer: peer.pulled_at).is_due = True
+        covers = order.progress.applied.covers
+        due = [
+            node for node, peer in self._peers.items() if peer.is_due or (peer.expected and not covers(peer.expected))
+        ]
+        for node in sorted(due, key=lambda node: self._peers[node].pulled_at)[:PULLS_PER_TICK]:
+            self._start(node)
+
+    def _start(self, node: NodeId) -> None:
+        peer = self._peer(node)
+        peer.is_due = peer.is_pulling
+        if not peer.is_pulling:
+            peer.is_pulling, peer.expected, peer.pulled_at = True, 0, self._now()
+            self._tasks.start(self._connect_and_pull(node, peer))
+
+    async def _connect_and_pull(self, node: NodeId, peer: _Peer) -> None:
+        try:
+            link = await self._links.to(node, TIMEOUT_S)
+            if link is None or not await self.pull(link):
+                peer.is_due = True
+        finally:
+            peer.is_pulling = False
+
+    async def live_writers(self) -> set[int | None]:
+        """Sync with every member, and return the writer IDs of the running processes."""
+        writers = {self._order.writer}
+        for node in tuple(self._membership.in_ring_ids):
+            await self._connect_and_pull(node, peer := self._peer(node))
+            writers.add(peer.writer)
+        return writers
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    # Pulling
+
+    async def pull(self, link: Link) -> bool:
+        """Fetch the tombstones that this node lacks, and return whether the transfer completed."""
+        peer = self._peer(link.hello.id)
+        peer.is_legacy = not link.hello.abilities & messages.ORDERED
+        try:
+            is_complete = await (self._exchange_legacy(link) if peer.is_legacy else self._pull(link, peer))
+        except RemoteProtocolError as error:
+            self._links.offended(link, error)
+            return False
+        if is_complete:
+            peer.is_lagging = False
+            self._mark_synced()
+        return is_complete
+
+    async def _pull(self, link: Link, peer: _Peer) -> bool:
+        order, difference = self._order, peer.difference
+        wants_all = difference not in (0, peer.repaired) and self._now() >= self._repair_at
+        request = messages.GetTombstones(self._summary(), 0, wants_all)
+        if (first := await self._fetch_page(link, request)) is None:
+            return False
+        if first.cursor:
+            if self.is_catching_up:  # Another peer is already sending the same rows.
+                return False
+            self.is_catching_up, cursor = True, first.cursor
+            try:
+                while cursor:
+                    if (page := await self._fetch_page(link, msgspec.structs.replace(request, cursor=cursor))) is None:
+                        return False
+                    cursor = page.cursor
+            finally:
+                self.is_catching_up = False
+        theirs = Progress.unpack(first.summary.progress)
+        order.complete_sync(theirs)
+        if wants_all:
+            peer.repaired, self._repair_at = difference, self._now() + len(order.tombstones) / REPAIR_ROWS_PER_S
+        # The vectors cannot describe everything, such as the partly delivered writes of a coordinator that crashed.
+        is_comparable = theirs.includes(order.progress) and theirs.discarded.covers_all(order.progress.discarded)
+        if is_comparable and first.summary.checksum is not None and not order.needs_trim:
+            peer.difference = first.summary.checksum ^ order.tombstones.checksum
+            peer.is_due |= peer.difference not in (0, difference)
+        return True
+
+    async def _fetch_page(self, link: Link, request: messages.GetTombstones) -> messages.Tombstones | None:
+        response = await link.ask(request, TIMEOUT_S)
+        if response is None or not isinstance(page := response.answer, messages.Tombstones):
+            return None
+        if 0 < page.cursor <= request.cursor or len(response.blob) > PAGE_BYTES_MAX:
+            raise RemoteProtocolError(f"a page of tombstones must advance and have at most {PAGE_BYTES_MAX} bytes")
+        try:
+            rows = _decode_rows(response.blob)
+        except msgspec.DecodeError as error:
+            raise RemoteProtocolError(f"invalid page of tombstones: {error}") from None
+        self._receive_summary(link.hello.id, page.summary)
+        self.merge(rows)
+        return page
+
+    def respond(self, node: NodeId, request: messages.GetTombstones) -> tuple[messages.Tombstones, bytes]:
+        """Return one page of the tombstones that `node` lacks, and pull from it in turn if it is ahead."""
+        order, theirs = self._order, self._receive_summary(node, request.summary)
+        rows: list[Row] = []
+        cursor = 0
+        if request.summary.checksum == order.tombstones.checksum:
+            order.complete_sync(theirs)
+            self._mark_synced()
+        elif request.wants_all or not theirs.includes(order.progress):
+            select = order.unknown_to(Progress() if request.wants_all else theirs)
+            for number, (found, resume_at) in enumerate(order.tombstones.scan(select, request.cursor), start=1):
+                rows += found
+                if len(rows) >= PAGE_ROWS or number >= PAGE_SLICES:
+                    cursor = resume_at % BUCKETS
+                    break
+        if order.progress.includes(theirs):
+            self._mark_synced()
+        elif not request.cursor:
+            self._start(node)
+        return messages.Tombstones(self._summary(), cursor), msgspec.msgpack.encode(rows)
+
+    def merge(self, rows: list[Row]) -> None:
+        """Apply tombstones that did not come straight from their coordinator. Raises RemoteProtocolError."""
+        for name, stamp in rows:
+            if len(name) not in (DIGEST_BYTES, PACKED_KEY_BYTES) or not 0 < stamp <= STAMP_MAX:
+                raise RemoteProtocolError(f"invalid tombstone: a name of {len(name)} bytes with the stamp {stamp}")
+        order, has_cloud = self._order, self._store.cloud is not None
+        rewritten = {name for name, _ in rows if has_cloud and order.tombstones.rows_under(name[:DIGEST_BYTES])}
+        for name, stamp in order.record(rows):
+            self._store.withdraw(name)
+            dropped = self._sweep.superseded(name)
+            self.dropped += dropped
+            if dropped or name in rewritten:  # The losing side of a partition may have been the last to upload.
+                order.add_to_outbox([(name, stamp)])
+
+    def _summary(self) -> messages.WriteSummary:
+        order = self._order
+        checksum = None if order.needs_trim else order.tombstones.checksum
+        return messages.WriteSummary(order.progress.pack(), checksum, self._retention.reading(), order.writer)
+
+    def _receive_summary(self, node: NodeId, summary: messages.WriteSummary) -> Progress:
+        peer, theirs = self._peer(node), Progress.unpack(summary.progress)
+        peer.progress, peer.verdict = msgspec.msgpack.encode(summary.progress), (-1, False)
+        peer.recorded, peer.is_legacy, self.was_away = self._order.recorded, False, False
+        peer.writer = summary.writer
+        self._retention.merge(summary.time)
+        if missed := self._order.compare(theirs):
+            self._sweep.distrust(missed)
+        return theirs
+
+    def _mark_synced(self) -> None:
+        self.has_synced = True
+        self._on_synced()
+
+    # Older releases
+
+    async def _exchange_legacy(self, link: Link) -> bool:
+        response = await link.ask(self._legacy.sums(), TIMEOUT_S)
+        if response is None or not isinstance(response.answer, messages.RemovedSums):
+            return False
+        self._receive_sums(response.answer)
+        for number in self._legacy.differing(response.answer):
+            part = await link.ask(self._legacy.part(number), TIMEOUT_S)
+            if part is None or not isinstance(part.answer, messages.RemovedPart):
+                return False
+            self._receive_part(part.answer)
+        return True
+
+    def respond_to_legacy(self, request: messages.RemovedSums | messages.RemovedPart) -> messages.Message:
+        if isinstance(request, messages.RemovedPart):
+            self._receive_part(request)
+            return self._legacy.part(request.part)
+        self._receive_sums(request)
+        self.has_synced = True  # The peer sends the differing parts before its state.
+        return self._legacy.sums()
+
+    def _receive_sums(self, sums: messages.RemovedSums) -> None:
+        was_away, self.was_away = self.was_away, False
+        if sums.forgotten is None:
+            if was_away:
+                self._sweep.distrust(STAMP_MAX)
+        elif not self._order.progress.latest.covers(sums.forgotten) and not self.is_catching_up:
+            theirs = Progress()
+            theirs.discarded.add(sums.forgotten)
+            self._sweep.distrust(self._order.compare(theirs))
+
+    def _receive_part(self, part: messages.RemovedPart) -> None:
+        if not len(part.names) == len(part.stamps) == len(part.ages) <= messages.KEYS_MAX:
+            raise RemoteProtocolError(f"{len(part.names)} removals at once, at most {messages.KEYS_MAX}, each with all")
+        self.merge(list(zip(part.names, part.stamps, strict=True)))

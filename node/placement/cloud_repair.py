@@ -1,0 +1,219 @@
+"""Brings the cloud tier in line with the cluster's writes.
+
+A coordinator queues each cloud change at once, and also notes it in a persistent outbox. This module clears the outbox
+as changes complete. It retries those that a restart, a full queue or a race between two uploads has left behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any
+
+from ...protocol.keys import DIGEST_BYTES
+from ...protocol.payload import STAMP_MAX, Label, read_label
+from ..store.cloud.queue import Kind, Write
+from ..validity.write_order import clear_name, is_clear
+
+if TYPE_CHECKING:
+    from ...protocol.keys import EncoderIdentity
+    from ...protocol.payload import Payload
+    from ..members.roster import Roster
+    from ..peers.peers import Neighbourhood
+    from ..store.tier import Cloud
+    from ..store.tiers import Tiers
+    from ..validity.admission import Validity
+
+RETRY_S_MIN, RETRY_S_MAX = 1.0, 300.0
+CONCURRENCY = 16
+FETCH_TIMEOUT_S = 2.0
+RECENT_S, RECENT_MAX = 120.0, 4096  # A connection that stalls for longer is closed, and a sync takes over.
+EXPIRIES_PER_AGE = 8  # Each pass costs one small request per object.
+EXPIRY_S_MAX = 24 * 3600.0
+
+_ALL_IMAGES = sha256(b"edgecache all images").digest()  # With an encoder digest, it names an outdated version.
+
+
+class CloudRepair:
+    """Works off one node's outbox, and deletes expired objects."""
+
+    def __init__(
+        self,
+        cloud: Cloud,
+        store: Tiers,
+        validity: Validity,
+        neighbourhood: Neighbourhood,
+        roster: Roster,
+        now: Callable[[], float],
+    ) -> None:
+        self._cloud = cloud
+        self._store = store
+        self._validity = validity
+        self._order = validity.order
+        self._neighbourhood = neighbourhood
+        self._now = now
+        self._roster = roster
+        self._adopted_for = -1  # The membership version.
+        self._retry_s, self._retry_at = RETRY_S_MIN, 0.0
+        self._checksum = 0  # Of the outbox after the last pass.
+        self._expired_at = -math.inf
+        self._written_at: dict[bytes, float] = {}  # By image digest, the oldest first.
+        assert store.cloud is not None
+        cloud.on_written, cloud.on_withdrawn = self._on_written, self._on_withdrawn
+        store.cloud.on_unwanted = self._on_unwanted
+
+    def remove_encoders(self, encoders: Iterable[EncoderIdentity]) -> None:
+        """Delete all objects of outdated encoder versions in the background."""
+        for encoder in encoders:
+            self._order.add_to_outbox([(_ALL_IMAGES + encoder.digest, STAMP_MAX)])
+            self._cloud.remove_encoder(encoder.digest)
+
+    def due(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
+        """Return the background jobs to run now. Call this every second."""
+        if not len(self._order.outbox):
+            self._order.confirm_uploads()
+        jobs = {self.repair: self._is_repair_due, self.adopt: self._is_adoption_due, self.expire: self._is_expiry_due}
+        return [job for job, is_due in jobs.items() if is_due()]
+
+    def _is_repair_due(self) -> bool:
+        """Return whether to call `repair`. Passes that achieve nothing back off exponentially."""
+        outbox = self._order.outbox
+        return len(outbox) > 0 and (self._now() >= self._retry_at or outbox.checksum != self._checksum)
+
+    async def repair(self) -> None:
+        """Retry every change in the outbox that is not already queued."""
+        outbox, cloud = self._order.outbox, self._cloud
+        if not cloud.is_available:
+            return
+        before = outbox.checksum
+        for rows, _ in outbox.scan():
+            for at in range(0, len(rows), CONCURRENCY):
+                names = [name for name, _ in rows[at : at + CONCURRENCY] if not cloud.is_queued(name)]
+                await asyncio.gather(*map(self._repair, names))
+                while cloud.is_available and any(map(cloud.is_queued, names)):  # noqa: ASYNC110
+                    await asyncio.sleep(0.02)
+                if not cloud.is_available:
+                    return
+            await asyncio.sleep(0)
+        self._order.confirm_uploads()
+        self._retry_s = min(2 * self._retry_s, RETRY_S_MAX) if outbox.checksum == before else RETRY_S_MIN
+        self._retry_at, self._checksum = self._now() + self._retry_s, outbox.checksum
+
+    async def drain(self, timeout_s: float) -> None:
+        """Finish as much of the outbox as possible before a shutdown."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                if len(self._order.outbox) and await self._cloud.flush():
+                    await self.repair()
+
+    async def _repair(self, name: bytes) -> None:
+        if not (stamp := self._order.outbox.get(name)):
+            return
+        with suppress(OSError):  # The change stays in the outbox.
+            if name.startswith(_ALL_IMAGES):
+                self._cloud.remove_encoder(name[DIGEST_BYTES:])
+            elif is_clear(name):
+                for encoder in await self._encoders():
+                    if clear_name(encoder.name) == name:
+                        await self._cloud.purge(encoder.digest, lambda label: label.stamp < stamp)
+                self._order.remove_from_outbox(name, stamp)
+            elif len(name) == DIGEST_BYTES:
+                await self._cloud.remove_now([name], 0.0, stamp)
+            else:
+                await self._repair_key(name, stamp)
+
+    async def _repair_key(self, key: bytes, pending: int) -> None:
+        """Upload the current value of `key`, or delete its object if the cluster has none."""
+        order, cloud = self._order, self._cloud
+        known = order.stamp_of_packed(key)
+        stamp = max(known, pending)
+        stored = await cloud.get(key, is_fresh=True)
+        stored_stamp = -1 if stored is None else read_label(stored).stamp
+        data: memoryview | None
+        if stored is not None and (stored_stamp == stamp or (stored_stamp > stamp > known)):
+            data = memoryview(stored)  # Writing it again removes an older object in the other payload format.
+        else:  # An unknown higher stamp may belong to a newer write, so it is never replaced with an older value.
+            current = await self._current(key, stamp) if stored_stamp < stamp else None
+            data = None if current is None else current.data
+        if order.stamp_of_packed(key) != known or cloud.is_queued(key):
+            return
+        if data is None or not cloud.put(key, data):
+            await cloud.remove_now([key], 0.0, stamp)
+
+    async def _current(self, key: bytes, stamp: int) -> Payload | None:
+        near, payload = self._neighbourhood, await self._store.read(key)
+        for node in near.holders(key):
+            if payload is None and near.may_ask(node) and (reply := await near.get(node, key, FETCH_TIMEOUT_S)):
+                payload = reply.payload
+        return payload if payload and payload.knows >= stamp and self._validity.may_answer(payload) else None
+
+    def _on_written(self, write: Write) -> None:
+        order = self._order
+        if write.kind is Kind.REMOVE_ENCODER:
+            order.remove_from_outbox(_ALL_IMAGES + write.name, STAMP_MAX)
+            return
+        order.remove_from_outbox(write.name, write.stamp)
+        rows = order.tombstones.rows_under(write.name)
+        if write.kind is Kind.PUT:
+            rows.append((write.name, order.stamp_of_packed(write.name)))
+        # This change may have landed on top of a newer one from another node.
+        order.add_to_outbox(row for row in rows if row[1] > write.stamp)
+        self._written_at.pop(digest := write.name[:DIGEST_BYTES], None)
+        self._written_at[digest] = self._now()
+        if len(self._written_at) > RECENT_MAX:
+            del self._written_at[next(iter(self._written_at))]
+
+    def _on_withdrawn(self, name: bytes) -> None:
+        """Recheck an object that this node changed recently. A delayed write may have reached the cloud before that."""
+        if self._now() - self._written_at.get(name[:DIGEST_BYTES], -math.inf) < RECENT_S:
+            self._order.add_to_outbox(self._order.tombstones.rows_under(name))
+
+    def _on_unwanted(self, payload: Payload) -> None:
+        key, validity = payload.key.packed, self._validity
+        self._cloud.mark_missing(key)
+        if not self._order.allows(payload):
+            self._order.add_to_outbox([(key, self._order.stamp_of(payload.key))])
+        elif not (validity.is_kept(payload.key.encoder) and validity.versions.fits(payload)):
+            self._cloud.remove(key)
+
+    # Work that one member does for the whole cluster
+
+    def _is_adoption_due(self) -> bool:
+        """Return whether to call `adopt`, which is needed after each membership change."""
+        has_changed = self._adopted_for != self._roster.membership.version
+        return has_changed and self._neighbourhood.rings.is_settled and self._is_designated()
+
+    async def adopt(self) -> None:
+        """Finish the cloud changes of coordinators that died or lost their outbox in a power cut."""
+        self._adopted_for, progress = self._roster.membership.version, self._order.progress
+        if not progress.uploaded.covers_all(progress.applied):
+            for _ in self._order.adopt(await self._roster.sync.live_writers()):
+                await asyncio.sleep(0)
+
+    def _is_designated(self) -> bool:
+        return self._neighbourhood.is_owner(2 * _ALL_IMAGES)
+
+    def _is_expiry_due(self) -> bool:
+        retention = self._validity.retention
+        if retention.max_age_s is None or not self._cloud.is_available:
+            return False
+        every_s = min(retention.max_age_s / EXPIRIES_PER_AGE, EXPIRY_S_MAX)
+        return retention.now() - self._expired_at >= every_s and self._is_designated()
+
+    async def expire(self) -> None:
+        """Delete expired objects. Those without an age stay, since they may belong to a library or another site."""
+        retention = self._validity.retention
+        self._expired_at = retention.now()
+
+        def is_expired(label: Label) -> bool:
+            return label.created_s > 0 and retention.is_expired(label.created_s)
+
+        with suppress(OSError):
+            for encoder in await self._encoders():
+                await self._cloud.purge(encoder.digest, is_expired)
+
+    async def _encoders(self) -> list[EncoderIdentity]:
+        return list(dict.fromkeys([*await self._cloud.encoders(is_fresh=True), *self._validity.versions.known()]))

@@ -1,0 +1,56 @@
+"""A preallocated, append-only file of checksummed frames.
+
+A frame is `length u32 | xxh3 u64 | body`, little-endian. Each checksum is seeded with the previous one, so frames that
+survive behind a torn write are never mistaken for newer ones.
+"""
+
+from __future__ import annotations
+
+import errno
+import struct
+from collections.abc import Iterator
+
+import xxhash
+
+from .files import File
+
+_HEADER = struct.Struct("<IQ")
+
+
+class FrameFile:
+    """Reads and appends frames. Every method blocks and may raise OSError."""
+
+    def __init__(self, file: File) -> None:
+        self._file = file
+        self._end = 0
+        self._checksum = 0
+
+    @property
+    def free_bytes(self) -> int:
+        return self._file.nbytes - self._end
+
+    def read(self) -> Iterator[bytes]:
+        """Yield frames up to the first invalid one, where appending will continue."""
+        while self.free_bytes >= _HEADER.size:
+            length, checksum = _HEADER.unpack(self._file.read(_HEADER.size, self._end))
+            if not 0 < length <= self.free_bytes - _HEADER.size:
+                return
+            body = self._file.read(length, self._end + _HEADER.size)
+            if xxhash.xxh3_64_intdigest(body, self._checksum) != checksum:
+                return
+            self._end, self._checksum = self._end + frame_bytes(body), checksum
+            yield body
+
+    def append(self, body: bytes) -> None:
+        if frame_bytes(body) > self.free_bytes:
+            raise OSError(errno.EFBIG, "the log is full")
+        checksum = xxhash.xxh3_64_intdigest(body, self._checksum)
+        self._file.write([_HEADER.pack(len(body), checksum), body], self._end)
+        self._end, self._checksum = self._end + frame_bytes(body), checksum
+
+    def sync(self) -> None:
+        self._file.sync()
+
+
+def frame_bytes(body: bytes) -> int:
+    return _HEADER.size + len(body)

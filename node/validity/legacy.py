@@ -1,0 +1,110 @@
+"""Interoperates with releases 3417c24 and bdd5839, which stamp deletes but not puts."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
+from ...protocol.messages import KEYS_MAX, Progress, RemovedPart, RemovedSums, Stamp
+from ...protocol.payload import STAMP_MAX
+from ..plumbing.files import decoded_small_file
+from .stamp_table import Row, row_hash
+
+if TYPE_CHECKING:
+    from ...protocol.keys import FeatureKey
+    from .write_order import WriteOrder
+
+# Those releases keep this many tombstones for this long, and compare them in this many parts.
+KEPT_MAX, KEPT_S, PARTS = 16_384, 30 * 24 * 3600.0, 64
+FILE_BYTES_MAX = 2 * 1024 * 1024
+FORGOTTEN_S = 120.0  # Any request that is older has missed its deadline.
+FORGOTTEN_MAX = 65_536
+
+
+class RemovalsFile(msgspec.Struct, frozen=True):
+    """The content of `removals.msgpack`."""
+
+    saved_at: float
+    removals: list[tuple[bytes, int, float]]
+    """The name, stamp and age of each tombstone."""
+    agreed: Stamp | None = None
+    forgotten: Stamp = 0
+
+    def import_into(self, order: WriteOrder) -> None:
+        lengths = DIGEST_BYTES, PACKED_KEY_BYTES
+        order.record((name, at) for name, at, _ in self.removals if len(name) in lengths and 0 < at <= STAMP_MAX)
+        order.progress.merge(Progress([0], [max(self.agreed or 0, self.forgotten)], [0, self.forgotten], [0]))
+        order.observe(order.progress.latest.highest)
+        order.progress.uploaded.merge([order.progress.latest.highest])
+
+
+def read_removals_file(path: Path) -> RemovalsFile | None:
+    """Read an older release's tombstones, if there are any. This call blocks."""
+    decode = msgspec.msgpack.Decoder(RemovalsFile).decode
+    return decoded_small_file(path, FILE_BYTES_MAX, decode)
+
+
+def removed_part(number: int, rows: list[Row]) -> RemovedPart:
+    return RemovedPart(number, [name for name, _ in rows], [stamp for _, stamp in rows], [0] * len(rows))
+
+
+class LegacyView:
+    """The newest `KEPT_MAX` tombstones, in the form that older releases exchange."""
+
+    def __init__(self, order: WriteOrder) -> None:
+        self._order = order
+        self._checksum = 0
+        self._omitted = 0  # The highest stamp outside the view. A bdd5839 node that is further behind drops its data.
+        self._parts: dict[int, list[Row]] = {}
+        self._sums = [0] * PARTS
+
+    def sums(self) -> RemovedSums:
+        """Refresh the view and return the checksums of its parts. An exchange starts with these."""
+        table = self._order.tombstones
+        if self._checksum != table.checksum:
+            self._checksum, self._parts, self._sums = table.checksum, {}, [0] * PARTS
+            lowest = table.nth_lowest(len(table) - KEPT_MAX) if len(table) > KEPT_MAX else 0
+            for rows, _ in table.scan(lambda stamps: stamps >= lowest):
+                for name, stamp in rows:
+                    self._parts.setdefault(name[0] % PARTS, []).append((name, stamp))
+                    self._sums[name[0] % PARTS] ^= row_hash(name, stamp)
+            self._omitted = table.nth_lowest(len(table) - KEPT_MAX - 1) if lowest else 0
+        sums = b"".join(part.to_bytes(8, "little") for part in self._sums)
+        return RemovedSums(sums, max(self._order.horizon, self._omitted))
+
+    def differing(self, theirs: RemovedSums) -> list[int]:
+        sums = (int.from_bytes(theirs.sums[8 * part : 8 * part + 8], "little") for part in range(PARTS))
+        return [part for part, checksum in enumerate(sums) if checksum != self._sums[part]]
+
+    def part(self, number: int) -> RemovedPart:
+        return removed_part(number, sorted(self._parts.get(number, ()), key=lambda row: row[1])[-KEYS_MAX:])
+
+
+class RecentlyForgotten:
+    """Names recently dropped by an unstamped `Forget`, so that copies in flight cannot bring them back.
+
+    Older releases send `Forget` with each put. Cloud nodes receive it from every release, because the stamps of the
+    sites that share one are not comparable.
+    """
+
+    def __init__(self) -> None:
+        self._since: OrderedDict[bytes, float] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._since)
+
+    def add(self, name: bytes, now: float) -> None:
+        self._since.pop(name, None)
+        self._since[name] = now
+        while len(self._since) > FORGOTTEN_MAX or next(iter(self._since.values())) < now - FORGOTTEN_S:
+            self._since.popitem(last=False)
+
+    def forbids(self, key: FeatureKey, started: float) -> bool:
+        """Return whether `key` or its image was dropped after an encode or a transfer `started`."""
+        if not self._since:
+            return False
+        return any(self._since.get(name, started - 1.0) >= started for name in (key.packed, key.digest))

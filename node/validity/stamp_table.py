@@ -1,0 +1,180 @@
+"""A compact map from keys and image digests to stamps: 44 bytes per row, and no Python object."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import msgspec
+import numpy as np
+import xxhash
+from numpy.typing import NDArray
+
+from ...protocol.keys import DIGEST_BYTES
+
+BUCKETS = 4096  # With a million rows, a lookup searches 11 KB.
+SCAN_BYTES = 64 * 1024
+
+Row = tuple[bytes, int]
+Stamps = NDArray[np.uint64]
+Selector = Callable[[Stamps], NDArray[np.bool_]]
+
+_ROW = struct.Struct("<32sIQ")  # Image digest, suffix ID, stamp.
+_COLUMNS: np.dtype[Any] = np.dtype([("name", "V36"), ("stamp", "<u8")])
+
+
+class TableHeader(msgspec.Struct, frozen=True, array_like=True):
+    """The part of a table's snapshot that is not in its buckets."""
+
+    suffixes: list[tuple[int, bytes, int]]
+    """The ID, bytes and row count of each suffix."""
+    checksum: int
+
+
+class StampTable:
+    """Maps names to stamps. A name is an image digest plus a suffix, which is an encoder digest or empty.
+
+    All rows of an image share a bucket. Buckets are immutable, so a snapshot copies no rows.
+    """
+
+    def __init__(self) -> None:
+        self.checksum = 0
+        """Equal for tables with equal rows."""
+        self.buckets: dict[int, bytes] = {}
+        self._length = 0
+        self._ids: dict[bytes, int] = {}
+        self._suffixes: dict[int, bytes] = {}
+        self._counts: dict[int, int] = {}
+        self._next_id = 0
+
+    def __len__(self) -> int:
+        return self._length
+
+    def get(self, name: bytes) -> int:
+        """Return the stamp of `name`, or 0."""
+        suffix_id = self._ids.get(name[DIGEST_BYTES:])
+        return 0 if suffix_id is None else self._locate(name[:DIGEST_BYTES], suffix_id)[2]
+
+    def rows_under(self, name: bytes) -> list[Row]:
+        """Return the row of a key, or all rows of an image."""
+        digest = name[:DIGEST_BYTES]
+        bucket = self.buckets.get(_bucket_of(digest), b"")
+        return [row for at in _offsets(bucket, digest) if (row := self._row(bucket, at))[0].startswith(name)]
+
+    def raise_to(self, name: bytes, stamp: int) -> bool:
+        """Store `stamp` unless `name` has an equal or higher one. Return whether the table changed."""
+        digest, suffix_id = name[:DIGEST_BYTES], self._intern(name[DIGEST_BYTES:])
+        number, at, old = self._locate(digest, suffix_id)
+        if stamp <= old:
+            return False
+        bucket, row = self.buckets.get(number, b""), _ROW.pack(digest, suffix_id, stamp)
+        self.checksum ^= row_hash(name, stamp)
+        if old:
+            self.buckets[number] = bucket[:at] + row + bucket[at + _ROW.size :]
+            self.checksum ^= row_hash(name, old)
+        else:
+            self.buckets[number] = bucket + row
+            self._counts[suffix_id] += 1
+            self._length += 1
+        return True
+
+    def discard(self, name: bytes, up_to: int) -> bool:
+        """Remove `name` unless its stamp is higher than `up_to`. Return whether the table changed."""
+        if (suffix_id := self._ids.get(name[DIGEST_BYTES:])) is None:
+            return False
+        number, at, stamp = self._locate(name[:DIGEST_BYTES], suffix_id)
+        if not 0 < stamp <= up_to:
+            return False
+        bucket = self.buckets.pop(number)
+        if len(bucket) > _ROW.size:
+            self.buckets[number] = bucket[:at] + bucket[at + _ROW.size :]
+        self.checksum ^= row_hash(name, stamp)
+        self._length -= 1
+        self._counts[suffix_id] -= 1
+        if not self._counts[suffix_id]:
+            del self._counts[suffix_id], self._ids[self._suffixes.pop(suffix_id)]
+        return True
+
+    def scan(self, select: Selector = lambda stamps: stamps > 0, cursor: int = 0) -> Iterator[tuple[list[Row], int]]:
+        """Yield the selected rows in slices, each with the cursor to resume at. The table may change in between."""
+        for data, resume_at in self._slices(cursor):
+            selected = np.flatnonzero(select(np.frombuffer(data, _COLUMNS)["stamp"]))
+            yield [self._row(data, index * _ROW.size) for index in selected.tolist()], resume_at
+
+    def nth_lowest(self, rank: int) -> int:
+        """Return the stamp that would have index `rank` in ascending order."""
+        stamps, at = np.empty(self._length, np.uint64), 0
+        for data, _ in self._slices(0):
+            column = np.frombuffer(data, _COLUMNS)["stamp"]
+            stamps[at : at + len(column)] = column
+            at += len(column)
+        stamps.partition(rank)
+        return int(stamps[rank])
+
+    def header(self) -> TableHeader:
+        return TableHeader([(id_, suffix, self._counts[id_]) for suffix, id_ in self._ids.items()], self.checksum)
+
+    def restore(self, header: TableHeader, buckets: dict[int, bytes]) -> None:
+        """Load a snapshot into an empty table."""
+        for suffix_id, suffix, count in header.suffixes:
+            self._ids[suffix], self._suffixes[suffix_id], self._counts[suffix_id] = suffix_id, suffix, count
+        self._length = sum(self._counts.values())
+        self.checksum, self.buckets = header.checksum, buckets
+
+    def check(self) -> None:
+        """Assert that the bookkeeping matches the rows."""
+        rows, checksum = [row for rows, _ in self.scan() for row in rows], 0
+        for row in rows:
+            checksum ^= row_hash(*row)
+        assert checksum == self.checksum
+        assert len(rows) == len(dict(rows)) == self._length == sum(self._counts.values())
+
+    def _intern(self, suffix: bytes) -> int:
+        if suffix not in self._ids:
+            while self._next_id in self._suffixes:
+                self._next_id = (self._next_id + 1) % 2**32
+            self._ids[suffix], self._suffixes[self._next_id], self._counts[self._next_id] = self._next_id, suffix, 0
+        return self._ids[suffix]
+
+    def _locate(self, digest: bytes, suffix_id: int) -> tuple[int, int, int]:
+        """Return the bucket number, offset and stamp of a row. The stamp is 0 if there is no such row."""
+        number = _bucket_of(digest)
+        bucket = self.buckets.get(number, b"")
+        for at in _offsets(bucket, digest):
+            _, found_id, stamp = _ROW.unpack_from(bucket, at)
+            if found_id == suffix_id:
+                return number, at, stamp
+        return number, 0, 0
+
+    def _row(self, data: bytes, at: int) -> Row:
+        digest, suffix_id, stamp = _ROW.unpack_from(data, at)
+        return digest + self._suffixes[suffix_id], stamp
+
+    def _slices(self, cursor: int) -> Iterator[tuple[bytes, int]]:
+        parts, nbytes = [], 0
+        for number in sorted(number for number in self.buckets if number >= cursor):
+            parts.append(self.buckets.get(number, b""))
+            nbytes += len(parts[-1])
+            if nbytes >= SCAN_BYTES:
+                yield b"".join(parts), number + 1
+                parts, nbytes = [], 0
+        if parts:
+            yield b"".join(parts), BUCKETS
+
+
+def row_hash(name: bytes, stamp: int) -> int:
+    """Return a row's contribution to a checksum. Older releases compute the same hash."""
+    return xxhash.xxh3_64_intdigest(name + stamp.to_bytes(8, "little"))
+
+
+def _bucket_of(digest: bytes) -> int:
+    return xxhash.xxh3_64_intdigest(digest) % BUCKETS  # Users may invent digests, so they are not uniform.
+
+
+def _offsets(bucket: bytes, digest: bytes) -> Iterator[int]:
+    at = bucket.find(digest)
+    while at >= 0:
+        if at % _ROW.size == 0:
+            yield at
+        at = bucket.find(digest, at - at % _ROW.size + _ROW.size)

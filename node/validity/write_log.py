@@ -1,0 +1,269 @@
+"""Persists tombstones and pending cloud changes: a snapshot followed by an append-only log, in one file.
+
+As with Redis's append-only file, a change is written to the page cache immediately, so it survives `kill -9`. A thread
+syncs the file every two seconds, or at once for a durable write. When the log fills up, a new snapshot replaces it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ...protocol.messages import ClusterTime, Progress
+from ..store.disk.frame_file import FrameFile, frame_bytes
+from .stamp_table import Row, TableHeader
+from .write_order import Change
+
+if TYPE_CHECKING:
+    from ..store.disk.files import Directory
+    from ..store.disk.threads import Threads
+    from .legacy import RemovalsFile
+    from .retention import Retention
+    from .write_order import WriteOrder
+
+FORMAT_VERSION = 1
+SYNC_S = 2.0
+RETRY_S = 30.0
+IDLE_S = 3600.0  # An idle node still records that it is running, so that it can compute its downtime later.
+LOG_BYTES_MIN = 256 * 1024
+LOG_SHARE = 1 / 4  # Of the snapshot's size. A longer log is rewritten less often, but takes longer to replay.
+
+_FILE, _NEW_FILE, _CORRUPT_FILE = "log", "log.new", "log.corrupt"
+
+_log = logging.getLogger(__name__)
+
+
+class _Checkpoint(msgspec.Struct, frozen=True, array_like=True, tag=0):
+    progress: Progress
+    missed: list[int]
+    clock: int
+    wall_s: float
+    time: ClusterTime | None
+
+
+class _Changed(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    change: Change
+    rows: list[Row]
+
+
+class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
+    """The first frame. One frame for each listed bucket follows: the tombstones, then the outbox."""
+
+    version: int
+    tables: list[tuple[TableHeader, list[int]]]
+    checkpoint: _Checkpoint
+
+
+_decode_entry = msgspec.msgpack.Decoder(_Checkpoint | _Changed).decode
+
+
+class WriteLog:
+    """The write log of one node. Disk errors are logged and retried, never raised."""
+
+    def __init__(
+        self, open_directory: Callable[[], Directory], threads: Threads, legacy: RemovalsFile | None = None
+    ) -> None:
+        """`legacy` is imported if an older release wrote it after this log was last saved."""
+        self.saved_wall_s: float | None = None
+        """The wall clock when the previous process last saved its state."""
+        self._open_directory = open_directory
+        self._threads = threads
+        self._legacy = legacy
+        self._directory: Directory | None = None
+        self._files: list[FrameFile] = []  # Two while one replaces the other, and none after a failure.
+        self._backlog: list[bytes] | None = None  # Changes made while a snapshot is being written.
+        self._lock = asyncio.Lock()
+        self._compact_below_bytes = 0
+        self._is_dirty = self._is_failing = self._is_closed = False
+        self._saved_at = -math.inf
+        self._saved_changes = 0
+
+    def open(self, order: WriteOrder, retention: Retention) -> None:
+        """Load the saved state into `order` and `retention`, and start logging changes. This call blocks."""
+        self._order, self._retention = order, retention
+        try:
+            self._load()
+        except OSError as error:
+            self._fail(error)
+        if (legacy := self._legacy) is not None and legacy.saved_at > (self.saved_wall_s or -math.inf):
+            legacy.import_into(order)
+            self.saved_wall_s, self._files = legacy.saved_at, []
+        self._legacy = None
+        self._saved = self._checkpoint()
+        order.on_change = lambda change, rows: self._append(_Changed(change, rows))
+        if not self._files and not self._is_failing:
+            try:
+                self._files = [self._create(self._snapshot(self._saved))]
+                self._commit(self._files[0])
+            except OSError as error:
+                self._fail(error)
+
+    def is_due(self, now: float) -> bool:
+        """Return whether to call `save`."""
+        if self._is_failing:
+            return now - self._saved_at >= RETRY_S
+        is_changed = self._is_dirty or self._saved_changes != self._changes()
+        return self._needs_snapshot or now - self._saved_at >= (SYNC_S if is_changed else IDLE_S)
+
+    async def save(self, flush_store: Callable[[], Awaitable[bool]]) -> bool:
+        """Make all changes so far durable, and return whether that succeeded.
+
+        A tombstone may only be discarded for good once the entries that it superseded have left the disk.
+        `flush_store` waits for that, and returns whether they have.
+        """
+        return await asyncio.shield(self._save(flush_store))  # A thread cannot be cancelled.
+
+    async def close(self) -> None:
+        async with self._lock:
+            if not self._is_closed and self._directory is not None:
+                self._directory.close()
+            self._is_closed, self._files = True, []
+            self._threads.close()
+
+    async def _save(self, flush_store: Callable[[], Awaitable[bool]]) -> bool:
+        async with self._lock:
+            if self._is_closed:
+                return False
+            self._saved_at, self._saved_changes = asyncio.get_running_loop().time(), self._changes()
+            checkpoint, saved = self._checkpoint(), self._saved
+            is_trimmed = (checkpoint.progress.discarded, checkpoint.missed) != (saved.progress.discarded, saved.missed)
+            try:
+                frames = self._snapshot(saved) if self._needs_snapshot else None
+                self._backlog = None if frames is None else []
+                if is_trimmed and not await flush_store():
+                    checkpoint = msgspec.structs.replace(checkpoint, progress=saved.progress, missed=saved.missed)
+                self._append(msgspec.structs.replace(checkpoint, progress=_delta(checkpoint.progress, saved.progress)))
+                self._saved, self._is_dirty = checkpoint, False
+                if frames is not None:
+                    await self._replace(frames)
+                elif self._files:
+                    await self._threads.write(self._files[0].sync)
+                else:  # The log filled up in the meantime.
+                    self._backlog = []
+                    await self._replace(self._snapshot(checkpoint))
+            except OSError as error:
+                self._fail(error)
+                return False
+            finally:
+                self._backlog = None
+            self._is_failing = False
+            return True
+
+    async def _replace(self, frames: list[bytes]) -> None:
+        new = await self._threads.write(self._create, frames)
+        backlog, self._backlog = self._backlog or [], None
+        if sum(map(frame_bytes, backlog)) <= new.free_bytes:
+            self._files.append(new)
+        for body in backlog:
+            if frame_bytes(body) > new.free_bytes:
+                break  # The next snapshot will include the rest.
+            new.append(body)
+        await self._threads.write(self._commit, new)
+        self._files = [file for file in self._files if file is new]
+
+    def _append(self, entry: _Checkpoint | _Changed) -> None:
+        body, self._is_dirty = msgspec.msgpack.encode(entry), True
+        if self._backlog is not None:
+            self._backlog.append(body)
+        for file in tuple(self._files):
+            try:
+                file.append(body)
+            except OSError:
+                self._files.remove(file)  # The next snapshot will include this change.
+
+    @property
+    def _needs_snapshot(self) -> bool:
+        return not self._files or self._files[-1].free_bytes < self._compact_below_bytes
+
+    def _changes(self) -> int:
+        progress = self._order.progress
+        return progress.applied.changes + progress.discarded.changes + progress.uploaded.changes
+
+    def _checkpoint(self) -> _Checkpoint:
+        order, clock = self._order, self._retention
+        return _Checkpoint(order.progress.pack(), order.missed.pack(), order.clock, clock.wall(), clock.reading())
+
+    def _snapshot(self, checkpoint: _Checkpoint) -> list[bytes]:
+        tables = self._order.tombstones, self._order.outbox
+        first = _Snapshot(FORMAT_VERSION, [(table.header(), list(table.buckets)) for table in tables], checkpoint)
+        return [msgspec.msgpack.encode(first), *(bucket for table in tables for bucket in table.buckets.values())]
+
+    def _fail(self, error: OSError) -> None:
+        if not self._is_failing:
+            _log.warning("cannot save the write log, so deletes may not survive a restart: %s", error)
+        self._is_failing, self._files = True, []
+
+    # Blocking calls
+
+    def _opened(self) -> Directory:
+        if self._directory is None:
+            self._directory = self._open_directory()
+        return self._directory
+
+    def _create(self, frames: list[bytes]) -> FrameFile:
+        directory, snapshot_bytes = self._opened(), sum(map(frame_bytes, frames))
+        with suppress(FileNotFoundError):
+            directory.remove(_NEW_FILE)
+        file = FrameFile(directory.create(_NEW_FILE, snapshot_bytes + LOG_BYTES_MIN + int(snapshot_bytes * LOG_SHARE)))
+        for body in frames:
+            file.append(body)
+        self._compact_below_bytes = file.free_bytes // 4
+        return file
+
+    def _commit(self, file: FrameFile) -> None:
+        file.sync()
+        self._opened().rename(_NEW_FILE, _FILE)
+        self._opened().sync()
+
+    def _load(self) -> None:
+        directory, order = self._opened(), self._order
+        if _FILE not in directory.names():
+            return
+        file = FrameFile(directory.open(_FILE))
+        frames = file.read()
+        try:
+            first = msgspec.msgpack.decode(next(frames, b""), type=_Snapshot)
+            if first.version != FORMAT_VERSION:
+                raise ValueError(f"format version {first.version}, expected {FORMAT_VERSION}")
+            tables = [(head, dict(zip(ids, islice(frames, len(ids)), strict=True))) for head, ids in first.tables]
+            for table, content in zip((order.tombstones, order.outbox), tables, strict=True):
+                table.restore(*content)
+            self._compact_below_bytes = file.free_bytes // 4
+            self._replay(last := first.checkpoint)
+            for entry in map(_decode_entry, frames):
+                self._replay(entry)
+                last = entry if isinstance(entry, _Checkpoint) else last
+        except (ValueError, msgspec.DecodeError) as error:
+            _log.warning("the write log is damaged (%s) and was renamed to %s", error, _CORRUPT_FILE)
+            directory.rename(_FILE, _CORRUPT_FILE)
+            return
+        self.saved_wall_s, self._files = last.wall_s, [file]
+        if last.time is not None:
+            self._retention.restore(last.time, last.wall_s)
+
+    def _replay(self, entry: _Checkpoint | _Changed) -> None:
+        order = self._order
+        if isinstance(entry, _Checkpoint):
+            order.progress.merge(entry.progress)
+            order.missed.merge(entry.missed)
+            order.observe(entry.clock)
+        elif entry.change is Change.TOMBSTONE:
+            order.record(entry.rows)
+        elif entry.change is Change.OUTBOX_ADD:
+            order.add_to_outbox(entry.rows)
+        else:
+            for row in entry.rows:
+                order.remove_from_outbox(*row)
+
+
+def _delta(new: Progress, old: Progress) -> Progress:
+    """Omit unchanged entries, which keeps checkpoints small. Replay merges the vectors."""
+    pairs = zip(msgspec.structs.astuple(new), msgspec.structs.astuple(old), strict=True)
+    return Progress(*([now[0], *sorted(set(now[1:]) - set(before))] for now, before in pairs))

@@ -1,0 +1,113 @@
+"""Tombstones survive kills, power cuts, disk errors and upgrades."""
+
+import asyncio
+import errno
+import random
+
+import msgspec
+import pytest
+from edgecache.node.store.disk.threads import NoThreads
+from edgecache.node.validity import write_log
+from edgecache.node.validity.legacy import read_removals_file
+from edgecache.node.validity.retention import Retention
+from edgecache.node.validity.write_log import WriteLog
+from edgecache.node.validity.write_order import WriteOrder
+from edgecache.simulations.machines.memory_directory import MemoryDirectory
+
+
+def opened(directory, legacy=None):
+    order, log = WriteOrder(random.Random(1), has_cloud=True), WriteLog(lambda: directory, NoThreads(), legacy)
+    log.open(order, Retention())
+    order.tombstones.check()
+    return order, log
+
+
+def write(order, number):
+    order.apply(issued := order.issue([number.to_bytes(32)], 0))
+    order.add_to_outbox([(issued.names[0], issued.stamp)])
+
+
+def rows(table):
+    return {name: stamp for found, _ in table.scan() for name, stamp in found}
+
+
+async def flushed():
+    await asyncio.sleep(0)
+    return True
+
+
+def test_changes_survive_a_kill_without_a_save():
+    order, _ = opened(directory := MemoryDirectory())
+    for number in range(3):
+        write(order, number)
+    order.remove_from_outbox(bytes(32), order.clock)
+    after, _ = opened(directory.reopened())
+    assert (rows(after.tombstones), rows(after.outbox)) == (rows(order.tombstones), rows(order.outbox))
+    assert after.issue([], 0).stamp > order.clock
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_saved_changes_survive_a_power_cut_at_any_step_of_a_compaction(monkeypatch, seed):
+    monkeypatch.setattr(write_log, "LOG_BYTES_MIN", 1500)
+    rng, saved = random.Random(seed), {}
+    order, log = opened(directory := MemoryDirectory())
+    for _ in range(25):
+        expected, saving = rows(order.tombstones), asyncio.ensure_future(log.save(flushed))
+        while not saving.done():
+            for _ in range(rng.choice([0, 1, 1, 30])):
+                write(order, rng.randrange(100))
+            after, _ = opened(directory.after_power_cut(rng))
+            assert all(after.tombstones.get(name) >= stamp for name, stamp in saved.items())
+            for name, stamp in rows(order.tombstones).items():
+                assert not after.progress.applied.covers(stamp) or after.tombstones.get(name) == stamp
+            await asyncio.sleep(0)
+        assert saving.result()
+        saved = expected
+        if rng.random() < 0.3:
+            order, log = opened(directory := directory.after_power_cut(rng))
+
+
+async def test_disk_error_is_logged_once_and_loses_nothing(caplog):
+    order, log = opened(directory := MemoryDirectory())
+    directory.error = errno.EROFS
+    write(order, 1)
+    assert [await log.save(flushed), await log.save(flushed)] == [False, False]
+    assert caplog.text.count("cannot save the write log") == 1
+    directory.error = None
+    assert await log.save(flushed)
+    assert len(opened(directory.reopened())[0].tombstones) == 1
+
+
+async def test_idle_node_saves_once_an_hour():
+    _, log = opened(MemoryDirectory())
+    await log.save(flushed)
+    now = asyncio.get_running_loop().time()
+    assert (log.is_due(now + 3000), log.is_due(now + 3601)) == (False, True)
+
+
+def test_any_flipped_byte_yields_a_subset_of_the_tombstones():
+    order, _ = opened(directory := MemoryDirectory())
+    for number in range(3):
+        write(order, number)
+    for at in range(400):
+        damaged = directory.reopened()
+        damaged.open("log").content[at] ^= 0x41
+        assert rows(opened(damaged)[0].tombstones).items() <= rows(order.tombstones).items()
+        assert at > 40 or "log.corrupt" in damaged.names()
+
+
+@pytest.mark.parametrize("more", [{}, {"agreed": 7, "forgotten": 3}], ids=["3417c24", "bdd5839"])
+def test_valid_tombstones_of_older_releases_are_migrated(tmp_path, more):
+    removals = [[b"short", 1, 0.0], [bytes(32), 2**60, 0.0], [bytes(64), 7, -5.0]]
+    (path := tmp_path / "removals").write_bytes(msgspec.msgpack.encode({"saved_at": 9.0, "removals": removals, **more}))
+    opened(directory := MemoryDirectory(), read_removals_file(path))
+    order, _ = opened(directory.reopened())
+    assert rows(order.tombstones) == {bytes(64): 7}
+    assert (order.horizon, order.is_cloud_behind) == (more.get("forgotten", 0), False)
+
+
+@pytest.mark.parametrize("content", [b"", b"garbage", b"\x82\xa8saved_at\x01\xa8removals\x93"])
+def test_damaged_file_of_an_older_release_is_set_aside(tmp_path, content):
+    (path := tmp_path / "removals").write_bytes(content)
+    assert read_removals_file(path) is None
+    assert (tmp_path / "removals.corrupt").read_bytes() == content

@@ -1,0 +1,125 @@
+"""Stamps, the tombstone table and their bounds."""
+
+import itertools
+import random
+import sys
+
+import pytest
+from edgecache.node.validity import legacy, stamp_table, write_order
+from edgecache.node.validity.legacy import LegacyView
+from edgecache.node.validity.stamp_table import StampTable
+from edgecache.node.validity.stamps import Progress
+from edgecache.node.validity.write_order import WriteOrder, clear_name
+from edgecache.protocol import messages
+from edgecache.protocol.frames import HEAD_BYTES_MAX
+from edgecache.protocol.payload import STAMP_MAX
+from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
+
+KEY = numbered_key(1)
+
+
+def new_order(seed=0, **options):
+    return WriteOrder(random.Random(seed), **options)
+
+
+@pytest.mark.parametrize("buckets", [1, 4096])
+def test_table_behaves_like_a_dict(monkeypatch, buckets):
+    monkeypatch.setattr(stamp_table, "BUCKETS", buckets)
+    monkeypatch.setattr(stamp_table, "SCAN_BYTES", 200)
+    rng, table, model = random.Random(1), StampTable(), {}
+    for _ in range(3000):
+        digest = (rng.randrange(4) << 8 * rng.randrange(8)).to_bytes(32)  # Mostly zeros, which match across rows.
+        name, stamp = digest + rng.choice([b"", bytes(32), b"e" * 32]), rng.randrange(1, 50)
+        if rng.random() < 0.5:
+            assert table.raise_to(name, stamp) == (stamp > model.get(name, 0))
+            model[name] = max(stamp, model.get(name, 0))
+        elif table.discard(name, stamp):
+            assert model.pop(name) <= stamp
+        assert table.get(name) == model.get(name, 0)
+        assert dict(table.rows_under(digest)) == {key: at for key, at in model.items() if key.startswith(digest)}
+    assert {name: stamp for rows, _ in table.scan() for name, stamp in rows} == model
+    assert table.nth_lowest(3) == sorted(model.values())[3]
+    table.check()
+
+
+def test_rows_are_not_python_objects():
+    table, before = StampTable(), sys.getallocatedblocks()
+    for number in range(100_000):
+        table.raise_to(number.to_bytes(32), 2**40 + number)
+    assert sys.getallocatedblocks() - before < 4 * stamp_table.BUCKETS
+
+
+@pytest.mark.parametrize("name", [KEY.packed, KEY.digest, clear_name(KEY.encoder.name)])
+def test_tombstone_supersedes_only_lower_stamps(name):
+    order = new_order()
+    order.record([(name, 7)])
+    assert [order.allows(numbered_payload(KEY, 1).knowing(stamp)) for stamp in (6, 7, 8)] == [False, True, True]
+
+
+@pytest.mark.parametrize("arrival", itertools.permutations(range(3)))
+def test_arrival_order_and_replays_do_not_matter(arrival):
+    writer, order = new_order(1), new_order()
+    writes = [writer.issue([name], 0) for name in (KEY.packed, KEY.digest, KEY.packed)]
+    for index in arrival:
+        assert not order.progress.applied.covers(writes[-1].stamp)
+        order.apply(writes[index])
+    assert not any(map(order.apply, writes))
+    assert order.stamp_of(KEY) == order.progress.applied.highest == writes[-1].stamp
+
+
+def test_sync_closes_a_gap_that_outlasts_the_reorder_buffer():
+    writer, order = new_order(1), new_order()
+    writes = [writer.issue([KEY.packed], 0) for _ in range(write_order.EARLY_MAX + 2)]
+    for write in writes:
+        writer.apply(write)
+    for write in writes[1:] + writes[:1]:
+        order.apply(write)
+    assert not order.progress.includes(writer.progress)
+    order.complete_sync(writer.progress)
+    assert order.progress.includes(writer.progress)
+
+
+def test_stamps_increase_and_stay_in_range_under_any_clock():
+    order = new_order()
+    stamps = [order.issue([], wall_s).stamp for wall_s in (0, 1.8e9, -5, 1e15, 1e15, 0)]
+    assert stamps == sorted(set(stamps))
+    order.observe(STAMP_MAX)
+    assert order.issue([], 0).stamp == STAMP_MAX
+
+
+def test_writer_id_in_use_is_not_chosen_again():
+    first, twin = new_order(), new_order()
+    twin.apply(first.issue([KEY.packed], 0))
+    twin.issue([], 0)
+    assert twin.writer != first.writer
+
+
+def test_full_version_vectors_fit_in_one_message():
+    progress = Progress()
+    for offset, vector in enumerate((progress.applied, progress.latest, progress.discarded, progress.uploaded)):
+        vector.merge([0, *(2**52 + 2**20 * offset + writer for writer in range(messages.WRITERS_MAX + 9))])
+    request = messages.GetTombstones(messages.WriteSummary(progress.pack(), 1, None, 1), 0, False)
+    assert len(messages.encode(request)) < HEAD_BYTES_MAX
+    assert messages.decode(request.kind, messages.encode(request)) == request
+
+
+def test_change_that_overflows_the_outbox_is_never_confirmed(monkeypatch):
+    monkeypatch.setattr(write_order, "TOMBSTONES_MAX", 1)
+    order = new_order(has_cloud=True)
+    for name in (KEY.packed, KEY.digest):
+        order.apply(write := order.issue([name], 0))
+        order.add_to_outbox([(name, write.stamp)])
+    order.remove_from_outbox(KEY.packed, STAMP_MAX)
+    order.confirm_uploads()
+    assert not len(order.outbox)
+    assert not order.progress.uploaded.covers(write.stamp)
+
+
+def test_older_releases_see_the_newest_tombstones_and_where_they_end(monkeypatch):
+    monkeypatch.setattr(legacy, "KEPT_MAX", 3)
+    order = new_order()
+    order.record((bytes([number]) * 32, number) for number in range(1, 6))
+    view = LegacyView(order)
+    assert view.sums().forgotten == 2
+    assert view.differing(messages.RemovedSums(bytes(512))) == [3, 4, 5]
+    assert view.part(4) == messages.RemovedPart(4, [b"\4" * 32], [4], [0])

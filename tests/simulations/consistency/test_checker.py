@@ -1,0 +1,35 @@
+"""Random histories keep the write guarantees, and the checker notices when they do not."""
+
+import pytest
+from edgecache.node.lookup import coordinator
+from edgecache.node.members.write_sync import WriteSync
+from edgecache.node.store.disk.segments import SegmentFiles
+from edgecache.node.validity.sweep import Sweep
+from edgecache.simulations.consistency.checker import check_history
+from edgecache.simulations.world import InvariantBroken
+
+
+@pytest.mark.parametrize("seed", [0, 1, 2, 5, 8, 9, 19, 97])
+def test_random_history_keeps_the_guarantees(seed):
+    events = check_history(seed, rounds=2)
+    assert min(events["ordered put"], events["ordered delete"], events["checked read"]) > 20
+
+
+def test_seed_determines_the_history():
+    assert check_history(5, rounds=1) == check_history(5, rounds=1)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "sabotage", "seeds", "complaint"),
+    [
+        (WriteSync, "merge", lambda *_: None, [0, 4], "divergence|stale read"),
+        (Sweep, "distrust", lambda *_: None, [2, 8, 14], "divergence|stale read"),
+        (Sweep, "_is_superseded", lambda *_: False, [0], "stale read"),
+        (SegmentFiles, "zero", lambda *_: None, [0], "not erased"),
+        (coordinator, "Label", lambda *_, label=coordinator.Label: label(), [0], "lost write|stale read"),
+    ],
+)
+def test_checker_notices_a_broken_mechanism(monkeypatch, owner, name, sabotage, seeds, complaint):
+    monkeypatch.setattr(owner, name, sabotage)
+    with pytest.raises(InvariantBroken, match=complaint):
+        [check_history(seed, faults=["partition"]) for seed in seeds]

@@ -1,0 +1,79 @@
+"""The bucket follows the cluster's writes through outages, restarts and missing permissions."""
+
+import asyncio
+
+import pytest
+from edgecache.protocol.cloud import names
+from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
+from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .helpers import delete, get, is_in_bucket, put, put_everywhere
+
+
+@pytest.mark.parametrize("returns", [True, False])
+@in_virtual_time
+async def test_pending_changes_survive_their_coordinator_and_a_full_queue(returns):
+    async with (fleet := Fleet(1 if returns else 3, has_cloud=True, queue_max=2)).cluster as cluster:
+        await put_everywhere(cluster, *range(40))
+        fleet.bucket.is_down = True
+        for key in range(20):
+            await put(cluster.nodes[0], key, 101 + key)
+        await delete(cluster.nodes[0], *range(20, 40))
+        await fleet.kill(0)
+        fleet.bucket.is_down = False
+        if returns:
+            await cluster.restart(0)
+        await asyncio.sleep(60)
+        assert [value for value in range(200) if is_in_bucket(fleet, value)] == list(range(101, 121))
+        assert len(cluster.nodes[-1].order.outbox) == 0
+
+
+@in_virtual_time
+async def test_pending_invalidation_survives_a_restart():
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        await cluster.nodes[0].introduce(numbered_key(1).encoder)
+        await put_everywhere(cluster, 1)
+        fleet.bucket.is_down = True
+        await cluster.nodes[0].invalidate("numbered", "2")
+        await fleet.kill(0)
+        fleet.bucket.is_down = False
+        await cluster.restart(0)
+        await asyncio.sleep(10)
+        assert not is_in_bucket(fleet, 1)
+
+
+@pytest.mark.parametrize("denies_deletes", [False, True])
+@in_virtual_time
+async def test_replacement_device_sees_only_current_values_after_a_clean_shutdown(denies_deletes):
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        fleet.bucket.denies_deletes = denies_deletes
+        await put_everywhere(cluster, 1, 2, 3)
+        await delete(cluster.nodes[0], 3)
+        await put(cluster.nodes[0], 1, 12)
+        await put(cluster.nodes[0], 2, 21)
+        await cluster.leave(0)
+        assert not any(is_in_bucket(fleet, value) for value in (1, 2, 3))
+        node = await cluster.join()
+        assert await node.lookup.has(numbered_key(3)) is None
+        assert [await get(node, key) for key in (1, 2, 3)] == [12, 21, None]
+
+
+@in_virtual_time
+async def test_stale_object_is_neither_reported_nor_kept():
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        key, node = numbered_key(1), cluster.nodes[0]
+        await delete(node, 1)
+        fleet.bucket.objects[names.feature(key.packed)] = bytes(numbered_payload(key, 2).data)
+        assert await node.lookup.has(key) is None
+        await asyncio.sleep(5)
+        assert not is_in_bucket(fleet, 2)
+
+
+@in_virtual_time
+async def test_put_replaces_an_object_with_a_higher_stamp_from_another_cluster():
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        key = numbered_key(1)
+        fleet.bucket.objects[names.feature(key.packed)] = bytes(numbered_payload(key, 2).knowing(2**52).data)
+        await put_everywhere(cluster, 1)
+        assert (is_in_bucket(fleet, 1), is_in_bucket(fleet, 2)) == (True, False)

@@ -1,0 +1,133 @@
+"""Devices that return after the cluster has discarded tombstones."""
+
+import asyncio
+
+import pytest
+from edgecache.node.validity.legacy import KEPT_S
+from edgecache.protocol.messages import RemovedSums
+from edgecache.simulations.consistency.checker import numbered_key
+from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .helpers import delete, files_with, get, put, put_everywhere, values
+
+LIMIT = 16
+DELETED, KEPT = 1, 2
+
+
+async def overflow(node, first=1000, times=2):
+    for key in range(first, first + times * LIMIT):
+        await delete(node, key)
+    await asyncio.sleep(5)
+    assert len(node.order.tombstones) <= LIMIT
+
+
+@in_virtual_time
+async def test_connected_members_keep_their_data_at_ten_times_the_limit():
+    async with Fleet(4, tombstones_max=LIMIT).cluster as cluster:
+        await put_everywhere(cluster, KEPT)
+        await asyncio.gather(*(overflow(node, 1000 * n, times=10) for n, node in enumerate(cluster.nodes, 1)))
+        assert all(numbered_key(KEPT).packed in node.store for node in cluster.nodes)
+        await cluster.join()
+        assert await values(cluster, KEPT) == {KEPT}
+        await put(cluster.nodes[4], KEPT, 22)
+        assert await values(cluster, KEPT) == {22}
+
+
+@pytest.mark.parametrize("clock_error_s", [0, -1.8e9, 1e9])
+@in_virtual_time
+async def test_device_that_missed_discarded_deletes_distrusts_its_data(caplog, clock_error_s):
+    async with (fleet := Fleet(3, tombstones_max=LIMIT)).cluster as cluster:
+        await put_everywhere(cluster, DELETED, KEPT)
+        await fleet.kill(2)
+        await delete(cluster.nodes[0], DELETED)
+        await overflow(cluster.nodes[0])
+        cluster.clock_errors_s[2] = clock_error_s
+        for _ in range(2):  # The second start shows that a crash cannot undo the decision.
+            node = await cluster.restart(2)
+            await node.lasting.has_recalled.wait()
+            assert node.store.keys() == []
+            await fleet.kill(2)
+        assert "2 stored features are not trusted" in caplog.text
+        await cluster.restart(2)
+        await asyncio.sleep(30)
+        assert (await values(cluster, DELETED), await values(cluster, KEPT)) == ({None}, {KEPT})
+
+
+@pytest.mark.parametrize("clock_error_s", [0, 2 * KEPT_S, 1.5e9])
+@in_virtual_time
+async def test_device_that_missed_only_retained_deletes_keeps_its_data(clock_error_s):
+    async with (fleet := Fleet(3, tombstones_max=LIMIT)).cluster as cluster:
+        await put_everywhere(cluster, DELETED, KEPT)
+        await overflow(cluster.nodes[0])
+        await fleet.kill(2)
+        await delete(cluster.nodes[1], DELETED, *range(10, 16))
+        await asyncio.sleep(20)
+        cluster.clock_errors_s[2] = clock_error_s
+        node = await cluster.restart(2)
+        await node.lasting.has_recalled.wait()
+        assert node.store.keys() == [numbered_key(KEPT).packed]
+
+
+@in_virtual_time
+async def test_nothing_returns_when_both_sides_of_a_partition_overflow():
+    async with (fleet := Fleet(4, tombstones_max=LIMIT)).cluster as cluster:
+        await put_everywhere(cluster, 0, 2)
+        fleet.partition(2, 3)
+        for index in (0, 2):
+            await delete(cluster.nodes[index], index)
+            await overflow(cluster.nodes[index], 1000 * (index + 1))
+        cluster.network.heal()
+        for _ in range(100):
+            assert (await get(cluster.nodes[0], 0), await get(cluster.nodes[2], 2)) == (None, None)
+            await asyncio.sleep(0.1)
+        assert files_with(fleet, 0) == files_with(fleet, 2) == []
+
+
+@in_virtual_time
+async def test_new_device_passes_on_what_was_discarded():
+    async with (fleet := Fleet(2, tombstones_max=LIMIT)).cluster as cluster:
+        await put_everywhere(cluster, DELETED)
+        await fleet.kill(1)
+        await delete(cluster.nodes[0], DELETED)
+        await overflow(cluster.nodes[0])
+        await cluster.join()
+        await asyncio.sleep(5)
+        await fleet.kill(0)
+        await cluster.restart(1)
+        await asyncio.sleep(30)
+        assert await values(cluster, DELETED) == {None}
+
+
+@in_virtual_time
+async def test_bucket_does_not_resurrect_a_delete_that_was_discarded_during_an_outage():
+    async with (fleet := Fleet(2, has_cloud=True, tombstones_max=LIMIT)).cluster as cluster:
+        await put_everywhere(cluster, DELETED, KEPT)
+        fleet.bucket.is_down = True
+        await delete(cluster.nodes[0], DELETED)
+        await overflow(cluster.nodes[0])
+        await fleet.kill(0)
+        newcomer = await cluster.join()
+        await asyncio.sleep(8)
+        fleet.bucket.is_down = False
+        assert await get(newcomer, DELETED) is None
+        await asyncio.sleep(120)
+        assert files_with(fleet, DELETED) == []
+        assert await newcomer.store.get_from_cloud(numbered_key(KEPT).packed) is not None
+
+
+@pytest.mark.parametrize(
+    ("downtime_s", "forgotten", "is_trusted"),
+    [(KEPT_S - 60, None, True), (KEPT_S, None, False), (1.5e9, None, True), (KEPT_S, 0, True), (0, 7, False)],
+)
+@in_virtual_time
+async def test_expiry_of_tombstones_on_older_releases_is_respected(downtime_s, forgotten, is_trusted):
+    async with Fleet(1).cluster as cluster:
+        await cluster.nodes[0].lasting.has_recalled.wait()
+        await put(cluster.nodes[0], KEPT, KEPT, is_fill=True)
+        await cluster.leave(0)
+        cluster.clock_errors_s[0] = downtime_s
+        node = await cluster.restart(0)
+        node.roster.sync.respond_to_legacy(RemovedSums(bytes(512), forgotten))
+        await node.lasting.has_recalled.wait()
+        assert bool(node.store.keys()) == is_trusted
