@@ -494,7 +494,7 @@ class Node:
             prefetch=prefetch,
             given_bytes=given_bytes,
             encode_s=self._costs.encode_s(0),
-        )
+        ) | {"tombstones": len(self.order.tombstones), "cloud_pending": len(self.order.outbox)}
 
     # -- the end ------------------------------------------------------------------------------------------------
 

@@ -18,7 +18,17 @@ GROUPS = {
     "Where it is": ("name", "listen", "peer_listen", "advertise", "host_name", "data_dir"),
     "Who belongs to it": ("cluster_key", "insecure", "cluster", "seed", "no_mdns"),
     "Which programs read its memory": ("share_with", "no_shared_memory"),
-    "What it keeps": ("memory", "disk", "disk_admit", "eviction", "replicas", "cloud", "role"),
+    "What it keeps": (
+        "memory",
+        "disk",
+        "disk_admit",
+        "max_age",
+        "strict_width",
+        "eviction",
+        "replicas",
+        "cloud",
+        "role",
+    ),
     "Who encodes": ("encoder", "no_encoder", "delegate", "convert", "energy"),
     "Files and logs": ("config", "access_log", "log_format"),
 }
@@ -28,10 +38,12 @@ LIMITS = {
     "cluster": f"{setting_values.NAME_BYTES_MAX} bytes",
     "memory": f"{setting_values.MEMORY_BYTES_MIN // _MIB}MiB to {setting_values.MEMORY_BYTES_MAX // _MIB**2}TiB",
     "disk": f"0, or from {setting_values.DISK_BYTES_MIN // _MIB}MiB on",
+    "max_age": f"{setting_values.AGE_S_MIN}s to {setting_values.AGE_DAYS_MAX}d",
     "replicas": f"1 to {setting_values.COPIES_MAX}",
     "access_log": "a name that ends in .csv",
 }
 MORE = {
+    "retention": ("max_age",),
     "networks": ("advertise", "seed"), "running": ("cluster_key",), "memory": ("memory", "share_with"),
     "disk": ("disk", "disk_admit"), "eviction": ("eviction",), "cloud": ("cloud", "role"),
     "encoders": ("encoder", "delegate", "convert"), "waiting": ("energy",), "simulations": ("access_log",),

@@ -42,7 +42,10 @@ def test_each_http_call_has_its_parameters_and_answers() -> None:
                 continue
             names = {one["$ref"].rpartition("/")[2] for one in call.get("parameters", [])}
             answers = set(call["responses"]) - common if names else set()
-            there[f"{method.upper()} {path.replace('{digest}', 'DIGEST')}"] = (names - {"prefer", "namespace"}, answers)
+            there[f"{method.upper()} {path.replace('{digest}', 'DIGEST')}"] = (
+                names - {"prefer", "namespace", "fill"},
+                answers,
+            )
     assert told == there
 
 

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from ..store.tiers import Tiers
     from ..validity.admission import Validity
 
-RETRY_S_MIN, RETRY_S_MAX = 1.0, 300.0
+RETRY_S = 10.0  # The pause after a pass, for each change that the store refused. Requests cost money.
+RETRY_S_MAX = 3600.0
 CONCURRENCY = 16
 FETCH_TIMEOUT_S = 2.0
 RECENT_S, RECENT_MAX = 120.0, 4096  # A connection that stalls for longer is closed, and a sync takes over.
@@ -57,8 +58,8 @@ class CloudRepair:
         self._now = now
         self._roster = roster
         self._adopted_for = -1  # The membership version.
-        self._retry_s, self._retry_at = RETRY_S_MIN, 0.0
-        self._checksum = 0  # Of the outbox after the last pass.
+        self._retry_at = 0.0
+        self._cursor = 0
         self._expired_at = -math.inf
         self._written_at: dict[bytes, float] = {}  # By image digest, the oldest first.
         assert store.cloud is not None
@@ -79,34 +80,36 @@ class CloudRepair:
         return [job for job, is_due in jobs.items() if is_due()]
 
     def _is_repair_due(self) -> bool:
-        """Return whether to call `repair`. Passes that achieve nothing back off exponentially."""
-        outbox = self._order.outbox
-        return len(outbox) > 0 and (self._now() >= self._retry_at or outbox.checksum != self._checksum)
+        return len(self._order.outbox) > 0 and self._cloud.is_available and self._now() >= self._retry_at
 
     async def repair(self) -> None:
-        """Retry every change in the outbox that is not already queued."""
+        """Retry the changes in the outbox that are not already queued, and pause if the store refuses any."""
         outbox, cloud = self._order.outbox, self._cloud
-        if not cloud.is_available:
-            return
-        before = outbox.checksum
-        for rows, _ in outbox.scan():
+        start, self._cursor = self._cursor, 0
+        for rows, resume_at in outbox.scan(cursor=start):
+            refused = 0
             for at in range(0, len(rows), CONCURRENCY):
-                names = [name for name, _ in rows[at : at + CONCURRENCY] if not cloud.is_queued(name)]
-                await asyncio.gather(*map(self._repair, names))
-                while cloud.is_available and any(map(cloud.is_queued, names)):  # noqa: ASYNC110
+                batch = {name: stamp for name, stamp in rows[at : at + CONCURRENCY] if not cloud.is_queued(name)}
+                denials = cloud.denials
+                await asyncio.gather(*map(self._repair, batch))
+                while cloud.is_available and any(map(cloud.is_queued, batch)):  # noqa: ASYNC110
                     await asyncio.sleep(0.02)
                 if not cloud.is_available:
                     return
+                if cloud.denials > denials:
+                    refused += sum(outbox.get(name) == stamp for name, stamp in batch.items())
+            if refused:
+                self._cursor, self._retry_at = resume_at, self._now() + min(refused * RETRY_S, RETRY_S_MAX)
+                break
             await asyncio.sleep(0)
         self._order.confirm_uploads()
-        self._retry_s = min(2 * self._retry_s, RETRY_S_MAX) if outbox.checksum == before else RETRY_S_MIN
-        self._retry_at, self._checksum = self._now() + self._retry_s, outbox.checksum
 
     async def drain(self, timeout_s: float) -> None:
         """Finish as much of the outbox as possible before a shutdown."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 if len(self._order.outbox) and await self._cloud.flush():
+                    self._cursor = 0
                     await self.repair()
 
     async def _repair(self, name: bytes) -> None:

@@ -70,6 +70,8 @@ class Tier(Protocol):
 class Cloud(Tier, Protocol):
     """A tier that devices share: a put or removal by one node counts for all."""
 
+    denials: int
+    """The number of changes that failed for a reason that an immediate retry would not fix."""
     on_written: Callable[[Write], None]
     """Called with each queued change once it is complete."""
     on_withdrawn: Callable[[bytes], None]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -107,4 +108,4 @@ class RecentlyForgotten:
         """Return whether `key` or its image was dropped after an encode or a transfer `started`."""
         if not self._since:
             return False
-        return any(self._since.get(name, started - 1.0) >= started for name in (key.packed, key.digest))
+        return any(self._since.get(name, -math.inf) >= started for name in (key.packed, key.digest))

@@ -171,7 +171,7 @@ def test_after_a_short_absence_a_holder_gets_the_missed_puts(maker_dies: bool) -
 
 @pytest.mark.parametrize("is_owner_silent", [False, True])
 def test_an_owed_copy_is_brought_even_by_a_node_without_its_own(is_owner_silent: bool) -> None:
-    """This happens if a user puts a key in both halves of a split, and each put reaches the other half later."""
+    """This happens if the nodes that owe the copy evict it, or drop it for a put through an older release."""
 
     async def story() -> None:
         async with _cluster(5, 2) as cluster:
@@ -179,11 +179,10 @@ def test_an_owed_copy_is_brought_even_by_a_node_without_its_own(is_owner_silent:
             owner, replica = await _settled_holders(cluster, made)
             others = [node for node in cluster.nodes if node not in (owner, replica)]
             cluster.network.freeze(replica.name)
-            await others[0].lookup.put(made)
-            cluster.network.thaw(replica.name)
-            await asyncio.sleep(0.01)  # The put that timed out may still arrive.
-            for node in (*others, replica):
+            await others[0].lookup.put(made, is_fill=True)
+            for node in others:
                 node.keeping.forget([made.key.packed])
+            cluster.network.thaw(replica.name)
             if is_owner_silent:  # time for one attempt: a silent holder may have it
                 cluster.network.slow_down(owner.name, 2 * limits.ASK_TIMEOUT_S)
                 await asyncio.sleep(2 * limits.OWED_EVERY_S)

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
-from edgecache.protocol.payload import Codec
+from edgecache.protocol.payload import Codec, parse
 
 from tests.system.nodes import Nodes, RunningNode, until
 
@@ -63,7 +63,7 @@ class Asking:
         data = answer.read()
         if answer.status == 404:
             return "nobody"
-        assert data == body(image)
+        assert parse(data).knowing(0).data == body(image)
         return answer.headers["EdgeCache-Source"]
 
     @staticmethod

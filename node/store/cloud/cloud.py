@@ -100,6 +100,7 @@ class CloudTier:
         self.uploads_skipped = 0
         self.removals = 0
         self.write_failures = 0
+        self.denials = 0
         self.breaker = Breaker(rng)
         self.on_written: Callable[[Write], None] = lambda write: None
         self.on_withdrawn: Callable[[bytes], None] = lambda name: None
@@ -333,7 +334,11 @@ class CloudTier:
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> None:
         """Delete an encoder's objects whose labels match. This bypasses the queue, since it can take minutes."""
-        removed = await self._remote.purge(encoder, is_obsolete)
+        try:
+            removed = await self._remote.purge(encoder, is_obsolete)
+        except OSError:
+            self.denials += 1
+            raise
         self.removals += removed
 
     def use_names_of(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
@@ -425,6 +430,7 @@ class CloudTier:
         except AccessDenied:  # the missing permission is logged where it is known; reads may still work
             self.breaker.gave_up(self._now())
             self.write_failures += 1
+            self.denials += 1
             self._queue.refused(writes)
             if writes[0].kind is Kind.REMOVE_ENCODER:  # Outdated versions are never served, so do not retry.
                 self.on_written(writes[0])
@@ -436,6 +442,7 @@ class CloudTier:
             self._queue.failed(writes, is_out=self.is_degraded)
             return False
         except Exception:  # a damaged payload or another fault of this node, so another attempt cannot help
+            self.denials += 1
             _log.exception("given up: %s of %d bytes in the cloud", writes[0].kind, nbytes)
             self.breaker.gave_up(self._now())
             self._queue.done(writes)

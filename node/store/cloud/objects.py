@@ -73,8 +73,8 @@ class ObjectsRemote:
             await self._objects.put(name, data)
         if must_replace:
             await self._erase([other])
-            await self.packs.look(key)
-            await self._hide_in_packs([key])
+            if await self.packs.look(key) is not None:
+                await self._hide_in_packs([key])
         return is_new
 
     async def _erase(self, objects: Sequence[str]) -> None:

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from .segments import Loaded
 
 # Memory per entry: key, entry, slot, dictionary, and S3-FIFO's own record (726 measured; 599 with LRU).
+# That figure does not include the two integers of the label.
 ENTRY_MEMORY_BYTES = 750
 # After a start, so many entries or uses are entered at a time: for 5 ms. All take a second and more on a full disk.
 LOADED_TOGETHER = 1000

@@ -59,3 +59,21 @@ async def test_a_copy_left_in_place_of_a_holders_is_owed_to_the_holders(node: Fa
     }
     assert owed == expected
     assert expected
+
+
+async def test_forget_from_an_older_release_does_not_block_a_stamped_put(node):
+    node.keeping.forget([made().key.packed, bytes(32)])
+    assert node.keeping.apply_put(made().knowing(7), 0).count == 1
+
+
+@pytest.mark.parametrize(("may_be_put", "tokens"), [(True, 2), (False, 1)])
+async def test_equal_stamp_replaces_a_put_only_if_it_comes_from_an_older_release(node, may_be_put, tokens):
+    node.keeping.apply_put(made(tokens=1).knowing(7), 0)
+    assert node.keeping.accept(made(tokens=2).knowing(7), 0.0, may_be_put=may_be_put)
+    assert node.store.peek(made().key.packed).tokens == tokens
+
+
+async def test_delete_from_an_older_release_is_raised_above_the_last_put(node):
+    node.keeping.apply_put(made().knowing(70), 0)
+    applied = node.keeping.apply_legacy_delete([made().key.digest], 7, "")
+    assert (applied.count, applied.stamp) == (1, 71)

@@ -4,8 +4,10 @@ import asyncio
 
 import pytest
 from edgecache.protocol.cloud import names
+from edgecache.protocol.cloud.objects import AccessDenied
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines.bucket import BucketClient
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from .helpers import delete, get, is_in_bucket, put, put_everywhere
@@ -32,8 +34,8 @@ async def test_pending_changes_survive_their_coordinator_and_a_full_queue(return
 @in_virtual_time
 async def test_pending_invalidation_survives_a_restart():
     async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
-        await cluster.nodes[0].introduce(numbered_key(1).encoder)
         await put_everywhere(cluster, 1)
+        await cluster.nodes[0].introduce(numbered_key(1).encoder)
         fleet.bucket.is_down = True
         await cluster.nodes[0].invalidate("numbered", "2")
         await fleet.kill(0)
@@ -77,3 +79,24 @@ async def test_put_replaces_an_object_with_a_higher_stamp_from_another_cluster()
         fleet.bucket.objects[names.feature(key.packed)] = bytes(numbered_payload(key, 2).knowing(2**52).data)
         await put_everywhere(cluster, 1)
         assert (is_in_bucket(fleet, 1), is_in_bucket(fleet, 2)) == (True, False)
+
+
+@in_virtual_time
+async def test_read_only_bucket_is_retried_slowly_and_never_serves_the_deleted_value(monkeypatch):
+    attempts = []
+
+    async def deny(self, *arguments):
+        attempts.append(arguments)
+        raise AccessDenied("read-only")
+
+    async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
+        await put_everywhere(cluster, *range(10))
+        fleet.bucket.denies_deletes = True
+        monkeypatch.setattr(BucketClient, "put", deny)
+        await delete(cluster.nodes[0], *range(10))
+        await asyncio.sleep(90)
+        assert len(attempts) <= 20
+        assert await get(cluster.nodes[0], 1) is None
+        fleet.bucket.denies_deletes = False
+        await asyncio.sleep(120)
+        assert not any(is_in_bucket(fleet, value) for value in range(10))
