@@ -135,15 +135,16 @@ class CloudRepair:
         stamp = max(known, pending)
         stored = await cloud.get(key, is_fresh=True)
         stored_stamp = -1 if stored is None else read_label(stored).stamp
-        data: memoryview | None
-        if stored is not None and (stored_stamp == stamp or (stored_stamp > stamp > known)):
-            data = memoryview(stored)  # Writing it again removes an older object in the other payload format.
-        else:  # An unknown higher stamp may belong to a newer write, so it is never replaced with an older value.
-            current = await self._current(key, stamp) if stored_stamp < stamp else None
-            data = None if current is None else current.data
+        if stored is not None and (stored_stamp == stamp or stored_stamp > stamp > known):
+            if not cloud.is_queued(key):  # Otherwise `stored` came from the queue.
+                await cloud.remove_shadowed(key, memoryview(stored))
+                self._on_written(Write(Kind.PUT, key, stamp=stored_stamp))
+            return
+        # An unknown higher stamp may belong to a newer write, so it is never replaced with an older value.
+        current = await self._current(key, stamp) if stored_stamp < stamp else None
         if order.stamp_of_packed(key) != known or cloud.is_queued(key):
             return
-        if data is None or not cloud.put(key, data):
+        if current is None or not cloud.put(key, current.data):
             await cloud.remove_now([key], 0.0, stamp)
 
     async def _current(self, key: bytes, stamp: int) -> Payload | None:

@@ -90,6 +90,9 @@ class Cloud(Tier, Protocol):
     async def get(self, key: bytes, *, is_fresh: bool = False) -> Bytes | None:
         """Like `Tier.get`. `is_fresh` bypasses the negative cache."""
 
+    async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
+        """Delete any other object of `key`, given the `current` one. An interrupted put can leave two."""
+
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> None:
         """Delete an encoder's objects whose labels match. Raises OSError."""
 

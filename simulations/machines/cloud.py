@@ -173,6 +173,9 @@ class SiteRemote:
         """Forget all objects of an encoder."""
         return self._site.remove_encoder(encoder)
 
+    async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
+        """Do nothing, because there is only one entry per key."""
+
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
         """Remove all objects of a cleared encoder. Expiry is not modelled."""
         return await self.remove_encoder(encoder) if is_obsolete(Label()) else 0

@@ -16,6 +16,7 @@ import math
 import random
 from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ....protocol.cloud.objects import AccessDenied, ObjectStoreError, Refused
@@ -81,6 +82,9 @@ class Remote(Protocol):
 
     async def remove_encoder(self, encoder: bytes) -> int:
         """Remove all features of an encoder, by the digest of its identity; the number found."""
+
+    async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
+        """Delete any other object of `key`, given the `current` one. An interrupted put can leave two."""
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
         """Remove an encoder's features whose labels match, and return their number."""
@@ -334,12 +338,22 @@ class CloudTier:
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> None:
         """Delete an encoder's objects whose labels match. This bypasses the queue, since it can take minutes."""
-        try:
+        with self._counting_denials():
             removed = await self._remote.purge(encoder, is_obsolete)
+        self.removals += removed
+
+    async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
+        """Delete any other object of `key`, given the `current` one. An interrupted put can leave two."""
+        with self._counting_denials():
+            await self._remote.remove_shadowed(key, current)
+
+    @contextmanager
+    def _counting_denials(self) -> Iterator[None]:
+        try:
+            yield
         except OSError:
             self.denials += 1
             raise
-        self.removals += removed
 
     def use_names_of(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
         """Use the encoders that `known` returns if the cloud does not permit this node to list its own."""

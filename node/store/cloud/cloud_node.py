@@ -134,6 +134,9 @@ class NodeRemote:
         """Remove all features of an encoder; the number it had."""
         return await self._forget(messages.Forget([], [encoder]))
 
+    async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
+        """Do nothing, because there is only one entry per key."""
+
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
         """Remove all features of a cleared encoder. A cloud node expires entries by its own `--max-age`."""
         return await self.remove_encoder(encoder) if is_obsolete(Label()) else 0

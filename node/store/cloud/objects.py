@@ -65,17 +65,21 @@ class ObjectsRemote:
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
         """Write the object of `key`; False if the same payload was there."""
         await self._describe(key[DIGEST_BYTES:], data)
-        name, other = _names(key) if is_version_1(data) else reversed(_names(key))
+        name = names.feature(key) if is_version_1(data) else names.feature_2(key)
         is_new = True
         if len(data) > _LOOK_FIRST_BYTES:
             is_new = await download(self._objects, name, 0, SAME_BYTES, bytes_max=SAME_BYTES) != data[:SAME_BYTES]
         if is_new:
             await self._objects.put(name, data)
         if must_replace:
-            await self._erase([other])
+            await self.remove_shadowed(key, data)
             if await self.packs.look(key) is not None:
                 await self._hide_in_packs([key])
         return is_new
+
+    async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
+        """Delete the object of `key` in the other payload format."""
+        await self._erase([names.feature_2(key) if is_version_1(current) else names.feature(key)])
 
     async def _erase(self, objects: Sequence[str]) -> None:
         """Delete objects, or overwrite them if the store fails or refuses to delete."""
