@@ -73,6 +73,8 @@ class Invalidations:
         dropped = 0
         for each in dict.fromkeys([name, *(encoder.name for encoder in encoders)]):
             dropped += await self._lookup.forget([clear_name(each)], by) or 0
+        if self._cloud is not None:
+            self._cloud.resume()
         digests = [encoder.digest for encoder in encoders][: messages.KEYS_MAX]
         await asyncio.gather(self._sender.clear_legacy(digests), self._lasting.save_writes())
         return dropped

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import STAMP_MAX, Label, read_label
+from ..members.membership import State
 from ..store.cloud.queue import Kind, Write
 from ..validity.write_order import clear_name, is_clear
 
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from ..store.tiers import Tiers
     from ..validity.admission import Validity
 
-RETRY_S = 10.0  # The pause after a pass, for each change that the store refused. Requests cost money.
+RETRY_S = 10.0  # The pause after a pass, for each change that was refused or postponed. Requests cost money.
 RETRY_S_MAX = 3600.0
 CONCURRENCY = 16
 FETCH_TIMEOUT_S = 2.0
@@ -60,6 +61,7 @@ class CloudRepair:
         self._adopted_for = -1  # The membership version.
         self._retry_at = 0.0
         self._cursor = 0
+        self._postponed = 0
         self._expired_at = -math.inf
         self._written_at: dict[bytes, float] = {}  # By image digest, the oldest first.
         assert store.cloud is not None
@@ -74,10 +76,17 @@ class CloudRepair:
 
     def due(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
         """Return the background jobs to run now. Call this every second."""
+        if self._postponed and self._has_majority():
+            self._postponed = 0
+            self.resume()
         if not len(self._order.outbox):
             self._order.confirm_uploads()
         jobs = {self.repair: self._is_repair_due, self.adopt: self._is_adoption_due, self.expire: self._is_expiry_due}
         return [job for job, is_due in jobs.items() if is_due()]
+
+    def resume(self) -> None:
+        """End the pause that follows refused or postponed changes."""
+        self._retry_at, self._cursor = 0.0, 0
 
     def _is_repair_due(self) -> bool:
         return len(self._order.outbox) > 0 and self._cloud.is_available and self._now() >= self._retry_at
@@ -90,13 +99,13 @@ class CloudRepair:
             refused = 0
             for at in range(0, len(rows), CONCURRENCY):
                 batch = {name: stamp for name, stamp in rows[at : at + CONCURRENCY] if not cloud.is_queued(name)}
-                denials = cloud.denials
+                denials = cloud.denials + self._postponed
                 await asyncio.gather(*map(self._repair, batch))
                 while cloud.is_available and any(map(cloud.is_queued, batch)):  # noqa: ASYNC110
                     await asyncio.sleep(0.02)
                 if not cloud.is_available:
                     return
-                if cloud.denials > denials:
+                if cloud.denials + self._postponed > denials:
                     refused += sum(outbox.get(name) == stamp for name, stamp in batch.items())
             if refused:
                 self._cursor, self._retry_at = resume_at, self._now() + min(refused * RETRY_S, RETRY_S_MAX)
@@ -109,7 +118,7 @@ class CloudRepair:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 if len(self._order.outbox) and await self._cloud.flush():
-                    self._cursor = 0
+                    self.resume()
                     await self.repair()
 
     async def _repair(self, name: bytes) -> None:
@@ -135,17 +144,28 @@ class CloudRepair:
         stamp = max(known, pending)
         stored = await cloud.get(key, is_fresh=True)
         stored_stamp = -1 if stored is None else read_label(stored).stamp
-        if stored is not None and (stored_stamp == stamp or stored_stamp > stamp > known):
-            if not cloud.is_queued(key):  # Otherwise `stored` came from the queue.
-                await cloud.remove_shadowed(key, memoryview(stored))
-                self._on_written(Write(Kind.PUT, key, stamp=stored_stamp))
-            return
-        # An unknown higher stamp may belong to a newer write, so it is never replaced with an older value.
-        current = await self._current(key, stamp) if stored_stamp < stamp else None
+        if stored_stamp > stamp and order.progress.latest.entry(stored_stamp):
+            stamp = stored_stamp  # A member made a newer write, whose tombstone is still on its way or was discarded.
+        # Below the horizon, the cluster may hold a newer value than the tombstones show.
+        current = await self._current(key, stamp) if stored_stamp < stamp or stamp <= order.horizon else None
         if order.stamp_of_packed(key) != known or cloud.is_queued(key):
             return
-        if current is None or not cloud.put(key, current.data):
+        if current is not None and current.knows > stored_stamp:
+            if not self._has_majority():  # The other side of a partition may have deleted this value.
+                self._postponed += 1
+                if stored is not None:
+                    cloud.remove(key)
+            elif not cloud.put(key, current.data):
+                await cloud.remove_now([key], 0.0, stamp)
+        elif stored is not None and (stored_stamp == stamp or stored_stamp > stamp > known):
+            await cloud.remove_shadowed(key, memoryview(stored))
+            self._on_written(Write(Kind.PUT, key, stamp=stored_stamp))
+        else:
             await cloud.remove_now([key], 0.0, stamp)
+
+    def _has_majority(self) -> bool:
+        states = [member.state for member in self._roster.membership.all() if member.state is not State.LEFT]
+        return 2 * (states.count(State.ALIVE) + 1) > len(states) + 1
 
     async def _current(self, key: bytes, stamp: int) -> Payload | None:
         near, payload = self._neighbourhood, await self._store.read(key)

@@ -9,7 +9,7 @@ from edgecache.simulations.consistency.checker import check_history
 from edgecache.simulations.world import InvariantBroken
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, 5, 8, 9, 19, 97])
+@pytest.mark.parametrize("seed", [0, 1, 2, 8, 9, 97, 443, 863])
 def test_random_history_keeps_the_guarantees(seed):
     events = check_history(seed, rounds=2)
     assert min(events["ordered put"], events["ordered delete"], events["checked read"]) > 20

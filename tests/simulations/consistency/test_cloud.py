@@ -38,6 +38,7 @@ async def test_pending_invalidation_survives_a_restart():
         await cluster.nodes[0].introduce(numbered_key(1).encoder)
         fleet.bucket.is_down = True
         await cluster.nodes[0].invalidate("numbered", "2")
+        await cluster.nodes[0].store.flush()  # Simulated nodes do not persist versions, so the disk must drop it now.
         await fleet.kill(0)
         fleet.bucket.is_down = False
         await cluster.restart(0)
