@@ -47,7 +47,7 @@ install:  ## edgecache's commands for good, in ~/.edgecache (PREFIX=DIR: there)
 	@echo 'Installed. Now, and in each new terminal: . $(PREFIX)/bin/activate'
 
 demo: $(VENV)/encodes  ## three nodes on this machine share the features of real photographs (ARGS=--exit: and stop)
-	$(BIN)/python -m edgecache.node.client.demo $(ARGS)
+	$(BIN)/python -m edgecache.client.cli.demo $(ARGS)
 
 test: $(VENV)/ready  ## every test, as many at once as there are cores
 	$(BIN)/python -m pytest --numprocesses auto --dist loadgroup $(ARGS)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from . import aliases
+
 if TYPE_CHECKING:
-    from .node.client.client import Client
-    from .node.client.nodes import NoNodeAnswers, Refused
-    from .node.client.sync import SyncClient
-    from .node.client.vlm.cached import cached
-    from .node.client.vlm.vision_cache import vision_cache
+    from .client.client import Client
+    from .client.integrations.cached import cached
+    from .client.integrations.vision_cache import vision_cache
+    from .client.sync import SyncClient
+    from .client.transports.http import NoNodeAnswers, Refused
     from .protocol.errors import EdgeCacheError, InvalidValue
     from .protocol.features import Features, Source
     from .protocol.keys import FeatureKey
@@ -31,18 +33,20 @@ __all__ = [
 # The clients bring numpy and aiohttp, which take a quarter of a second: only programs that use them wait for that. A
 # command also comes by here before it can say what Ctrl-C is to do.
 _LAZY = {
-    "Client": "node.client.client",
+    "Client": "client.client",
     "EdgeCacheError": "protocol.errors",
     "FeatureKey": "protocol.keys",
     "Features": "protocol.features",
     "InvalidValue": "protocol.errors",
-    "NoNodeAnswers": "node.client.nodes",
-    "Refused": "node.client.nodes",
+    "NoNodeAnswers": "client.transports.http",
+    "Refused": "client.transports.http",
     "Source": "protocol.features",
-    "SyncClient": "node.client.sync",
-    "cached": "node.client.vlm.cached",
-    "vision_cache": "node.client.vlm.vision_cache",
+    "SyncClient": "client.sync",
+    "cached": "client.integrations.cached",
+    "vision_cache": "client.integrations.vision_cache",
 }
+
+aliases.install()
 
 
 def __getattr__(name: str) -> object:

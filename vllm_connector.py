@@ -1,5 +1,5 @@
 """The module that vLLM's `--ec-transfer-config` names, so that engines share what their vision towers made."""
 
-from .node.client.vlm.connector import EdgecacheConnector
+from .client.integrations.connector import EdgecacheConnector
 
 __all__ = ["EdgecacheConnector"]

@@ -7,7 +7,7 @@ from enum import StrEnum
 from hashlib import sha256
 from pathlib import Path
 
-from ..command_line import nearest
+from ..common.command_line import nearest
 from ..protocol.errors import InvalidValue
 from ..protocol.keys import EncoderIdentity
 from .description import Description, fingerprint_of

@@ -10,18 +10,18 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator
+    from collections.abc import Callable, Coroutine
 
 
 def node_main() -> int:
     """Run a node; 0 after a graceful end, 1 when it cannot start, 2 for a wrong flag."""
     _end_on_signals()  # before the imports, which take most of a start
-    from .. import command_line
+    from ..common import command_line
 
     command_line.prepare_streams()
+    from ..common import logs
     from ..protocol.errors import EdgeCacheError, InvalidValue
     from . import config as configuration
-    from .plumbing import logs
 
     try:
         config = configuration.load(sys.argv[1:], os.environ)
@@ -41,27 +41,6 @@ def node_main() -> int:
     except EdgeCacheError as error:
         return _fail(1, error)
     return 0
-
-
-def client_main() -> int:
-    """The client's command line."""
-    with ending_at_once():
-        from .. import command_line
-
-        command_line.prepare_streams()
-        from .client.cli import main
-    return main()
-
-
-@contextlib.contextmanager
-def ending_at_once() -> Iterator[None]:
-    """Let Ctrl-C end a command that is still importing with status 130, without a traceback."""
-    is_heard = signal.getsignal(signal.SIGINT) is signal.default_int_handler  # not in a script's background
-    if is_heard:
-        signal.signal(signal.SIGINT, lambda *_: os._exit(130))
-    yield
-    if is_heard:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def _end_on_signals() -> None:
@@ -85,7 +64,7 @@ def _run(main: Coroutine[Any, Any, None]) -> None:
 
 
 def _fail(status: int, error: Exception) -> int:
-    from .plumbing import logs
+    from ..common import logs
 
     print(f"edgecache-node: {logs.escaped(str(error))}", file=sys.stderr)
     return status

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..command_line import OneLineParser, nearest
+from ..common.command_line import OneLineParser, nearest
+from ..common.discovery.interfaces import is_loopback
+from ..common.text_files import read_toml
 from ..protocol.errors import InvalidValue
-from ..text_files import read_toml
-from .discovery.interfaces import is_loopback
 from .eviction.policies import POLICIES, POLICY_USUAL
 from .peers.cost import ONLY_TIME, Prices
 from .peers.offers import Delegate

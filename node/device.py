@@ -10,18 +10,18 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ..common.discovery.address_book import AddressBook
+from ..common.discovery.interfaces import own_addresses
+from ..common.discovery.mdns import MdnsDiscovery
+from ..common.network.cluster_key import ClusterKey
+from ..common.network.routes import has_route
+from ..common.network.tcp import TcpNetwork
+from ..common.stats import Stats
 from ..encoder.worker.worker import EncoderWorker
 from .config import Config, default_disk_bytes
-from .discovery.address_book import AddressBook
-from .discovery.interfaces import own_addresses
-from .discovery.mdns import MdnsDiscovery
 from .eviction.policies import POLICIES
 from .identity import Identity
 from .machine import Machine
-from .network.cluster_key import ClusterKey
-from .network.routes import has_route
-from .network.tcp import TcpNetwork
-from .plumbing.stats import Stats
 from .setting_values import DISK_BYTES_MIN, cloud_node_address
 from .settings import Settings
 from .store.disk.disk import READS_MAX, DiskStore
@@ -37,9 +37,9 @@ from .validity.write_log import WriteLog
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from ..common.network.link import Network
     from ..protocol.conversion import Conversion
-    from .network.link import Network
-    from .plumbing.access_log import AccessLog
+    from .access_log import AccessLog
     from .store.cloud.cloud import Remote
     from .store.tier import Cloud
 
@@ -148,8 +148,8 @@ def _conversions(config: Config) -> list[Conversion]:
 def _network(keys: Sequence[ClusterKey], node: str, stats: Stats) -> Network:
     if not keys:
         return TcpNetwork()
-    from .network.certificates import contexts  # imports cryptography: 16 MB that a node without a key saves
-    from .network.tls import TlsNetwork
+    from ..common.network.certificates import contexts  # imports cryptography: 16 MB that a node without a key saves
+    from ..common.network.tls import TlsNetwork
 
     return TlsNetwork(contexts(keys, node), [key.datagrams for key in keys], stats)
 
@@ -179,8 +179,8 @@ def _cloud_node(config: Config, settings: Settings, identity: Identity, network:
     address = cloud_node_address(config.cloud or "")
     if address is None:
         return None
+    from ..common.network.partials import Partials
     from ..protocol.messages import PAYLOAD_2, PROTOCOL_VERSION, ZSTD, Hello
-    from .network.partials import Partials
     from .store.cloud.cloud_node import NodeRemote, cloud_cluster
 
     # No ports, since the other side never calls back.

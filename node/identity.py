@@ -28,9 +28,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from ..common.discovery.interfaces import is_virtual
+from ..common.files import read_small_file, replace_small_file, set_aside
 from ..protocol.errors import InvalidValue
-from .discovery.interfaces import is_virtual
-from .plumbing.files import read_small_file, replace_small_file, set_aside
 
 # Slots below the default root. More nodes than that on one machine are a test, and tests name their directories.
 SLOTS_MAX = 64

@@ -7,19 +7,19 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from ..common.discovery.address_book import AddressBook
+from ..common.discovery.interfaces import OwnAddresses
+from ..common.stats import Stats
 from ..protocol import payload as payloads
-from .discovery.address_book import AddressBook
-from .discovery.interfaces import OwnAddresses
-from .plumbing.stats import Stats
 from .validity.remembered_versions import RememberedVersions
 from .validity.retention import uptime_s
 
 if TYPE_CHECKING:
+    from ..common.discovery.sightings import Discovery
+    from ..common.network.link import Address, Network
     from ..protocol.conversion import Conversion
     from ..protocol.payload import Payload
-    from .discovery.sightings import Discovery
-    from .network.link import Address, Network
-    from .plumbing.access_log import AccessLog
+    from .access_log import AccessLog
     from .settings import LocalEncoder
     from .store.memory.memory import MemoryStore
     from .store.memory.pressure import Reading

@@ -14,10 +14,13 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ..common.discovery.interfaces import OwnAddresses, is_loopback
+from ..common.discovery.sightings import Announcement, Sighting
+from ..common.network.link import Address, Server
+from ..common.network.partials import Partials
+from ..common.tasks import Tasks
 from ..protocol import messages
 from . import status
-from .discovery.interfaces import OwnAddresses, is_loopback
-from .discovery.sightings import Announcement, Sighting
 from .encoders import KnownEncoders
 from .eviction.policies import POLICIES
 from .invalidations import Invalidations
@@ -32,8 +35,6 @@ from .members.encoder_uses import EncoderUses
 from .members.introduction import Introduction
 from .members.ring import Ring, RingHistory
 from .members.roster import Roster
-from .network.link import Address, Server
-from .network.partials import Partials
 from .peers.activity import Activities
 from .peers.calls import PeerCalls
 from .peers.cost import Costs
@@ -45,7 +46,6 @@ from .placement.cloud_repair import CloudRepair
 from .placement.copies import Copies
 from .placement.handover import hand_over
 from .placement.moving import Moving
-from .plumbing.tasks import Tasks
 from .restart import Lasting
 from .serving.delegated import DelegatedImages
 from .serving.inbound import Inbound

@@ -16,28 +16,29 @@ from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 
-from ..command_line import let_go_of_stdout
+from ..common.command_line import let_go_of_stdout
+from ..common.discovery.interfaces import is_loopback
+from ..common.network import local
+from ..common.network.cluster_key import ClusterKey, read_keys
+from ..common.network.link import shown
+from ..common.network.sockets import opened
+from ..common.resources import allow_descriptors, give_back_freed_memory, keep_freed_memory
 from ..protocol.errors import EdgeCacheError, InvalidValue
+from ..protocol.http import BODY_BYTES_MAX
 from .config import Config, default_memory_bytes
 from .device import machine_of
-from .discovery.interfaces import is_loopback
 from .http.app import http_app
-from .http.bodies import BODY_BYTES_MAX, BODY_BYTES_SMALL
+from .http.bodies import BODY_BYTES_SMALL
 from .http.server import http_runner
 from .identity import HeldIdentity, Identity, claim
-from .network import local
-from .network.cluster_key import ClusterKey, read_keys
-from .network.link import shown
-from .network.sockets import opened
 from .node import Node
-from .plumbing.resources import allow_descriptors, give_back_freed_memory, keep_freed_memory
 from .settings import Settings
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence
 
-    from .network.link import Address
-    from .plumbing.access_log import AccessLog
+    from ..common.network.link import Address
+    from .access_log import AccessLog
 
 # A node reports that it is ready when its disk answers, or after this time at the latest.
 REMEMBER_PATIENCE_S = 0.5
@@ -132,7 +133,7 @@ async def _live(
 def _access_log(config: Config, identity: Identity) -> AccessLog | None:
     if config.access_log is None:
         return None
-    from .plumbing.access_log import AccessLog
+    from .access_log import AccessLog
 
     access_log = AccessLog(config.access_log, _name(config, identity))
     access_log.start()

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from .discovery.address_book import AddressBook, RememberedPeer
+from ..common.discovery.address_book import AddressBook, RememberedPeer
 from .store.warm_start import warm_memory
 from .validity.legacy import KEPT_S
 

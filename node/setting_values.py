@@ -10,10 +10,10 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any
 
-from ..command_line import nearest
-from ..protocol.cloud.objects import SCHEMES, checked_url
+from ..common.command_line import nearest
+from ..common.discovery.interfaces import EVERYWHERE
+from ..common.objectstore.objects import SCHEMES, checked_url
 from ..protocol.errors import InvalidValue
-from .discovery.interfaces import EVERYWHERE
 from .eviction.policies import POLICIES
 from .peers.cost import Prices
 from .peers.offers import Delegate

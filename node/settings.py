@@ -13,8 +13,8 @@ from .peers.offers import Delegate
 from .validity.write_order import TOMBSTONES_MAX
 
 if TYPE_CHECKING:
+    from ..common.network.link import Address
     from ..protocol.keys import EncoderIdentity
-    from .network.link import Address
 
 
 class _Described(Protocol):

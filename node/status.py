@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ..common.network.link import shown
 from ..protocol import messages
 from .members.membership import State
-from .network.link import shown
 
 if TYPE_CHECKING:
+    from ..common.network.link import Address
+    from ..common.stats import Stats
     from .members.membership import Member
     from .members.ring import Ring
-    from .network.link import Address
-    from .plumbing.stats import Stats
     from .store.tier import DiskTier
     from .store.tiers import Tiers
     from .validity.versions import Versions

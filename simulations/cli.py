@@ -16,8 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
-from .. import command_line
-from ..command_line import WRONG_USAGE, OneLineParser, nearest
+from ..common import command_line
+from ..common.command_line import WRONG_USAGE, OneLineParser, nearest
 from ..protocol.errors import EdgeCacheError, InvalidValue
 from . import outputs, processes, soak
 from .consistency.checker import check_history

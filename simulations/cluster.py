@@ -13,11 +13,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ..node.discovery.interfaces import OwnAddresses
+from ..common.discovery.interfaces import OwnAddresses
+from ..common.network.link import Address
 from ..node.identity import Identity
 from ..node.machine import Machine
 from ..node.members.membership import State
-from ..node.network.link import Address
 from ..node.node import Node
 from ..node.peers.offers import Delegate
 from ..node.settings import Settings

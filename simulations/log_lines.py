@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 
-from ..node.client.pictures import looks_like_a_picture
+from ..client.images.files import looks_like_a_picture
 
 WEB_COLUMNS = ("time", "device", "image", "bytes")
 # The combined format of nginx and Apache, and what begins like it; Apache may put the site's name before it.

@@ -8,14 +8,14 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from ..command_line import nearest
+from ..common.command_line import nearest
+from ..common.text_files import read_toml
 from ..node.eviction.policies import POLICIES, POLICY_USUAL
 from ..node.members.membership import MEMBERS_MAX
 from ..node.setting_values import parse_size
 from ..node.store.memory.memory import ENTRY_OVERHEAD_BYTES
 from ..protocol.errors import InvalidValue
 from ..protocol.payload import Codec
-from ..text_files import read_toml
 from .faults import FAULTS
 from .machines.devices import DEVICES, Device, device_named, measured, model_named
 from .machines.links import link_named

@@ -22,11 +22,11 @@ from typing import Any
 
 import numpy as np
 
+from ..common.tasks import Tasks
 from ..node.eviction.lru import LRU
 from ..node.lookup.found import FoundFeatures, Unanswered
 from ..node.members.membership import State
 from ..node.node import HOUSEKEEPING_S, Node
-from ..node.plumbing.tasks import Tasks
 from ..node.store.disk.disk import DiskStore
 from ..node.store.disk.threads import NoThreads
 from ..node.validity.versions import AnotherVersionIsCurrent

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..node.cli import ending_at_once
+from ..common.interrupts import ending_at_once
 
 
 def main() -> int:

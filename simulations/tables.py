@@ -13,8 +13,8 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, NoReturn, TextIO
 
+from ..common.text_files import encoding_of, errors_of
 from ..protocol.errors import InvalidValue
-from ..text_files import encoding_of, errors_of
 from . import log_lines
 from .cells import UNITS, Numbers, Times, is_time
 

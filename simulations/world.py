@@ -12,10 +12,10 @@ from pathlib import Path
 
 import numpy as np
 
+from ..common.tasks import Tasks
 from ..node.eviction.policies import POLICIES
 from ..node.lookup.found import FoundFeatures
 from ..node.peers.offers import Delegate
-from ..node.plumbing.tasks import Tasks
 from ..node.store.cloud.cloud import CloudTier
 from ..node.store.cloud.queue import WriteQueue, puts_bytes_max
 from ..protocol.errors import EdgeCacheError, EncoderUnavailable, InvalidValue

@@ -12,7 +12,7 @@ import yaml
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").glob("*.md"))]
-NAMED = re.compile(r"`((?:docs|encoder|node|protocol|simulations|tests)/[\w./-]*)`")
+NAMED = re.compile(r"`((?:client|common|docs|encoder|node|protocol|simulations|tests)/[\w./-]*)`")
 ROOM = re.compile(r"`([\w/]+/)`")
 
 

@@ -8,9 +8,9 @@ import re
 from pathlib import Path
 
 import edgecache
+from edgecache.client.cli import main as cli
 from edgecache.encoder.workbench import cli as workbench
 from edgecache.node import config
-from edgecache.node.client import cli
 from edgecache.node.http.openapi import document
 from edgecache.simulations import cli as simulations
 from edgecache.simulations import scenario

@@ -17,7 +17,7 @@ import pytest
 from tests.system.nodes import photo
 
 ROOT = Path(__file__).parent.parent
-PACKAGES = ("protocol", "node", "encoder", "simulations")
+PACKAGES = ("protocol", "common", "client", "node", "encoder", "simulations")
 SUFFIXES = (".py", ".pyi", ".html", ".safetensors", ".json", ".npz", ".typed")
 NATIVE = "edgecache/protocol/_native.abi3.so"  # only where there is a C compiler
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
@@ -125,7 +125,7 @@ def test_installed_elsewhere_three_nodes_share_the_features_of_a_photograph(whee
         ).stdout  # fmt: skip
 
     assert Path(run("-c", "import edgecache; print(edgecache.__file__)")).is_relative_to(there)
-    shown = run("-m", "edgecache.node.client.demo", "--exit", "--photos", str(photos))
+    shown = run("-m", "edgecache.client.cli.demo", "--exit", "--photos", str(photos))
     assert "2 of 2 answers by digest are there, the same to the last bit" in shown
 
 

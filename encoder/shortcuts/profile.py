@@ -16,9 +16,9 @@ from typing import Any
 
 import msgspec
 
+from ...common.text_files import read_toml
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import DIGEST_BYTES, EncoderIdentity
-from ...text_files import read_toml
 from ..description import Description
 from ..images.preprocessing import Preprocessing
 from .options import Options

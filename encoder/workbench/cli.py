@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...command_line import OneLineParser
+from ...common.command_line import OneLineParser
 from ...protocol.errors import EdgeCacheError, InvalidValue
 from ..runtimes import Runtime, needing
 from ..spec import EXPECTED, TINY

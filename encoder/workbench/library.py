@@ -18,18 +18,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from ...common.objectstore import names
+from ...common.objectstore.objects import ObjectStoreError
+from ...common.objectstore.pack import PackIndex, PackWriter
+from ...common.objectstore.pack_reading import read_index
 from ...protocol import payload as payloads
-from ...protocol.cloud import names
-from ...protocol.cloud.objects import ObjectStoreError
-from ...protocol.cloud.pack import PackIndex, PackWriter
-from ...protocol.cloud.pack_reading import read_index
 from ...protocol.errors import CorruptPayload, EdgeCacheError, ImageError, InvalidValue
 from ...protocol.keys import EncoderIdentity, OpenKey, digest_of
 from ..images.image_set import SUFFIXES
 from ..load import Encoder, load
 
 if TYPE_CHECKING:
-    from ...protocol.cloud.objects import Objects
+    from ...common.objectstore.objects import Objects
 
 BATCH_IMAGES = 8
 BATCH_BYTES_MAX = 64 * 1024 * 1024

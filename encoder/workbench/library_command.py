@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from typing import Any
 
-from ...protocol.cloud.opening import open_objects
+from ...common.objectstore.opening import open_objects
 from ...protocol.errors import EdgeCacheError, InvalidValue
 from ..spec import Spec
 from .library import Built, Library, Workers, images_in

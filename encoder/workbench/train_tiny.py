@@ -20,7 +20,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from ...command_line import OneLineParser
+from ...common.command_line import OneLineParser
 from ..images.images import decoded
 from ..images.preprocessing import prepared
 from ..models import vit_file

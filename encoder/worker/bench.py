@@ -16,7 +16,7 @@ from statistics import median, quantiles
 import numpy as np
 from PIL import Image
 
-from ...command_line import OneLineParser
+from ...common.command_line import OneLineParser
 from ..spec import TINY
 from .worker import WAITING_IMAGES_MAX, EncoderWorker
 

@@ -14,11 +14,11 @@ from aiohttp import hdrs, web
 
 from ...protocol.codecs import EXACT
 from ...protocol.given import VALUES_TOGETHER, FloatType, in_type, spans
-from ...protocol.keys import DIGEST_BYTES, EncoderIdentity, FeatureKey, OpenKey, format_digest
+from ...protocol.http import BATCH_BYTES_MAX, NAMESPACE_HEADER, VERSION_2, BatchForm, Form
+from ...protocol.keys import EncoderIdentity, format_digest
 from ...protocol.payload import for_version_1
+from ...protocol.tensor_files import FEATURES_TENSOR, Tensor, npy_head, safetensors_head
 from .problems import Problem
-from .query import NAMESPACE_HEADER
-from .tensors import FEATURES_TENSOR, Tensor, npy_head, safetensors_head
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -27,38 +27,7 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..lookup.found import FoundFeatures
 
-# A batch may name 1,024 images. Those of a ViT-B/16 have 196 × 768 float32 each: 588 MiB.
-BATCH_BYTES_MAX = 640 * 1024 * 1024
-
-
-class Form(StrEnum):
-    """The media types of one image's features. A caller without a preference gets the first."""
-
-    NPY = "application/x-npy"
-    SAFETENSORS = "application/vnd.safetensors"
-    PAYLOAD = "application/vnd.edgecache.payload"
-
-
-# A client that reads every stored payload sends `Accept: application/vnd.edgecache.payload;version=2`. Others get
-# payloads of format version 1.
-VERSION_2 = ";version=2"
-
 _SAFETENSORS_TYPES = {FloatType.FLOAT32: "F32", FloatType.FLOAT16: "F16", FloatType.BFLOAT16: "BF16"}
-
-
-# The Python client puts features that it quantised as a payload without a key: the request names the key.
-UNBOUND = "application/vnd.edgecache.features"
-UNBOUND_KEY = FeatureKey(bytes(DIGEST_BYTES), EncoderIdentity.declared("unbound", "0"))
-# For what others may find as a similar picture; of a name, the request has only the digest.
-FILL_HEADER = "EdgeCache-Fill"  # Not a query parameter, because older nodes refuse those that they do not know.
-UNBOUND_OPEN_KEY = OpenKey(UNBOUND_KEY.digest, UNBOUND_KEY.encoder)
-
-
-class BatchForm(StrEnum):
-    """The media types of a batch: safetensors files of float32 tensors, or of stored payloads as bytes."""
-
-    SAFETENSORS = "application/vnd.safetensors"
-    PAYLOADS = "application/vnd.edgecache.payloads"
 
 
 def negotiated(request: web.Request, offered: type[StrEnum]) -> str:

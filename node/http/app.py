@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from .bodies import BODIES_BYTES_MAX, BODY_BYTES_MAX
+from ...protocol.http import BODY_BYTES_MAX
+from .bodies import BODIES_BYTES_MAX
 from .changes import ChangesApi
 from .embeddings import EmbeddingsApi
 from .features import FeaturesApi
@@ -19,7 +20,7 @@ from .problems import problems, sign_prepared
 from .similar import SimilarApi
 
 if TYPE_CHECKING:
-    from ..plumbing.access_log import AccessLog
+    from ..access_log import AccessLog
     from .face import NodeFace
 
 

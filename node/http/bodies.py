@@ -12,27 +12,20 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 from aiohttp import HttpVersion11, hdrs, web
 
+from ...common.tasks import aside
 from ...protocol import payload as payloads
 from ...protocol.errors import CorruptPayload, InvalidValue
 from ...protocol.given import Given
+from ...protocol.http import BODY_BYTES_MAX, PICTURE_BYTES_MAX, UNBOUND, Form
 from ...protocol.keys import FINGERPRINT_DIGITS_MIN, FeatureKey
 from ...protocol.notes import NOTHING
-from ...protocol.payload import PAYLOAD_BYTES_MAX
-from ..plumbing.tasks import aside
-from .answers import UNBOUND, Form
+from ...protocol.tensor_files import NPY_MAGIC, NotATensor, is_safetensors, npy_array, safetensors_features
 from .problems import Problem
-from .tensors import NPY_MAGIC, NotATensor, is_safetensors, npy_array, safetensors_features
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..validity.versions import Versions
     from .query import Ask
-
-
-# Features of a photograph of 12 megapixels take up to 770 MB as float32, and the plain pixels of a picture of 64
-# megapixels up to 256 MB. A small device accepts less: only what it could keep, but any picture that it could encode.
-BODY_BYTES_MAX = 2 * PAYLOAD_BYTES_MAX
-PICTURE_BYTES_MAX = 256 * 1024 * 1024
 BODY_BYTES_SMALL = PICTURE_BYTES_MAX
 # 1,024 digests of 71 characters take 76 kB.
 JSON_BYTES_MAX = 256 * 1024

@@ -10,14 +10,15 @@ from urllib.parse import urlencode
 import msgspec
 from aiohttp import hdrs, web
 
-from ...command_line import nearest
+from ...common.command_line import nearest
 from ...protocol import links
 from ...protocol.errors import InvalidValue
+from ...protocol.http import FILL_HEADER
 from ...protocol.keys import FeatureKey, check_names, format_digest, parse_digest
 from ...protocol.names import is_name
 from ..lookup.found import Unanswered
 from ..validity.versions import SeveralEncoders, UnknownEncoder
-from .answers import FILL_HEADER, key_headers
+from .answers import key_headers
 from .bodies import content_type, expected, read_json, uploaded
 from .features import Digests
 from .problems import Problem

@@ -19,11 +19,11 @@ import msgspec
 import numpy as np
 from aiohttp import web
 
+from ...common.tasks import aside
 from ...protocol.errors import ImageError, InvalidValue
 from ...protocol.keys import check_names, digest_of
 from ...protocol.texts import file_of
 from ..lookup.vectors import unit
-from ..plumbing.tasks import aside
 from .bodies import check_json, expected, parsed
 from .query import Ask, Meaning, deadline
 

@@ -17,16 +17,15 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 import msgspec
 from aiohttp import hdrs, web
 
+from ...common.tasks import aside
 from ...protocol import links
 from ...protocol.errors import InvalidValue
+from ...protocol.http import BODY_BYTES_MAX, PICTURE_BYTES_MAX, BatchForm, Form
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_digest, parse_digest
 from ...protocol.texts import is_text
 from ..lookup.batch import SomeUnanswered
 from ..lookup.found import FoundFeatures, Reach, Unanswered
-from ..plumbing.tasks import aside
 from .answers import (
-    BatchForm,
-    Form,
     answer_parts,
     answer_size,
     batch_parts,
@@ -38,24 +37,14 @@ from .answers import (
     origins,
     readable,
 )
-from .bodies import (
-    BODIES_BYTES_MAX,
-    BODY_BYTES_MAX,
-    PICTURE_BYTES_MAX,
-    Bodies,
-    content_type,
-    expected,
-    read_json,
-    refuse_other_body,
-    refuse_other_type,
-)
+from .bodies import BODIES_BYTES_MAX, Bodies, content_type, expected, read_json, refuse_other_body, refuse_other_type
 from .problems import Problem
 from .query import GET_PARAMETERS, WRITE_PARAMETERS, Ask, Meaning, deadline, digest_in, named_in, since_ms, stream_of
 
 if TYPE_CHECKING:
     from ...protocol.features import Source
     from ...protocol.payload import Payload
-    from ..plumbing.access_log import AccessLog
+    from ..access_log import AccessLog
     from .face import NodeFace
 
 DIGESTS_MAX = 1024

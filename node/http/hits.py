@@ -15,22 +15,12 @@ from aiohttp import hdrs, web
 from aiohttp.http import HttpRequestParser
 from aiohttp.http_exceptions import HttpProcessingError
 
+from ...common.tasks import INLINE_BYTES_MAX
 from ...protocol.errors import EdgeCacheError
 from ...protocol.features import Source
+from ...protocol.http import BatchForm, Form
 from ...protocol.keys import DIGEST_BYTES, parse_digest
-from ..plumbing.tasks import INLINE_BYTES_MAX
-from .answers import (
-    BatchForm,
-    Form,
-    answer_parts,
-    answer_size,
-    batch_parts,
-    etag,
-    held_headers,
-    negotiated,
-    origins,
-    reads_version_2,
-)
+from .answers import answer_parts, answer_size, batch_parts, etag, held_headers, negotiated, origins, reads_version_2
 from .bodies import check_json, parsed
 from .features import BatchGet
 from .problems import SIGNATURE, Problem
@@ -38,7 +28,7 @@ from .query import GET_PARAMETERS, PARAMETERS, Ask
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
-    from ..plumbing.access_log import AccessLog
+    from ..access_log import AccessLog
     from .face import NodeFace
     from .guards import Guard, Shedding
     from .metrics import Metrics

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from ...protocol.http import NAMESPACE_HEADER, BatchForm, Form
 from ...protocol.keys import (
     DIGEST_BYTES,
     ENCODER_NAME_CHARS_MAX,
@@ -17,18 +18,9 @@ from ...protocol.keys import (
 from ...protocol.names import NAME_CHARS_MAX, PREFIX
 from ...protocol.namespaces import SECRET_CHARS_MAX, SECRET_CHARS_MIN, SECRET_PATTERN
 from ..status import EVICTION_REASONS
-from .answers import BatchForm, Form
 from .bodies import IMAGE_TYPES
 from .embeddings import INPUTS_MAX
-from .query import (
-    GET_PARAMETERS,
-    NAMESPACE_HEADER,
-    PARAMETERS,
-    PUT_PARAMETERS,
-    STREAM_CHARS_MAX,
-    TIMEOUT_MS_MAX,
-    WRITE_PARAMETERS,
-)
+from .query import GET_PARAMETERS, PARAMETERS, PUT_PARAMETERS, STREAM_CHARS_MAX, TIMEOUT_MS_MAX, WRITE_PARAMETERS
 from .similar import COUNT_MAX, COUNT_USUAL, SIMILAR_PARAMETERS
 
 _Json = dict[str, Any]

@@ -23,13 +23,11 @@ from ...protocol.errors import (
     UndecodableImage,
     UnsupportedImage,
 )
+from ...protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
 from ..lookup.found import RETRY_S, Unanswered
 from ..validity.versions import AnotherLength, AnotherVersionIsCurrent, UnknownEncoder
 
-PROBLEM_TYPE = "application/problem+json"
 OPENAI_PATHS = ("/v1/embeddings", "/v1/models")
-# With the value `never` on a 503, it asks the client not to send the image to another node.
-DELEGATE_HEADER = "EdgeCache-Delegate"
 
 # The headers of every answer: the server's name, and that browsers must hide it from other sites' pages.
 SIGNATURE: Mapping[str, str] = MappingProxyType(

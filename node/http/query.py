@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from aiohttp import web
 
 from ...protocol.errors import EdgeCacheError, EncoderUnavailable, InvalidValue
+from ...protocol.http import NAMESPACE_HEADER
 from ...protocol.keys import (
     ENCODER_VERSION_CHARS_MAX,
     UNNAMED,
@@ -51,8 +52,6 @@ WRITE_PARAMETERS = (*PARAMETERS, "durable")
 # A get may accept a link to the nearly equal features of an earlier image, and a put may store such a link.
 GET_PARAMETERS = (*PARAMETERS, "reuse")
 PUT_PARAMETERS = (*WRITE_PARAMETERS, "reuse", "reused_from")
-
-NAMESPACE_HEADER = "EdgeCache-Namespace"  # a header, since queries end up in logs
 
 _WAIT = re.compile(r"(?:^|[,;])\s*wait\s*=\s*\"?([0-9]{1,9})\b", re.ASCII | re.IGNORECASE)
 _NUMBER = re.compile(r"[0-9]{0,9}\.?[0-9]{1,18}(?:[eE][+-]?[0-9]{1,3})?", re.ASCII)  # programs write 0.00001 as 1e-05

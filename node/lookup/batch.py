@@ -15,10 +15,10 @@ from .found import FoundFeatures, Overwritten, Reach, Unanswered, patiently
 from .search import CLOUD_TIMEOUT_S, FETCH_TIMEOUT_S
 
 if TYPE_CHECKING:
+    from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
     from ..eviction.policy import Facts
     from ..peers.streams import Streams
-    from ..plumbing.stats import Stats
     from ..store.tiers import Tiers
     from ..validity.write_order import WriteOrder
     from .here import Here

@@ -13,20 +13,20 @@ import asyncio
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from ...common.tasks import Tasks, aside
 from ...protocol.messages import KEYS_MAX, Applied
 from ...protocol.payload import Label
-from ..plumbing.tasks import Tasks, aside
 from ..validity.write_order import is_clear
 from .found import Stored
 
 if TYPE_CHECKING:
+    from ...common.stats import Stats
     from ...protocol.payload import Payload
     from ..eviction.policy import Facts
     from ..members.ring import NodeId
     from ..peers.peers import Neighbourhood
     from ..peers.streams import Streams
     from ..placement.copies import Copies
-    from ..plumbing.stats import Stats
     from ..store.tiers import Tiers
     from ..validity.admission import Validity
     from ..validity.write_order import Write

@@ -15,19 +15,19 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from ...common.tasks import Tasks, aside
 from ...protocol.errors import EncoderUnavailable, ImageError, StaysHere
 from ...protocol.features import Source
 from ...protocol.keys import digest_of
 from ..peers.offers import CANNOT, Choice, Delegate, Offers
 from ..peers.peers import Made
-from ..plumbing.tasks import Tasks, aside
 from .found import FoundFeatures
 
 if TYPE_CHECKING:
+    from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
     from ..members.ring import NodeId
     from ..peers.peers import Neighbourhood
-    from ..plumbing.stats import Stats
 
 ASK_TIMEOUT_S = 0.5
 # After the first offer, the others have this time: a busy device's event loop is 15 to 33 ms late.

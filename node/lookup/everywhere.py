@@ -6,8 +6,8 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from ...common.tasks import aside
 from ...protocol.keys import DIGEST_BYTES
-from ..plumbing.tasks import aside
 from .similar import READING_S, Similar
 
 if TYPE_CHECKING:

@@ -29,13 +29,13 @@ from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 
+from ...common.tasks import aside
 from ...protocol import payload as payloads
 from ...protocol.errors import EncoderUnavailable, ImageError
 from ...protocol.features import Source
 from ...protocol.texts import is_text
 from ..eviction.policy import NO_FACTS, Facts
 from ..peers.streams import Streams
-from ..plumbing.tasks import aside
 from .batch import Batch
 from .coordinator import Coordinator, Persistence
 from .everywhere import similar_everywhere
@@ -49,12 +49,12 @@ from .stand_ins import StandIns
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
+    from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Label, Payload
     from ..peers.leases import LeaseDesk
     from ..peers.peers import Neighbourhood
     from ..placement.copies import Copies
-    from ..plumbing.stats import Stats
     from ..store.tiers import Tiers
     from ..validity.admission import Validity
     from .delegation import Delegation

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from ..plumbing.tasks import Tasks
+from ...common.tasks import Tasks
 from .forecasts import Prefetcher
 from .search import CLOUD_TIMEOUT_S, FETCH_TIMEOUT_S
 

@@ -18,13 +18,13 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from ...common.tasks import Tasks
 from ...protocol.connection import COMING_S
 from ...protocol.errors import DeadlyImage, EncoderUnavailable
 from ...protocol.features import Source
 from ..eviction.policy import NO_FACTS, Facts
 from ..peers.cost import ENCODE_UNKNOWN_S
 from ..peers.leases import Busy, Grant
-from ..plumbing.tasks import Tasks
 from .found import FoundFeatures, Reach, silent
 
 if TYPE_CHECKING:

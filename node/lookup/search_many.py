@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from ...common.tasks import Tasks
 from ...protocol.features import Source
-from ..plumbing.tasks import Tasks
 from .found import FoundFeatures, Unanswered, silent
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from ...common.tasks import Tasks, aside
 from ...protocol.keys import DIGEST_BYTES
-from ..plumbing.tasks import Tasks, aside
 from .vectors import Vectors
 
 if TYPE_CHECKING:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TYPE_CHECKING
 
+from ...common.tasks import aside
 from ...protocol.features import Source
-from ..plumbing.tasks import aside
 from ..validity.conversions import Conversions, convert
 from .found import FoundFeatures
 

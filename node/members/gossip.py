@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 import msgspec
 import xxhash
 
+from ...common.discovery.sightings import Sighting
 from ...protocol import datagrams, messages
 from ...protocol.datagrams import Alive, Exists, Gone, NowCurrent, Removed, Rumor, Said, Suspected
 from ...protocol.errors import InvalidValue, RemoteProtocolError
 from ...protocol.frames import HEAD_BYTES_MAX
 from ...protocol.keys import UNNAMED, EncoderIdentity
-from ..discovery.sightings import Sighting
 from ..validity.lengths import RUN_WEIGHT
 from ..validity.versions import Current
 from .membership import MEMBERS_MAX

@@ -9,16 +9,16 @@ import random
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
+from ...common.tasks import Tasks
 from ...protocol import datagrams, messages
 from ...protocol.datagrams import Here, Probe
 from ...protocol.errors import RemoteProtocolError
 from ...protocol.readers import understandable
-from ..plumbing.tasks import Tasks
 from .probing import PERIOD_S, Action, Call, Compare, Prober, Send, Timed
 
 if TYPE_CHECKING:
-    from ..network.link import Address, Datagrams, Link, Network
-    from ..plumbing.stats import Stats
+    from ...common.network.link import Address, Datagrams, Link, Network
+    from ...common.stats import Stats
     from ..store.tiers import Tiers
     from .contact import Contact
     from .directory import Following

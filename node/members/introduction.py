@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from ...common.discovery.interfaces import EVERYWHERE, OwnAddresses, is_loopback
 from ...protocol import messages
-from ..discovery.interfaces import EVERYWHERE, OwnAddresses, is_loopback
 
 if TYPE_CHECKING:
-    from ..network.link import Address
+    from ...common.network.link import Address
     from .ring import NodeId
 
 

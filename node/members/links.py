@@ -13,16 +13,16 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from ...common.network.link import dial
+from ...common.tasks import Tasks, first_of
 from ...protocol import messages
 from ...protocol.errors import RemoteProtocolError
 from ...protocol.readers import understandable
-from ..network.link import dial
-from ..plumbing.tasks import Tasks, first_of
 
 if TYPE_CHECKING:
+    from ...common.network.link import Address, Link, Network
+    from ...common.stats import Stats
     from ...protocol.messages import Hello, Message
-    from ..network.link import Address, Link, Network
-    from ..plumbing.stats import Stats
     from .introduction import Introduction
     from .membership import Member, Membership
     from .ring import NodeId

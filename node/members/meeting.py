@@ -14,12 +14,12 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from ..discovery.sightings import Sighting
-from ..network.link import shown
-from ..network.sockets import host_in
+from ...common.discovery.sightings import Sighting
+from ...common.network.link import shown
+from ...common.network.sockets import host_in
 
 if TYPE_CHECKING:
-    from ..network.link import Address, Link
+    from ...common.network.link import Address, Link
     from .links import Links
     from .membership import Membership
     from .ring import NodeId

@@ -36,9 +36,9 @@ from typing import TYPE_CHECKING
 import xxhash
 from msgspec.structs import replace
 
+from ...common.discovery.interfaces import is_only_here
 from ...protocol import datagrams, messages
 from ...protocol.datagrams import Alive, Gone, Suspected
-from ..discovery.interfaces import is_only_here
 from .introduction import Whereabouts
 
 if TYPE_CHECKING:

@@ -12,9 +12,9 @@ import logging
 import random
 from typing import TYPE_CHECKING, Protocol
 
+from ...common.discovery.sightings import Sighting
+from ...common.network.link import shown
 from ...protocol import messages
-from ..discovery.sightings import Sighting
-from ..network.link import shown
 from .contact import Contact
 from .directory import Directory, Following
 from .gossip import Gossip
@@ -27,9 +27,9 @@ from .rumors import Rumors
 from .write_sync import WriteSync
 
 if TYPE_CHECKING:
-    from ..discovery.interfaces import OwnAddresses
-    from ..network.link import Address, Link, Network, PeerProtocol
-    from ..plumbing.stats import Stats
+    from ...common.discovery.interfaces import OwnAddresses
+    from ...common.network.link import Address, Link, Network, PeerProtocol
+    from ...common.stats import Stats
     from ..store.tiers import Tiers
     from ..validity.admission import Validity
     from ..validity.sweep import Sweep

@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from ...common.tasks import Tasks
 from ...protocol import messages
 from ...protocol.errors import RemoteProtocolError
 from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ...protocol.payload import STAMP_MAX
-from ..plumbing.tasks import Tasks
 from ..validity.legacy import LegacyView
 from ..validity.stamp_table import BUCKETS, Row
 from ..validity.stamps import Progress
 
 if TYPE_CHECKING:
-    from ..network.link import Link
+    from ...common.network.link import Link
     from ..store.tiers import Tiers
     from ..validity.admission import Validity
     from ..validity.sweep import Sweep

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from ...common.network.link import shown
 from ...protocol import delta, messages, payload
 from ...protocol.connection import LARGE_BYTES
 from ...protocol.errors import CorruptPayload, RemoteProtocolError
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.readers import readable
 from ...protocol.refusals import error_of
-from ..network.link import shown
 from .leases import Busy, Grant
 from .offers import CANNOT, Offer
 from .peers import Made, Reply
@@ -28,15 +28,15 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
+    from ...common.network.link import Link
+    from ...common.network.partials import Partials
+    from ...common.stats import Stats
     from ...protocol.errors import EncoderUnavailable, ImageError
     from ...protocol.frames import Buffer
     from ...protocol.messages import Message
     from ...protocol.payload import Payload
     from ..members.ring import NodeId
     from ..members.roster import Roster
-    from ..network.link import Link
-    from ..network.partials import Partials
-    from ..plumbing.stats import Stats
     from ..validity.write_order import Write
     from .streams import Streams
     from .writes import WriteSender

@@ -15,7 +15,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
-from ..plumbing.tasks import Tasks
+from ...common.tasks import Tasks
 
 if TYPE_CHECKING:
     from ..members.ring import NodeId

@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from ..plumbing.tasks import Tasks
+from ...common.tasks import Tasks
 from .lease_watch import LeaseWatch
 from .peers import Reply
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
-from ..network.breaker import Breaker
+from ...common.network.breaker import Breaker
 from .cost import PEERS_MAX
 
 if TYPE_CHECKING:

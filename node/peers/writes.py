@@ -6,17 +6,17 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from ...common.tasks import Tasks
 from ...protocol import messages
 from ...protocol.messages import Applied
-from ..plumbing.tasks import Tasks
 from ..validity.legacy import PARTS, removed_part
 from ..validity.write_order import is_clear
 
 if TYPE_CHECKING:
+    from ...common.network.link import Link
     from ..members.links import Links
     from ..members.ring import NodeId
     from ..members.write_sync import WriteSync
-    from ..network.link import Link
     from ..validity.write_order import Write
 
 TIMEOUT_S = 2.0

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from ..plumbing.tasks import Tasks
+from ...common.tasks import Tasks
 
 if TYPE_CHECKING:
     from ...protocol.messages import Applied

@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING
 from ..members.ring import takers
 
 if TYPE_CHECKING:
+    from ...common.stats import Stats
     from ...protocol.payload import Payload
     from ..members.ring import Change, NodeId, Ring
     from ..peers.peers import Neighbourhood
-    from ..plumbing.stats import Stats
     from ..store.tiers import Tiers
     from .copies import Copies
 

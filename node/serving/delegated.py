@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from ...common.tasks import aside
 from ...protocol import messages
 from ...protocol.errors import EdgeCacheError, EncoderUnavailable, RemoteProtocolError
 from ...protocol.features import Source
@@ -13,13 +14,12 @@ from ...protocol.keys import DIGEST_BYTES, FeatureKey, OpenKey, digest_of
 from ...protocol.refusals import refusal
 from ...protocol.texts import is_text
 from ..lookup.found import Asker
-from ..plumbing.tasks import aside
 
 if TYPE_CHECKING:
+    from ...common.stats import Stats
     from ..lookup.found import FoundFeatures
     from ..lookup.lookup import Lookup
     from ..peers.cost import Costs
-    from ..plumbing.stats import Stats
     from ..validity.versions import Versions
 
 # Limits on other members' images held at a time, waiting ones included, and on their bytes. One image may be as large

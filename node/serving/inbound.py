@@ -7,21 +7,21 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
+from ...common.logs import Refusals
+from ...common.network.link import PENDING_BYTES_MAX, PeerProtocol
+from ...common.tasks import Tasks
 from ...protocol import messages
 from ...protocol.connection import Asked, Event, Opened
 from ...protocol.errors import RemoteProtocolError
 from ..members.links import LINK_IDLE_S
-from ..network.link import PENDING_BYTES_MAX, PeerProtocol
-from ..plumbing.logs import Refusals
-from ..plumbing.tasks import Tasks
 from .answer import Answer
 from .programs import is_program
 
 if TYPE_CHECKING:
+    from ...common.stats import Stats
     from ...protocol.messages import Hello
     from ..members.introduction import Introduction
     from ..members.ring import NodeId
-    from ..plumbing.stats import Stats
     from .programs import Programs
     from .responder import Responder
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from ...common.network.link import PeerProtocol
 from ...protocol import messages
 from ...protocol.connection import Asked, Opened
 from ...protocol.errors import EdgeCacheError, RemoteProtocolError
@@ -15,7 +16,6 @@ from ...protocol.frames import CHUNK_BYTES, HEADER, HEADER_BYTES, PLAIN, SHORT_B
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.readers import readable, reads_all
 from ..lookup.lookup import THIS_DEVICE
-from ..network.link import PeerProtocol
 from .answer import Answer, batch
 
 if TYPE_CHECKING:
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from ...protocol.connection import Event
     from ...protocol.frames import Buffer
     from ...protocol.messages import Hello
+    from ..access_log import AccessLog
     from ..lookup.lookup import Lookup
-    from ..plumbing.access_log import AccessLog
     from ..validity.versions import Versions
 
 PROGRAMS_MAX = 256  # connections of programs, so that some stay free for peers

@@ -27,6 +27,7 @@ from .answer import Answer, batch
 from .delegated import is_new
 
 if TYPE_CHECKING:
+    from ...common.stats import Stats
     from ...protocol.messages import Hello, Message
     from ...protocol.payload import Payload
     from ..lookup.keeping import Keeping
@@ -35,7 +36,6 @@ if TYPE_CHECKING:
     from ..members.journal import Journal
     from ..members.write_sync import WriteSync
     from ..peers.leases import LeaseDesk
-    from ..plumbing.stats import Stats
     from ..store.tiers import Tiers
     from ..validity.versions import Versions
     from .delegated import DelegatedImages

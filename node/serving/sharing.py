@@ -14,8 +14,8 @@ import socket
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..network.local import user_of
-from ..store.memory.shared import PAGE_BYTES, RING, RING_WORD, USES_WORD
+from ...common.network.local import user_of
+from ...protocol.shared_memory import PAGE_BYTES, RING, RING_WORD, USES_WORD
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from ...common.tasks import Tasks
 from ...protocol import payload as payloads
 from ...protocol.errors import CorruptPayload
 from ...protocol.keys import DIGEST_BYTES
-from ..plumbing.tasks import Tasks
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload

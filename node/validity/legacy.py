@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from ...common.files import decoded_small_file
 from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ...protocol.messages import KEYS_MAX, Progress, RemovedPart, RemovedSums, Stamp
 from ...protocol.payload import STAMP_MAX
-from ..plumbing.files import decoded_small_file
 from .stamp_table import Row, row_hash
 
 if TYPE_CHECKING:

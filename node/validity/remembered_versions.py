@@ -12,9 +12,9 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
+from ...common.files import SmallFiles, decoded_small_file
 from ...protocol.errors import InvalidValue
 from ...protocol.messages import Length
-from ..plumbing.files import SmallFiles, decoded_small_file
 from .versions import Current, Versions
 
 FILE_BYTES_MAX = 64 * 1024

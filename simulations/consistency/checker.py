@@ -18,8 +18,8 @@ from contextlib import contextmanager, suppress
 
 import numpy as np
 
+from ...common.tasks import Tasks
 from ...node.lookup.found import Unanswered
-from ...node.plumbing.tasks import Tasks
 from ...protocol import payload as payloads
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from ..machines import virtual_time

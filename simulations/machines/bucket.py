@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator, Sequence
 
-from ...protocol.cloud.objects import AccessDenied, Buffer, ObjectStoreError, Part
+from ...common.objectstore.objects import AccessDenied, Buffer, ObjectStoreError, Part
 
 LATENCY_S = 0.005, 0.05
 

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from ...node.network.link import Address
+from ...common.network.link import Address
 from .virtual_time import running_loop
 
 if TYPE_CHECKING:

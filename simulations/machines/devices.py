@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 
-from ...command_line import nearest
+from ...common.command_line import nearest
 from ...protocol.errors import InvalidValue
 
 _MB, _GIB = 10**6, 1024**3

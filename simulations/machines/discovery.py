@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from ...node.discovery.sightings import Announcement, Sighting
+from ...common.discovery.sightings import Announcement, Sighting
 
 if TYPE_CHECKING:
     from .network import Host

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from types import MappingProxyType
 
-from ...command_line import nearest
+from ...common.command_line import nearest
 from ...protocol.errors import InvalidValue
 
 PACKET_BYTES = 1448  # of data, in an Ethernet frame of 1,500 bytes

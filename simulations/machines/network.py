@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeVar
 
-from ...node.network.link import Address
+from ...common.network.link import Address
 from .datagrams import InMemoryDatagrams
 from .links import LINKS, Access, Channel, Link, Path
 from .transport import InMemoryTransport

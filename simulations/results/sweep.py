@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from ...common.text_files import read_toml
 from ...protocol.errors import InvalidValue
-from ...text_files import read_toml
 from .. import processes
 from ..outputs import check_writable
 from ..scenario import Scenario, changed, preset

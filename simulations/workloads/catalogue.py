@@ -7,7 +7,7 @@ from dataclasses import fields
 from types import MappingProxyType
 from typing import Any
 
-from ...command_line import nearest
+from ...common.command_line import nearest
 from ...protocol.errors import InvalidValue
 from .cameras import Cameras
 from .chat import Chat

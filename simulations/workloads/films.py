@@ -1,6 +1,6 @@
 """Films without pictures: how far apart their frames are, and the features of these.
 
-That is all that the rule by which cameras reuse features needs to know (`node/client/video/reuse.py`).
+That is all that the rule by which cameras reuse features needs to know (`client/video/reuse.py`).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from ...node.client.video.reuse import KEY_FRAMES, Limit
+from ...client.video.reuse import KEY_FRAMES, Limit
 from ...protocol.errors import InvalidValue
 
 SUFFIX = ".npz"

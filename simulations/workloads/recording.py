@@ -14,14 +14,14 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from ...node.client.client import Client
-from ...node.client.images import ImageLike
-from ...node.client.pictures import Unreadable
-from ...node.client.video.likeness import Gallery, Thumbnail
-from ...node.client.video.reuse import Limit
-from ...node.client.video.stream import Stream
-from ...node.client.video.view import Part, seen_by
-from ...node.client.video.watch import Watch
+from ...client.client import Client
+from ...client.images.files import Unreadable
+from ...client.images.snapshot import ImageLike
+from ...client.video.likeness import Gallery, Thumbnail
+from ...client.video.reuse import Limit
+from ...client.video.stream import Stream
+from ...client.video.view import Part, seen_by
+from ...client.video.watch import Watch
 from ...protocol.errors import InvalidValue
 from ...protocol.features import Features
 from ..outputs import check_writable

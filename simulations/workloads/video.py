@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from ...node.client.video.reuse import PROMISE, Limit
+from ...client.video.reuse import PROMISE, Limit
 from .films import Film, read
 from .requests import HOUR_S, Requests, bounded, in_order, numbered, zipf
 

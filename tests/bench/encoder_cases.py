@@ -7,14 +7,15 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 
 import torch
+from edgecache.encoder.experimental import sensitivity
+from edgecache.encoder.experimental.gates import GatedVit, agreeing_blocks, train_gates
+from edgecache.encoder.experimental.sampling import Sampled
 from edgecache.encoder.models.vit import VisionTransformer
 from edgecache.encoder.runtimes import Runtime
-from edgecache.encoder.shortcuts import factors, hybrid, numbers, sensitivity, slimming
+from edgecache.encoder.shortcuts import factors, hybrid, numbers, slimming
 from edgecache.encoder.shortcuts.build import Built, build, fitted
 from edgecache.encoder.shortcuts.exits import Asked
-from edgecache.encoder.shortcuts.gates import GatedVit, agreeing_blocks, train_gates
 from edgecache.encoder.shortcuts.options import PRECISIONS, Options
-from edgecache.encoder.shortcuts.sampling import Sampled
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts, Slim
 from edgecache.encoder.shortcuts.slim import FITTED_TOKENS
 from edgecache.encoder.shortcuts.towers import MAIN

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from urllib.parse import urlencode
 
 import numpy as np
-from edgecache.node.http.answers import BatchForm, Form
-from edgecache.node.http.tensors import safetensors_entries
+from edgecache.protocol.http import BatchForm, Form
+from edgecache.protocol.tensor_files import safetensors_entries
 
 from .caches import Value
 from .features import ENCODER

@@ -10,12 +10,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from edgecache.client.client import Client
+from edgecache.common.network.tcp import TcpNetwork
 from edgecache.encoder.spec import TINY
 from edgecache.encoder.worker.worker import EncoderWorker
-from edgecache.node.client.client import Client
 from edgecache.node.identity import Identity
 from edgecache.node.machine import Machine
-from edgecache.node.network.tcp import TcpNetwork
 from edgecache.node.node import Node
 from edgecache.node.settings import Settings
 from edgecache.protocol import payload

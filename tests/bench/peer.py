@@ -6,8 +6,8 @@ import secrets
 from collections.abc import Sequence
 from itertools import accumulate
 
-from edgecache.node.network.link import Link, dial
-from edgecache.node.network.tcp import TcpNetwork
+from edgecache.common.network.link import Link, dial
+from edgecache.common.network.tcp import TcpNetwork
 from edgecache.protocol import messages
 from edgecache.protocol.keys import DIGEST_BYTES
 

@@ -10,7 +10,7 @@ from statistics import median
 
 import numpy as np
 from edgecache import SyncClient
-from edgecache.node.client import direct
+from edgecache.client.transports import socket as direct
 
 from . import servers
 from .report import Table

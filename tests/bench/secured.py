@@ -19,12 +19,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from statistics import median
 
-from edgecache.node.network.certificates import contexts
-from edgecache.node.network.cluster_key import new_key, read_keys
-from edgecache.node.network.link import Network, dial
-from edgecache.node.network.tcp import TcpNetwork
-from edgecache.node.network.tls import TlsNetwork
-from edgecache.node.plumbing.stats import Stats
+from edgecache.common.network.certificates import contexts
+from edgecache.common.network.cluster_key import new_key, read_keys
+from edgecache.common.network.link import Network, dial
+from edgecache.common.network.tcp import TcpNetwork
+from edgecache.common.network.tls import TlsNetwork
+from edgecache.common.stats import Stats
 from edgecache.protocol import messages
 
 from .features import payloads

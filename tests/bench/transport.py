@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 
-from edgecache.node.http.answers import Form, answer_parts
+from edgecache.node.http.answers import answer_parts
+from edgecache.protocol.http import Form
 
 from . import caches, http, peer, servers
 from .caches import Cache

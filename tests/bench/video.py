@@ -20,15 +20,15 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from edgecache.client.images.pixel_files import bmp_parts, bmp_rows
+from edgecache.client.images.snapshot import digest_of_pixels
+from edgecache.client.video.decoding import shots
+from edgecache.client.video.reuse import PROMISE, ReuseStats
+from edgecache.client.video.sampling import FPS
+from edgecache.client.video.sources import source_of
+from edgecache.client.video.stream import Stream
+from edgecache.client.video.view import seen_by
 from edgecache.encoder.load import load
-from edgecache.node.client.images import digest_of_pixels
-from edgecache.node.client.pixel_files import bmp_parts, bmp_rows
-from edgecache.node.client.video.decoding import shots
-from edgecache.node.client.video.reuse import PROMISE, ReuseStats
-from edgecache.node.client.video.sampling import FPS
-from edgecache.node.client.video.sources import source_of
-from edgecache.node.client.video.stream import Stream
-from edgecache.node.client.video.view import seen_by
 from edgecache.protocol.features import Features, Source
 from edgecache.protocol.keys import FeatureKey
 

@@ -21,15 +21,15 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from edgecache.node.client.images import digest_of_pixels
-from edgecache.node.client.video.decoding import shots
-from edgecache.node.client.video.motion import PATCH, moved
-from edgecache.node.client.video.regions import Box, Region, tiles
-from edgecache.node.client.video.reuse import PROMISE
-from edgecache.node.client.video.sampling import FPS
-from edgecache.node.client.video.sources import source_of
-from edgecache.node.client.video.stream import Stream
-from edgecache.node.client.video.view import PARTS, picture
+from edgecache.client.images.snapshot import digest_of_pixels
+from edgecache.client.video.decoding import shots
+from edgecache.client.video.regions import Box, Region, tiles
+from edgecache.client.video.reuse import PROMISE
+from edgecache.client.video.sampling import FPS
+from edgecache.client.video.sources import source_of
+from edgecache.client.video.stream import Stream
+from edgecache.client.video.view import PARTS, picture
+from edgecache.encoder.experimental.motion import PATCH, moved
 from edgecache.protocol.features import Features
 from numpy.typing import NDArray
 from PIL import Image

@@ -23,10 +23,10 @@ from statistics import median, quantiles
 import lz4.block
 import numpy as np
 import zstandard
+from edgecache.common.network.link import Link, PeerProtocol, Server, dial
+from edgecache.common.network.tcp import TcpNetwork
 from edgecache.encoder.spec import TINY
 from edgecache.encoder.worker.worker import EncoderWorker
-from edgecache.node.network.link import Link, PeerProtocol, Server, dial
-from edgecache.node.network.tcp import TcpNetwork
 from edgecache.protocol import delta, messages, payload
 from edgecache.protocol.coding import LEVEL
 from edgecache.protocol.connection import Asked, Event

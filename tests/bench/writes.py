@@ -13,7 +13,7 @@ import statistics
 from unittest.mock import patch
 
 import numpy as np
-from edgecache.node.network.link import Link
+from edgecache.common.network.link import Link
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster

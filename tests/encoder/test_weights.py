@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 import torch
+from edgecache.encoder.experimental.sensitivity import kept_in_float, sensitivities
 from edgecache.encoder.models.vit import Attention, Block, VisionTransformer, VitShape
 from edgecache.encoder.runtimes import Array
 from edgecache.encoder.shortcuts import numbers, slimming
 from edgecache.encoder.shortcuts.factors import RmsNorm, factored, low_rank, with_rms_norms
 from edgecache.encoder.shortcuts.reduced import ReducedVit
-from edgecache.encoder.shortcuts.sensitivity import kept_in_float, sensitivities
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
 from torch import Tensor, nn
 

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 import zstandard
-from edgecache.node.network import link as link_module
+from edgecache.common.network import link as link_module
 from edgecache.node.node import Node
 from edgecache.node.serving import inbound
 from edgecache.protocol import connection as limits

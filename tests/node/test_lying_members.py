@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 import pytest
-from edgecache.node.network.link import Address, PeerProtocol
+from edgecache.common.network.link import Address, PeerProtocol
 from edgecache.node.node import Node
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.connection import Asked, Event

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
+from edgecache.common.network.link import Address, Link, dial
+from edgecache.common.network.tcp import TcpNetwork
 from edgecache.node.identity import Identity
 from edgecache.node.machine import Machine
-from edgecache.node.network.link import Address, Link, dial
-from edgecache.node.network.tcp import TcpNetwork
 from edgecache.node.node import Node
 from edgecache.node.settings import Settings
 from edgecache.protocol import payload as payloads

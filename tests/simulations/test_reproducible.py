@@ -13,7 +13,7 @@ from hashlib import sha256
 from typing import Any
 
 import pytest
-from edgecache.node.network.link import Link, PeerProtocol
+from edgecache.common.network.link import Link, PeerProtocol
 from edgecache.simulations.machines.transport import InMemoryTransport
 from edgecache.simulations.machines.virtual_time import VirtualTimeLoop
 from edgecache.simulations.scenario import scenario_named

@@ -14,7 +14,8 @@ from edgecache.simulations.cluster import Cluster, ModelledEncoder
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from ..node.store.disk.test_disk import opened
+from tests.node.store.disk.test_disk import opened
+
 from .test_cluster import made_elsewhere
 
 IMAGES = [b"photograph %d" % number for number in range(20)]

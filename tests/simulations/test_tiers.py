@@ -13,7 +13,7 @@ from edgecache.protocol.features import Source
 from edgecache.simulations.cluster import Cluster, ModelledEncoder
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from ..node.conftest import FakeTier
+from tests.fakes import FakeTier
 
 IMAGE = b"a photograph"
 

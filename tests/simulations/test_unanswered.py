@@ -19,7 +19,7 @@ from edgecache.protocol.payload import Payload
 from edgecache.simulations.cluster import Cluster, ModelledEncoder
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from ..node.conftest import FakeTier
+from tests.fakes import FakeTier
 
 MINE = EncoderIdentity.declared("mine", "1")
 DEAD_AFTER_S = 12.0  # from the first silence

@@ -22,7 +22,7 @@ from PIL import Image
 
 START_TIMEOUT_S = 30.0
 NODE = "from edgecache.node.cli import node_main; raise SystemExit(node_main())"
-CLIENT = "from edgecache.node.cli import client_main; raise SystemExit(client_main())"
+CLIENT = "from edgecache.client.cli.start import client_main; raise SystemExit(client_main())"
 
 # For tests that need an encoder and not its features: it takes any bytes for an image, and loads no torch.
 MODELLED = ("--encoder", "module:edgecache.simulations.machines.sleeping:encoder")

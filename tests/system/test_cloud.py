@@ -8,9 +8,9 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from edgecache.node.network.cluster_key import new_key
+from edgecache.common.network.cluster_key import new_key
 
-from tests.protocol.cloud.s3 import OBJECTS_ONLY, serving_s3
+from tests.common.objectstore.s3 import OBJECTS_ONLY, serving_s3
 from tests.system.nodes import MODELLED, NODE, Nodes, RunningNode, edgecache, photo, until
 
 

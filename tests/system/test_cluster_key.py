@@ -12,7 +12,7 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from edgecache.node.network.cluster_key import new_key, read_keys, retire, rotate
+from edgecache.common.network.cluster_key import new_key, read_keys, retire, rotate
 
 from tests.system.lan import Lan
 from tests.system.nodes import CLIENT, MODELLED, NODE, Nodes, edgecache, photo, until

@@ -13,7 +13,7 @@ def test_the_demonstration_finds_every_photograph_on_every_node(tmp_path: Path) 
     for number in range(2):
         (tmp_path / f"photo-{number}.jpg").write_bytes(photo(number))
     shown = subprocess.run(
-        [sys.executable, "-m", "edgecache.node.client.demo", "--exit", "--photos", str(tmp_path)],
+        [sys.executable, "-m", "edgecache.client.cli.demo", "--exit", "--photos", str(tmp_path)],
         capture_output=True, text=True, timeout=100, check=False,
     )  # fmt: skip
     assert shown.returncode == 0, shown.stdout + shown.stderr
@@ -28,7 +28,7 @@ def test_the_demonstration_finds_every_photograph_on_every_node(tmp_path: Path) 
 
 def test_photographs_that_are_not_there_are_one_line(tmp_path: Path) -> None:
     shown = subprocess.run(
-        [sys.executable, "-m", "edgecache.node.client.demo", "--exit", "--photos", str(tmp_path)],
+        [sys.executable, "-m", "edgecache.client.cli.demo", "--exit", "--photos", str(tmp_path)],
         capture_output=True, text=True, timeout=30, check=False,
     )  # fmt: skip
     assert shown.returncode == 2

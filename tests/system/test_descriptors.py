@@ -6,7 +6,7 @@ import socket
 from urllib.parse import urlsplit
 
 import pytest
-from edgecache.node.network.cluster_key import new_key
+from edgecache.common.network.cluster_key import new_key
 
 from tests.system.nodes import NODE, Nodes, until
 

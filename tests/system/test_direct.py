@@ -12,11 +12,11 @@ from urllib.parse import urlsplit
 import numpy as np
 import pytest
 from edgecache import Client, SyncClient
-from edgecache.node.client import direct
-from edgecache.node.client.direct import Way, Wire
-from edgecache.node.client.nodes import Nodes
-from edgecache.node.network.cluster_key import new_key, read_keys, rotate
-from edgecache.node.network.local import CAN_BE, Sockets, address_of
+from edgecache.client.transports import socket as direct
+from edgecache.client.transports.http import Nodes
+from edgecache.client.transports.socket import Way, Wire
+from edgecache.common.network.cluster_key import new_key, read_keys, rotate
+from edgecache.common.network.local import CAN_BE, Sockets, address_of
 from edgecache.protocol import messages, native
 from edgecache.protocol.features import Source
 

@@ -16,13 +16,13 @@ from urllib.parse import urlsplit
 import numpy as np
 import pytest
 from edgecache import Client, SyncClient
-from edgecache.node.client import direct
-from edgecache.node.client.answers import Wanted
-from edgecache.node.client.direct import Direct, Way, kind_of
-from edgecache.node.client.nodes import Nodes
-from edgecache.node.client.shared import attached
-from edgecache.node.discovery.interfaces import OwnAddresses
-from edgecache.node.network.local import MEMORY
+from edgecache.client.answers import Wanted
+from edgecache.client.transports import socket as direct
+from edgecache.client.transports.http import Nodes
+from edgecache.client.transports.shared_memory import attached
+from edgecache.client.transports.socket import Direct, Way, kind_of
+from edgecache.common.discovery.interfaces import OwnAddresses
+from edgecache.common.network.local import MEMORY
 from edgecache.protocol import native
 from edgecache.protocol.features import Source
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.node.client.video.films import CORRIDOR, STREET, film
+from tests.client.video.films import CORRIDOR, STREET, film
 from tests.system.nodes import Nodes, RunningNode, edgecache
 
 pytest.importorskip("av", reason="films need PyAV")

@@ -16,7 +16,7 @@ import transformers as t
 from safetensors.torch import save_file
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from tests.node.client.vlm.tiny_vlms import WORDS
+from tests.client.integrations.tiny_vlms import WORDS
 from tests.system.nodes import Nodes
 
 ROOT = Path(__file__).parents[2]

@@ -9,11 +9,11 @@ import edgecache
 import pytest
 import torch
 from edgecache import SyncClient
-from edgecache.node.client import nodes as of_the_client
+from edgecache.client.transports import http as of_the_client
 from torch.nn.modules.module import register_module_forward_pre_hook
 
-from tests.node.client.vlm.shelf import settled
-from tests.node.client.vlm.tiny_vlms import Picture, asked, tiny
+from tests.client.integrations.shelf import settled
+from tests.client.integrations.tiny_vlms import Picture, asked, tiny
 from tests.system.nodes import Nodes
 
 
@@ -42,7 +42,7 @@ def test_a_program_that_ends_at_once_has_handed_its_features_over(nodes: Nodes) 
     node = nodes.start("--no-encoder", "--no-mdns")
     program = """
 import sys, torch, edgecache
-from tests.node.client.vlm.tiny_vlms import Picture, asked, tiny
+from tests.client.integrations.tiny_vlms import Picture, asked, tiny
 model = tiny("llava")
 question = asked(model, [Picture(1)])
 edgecache.cached(model, client=edgecache.SyncClient(sys.argv[1]))

@@ -122,10 +122,11 @@ def _run_blocks(page: dict[str, object]) -> int:
 
 if __name__ == "__main__":
     import edgecache
+    from edgecache.client.cli import main as cli
+    from edgecache.client.sync import SyncClient  # noqa: F401
+    from edgecache.client.transports import http as nodes
     from edgecache.encoder.workbench import cli as workbench
     from edgecache.node import config
-    from edgecache.node.client import cli, nodes
-    from edgecache.node.client.sync import SyncClient  # noqa: F401
     from edgecache.simulations import cli as simulations
 
     sys.path.insert(0, str(Path(__file__).parents[2]))  # for python -m tests.bench.…

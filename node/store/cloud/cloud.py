@@ -19,15 +19,15 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from ....protocol.cloud.objects import AccessDenied, ObjectStoreError, Refused
+from ....common.network.breaker import Breaker, BreakerState
+from ....common.objectstore.objects import AccessDenied, ObjectStoreError, Refused
 from ....protocol.keys import PACKED_KEY_BYTES, EncoderIdentity
 from ....protocol.payload import Label, read_label
-from ...network.breaker import Breaker, BreakerState
 from .queue import Kind, Write, WriteQueue
 from .worth import CloudWorth
 
 if TYPE_CHECKING:
-    from ....protocol.cloud.objects import Buffer
+    from ....common.objectstore.objects import Buffer
 
 # A longer read counts as a failure: its caller has gone by then. It may continue for the next caller.
 SLOW_S = 5.0

@@ -11,21 +11,21 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from ....common.network.link import dial
+from ....common.objectstore.objects import ObjectStoreError
 from ....protocol import messages
-from ....protocol.cloud.objects import ObjectStoreError
 from ....protocol.errors import CorruptPayload, InvalidValue
 from ....protocol.keys import EncoderIdentity
 from ....protocol.payload import Label, is_version_1, parse
 from ....protocol.readers import readable
-from ...network.link import dial
 from .cloud import READ_TIMEOUT_S, UPLINK_BYTES_PER_S, WRITE_TIMEOUT_S
 
 if TYPE_CHECKING:
+    from ....common.network.link import Address, Link, Network
+    from ....common.network.partials import Partials
     from ....protocol.connection import Answered
     from ....protocol.frames import Buffer
     from ....protocol.messages import Hello, Message
-    from ...network.link import Address, Link, Network
-    from ...network.partials import Partials
 
 # The cloud node is down if this is too short: name lookup and a WAN's round trips for TCP, TLS and Hello take a tenth.
 DIAL_TIMEOUT_S = 5.0

@@ -6,15 +6,15 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from ....protocol.cloud import names
-from ....protocol.cloud.download import download
-from ....protocol.cloud.objects import AccessDenied, ObjectStoreError
+from ....common.objectstore import names
+from ....common.objectstore.download import download
+from ....common.objectstore.objects import AccessDenied, ObjectStoreError
 from ....protocol.keys import DIGEST_BYTES
 from ....protocol.payload import LABEL_BYTES, PAYLOAD_BYTES_MAX, SAME_BYTES, Label, is_version_1, parse, read_label
 from .packs import Packs
 
 if TYPE_CHECKING:
-    from ....protocol.cloud.objects import Buffer, Objects
+    from ....common.objectstore.objects import Buffer, Objects
     from ....protocol.keys import EncoderIdentity
 
 ENCODERS_MAX = 4096  # descriptions read to remove an image, and encoders that this node describes

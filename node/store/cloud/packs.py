@@ -12,17 +12,17 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from ....protocol.cloud import names
-from ....protocol.cloud.download import download
-from ....protocol.cloud.objects import AccessDenied
-from ....protocol.cloud.pack import PackIndex
-from ....protocol.cloud.pack_reading import read_index
+from ....common.objectstore import names
+from ....common.objectstore.download import download
+from ....common.objectstore.objects import AccessDenied
+from ....common.objectstore.pack import PackIndex
+from ....common.objectstore.pack_reading import read_index
 from ....protocol.errors import CorruptPayload
 from ....protocol.keys import DIGEST_BYTES
 from ....protocol.payload import PAYLOAD_BYTES_MAX
 
 if TYPE_CHECKING:
-    from ....protocol.cloud.objects import Buffer, Objects
+    from ....common.objectstore.objects import Buffer, Objects
 
 # A library is seldom built; its owner may restart the nodes that should see it at once.
 REFRESH_S = 300.0

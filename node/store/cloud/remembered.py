@@ -7,12 +7,12 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ....protocol.cloud.objects import URL_CHARS_MAX, checked_url, directory_of
-from ....protocol.cloud.opening import open_objects
-from ...plumbing.files import read_small_file, replace_small_file
+from ....common.files import read_small_file, replace_small_file
+from ....common.objectstore.objects import URL_CHARS_MAX, checked_url, directory_of
+from ....common.objectstore.opening import open_objects
 
 if TYPE_CHECKING:
-    from ....protocol.cloud.objects import Objects
+    from ....common.objectstore.objects import Objects
 
 _log = logging.getLogger(__name__)
 
@@ -26,7 +26,7 @@ def open_cloud(url: str, remembered: Path | None) -> Objects:
     was_used = remembered is not None and _read(remembered) == directory
     objects = open_objects(url, was_used=was_used)
     # Loads obstore; open_objects has reported it if it is not installed.
-    from ....protocol.cloud.by_directory import is_marked
+    from ....common.objectstore.by_directory import is_marked
 
     if remembered is not None and not was_used and is_marked(directory):
         try:

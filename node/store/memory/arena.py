@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from ....protocol.frames import uninitialized
+from ....protocol.shared_memory import ENTRY_BYTES as INDEX_BYTES
+from ....protocol.shared_memory import pin_of, rounded
 from .addresses import MADV_REMOVE, mapped
-from .extents import Extents, rounded
-from .pins import pin_of
-from .shared import ENTRY_BYTES as INDEX_BYTES
+from .extents import Extents
 
 if TYPE_CHECKING:
     from collections.abc import Collection

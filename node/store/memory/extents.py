@@ -13,7 +13,8 @@ from collections.abc import Callable, Iterable
 
 import numpy as np
 
-ALIGNMENT = 64
+from ....protocol.shared_memory import ALIGNMENT, rounded
+
 # Blocks of this many pages are searched for small entries that keep pages from being given back.
 BLOCK_PAGES = 16
 # Report this many of the worst at a time: the search takes as long as some hundred allocations.
@@ -249,8 +250,3 @@ class Extents:
         self._warm.discard(start)
         self._maybe_warm.pop(start, None)
         return size
-
-
-def rounded(size: int) -> int:
-    """The size of an allocation for `size` bytes."""
-    return (size + ALIGNMENT - 1) & -ALIGNMENT

@@ -11,20 +11,10 @@ a program pins, and whether a pin means the payload that is there, or one that w
 from __future__ import annotations
 
 from ....protocol import native
-from .extents import ALIGNMENT, rounded
+from ....protocol.shared_memory import BUDGET_WORD, PINS, PINS_WORD, pinned_bytes
 
-# In a program's page, behind the ring of its uses.
-BUDGET_WORD, PINS_WORD, PINS = 1, 520, 256
-"""How many bytes the program may pin, which the node writes; the first of its pins; their number."""
 PINNED_SHARE = 1 / 4
 """The share of the memory that all programs together may pin."""
-_SIZE_BITS = 28
-_SIZE_MASK = (1 << _SIZE_BITS) - 1
-
-
-def pin_of(at: int, size: int) -> int:
-    """The pin of a payload of `size` bytes at byte `at` of the shared memory."""
-    return at // ALIGNMENT << _SIZE_BITS | rounded(size) // ALIGNMENT
 
 
 class Pins:
@@ -54,7 +44,7 @@ class Pins:
         held = set()
         for page, left in self.programs.values():
             for pin in filter(None, page[PINS_WORD : PINS_WORD + PINS].tolist()):
-                left -= (pin & _SIZE_MASK) * ALIGNMENT
+                left -= pinned_bytes(pin)
                 if left < 0:
                     break
                 held.add(pin)

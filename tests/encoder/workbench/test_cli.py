@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from edgecache.command_line import WRONG_USAGE
+from edgecache.common.command_line import WRONG_USAGE
 from edgecache.encoder.workbench import cli
 
 

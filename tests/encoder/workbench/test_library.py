@@ -17,19 +17,19 @@ from typing import Any
 
 import numpy as np
 import pytest
+from edgecache.common.objectstore import names, pack
+from edgecache.common.objectstore.objects import ObjectStoreError
+from edgecache.common.objectstore.pack import FOOTER_BYTES, Footer
+from edgecache.common.objectstore.pack_reading import read_index
 from edgecache.encoder.workbench import cli, library
 from edgecache.encoder.workbench.library import Built, Library, Workers, images_in
 from edgecache.encoder.workbench.library_command import progress_line
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.cloud import names, pack
-from edgecache.protocol.cloud.objects import ObjectStoreError
-from edgecache.protocol.cloud.pack import FOOTER_BYTES, Footer
-from edgecache.protocol.cloud.pack_reading import read_index
 from edgecache.protocol.errors import EdgeCacheError, ImageError, InvalidValue, UndecodableImage
 from edgecache.protocol.keys import EncoderIdentity, digest_of
 from numpy.typing import NDArray
 
-from tests.protocol.cloud.faulty import FaultyObjects
+from tests.common.objectstore.faulty import FaultyObjects
 
 SPEC = f"module:{__name__}:FakeEncoder"
 IDENTITY = EncoderIdentity("fake", "1", digest_of(b"weights"))

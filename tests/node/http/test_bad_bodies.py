@@ -16,7 +16,8 @@ from edgecache.protocol.errors import DeadlyImage, ImageTooLarge, UndecodableIma
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 if TYPE_CHECKING:
-    from tests.node.conftest import FakeNode, Serve
+    from tests.fakes import FakeNode
+    from tests.fixtures import Serve
 
     Client = Any  # aiohttp's TestClient
 
@@ -83,7 +84,7 @@ async def test_json_has_a_limit_of_its_own(client: Client, path: str) -> None:
 
 
 async def test_a_batch_over_its_limit_says_so(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("edgecache.node.http.answers.BATCH_BYTES_MAX", 127)
+    monkeypatch.setattr("edgecache.protocol.http.BATCH_BYTES_MAX", 127)
     await client.post("/v1/features", data=PHOTO)  # 4 × 8 float32 are 128 bytes
     answer = await client.post("/v1/features:batchGet", json={"digests": [DIGEST.hex()]})
     assert "at most 127" in await problem(answer, 413)

@@ -11,7 +11,8 @@ import pytest
 from aiohttp import web
 
 if TYPE_CHECKING:
-    from tests.node.conftest import FakeNode, Serve
+    from tests.fakes import FakeNode
+    from tests.fixtures import Serve
 
 BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome", "chrome"))), None)
 MARKUP = "<img src=x onerror=alert(1)>"

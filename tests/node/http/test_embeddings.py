@@ -11,7 +11,7 @@ from edgecache.protocol.errors import UnsupportedImage
 from edgecache.protocol.keys import digest_of
 from edgecache.protocol.texts import file_of
 
-from ..conftest import FakeNode, features_of
+from tests.fakes import FakeNode, features_of
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

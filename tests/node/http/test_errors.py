@@ -15,7 +15,8 @@ from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.keys import FeatureKey, digest_of
 
 if TYPE_CHECKING:
-    from tests.node.conftest import FakeNode, Serve
+    from tests.fakes import FakeNode
+    from tests.fixtures import Serve
 
     Client = Any  # aiohttp's TestClient
 

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import numpy as np
 import pytest
-from edgecache.node.plumbing.access_log import AccessLog
+from edgecache.node.access_log import AccessLog
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_digest
 from numpy.typing import NDArray
 
-from ..conftest import OWN, FakeNode, FakeTier
+from tests.fakes import OWN, FakeNode, FakeTier
 
 if TYPE_CHECKING:
-    from ..conftest import Serve
+    from tests.fixtures import Serve
 
     Client = Any  # aiohttp's TestClient
     Answer = Any  # aiohttp's ClientResponse

@@ -14,14 +14,15 @@ from typing import Any
 import numpy as np
 import pytest
 from aiohttp import web
+from edgecache.node.access_log import AccessLog
 from edgecache.node.http import server as http_server
 from edgecache.node.http.app import http_app
 from edgecache.node.http.hits import HITS, Hit
-from edgecache.node.plumbing.access_log import AccessLog
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import digest_of
 
-from ..conftest import FakeNode
+from tests.fakes import FakeNode
+
 from .test_errors import npy
 
 PHOTO = b"\xff\xd8\xff a photograph"

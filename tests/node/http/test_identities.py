@@ -12,10 +12,10 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import UNNAMED, EncoderIdentity, FeatureKey, digest_of
 from numpy.typing import NDArray
 
-from ..conftest import OWN, FakeNode
+from tests.fakes import OWN, FakeNode
 
 if TYPE_CHECKING:
-    from ..conftest import Connect, Serve
+    from tests.fixtures import Connect, Serve
 
     Client = Any  # aiohttp's TestClient
     Answer = Any  # aiohttp's ClientResponse

@@ -14,7 +14,7 @@ import pytest
 from .test_errors import MINE, PHOTO, URL, npy, problem
 
 if TYPE_CHECKING:
-    from tests.node.conftest import FakeNode
+    from tests.fakes import FakeNode
 
     Client = Any  # aiohttp's TestClient
 

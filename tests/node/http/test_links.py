@@ -13,7 +13,8 @@ from edgecache.protocol.keys import EncoderIdentity, digest_of, format_digest
 from edgecache.protocol.links import linker
 
 if TYPE_CHECKING:
-    from ..conftest import Connect, FakeNode
+    from tests.fakes import FakeNode
+    from tests.fixtures import Connect
 
     Client = Any  # aiohttp's TestClient
 

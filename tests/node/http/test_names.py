@@ -14,7 +14,8 @@ from edgecache.protocol.keys import format_digest, parse_digest
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from ..conftest import Connect, FakeNode, Run
+    from tests.fakes import FakeNode
+    from tests.fixtures import Connect, Run
 
     Client = Any  # aiohttp's TestClient
 

@@ -15,7 +15,8 @@ from edgecache.protocol.keys import digest_of, format_digest
 from edgecache.protocol.namespaces import Namespace
 
 if TYPE_CHECKING:
-    from ..conftest import FakeNode, Serve
+    from tests.fakes import FakeNode
+    from tests.fixtures import Serve
 
     Client = Any  # aiohttp's TestClient
 

@@ -9,15 +9,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 import safetensors.numpy
-from edgecache.node.http.tensors import Tensor, safetensors_head
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.given import narrowed
+from edgecache.protocol.tensor_files import Tensor, safetensors_head
 from numpy.typing import NDArray
 
 from .test_features import URL, npy
 
 if TYPE_CHECKING:
-    from ..conftest import Connect, FakeNode
+    from tests.fakes import FakeNode
+    from tests.fixtures import Connect
 
     Client = Any  # aiohttp's TestClient
 

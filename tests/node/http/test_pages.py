@@ -16,7 +16,8 @@ from edgecache.node.http.query import PUT_PARAMETERS
 from edgecache.protocol.messages import Activity
 from prometheus_client.parser import text_string_to_metric_families
 
-from ..conftest import FakeNode, FakeTier, Serve
+from tests.fakes import FakeNode, FakeTier
+from tests.fixtures import Serve
 
 if TYPE_CHECKING:
     Client = Any  # aiohttp's TestClient

@@ -15,7 +15,7 @@ from edgecache.node.http import server as http_server
 from edgecache.node.http.app import http_app
 
 if TYPE_CHECKING:
-    from tests.node.conftest import FakeNode
+    from tests.fakes import FakeNode
 
     Dial = Callable[[], Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from ..conftest import FakeNode, Serve
+from tests.fakes import FakeNode
+from tests.fixtures import Serve
+
 from .test_errors import PHOTO, URL, problem
 
 

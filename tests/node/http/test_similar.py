@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 from edgecache import Refused
-from edgecache.node.client import answers
-from edgecache.node.client.nodes import Answer
+from edgecache.client import answers
+from edgecache.client.transports.http import Answer
 from edgecache.node.lookup import similar as module
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import InvalidValue
@@ -22,14 +22,14 @@ from edgecache.protocol.keys import FeatureKey, OpenKey, digest_of, format_diges
 from edgecache.protocol.messages import Alike
 from edgecache.protocol.texts import file_of
 
-from ..conftest import OWN, FakeNode, FakeTier
+from tests.fakes import OWN, FakeNode, FakeTier
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from numpy.typing import NDArray
 
-    from ..conftest import Connect, Run, Serve
+    from tests.fixtures import Connect, Run, Serve
 
     Client = Any  # aiohttp's TestClient
 
@@ -232,7 +232,7 @@ async def test_on_a_terminal_pictures_beside_the_one_that_was_named_have_names(
     for name in NAMES:
         (tmp_path / f"{name}.jpg").write_text(name)
     here, there = pty.openpty()
-    command = [sys.executable, "-m", "edgecache.node.client.cli", "similar", "cat.jpg", "-k", "1", "--url", node.http]
+    command = [sys.executable, "-m", "edgecache.client.cli.main", "similar", "cat.jpg", "-k", "1", "--url", node.http]
     process = await asyncio.create_subprocess_exec(*command, stdout=there, cwd=tmp_path)
     assert await process.wait() == 0
     assert os.read(here, 4096).decode().endswith(f"{digest('kitten').hex()}  ./kitten.jpg\r\n")

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ..conftest import FakeNode
+from tests.fakes import FakeNode
 
 PHOTO = b"\xff\xd8\xff a photograph"
 

@@ -9,7 +9,8 @@ import pytest
 from aiohttp import web
 
 if TYPE_CHECKING:
-    from tests.node.conftest import FakeNode, Serve
+    from tests.fakes import FakeNode
+    from tests.fixtures import Serve
 
     Client = Any  # aiohttp's TestClient
 

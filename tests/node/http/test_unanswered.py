@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 from edgecache import NoNodeAnswers
-from edgecache.node.client.client import ASK_FIRST_BYTES
+from edgecache.client.client import ASK_FIRST_BYTES
 from edgecache.node.lookup import found
 from edgecache.node.lookup.found import Unanswered
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
-from ..conftest import OWN, FakeNode, FakeTier
+from tests.fakes import OWN, FakeNode, FakeTier
 
 if TYPE_CHECKING:
     from edgecache import Client as Cache
 
-    from ..conftest import Connect, Run, Serve
+    from tests.fixtures import Connect, Run, Serve
 
     Client = Any  # aiohttp's TestClient
 

@@ -8,7 +8,7 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.payload import Payload
 
-from ..conftest import OWN, FakeNode
+from tests.fakes import OWN, FakeNode
 
 SHAPE = (4, 8)
 

@@ -14,7 +14,7 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.protocol.payload import Payload
 
-from ..conftest import OWN, FakeNode, FakeTier
+from tests.fakes import OWN, FakeNode, FakeTier
 
 TOUR = [
     payloads.encode(np.full((4, 8), number, np.float32), FeatureKey(digest_of(bytes([number])), OWN))

@@ -13,7 +13,7 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import FeatureKey, digest_of
 
-from ..conftest import OWN, FakeNode, FakeTier
+from tests.fakes import OWN, FakeNode, FakeTier
 
 MADE = payloads.encode(np.ones((4, 8), np.float32), FeatureKey(digest_of(b"image"), OWN))
 KEY = MADE.key.packed

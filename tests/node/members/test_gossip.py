@@ -6,7 +6,7 @@ import random
 from collections.abc import Sequence
 
 import pytest
-from edgecache.node.discovery.sightings import Sighting
+from edgecache.common.discovery.sightings import Sighting
 from edgecache.node.members.gossip import SETTLED_S, Gossip
 from edgecache.node.members.membership import GONE_REMEMBERED_S, Membership, State
 from edgecache.node.members.rumors import Rumors

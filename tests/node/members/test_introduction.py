@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from edgecache.node.discovery.interfaces import OwnAddresses
+from edgecache.common.discovery.interfaces import OwnAddresses
 from edgecache.node.members.introduction import Introduction, Whereabouts
 from edgecache.protocol.messages import PROTOCOL_VERSION, ZSTD, Hello
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+from edgecache.common.network.link import Link, PeerProtocol
+from edgecache.common.stats import Stats
 from edgecache.node.members import links as module
 from edgecache.node.members.introduction import Introduction
 from edgecache.node.members.links import LINK_IDLE_S, NO_ANSWER_S, SHUN_S, Links
 from edgecache.node.members.membership import GONE_REMEMBERED_S, Membership
 from edgecache.node.members.rumors import Rumors
-from edgecache.node.network.link import Link, PeerProtocol
-from edgecache.node.plumbing.stats import Stats
 from edgecache.protocol import messages
 from edgecache.protocol.connection import Asked, Event
 from edgecache.protocol.frames import uninitialized

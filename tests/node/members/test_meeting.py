@@ -8,9 +8,9 @@ import random
 from typing import Any
 
 import pytest
-from edgecache.node.discovery.sightings import Sighting
+from edgecache.common.discovery.sightings import Sighting
+from edgecache.common.network.link import Link
 from edgecache.node.members.meeting import GIVE_UP_AFTER_S, SEED_CHECKED_S, STRANGERS_MAX, Meeting
-from edgecache.node.network.link import Link
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from .test_links import Room

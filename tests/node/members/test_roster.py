@@ -8,12 +8,12 @@ from typing import cast
 
 import numpy as np
 import pytest
+from edgecache.common.network.link import PeerProtocol
+from edgecache.common.stats import Stats
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.members.introduction import Introduction
 from edgecache.node.members.membership import Member
 from edgecache.node.members.roster import Roster
-from edgecache.node.network.link import PeerProtocol
-from edgecache.node.plumbing.stats import Stats
 from edgecache.node.store.memory.memory import MemoryStore
 from edgecache.node.store.tiers import Tiers
 from edgecache.node.validity.admission import Validity

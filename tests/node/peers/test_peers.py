@@ -7,11 +7,11 @@ import random
 from collections.abc import Awaitable, Callable
 
 import pytest
-from edgecache.node.network.breaker import FAILURES_MAX, PAUSE_FIRST_S
+from edgecache.common.network.breaker import FAILURES_MAX, PAUSE_FIRST_S
 from edgecache.node.peers.cost import PEERS_MAX, Costs
 from edgecache.node.peers.peers import LATE_FACTOR, OTHERS_ASKED_MAX, Neighbourhood, Reply
 
-from ..conftest import FakePeers, FakeRings
+from tests.fakes import FakePeers, FakeRings
 
 KEY = b"k" * 64
 

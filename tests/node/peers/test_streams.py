@@ -12,7 +12,8 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.protocol.payload import Payload
 
-from ..conftest import OWN, FakeNode, FakeTier, Serve, features_of
+from tests.fakes import OWN, FakeNode, FakeTier, features_of
+from tests.fixtures import Serve
 
 A, B, C = (letter * 32 + b"e" * 32 for letter in (b"a", b"b", b"c"))
 OTHER = b"d" * 32 + b"f" * 32

@@ -17,7 +17,7 @@ from edgecache.protocol.messages import Applied
 from edgecache.protocol.payload import Payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from ..conftest import OWN, FakeNode
+from tests.fakes import OWN, FakeNode
 
 MADE = [
     payloads.encode(np.ones((4, 8), np.float32), FeatureKey(digest_of(bytes([number])), OWN)) for number in range(30)

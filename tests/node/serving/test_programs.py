@@ -8,8 +8,8 @@ from collections.abc import Iterable
 
 import numpy as np
 import pytest
+from edgecache.common.network.link import PeerProtocol
 from edgecache.node.eviction.policies import POLICIES, POLICY_USUAL
-from edgecache.node.network.link import PeerProtocol
 from edgecache.node.serving import programs as module
 from edgecache.node.serving.programs import Programs, is_program
 from edgecache.node.validity.versions import Versions
@@ -17,9 +17,8 @@ from edgecache.protocol import messages, payload
 from edgecache.protocol.frames import FrameWriter
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
+from tests.fakes import FakeNode
 from tests.python_calls import calls_of
-
-from ..conftest import FakeNode
 
 CALLS_MAX = 30, 65  # of Python, for one hit and for a batch of 32
 DIGEST = bytes(32)

@@ -21,7 +21,7 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.messages import DID_NOT_FIT, HOLDS, KEYS_MAX, NOT_HERE, RUNS
 from edgecache.protocol.payload import Payload
 
-from ..conftest import OWN, FakeNode, FakeTier
+from tests.fakes import OWN, FakeNode, FakeTier
 
 MINE = EncoderIdentity.declared("mine", "1")
 PEER = messages.Hello(1, "home", "peer", "boot", "peer", "10.0.0.9", 7441, "", 0, 2**30)

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 
 import numpy as np
 import pytest
-from edgecache.node.client.answers import Wanted
-from edgecache.node.client.shared import attached
+from edgecache.client.answers import Wanted
+from edgecache.client.transports.shared_memory import attached
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.serving import sharing as module
 from edgecache.node.serving.sharing import TOLD_MAX, Sharing

@@ -18,7 +18,7 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.payload import Payload
 
-from ..conftest import FakeTier
+from tests.fakes import FakeTier
 
 MINE, OTHER = EncoderIdentity.declared("mine", "1"), EncoderIdentity.declared("other", "1")
 

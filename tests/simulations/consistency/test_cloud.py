@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from edgecache.protocol.cloud import names
-from edgecache.protocol.cloud.objects import AccessDenied
+from edgecache.common.objectstore import names
+from edgecache.common.objectstore.objects import AccessDenied
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.bucket import BucketClient

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from edgecache.protocol.cloud import names
+from edgecache.common.objectstore import names
 from edgecache.protocol.payload import Label
 from edgecache.simulations.cluster import EPOCH_S, ModelledEncoder
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload

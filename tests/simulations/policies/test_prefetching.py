@@ -15,7 +15,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 from edgecache.simulations.policies.prefetching import run
 from edgecache.simulations.workloads.edge_vision import EdgeVision
 
-from ...node.conftest import FakeTier
+from tests.fakes import FakeTier
 
 TOUR = [b"view %d" % view for view in range(30)]
 

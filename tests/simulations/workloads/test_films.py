@@ -8,14 +8,14 @@ from typing import Any
 import numpy as np
 import pytest
 from edgecache import Client
-from edgecache.node.client.video.likeness import SIDE, Thumbnail
-from edgecache.node.client.video.reuse import Limit, Reuse
+from edgecache.client.video.likeness import SIDE, Thumbnail
+from edgecache.client.video.reuse import Limit, Reuse
 from edgecache.protocol.errors import InvalidValue
 from edgecache.simulations import cli
 from edgecache.simulations.workloads import films, recording
 from edgecache.simulations.workloads.recording import Recorder
 
-from tests.node.client.video.films import CORRIDOR, STREET, film
+from tests.client.video.films import CORRIDOR, STREET, film
 
 
 def test_recorded_distances_lead_to_what_the_rule_does_with_the_pictures() -> None:

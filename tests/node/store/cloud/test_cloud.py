@@ -9,18 +9,18 @@ from contextlib import asynccontextmanager
 
 import numpy as np
 import pytest
-from edgecache.node.network.breaker import BreakerState
+from edgecache.common.network.breaker import BreakerState
+from edgecache.common.objectstore import names
+from edgecache.common.objectstore.objects import ObjectStoreError
 from edgecache.node.store.cloud.cloud import MISSING_S, SLOW_S, WRITERS, CloudTier
 from edgecache.node.store.cloud.objects import ObjectsRemote
 from edgecache.node.store.cloud.queue import PUTS_BYTES_MAX, REMOVALS_TOGETHER_MAX, WriteQueue
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.cloud import names
-from edgecache.protocol.cloud.objects import ObjectStoreError
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.payload import Payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from tests.protocol.cloud.faulty import Buffer, FaultyObjects
+from tests.common.objectstore.faulty import Buffer, FaultyObjects
 
 ENCODER = EncoderIdentity("edgecache/tiny", "1", digest_of(b"weights"))
 DECLARED = EncoderIdentity.declared("mine", "1")

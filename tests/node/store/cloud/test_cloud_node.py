@@ -10,11 +10,12 @@ from dataclasses import dataclass
 
 import numpy as np
 import pytest
+from edgecache.common.network.breaker import BreakerState
+from edgecache.common.network.link import Address, dial
+from edgecache.common.network.partials import Partials
+from edgecache.common.objectstore.objects import ObjectStoreError
 from edgecache.node.identity import Identity
 from edgecache.node.machine import Machine
-from edgecache.node.network.breaker import BreakerState
-from edgecache.node.network.link import Address, dial
-from edgecache.node.network.partials import Partials
 from edgecache.node.node import Node
 from edgecache.node.serving.answer import Answer
 from edgecache.node.settings import Settings
@@ -23,7 +24,6 @@ from edgecache.node.store.cloud.cloud_node import SILENCE_S, NodeRemote, cloud_c
 from edgecache.node.store.cloud.queue import WriteQueue
 from edgecache.protocol import messages
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.cloud.objects import ObjectStoreError
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.payload import Codec, Payload
 from edgecache.simulations.machines.links import LINKS

@@ -6,16 +6,16 @@ import asyncio
 import random
 
 import pytest
+from edgecache.common.objectstore import names
+from edgecache.common.objectstore.pack import PackWriter
 from edgecache.node.store.cloud.cloud import CloudTier
 from edgecache.node.store.cloud.objects import ObjectsRemote
 from edgecache.node.store.cloud.packs import REFRESH_S, RETRY_S
 from edgecache.node.store.cloud.queue import WriteQueue
-from edgecache.protocol.cloud import names
-from edgecache.protocol.cloud.pack import PackWriter
 from edgecache.protocol.payload import Payload
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from tests.protocol.cloud.faulty import FaultyObjects
+from tests.common.objectstore.faulty import FaultyObjects
 
 from .test_cloud import ENCODER, cloud, payload, put
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from edgecache.common.objectstore.names import MARKER
 from edgecache.node.store.cloud.remembered import open_cloud
-from edgecache.protocol.cloud.names import MARKER
 from edgecache.protocol.errors import InvalidValue
 
 

@@ -6,7 +6,8 @@ import random
 from itertools import pairwise
 
 import pytest
-from edgecache.node.store.memory.extents import Extents, rounded
+from edgecache.node.store.memory.extents import Extents
+from edgecache.protocol.shared_memory import rounded
 
 PLENTY = 1 << 40
 

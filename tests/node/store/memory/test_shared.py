@@ -11,9 +11,10 @@ from edgecache.node.eviction.lru import LRU
 from edgecache.node.store.memory import shared as module
 from edgecache.node.store.memory.arena import Arena
 from edgecache.node.store.memory.memory import MemoryStore
-from edgecache.node.store.memory.shared import SharedMemory, chain_of
+from edgecache.node.store.memory.shared import SharedMemory
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+from edgecache.protocol.shared_memory import chain_of
 
 MIB = 1 << 20
 MINE = EncoderIdentity.declared("mine", "1")

@@ -1,0 +1,61 @@
+"""Keeps the import paths of earlier releases working, for programs and for pickles."""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+# Old path -> current path, both relative to this package.
+ALIASES = {
+    "node.client.alike.Similar": "client.alike.Similar",
+    "node.client.client.Client": "client.client.Client",
+    "node.client.nodes.NoNodeAnswers": "client.transports.http.NoNodeAnswers",
+    "node.client.nodes.Refused": "client.transports.http.Refused",
+    "node.client.pictures.Unreadable": "client.images.files.Unreadable",
+    "node.client.sync.SyncClient": "client.sync.SyncClient",
+    "node.client.sync._again": "client.sync._again",
+    "node.client.video.regions.Region": "client.video.regions.Region",
+    "node.client.video.reuse.ReuseStats": "client.video.reuse.ReuseStats",
+    "node.client.video.stream.Stream": "client.video.stream.Stream",
+    "node.client.video.sync.Region": "client.video.sync.Region",
+    "node.client.video.sync.Stream": "client.video.sync.Stream",
+    "node.client.video.sync.Watch": "client.video.sync.Watch",
+    "node.client.video.watch.Frame": "client.video.watch.Frame",
+    "node.client.video.watch.Watch": "client.video.watch.Watch",
+    "node.client.vlm.cached.cached": "client.integrations.cached.cached",
+    "node.client.vlm.connector.EdgecacheConnector": "client.integrations.connector.EdgecacheConnector",
+    "node.client.vlm.vision_cache.VisionCache": "client.integrations.vision_cache.VisionCache",
+    "node.client.vlm.vision_cache.vision_cache": "client.integrations.vision_cache.vision_cache",
+}
+
+
+class AliasImporter:
+    """Creates a stand-in for each old module in `ALIASES`. It runs last, so it never hides a real module."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if not any(f"{__package__}.{old}".startswith(f"{name}.") for old in ALIASES):
+            return None
+        # Deriving from importlib.abc.Loader would import importlib.resources at every start.
+        return ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return _AliasModule(spec.name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Do nothing: attributes are resolved on first access."""
+
+
+class _AliasModule(ModuleType):
+    def __getattr__(self, name: str) -> object:
+        current = ALIASES.get(f"{self.__name__}.{name}".removeprefix(f"{__package__}."))
+        if current is None:
+            raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+        module, _, attribute = current.rpartition(".")
+        return getattr(import_module(f".{module}", __package__), attribute)
+
+
+def install() -> None:
+    """Make the old paths importable."""
+    sys.meta_path.append(AliasImporter())

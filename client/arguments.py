@@ -1,0 +1,92 @@
+"""Checks what programs give the client; InvalidValue names the value and what is expected."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from operator import index
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, TypeVar
+
+from ..protocol.errors import InvalidValue
+from ..protocol.keys import DIGEST_BYTES, FINGERPRINT_DIGITS_MIN, UNNAMED, is_digest, parse_digest
+from ..protocol.names import is_name
+
+if TYPE_CHECKING:
+    from ..protocol.features import Features
+
+BATCH_DIGESTS_MAX = 256
+
+Digest: TypeAlias = str | bytes
+"""64 hexadecimal digits, with or without `sha256:`, the 32 bytes themselves, or `name:` and a name of your own."""
+
+Encode: TypeAlias = Callable[[Any], Any]
+"""Gets an image as it was given, and returns its features (tokens, dim), of numpy or torch.
+
+It may be a coroutine function. To keep a note beside features, return a dict: `{"features": ..., "grid_thw": ...}`.
+"""
+
+DigestT = TypeVar("DigestT", str, bytes)
+
+
+def version_text(version: str | int | None) -> str | None:
+    """`version` as text: a number becomes its digits."""
+    if version is None or isinstance(version, str):
+        return version
+    try:
+        return str(index(version))  # of numpy, too
+    except TypeError:
+        raise InvalidValue(f"version {version!a:.80}: expected a text or a whole number") from None
+
+
+def check_share(name: str, given: float | None) -> None:
+    """Raise InvalidValue if `given` is neither None nor a number from 0 to 1."""
+    try:
+        is_wrong = given is not None and not 0.0 <= given <= 1.0
+    except (TypeError, ValueError):  # a text, an array
+        is_wrong = True
+    if is_wrong:
+        raise InvalidValue(f"{name} {given!a:.80}: expected a number from 0 to 1")
+
+
+def check_callable(encode: Encode | None) -> None:
+    """Raise InvalidValue if `encode` is neither None nor a function."""
+    if encode is not None and not callable(encode):
+        raise InvalidValue(f"encode {encode!a:.80}: expected a function that gets an image and returns its features")
+
+
+def digest_bytes(digest: Digest) -> bytes:
+    """The 32 bytes of `digest`."""
+    if isinstance(digest, str):
+        return parse_digest(digest)
+    if not isinstance(digest, bytes) or len(digest) != DIGEST_BYTES:
+        raise InvalidValue(f"digest {digest!a:.80}: expected 64 hexadecimal digits, name:NAME or {DIGEST_BYTES} bytes")
+    return digest
+
+
+def is_digest_given(image: object) -> TypeGuard[Digest]:
+    """Whether `image` is a digest or a name, and neither a path nor the bytes of a file."""
+    if isinstance(image, str):
+        return is_name(image) or is_digest(image)
+    return isinstance(image, bytes) and len(image) == DIGEST_BYTES
+
+
+def each_digest(digests: Iterable[DigestT]) -> dict[DigestT, bytes]:
+    """Each digest as it was given, and its bytes."""
+    if not isinstance(digests, Iterable) or isinstance(digests, str | bytes):
+        raise InvalidValue(f"digests {digests!a:.80}: expected several, as a list")
+    return {digest: digest_bytes(digest) for digest in digests}
+
+
+def batches(wanted: dict[DigestT, bytes], size: int = BATCH_DIGESTS_MAX) -> Iterator[dict[DigestT, bytes]]:
+    """`wanted` in parts of that `size`, which fit one question."""
+    given = iter(wanted.items())
+    while batch := dict(islice(given, size)):
+        yield batch
+
+
+def whose(features: Features) -> tuple[str | None, str | None]:
+    """The name and version by which a node knows the encoder of `features`; neither if it has none."""
+    encoder = features.key.encoder
+    if encoder.name == UNNAMED:
+        return None, None
+    return encoder.name, encoder.version if encoder.is_declared else encoder.version_with(FINGERPRINT_DIGITS_MIN)

@@ -1,0 +1,145 @@
+"""Formats what `edgecache` prints for people. Names come from other machines, so they are made safe for a terminal."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from ...common.logs import escaped
+from ...protocol.keys import format_digest
+
+if TYPE_CHECKING:
+    from ...protocol.features import Features
+    from .doctor import Check
+
+_MARKS = {True: "ok", False: "FAIL", None: "--"}
+
+# Exit statuses.
+DONE, NOT_FOUND, WRONG_USAGE, NO_NODE = range(4)
+INTERRUPTED = 130
+
+
+def fail(status: int, message: str) -> int:
+    """Print one line on standard error; returns `status`."""
+    print(f"edgecache: {printable(message)}", file=sys.stderr)
+    return status
+
+
+def printable(text: str) -> str:
+    """`text` without control characters; bytes of a file's name that are not UTF-8 as `\\xe9`."""
+    return escaped(text.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace"))
+
+
+def features_fields(features: Features) -> dict[str, Any]:
+    """Everything about `features` but their values, for --json."""
+    tokens, dim = features.array.shape
+    return {
+        "found": True,
+        "digest": format_digest(features.key.digest),
+        "encoder": features.key.encoder.name,
+        "version": features.key.encoder.version,
+        "source": str(features.source),
+        "node": features.node,
+        "codec": features.codec,
+        "fidelity": features.fidelity,
+        "converted_from": features.converted_from,
+        "tokens": tokens,
+        "dim": dim,
+        "note": list(features.entries),
+    }
+
+
+def features_line(features: Features, name: str, ms: float | None) -> str:
+    """`sha256:…  photo.jpg  196×768 from memory of camera-1 by edgecache/tiny@1 (int8, cosine 0.99991), 1.2 ms`."""
+    tokens, dim = features.array.shape
+    parts = [format_digest(features.key.digest)]
+    if name:
+        parts.append(printable(name))
+    took = "" if ms is None else f", {ms:.1f} ms"
+    if features.converted_from is not None:
+        took = f", converted from {escaped(features.converted_from)}{took}"
+    if features.entries:
+        took = f", beside them {escaped(', '.join(features.entries))}{took}"
+    parts.append(
+        f"{tokens}×{dim} from {features.source} of {escaped(features.node)} by {features.key.encoder} "
+        f"({features.codec}, cosine {features.fidelity:.5f}){took}"
+    )
+    return "  ".join(parts)
+
+
+def status_lines(cluster: Mapping[str, Any], stats: Mapping[str, Any]) -> list[str]:
+    """The node, its cluster, its counters and what each of its tiers holds, a line each."""
+    node, hits = cluster["node"], stats["hits"]
+    states = Counter(str(member["state"]) for member in cluster["members"])
+    reasons = ", ".join(f"{reason} {count}" for reason, count in stats.get("evictions_by_reason", {}).items() if count)
+    sources = ", ".join(f"{source} {count}" for source, count in hits.items())
+    delegated = {"by others": stats.get("delegated_out"), "for others": stats.get("delegated_in")}
+    more = "".join(f", {what} {count}" for what, count in delegated.items() if count)
+    return [
+        escaped(f"{node['name']} ({str(node['id'])[:8]}) at {node['http']}, cluster {node.get('cluster', '?')}"),
+        escaped(f"members   {', '.join(f'{count} {state}' for state, count in sorted(states.items()))}"),
+        escaped(
+            f"requests  {stats['requests']}: hits {sum(hits.values())} ({sources}), misses {stats['misses']}, "
+            f"encoded here {stats['encodes']}{more}, shared {stats['coalesced']}"
+        ),
+        f"memory    {size(stats['used_bytes'])} of {size(stats['capacity_bytes'])}: {stats['items']} features, "
+        f"{stats['evictions']} evicted" + (f" ({reasons})" if reasons else ""),
+        *_lower_tiers_lines(stats.get("tiers", {})),
+    ]
+
+
+def _lower_tiers_lines(tiers: Mapping[str, Any]) -> list[str]:
+    """The disk and the cloud, where the node has them."""
+    lines = []
+    if (disk := tiers.get("disk")) is not None:
+        lines.append(
+            f"disk      {size(disk['used_bytes'])} of {size(disk['capacity_bytes'])}: {disk['items']} features"
+        )
+    if (cloud := tiers.get("cloud")) is not None:
+        state = f"{cloud.get('trouble') or 'slow or out'}: " if cloud.get("degraded") else ""
+        uploads = f"{cloud.get('uploads', 0)} features uploaded, {cloud.get('queued', 0)} waiting"
+        lines.append(escaped(f"cloud     {state}{uploads}, {cloud['hits']} found there"))
+    return lines
+
+
+def peers_lines(cluster: Mapping[str, Any]) -> list[str]:
+    """A table of the members, this node first."""
+    here = cluster["node"]["id"]
+    members = sorted(cluster["members"], key=lambda member: (member["id"] != here, str(member["name"])))
+    rows: list[tuple[str, ...]] = [("NAME", "ID", "HTTP", "PEER", "STATE", "HOLDS")]
+    for member in members:
+        memory = f"{size(member['used_bytes'])} of {size(member['capacity_bytes'])}"
+        name = f"{member['name']} (asked)" if member["id"] == here else str(member["name"])
+        row = (name, str(member["id"])[:8], member["http"], member["peer"], member["state"], memory)
+        rows.append(tuple(escaped(str(cell)) for cell in row))
+    return table(rows)
+
+
+def checks_lines(checks: Iterable[Check], *, as_json: bool) -> list[str]:
+    """The doctor's findings: one line each, and what to do below those that failed."""
+    if as_json:
+        return [json.dumps([{"name": c.name, "ok": c.ok, "detail": c.detail, "hint": c.hint} for c in checks])]
+    lines = []
+    for check in checks:
+        lines.append(escaped(f"{_MARKS[check.ok]:<5} {check.name}: {check.detail}"))
+        if check.hint:
+            lines.append(escaped(f"      {check.hint}"))
+    return lines
+
+
+def table(rows: Sequence[tuple[str, ...]]) -> list[str]:
+    """Columns under one another."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
+
+
+def size(nbytes: float) -> str:
+    """`1.5 MiB`."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if nbytes < 1024:
+            return f"{nbytes:.0f} {unit}" if unit == "B" else f"{nbytes:.1f} {unit}"
+        nbytes /= 1024
+    return f"{nbytes:.1f} TiB"

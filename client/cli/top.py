@@ -1,0 +1,140 @@
+"""`edgecache top`: what every member does, as rates between two readings of its counters."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from ...common.logs import escaped
+from .show import size, table
+
+SOURCES = ("memory", "disk", "peer", "cloud")
+_HEAD = ("NAME", "STATE", "REQ/S", "HIT %", "MEM/S", "DISK/S", "PEER/S", "CLOUD/S", "ENC/S", "EVICT/S", "IN/S", "OUT/S",
+         "AHEAD %", "ITEMS", "USED")  # fmt: skip
+# What a narrow terminal does without, the first one first.
+_SPARE = ("AHEAD %", "EVICT/S", "CLOUD/S", "DISK/S", "MEM/S", "OUT/S", "IN/S", "PEER/S", "ITEMS", "STATE", "ENC/S")
+NAME_CHARS_MAX = 24
+_RATES = {
+    "requests_per_s": "requests",
+    "misses_per_s": "misses",
+    "encodes_per_s": "encodes",
+    "evictions_per_s": "evictions",
+    "bytes_in_per_s": "bytes_in",
+    "bytes_out_per_s": "bytes_out",
+}
+# Fields of a member's own stats that --json copies.
+_AS_COUNTED = ("hit_ratios", "evictions_by_reason", "utilisation", "pinned_bytes", "eviction")
+_ABSENT = "-"
+NEEDS_KEY = "the other nodes want the token of their cluster key: give --cluster-key FILE"
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """The members at one moment: the cluster, and each one's counters by its id, None if it did not answer."""
+
+    at: float
+    cluster: Mapping[str, Any]
+    stats: Mapping[str, Mapping[str, Any] | None]
+
+
+def members(before: Reading, after: Reading) -> list[dict[str, Any]]:
+    """Each member with its rates between the two readings, the asked node first; for --json.
+
+    Rates are None for a member that did not answer both, or has restarted between them.
+    """
+    here = after.cluster["node"]["id"]
+    ordered = sorted(after.cluster["members"], key=lambda member: (member["id"] != here, str(member["name"])))
+    return [_member(member, before, after) for member in ordered]
+
+
+def needs_key(reading: Reading) -> bool:
+    """Whether living members of a cluster with a key say nothing: without that key, they do not."""
+    alive = [member["id"] for member in reading.cluster["members"] if member["state"] == "alive"]
+    return bool(reading.cluster["node"].get("secured")) and any(reading.stats.get(node) is None for node in alive)
+
+
+def lines(members: Sequence[Mapping[str, Any]], width: int | None = None) -> list[str]:
+    """A table of the members, and their sum below if there are several; with fewer columns if `width` is short."""
+    names = Counter(member["name"] for member in members)
+    rows: list[tuple[str, ...]] = [_HEAD]
+    for member in members:
+        is_alone = names[member["name"]] == 1  # devices flashed from one image have the same host name
+        rows.append(_row(member if is_alone else {**member, "name": f"{member['name']} {str(member['id'])[:4]}"}))
+    counted = [member for member in members if member["requests_per_s"] is not None]
+    if len(counted) > 1:
+        rows.append(_row(_sum(counted)))
+    made = table(rows)
+    for spare in _SPARE:
+        if width is None or max(map(len, made)) <= width:
+            break
+        at = rows[0].index(spare)
+        rows = [(*row[:at], *row[at + 1 :]) for row in rows]
+        made = table(rows)
+    return made
+
+
+def _member(member: Mapping[str, Any], before: Reading, after: Reading) -> dict[str, Any]:
+    row: dict[str, Any] = {key: member[key] for key in ("id", "name", "state", "http")}
+    new, old = after.stats.get(member["id"]), before.stats.get(member["id"])
+    row |= {"items": None, "used_bytes": None, "capacity_bytes": None}
+    row |= dict.fromkeys(_AS_COUNTED) | {"prefetch_precision": None}
+    if new is not None:
+        row |= {key: new[key] for key in ("items", "used_bytes", "capacity_bytes")}
+        row |= {key: new.get(key) for key in _AS_COUNTED} | {"prefetch_precision": _precision(new)}
+    seconds = after.at - before.at
+    if new is None or old is None or seconds <= 0 or new["requests"] < old["requests"]:
+        row |= dict.fromkeys(_RATES) | {"hits_per_s": dict.fromkeys(SOURCES), "hit_ratio": None}
+        return row
+    row |= {rate: (new[counter] - old[counter]) / seconds for rate, counter in _RATES.items()}
+    hits = {source: (new["hits"].get(source, 0) - old["hits"].get(source, 0)) / seconds for source in SOURCES}
+    return row | {"hits_per_s": hits, "hit_ratio": _ratio(sum(hits.values()), row["misses_per_s"])}
+
+
+def _sum(members: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    names = (*_RATES, "items", "used_bytes", "capacity_bytes")
+    added: dict[str, Any] = {name: sum(member[name] for member in members) for name in names}
+    hits = {source: sum(member["hits_per_s"][source] for member in members) for source in SOURCES}
+    ratio = _ratio(sum(hits.values()), added["misses_per_s"])
+    return added | {
+        "name": f"{len(members)} nodes", "state": "", "hits_per_s": hits, "hit_ratio": ratio,
+        "prefetch_precision": None,
+    }  # fmt: skip
+
+
+def _precision(stats: Mapping[str, Any]) -> float | None:
+    """The share of features fetched ahead that a program then asked for in time; None if none were fetched."""
+    forecasts = stats.get("prefetch", {}).values()
+    used, wasted = (sum(forecast[name] for forecast in forecasts) for name in ("used", "wasted"))
+    return _ratio(used, wasted)
+
+
+def _ratio(hits: float, misses: float) -> float | None:
+    answered = hits + misses
+    return hits / answered if answered else None
+
+
+def _row(member: Mapping[str, Any]) -> tuple[str, ...]:
+    ratio = member["hit_ratio"]
+    return (
+        _short(escaped(str(member["name"]))),
+        escaped(str(member["state"])),
+        _rate(member["requests_per_s"]),
+        _ABSENT if ratio is None else f"{100 * ratio:.1f}",
+        *(_rate(member["hits_per_s"][source]) for source in SOURCES),
+        _rate(member["encodes_per_s"]),
+        _rate(member["evictions_per_s"]),
+        *(_ABSENT if member[name] is None else size(member[name]) for name in ("bytes_in_per_s", "bytes_out_per_s")),
+        _ABSENT if member["prefetch_precision"] is None else f"{100 * member['prefetch_precision']:.0f}",
+        _ABSENT if member["items"] is None else str(member["items"]),
+        f"{100 * member['used_bytes'] / member['capacity_bytes']:.0f} %" if member["capacity_bytes"] else _ABSENT,
+    )
+
+
+def _short(name: str) -> str:
+    return name if len(name) <= NAME_CHARS_MAX else f"{name[: NAME_CHARS_MAX - 1]}…"
+
+
+def _rate(value: float | None) -> str:
+    return _ABSENT if value is None else f"{value:.0f}" if value >= 10 or value == 0 else f"{value:.1f}"

@@ -1,0 +1,122 @@
+"""`edgecache watch`: a film, a camera or a folder, with what was reused, encoded and fetched."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import shutil
+import sys
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from ..images.files import Unreadable, are_missing
+from .json_lines import JsonLines
+from .outputs import STANDARD_OUTPUT
+from .show import DONE, INTERRUPTED, NOT_FOUND, WRONG_USAGE, fail
+from .watch_plot import Plot
+
+if TYPE_CHECKING:
+    from ..client import Client
+    from ..video.watch import Frame, Watch
+
+_SHOWN_EVERY_S = 0.5
+
+
+async def watch(cache: Client, arguments: argparse.Namespace) -> int:
+    """Watch until the film ends or the user presses Ctrl-C; returns the exit status."""
+    watched = cache.watch(
+        arguments.source, fps=arguments.fps, promise=arguments.promise, name=arguments.name, links=arguments.links
+    )
+    out = arguments.out or (STANDARD_OUTPUT if arguments.json else None)
+    lines = None if out is None else JsonLines(out)
+    plot = None if arguments.plot is None else Plot(arguments.plot)
+    progress = _Progress(watched)
+    try:
+        async for frame in watched:
+            if lines is not None:
+                lines.write(fields_of(frame))
+            if plot is not None:
+                plot.add(frame)
+            progress.add(frame)
+        progress.clear()
+        print(progress.summary(), file=sys.stderr if out == STANDARD_OUTPUT else sys.stdout)
+        return DONE
+    except asyncio.CancelledError:  # Ctrl-C
+        progress.clear()
+        return fail(INTERRUPTED, f"interrupted: {progress.summary()}")
+    except Unreadable as error:
+        progress.clear()
+        is_mistyped = "://" not in error.path and are_missing([error.path])
+        return fail(WRONG_USAGE if is_mistyped else NOT_FOUND, f"{error.path}: {error}")
+    finally:
+        progress.close()
+        watched.close()
+        if lines is not None:
+            lines.close()
+        if plot is not None:
+            plot.write(watched.name)
+
+
+def fields_of(frame: Frame) -> dict[str, Any]:
+    """The line of a frame: `from` is the digest of the one whose features it has."""
+    line = {"time": round(frame.time, 3), "digest": frame.digest, "how": frame.how}
+    if frame.features.reused_from is not None:
+        line["from"] = frame.features.reused_from
+    return line if frame.file is None else line | {"file": frame.file}
+
+
+class _Progress(logging.Handler):
+    """Counts frames, and on a terminal keeps a line with the counts below all that is logged meanwhile."""
+
+    def __init__(self, watched: Watch) -> None:
+        super().__init__(logging.WARNING)
+        self._watched = watched
+        self._how: Counter[str] = Counter()
+        self._is_shown = sys.stderr.isatty()
+        self._next: asyncio.TimerHandle | None = None
+        self._log = logging.getLogger("edgecache")
+        self._log.addHandler(self)
+
+    def add(self, frame: Frame) -> None:
+        """Count `frame`."""
+        self._how[frame.how] += 1
+        if self._is_shown and self._next is None:
+            self._next = asyncio.get_running_loop().call_later(_SHOWN_EVERY_S, self._show)
+
+    def _show(self) -> None:
+        self._next = None
+        columns = shutil.get_terminal_size().columns  # a line that wraps could not be taken away
+        sys.stderr.write(f"\r{self.summary()[: columns - 1]}\x1b[K")
+        sys.stderr.flush()
+
+    def summary(self) -> str:
+        """`50 frames: 41 reused, 8 encoded, 1 from a peer; the promise held in 4 of 4 checks`."""
+        frames, stats = self._how.total(), self._watched.stats
+        if not frames:
+            return "no frames"
+        parts = [f"{self._how[how]:,} {how}" for how in ("reused", "encoded")]
+        parts += [f"{count:,} from {how}" for how, count in self._how.items() if how not in ("reused", "encoded")]
+        if self._watched.dropped:
+            parts.append(f"{self._watched.dropped:,} more passed meanwhile")
+        kept = f"; the promise held in {stats.checks - stats.broken} of {stats.checks} checks" if stats.checks else ""
+        return f"{frames:,} {'frame' if frames == 1 else 'frames'}: {', '.join(parts)}{kept}"
+
+    def clear(self) -> None:
+        """Take the line away."""
+        if self._next is not None:
+            self._next.cancel()
+            self._next = None
+        if self._is_shown:
+            sys.stderr.write("\r\x1b[K")
+            sys.stderr.flush()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Print what was logged, as all that the command says."""
+        self.clear()
+        fail(0, record.getMessage())
+
+    def close(self) -> None:
+        """Leave the log alone again."""
+        self._log.removeHandler(self)
+        super().close()

@@ -1,0 +1,1 @@
+"""Converts the image types that callers pass into bytes and digests."""

@@ -1,0 +1,1 @@
+"""Transports from a client to a node: shared memory, socket and HTTP."""

@@ -1,0 +1,77 @@
+"""Stores the key frames of named streams in the cluster.
+
+A stream's record lists its latest key frames. Each thumbnail is a separate entry under its frame's digest, so deleting
+a frame also deletes its thumbnail. No method raises or waits long if the cluster is unavailable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from hashlib import sha256
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from ...protocol.errors import EdgeCacheError
+from ...protocol.given import Given
+from ...protocol.keys import UNNAMED
+from ...protocol.links import thumbnailer
+from .. import tensors
+
+if TYPE_CHECKING:
+    from ...protocol.features import Features
+    from ...protocol.keys import EncoderIdentity
+    from ..answers import Wanted
+    from ..calls import Calls
+
+
+class KeyFrameStore:
+    """Reads and writes stream records and thumbnails."""
+
+    def __init__(self, calls: Calls, options: Callable[[str | None, str | None, None], Wanted]) -> None:
+        """`options(encoder, version, None)` returns the client's request options."""
+        self._calls = calls
+        self._options = options
+
+    async def get_features(self, digest: bytes) -> Features | None:
+        return await self._get(digest, None, None)
+
+    async def get_record(self, stream: str, encoder: EncoderIdentity) -> Mapping[str, object]:
+        """Return the entries of a stream, newest first. Records from older clients have thumbnails as values."""
+        record = await self._get(_digest_of_record(stream, encoder), UNNAMED, None)
+        return {} if record is None else record.note
+
+    async def put_record(self, stream: str, encoder: EncoderIdentity, entries: Iterable[str]) -> None:
+        options = self._options(UNNAMED, None, None)
+        await self._put(_digest_of_record(stream, encoder), options, dict.fromkeys(entries, ""), fill=False)
+
+    async def get_thumbnail(self, digest: bytes, encoder: EncoderIdentity, entry: str) -> object:
+        """Return the pixels of a key frame, or None."""
+        under = thumbnailer(encoder)
+        found = await self._get(digest, under.name, under.version)
+        return None if found is None else found.note.get(entry)
+
+    async def put_thumbnail(self, digest: bytes, encoder: EncoderIdentity, entry: str, pixels: object) -> None:
+        """Store a thumbnail, unless its frame has been deleted since it was encoded."""
+        under = thumbnailer(encoder)
+        options = self._options(under.name, under.version, None)
+        if await self.get_features(digest) is None:
+            return
+        await self._put(digest, options, {entry: pixels}, fill=True)
+        if await self.get_features(digest) is None:  # A delete overtook the put.
+            await self._put(digest, options, {}, fill=False)
+
+    async def _get(self, digest: bytes, encoder: str | None, version: str | None) -> Features | None:
+        with suppress(EdgeCacheError):
+            return await self._calls.get(digest, self._options(encoder, version, None), has_image=True)
+        return None
+
+    async def _put(self, digest: bytes, options: Wanted, note: Mapping[str, object], *, fill: bool) -> None:
+        with suppress(EdgeCacheError):
+            empty = Given.of(np.zeros((1, 1), np.float32))
+            await self._calls.put(digest, empty, options, note=tensors.note(note), fill=fill)
+
+
+def _digest_of_record(stream: str, encoder: EncoderIdentity) -> bytes:
+    return sha256(b"edgecache stream\0" + encoder.digest + stream.encode("utf-8", "surrogatepass")).digest()

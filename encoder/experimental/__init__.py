@@ -1,0 +1,1 @@
+"""Techniques that only the benchmarks use."""

@@ -1,1 +1,0 @@
-"""The other end of HTTP: the Python client and the `edgecache` command."""

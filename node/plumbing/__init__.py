@@ -1,1 +1,0 @@
-"""What every room uses: tasks, logs, small files, command-line errors, counters."""

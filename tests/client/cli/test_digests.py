@@ -1,0 +1,126 @@
+"""`edgecache get`, `has` and `rm` with many digests, some of which are none."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pytest
+from edgecache.client.cli import digests as client_digests
+from edgecache.protocol.keys import digest_of
+from safetensors.numpy import load, load_file
+
+from tests.fakes import features_of
+
+if TYPE_CHECKING:
+    from tests.fakes import FakeNode
+    from tests.fixtures import Run
+
+PHOTOS = [b"1", b"2", b"3"]
+WHERE = "memory of camera-1 by edgecache/tiny@1"
+HELD = [digest_of(photo).hex() for photo in PHOTOS]
+MISSING = "00" * 32
+MALFORMED = "expected 64 hexadecimal digits, 'sha256:' before them or not, or a file"
+
+
+@pytest.fixture(autouse=True)
+async def folder(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Where the test is, with the photos that somebody holds."""
+    monkeypatch.chdir(tmp_path)
+    for photo in PHOTOS:
+        (tmp_path / f"{photo.decode()}.jpg").write_bytes(photo)
+    assert (await run("put", "."))[0] == 0
+    return tmp_path
+
+
+async def test_a_malformed_or_missing_digest_costs_only_itself(run: Run) -> None:
+    asked = [HELD[0], "ffff", MISSING, HELD[1]]
+    missing = f"edgecache: {MISSING}: nobody"
+    status, output, errors = await run("get", *asked)
+    assert (status, [line[7:71] for line in output.splitlines()]) == (1, HELD[:2])
+    assert errors == f"edgecache: ffff: {MALFORMED}\n{missing} holds its features\n"
+    status, output, errors = await run("has", *asked)
+    assert (status, output) == (1, f"{HELD[0]}  yes  {WHERE}\n{MISSING}  no\n{HELD[1]}  yes  {WHERE}\n")
+    assert errors == f"edgecache: ffff: {MALFORMED}\n"
+    status, output, errors = await run("rm", *asked)
+    assert (status, output) == (1, f"{HELD[0]}  forgotten\n{HELD[1]}  forgotten\n")
+    assert errors == f"edgecache: ffff: {MALFORMED}\n{missing} held its features\n"
+
+
+async def test_a_folder_stands_for_the_pictures_in_it(run: Run, folder: Path) -> None:
+    (folder / "more").mkdir()
+    (folder / "more" / "4.jpg").write_bytes(b"4")
+    (folder / "more" / "gone.jpg").symlink_to("nowhere")
+    (folder / "notes.txt").write_text("no picture")
+    status, output, errors = await run("has", ".")
+    assert (status, errors) == (1, "edgecache: ./more/gone.jpg: No such file or directory\n")
+    assert output == "".join(f"./{n}.jpg  yes  {WHERE}\n" for n in (1, 2, 3)) + "./more/4.jpg  no\n"
+    assert (await run("rm", "."))[1] == "".join(f"./{n}.jpg  forgotten\n" for n in (1, 2, 3))
+
+
+async def test_a_file_stands_for_its_digest(run: Run, folder: Path) -> None:
+    (folder / "same.jpg").write_bytes(PHOTOS[0])
+    (folder / "other.jpg").write_bytes(b"other")
+    asked = ["1.jpg", "same.jpg", "other.jpg"]
+    assert (await run("has", *asked))[1] == f"1.jpg  yes  {WHERE}\nsame.jpg  yes  {WHERE}\nother.jpg  no\n"
+    status, output, errors = await run("get", *asked)
+    assert (status, [line[7:71] for line in output.splitlines()]) == (1, [HELD[0], HELD[0]])
+    assert errors == "edgecache: other.jpg: nobody holds its features\n"
+    assert (await run("rm", "1.jpg"))[:2] == (0, "1.jpg  forgotten\n")
+
+
+async def test_json_has_each_in_its_place(run: Run) -> None:
+    rows = json.loads((await run("get", HELD[0], "ffff", MISSING, "--json"))[1])
+    assert [(one["asked"], one["found"], one.get("detail")) for one in rows] == [
+        (HELD[0], True, None),
+        ("ffff", False, MALFORMED),
+        (MISSING, False, None),
+    ]
+    assert json.loads((await run("has", "ffff", HELD[0], "--json"))[1]) == [
+        {"asked": "ffff", "found": False, "detail": MALFORMED},
+        {"asked": HELD[0], "found": True, "source": "memory", "node": "camera-1", "encoder": "edgecache/tiny@1"},
+    ]
+
+
+async def test_nothing_but_malformed_ones_is_wrong_usage(run: Run) -> None:
+    for command in ("get", "has", "rm"):
+        status, output, errors = await run(command, "ffff", "x" * 100)
+        assert (status, output) == (2, "")
+        assert errors == f"edgecache: ffff: {MALFORMED}\nedgecache: {'x' * 77}...: {MALFORMED}\n"
+
+
+async def test_digests_are_taken_as_a_shell_hands_them_over(run: Run) -> None:
+    assert (await run("has", f"{HELD[0]}\r", f"\ufeff{HELD[1].upper()}"))[0] == 0
+    status, output, errors = await run("has", HELD[0], "1.jpg", HELD[1], "*2.jpg")  # $(sha256sum *.jpg)
+    assert (status, output, errors) == (0, f"{HELD[0]}  yes  {WHERE}\n{HELD[1]}  yes  {WHERE}\n", "")
+    assert (await run("has", "none.jpg"))[0] == 2
+
+
+async def test_get_writes_many_batches_to_one_file(run: Run, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_digests, "BATCH_DIGESTS", 2)
+    status, output, _ = await run("get", *HELD, MISSING, "-o", "all")
+    assert (status, output.count("\n")) == (1, 3)
+    loaded = load_file("all")
+    assert sorted(loaded) == sorted(HELD)
+    assert all(
+        np.allclose(loaded[name], features_of(photo), atol=0.05) for name, photo in zip(HELD, PHOTOS, strict=True)
+    )
+    assert (await run("get", MISSING, "ffff", "-o", "none"))[0] == 1
+    assert not (folder / "none").exists()
+
+
+async def test_get_reads_a_list_from_stdin_and_writes_features_to_stdout(node: FakeNode) -> None:
+    def edgecache(*arguments: str, sent: bytes) -> subprocess.CompletedProcess[bytes]:
+        command = [sys.executable, "-m", "edgecache.client.cli.main", *arguments, "--url", node.http]
+        return subprocess.run(command, input=sent, capture_output=True, check=False)
+
+    listed = "\r\n".join(["digest", *(f"{digest}  photo.jpg" for digest in HELD), ""]).encode("utf-8-sig")
+    got = await asyncio.to_thread(edgecache, "get", "-", "-o", "-", sent=listed)
+    assert (got.returncode, got.stderr, sorted(load(got.stdout))) == (0, b"", sorted(HELD))
+    none = await asyncio.to_thread(edgecache, "rm", "-", sent=b"\n")
+    assert (none.returncode, none.stderr) == (2, b"edgecache: standard input: no digest in it\n")

@@ -1,0 +1,281 @@
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import pytest
+from aiohttp import web
+from edgecache.client.cli import doctor
+from edgecache.client.cli.doctor import (
+    REFUSED,
+    Check,
+    ClusterSeen,
+    MemberSeen,
+    NodeSeen,
+    PartsSeen,
+    ask_cluster,
+    dial,
+    examine,
+    judge_agreement,
+    judge_dial,
+    judge_echo,
+    judge_hits,
+    judge_interfaces,
+    judge_key,
+    judge_members,
+    judge_node,
+    judge_others,
+    judge_parts,
+    judge_refused,
+)
+from edgecache.common.discovery.interfaces import InterfaceAddress
+from edgecache.common.discovery.sightings import Claim
+
+LO = InterfaceAddress("lo", 1, "127.0.0.1", 8)
+ETH = InterfaceAddress("eth0", 2, "192.168.1.20", 24)
+OWN = Claim("1" * 32, "a" * 32, "kitchen", "home", 1, ("192.168.1.20", 7441), 7440, ETH)
+OTHER = Claim("2" * 32, "b" * 32, "garage", "home", 1, ("192.168.1.30", 7441), 7440, ETH)
+ALONE = ClusterSeen(NodeSeen(OWN.id, "kitchen", "home"), (MemberSeen(OWN.id, "kitchen", "192.168.1.20:7441", "alive"),))
+BOTH = ClusterSeen(ALONE.node, (*ALONE.members, MemberSeen(OTHER.id, "garage", "192.168.1.30:7441", "suspect")))
+
+
+def test_without_a_node_only_the_network_is_judged() -> None:
+    assert judge_node("http://here", "no answer within 3 s").ok is False
+    assert judge_interfaces("no answer", [LO], []) == judge_agreement("", [OTHER]) == judge_members("") == []
+
+
+def test_the_doctor_names_the_node_that_answers() -> None:
+    check = judge_node("http://here", ALONE)
+    assert check.ok
+    assert "kitchen" in check.detail
+
+
+def test_the_doctor_names_the_parts_of_a_node_that_do_not_work() -> None:
+    assert judge_parts("no answer") == judge_parts(PartsSeen({"disk": "ok", "encoder": "none", "cloud": "ok"})) == []
+    full, expired = "the disk store cannot grow: No space left on device", "ExpiredToken: the session token has expired"
+    parts = {"node": "serving", "disk": f"degraded: {full}", "cloud": "degraded", "cloud_trouble": expired}
+    disk, cloud = judge_parts(PartsSeen(parts))
+    assert (disk.name, disk.ok, disk.detail) == ("disk", False, full)
+    assert (cloud.name, cloud.ok, cloud.detail) == ("cloud", False, expired)
+    assert "is there space" in disk.hint
+
+
+@pytest.mark.parametrize(
+    ("hits", "ok", "said"),
+    [("memory", True, "node's memory"), ("socket", None, "socket"), ("network", None, "network"), ("", None, "HTTP")],
+)
+def test_the_doctor_says_how_programs_get_what_memory_has(hits: str, ok: bool | None, said: str) -> None:
+    (check,) = judge_hits(ALONE, hits)
+    assert (check.ok, bool(check.hint)) == (ok, hits == "socket")
+    assert said in check.detail
+    assert judge_hits("no answer", "") == []
+
+
+NEAR = replace(OWN, address=("127.0.0.1", 7441), heard_on=LO)
+
+
+def seen(listens: str, *, secured: bool = False, mdns: bool = True) -> ClusterSeen:
+    return ClusterSeen(NodeSeen(OWN.id, "kitchen", "home", listens, secured, listens, mdns), ALONE.members)
+
+
+@pytest.mark.parametrize(
+    ("node", "places", "claims", "ok", "advice"),
+    [
+        (seen("127.0.0.1:7441"), [LO], [NEAR], None, "--cluster-key FILE --listen 0.0.0.0:7440, or"),
+        (seen("127.0.0.1:7441", secured=True), [LO], [NEAR], None, "start it with --listen 0.0.0.0:7440 beside"),
+        (seen("0.0.0.0:7441", secured=True), [LO], [NEAR], False, "has no IPv4 address for others"),
+        (seen("0.0.0.0:7441"), [LO, ETH], [NEAR], False, "UDP port 5353"),
+        (seen("0.0.0.0:7441"), [LO, ETH], [OTHER], False, "UDP port 5353"),
+        (seen("192.168.1.9:7441"), [LO, ETH], [], False, "listens at 192.168.1.9, which no interface has now"),
+        (seen("0.0.0.0:7441", mdns=False), [LO, ETH], [], None, ""),
+        (seen("0.0.0.0:7441"), [LO, ETH], [NEAR, OWN], True, ""),
+        (ClusterSeen(NodeSeen(OWN.id)), [LO], [NEAR], None, "--listen 0.0.0.0:7440"),  # an earlier release
+    ],
+)
+def test_the_doctor_says_why_others_do_not_hear_a_node(
+    node: ClusterSeen, places: list[InterfaceAddress], claims: list[Claim], ok: bool | None, advice: str
+) -> None:
+    (check,) = judge_interfaces(node, places, claims)
+    assert check.ok is ok
+    assert advice in check.hint
+    assert bool(check.hint) is bool(advice)
+
+
+def test_a_node_says_whether_a_cluster_key_is_in_use() -> None:
+    def judged(peer: str, *, secured: bool) -> Check:
+        (check,) = judge_key(ClusterSeen(NodeSeen(OWN.id, "kitchen", "home", peer, secured)))
+        return check
+
+    assert judged("192.168.1.20:7441", secured=True).ok
+    assert judged("127.0.0.1:7441", secured=True).ok
+    assert (judged("127.0.0.1:7441", secured=False).ok, judged("127.0.0.1:7441", secured=False).hint) == (None, "")
+    assert judged("192.168.1.20:7441", secured=False).ok is None
+    assert "edgecache key new FILE" in judged("192.168.1.20:7441", secured=False).hint
+    assert judge_key("no answer") == []
+
+
+def test_a_node_of_this_cluster_that_is_no_member_may_have_another_key() -> None:
+    (check,) = judge_refused(ALONE, [OTHER])
+    assert check.ok is False
+    assert "the same --cluster-key FILE" in check.hint
+    assert judge_refused(BOTH, [OTHER]) == judge_refused("no answer", [OTHER]) == []
+    assert judge_refused(ALONE, [replace(OTHER, cluster="office")]) == []
+    for state in ("left", "dead"):  # and is back with another key
+        assert judge_refused(with_other(state), [OTHER])[0].ok is False
+
+
+def with_other(state: str) -> ClusterSeen:
+    return ClusterSeen(ALONE.node, (*ALONE.members, MemberSeen(OTHER.id, "garage", "192.168.1.30:7441", state)))
+
+
+async def test_a_node_on_another_machine_is_shown_the_token() -> None:
+    async with node_that_answers(b'{"node": {"id": "1", "secured": true}}', token="token") as url:
+        assert await ask_cluster(url, ["former", "token"]) == ClusterSeen(NodeSeen("1", secured=True))
+        refused = await ask_cluster(url)
+    assert isinstance(refused, str)
+    assert "--cluster-key FILE" in judge_node(url, refused).hint
+
+
+async def test_the_doctor_says_that_the_connection_was_refused() -> None:
+    assert await ask_cluster("http://127.0.0.1:1") == "Connection refused"
+
+
+def test_multicast_that_is_not_heard_points_at_the_firewall() -> None:
+    assert judge_echo(ETH, None).ok
+    assert "5353" in judge_echo(ETH, "the question was sent and not heard").hint
+
+
+def test_nobody_else_heard_is_a_fault_only_for_a_node_without_members() -> None:
+    assert judge_others(ALONE, [OTHER]).ok
+    assert judge_others(ALONE, []).ok is False
+    kept_here = judge_others(seen("127.0.0.1:7441"), [])  # as everybody's first node
+    assert kept_here.ok is None
+    assert "only nodes on this device" in kept_here.hint
+    assert judge_others(seen("0.0.0.0:7441", mdns=False), []).hint.startswith("without mDNS, give it --seed")
+    found_by_a_seed = judge_others(BOTH, [])
+    assert found_by_a_seed.ok is None
+    assert found_by_a_seed.hint.startswith("the members are known all the same")
+
+
+@pytest.mark.parametrize(("seconds", "ok"), [(0.001, True), (0.4, None), (REFUSED, False), ("no answer", False)])
+def test_a_peer_is_reached_slowly_reached_or_not(seconds: float | str, ok: bool | None) -> None:
+    check = judge_dial(OTHER, seconds)
+    assert check.ok is ok
+    assert bool(check.hint) is (ok is not True)
+
+
+def test_other_clusters_and_versions_are_named() -> None:
+    cluster, version = judge_agreement(ALONE, [OWN, OTHER])
+    assert (cluster.ok, version.ok) == (True, True)
+    cluster, version = judge_agreement(ALONE, [OWN, replace(OTHER, cluster="office", protocol_version=2)])
+    assert (cluster.ok, version.ok) == (None, False)
+    assert "garage in office" in cluster.detail
+    assert "garage speaks 2" in version.detail
+
+
+def test_members_that_are_not_alive_are_named() -> None:
+    alive, suspect = judge_members(BOTH)
+    assert (alive.ok, suspect.ok) == (True, False)
+    assert "suspect" in suspect.detail
+    assert "garage" in suspect.hint
+
+
+def test_what_a_node_says_cannot_write_on_the_terminal() -> None:
+    rogue = ClusterSeen(NodeSeen("1", "\x1b[2J", "a\nb"), (MemberSeen("2", "\r", "\x07", "\x1b"),))
+    checks = [judge_node("http://here", rogue), *judge_agreement(rogue, []), *judge_members(rogue)]
+    assert all((check.name + check.detail + check.hint).isprintable() for check in checks)
+
+
+async def test_a_connection_is_timed() -> None:
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
+        address = server.sockets[0].getsockname()
+        assert isinstance(await dial(address), float)
+    assert await dial(address) == REFUSED
+
+
+@asynccontextmanager
+async def node_that_answers(body: bytes, status: int = 200, token: str | None = None) -> AsyncIterator[str]:
+    async def cluster(request: web.Request) -> web.Response:
+        if token is not None and request.headers.get("Authorization") != f"Bearer {token}":
+            return web.Response(status=401)
+        return web.Response(body=body, status=status, content_type="application/json")
+
+    async def ready(request: web.Request) -> web.Response:
+        return web.json_response({"status": "degraded", "parts": {"disk": "degraded: it is full"}})
+
+    application = web.Application()
+    application.router.add_get("/v1/cluster", cluster)
+    application.router.add_get("/readyz", ready)
+    runner = web.AppRunner(application)
+    await runner.setup()
+    try:
+        site = web.TCPSite(runner, "127.0.0.1", 0)
+        await site.start()
+        host, port = runner.addresses[0]
+        yield f"http://{host}:{port}/"
+    finally:
+        await runner.cleanup()
+
+
+ANSWER = json.dumps(
+    {
+        "node": {"id": OWN.id, "name": "kitchen", "cluster": "home", "used_bytes": 0},
+        "members": [{"id": OWN.id, "name": "kitchen", "peer": "192.168.1.20:7441", "state": "alive", "boot": "a"}],
+        "ring": {"owners": {}},
+    }
+).encode()
+
+
+async def test_a_node_is_asked_for_its_cluster() -> None:
+    async with node_that_answers(ANSWER) as url:
+        assert await ask_cluster(url) == ALONE
+
+
+@pytest.mark.parametrize(
+    ("body", "status"), [(b"", 200), (b"[]", 200), (b'{"members": 3}', 200), (ANSWER, 503), (b" " * 5_000_000, 200)]
+)
+async def test_the_doctor_reports_an_answer_that_no_node_gives(body: bytes, status: int) -> None:
+    async with node_that_answers(body, status) as url:
+        assert isinstance(await ask_cluster(url), str)
+
+
+@pytest.mark.parametrize("url", ["http://127.0.0.1:1", "nonsense", "http://[", "http://127.0.0.1:99999"])
+async def test_the_doctor_reports_a_url_where_nothing_answers(url: str) -> None:
+    assert isinstance(await ask_cluster(url), str)
+
+
+async def test_without_a_node_all_networks_are_searched(monkeypatch: pytest.MonkeyPatch) -> None:
+    searched = []
+
+    async def hear_nodes(seconds: float, *, present: Sequence[InterfaceAddress]) -> list[Claim]:
+        searched.extend(present)
+        return [OTHER]
+
+    async def no_echo(place: InterfaceAddress) -> None:
+        pass
+
+    async def dial(address: tuple[str, int]) -> float:
+        return 0.002
+
+    monkeypatch.setattr(doctor, "present_addresses", lambda: [LO, ETH])
+    monkeypatch.setattr(doctor, "hear_nodes", hear_nodes)
+    monkeypatch.setattr(doctor, "echo", no_echo)
+    monkeypatch.setattr(doctor, "dial", dial)
+    checks = {check.name: check for check in await examine("http://127.0.0.1:1")}
+    assert searched == [LO, ETH]
+    assert checks["node answers"].ok is False
+    url = "http://192.168.1.30:7440"
+    assert f"edgecache --url {url} status" in checks["a node to ask from here"].detail
+
+
+async def test_the_doctor_examines_node_and_network_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor, "LISTEN_S", 0.1)
+    monkeypatch.setattr(doctor, "present_addresses", lambda: [LO])
+    async with node_that_answers(ANSWER) as url:
+        checks = await examine(url)
+    assert [check.ok for check in checks if check.name in ("node answers", "multicast on lo")] == [True, True]
+    assert "announced by mDNS" in [check.name for check in checks]
+    assert "it is full" in [check.detail for check in checks]

@@ -1,0 +1,238 @@
+"""`edgecache put` and `edgecache encode` with many pictures, some of which are none."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import os
+import pty
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pytest
+from edgecache.protocol.errors import UndecodableImage
+from edgecache.protocol.keys import digest_of, format_digest
+
+from tests.fakes import FakeEncoder, features_of
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    from tests.fakes import FakeNode
+    from tests.fixtures import Run, Serve
+
+NOWHERE = "http://127.0.0.1:1"  # a port that is given to nothing
+COMMAND = [sys.executable, "-m", "edgecache.client.cli.main"]
+
+
+def photo(name: str) -> bytes:
+    """What begins as a JPEG does, and is all that the stand-in for an encoder needs."""
+    return b"\xff\xd8\xff\0" + name.encode()
+
+
+class Choosy(FakeEncoder):
+    """Takes no image that says it is broken, and waits for `gate` with those that say they are slow."""
+
+    async def encode(self, image: bytes) -> NDArray[np.float32]:
+        if b"broken" in image:
+            raise UndecodableImage("cut off")
+        if b"slow" in image:
+            self.called.set()
+            await self.gate.wait()
+        return features_of(image)
+
+
+@pytest.fixture
+def choosy(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> Choosy:
+    encoder = Choosy()
+    monkeypatch.setattr(node.encoder, "encode", encoder.encode)
+    return encoder
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Where the test is: three pictures, and more that are none."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "photos" / "deep").mkdir(parents=True)
+    for name in ("1.jpg", "2.jpg", "deep/3.jpg"):
+        (tmp_path / "photos" / name).write_bytes(photo(name))
+    (tmp_path / "photos" / "broken.jpg").write_bytes(b"broken")
+    (tmp_path / "photos" / "gone.jpg").symlink_to("/nowhere/gone.jpg")
+    (tmp_path / "photos" / "nil.jpg").touch()
+    (tmp_path / "photos" / "Thumbs.db").write_bytes(b"broken")
+    return tmp_path
+
+
+def digests(output: str) -> list[str]:
+    return [line.split()[0] for line in output.splitlines()]
+
+
+GOOD = [format_digest(digest_of(photo(name))) for name in ("1.jpg", "2.jpg", "deep/3.jpg")]
+FAULTS = """\
+edgecache: photos/broken.jpg: cut off (422)
+edgecache: photos/gone.jpg: a link to /nowhere/gone.jpg, which is not there
+edgecache: photos/nil.jpg: the file is empty
+edgecache: 3 pictures done, 3 not
+"""
+
+
+@pytest.mark.usefixtures("choosy", "folder")
+async def test_what_is_no_picture_costs_only_itself(run: Run) -> None:
+    status, output, errors = await run("put", "photos")
+    assert (status, digests(output), errors) == (1, GOOD, FAULTS)
+    status, output, errors = await run("put", *(f"photos/{name}" for name in sorted(os.listdir("photos"))))
+    assert (status, digests(output)) == (1, GOOD)
+    assert "photos/Thumbs.db: cut off" in errors  # it was named
+
+
+@pytest.mark.usefixtures("choosy", "folder")
+async def test_json_has_the_bad_ones_too(run: Run) -> None:
+    status, output, errors = await run("put", "photos", "--json")
+    rows: list[dict[str, Any]] = json.loads(output)
+    assert (status, errors) == (1, FAULTS)
+    assert [one["image"] for one in rows if one["found"]] == ["photos/1.jpg", "photos/2.jpg", "photos/deep/3.jpg"]
+    assert {one["image"]: (one["status"], one["detail"]) for one in rows if not one["found"]} == {
+        "photos/broken.jpg": (422, "cut off"),
+        "photos/gone.jpg": (None, "a link to /nowhere/gone.jpg, which is not there"),
+        "photos/nil.jpg": (None, "the file is empty"),
+    }
+
+
+@pytest.mark.usefixtures("choosy", "folder")
+@pytest.mark.parametrize("command", ["similar", "put --name porch"])
+async def test_a_picture_that_is_alone_is_named_when_it_is_refused(run: Run, command: str) -> None:
+    answered = await run(*command.split(), "photos/broken.jpg")
+    assert answered == (1, "", "edgecache: photos/broken.jpg: cut off (422)\n")
+
+
+async def test_features_of_pictures_with_one_name_are_all_kept(run: Run, folder: Path) -> None:
+    (folder / "photos" / "deep" / "1.png").write_bytes(photo("another"))
+    status, output, errors = await run("encode", "photos/1.jpg", "photos/deep", "-o", "made")
+    other = f"made/1-{digest_of(photo('another')).hex()[:16]}.npy"
+    assert (status, errors) == (0, "")
+    assert [line.endswith(f" ms, in {other}") for line in output.splitlines()] == [False, True, False]
+    assert np.allclose(np.load(other), features_of(photo("another")), atol=0.05)
+    assert np.allclose(np.load("made/1.npy"), features_of(photo("1.jpg")), atol=0.05)
+    assert (folder / "made" / "3.npy").exists()
+
+
+async def test_names_are_shown_safely(run: Run, folder: Path) -> None:
+    for name in (b"two words.jpg", b"two\nlines.jpg", b"caf\xe9.jpg", b"\x1b[31m.jpg"):
+        (folder / "photos" / "deep" / os.fsdecode(name)).write_bytes(b"\xff\xd8\xff\0" + name)
+    status, output, errors = await run("encode", "photos/deep", "-o", "made")
+    assert (status, errors) == (0, "")
+    assert [line.split("  ")[1] for line in output.splitlines()] == [
+        f"photos/deep/{name}"
+        for name in ("\\x1b[31m.jpg", "3.jpg", "caf\\xe9.jpg", "two\\x0alines.jpg", "two words.jpg")
+    ]
+    assert b"caf\xe9.npy" in os.listdir(b"made")
+
+
+@pytest.mark.parametrize(
+    ("named", "status", "said"),
+    [
+        (["empty"], 1, "edgecache: empty: no pictures in there\n"),
+        (["photos/gone.jpg"], 1, "edgecache: photos/gone.jpg: a link to /nowhere/gone.jpg, which is not there\n"),
+        (["photo/*.jpg"], 2, "edgecache: photo/*.jpg: No such file or directory\n"),
+        (["x.npy"], 1, "edgecache: x.npy: features, and no picture: edgecache put --features FILE IMAGE keeps them\n"),
+    ],
+)  # fmt: skip
+async def test_put_says_in_one_line_that_there_is_no_picture(
+    run: Run, folder: Path, named: list[str], status: int, said: str
+) -> None:
+    (folder / "empty").mkdir()
+    np.save("x.npy", np.ones((2, 3)))
+    assert await run("put", *named) == (status, "", said)
+
+
+async def test_a_dead_node_ends_it_with_one_line(run: Run, folder: Path) -> None:
+    for number in range(50):
+        (folder / "photos" / "deep" / f"{number}.jpg").write_bytes(photo(str(number)))
+    status, output, errors = await run("put", "photos/deep", "--url", NOWHERE)
+    assert (status, output, errors) == (
+        3,
+        "",
+        f"edgecache: {NOWHERE}: Connection refused: no node runs there, edgecache-node starts one\n",
+    )
+
+
+@pytest.mark.usefixtures("folder")
+async def test_what_is_wrong_with_every_picture_is_said_once(run: Run) -> None:
+    status, output, errors = await run("put", "photos/1.jpg", "photos/2.jpg", "--encoder", "unheard-of")
+    assert (status, output, errors.count("\n")) == (1, "", 1)
+    assert "(404)" in errors
+
+
+async def test_put_counts_a_refusal_that_comes_for_each_picture(
+    run: Run, serve: Serve, bare_node: FakeNode, folder: Path
+) -> None:
+    url = str((await serve(bare_node)).make_url("/"))
+    for number in range(30):
+        (folder / "photos" / "deep" / f"{number}.jpg").write_bytes(photo(str(number)))
+    status, _, errors = await run("put", "photos/deep", "--url", url)
+    lines = errors.splitlines()
+    assert (status, len(lines)) == (1, 12)
+    assert lines[-2].startswith(
+        "edgecache: and 20 more: this node runs no encoder and has not heard of any: use a node"
+    )
+    assert lines[-1] == "edgecache: 0 pictures done, 30 not"
+
+
+async def test_a_file_that_cannot_be_written_to_is_one_line(run: Run, folder: Path) -> None:
+    (folder / "file").touch()
+    assert await run("encode", "photos/1.jpg", "-o", "file") == (2, "", "edgecache: file: File exists\n")
+    assert await run("encode", "photos/1.jpg", "-o", "file/in") == (2, "", "edgecache: file/in: Not a directory\n")
+
+
+@pytest.mark.usefixtures("run")
+async def test_a_picture_comes_from_standard_input(node: FakeNode) -> None:
+    command = [*COMMAND, "encode", "-", "-o", "-", "--url", node.http]
+    done = await asyncio.to_thread(subprocess.run, command, input=photo("1.jpg"), capture_output=True)
+    assert (done.returncode, done.stderr) == (0, b"")
+    assert np.allclose(np.load(io.BytesIO(done.stdout)), features_of(photo("1.jpg")), atol=0.05)
+
+
+@pytest.mark.usefixtures("run")
+async def test_ctrl_c_ends_it_with_a_count(choosy: Choosy, node: FakeNode, folder: Path) -> None:
+    choosy.gate.clear()
+    (folder / "photos" / "deep" / "4.jpg").write_bytes(b"slow")
+    command = [*COMMAND, "put", "photos/deep", "--url", node.http]
+    process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    assert process.stdout is not None
+    assert digests((await process.stdout.readline()).decode()) == [GOOD[2]]
+    process.send_signal(signal.SIGINT)
+    output, errors = await process.communicate()
+    assert (process.returncode, output, errors) == (130, b"", b"edgecache: interrupted: 1 picture done\n")
+
+
+@pytest.mark.usefixtures("run", "choosy", "folder")
+async def test_a_terminal_sees_how_far_it_is(node: FakeNode) -> None:
+    ours, terminal = pty.openpty()
+    command = [*COMMAND, "put", "photos", "--url", node.http]
+    process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, stderr=terminal)
+    os.close(terminal)
+    output, _ = await process.communicate()
+    seen = b""
+    while True:
+        try:
+            seen += os.read(ours, 4096)
+        except OSError:  # the other end is closed
+            break
+    os.close(ours)
+    assert digests(output.decode()) == GOOD
+    assert b"\r1 of 6, 0:00:0" in seen
+    assert b"\r6 of 6, 3 not done, 0:00:00 left\x1b[K\r\x1b[Kedgecache: 3 pictures done, 3 not" in seen
+
+
+async def test_exactly_kept_features_are_bit_for_bit_what_was_made(run: Run, folder: Path) -> None:
+    path = str(folder / "photos" / "1.jpg")
+    assert (await run("put", path))[0] == 0
+    assert (await run("put", "--exact", path))[0] == 0
+    status, _, _ = await run("encode", "--exact", path, "-o", str(folder))
+    assert status == 0
+    assert np.array_equal(np.load(folder / "1.npy"), features_of(photo("1.jpg")))

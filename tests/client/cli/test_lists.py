@@ -1,0 +1,63 @@
+"""Digests as programs print them and people save them."""
+
+from __future__ import annotations
+
+import pytest
+from edgecache.client.cli.lists import digests_in, listed
+from edgecache.client.cli.reading import text_of
+
+A, B = "a1" * 32, "b2" * 32
+
+
+@pytest.mark.parametrize(
+    ("line", "digests"),
+    [
+        (A, [A]),
+        (f"  {A.upper()}\t\r\n", [A.upper()]),
+        (f"sha256:{A}", [f"sha256:{A}"]),
+        (f"\ufeff{A}", [A]),
+        (f'"{A}";"photo.jpg"', [A]),
+        (f"photo.jpg,{A}", [A]),
+        (f"{A}, {B}", [A, B]),
+        (f"{A}  photo.jpg", [A]),
+        (f"{A} *photo.jpg", [A]),
+        (f"{A}  {B}", [A]),  # sha256sum of a file that is named after another digest
+        (f"\\{A}  two\\nlines.jpg", [A]),
+        (f"SHA256 (photo.jpg) = {A}", [A]),
+        (f"SHA256 ({B}) = {A}", [A]),
+        (f"SHA2-256(photo.jpg)= {A}", [A]),
+        (f"SHA256          {A.upper()}       C:\\photos\\{B}", [A.upper()]),
+        (f"sha256:{A}  photo.jpg  64×192 from encoder of camera-1 by edgecache/tiny@1", [f"sha256:{A}"]),
+        ("name:shelf 17/2026-12-17", ["name:shelf 17/2026-12-17"]),
+        ("name:shelf 17  yes", ["name:shelf 17"]),  # what `edgecache has` prints
+        (f"name:{A}\t{B}", [f"name:{A}"]),
+        ("name:", []),
+        (f"cache/{A}.jpg", []),
+        (A[:-1], []),
+        (A + "0", []),
+        ("photo.jpg", []),
+        ("", []),
+    ],
+)
+def test_a_digest_is_found_and_the_name_of_a_file_is_none(line: str, digests: list[str]) -> None:
+    assert digests_in(line) == digests
+
+
+@pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
+def test_a_list_is_read_however_it_was_saved(ending: str, encoding: str) -> None:
+    lines = ["digest,name", "", f"{A},one.jpg", "# a remark", "-----", f"{B},two.jpg", "", ""]
+    assert list(listed(text_of(ending.join(lines).encode(encoding)))) == [(A, True), (B, True)]
+
+
+def test_a_damaged_digest_is_no_heading() -> None:
+    assert list(listed(f"{A[:-1]}\nsha256:12\n{B}\nhash\n")) == [
+        (A[:-1], False),
+        ("sha256:12", False),
+        (B, True),
+        ("hash", False),
+    ]
+
+
+def test_bytes_of_no_encoding_come_back_as_file_names_have_them() -> None:
+    assert text_of(b"caf\xe9") == "caf\udce9"

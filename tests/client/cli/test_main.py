@@ -1,0 +1,486 @@
+"""`edgecache` on the command line: what it prints, what it writes, and its exit status."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import json
+import os
+import pty
+import re
+import struct
+import subprocess
+import sys
+import termios
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import msgspec
+import numpy as np
+import pytest
+from aiohttp import web
+from edgecache.client.cli.doctor import Check
+from edgecache.client.cli.show import status_lines
+from edgecache.common.network.cluster_key import read_keys
+from edgecache.node.http import changes
+from edgecache.node.validity.versions import Invalidated, Versions
+from edgecache.protocol.keys import EncoderIdentity, digest_of, format_digest
+from safetensors.numpy import load_file
+
+from tests.fakes import OWN
+
+if TYPE_CHECKING:
+    from tests.fakes import FakeNode
+    from tests.fixtures import Run, Serve
+
+PHOTO = b"\xff\xd8\xff a photograph"
+WHERE = "memory of camera-1 by edgecache/tiny@1"
+DIGEST = format_digest(digest_of(PHOTO))
+NOWHERE = "http://127.0.0.1:1"  # a port that is given to nothing
+
+
+@pytest.fixture
+def photo(tmp_path: Path) -> Path:
+    path = tmp_path / "photo.jpg"
+    path.write_bytes(PHOTO)
+    return path
+
+
+async def test_put_has_an_image_encoded_and_prints_its_digest(run: Run, photo: Path) -> None:
+    status, output, errors = await run("put", photo)
+    assert (status, errors) == (0, "")
+    assert output.startswith(f"{DIGEST}  {photo}  4×8 from encoder of camera-1 by edgecache/tiny@1 (int8, cosine 0.99")
+    assert "from memory" in (await run("put", photo))[1]
+
+
+async def test_encode_writes_the_one_file_that_was_named(run: Run, photo: Path, tmp_path: Path) -> None:
+    for name in ("out.npy", "out.safetensors"):
+        assert (await run("encode", photo, "-o", tmp_path / name))[0] == 0
+        assert (tmp_path / name).is_file()
+    assert np.load(tmp_path / "out.npy").shape == (4, 8)
+    assert [array.shape for array in load_file(tmp_path / "out.safetensors").values()] == [(4, 8)]
+    second = tmp_path / "second.jpg"
+    second.write_bytes(PHOTO + b"2")
+    for images in ([photo, second], [tmp_path]):  # two files, and a folder with two
+        status, _, errors = await run("encode", *images, "-o", tmp_path / "both.npy")
+        assert status == 2
+        assert "folder" in errors
+
+
+async def test_encode_writes_npy_files(run: Run, photo: Path, tmp_path: Path) -> None:
+    assert (await run("encode", photo, "-o", tmp_path / "made" / "here"))[0] == 0
+    array = np.load(tmp_path / "made" / "here" / "photo.npy")
+    assert (array.dtype.name, array.shape) == ("float32", (4, 8))
+
+
+async def test_get_says_what_it_found_and_writes_it(run: Run, photo: Path, tmp_path: Path) -> None:
+    from safetensors.numpy import load_file
+
+    await run("encode", photo, "-o", tmp_path)
+    status, output, _ = await run("get", DIGEST)
+    assert (status, output.startswith(f"{DIGEST}  4×8 from memory of camera-1")) == (0, True)
+    await run("get", DIGEST, "-o", tmp_path / "got.npy")
+    assert np.array_equal(np.load(tmp_path / "got.npy"), np.load(tmp_path / "photo.npy"))
+    status, _, errors = await run("get", DIGEST, "00" * 32, "-o", tmp_path / "many")
+    assert (status, errors) == (1, f"edgecache: {'00' * 32}: nobody holds its features\n")
+    assert list(load_file(tmp_path / "many")) == [DIGEST]
+    await run("get", DIGEST, "-o", tmp_path / "one.safetensors")
+    assert np.array_equal(load_file(tmp_path / "one.safetensors")[DIGEST], np.load(tmp_path / "photo.npy"))
+
+
+async def test_features_go_to_standard_output_as_npy(run: Run, photo: Path, node: FakeNode) -> None:
+    await run("put", photo)
+    for command in (["get", DIGEST], ["encode", str(photo)]):
+        arguments = [sys.executable, "-m", "edgecache.client.cli.main", *command, "-o", "-", "--url", node.http]
+        output = await asyncio.to_thread(subprocess.run, arguments, capture_output=True)
+        assert output.stdout[:6] == b"\x93NUMPY"
+        assert output.returncode == 0
+
+
+async def test_has_and_rm_tell_by_their_status(run: Run, photo: Path) -> None:
+    assert await run("has", DIGEST) == (1, f"{DIGEST}  no\n", "")
+    await run("put", photo)
+    assert await run("has", DIGEST) == (0, f"{DIGEST}  yes  {WHERE}\n", "")
+    assert await run("rm", DIGEST) == (0, f"{DIGEST}  forgotten\n", "")
+    assert await run("rm", DIGEST) == (1, "", f"edgecache: {DIGEST}: nobody held its features\n")
+
+
+async def test_features_made_elsewhere_are_put_for_an_image_or_a_digest(run: Run, photo: Path, tmp_path: Path) -> None:
+    np.save(tmp_path / "mine.npy", np.ones((2, 3), np.float32))
+    named = ["--encoder", "mine", "--version", "1"]
+    for of in (photo, DIGEST):
+        status, output, _ = await run("put", "--features", tmp_path / "mine.npy", *named, of)
+        assert (status, output) == (0, f"{DIGEST}  kept on 1 node(s)\n")
+    assert (await run("has", DIGEST, *named))[0] == 0
+    status, output, _ = await run("invalidate", "--encoder", "mine", "--version", "2")
+    assert (status, output.startswith("mine: 1 older")) == (0, True)
+    status, _, errors = await run("has", DIGEST, *named)
+    assert (status, "409" in errors) == (1, True)
+
+
+async def test_invalidate_explains_a_version_that_no_node_runs(
+    run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked = []
+
+    async def invalidate(name: str, version: str, *, at_once: bool, by: str) -> Invalidated:
+        asked.append((name, version, at_once, by))
+        return Invalidated(version, at_once, 0 if not at_once else 812, {"edgecache/tiny@1": 812})
+
+    monkeypatch.setattr(node, "invalidate", invalidate)
+    command = ["invalidate", "--encoder", "edgecache/tiny", "--version", "11"]
+    status, output, _ = await run(*command)
+    assert status == 0
+    for words in (
+        "no node runs version 11 yet",
+        "edgecache/tiny@1 (812 on this node) still answer requests",
+        "--now",
+    ):
+        assert words in output
+    assert json.loads((await run(*command, "--json"))[1])["current"] is False
+    status, output, _ = await run(*command, "--now")
+    assert (status, output.startswith("edgecache/tiny: 812 older feature(s) gone")) == (0, True)
+    assert asked[-1] == ("edgecache/tiny", "11", True, "127.0.0.1 at camera-1")
+
+
+async def test_invalidate_refuses_a_mistyped_encoder_and_names_those_that_were_meant(run: Run, node: FakeNode) -> None:
+    node.versions.learn(EncoderIdentity.declared("colours", "1"))
+    for wrong, meant in (("edgecache/tinny", "edgecache/tiny"), ("tiny", "edgecache/tiny"), ("Colors", "colours")):
+        command = ["invalidate", "--encoder", wrong, "--version", "2"]
+        status, output, errors = await run(*command)
+        assert (status, output, errors.count("\n")) == (1, "", 1)
+        assert f"did you mean {meant}?" in errors
+        assert not node.versions.current()
+        assert (await run(*command, "--new"))[0] == 0
+        assert (await run(*command))[0] == 0  # the name has a current version since
+        node.versions = Versions(OWN)
+        node.versions.learn(EncoderIdentity.declared("colours", "1"))
+
+
+@pytest.mark.parametrize("is_in_cloud", [True, None])
+async def test_invalidate_takes_an_encoder_that_only_the_cloud_may_know(
+    run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch, is_in_cloud: bool | None
+) -> None:
+    async def ask_cloud_for(name: str | None, version: str | None) -> bool | None:
+        if is_in_cloud:
+            node.versions.learn(EncoderIdentity.declared("edgecache/tinny", "1"))
+        return is_in_cloud
+
+    monkeypatch.setattr(node, "ask_cloud_for", ask_cloud_for)
+    assert (await run("invalidate", "--encoder", "edgecache/tinny", "--version", "2"))[0] == 0
+    assert node.versions.current()["edgecache/tinny"].version == "2"
+
+
+async def test_invalidate_asks_a_node_of_an_older_release_as_it_did(
+    run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Invalidation(msgspec.Struct, forbid_unknown_fields=True):
+        encoder: str
+        version: str
+        digests: None = None
+        now: bool = False
+        known: ClassVar[bool] = False
+        clear: ClassVar[bool] = False
+
+    monkeypatch.setattr(changes, "Invalidation", Invalidation)
+    assert (await run("invalidate", "--encoder", "edgecache/tinny", "--version", "2"))[0] == 0
+
+
+async def test_json_is_for_programs(run: Run, photo: Path, tmp_path: Path, node: FakeNode) -> None:
+    (made,) = json.loads((await run("encode", photo, "--json", "-o", tmp_path))[1])
+    assert made["image"] == str(photo)
+    assert made["file"] == str(tmp_path / "photo.npy")
+    got, missing = json.loads((await run("get", DIGEST, "00" * 32, "--json"))[1])
+    assert (got["found"], got["digest"], got["source"], got["tokens"], got["dim"]) == (True, DIGEST, "memory", 4, 8)
+    assert missing == {"asked": "00" * 32, "found": False}
+    (held,) = json.loads((await run("has", DIGEST, "--json"))[1])
+    assert (held["found"], held["source"], held["node"]) == (True, "memory", "camera-1")
+    assert json.loads((await run("rm", DIGEST, "--json"))[1]) == [{"asked": DIGEST, "forgotten": True}]
+    assert json.loads((await run("status", "--json"))[1])["cluster"]["node"]["name"] == "camera-1"
+    assert json.loads((await run("peers", "--json"))[1])[0]["id"] == node.id
+    answer = json.loads((await run("invalidate", "--encoder", "mine", "--version", "1", "--json"))[1])
+    assert answer == {"encoder": "mine", "version": "1", "forgotten": 0}
+
+
+async def test_status_and_peers_are_for_people(run: Run, node: FakeNode) -> None:
+    member = {**node.cluster()["node"], "id": "f" * 32, "name": "evil\x1b[31m\r\n\u202ename", "state": "dead"}
+    node.other_members = [member]
+    node.stats.delegated_out = 7
+    status, output, _ = await run("status")
+    assert (status, output.splitlines()[1]) == (0, "members   1 alive, 1 dead")
+    assert "encoded here 0, by others 7, shared 0" in output
+    status, output, _ = await run("peers")
+    assert [line.split()[0] for line in output.splitlines()] == [
+        "NAME",
+        "camera-1",
+        "evil\\x1b[31m\\x0d\\x0a\\u202ename",
+    ]
+    assert "\x1b" not in output
+
+
+async def test_status_says_what_the_disk_holds_and_whether_the_cloud_works(node: FakeNode) -> None:
+    disk = {"used_bytes": 2048, "capacity_bytes": 4096, "items": 2}
+    cloud = {"hits": 1, "uploads": 3, "queued": 0, "degraded": 0, "trouble": ""}
+
+    def lines(**tiers: dict[str, object]) -> list[str]:
+        return status_lines(node.cluster(), {**node.counters(), "tiers": tiers})[4:]
+
+    assert lines() == []
+    assert lines(disk=disk, cloud=cloud) == [
+        "disk      2.0 KiB of 4.0 KiB: 2 features",
+        "cloud     3 features uploaded, 0 waiting, 1 found there",
+    ]
+    (line,) = lines(cloud=cloud | {"degraded": 1, "trouble": "no such bucket"})
+    assert line.startswith("cloud     no such bucket: 3 features")
+
+
+async def test_a_full_disk_behind_standard_output_is_one_plain_line(node: FakeNode, run: Run) -> None:
+    command = f"{sys.executable} -m edgecache.client.cli.main status --url {node.http} > /dev/full"
+    ended = await asyncio.to_thread(subprocess.run, command, shell=True, stderr=subprocess.PIPE, text=True)
+    assert (ended.returncode, ended.stderr) == (2, "edgecache: No space left on device\n")
+
+
+async def test_options_may_stand_before_the_command(run: Run) -> None:
+    assert json.loads((await run("--json", "peers"))[1])
+    assert (await run("--url", NOWHERE, "peers"))[0] == 3
+
+
+# -- what goes wrong --------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        (["put", "/nowhere/missing.jpg"], "/nowhere/missing.jpg: No such file or directory"),
+        (["get", "../../etc/passwd"], "64 hexadecimal digits"),
+        (["get", "0" * 63], "64 hexadecimal digits"),
+        (["get", "0" * 64, "--encoder", "a b"], "visible ASCII"),
+        (["get", "0" * 64, "--url", "ftp://x"], "http://HOST:PORT"),
+        (["get", "0" * 64, "--timeout", "0"], "above zero"),
+        (["encode", "a.jpg", "b.jpg", "-o", "-"], "one image"),
+        (["put", "--features", "/dev/null", "--encoder", "mine", "--version", "1", "0" * 64], "npy"),
+        (["put", "--features", "x.npy", "a", "b"], "expected one"),
+        (["invalidate"], "--encoder"),
+        (["frobnicate"], "frobnicate"),
+    ],
+)
+async def test_wrong_usage_is_one_line_and_status_2(
+    run: Run, arguments: list[str], said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    status, output, errors = await run(*arguments)
+    assert (status, output, errors.count("\n")) == (2, "", 1)
+    assert said in errors
+
+
+@pytest.mark.parametrize(
+    "command", [f"get {'0' * 64}", f"has {'0' * 64}", f"rm {'0' * 64}", "status", "peers", "invalidate --encoder a"]
+)
+async def test_when_no_node_answers_it_is_one_line_and_status_3(run: Run, command: str) -> None:
+    status, output, errors = await run(*command.split(), "--url", NOWHERE)
+    assert (status, output, errors.count("\n")) == (3, "", 1)
+    assert NOWHERE in errors
+
+
+@pytest.mark.parametrize(("ok", "url", "expected"), [(True, "", 0), (None, "", 0), (False, "", 1), (False, NOWHERE, 3)])
+async def test_the_doctor_says_what_fails_and_what_to_do(
+    run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch, ok: bool | None, url: str, expected: int
+) -> None:
+    async def examine(url: str, token: str | None) -> list[Check]:
+        return [Check("first", True, "fine"), Check("second", ok, "so \x1b[31mso", "do this")]
+
+    monkeypatch.setattr("edgecache.client.cli.doctor.examine", examine)
+    status, output, _ = await run("doctor", "--url", url or node.http)
+    assert status == expected
+    mark = {True: "ok   ", None: "--   ", False: "FAIL "}[ok]
+    assert output.splitlines() == ["ok    first: fine", f"{mark} second: so \\x1b[31mso", "      do this"]
+    checks: Any = json.loads((await run("doctor", "--json", "--url", node.http))[1])
+    assert checks[1] == {"name": "second", "ok": ok, "detail": "so \x1b[31mso", "hint": "do this"}
+
+
+async def test_a_new_key_is_written_once_and_its_token_is_printed_for_curl(run: Run, tmp_path: Path) -> None:
+    file = tmp_path / "key"
+    status, output, errors = await run("key", "new", file)
+    assert (status, errors) == (0, "")
+    assert f"edgecache-node --cluster-key {file}" in output
+    secret = file.read_text().strip().partition(":")[2]
+    token = read_keys(file)[0].token
+    assert await run("key", "token", file) == (0, f"{token}\n", "")
+    assert json.loads((await run("key", "token", file, "--json"))[1]) == {"token": token}
+    assert await run("key", "new", file) == (1, "", f"edgecache: {file}: exists; a key is never overwritten\n")
+    assert secret not in output
+    assert token not in output
+    for missing in (("key", "token", tmp_path / "none"), ("key", "new", tmp_path / "no" / "directory")):
+        status, output, errors = await run(*missing)
+        assert (status, output, errors.count("\n")) == (2, "", 1)
+
+
+@pytest.mark.parametrize(
+    ("typed", "completed"),
+    [
+        ("edgecache si", {"similar"}),
+        ("edgecache --url x st", {"status"}),
+        ("edgecache key ", {"new", "rotate", "retire", "token"}),
+        ("edgecache key new --j", {"--json"}),
+        ("edgecache put --ex", {"--exact"}),
+        ("edgecache put photos --na", {"--name", "--namespace"}),
+        ("edgecache put ", set()),  # then bash completes files
+    ],
+)
+async def test_a_shell_completes_commands_and_options(run: Run, typed: str, completed: set[str]) -> None:
+    status, script, _ = await run("completion")
+    words = typed.split(" ")
+    shown = f"COMP_WORDS=({' '.join(word or chr(39) * 2 for word in words)}); COMP_CWORD={len(words) - 1}; _edgecache"
+    command = ["bash", "-c", f'{script}\n{shown}; echo "${{COMPREPLY[@]}}"']
+    answer = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+    assert (status, answer.stderr) == (0, "")
+    assert completed <= set(answer.stdout.split())
+    assert all(word.startswith(words[-1]) for word in answer.stdout.split())
+    assert bool(answer.stdout.strip()) == bool(completed)
+
+
+async def test_common_flags_may_stand_before_a_subcommand(run: Run, tmp_path: Path) -> None:
+    file = tmp_path / "key"
+    assert await run("key", "--json", "new", file) == (0, json.dumps({"file": str(file)}) + "\n", "")
+
+
+async def test_a_key_is_changed_in_two_steps_and_no_secret_is_printed(run: Run, tmp_path: Path) -> None:
+    file = tmp_path / "key"
+    await run("key", "new", file)
+    (former,) = read_keys(file)
+    assert (await run("key", "retire", file))[0] == 2
+    status, rotated, _ = await run("key", "rotate", file)
+    assert (status, read_keys(file)[1]) == (0, former)
+    assert (await run("key", "rotate", file))[0] == 1
+    secrets = file.read_text().split()
+    status, retired, _ = await run("key", "retire", file)
+    assert (status, len(read_keys(file))) == (0, 1)
+    assert f"edgecache key retire {file}" in rotated
+    assert not any(secret.partition(":")[2] in rotated + retired for secret in secrets)
+
+
+async def test_a_command_takes_the_key_from_a_flag_or_a_variable(
+    run: Run, node: FakeNode, serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(web.BaseRequest, "remote", "10.0.0.7")
+    file = tmp_path / "key"
+    await run("key", "new", file)
+    url = str((await serve(node, tokens=[read_keys(file)[0].token])).make_url("/"))
+    status, _, errors = await run("peers", "--url", url)
+    assert (status, "edgecache key token FILE" in errors) == (1, True)
+    assert (await run("peers", "--url", url, "--cluster-key", file))[0] == 0
+    assert (await run("--cluster-key", file, "peers", "--url", url))[0] == 0
+    monkeypatch.setenv("EDGECACHE_CLUSTER_KEY", str(file))
+    assert (await run("peers", "--url", url))[0] == 0
+    monkeypatch.setenv("EDGECACHE_CLUSTER_KEY", str(tmp_path / "none"))
+    assert (await run("peers", "--url", url))[0] == 2
+    assert (await run("key", "new", tmp_path / "none"))[0] == 0
+
+
+# -- top and bench ----------------------------------------------------------------------------------------------
+
+
+async def test_top_without_a_terminal_prints_one_table(run: Run) -> None:
+    status, output, errors = await run("top", "--interval", "0.1")
+    assert (status, errors) == (0, "")
+    head, row = output.splitlines()
+    assert head.split()[:4] == ["NAME", "STATE", "REQ/S", "HIT"]
+    assert row.split()[:3] == ["camera-1", "alive", "0"]
+
+
+async def test_top_on_a_terminal_fits_it_and_ends_with_q(node: FakeNode, run: Run) -> None:
+    assert (await run("status"))[0] == 0
+    here, there = pty.openpty()
+    fcntl.ioctl(there, termios.TIOCSWINSZ, struct.pack("HHHH", 20, 60, 0, 0))
+    arguments = ["edgecache", "--url", node.http, "top", "--interval", "0.1"]
+    code = (
+        f"import sys; from edgecache.client.cli import start; sys.argv = {arguments!r}; sys.exit(start.client_main())"
+    )
+    environment = {name: value for name, value in os.environ.items() if name != "COLUMNS"}
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", code, stdin=there, stdout=there, stderr=there, env=environment
+    )
+    os.close(there)
+    shown = b""
+    while b"USED" not in shown:
+        shown += await asyncio.to_thread(os.read, here, 4096)
+    os.write(here, b"q")
+    assert await process.wait() == 0
+    os.close(here)
+    lines = re.sub(rb"\x1b\[[0-9]*[A-Z]", b"", shown).decode().splitlines()
+    assert "q ends" in lines[0]
+    assert max(map(len, lines)) <= 60
+
+
+async def test_top_as_json_has_no_rates_for_a_silent_member(run: Run, node: FakeNode) -> None:
+    dead = {
+        "id": "d" * 32,
+        "name": "gone",
+        "http": NOWHERE,
+        "peer": "",
+        "state": "suspect",
+        "used_bytes": 5,
+        "capacity_bytes": 10,
+    }
+    node.other_members.append(dead)
+    status, output, _ = await run("top", "--json", "--interval", "0.1")
+    answer = json.loads(output)
+    assert (status, [member["name"] for member in answer]) == (0, ["camera-1", "gone"])
+    assert (answer[0]["requests_per_s"], answer[0]["items"]) == (0.0, 0)
+    assert (answer[1]["requests_per_s"], answer[1]["items"], answer[1]["used_bytes"]) == (None, None, None)
+
+
+@pytest.mark.parametrize("interval", ["0", "-1", "nan", "1e9"])
+async def test_top_refuses_an_interval_that_is_none(run: Run, interval: str) -> None:
+    status, _, errors = await run("top", "--interval", interval)
+    assert status == 2
+    assert "expected 0.1 to 3600 seconds" in errors
+
+
+async def test_top_and_bench_say_when_no_node_answers(run: Run) -> None:
+    for command in ("top", "bench"):
+        assert (await run(command, "--url", NOWHERE))[0] == 3
+
+
+async def test_bench_measures_encodes_and_hits_and_leaves_nothing_behind(run: Run, node: FakeNode) -> None:
+    status, output, errors = await run("bench", "--count", "3", "--json")
+    assert (status, errors) == (0, "")
+    answer = json.loads(output)
+    assert answer["features"] == [4, 8]
+    assert {source: row["requests"] for source, row in answer["answers"].items()} == {"memory": 12, "encoder": 3}
+    assert 0 < answer["answers"]["memory"]["p50_ms"] <= answer["answers"]["memory"]["p95_ms"]
+    assert "no other member" in answer["note"]
+    assert len(node.store.memory) == 0
+    assert len(node.encoder.images) == 4  # one to warm up
+
+
+async def test_bench_measures_hits_where_no_encoder_runs(
+    bare_node: FakeNode, serve: Serve, run: Run, capfd: pytest.CaptureFixture[str]
+) -> None:
+    url = str((await serve(bare_node)).make_url("/"))
+    status, output, _ = await run("bench", "--count", "2", "--url", url)
+    assert status == 0
+    assert output.splitlines()[1].split()[:2] == ["memory", "8"]
+    assert "no encoder answers" in output
+    assert len(bare_node.store.memory) == 0
+
+
+@pytest.mark.parametrize("count", ["1", "0", "10001"])
+async def test_bench_refuses_a_count_that_is_none(run: Run, count: str) -> None:
+    status, _, errors = await run("bench", "--count", count)
+    assert (status, errors) == (2, f"edgecache: count {count}: expected 2 to 10000\n")
+
+
+async def test_a_namespace_is_read_from_a_file(run: Run, photo: Path, tmp_path: Path) -> None:
+    secret = tmp_path / "camera.namespace"
+    secret.write_text("the-secret-of-camera-1\n")
+    assert (await run("put", photo, "--namespace", secret))[0] == 0
+    assert (await run("--namespace", secret, "has", DIGEST))[0] == 0
+    assert (await run("has", DIGEST))[0] == 1
+    secret.write_text("short\n")
+    status, _, errors = await run("has", DIGEST, "--namespace", secret)
+    assert (status, errors) == (
+        2,
+        "edgecache: namespace of 5 characters: expected 16 to 128 visible ASCII characters\n",
+    )
+    assert "No such file" in (await run("has", DIGEST, "--namespace", tmp_path / "none"))[2]

@@ -1,0 +1,103 @@
+"""Files of features: named after their pictures, and whole or not there."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+from edgecache.client.cli import outputs as client_outputs
+from edgecache.client.cli.outputs import FeatureFiles, safetensors_file, write_npy, write_safetensors
+from edgecache.client.images.files import Unreadable
+from edgecache.protocol.features import Features, Source
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from edgecache.protocol.notes import entry
+from safetensors import safe_open
+from safetensors.numpy import load_file
+
+
+def features(image: bytes) -> Features:
+    key = FeatureKey(digest_of(image), EncoderIdentity.declared("mine", "1"))
+    array = np.frombuffer(digest_of(image), np.uint8).astype(np.float32).reshape(4, 8)
+    return Features(array, key, 1.0, "float32", Source.ENCODER, "camera-1")
+
+
+def test_pictures_of_one_name_have_a_file_each(tmp_path: Path) -> None:
+    files = FeatureFiles(str(tmp_path / "made"))
+    written = [files.write(name, features(image)) for name, image in
+               (("a/x.jpg", b"1"), ("b/x.png", b"2"), ("c/x.jpg", b"1"), ("y.jpg", b"3"), ("-", b"4"))]  # fmt: skip
+    other = f"x-{digest_of(b'2').hex()[:16]}.npy"
+    assert [(path.name, is_usual) for path, is_usual in written] == [
+        ("x.npy", True),
+        (other, False),
+        ("x.npy", True),  # the same picture once more
+        ("y.npy", True),
+        ("stdin.npy", True),
+    ]
+    assert np.array_equal(np.load(tmp_path / "made" / "x.npy"), features(b"1").array)
+    assert np.array_equal(np.load(tmp_path / "made" / other), features(b"2").array)
+    assert len(list((tmp_path / "made").iterdir())) == 4
+
+
+def test_on_a_memory_card_names_that_differ_by_case_are_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Path, "exists", lambda _: True)  # as the probe's name in other letters is there
+    files = FeatureFiles(str(tmp_path))
+    assert files.write("IMG_1.JPG", features(b"1"))[1]
+    assert not files.write("img_1.jpg", features(b"2"))[1]
+
+
+def test_a_name_that_no_file_can_have_costs_only_itself(tmp_path: Path) -> None:
+    files = FeatureFiles(str(tmp_path))
+    with pytest.raises(Unreadable, match="File name too long"):
+        files.write("x" * 255, features(b"1"))
+    assert files.write("x.jpg", features(b"1"))[1]
+
+
+@pytest.mark.parametrize("write", [
+    lambda path: write_npy(path, features(b"1")),
+    lambda path: FeatureFiles(str(Path(path).parent)).write(path, features(b"1")),
+])  # fmt: skip
+def test_a_full_disk_leaves_no_half_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, write: Callable[[str], object]
+) -> None:
+    def values(_: Features) -> bytes:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(client_outputs, "_values", values)
+    with pytest.raises(OSError, match="No space left") as full:
+        write(str(tmp_path / "x.npy"))
+    assert full.value.filename == str(tmp_path / "x.npy")
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_many_features_go_to_one_file_as_they_come(tmp_path: Path) -> None:
+    path = tmp_path / "many"
+    made = {f"sha256:{digest_of(bytes([number])).hex()}": features(bytes([number])) for number in range(40)}
+    with safetensors_file(str(path), 100) as add:
+        for name, one in made.items():
+            add(name, one)
+    loaded = load_file(path)
+    assert sorted(loaded) == sorted(made)
+    assert all(np.array_equal(loaded[name], one.array) for name, one in made.items())
+
+
+def test_a_file_that_was_there_stays_when_it_cannot_be_opened(tmp_path: Path) -> None:
+    (tmp_path / "x.npy").mkdir()
+    with pytest.raises(IsADirectoryError):
+        write_npy(str(tmp_path / "x.npy"), features(b"1"))
+    assert (tmp_path / "x.npy").is_dir()
+
+
+def test_a_file_of_one_picture_has_what_lies_beside_its_features(tmp_path: Path) -> None:
+    plain, path = features(b"1"), str(tmp_path / "one.safetensors")
+    note = {"grid_thw": entry("grid_thw", [[1, 2, 2]]), "prompt": "wie groß?"}
+    write_safetensors(
+        path, "ab", Features(plain.array, plain.key, 1.0, "float32", Source.MEMORY, "camera-1", note=note)
+    )
+    written = load_file(path)
+    assert np.array_equal(written.pop("ab"), plain.array)
+    assert {name: array.tolist() for name, array in written.items()} == {"grid_thw": [[1, 2, 2]]}
+    with safe_open(path, "numpy") as file:
+        assert file.metadata() == {"prompt": "wie groß?"}

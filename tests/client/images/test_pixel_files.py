@@ -1,0 +1,110 @@
+"""Pixels as BMP, TIFF and npy files: whole, and the same bytes for the same pixels wherever they are written."""
+
+from __future__ import annotations
+
+import io
+from hashlib import sha256
+from typing import Any
+
+import numpy as np
+import pytest
+from edgecache.client.images import pixel_files
+from edgecache.client.images.pixel_files import TIFF_FORMS, TiffForm, bmp, npy_parts, tiff_parts
+from edgecache.protocol.errors import InvalidValue
+from numpy.typing import NDArray
+
+SIZES = [(1, 1), (2, 3), (5, 4), (7, 2), (33, 17)]
+
+
+def pixels(height: int, width: int, bytes_each: int = 3) -> NDArray[np.uint8]:
+    return np.random.default_rng(height * width).integers(0, 256, (height, width, bytes_each), np.uint8)
+
+
+def opened(data: bytes) -> Any:
+    image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
+    picture = image.open(io.BytesIO(data))
+    picture.load()
+    return picture
+
+
+@pytest.mark.parametrize(("height", "width"), SIZES)
+def test_a_bmp_holds_exactly_the_pixels(height: int, width: int) -> None:
+    array = pixels(height, width)
+    assert np.array_equal(np.asarray(opened(bmp(array))), array)
+
+
+def test_the_same_pixels_have_the_same_digest_everywhere() -> None:
+    array = np.arange(2 * 3 * 3, dtype=np.uint8).reshape(2, 3, 3)
+    expected = "f0bd6fa7081ae0c64f15f8c02eb31a24733a5a5b6cd93d3c2ca0b5f96e485cce"
+    assert sha256(bmp(array)).hexdigest() == expected
+    assert bmp(np.asfortranarray(array)) == bmp(array[::-1][::-1]) == bmp(array)
+
+
+def tiff(data: NDArray[np.uint8], form: TiffForm, **beside: Any) -> bytes:
+    """A file of rows of bytes, (H, bytes of a row)."""
+    width = data.shape[1] * 8 // sum(form.bits)
+    return b"".join(tiff_parts(width, len(data), form, lambda start, end: data[start:end].tobytes(), **beside))
+
+
+def test_a_tiff_has_the_same_bytes_everywhere() -> None:
+    data = np.arange(6, dtype=np.uint8).reshape(2, 3)
+    expected = "a55200f4369fbf9caf898589aa0a977bc8f0ee606c3fe34641e240ed1db68060"
+    assert sha256(tiff(data, TIFF_FORMS["L"])).hexdigest() == expected
+
+
+@pytest.mark.parametrize("mode", TIFF_FORMS)
+@pytest.mark.parametrize(("height", "width"), SIZES)
+def test_pillow_opens_a_tiff_of_each_mode_as_it_was(mode: str, height: int, width: int) -> None:
+    form = TIFF_FORMS[mode]
+    data = pixels(height, -(-width * sum(form.bits) // 8), 1)[:, :, 0]
+    if mode == "F":
+        data = np.linspace(-9, 9, height * width, dtype="<f4").reshape(height, width).view(np.uint8)
+    if mode == "1":
+        width = 8 * data.shape[1]
+    colours = bytes(range(255, -1, -1)) * 3
+    picture = opened(tiff(data, form, palette=colours))
+    assert (picture.mode, picture.size) == (mode, (width, height))
+    assert picture.tobytes() == data.tobytes()
+    if mode == "P":
+        assert bytes(picture.getpalette()) == colours
+
+
+def test_a_tiff_lies_as_its_orientation_says() -> None:
+    data = pixels(2, 3)
+    picture = opened(tiff(data.reshape(2, 9), TIFF_FORMS["RGB"], orientation=6))
+    assert np.array_equal(np.asarray(picture), np.rot90(data, -1))
+
+
+def test_what_tiff_has_no_tag_for_is_in_the_file_all_the_same() -> None:
+    data, form = pixels(2, 3, 1)[:, :, 0], TIFF_FORMS["L"]
+    plain, noted, another = (tiff(data, form, beside=beside) for beside in ("", "transparency 7", "transparency 77"))
+    assert len({plain, noted, another}) == 3
+    assert opened(noted).tobytes() == opened(plain).tobytes()
+
+
+@pytest.mark.parametrize("shape", [(5,), (2, 3), (480, 640), (3, 4, 5, 3), (1, 2, 3, 4, 5, 6, 7), (1,) * 12])
+@pytest.mark.parametrize("kind", ["?", "u1", "<f2", ">f4", ">u2", "<i8", ">c16"])
+def test_an_npy_file_is_what_numpy_saves(kind: str, shape: tuple[int, ...]) -> None:
+    array = (np.arange(np.prod(shape)) % 251).reshape(shape).astype(kind)
+    file = io.BytesIO()
+    np.save(file, array.astype(array.dtype.newbyteorder("<")))
+    assert b"".join(npy_parts(array)) == file.getvalue()
+    assert b"".join(npy_parts(np.asfortranarray(array))) == file.getvalue()
+
+
+def test_a_file_is_the_same_however_many_parts_it_comes_in(monkeypatch: pytest.MonkeyPatch) -> None:
+    array = pixels(33, 17)
+
+    def files() -> list[bytes]:
+        return [bmp(array), tiff(array[:, :, 0], TIFF_FORMS["L"]), b"".join(npy_parts(array))]
+
+    whole = files()
+    for part_bytes in (1, 100, 1000):
+        monkeypatch.setattr(pixel_files, "PART_BYTES", part_bytes)
+        assert files() == whole
+
+
+@pytest.mark.parametrize(("height", "width"), [(0, 2), (2, 0), (1, 70_000), (70_000, 1), (65_535, 65_535)])
+def test_what_the_formats_cannot_hold_is_refused(height: int, width: int) -> None:
+    with pytest.raises(InvalidValue, match=f"{width} × {height} pixels"):
+        next(iter(tiff_parts(width, height, TIFF_FORMS["RGB"], lambda start, end: b"")))

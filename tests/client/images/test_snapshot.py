@@ -1,0 +1,323 @@
+"""What users call images, held as it is when it is given: the digest, the file for a node, and what a function sees."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+from collections.abc import Callable
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from edgecache.client.images.pixel_files import bmp
+from edgecache.client.images.snapshot import Held, held
+from edgecache.protocol.errors import InvalidValue
+from numpy.typing import NDArray
+
+LARGE = (700, 700)  # more than is hashed at once, so that there is something to wait for
+
+
+def pixels(*shape: int, kind: Any = np.uint8) -> NDArray[Any]:
+    return np.random.default_rng(sum(shape)).integers(0, 120, shape).astype(kind)
+
+
+async def digest(image: Any, *, for_node: bool = False) -> bytes:
+    return (await held(image, for_node=for_node)).digest
+
+
+async def seen(image: Held) -> Any:
+    """What a function gets to see."""
+    return await shown(image, lambda given: given)
+
+
+async def shown(image: Held, look: Callable[[Any], Any]) -> Any:
+    """What `look` makes of it, on a thread."""
+
+    async def aside(given: Any) -> Any:
+        return await asyncio.to_thread(look, given)
+
+    return await image.seen_by(aside)
+
+
+# -- files ------------------------------------------------------------------------------------------------------------
+
+
+async def test_files_stay_as_they_are(tmp_path: Path) -> None:
+    path = tmp_path / "photo.jpg"
+    path.write_bytes(b"any bytes")
+    for image in (b"any bytes", bytearray(b"any bytes"), memoryview(b"any bytes"), path, str(path)):
+        for for_node in (True, False):
+            given = await held(image, for_node=for_node)
+            assert (given.digest, given.file.whole()) == (sha256(b"any bytes").digest(), b"any bytes")
+            assert type(await seen(given)) is type(image)
+            assert await seen(given) == image
+
+
+def overwritten(path: Path) -> None:
+    path.write_bytes(b"frame 2")
+
+
+def replaced(path: Path) -> None:
+    (path.parent / "next").write_bytes(b"frame 2")
+    os.replace(path.parent / "next", path)
+
+
+@pytest.mark.parametrize("kind", [Path, str])
+@pytest.mark.parametrize("change", [overwritten, replaced, Path.unlink])
+@pytest.mark.parametrize("is_soon", [True, False])
+async def test_a_file_that_changes_meanwhile_is_encoded_as_it_was_hashed(
+    tmp_path: Path, kind: Callable[[Path], Any], change: Callable[[Path], None], is_soon: bool
+) -> None:
+    path = tmp_path / "latest.jpg"
+    path.write_bytes(b"frame 1")
+    given = await held(kind(path), for_node=False)
+    seen: list[Any] = []
+
+    def encode(image: Any) -> bytes:
+        seen.append(image)
+        if is_soon and len(seen) == 1:
+            change(path)
+        data = Path(image).read_bytes()
+        if not is_soon and len(seen) == 1:
+            change(path)
+        return data
+
+    assert await shown(given, encode) == b"frame 1"
+    assert [(type(image), Path(image).name) for image in seen] == 2 * [(type(kind(path)), "latest.jpg")]
+    assert not Path(seen[1]).parent.exists()
+
+
+async def test_a_file_that_was_another_one_for_a_moment_is_noticed(tmp_path: Path) -> None:
+    path = tmp_path / "latest.jpg"
+    path.write_bytes(b"frame 1")
+    given = await held(path, for_node=False)
+    clock = tmp_path / "clock"
+    while clock.write_bytes(b"") or clock.stat().st_ctime_ns == path.stat().st_ctime_ns:
+        pass  # 4 ms at most: what is written within one tick of the file system's clock has one time
+
+    def encode(image: Path) -> bytes:
+        path.write_bytes(b"frame 2")
+        data = image.read_bytes()
+        path.write_bytes(b"frame 1")
+        return data
+
+    assert await shown(given, encode) == b"frame 1"
+
+
+async def test_a_file_that_stays_is_encoded_once_where_it_is(tmp_path: Path) -> None:
+    path = tmp_path / "photo.jpg"
+    path.write_bytes(b"any bytes")
+    given, calls = await held(path, for_node=False), []
+
+    async def fail(image: Any) -> None:
+        calls.append(image)
+        raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        await given.seen_by(fail)
+    assert calls == [path]
+
+
+async def test_a_pipe_can_be_read_once_and_is_encoded_all_the_same(tmp_path: Path) -> None:
+    os.mkfifo(path := tmp_path / "frames")
+    writing = asyncio.create_task(asyncio.to_thread(path.write_bytes, b"a frame"))
+    given = await held(path, for_node=False)
+    await writing
+
+    assert await shown(given, Path.read_bytes) == b"a frame"
+
+
+async def test_a_file_that_cannot_be_read_is_an_os_error(tmp_path: Path) -> None:
+    for path in (tmp_path / "missing.jpg", tmp_path):
+        with pytest.raises(OSError, match=str(path)):
+            await held(path, for_node=False)
+    with pytest.raises(InvalidValue, match="null byte"):
+        await held("a\0b", for_node=False)
+
+
+# -- pixels -----------------------------------------------------------------------------------------------------------
+
+
+async def test_a_picture_and_its_pixels_have_one_digest() -> None:
+    image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
+    for array in (
+        pixels(6, 5, 3),
+        pixels(6, 5, 4),
+        pixels(6, 5),
+        *(pixels(6, 5, kind=kind) for kind in ("u2", "i4", "f4")),
+    ):
+        for for_node in (True, False):
+            assert await digest(array, for_node=for_node) == await digest(image.fromarray(array), for_node=for_node)
+    assert await digest(pixels(6, 5, 3)) == sha256(bmp(pixels(6, 5, 3))).digest()
+
+
+@pytest.mark.parametrize(
+    ("shape", "kind"),
+    [((6, 5, 3), "u1"), ((6, 5), "u2"), ((6, 5), "f4"), ((6, 5, 3), "f4"), ((4, 6, 5, 3), "u1"), ((7,), "f8")],
+)
+async def test_a_digest_is_of_values_and_not_of_how_they_lie(shape: tuple[int, ...], kind: str) -> None:
+    array = pixels(*shape, kind=kind)
+    expected = await digest(array)
+    wide = np.zeros((2 * shape[0], *shape[1:]), kind)
+    wide[::2] = array
+    fixed = array.copy()
+    fixed.flags.writeable = False
+    for same in (
+        array.astype(f">{kind}"), np.asfortranarray(array), array[::-1].copy()[::-1], wide[::2], fixed,
+        np.ma.masked_array(array), np.ma.masked_array(array, np.zeros(shape, bool)), array.data,
+    ):  # fmt: skip
+        given = await held(same, for_node=False)
+        assert given.digest == expected
+        assert type(await seen(given)) is type(same)
+        assert np.array_equal(np.asarray(await seen(given)), array)
+
+
+async def test_arrays_that_differ_have_digests_that_differ() -> None:
+    flat = np.arange(2 * 3 * 4 * 3, dtype=np.uint8)
+    shapes = [(72,), (2, 36), (36, 2), (24, 3), (6, 4, 3), (4, 6, 3), (2, 3, 4, 3), (6, 3, 4), (3, 6, 4), (24, 3, 1)]
+    arrays: list[NDArray[Any]] = [flat.reshape(shape) for shape in shapes]
+    arrays += [arrays[4].view(np.int8), arrays[4].astype("f4"), arrays[4].astype("u2"), arrays[4] > 0, arrays[4] + 1]
+    for kind in ("?", "u1", "i1", "u2", "i2", "i4", "u4", "f4", "i8"):
+        arrays += [np.full((4, 6), value, kind) for value in (0, 1)]
+    assert len({await digest(array) for array in arrays}) == len(arrays)
+
+
+async def test_points_may_be_more_than_a_picture_has_rows() -> None:
+    points = pixels(70_000, 3, kind="f4")
+    assert await digest(points) != await digest(points[::-1])
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: pixels(*LARGE, 3),
+        lambda: pixels(*LARGE, 3, kind="f4"),
+        lambda: pixels(*LARGE, kind="u4"),
+        lambda: bytearray(pixels(3 * LARGE[0], LARGE[1])),
+        lambda: pixels(*LARGE, 3).data,
+    ],
+)
+async def test_what_is_reused_while_it_is_hashed_is_seen_as_it_was_given(make: Callable[[], Any]) -> None:
+    frame = make()
+    before, expected = bytes(frame), await digest(frame)
+    under_way = asyncio.create_task(held(frame, for_node=False))
+    await asyncio.sleep(0)
+    np.asarray(frame)[:] = 255
+    given = await under_way
+    assert given.digest == expected != await digest(frame)
+    assert bytes(await seen(given)) == before
+
+
+class Upload:
+    """What FastAPI hands on."""
+
+    async def read(self, size: int = -1) -> bytes:
+        return b"a photo"
+
+
+async def test_an_open_file_is_its_bytes(tmp_path: Path) -> None:
+    (tmp_path / "photo.jpg").write_bytes(b"a photo")
+    with open(tmp_path / "photo.jpg", "rb") as file:  # noqa: ASYNC230
+        file.read(3)  # as a program does that has looked what it is
+        for image in (file, io.BytesIO(b"a photo"), Upload()):
+            given = await held(image, for_node=True)
+            assert (given.digest, given.is_pixels) == (sha256(b"a photo").digest(), False)
+    with pytest.raises(InvalidValue, match="an open file"):
+        await held(io.StringIO("a photo"), for_node=True)  # type: ignore[arg-type]
+
+
+async def test_a_picture_that_is_reused_is_seen_as_it_was_given() -> None:
+    image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
+    buffer = pixels(*LARGE, 4)
+    for frame in (image.fromarray(buffer), image.frombuffer("RGBA", LARGE, buffer, "raw", "RGBA", 0, 1)):
+        before, expected = frame.tobytes(), await digest(frame)
+        under_way = asyncio.create_task(held(frame, for_node=False))
+        await asyncio.sleep(0)
+        buffer[:] = 255
+        if not frame.readonly:
+            frame.paste((1, 2, 3, 4), (0, 0, *LARGE))
+        given = await under_way
+        assert given.digest == expected != await digest(frame)
+        assert (await seen(given)).tobytes() == before
+        buffer[:] = pixels(*LARGE, 4)
+
+
+async def test_an_opened_file_is_decoded_where_the_loop_does_not_feel_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
+    file = io.BytesIO()
+    image.fromarray(pixels(*LARGE, 3)).save(file, "PNG")
+    turns = 0
+
+    async def others() -> None:
+        nonlocal turns
+        while True:
+            await asyncio.sleep(0)
+            turns += 1
+
+    working = asyncio.create_task(others())
+    await held(image.open(file), for_node=True)
+    working.cancel()
+    assert turns > 10
+
+
+# -- what cannot be used ----------------------------------------------------------------------------------------------
+
+
+class Tensor:
+    """As torch's: it has a shape and an __array__, and is no array."""
+
+    shape = (3, 2, 2)
+
+    def __array__(self, *_: Any) -> NDArray[np.float32]:
+        return np.zeros(self.shape, np.float32)
+
+
+@pytest.mark.parametrize(
+    "image",
+    [7, None, [1, 2], [[[1, 2, 3]]], Tensor(), np.uint8(7), np.array(7, np.uint8), np.zeros((0, 2, 3), np.uint8),
+     np.zeros((2, 2, 3), object), np.zeros((2, 2), "U3"), np.zeros((2, 2), "M8[s]"), np.zeros(2, [("a", "u1")]),
+     np.zeros((2, 2), np.longdouble)],
+    ids=lambda image: f"{type(image).__name__} {getattr(image, 'dtype', '')}",
+)  # fmt: skip
+@pytest.mark.parametrize("for_node", [True, False])
+async def test_what_is_no_image_is_refused(image: Any, for_node: bool) -> None:
+    with pytest.raises(InvalidValue, match="expected"):
+        await held(image, for_node=for_node)
+
+
+@pytest.mark.parametrize(
+    "array",
+    [np.zeros((2, 2, 3), np.float32), np.zeros((3, 2, 2), np.float32), np.zeros((4, 2, 2, 3), np.uint8),
+     np.zeros((2, 2, 1), np.uint8), np.zeros((2, 2), bool), np.zeros(7, np.uint8), np.zeros((1, 70_000, 3), np.uint8)],
+    ids=lambda array: f"{array.dtype} {array.shape}",
+)  # fmt: skip
+async def test_what_only_a_function_of_ones_own_can_read_is_not_sent(array: NDArray[Any]) -> None:
+    with pytest.raises(InvalidValue, match="expected"):
+        await held(array, for_node=True)
+    assert await digest(array)
+
+
+@pytest.mark.parametrize("for_node", [True, False])
+async def test_masked_values_are_refused(for_node: bool) -> None:
+    array = np.ma.masked_equal(pixels(6, 5, 3), 7)
+    array[0, 0, 0] = np.ma.masked
+    with pytest.raises(InvalidValue, match="masked"):
+        await held(array, for_node=for_node)
+
+
+# -- what is documented -----------------------------------------------------------------------------------------------
+
+
+async def test_digests_can_be_made_by_hand_as_documented() -> None:
+    image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
+    page = (Path(__file__).parents[3] / "docs/digests.md").read_text()
+    by_hand: dict[str, Any] = {}
+    exec(page.rpartition("```python\n")[2].partition("```")[0], by_hand)  # noqa: S102
+    assert by_hand["of_rgb"](image.fromarray(pixels(6, 5, 3))) == (await digest(pixels(6, 5, 3))).hex()
+    for kind in ("u1", "u2", ">u2", "i4", "f4"):
+        assert by_hand["of_grey"](pixels(6, 5, kind=kind)) == (await digest(pixels(6, 5, kind=kind))).hex()
+    for array in (pixels(2, 6, 5, 3), pixels(6, 5, 3, kind=">f4"), pixels(7, kind="f8")):
+        assert by_hand["of_array"](array) == (await digest(array)).hex()

@@ -1,0 +1,193 @@
+"""A chat handler of llama-cpp-python, with a stand-in for llama.cpp, which takes long to build."""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+from dataclasses import dataclass
+from hashlib import sha256
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+from typing import Any
+
+import edgecache
+import numpy as np
+import pytest
+
+from tests.client.integrations.shelf import Shelf, settled
+
+WIDTH, TOKENS = 8, 3
+CAT, DOG = b"a cat", b"a dog, which is large"
+
+
+class Options(ctypes.Structure):
+    _fields_ = [("use_gpu", ctypes.c_bool), ("n_threads", ctypes.c_int), ("image_max_tokens", ctypes.c_int)]
+
+
+@dataclass
+class Piece:
+    picture: bytes | None = None  # None: it is text
+    tile: int = 0
+    tokens: int = TOKENS
+
+
+class Library:
+    """As much of `llama_cpp.mtmd_cpp` as is used. Large pictures have three tiles."""
+
+    MTMD_INPUT_CHUNK_TYPE_IMAGE = 1
+    mtmd_helper_post_decode_callback = ctypes.CFUNCTYPE(None)
+
+    def __init__(self) -> None:
+        self.encodes = 0
+        self.read: list[list[float]] = []
+        self._pieces: dict[int, Piece] = {}
+        self.pads = False
+        """Whether a second picture has a token more, since some models align pictures by what is before them."""
+
+    def mtmd_init_from_file(self, file: bytes, model: int, options: Options) -> int:
+        self._weight = len(Path(file.decode()).read_bytes())
+        return 1
+
+    def mtmd_bitmap_get_id(self, bitmap: bytes) -> bytes:
+        return sha256(bitmap).hexdigest().encode()
+
+    def mtmd_tokenize(self, context: int, pieces: list[int], text: str, bitmaps: Any, count: int) -> int:
+        for at, picture in enumerate(bitmaps):
+            tokens = TOKENS + (self.pads and at > 0)
+            tiles = [Piece(picture, tile, tokens) for tile in range(3 if len(picture) > 10 else 1)]
+            for piece in (Piece(), *tiles):
+                self._pieces[id(piece)] = piece
+                pieces.append(id(piece))
+        return 0
+
+    def mtmd_input_chunks_size(self, pieces: list[int]) -> int:
+        return len(pieces)
+
+    def mtmd_input_chunks_get(self, pieces: list[int], number: int) -> int:
+        return pieces[number]
+
+    def mtmd_input_chunk_get_type(self, piece: int) -> int:
+        return int(self._pieces[piece].picture is not None)
+
+    def mtmd_input_chunk_get_id(self, piece: int) -> bytes | None:
+        return self.mtmd_bitmap_get_id(self._pieces[piece].picture)
+
+    def mtmd_input_chunk_get_n_tokens(self, piece: int) -> int:
+        return self._pieces[piece].tokens
+
+    def mtmd_encode_chunk(self, context: int, piece: int) -> int:
+        self.encodes += 1
+        digest = sha256(f"{self._pieces[piece]} {self._weight}".encode()).digest()
+        self._made = np.frombuffer(digest[: WIDTH * self._pieces[piece].tokens], np.uint8).astype(np.float32) / 7
+        return 0
+
+    def mtmd_get_output_embd(self, context: int) -> Any:
+        return self._made.ctypes.data_as(ctypes.POINTER(ctypes.c_float))
+
+    def mtmd_helper_decode_image_chunk(self, context: int, model: int, piece: int, values: Any, *rest: Any) -> int:
+        self.read.append(values[: WIDTH * self._pieces[piece].tokens])
+        return 0
+
+    def mtmd_helper_eval_chunk_single(self, context: int, model: int, piece: int, *rest: Any) -> int:
+        if self._pieces[piece].picture is not None:
+            self.mtmd_encode_chunk(context, piece)
+            self.mtmd_helper_decode_image_chunk(context, model, piece, self.mtmd_get_output_embd(context))
+        return 0
+
+
+class Handler:
+    def __init__(self, file: Path, options: Options | None = None) -> None:
+        self._mtmd_cpp = self.library = Library()
+        self.mtmd_ctx: int | None = None
+        self._file, self._options = file, options or Options()
+
+    def chat(self, *pictures: bytes) -> list[list[float]]:
+        """What the language model reads of `pictures`."""
+        calls, pieces = self._mtmd_cpp, []
+        if self.mtmd_ctx is None:
+            self.mtmd_ctx = calls.mtmd_init_from_file(str(self._file).encode(), 1, self._options)
+        assert calls.mtmd_tokenize(1, pieces, "What is this?", pictures, len(pictures)) == 0
+        for number in range(calls.mtmd_input_chunks_size(pieces)):
+            piece = calls.mtmd_input_chunks_get(pieces, number)
+            assert calls.mtmd_helper_eval_chunk_single(1, 1, piece, 0, 0, 512, False, None) == 0
+        settled()
+        read, self.library.read = self.library.read, []
+        return read
+
+
+Handler.__module__ = "llama_cpp.llama_chat_format"
+
+
+@pytest.fixture
+def tower(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
+    module = ModuleType("llama_cpp")
+    vars(module).update(__version__="0.3.38", llama_model_n_embd_inp=lambda model: WIDTH)
+    monkeypatch.setitem(sys.modules, "llama_cpp", module)
+    file = tmp_path / "mmproj.gguf"
+    file.write_bytes(b"weights")
+    return file
+
+
+def test_each_tile_is_encoded_once_on_all_devices(tower: Path) -> None:
+    shelf = Shelf()
+    for expected in (4, 0):
+        plain, handler = Handler(tower), Handler(tower)
+        assert edgecache.cached(handler, client=shelf) is handler
+        for pictures in ((CAT,), (DOG, CAT), (CAT, DOG, CAT, DOG)):
+            assert handler.chat(*pictures) == plain.chat(*pictures)
+        assert handler.library.encodes == expected
+
+
+def test_a_picture_that_is_aligned_otherwise_is_another(tower: Path) -> None:
+    shelf = Shelf()
+    for expected in (2, 0):
+        plain, handler = Handler(tower), Handler(tower)
+        plain.library.pads = handler.library.pads = True
+        edgecache.cached(handler, client=shelf)
+        assert handler.chat(CAT, CAT) == plain.chat(CAT, CAT)
+        assert handler.library.encodes == expected
+
+
+def test_another_tower_and_other_options_are_another_encoder(tower: Path) -> None:
+    shelf = Shelf()
+    other = tower.with_name("other.gguf")
+    other.write_bytes(b"other weights")
+    for file, options, expected in (
+        (tower, Options(), 1),
+        (other, Options(), 1),
+        (tower, Options(image_max_tokens=64), 1),
+        (tower, Options(use_gpu=True, n_threads=4), 0),
+    ):
+        handler = edgecache.cached(Handler(file, options), client=shelf)
+        handler.chat(CAT)
+        assert handler.library.encodes == expected
+
+
+def test_without_a_node_a_chat_goes_on_as_before(tower: Path) -> None:
+    shelf = Shelf()
+    shelf.dies_after = 0
+    handler = edgecache.cached(Handler(tower), client=shelf)
+    assert handler.chat(DOG) == Handler(tower).chat(DOG)
+
+
+def test_a_node_that_dies_meanwhile_costs_no_picture(tower: Path) -> None:
+    shelf = Shelf()
+    edgecache.cached(Handler(tower), client=shelf).chat(DOG)
+    shelf.dies_after = 2  # one is asked whether it is there, and one tile comes
+    handler = edgecache.cached(Handler(tower), client=shelf)
+    assert handler.chat(DOG) == Handler(tower).chat(DOG)
+    assert handler.library.encodes == 2
+
+
+def test_what_cannot_be_cached_is_named(tower: Path, caplog: pytest.LogCaptureFixture) -> None:
+    handler = Handler(tower)
+    handler.chat(CAT)
+    with pytest.raises(edgecache.InvalidValue, match="call `cached` before the first chat"):
+        edgecache.cached(handler, client=Shelf())
+    whole = type("Llama", (), {"chat_handler": None, "__module__": "llama_cpp.llama"})()
+    with pytest.raises(edgecache.InvalidValue, match="expected a chat handler that reads pictures"):
+        edgecache.cached(whole, client=Shelf())
+    older = Handler(tower)
+    older._mtmd_cpp = SimpleNamespace()
+    edgecache.cached(older, client=Shelf())
+    assert "Handler encodes every picture: this release takes no features, 0.3.38 does" in caplog.text

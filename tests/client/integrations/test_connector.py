@@ -1,0 +1,194 @@
+"""vLLM's connector, between a scheduler and a worker that ask as vLLM's do."""
+
+from __future__ import annotations
+
+import importlib
+import pickle
+import sys
+import time
+from enum import Enum
+from types import ModuleType, SimpleNamespace
+
+import pytest
+import torch
+from edgecache import InvalidValue
+from safetensors.torch import save_file
+
+from tests.client.integrations.shelf import Shelf, settled
+from tests.client.integrations.tiny_vlms import tiny
+
+WIDTH, TOKENS = 8, 4
+
+
+class Role(Enum):
+    SCHEDULER = 0
+    WORKER = 1
+
+
+class Metadata:
+    pass
+
+
+class Base:
+    """What vLLM's `ECConnectorBase` has of its own."""
+
+    def __init__(self, vllm_config, role) -> None:
+        self._vllm_config = vllm_config
+        self.is_producer = self.is_consumer = True
+
+    def ensure_cache_available(self, request, num_computed_tokens) -> bool:
+        return True
+
+    def bind_connector_metadata(self, metadata) -> None:
+        self._metadata = metadata
+
+    def _get_connector_metadata(self):
+        return self._metadata
+
+
+@pytest.fixture
+def vllm(monkeypatch):
+    """A stand-in for vLLM 0.32, and the connector beside it."""
+    place = "vllm.distributed.ec_transfer.ec_connector.base"
+    names = [place.rsplit(".", up)[0] for up in range(4, -1, -1)]
+    modules = {name: ModuleType(name) for name in [*names[:-1], place, "vllm.platforms"]}
+    modules["vllm"].__version__ = "0.32.0"
+    modules["vllm.platforms"].current_platform = SimpleNamespace(device_type="cpu")
+    vars(modules[place]).update(ECConnectorBase=Base, ECConnectorMetadata=Metadata, ECConnectorRole=Role)
+    for name, module in modules.items():
+        monkeypatch.setitem(sys.modules, name, module)
+    for name in ("edgecache.vllm_connector", "edgecache.client.integrations.connector"):
+        monkeypatch.delitem(sys.modules, name, raising=False)
+    yield modules
+    for name in ("edgecache.vllm_connector", "edgecache.client.integrations.connector"):
+        sys.modules.pop(name, None)
+
+
+@pytest.fixture
+def model(tmp_path):
+    """A folder with a model's weights, and how vLLM describes it."""
+    made = tiny("llava")
+    save_file(made.state_dict(), tmp_path / "model.safetensors")
+    return SimpleNamespace(
+        model=str(tmp_path), hf_config=made.config, dtype=torch.bfloat16, quantization=None, revision=None
+    )
+
+
+def picture(seed: int, name: str = "", modality: str = "image", lora: str = ""):
+    """One of a request's `mm_features`. vLLM's own name for it may be any."""
+    pixels = torch.randn(3, 4, 4, generator=torch.Generator().manual_seed(seed))
+    name = name or f"picture {seed}"
+    place = SimpleNamespace(offset=1, length=TOKENS, get_num_embeds=lambda: TOKENS)
+    data = SimpleNamespace(get_data=lambda: {"pixel_values": pixels})
+    return SimpleNamespace(modality=modality, identifier=lora + name, mm_hash=name, data=data, mm_position=place)
+
+
+class Engine:
+    """Asks the connector in the order in which vLLM's scheduler and worker do."""
+
+    def __init__(self, model, shelf, monkeypatch, **extra) -> None:
+        connector = importlib.import_module("edgecache.vllm_connector").EdgecacheConnector
+        monkeypatch.setattr(sys.modules[connector.__module__], "SyncClient", lambda **_: shelf)
+        config = SimpleNamespace(
+            model_config=model,
+            load_config=SimpleNamespace(load_format="auto", download_dir=None),
+            parallel_config=SimpleNamespace(rank=0),
+            ec_transfer_config=SimpleNamespace(ec_connector_extra_config=extra, mm_encoder_output_widths={}),
+        )
+        self.scheduler, self.worker = (connector(config, role) for role in Role)
+        self.cache: dict[str, torch.Tensor] = {}
+        self.deferred_s = 0.0
+
+    def answer(self, *features) -> int:
+        """How many of a request's pictures are encoded."""
+        request = SimpleNamespace(mm_features=list(features))
+        began = time.monotonic()
+        while not self.scheduler.ensure_cache_available(request, 0):
+            time.sleep(0.001)
+        self.deferred_s = time.monotonic() - began
+        encode = []
+        for at, feature in enumerate(features):
+            if feature.identifier not in self.cache:
+                encode += [] if self.scheduler.has_cache_item(feature.identifier) else [feature]
+                self.scheduler.update_state_after_alloc(request, at)
+        step = self.scheduler.build_connector_meta(SimpleNamespace(free_encoder_mm_hashes=[]))
+        self.worker.bind_connector_metadata(pickle.loads(pickle.dumps(step)))  # noqa: S301
+        self.worker.start_load_caches(self.cache)
+        for feature in encode:
+            values = feature.data.get_data()["pixel_values"].sum() * torch.ones(TOKENS, WIDTH)
+            self.cache[feature.identifier] = values.bfloat16()
+            self.worker.save_caches(self.cache, feature.identifier)
+        assert self.cache.keys() >= {feature.identifier for feature in features}  # else vLLM ends
+        assert self.scheduler.request_finished(request) == (False, None)
+        settled()
+        return len(encode)
+
+
+def test_a_second_engine_encodes_nothing_that_the_first_has_seen(vllm, model, monkeypatch) -> None:
+    shelf = Shelf()
+    first, second = Engine(model, shelf, monkeypatch), Engine(model, shelf, monkeypatch)
+    assert first.answer(picture(1), picture(2)) == 2
+    assert first.answer(picture(1)) == 0  # from vLLM's own cache
+    assert second.answer(picture(1, "as it came over HTTP"), picture(2), picture(3)) == 1
+    assert torch.equal(second.cache["as it came over HTTP"], first.cache["picture 1"])
+
+
+def test_other_weights_are_another_encoder(vllm, model, monkeypatch) -> None:
+    shelf = Shelf()
+    assert Engine(model, shelf, monkeypatch).answer(picture(1)) == 1
+    save_file(tiny("llava", seed=8).state_dict(), f"{model.model}/model.safetensors")
+    assert Engine(model, shelf, monkeypatch).answer(picture(1)) == 1
+
+
+def test_features_of_another_shape_are_not_promised(vllm, model, monkeypatch) -> None:
+    shelf = Shelf()
+    Engine(model, shelf, monkeypatch).answer(picture(1))
+    [key] = shelf.held
+    shelf.put(key[0], torch.ones(TOKENS + 1, WIDTH), encoder=key[1], version=key[2], exact=True, note={})
+    assert Engine(model, shelf, monkeypatch).answer(picture(1)) == 1
+
+
+def test_a_slow_or_dead_node_costs_at_most_a_share_of_encoding(vllm, model, monkeypatch) -> None:
+    shelf = Shelf()
+    engine = Engine(model, shelf, monkeypatch)
+    engine.answer(picture(1))
+    engine.answer(picture(2))  # now it knows what encoding takes: here, next to nothing
+    shelf.answer_s = 1.0
+    assert engine.answer(picture(3)) == 1
+    assert engine.deferred_s < 0.5
+    shelf.answer_s, shelf.dies_after = 0.0, 0
+    assert engine.answer(picture(4)) == 1
+    assert engine.answer(picture(5)) == 1
+
+
+@pytest.mark.parametrize("feature", [picture(1, modality="video"), picture(1, lora="an adapter:")])
+def test_videos_and_adapters_are_left_alone(vllm, model, monkeypatch, feature) -> None:
+    shelf = Shelf()
+    assert Engine(model, shelf, monkeypatch).answer(feature) == 1
+    assert not shelf.held
+
+
+def test_an_address_in_place_of_pixels_is_left_alone(vllm, model, monkeypatch) -> None:
+    shelf, feature = Shelf(), picture(1)
+    engine = Engine(model, shelf, monkeypatch)
+    feature.data.get_data = lambda: {"address": torch.zeros(1), "monotonic_id": torch.zeros(1)}
+    assert engine.scheduler.ensure_cache_available(SimpleNamespace(mm_features=[feature]), 0)
+    assert not shelf.gets
+
+
+def test_a_model_without_files_is_left_alone(vllm, model, monkeypatch, caplog) -> None:
+    model.model = "nobody/nothing"
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    assert Engine(model, Shelf(), monkeypatch).answer(picture(1)) == 1
+    assert "the vision tower runs for every picture: the files of nobody/nothing" in caplog.text
+
+
+def test_another_vllm_and_another_option_are_refused_in_words(vllm, model, monkeypatch) -> None:
+    with pytest.raises(InvalidValue, match="ec_connector_extra_config 'port': there are cluster_key, exact"):
+        Engine(model, Shelf(), monkeypatch, port=1)
+    monkeypatch.delattr(Base, "ensure_cache_available")
+    vllm["vllm"].__version__ = "0.16.0"
+    sys.modules.pop("edgecache.vllm_connector")
+    sys.modules.pop("edgecache.client.integrations.connector")
+    with pytest.raises(ImportError, match=r"needs vLLM 0\.24 or later; this is 0\.16\.0"):
+        importlib.import_module("edgecache.vllm_connector")

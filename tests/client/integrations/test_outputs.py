@@ -1,0 +1,46 @@
+"""What models return is taken apart, and comes together in the same form."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from edgecache.client.integrations.outputs import Form, ImageFeatures, apart, together
+
+
+def tokens(count: int, start: int = 0) -> torch.Tensor:
+    return torch.arange(start, start + 4 * count, dtype=torch.bfloat16).view(count, 4)
+
+
+DEEP = [tokens(3, 40), tokens(3, 60)]
+
+
+@pytest.mark.parametrize(
+    ("output", "form"),
+    [
+        (ImageFeatures(pooler_output=torch.stack([tokens(2), tokens(2, 8)])), "tensor 0 list"),
+        (ImageFeatures(pooler_output=[tokens(2), tokens(1, 8)]), "list 0 list"),
+        (ImageFeatures(pooler_output=(tokens(2), tokens(1, 8)), deepstack_features=DEEP), "tuple 2 tensor"),
+        (
+            ImageFeatures(pooler_output=(tokens(2), tokens(1, 8)), deepstack_features=[x.split([2, 1]) for x in DEEP]),
+            "tuple 2 tuple",
+        ),
+    ],
+)
+def test_it_comes_together_again(output, form) -> None:
+    pictures, found = apart(output)
+    assert (str(found), len(pictures)) == (form, 2)
+    again = together(pictures, [1, 1], Form.read(form))
+    assert str(again) == str(output)
+    # As accelerate copies it to another device.
+    assert str(ImageFeatures(dict(again))) == str(output)
+
+
+def test_crops_of_one_text_make_one_entry() -> None:
+    crops = [tokens(1), tokens(1, 4), tokens(1, 8)]
+    entries = together(crops, [2, 0, 1], Form("list")).pooler_output
+    assert [entry.shape for entry in entries] == [(2, 4), (0, 4), (1, 4)]
+
+
+@pytest.mark.parametrize("text", [None, "", "list", "list many list", "dict 0 list", "list 0 list 0"])
+def test_another_note_is_no_form(text) -> None:
+    assert Form.read(text) is None

@@ -1,0 +1,30 @@
+"""Asking a node on this device for its memory."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from typing import Any
+
+import pytest
+from edgecache.client.transports.shared_memory import attached
+
+
+async def test_a_client_may_be_closed_at_the_moment_of_the_answer() -> None:
+    errors: list[Any] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+    address = f"\0edgecache-test-{os.getpid()}"
+    with socket.socket(socket.AF_UNIX) as node:
+        node.bind(address)
+        node.listen()
+        asking = asyncio.create_task(attached(address, "n1"))
+        await asyncio.sleep(0)
+        answering, _ = node.accept()
+        with answering:
+            answering.send(b"\0")
+            await asyncio.sleep(0)  # the next round of the loop has seen the answer, and not yet told the future
+            asking.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await asking
+    assert errors == []

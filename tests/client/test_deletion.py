@@ -1,0 +1,72 @@
+"""Deletes and clears also cover links and thumbnails."""
+
+import io
+
+import numpy as np
+import pytest
+from edgecache import Refused
+
+from tests.client.video.films import CORRIDOR
+from tests.client.video.test_stream import MINE, seen
+
+NAMED = {"encoder": "mine", "version": "1"}
+FRAME, EARLIER = "ab" * 32, "cd" * 32
+ONES = np.ones((2, 4), np.float32)
+
+
+@pytest.mark.parametrize("target", [EARLIER, "name:door"])
+@pytest.mark.parametrize("fill", [False, True])
+async def test_link_misses_once_its_target_is_overwritten(connect, node, target, fill):
+    cache = await connect(node, **NAMED)
+    await cache.put(target, ONES, fill=fill)
+    assert len(node.order.tombstones) == (0 if fill and target == EARLIER else 1)
+    await cache.link(FRAME, target)
+    assert await cache.get(FRAME, reuse=0.99) is not None
+    await cache.put(target, -ONES)
+    assert await cache.get(FRAME, reuse=0.99) is None
+
+
+@pytest.mark.parametrize("scope", [{}, NAMED])
+async def test_deleting_a_frame_deletes_its_link(connect, node, scope):
+    cache = await connect(node, **NAMED)
+    await cache.put(EARLIER, ONES)
+    await cache.link(FRAME, EARLIER)
+    assert await cache.forget(FRAME, **scope)
+    assert await cache.get(FRAME, reuse=0.99) is None
+
+
+@pytest.mark.parametrize("scope", [{}, {"encoder": MINE["encoder"]}])
+@pytest.mark.parametrize("is_published", [True, False])
+async def test_deleting_a_frame_deletes_its_thumbnail(connect, node, scope, is_published):
+    def has_pixels():
+        return any(not isinstance(entry, str) for held in node.store.memory for entry in held.note().values())
+
+    cache = await connect(node, **MINE)
+    stream = cache.stream("door")
+    frame = await stream.encode(seen(CORRIDOR))
+    await (stream.close() if is_published else stream._shared._telling.close())
+    assert has_pixels() == is_published
+    await cache.forget(frame.key.digest, **scope)
+    await stream.close()
+    assert not has_pixels()
+
+
+@pytest.mark.parametrize(
+    ("flags", "typed", "status"), [([], "y\n", 0), (["--yes"], "", 0), ([], "no\n", 1), ([], "\n", 1), ([], "", 2)]
+)
+async def test_clear_needs_confirmation(run, connect, node, monkeypatch, flags, typed, status):
+    cache = await connect(node, **NAMED)
+    await cache.put(FRAME, ONES)
+    monkeypatch.setattr("sys.stdin", io.StringIO(typed))
+    assert (await run("clear", "--encoder", "mine", *flags))[0] == status
+    assert await cache.has(FRAME) == (status != 0)
+
+
+async def test_clear_refuses_a_typo_and_any_narrower_scope(run, connect, client, node):
+    status, _, errors = await run("clear", "--encoder", "edgecache/tinny", "--yes")
+    assert status == 1
+    assert "did you mean edgecache/tiny" in errors
+    with pytest.raises(Refused, match="namespace"):
+        await (await connect(node, namespace="s" * 16)).clear("mine")
+    assert (await client.post("/v1/invalidations", json={**NAMED, "clear": True})).status == 400
+    assert not len(node.order.tombstones)

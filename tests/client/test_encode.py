@@ -1,0 +1,192 @@
+"""`Client.encode` against real HTTP: which features belong to which picture, whatever is done to it meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+from edgecache import Client, Refused
+from edgecache.client.images.pixel_files import bmp
+from edgecache.node.http.problems import Problem
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.errors import InvalidValue
+from edgecache.protocol.features import Source
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    from tests.fakes import FakeNode
+    from tests.fixtures import Connect, Serve
+
+MINE: Any = {"encoder": "mine", "version": "1"}
+
+
+def mean(image: Any) -> NDArray[np.float32]:
+    """An encoder that looks at all values."""
+    return np.array([[np.asarray(image, np.float32).mean(), 1]], np.float32)
+
+
+def of_file(path: Path) -> NDArray[np.float32]:
+    return mean(np.frombuffer(path.read_bytes(), np.uint8))
+
+
+def wall(metres: float) -> NDArray[np.uint16]:
+    return np.full((700, 700), 1000 * metres, np.uint16)
+
+
+async def test_walls_at_two_distances_have_their_own_features(connect: Connect, node: FakeNode) -> None:
+    cache = await connect(node, encode=mean, **MINE)
+    for source in (Source.ENCODER, Source.MEMORY):
+        for metres in (1.2, 1.3):
+            features = await cache.encode(wall(metres))
+            assert features.source is source
+            assert features.array[0, 0] == pytest.approx(1000 * metres, rel=0.01)
+
+
+async def test_a_camera_that_goes_on_meanwhile_changes_no_features(connect: Connect, node: FakeNode) -> None:
+    frame = wall(1)
+    cache = await connect(node, encode=mean, **MINE)
+    encoding = asyncio.create_task(cache.encode(frame))
+    await asyncio.sleep(0)
+    frame[:] = wall(2)
+    first = await encoding
+    assert first.array[0, 0] == pytest.approx(1000)
+    assert (await cache.encode(wall(1))).array[0, 0] == pytest.approx(1000, rel=0.01)
+    assert (await cache.encode(frame)).array[0, 0] == pytest.approx(2000)
+
+
+async def test_overwriting_a_file_meanwhile_changes_no_features(
+    connect: Connect, node: FakeNode, tmp_path: Path
+) -> None:
+    path = tmp_path / "latest.raw"
+    path.write_bytes(bytes([10] * 100))
+
+    def slow(path: Path) -> NDArray[np.float32]:
+        (tmp_path / "latest.raw").write_bytes(bytes([20] * 100))
+        return of_file(path)
+
+    cache = await connect(node, **MINE)
+    assert (await cache.encode(path, encode=slow)).array[0, 0] == 10
+    assert (await cache.encode(path, encode=of_file)).array[0, 0] == 20
+    assert (await cache.encode(bytes([10] * 100))).array[0, 0] == pytest.approx(10, rel=0.01)
+
+
+# -- names ------------------------------------------------------------------------------------------------------------
+
+
+async def test_a_function_without_a_name_shares_nothing(
+    connect: Connect, node: FakeNode, caplog: pytest.LogCaptureFixture
+) -> None:
+    cache = await connect(node)
+    theirs = await cache.encode(b"a photograph")
+    requests = node.stats.requests
+    with caplog.at_level(logging.WARNING, "edgecache"):
+        ours = [await cache.encode(b"a photograph", encode=lambda image: [1.0, 2.0]) for _ in range(3)]
+    assert [features.array.tolist() for features in ours] == 3 * [[[1.0, 2.0]]]
+    assert ours[0].key == ours[1].key != theirs.key
+    assert ours[0].key.encoder.name == "unnamed"
+    assert (node.stats.requests, len(node.store.memory)) == (requests, 1)
+    assert [record.message for record in caplog.records if "encode=" in record.message] == [
+        "encode= has no name, so nothing keeps its features: give encoder= and version= as well"
+    ]
+
+
+async def test_a_function_without_a_name_gets_no_other_encoders_features(connect: Connect, node: FakeNode) -> None:
+    theirs = await (await connect(node)).encode(b"a photograph")
+    digest = theirs.key.digest
+    cache = await connect(node, encode=mean)
+    assert await cache.get(digest) is None
+    assert await cache.get_many([digest]) == {}
+    assert not await cache.has(digest)
+    named = theirs.key.encoder.name
+    assert await cache.has(digest, encoder=named)
+    assert (await cache.get_many([digest], encoder=named)).keys() == {digest}
+
+
+async def test_the_client_warns_of_two_encoders_with_one_name(
+    connect: Connect, node: FakeNode, caplog: pytest.LogCaptureFixture
+) -> None:
+    cache = await connect(node, **MINE)
+    await cache.encode(b"one", encode=lambda image: [1.0, 2.0])
+    with caplog.at_level(logging.WARNING, "edgecache"):
+        for image in (b"two", b"three", b"one"):  # and does not take the other's for its own
+            assert (await cache.encode(image, encode=lambda image: [1.0, 2.0, 3.0])).array.shape == (1, 3)
+    (warning,) = (record.message for record in caplog.records if "not kept" in record.message)
+    assert "mine@1: its features have 2 numbers a token, and these have 3: put them as another version" in warning
+
+
+async def test_what_is_no_function_is_refused_at_once(connect: Connect, node: FakeNode) -> None:
+    model: Any = "hf:openai/clip"
+    with pytest.raises(InvalidValue, match="expected a function"):
+        Client("http://127.0.0.1:1", encode=model)
+    with pytest.raises(InvalidValue, match="expected a function"):
+        await (await connect(node)).encode(b"a photograph", encode=model)
+
+
+async def test_a_name_without_a_version_is_enough(connect: Connect, node: FakeNode) -> None:
+    node.versions.learn(EncoderIdentity.declared("mine", "3"))
+    cache = await connect(node, encode=mean, encoder="mine")
+    for source in (Source.ENCODER, Source.MEMORY):
+        features = await cache.encode(wall(1))
+        assert (features.source, str(features.key.encoder)) == (source, "mine@3")
+    assert (await cache.encode(wall(1), encoder="yours")).array[0, 0] == 1000  # which no node has heard of
+
+
+# -- what a node is sent ----------------------------------------------------------------------------------------------
+
+
+async def test_the_same_picture_is_sent_whatever_it_comes_as(connect: Connect, node: FakeNode) -> None:
+    image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
+    array = np.random.default_rng(3).integers(0, 256, (300, 200, 3), np.uint8)
+    cache = await connect(node)
+    keys = [(await cache.encode(given)).key for given in (array, image.fromarray(array), bmp(array))]
+    assert keys[0] == keys[1] == keys[2]
+    assert node.encoder.images == [bmp(array)]
+
+
+async def test_a_node_that_reads_no_tiff_gets_a_bmp_from_then_on() -> None:
+    image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
+    sent: list[bytes] = []
+
+    async def old(request: web.Request) -> web.Response:
+        if request.method == "GET":
+            return Problem(404, "nobody holds it").response()
+        sent.append(body := await request.read())
+        if body.startswith(b"II"):
+            return Problem(415, "the image looks like TIFF").response()
+        key = FeatureKey(digest_of(body), EncoderIdentity.declared("theirs", "1"))
+        data = payloads.encode(np.ones((1, 8), np.float32), key).data
+        return web.Response(body=bytes(data), headers={"EdgeCache-Source": "encoder", "EdgeCache-Node": "old"})
+
+    app = web.Application(client_max_size=1 << 24)
+    app.router.add_route("*", "/{any:.*}", old)
+    async with TestServer(app) as server, Client(str(server.make_url("/"))) as cache:
+        grey = [image.new("L", (300, 200), value) for value in (7, 9)]
+        for picture in grey:
+            await cache.encode(picture)
+        expected = [bmp(np.full((200, 300, 3), value, np.uint8)) for value in (7, 9)]
+        assert [body[:2] for body in sent] == [b"II", b"BM", b"BM"]
+        assert sent[1:] == expected
+        with pytest.raises(Refused, match="TIFF"):
+            await cache.encode(image.new("F", (300, 200)))
+
+
+async def test_a_refusal_of_too_many_pixels_says_what_works(serve: Serve, node: FakeNode) -> None:
+    async with Client(str((await serve(node, body_bytes_max=1000)).make_url("/"))) as cache:
+        with pytest.raises(Refused, match=r"at most 1000: give the path of its JPEG.*\(413\)"):
+            await cache.encode(np.zeros((30, 30, 3), np.uint8))
+        with pytest.raises(Refused, match=r"at most 1000 \(413\)"):
+            await cache.encode(bytes(2000))
+
+
+async def test_what_no_node_reads_is_refused_before_anything_is_sent() -> None:
+    async with Client("http://127.0.0.1:1") as cache:
+        with pytest.raises(InvalidValue, match=r"float32 \(3, 224, 224\).*encode="):
+            await cache.encode(np.zeros((3, 224, 224), np.float32))

@@ -1,0 +1,114 @@
+"""What a node's memory answers over the direct way is checked; anything wrong counts as a miss."""
+
+from __future__ import annotations
+
+import pickle
+import random
+
+import numpy as np
+import pytest
+from edgecache.client.answers import Wanted
+from edgecache.client.looked import Looked
+from edgecache.protocol import messages, native, payload
+from edgecache.protocol.codecs import Codec
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+from edgecache.protocol.namespaces import Namespace, kept_as
+
+MINE, OTHER = EncoderIdentity.declared("mine", "1"), EncoderIdentity.declared("other", "1")
+A, B = bytes(32), b"\1" * 32
+ASK = Wanted("mine", None, None)
+
+
+@pytest.fixture(params=[True, False], ids=["in C", "in Python"])
+def looked(request, monkeypatch) -> Looked:
+    """One that has read features of the encoder before, so it knows what they are like."""
+    if request.param and not native.is_built:
+        pytest.skip("the part in C was not built here, or is left out")
+    monkeypatch.setattr(native, "is_built", request.param)
+    looked = Looked("n", lambda call: None)
+    assert looked.one(found(stored(B)), B, ASK) is not None
+    return looked
+
+
+def stored(digest: bytes, encoder: EncoderIdentity = MINE, shape=(1, 99), codec=None) -> bytes:
+    values = np.random.default_rng(digest[0]).standard_normal(shape, np.float32)
+    return bytes(payload.encode(values, FeatureKey(digest, encoder), codec=codec).data)
+
+
+def found(data: bytes):
+    return messages.Found(), memoryview(data)
+
+
+def batch(payloads):
+    """An answer with these payloads; b"" for what is missing."""
+    sizes = [len(data) or messages.NOT_HERE for data in payloads]
+    return messages.Batch(sizes), memoryview(b"".join(payloads))
+
+
+def test_the_right_features_are_taken(looked) -> None:
+    features, expected = looked.one(found(stored(A)), A, ASK), payload.parse(stored(A))
+    assert features.array.tobytes() == expected.array().tobytes()
+    assert not features.array.flags.writeable
+    assert (features.key, features.fidelity, features.codec) == (expected.key, expected.fidelity, "int8")
+    assert (features.source, features.node, features.shape, features.note) == ("memory", "n", (1, 99), {})
+    assert features.kept.codes.nbytes == 99
+    sent = pickle.dumps(looked.one(found(stored(A)), A, ASK))  # to another process
+    assert pickle.loads(sent).key == features.key  # noqa: S301
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        None,
+        (messages.Missing(), memoryview(b"")),
+        found(b""),
+        found(stored(A)[:-1]),
+        found(stored(A)[:-1] + b"\xff"),
+        found(stored(B)),
+        found(stored(A, OTHER)),
+    ],
+    ids=["silence", "a miss", "nothing", "cut off", "damaged", "another image's", "another encoder's"],
+)
+def test_anything_else_is_a_miss(looked, answer) -> None:
+    assert looked.one(answer, A, ASK) is None
+
+
+def test_what_is_not_near_enough_is_a_miss(looked) -> None:
+    assert looked.one(found(stored(A)), A, Wanted("mine", None, 0.99)) is not None
+    assert looked.one(found(stored(A)), A, Wanted("mine", None, 1.0)) is None
+
+
+def test_features_in_a_namespace_are_kept_by_another_digest(looked) -> None:
+    ask = Wanted("mine", None, None, Namespace("a secret of the program".replace(" ", "-")))
+    assert looked.one(found(stored(A)), A, ask) is None
+    for _ in range(2):
+        assert looked.one(found(stored(kept_as(A, ask.namespace))), A, ask).key.digest == A
+
+
+def test_the_client_checks_each_payload_of_a_batch(looked) -> None:
+    first, second = stored(A), stored(A)  # the second was asked for by another digest
+    answer = batch([first, b"", second])
+    assert list(looked.many(answer, [A, b"\2" * 32, B], ASK)) == [A]
+    assert looked.many(answer, [A], ASK) == {}, "an answer to other digests"
+    assert looked.many((messages.Batch([len(first) + 99]), memoryview(first)), [A], ASK).keys() <= {A}
+    assert looked.many(None, [A], ASK) == looked.many(batch([]), [], ASK) == {}
+
+
+def test_both_ways_take_the_same_from_batches_of_all_kinds(looked) -> None:
+    chance, digests = random.Random(1), [bytes([n]) * 32 for n in range(9)]
+    kinds = [{}, {}, {}, {"codec": Codec.FLOAT16}, {"shape": (3, 99)}, {"encoder": OTHER}]
+    for _ in range(60):
+        payloads = [stored(digest, **chance.choice(kinds)) for digest in digests]
+        for at in chance.sample(range(9), chance.randrange(4)):
+            damaged = bytearray(payloads[at])
+            damaged[chance.randrange(len(damaged))] ^= 1
+            payloads[at] = chance.choice([b"", bytes(damaged), payloads[at - 1]])
+        expected = {}
+        for digest, data in zip(digests, payloads, strict=True):
+            try:
+                expected[digest] = payload.parse(data, FeatureKey(digest, MINE).packed).array().tobytes()
+            except payload.CorruptPayload:
+                continue
+        taken = looked.many(batch(payloads), digests, ASK)
+        assert {digest: features.array.tobytes() for digest, features in taken.items()} == expected
+        assert all(features.key.digest == digest for digest, features in taken.items())

@@ -1,0 +1,105 @@
+"""What models give is taken as it comes, and nothing of it is dropped in silence."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+from edgecache.client.tensors import given, made, note
+from edgecache.protocol.errors import InvalidValue
+from edgecache.protocol.given import FloatType
+from edgecache.protocol.notes import packed, shown
+
+torch = pytest.importorskip("torch")
+
+PLAIN = torch.linspace(-1, 1, 24).reshape(4, 6)
+
+
+class OwnTensor(torch.Tensor):  # type: ignore[misc, name-defined]
+    """As libraries make them: of another module than torch."""
+
+
+@pytest.mark.parametrize(
+    ("features", "kind"),
+    [
+        (PLAIN, FloatType.FLOAT32),
+        (PLAIN[None], FloatType.FLOAT32),
+        (PLAIN.half(), FloatType.FLOAT16),
+        (PLAIN.bfloat16(), FloatType.BFLOAT16),
+        (PLAIN.clone().requires_grad_(), FloatType.FLOAT32),
+        (PLAIN.T.contiguous().T, FloatType.FLOAT32),
+        (torch.nn.Parameter(PLAIN.bfloat16()), FloatType.BFLOAT16),
+        (PLAIN.numpy(), FloatType.FLOAT32),
+        (PLAIN.numpy().astype(">f4"), FloatType.FLOAT32),
+        (np.asfortranarray(PLAIN.double().numpy()), FloatType.FLOAT32),
+        (PLAIN.tolist(), FloatType.FLOAT32),
+        (PLAIN.bfloat16().requires_grad_().as_subclass(OwnTensor), FloatType.BFLOAT16),
+        ((PLAIN.bfloat16().requires_grad_(),), FloatType.BFLOAT16),
+        (list(PLAIN.bfloat16()), FloatType.BFLOAT16),
+    ],
+)
+def test_features_are_taken_as_models_give_them(features: Any, kind: FloatType) -> None:
+    taken = given(features)
+    assert (taken.type, taken.values.shape, taken.values.flags.c_contiguous) == (kind, (4, 6), True)
+    expected = PLAIN.to(getattr(torch, kind.label)).float().numpy()
+    assert np.allclose(taken.array(), expected, atol=0, rtol=1e-7)
+
+
+def test_one_vector_is_one_token_and_whole_numbers_are_numbers() -> None:
+    assert given(PLAIN[0]).values.shape == (1, 6)
+    assert given(np.arange(5)).array().tolist() == [[0, 1, 2, 3, 4]]
+    assert given([[True, False]]).array().tolist() == [[1, 0]]
+
+
+def test_the_copy_is_private() -> None:
+    for array in (PLAIN.clone(), PLAIN.bfloat16().clone(), PLAIN.numpy().copy()):
+        taken = given(array)
+        before = taken.array().copy()
+        array *= 0
+        assert np.array_equal(taken.array(), before)
+
+
+@pytest.mark.parametrize(
+    ("features", "complaint"),
+    [
+        (PLAIN.to(torch.complex64), "complex64"),
+        (PLAIN.numpy().astype(complex), "complex128"),
+        (PLAIN.to(torch.float8_e4m3fn), "float8_e4m3fn: convert it"),
+        (PLAIN.to_sparse(), "sparse"),
+        (PLAIN.to("meta"), "on meta"),
+        ([PLAIN[0], PLAIN[0, :3]], "equal size"),
+        (np.ma.masked_greater(PLAIN.numpy(), 0), "masked array"),
+        (torch.stack([PLAIN, PLAIN]), r"\(2, 4, 6\): put each image's"),
+        (np.array([["1", "2"]]), "<U1"),
+        (None, "object"),
+        (np.array([[2**24 + 1]]), "beyond ±16777216"),
+        (np.array([[-(2**40)]]), "beyond ±16777216"),
+        (3.0, r"shape \(\)"),
+        (torch.zeros(1, 64, 7, 7), r"expected \(tokens, width\): a map of .* is map.flatten\(2\)\[0\].T"),
+    ],
+)
+def test_what_would_lose_something_is_refused_by_name(features: Any, complaint: str) -> None:
+    with pytest.raises(InvalidValue, match=complaint):
+        given(features)
+
+
+def test_an_encoder_may_return_a_dict_with_more_beside_the_features() -> None:
+    features, beside = made({"features": PLAIN, "grid_thw": torch.tensor([[1, 2, 2]]), "scale": PLAIN.bfloat16()[0]})
+    assert features.values.shape == (4, 6)
+    assert (beside["grid_thw"].type, beside["scale"].type) == ("I64", "BF16")  # type: ignore[union-attr]
+    with pytest.raises(InvalidValue, match="encode= returned None"):
+        made(None)
+    with pytest.raises(InvalidValue, match="without 'features': 'tokens'"):
+        made({"tokens": PLAIN})
+    with pytest.raises(InvalidValue, match="what the features themselves are called"):
+        note({"features": "x"})
+
+
+def test_notes_take_numbers_and_texts_of_any_kind() -> None:
+    kept = note({"text": np.str_("wide"), "one": torch.tensor(1.5).bfloat16(), "mask": [torch.tensor(True)]})
+    assert shown(kept) == {"text": "wide", "one": 1.5, "mask": [True]}
+    with pytest.raises(InvalidValue, match="note 'sizes': a tensor that is sparse"):
+        note({"sizes": PLAIN.to_sparse()})
+    with pytest.raises(InvalidValue, match="safetensors files keep their texts under that name"):
+        packed(note({"__metadata__": [1]}))

@@ -1,0 +1,365 @@
+"""Features that a program looks at where they lie in a node's memory, whatever the node does meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import random
+import signal
+import socket
+from collections.abc import AsyncIterator, Callable
+
+import numpy as np
+import pytest
+from edgecache.client.answers import Wanted
+from edgecache.client.transports.pins import Pins
+from edgecache.client.transports.shared_memory import SharedMemory, attached
+from edgecache.node.eviction.lru import LRU
+from edgecache.node.serving import sharing as module
+from edgecache.node.serving.sharing import Sharing
+from edgecache.node.store.memory import pins, shared
+from edgecache.node.store.memory.arena import Arena
+from edgecache.node.store.memory.memory import MemoryStore
+from edgecache.protocol import native, payload
+from edgecache.protocol import shared_memory as layout
+from edgecache.protocol.features import Features
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+from edgecache.protocol.shared_memory import rounded
+
+from tests.client.forked import in_a_process
+
+pytestmark = [
+    pytest.mark.skipif(not shared._MAY_BE, reason="this system has no such memory"),
+    pytest.mark.skipif(not native.is_built, reason="the part in C was not built"),
+]
+
+ADDRESS = f"\0edgecache-test-{os.getpid()}"
+MINE, ASK = EncoderIdentity.declared("mine", "1"), Wanted("mine", None, None)
+CAPACITY = 2 << 20  # for some 60 features of 32 KB
+IMAGES = 200
+
+
+def made(image: int) -> payload.Payload:
+    """Of one size, so that each slot is used again and again."""
+    return payload.encode(np.random.default_rng(image).standard_normal((100, 300), np.float32), key(image))
+
+
+def key(image: int) -> FeatureKey:
+    return FeatureKey(image.to_bytes(32), MINE)
+
+
+PAYLOADS = [made(image) for image in range(IMAGES)]
+
+
+def is_right(features: Features, image: int) -> bool:
+    """Looks at the node's memory itself, not at an array that was decoded before."""
+    body = PAYLOADS[image].body()
+    kept = features.kept
+    return np.array_equal(kept.codes, body.values) and np.array_equal(kept.scales, body.scales)
+
+
+class Node(Sharing):
+    """A node's memory, handed out to programs."""
+
+    def __init__(self) -> None:
+        memory = shared.SharedMemory(CAPACITY)
+        self.store = MemoryStore(CAPACITY, LRU(), Arena(CAPACITY, shared=memory))
+        super().__init__(memory, group=None, on_uses=lambda *_: None, tidy=self.store.take_back)
+        listening = socket.socket(socket.AF_UNIX)
+        listening.bind(ADDRESS)
+        listening.listen()
+        listening.setblocking(False)
+        self.listen(listening)
+
+    def churn(self, puts: int = 300, seed: int = 1) -> None:
+        """Evict, overwrite and remove."""
+        rng = random.Random(seed)
+        for _ in range(puts):
+            self.store.put(PAYLOADS[rng.randrange(20, IMAGES)])
+            self.store.remove(key(rng.randrange(20, IMAGES)).packed)
+        self.store.check()
+
+    def pinned_bytes(self) -> int:
+        self.store.take_back()
+        return self.store.pinned_bytes
+
+
+@pytest.fixture
+async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
+    monkeypatch.setattr(module, "TICK_S", 0.01)
+    monkeypatch.setattr(module, "IDLE_TICK_S", 0.01)
+    node = Node()
+    for image in range(20):
+        node.store.put(PAYLOADS[image])
+    yield node
+    node.close()
+    for child in tuple(_children):  # of a test that has failed
+        os.kill(child, signal.SIGKILL)
+        ended(child)
+
+
+async def program(node: Node) -> tuple[SharedMemory, socket.socket]:
+    """One that may pin."""
+    memory, connection = await attached(ADDRESS, "n1")
+    memory.learn(ASK, MINE, memory.meaning)
+    before = len(node.memory.pins.programs)
+    assert is_right(memory.view(key(0).digest, ASK), 0)  # a copy: the node has not heard of its wish
+    await until(lambda: len(node.memory.pins.programs) > before)
+    return memory, connection
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    for _ in range(4000):
+        if condition():
+            return
+        await asyncio.sleep(0.002)
+    raise AssertionError
+
+
+_children: set[int] = set()
+
+
+def begun(work: Callable[[], None]) -> int:
+    _children.add(child := in_a_process(work))
+    return child
+
+
+def ended(child: int, options: int = 0) -> int | None:
+    """How that process ended; None if it runs."""
+    found, status = os.waitpid(child, options)
+    _children.discard(found)
+    return status if found else None
+
+
+async def test_a_view_outlives_eviction_overwriting_and_removal(node: Node) -> None:
+    memory, connection = await program(node)
+    views = [memory.view(key(image).digest, ASK) for image in range(7)]
+    row = views[0].kept.codes[5]  # what is made of a view keeps it, too
+    assert node.pinned_bytes() == 0  # they are still entries
+    for image in range(20):
+        node.store.remove(key(image).packed)
+    for seed in range(3):
+        node.churn(seed=seed)
+        assert all(is_right(view, image) for image, view in enumerate(views))
+    size = node.pinned_bytes() // 7
+    assert size > 30_000
+    assert not views[0].kept.codes.flags.writeable
+    del views
+    gc.collect()
+    assert node.pinned_bytes() == size
+    assert np.array_equal(row, PAYLOADS[0].body().values[5])
+    del row
+    assert node.pinned_bytes() == 0
+    connection.close()
+
+
+async def test_threads_share_the_pins_and_lose_none(node: Node) -> None:
+    memory, connection = await program(node)
+
+    def look(seed: int) -> None:
+        rng, held = random.Random(seed), {}
+        for _ in range(400):
+            image = rng.randrange(20)
+            held[image % 3] = memory.view(key(image).digest, ASK), image
+            assert all(is_right(*each) for each in held.values())
+
+    await asyncio.gather(*(asyncio.to_thread(look, seed) for seed in range(6)))
+    assert not any(memory._page_words[layout.PINS_WORD : layout.PINS_WORD + layout.PINS])
+    last = memory.view(key(0).digest, ASK)
+    assert len(memory._pins._free) == layout.PINS - 1
+    assert memory._pins._bytes == rounded(PAYLOADS[0].nbytes)
+    del last
+    connection.close()
+
+
+async def test_what_goes_while_it_is_pinned_is_not_used(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    memory, connection = await program(node)
+    pinned, tries = Pins.pinned, []
+
+    def late(*args):
+        tries.append(1)
+        if len(tries) == 1:
+            node.store.put(PAYLOADS[3])  # elsewhere
+        elif len(tries) == 3:
+            node.store.remove(key(3).packed)
+        return pinned(*args)
+
+    monkeypatch.setattr(Pins, "pinned", late)
+    assert is_right(memory.view(key(3).digest, ASK), 3)
+    assert len(tries) == 2
+    assert memory.view(key(3).digest, ASK) is None
+    assert node.pinned_bytes() == 0
+    connection.close()
+
+
+async def test_programs_pin_a_share_of_the_memory_and_copy_beyond(node: Node) -> None:
+    programs = [await program(node) for _ in range(3)]
+    views = []
+    for first, (memory, _) in zip((0, 8, 12), programs, strict=True):
+        views += [(memory.view(key(image % 20).digest, ASK), image % 20) for image in range(first, first + 20)]
+    for image in range(20):
+        node.store.remove(key(image).packed)
+    assert 0.2 * CAPACITY < node.pinned_bytes() <= pins.PINNED_SHARE * CAPACITY
+    node.churn()
+    assert all(is_right(view, image) for view, image in views)
+    assert len(node.store) > 30
+    for _, connection in programs:
+        connection.close()
+
+
+async def test_nonsense_in_a_programs_page_keeps_no_more_than_its_share(node: Node) -> None:
+    memory, connection = await program(node)
+    at = memory._map.find(bytes(PAYLOADS[0].data))
+    entries = [memory._entry(key(image).packed)[2] for image in range(20)]
+    assert at == entries[0][0]
+    for number, (start, size, *_) in enumerate(entries):
+        memory._page_words[layout.PINS_WORD + number] = layout.pin_of(start, size)
+    memory._page_words[layout.PINS_WORD + 20] = 2**64 - 1
+    memory._page_words[layout.BUDGET_WORD] = 2**64 - 1
+    for image in range(20):
+        node.store.remove(key(image).packed)
+    assert 0 < node.pinned_bytes() <= CAPACITY // 8
+    connection.close()
+
+
+async def test_the_pins_of_a_killed_program_go(node: Node) -> None:
+    ready, tell = os.pipe()
+
+    def look() -> None:
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.connect(ADDRESS)
+            _, (memory, page), _, _ = socket.recv_fds(connection, 1, 2)
+            program = SharedMemory(memory, page, "n1", connection=connection)
+            program.learn(ASK, MINE, program.meaning)
+            program.view(key(1).digest, ASK)
+            while not program._page_words[layout.BUDGET_WORD]:
+                signal.sigtimedwait([], 0.001)
+            held = program.view(key(1).digest, ASK)
+            os.write(tell, b"\0")
+            signal.pause()
+            del held
+
+    child = begun(look)
+    await asyncio.to_thread(os.read, ready, 1)
+    node.store.remove(key(1).packed)
+    assert node.pinned_bytes() > 30_000
+    os.kill(child, signal.SIGKILL)
+    ended(child)
+    await until(lambda: len(node) == 0)
+    assert node.store.pinned_bytes == 0
+    os.close(ready)
+    os.close(tell)
+
+
+async def test_a_view_outlives_its_client(node: Node) -> None:
+    memory, connection = await program(node)
+    view = memory.view(key(2).digest, ASK)
+    connection.close()
+    del memory
+    node.store.remove(key(2).packed)
+    await asyncio.sleep(0.02)
+    node.churn()
+    assert is_right(view, 2)
+    del view
+    await until(lambda: len(node) == 0)
+    assert node.store.pinned_bytes == 0
+
+
+async def test_a_view_outlives_its_node(node: Node) -> None:
+    memory, connection = await program(node)
+    view = memory.view(key(2).digest, ASK)
+    node.close()
+    node.store.remove(key(2).packed)
+    node.churn()
+    assert is_right(view, 2)
+    connection.close()
+
+
+async def test_a_forked_process_keeps_its_views(node: Node) -> None:
+    memory, connection = await program(node)
+    held = [memory, memory.view(key(4).digest, ASK)]
+    ready, tell = os.pipe()
+
+    def look() -> None:
+        os.read(ready, 1)  # the parent lets go meanwhile, and the node has other features
+        memory, view = held
+        assert is_right(view, 4)
+        assert is_right(memory.view(key(0).digest, ASK), 0)  # a copy: the pins are the parent's
+
+    child = begun(look)
+    held.clear()
+    new = memory.view(key(5).digest, ASK)
+    for image in (4, 5):
+        node.store.remove(key(image).packed)
+    node.memory.beat()
+    node.churn(200)
+    node.store.put(PAYLOADS[0])
+    os.write(tell, b"\0")
+    assert ended(child) == 0
+    assert is_right(new, 5)
+    del new
+    assert node.pinned_bytes() > 30_000  # image 4: the node cannot know that the child has ended
+    connection.close()
+    del memory
+    await until(lambda: len(node) == 0)
+    assert node.store.pinned_bytes == 0
+    os.close(ready)
+    os.close(tell)
+
+
+async def test_without_the_part_in_c_it_copies(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(native, "is_built", False)
+    memory, connection = await attached(ADDRESS, "n1")
+    memory.learn(ASK, MINE, memory.meaning)
+    views = [memory.view(key(image).digest, ASK) for image in range(5)]
+    for image in range(5):
+        node.store.remove(key(image).packed)
+    assert node.pinned_bytes() == 0
+    node.churn()
+    assert all(is_right(view, image) for image, view in enumerate(views))
+    connection.close()
+
+
+async def test_views_stay_right_while_another_process_evicts(node: Node) -> None:
+    """The two run at the same time, and look at each other's writes in shared memory."""
+
+    def page() -> int:
+        descriptor = os.memfd_create("page")
+        os.ftruncate(descriptor, layout.PAGE_BYTES)
+        return descriptor
+
+    pages = [page() for _ in range(2)]
+    for descriptor in pages:
+        words = memoryview(module.mmap.mmap(descriptor, layout.PAGE_BYTES)).cast("Q")
+        node.memory.pins.allow(descriptor, words)
+
+    def look(descriptor: int) -> None:
+        program = SharedMemory(node.memory.readable, descriptor, "n1")
+        program.learn(ASK, MINE, program.meaning)
+        rng, held, seen = random.Random(descriptor), [], 0
+        while seen < 1500:
+            image = rng.randrange(IMAGES)
+            if (view := program.view(key(image).digest, ASK)) is not None:
+                seen += 1
+                held.append((view, image))
+            if len(held) > 4:
+                view, image = held.pop(rng.randrange(len(held)))
+                assert is_right(view, image)
+
+    running = {begun(lambda descriptor=descriptor: look(descriptor)) for descriptor in pages}
+    rng, ends = random.Random(9), []
+    while running:
+        for _ in range(50):
+            node.store.put(PAYLOADS[rng.randrange(IMAGES)])
+        node.memory.beat()
+        for child in tuple(running):
+            if (status := ended(child, os.WNOHANG)) is not None:
+                running.discard(child)
+                ends.append(status)
+    assert ends == [0, 0]
+    node.store.check()
+    for descriptor in pages:
+        node.memory.pins.end(descriptor)
+        os.close(descriptor)
+    assert node.pinned_bytes() == 0

@@ -1,0 +1,252 @@
+"""client/transports/shared_memory.py: what a program finds in a node's memory, while the node changes it."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import os
+import random
+from functools import partial
+
+import numpy as np
+import pytest
+from edgecache.client.answers import Wanted
+from edgecache.client.results import Results
+from edgecache.client.transports.shared_memory import ALIVE_NS, SharedMemory
+from edgecache.node.eviction.lru import LRU
+from edgecache.node.store.memory import shared as layout
+from edgecache.node.store.memory.arena import Arena
+from edgecache.node.store.memory.memory import MemoryStore
+from edgecache.protocol import atomics as ordered
+from edgecache.protocol import native, payload
+from edgecache.protocol.codecs import Codec
+from edgecache.protocol.features import Source
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+from edgecache.protocol.namespaces import Namespace
+from xxhash import xxh3_64_intdigest
+
+from tests.client.forked import in_a_process
+
+pytestmark = pytest.mark.skipif(not layout._MAY_BE, reason="this system has no such memory")
+
+MINE, ASK = EncoderIdentity.declared("mine", "1"), Wanted("mine", None, None)
+
+
+@pytest.fixture(params=["C", "Python", "another processor"], autouse=True)
+def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Each test runs with the part in C, without it, and with the fences that processors need which are not x86."""
+    if request.param != "Python" and not native.is_built:
+        pytest.skip("the part in C was not built")
+    if request.param == "Python":
+        monkeypatch.setattr(native, "is_built", False)
+    if request.param == "another processor":
+        monkeypatch.setattr(ordered, "IS_ORDERED", False)
+    if not ordered.can_be():
+        pytest.skip("this processor needs the part in C")
+    return str(request.param)
+
+
+class Node:
+    """The memory of one, and a program that reads it."""
+
+    def __init__(self, capacity_bytes: int = 8 << 20) -> None:
+        self.shared = layout.SharedMemory(capacity_bytes)
+        self.store = MemoryStore(capacity_bytes, LRU(), Arena(capacity_bytes, shared=self.shared))
+        self.page = os.memfd_create("page")
+        os.ftruncate(self.page, layout.PAGE_BYTES)
+        self.program = SharedMemory(self.shared.readable, self.page, "n1")
+        self.program.learn(ASK, MINE, self.program.meaning)
+
+    def put(self, image: int, shape: tuple[int, int] = (4, 64), **more) -> payload.Payload:
+        made = np.random.default_rng(image).standard_normal(shape, np.float32)
+        kept = payload.encode(made, FeatureKey(digest(image), MINE), **more)
+        self.store.put(kept)
+        return kept
+
+    def get(self, image: int, ask: Wanted = ASK):
+        self.shared.beat()
+        return self.program.get(digest(image), ask)
+
+    def uses(self) -> int:
+        return int.from_bytes(os.pread(self.page, 8, 0), "little")
+
+
+@pytest.fixture
+def node() -> Node:
+    return Node()
+
+
+def digest(image: int) -> bytes:
+    return image.to_bytes(32)
+
+
+def test_features_are_the_ones_that_were_put(node: Node) -> None:
+    shapes = [(4, 64), (4, 64), (1, 768), (196, 768), (3, 5), (300, 300)]
+    for image, shape in enumerate(shapes):
+        kept = node.put(image, shape)
+        for _ in range(2):
+            found = node.get(image)
+            assert np.array_equal(found.array, kept.array())
+            assert not found.array.flags.writeable
+            assert (found.key, found.fidelity, found.codec) == (kept.key, kept.fidelity, kept.codec.label)
+            assert (found.source, found.node, found.dtype, found.note) == (Source.MEMORY, "n1", "float32", {})
+            assert repr(found) == repr(copy.copy(found))
+    assert node.get(99) is None
+    assert node.uses() == 2 * len(shapes)
+
+
+@pytest.mark.parametrize("codec", list(Codec))
+def test_every_codec_is_read(node: Node, codec: Codec) -> None:
+    for image in range(2):
+        kept = node.put(image, codec=codec)
+        assert np.array_equal(node.get(image).array, kept.array())
+        assert np.array_equal(node.get(image).tensor.numpy(), kept.array())
+
+
+def test_notes_come_along_and_compressed_features_are_left_to_the_node(node: Node) -> None:
+    node.put(0)
+    node.get(0)
+    node.put(1, note={"grid": "3 x 4"})
+    assert node.get(1).note == {"grid": "3 x 4"}
+    node.store.put(payload.encode(np.ones((64, 64), np.float32), FeatureKey(digest(2), MINE)))
+    assert node.store.peek(FeatureKey(digest(2), MINE).packed).compression
+    assert node.get(2) is None
+
+
+def test_many_are_read_at_once(node: Node, way: str) -> None:
+    kept = [node.put(image) for image in range(20)]
+    images = [digest(image) for image in range(20)]
+    assert node.get(0) is not None
+    assert all(
+        np.array_equal(found.array, one.array()) and found.key == one.key
+        for found, one in zip(node.program.get_many(images, ASK).values(), kept, strict=True)
+    )
+    node.shared.beat()
+    together = node.program.get_together(images, ASK)
+    if way == "Python":
+        assert together == {}
+        return
+    assert list(together) == images
+    assert all(np.array_equal(together[name].array, one.array()) for name, one in zip(images, kept, strict=True))
+    assert (together[images[3]].key, together[images[3]].codec) == (kept[3].key, "int8")
+    with pytest.raises(AttributeError, match="no attribute 'colour'"):
+        together[images[3]].colour  # noqa: B018
+    node.store.remove(kept[3].key.packed)
+    node.put(4, (5, 64))  # of another shape than the others
+    uses = node.uses()
+    some = node.program.get_together(images, ASK)
+    assert list(some) == images[:3] + images[5:]
+    assert all(np.array_equal(found.array, kept[images.index(name)].array()) for name, found in some.items())
+    assert some[images[7]].key == kept[7].key
+    assert node.uses() == uses + 18
+    assert node.program.get_many(images, ASK).keys() == {*images} - {images[3]}
+    for wrong in ([images[0].hex()], [bytearray(images[0])], [images[0][:-1]], []):
+        assert node.program.get_together(wrong, ASK) == {}
+
+
+def test_only_what_was_asked_for_is_found(node: Node) -> None:
+    kept = node.put(1)
+    assert node.get(1, Wanted("mine", None, kept.fidelity)) is not None
+    assert node.get(1, Wanted("mine", None, 1.0)) is None
+    assert node.get(1, Wanted("mine", "2", None)) is None
+    assert node.get(1, Wanted(None, None, None)) is None
+    assert node.get(1, Wanted("mine", None, None, Namespace("a-secret-of-its-own"))) is None
+
+
+def test_a_request_may_mean_another_encoder_after_each_change(node: Node) -> None:
+    node.put(1)
+    before = node.program.meaning
+    assert node.get(1) is not None
+    node.shared.meaning_changed()
+    assert node.get(1) is None
+    node.program.learn(ASK, MINE, before)  # the answer to a question from before the change
+    assert node.get(1) is None
+    node.program.learn(ASK, MINE, node.program.meaning)
+    assert node.get(1) is not None
+
+
+def test_a_silent_node_is_not_believed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    node.put(1)
+    now = layout.time.monotonic_ns()
+    for later, is_believed in ((ALIVE_NS // 2, True), (2 * ALIVE_NS, False), (-ALIVE_NS, False)):
+        monkeypatch.setattr(layout.time, "monotonic_ns", lambda later=later: now + later)
+        assert (node.program.get(digest(1), ASK) is not None) == is_believed
+
+
+def test_results_are_not_overwritten_while_somebody_looks(node: Node) -> None:
+    for image in range(4):
+        node.put(image, (100, 300))
+    node.get(0)
+    first = node.get(1).array
+    part = first[3:5]
+    values = first.copy()
+    del first
+    for image in range(4):
+        node.get(image)
+    assert np.array_equal(part, values[3:5])
+    address = part.ctypes.data - part[0].nbytes * 3
+    del part
+    gc.collect()
+    assert node.get(2).array.ctypes.data == address
+
+
+def test_memory_goes_back_when_no_more_features_come() -> None:
+    calls = []
+    results = Results(calls.append)
+    for _ in range(3):
+        results.array(100, 300)
+    assert (len(calls), results._kept_bytes) == (1, 120_000)
+    calls.pop()()  # some came
+    assert (len(calls), results._kept_bytes) == (1, 120_000)
+    calls.pop()()
+    assert (len(calls), results._kept_bytes) == (0, 0)
+
+    def closed(_call: object) -> None:
+        raise RuntimeError
+
+    results = Results(closed)
+    results.array(100, 300)
+    assert results._kept_bytes == 0
+
+
+def read_while_it_changes(reads: int, capacity: int = 12, images: int = 40) -> None:
+    """Two processes read what is replaced all the time, and compare every bit."""
+    node = Node(32_600 * capacity)  # with their bookkeeping
+    made = [node.put(image, (100, 300)) for image in range(images)]
+    sums = [xxh3_64_intdigest(np.ascontiguousarray(one.array())) for one in made]
+
+    parent = os.getpid()
+
+    def read(seed: int) -> None:
+        rng, found = random.Random(seed), 0
+        while found < reads:
+            assert os.getppid() == parent
+            image = rng.randrange(images)
+            features = node.program.get(digest(image), ASK)
+            if features is not None:
+                found += 1
+                assert xxh3_64_intdigest(features.array) == sums[image]
+
+    children = [in_a_process(partial(read, seed)) for seed in range(2)]
+    rng, running, ends = random.Random(9), set(children), []
+    while running:
+        for _ in range(100):
+            node.store.put(made[rng.randrange(images)])
+        node.shared.beat()
+        for child in tuple(running):
+            ended, status = os.waitpid(child, os.WNOHANG)
+            if ended:
+                running.discard(child)
+                ends.append(status)
+    assert ends == [0, 0]
+    node.store.check()
+
+
+def test_no_feature_is_torn_under_eviction() -> None:
+    read_while_it_changes(2000)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+def test_no_feature_is_torn_in_a_million_reads(way: str) -> None:
+    read_while_it_changes(500_000 if way == "C" else 25_000)

@@ -1,0 +1,51 @@
+"""Tiny films that tests make on the spot."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from fractions import Fraction
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from edgecache.client.images.pixel_files import bmp_parts, bmp_rows
+
+RNG = np.random.default_rng(5)
+CORRIDOR, STREET = (np.kron(RNG.integers(0, 255, (6, 8, 3)), np.ones((20, 20, 1))).astype(np.uint8) for _ in range(2))
+
+
+def bmp(pixels: Any) -> bytes:
+    """A picture's file, as a client sends it."""
+    height, width = pixels.shape[:2]
+    return b"".join(bmp_parts(width, height, lambda start, end: bmp_rows(pixels[start:end])))
+
+
+def film(
+    path: Path | str,
+    scenes: Iterable[Any],
+    fps: int = 10,
+    *,
+    codec: str = "mpeg4",
+    pixels: str = "yuv420p",
+    times: Iterable[int] | None = None,
+    waits_s: int = 0,
+    **options: str,
+) -> Path:
+    """A film with one frame for each of `scenes`; `times` counts in frames.
+
+    With `waits_s`, `path` is an rtmp:// address, and the film goes to who calls there within that time.
+    """
+    import av
+
+    served: Any = {"format": "flv", "options": {"timeout": str(waits_s)}} if waits_s else {}
+    with av.open(str(path), "w", **served) as container:
+        stream = container.add_stream(codec, rate=fps, options=options)
+        stream.pix_fmt = pixels
+        for number, scene in zip(times or range(10**6), scenes, strict=False):
+            if not stream.codec_context.is_open:
+                stream.height, stream.width = scene.shape[:2]
+            frame = av.VideoFrame.from_ndarray(np.ascontiguousarray(scene), "rgb24")
+            frame.pts, frame.time_base = number, Fraction(1, fps)
+            container.mux(stream.encode(frame))
+        container.mux(stream.encode())
+    return Path(path)

@@ -1,0 +1,123 @@
+"""The reuse rule on invented scenes: when an earlier frame's features are given again, and what it learns."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from edgecache.client.video.likeness import SIDE, Thumbnail
+from edgecache.client.video.reuse import CHECK_EVERY, KEY_FRAMES, Look, Reuse
+from edgecache.protocol.errors import InvalidValue
+
+SCENE = np.random.default_rng(1).random((SIDE, SIDE, 3), dtype=np.float32)
+FEATURES = np.random.default_rng(2).standard_normal((16, 8)).astype(np.float32)
+OTHERS = np.random.default_rng(3).standard_normal((16, 8)).astype(np.float32)
+
+
+def frame(changed: float = 0.0, kind: object = "720p", scene: np.ndarray = SCENE) -> Thumbnail:
+    """The scene with one block of it `changed` by so much."""
+    pixels = scene.copy()
+    pixels[8:12, 8:12] += changed
+    return Thumbnail(pixels, kind)
+
+
+def shown(rule: Reuse[int], thumbnail: Thumbnail, number: int = 0, features: np.ndarray = FEATURES) -> Look[int]:
+    """Show a frame, and have it encoded if the rule says so."""
+    look = rule.look(thumbnail)
+    if look.reused is None:
+        rule.learn(look, features, number)
+    return look
+
+
+def settled(promise: float = 0.99) -> Reuse[int]:
+    """A rule that has seen the scene for a while."""
+    rule: Reuse[int] = Reuse(promise)
+    for _ in range(4 * CHECK_EVERY):
+        shown(rule, frame())
+    return rule
+
+
+def test_the_first_frame_is_encoded_and_a_still_scene_reuses_it() -> None:
+    rule: Reuse[int] = Reuse()
+    assert shown(rule, frame()).reused is None
+    looks = [shown(rule, frame(), number) for number in range(1, 200)]
+    assert sum(look.reused is None for look in looks) < 20
+    assert all(look.is_check for look in looks if look.reused is None)
+    assert rule.stats.broken == 0
+    assert rule.stats.frames == 200
+
+
+def test_what_changes_is_encoded() -> None:
+    rule = settled()
+    assert shown(rule, frame(0.3)).reused is None
+
+
+def test_a_scene_that_comes_back_has_its_own_features() -> None:
+    rule = settled()
+    shown(rule, frame(0.5), 7, OTHERS)
+    assert shown(rule, frame(0.5), 7, OTHERS).reused == 7
+    assert shown(rule, frame(), 1).reused == 0
+
+
+def test_slow_change_does_not_creep_through() -> None:
+    """Each frame is as good as the one before it, but not as the last that was encoded."""
+    rule = settled()
+    looks = [shown(rule, frame(step / 100)) for step in range(100)]
+    assert sum(look.reused is None and not look.is_check for look in looks) >= 4
+    assert max(look.distance for look in looks if look.reused is not None) <= 1
+
+
+def test_a_picture_of_another_size_is_another_picture() -> None:
+    rule = settled()
+    assert shown(rule, frame(kind="360p")).distance == float("inf")
+
+
+def test_an_encoder_that_sees_more_than_the_thumbnail_is_found_out_at_once() -> None:
+    """Its features of one still scene differ each time, so nothing is reused."""
+    rule: Reuse[int] = Reuse()
+    rng = np.random.default_rng(4)
+    reused = 0
+    for _ in range(100):
+        features = rng.standard_normal((16, 8)).astype(np.float32)
+        reused += shown(rule, frame(rng.random() / 50), features=features).reused is not None
+    assert reused == 0
+    assert rule.stats.broken == rule.stats.checks > 0
+
+
+def test_a_promise_of_one_reuses_nothing() -> None:
+    assert settled(promise=1).stats.reused == 0
+
+
+@pytest.mark.parametrize("promise", [0, -1, 1.01, float("nan"), float("inf")])
+def test_no_other_promise_is_taken(promise: float) -> None:
+    with pytest.raises(InvalidValue, match="expected a cosine above 0, at most 1"):
+        Reuse(promise)
+
+
+def test_another_encoder_begins_anew() -> None:
+    rule = settled()
+    rule.forget()
+    assert shown(rule, frame()).reused is None
+
+
+def test_features_of_another_shape_are_no_evidence() -> None:
+    rule = settled()
+    shown(rule, frame(0.5), features=np.ones((3, 8), np.float32))
+    assert rule.stats.broken == 0
+
+
+def test_it_remembers_a_few_key_frames() -> None:
+    rule = settled()
+    for step in range(1, KEY_FRAMES + 1):
+        shown(rule, frame(scene=np.roll(SCENE, (step, 1), (0, 1))), step, OTHERS)
+    assert shown(rule, frame()).reused is None
+
+
+def test_the_share_that_may_be_broken_falls_with_each_check() -> None:
+    rule: Reuse[int] = Reuse()
+    assert rule.stats.broken_share_max == 1
+    shares = []
+    for _ in range(500):
+        shown(rule, frame())
+        shares.append(rule.stats.broken_share_max)
+    assert shares == sorted(shares, reverse=True)
+    assert shares[-1] < 0.2

@@ -1,0 +1,49 @@
+"""Which frames are looked at, and when they were, whatever a film says."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+from edgecache.client.video.sampling import Sampler, Timeline, check_fps
+from edgecache.protocol.errors import InvalidValue
+
+
+def taken(rate: float, fps: float, seconds: float = 10) -> list[float]:
+    sampler = Sampler(fps, 1 / rate)
+    times = [number / rate for number in range(round(seconds * rate))]
+    return [time for time in times if sampler.takes(time)]
+
+
+@pytest.mark.parametrize("rate", [5, 12.5, 24, 25, 29.97, 30, 60])
+def test_five_a_second_are_five_whatever_the_camera_has(rate: float) -> None:
+    times = taken(rate, 5)
+    assert len(times) == pytest.approx(50, abs=1)
+    assert all(abs(time - number / 5) <= 0.5 / rate + 1e-9 for number, time in enumerate(times))
+
+
+def test_more_than_there_are_is_all() -> None:
+    assert len(taken(10, 100)) == 100
+
+
+def test_a_camera_whose_frames_come_late_and_early_loses_none() -> None:
+    sampler = Sampler(5, 0.2)
+    assert all(sampler.takes(number / 5 + 0.03 * (-1) ** number) for number in range(100))
+
+
+def test_after_a_gap_there_is_no_burst() -> None:
+    sampler = Sampler(5, 1 / 30)
+    assert sampler.takes(0)
+    assert [sampler.takes(60 + number / 30) for number in range(4)] == [True, False, False, False]
+
+
+def test_times_never_go_back() -> None:
+    timeline = Timeline(0.1)
+    times = [100.0, 100.1, None, 100.3, 0.0, 0.1, math.nan, 5.0]
+    assert [timeline.at(time) for time in times] == pytest.approx([0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 5.4])
+
+
+@pytest.mark.parametrize("fps", [0, -1, math.nan, math.inf, 1001])
+def test_frames_a_second_that_nobody_can_look_at(fps: float) -> None:
+    with pytest.raises(InvalidValue, match="expected frames a second"):
+        check_fps(fps)

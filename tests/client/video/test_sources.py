@@ -1,0 +1,53 @@
+"""What a SOURCE is, and that no log ever has its password."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from edgecache.client.images.files import Unreadable
+from edgecache.client.video.sources import Kind, source_of
+from edgecache.protocol.errors import InvalidValue
+
+
+@pytest.mark.parametrize(
+    ("address", "name"),
+    [
+        ("rtsp://camera/stream", "rtsp://camera"),
+        ("rtsp://admin:hunter2@10.0.0.7:554/live?channel=1", "rtsp://10.0.0.7:554"),
+        ("RTSP://admin:hunter2@camera.local/", "rtsp://camera.local"),
+        ("rtsp://admin:hun@ter2@camera/live", "rtsp://camera"),
+        ("rtsp://admin:hun/ter2@camera/live", "rtsp://camera"),
+        ("rtsp://admin:hun#ter2?@[fe80::1]:554/live", "rtsp://[fe80::1]:554"),
+        ("rtsp://10.0.0.7:554/user=admin&password=hunter2&channel=1&stream=0.sdp?", "rtsp://10.0.0.7:554"),
+        ("rtsp://10.0.0.7/user=a@b&password=hunter2", "rtsp://…"),
+        ("http://camera/video.cgi?user=admin&pwd=hunter2", "http://camera"),
+        ("https://hunter2@camera", "https://camera"),
+        ("rtmp://server/live/hunter2", "rtmp://server"),
+        ("rtsp://hunter2 /", "rtsp://…"),
+    ],
+)
+def test_its_name_is_the_place_alone(address: str, name: str) -> None:
+    source = source_of(address)
+    assert source.name == name
+    assert source.address.partition("://")[2] == address.partition("://")[2]
+
+
+def test_a_source_is_a_film_a_folder_or_a_camera(tmp_path: Path) -> None:
+    film = tmp_path / "a:b.mp4"
+    film.touch()
+    assert source_of(film).kind is Kind.FILM
+    assert source_of(film).address == f"file:{film}"
+    assert source_of(tmp_path).kind is Kind.FOLDER
+    assert source_of("/dev/null").kind is Kind.DEVICE
+    assert source_of("rtmp://server/live").kind is Kind.CAMERA
+    assert source_of("https://server/film.mp4").kind is Kind.WEB
+
+
+def test_what_is_none() -> None:
+    with pytest.raises(Unreadable, match="No such file"):
+        source_of("missing.mp4")
+    for address in ("ftp://admin:hunter2@camera/", "concat://a|b", "rtsp://", "rtmp:///live", "a\0b"):
+        with pytest.raises(InvalidValue, match="expected a film") as refusal:
+            source_of(address)
+        assert "hunter2" not in str(refusal.value)

@@ -1,0 +1,131 @@
+"""`Client.stream`: frames that look the same get an earlier one's features, and nothing is stored for them."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pytest
+from edgecache import Client, SyncClient
+from edgecache.client import client as clients
+from edgecache.protocol.errors import InvalidValue
+from edgecache.protocol.features import Source
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from numpy.typing import NDArray
+
+    from tests.fakes import FakeNode
+    from tests.fixtures import Connect, Serve
+
+NOWHERE = "http://127.0.0.1:1"  # a port that is given to nothing
+RNG = np.random.default_rng(5)
+CORRIDOR, STREET = (np.kron(RNG.integers(0, 255, (6, 8, 3)), np.ones((20, 20, 1))).astype(np.uint8) for _ in range(2))
+
+
+def seen(scene: NDArray[np.uint8], noise: int = 2) -> NDArray[np.uint8]:
+    """The scene as a camera sees it: never twice the same."""
+    return np.clip(scene.astype(int) + RNG.integers(-noise, noise + 1, scene.shape), 0, 255).astype(np.uint8)
+
+
+def encode(image: Any) -> Any:
+    """Features that only the scene decides, as good as."""
+    means = np.asarray(image).reshape(6, 20, 8, 20, 3).mean((1, 3)).reshape(6, 24)
+    return (means - 127).astype(np.float32)
+
+
+MINE: Any = {"encode": encode, "encoder": "mine", "version": "1"}
+
+
+async def test_a_still_scene_is_encoded_once_and_then_now_and_then() -> None:
+    async with Client(NOWHERE, **MINE) as cache:
+        camera = cache.stream("cam1", promise=0.99)
+        made = [await camera.encode(seen(CORRIDOR)) for _ in range(50)]
+        own = {features.key.digest.hex() for features in made if features.reused_from is None}
+        reused = [features for features in made if features.reused_from is not None]
+        assert len(reused) >= 40
+        assert {features.reused_from for features in reused} <= own
+        assert all(features.key.digest.hex() == features.reused_from for features in reused)
+        assert {features.source for features in reused} == {Source.MEMORY}
+        assert (camera.stats.frames, camera.stats.reused, camera.stats.broken) == (50, len(reused), 0)
+        assert camera.stats.checks > 0
+        assert (await camera.encode(seen(STREET))).reused_from is None
+
+
+async def test_reused_features_are_stored_nowhere(connect: Connect, node: FakeNode) -> None:
+    cache = await connect(node, **MINE)
+    camera = cache.stream("cam1")
+    made = [await camera.encode(seen(CORRIDOR)) for _ in range(20)]
+    await cache.close()
+    assert (
+        node.store.count_of(made[0].key.encoder.digest) == sum(features.reused_from is None for features in made) < 10
+    )
+
+
+async def test_the_same_name_is_the_same_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(clients, "STREAMS_MAX", 2)
+    async with Client(NOWHERE, **MINE) as cache:
+        first = cache.stream("cam1")
+        assert cache.stream("cam2") is not first
+        assert cache.stream("cam1") is first
+        assert cache.stream("cam3") is not first  # cam2 goes, which was asked for the longest ago
+        assert cache.stream("cam1") is first
+
+
+async def test_another_version_ends_the_reuse_of_older_features() -> None:
+    async with Client(NOWHERE, **MINE) as cache:
+        camera = cache.stream("cam1")
+        for _ in range(20):
+            await camera.encode(seen(CORRIDOR))
+        cache._version = "2"
+        made = [await camera.encode(seen(CORRIDOR)) for _ in range(40)]
+        versions = [features.key.encoder.version for features in made]
+        assert versions == sorted(versions)
+        assert versions[-1] == "2"
+
+
+async def test_a_file_that_is_overwritten_meanwhile_teaches_nothing(tmp_path: Path) -> None:
+    file = tmp_path / "latest.npy"
+
+    def overwrites(image: Any) -> Any:
+        file.write_bytes(RNG.bytes(RNG.integers(1, 1000)))
+        return np.ones((2, 3), np.float32)
+
+    from PIL import Image
+
+    async with Client(NOWHERE, encode=overwrites, encoder="mine") as cache:
+        for _ in range(5):
+            Image.fromarray(CORRIDOR).save(file, "PNG")
+            assert (await cache.stream("cam1").encode(file)).reused_from is None
+
+
+async def test_what_has_no_thumbnail_is_encoded_each_time(connect: Connect, node: FakeNode) -> None:
+    camera = (await connect(node)).stream("cam1")
+    depths = np.zeros((20, 20), np.uint16)
+    assert [(await camera.encode(depths)).reused_from for _ in range(5)] == [None] * 5
+    with pytest.raises(InvalidValue, match="expected bytes, a path"):
+        await camera.encode(7)  # type: ignore[arg-type]
+
+
+async def test_a_wrong_promise_is_refused() -> None:
+    async with Client(NOWHERE) as cache:
+        with pytest.raises(InvalidValue, match=r"promise 99: expected"):
+            cache.stream("cam1", promise=99)
+
+
+async def test_without_await_it_is_the_same(node: FakeNode, serve: Serve) -> None:
+    url = str((await serve(node)).make_url("/"))
+
+    def story() -> None:
+        with SyncClient(url, **MINE) as cache:
+            made = [cache.stream("cam1").encode(seen(CORRIDOR)) for _ in range(30)]
+            assert sum(features.reused_from is not None for features in made) >= 20
+            stream = cache.stream("cam1")
+            assert stream.stats.frames == 30
+            with pytest.raises(InvalidValue):
+                cache.stream("cam1", promise=0)
+        assert stream.stats.frames == 30
+
+    await asyncio.to_thread(story)

@@ -1,0 +1,63 @@
+"""Thumbnails of whatever a user hands in: the same scene gives nearly the same one, in any form."""
+
+from __future__ import annotations
+
+import io
+from pathlib import Path
+
+import numpy as np
+import pytest
+from edgecache.client.video.thumbnails import thumbnail_of
+from PIL import Image
+
+# A scene without fine detail, as wide as a camera's.
+ROWS, COLUMNS = np.mgrid[0:360, 0:640]
+PIXELS = np.stack([ROWS * 255 // 359, COLUMNS * 255 // 639, (ROWS + COLUMNS) * 255 // 998], axis=2).astype(np.uint8)
+PICTURE = Image.fromarray(PIXELS)
+
+
+def file(form: str) -> bytes:
+    written = io.BytesIO()
+    PICTURE.save(written, form)
+    return written.getvalue()
+
+
+async def test_every_form_of_a_picture_has_nearly_the_same_thumbnail(tmp_path: Path) -> None:
+    (tmp_path / "frame.jpg").write_bytes(file("JPEG"))
+    forms = [
+        PICTURE,
+        memoryview(PIXELS),
+        file("PNG"),
+        file("JPEG"),
+        tmp_path / "frame.jpg",
+        str(tmp_path / "frame.jpg"),
+    ]
+    expected = await thumbnail_of(PIXELS)
+    assert expected is not None
+    assert expected.pixels.shape == (32, 32, 3)
+    assert expected.pixels.min() >= 0
+    assert expected.pixels.max() <= 1
+    for form in forms:
+        made = await thumbnail_of(form)
+        assert made is not None, form
+        assert np.abs(made.pixels - expected.pixels).max() < 0.02, form
+
+
+@pytest.mark.parametrize("mode", ["1", "L", "P", "LA", "RGBA", "CMYK", "YCbCr"])
+async def test_every_mode_of_8_bits_has_one(mode: str) -> None:
+    assert await thumbnail_of(PICTURE.convert(mode)) is not None
+
+
+async def test_what_cannot_be_compared_has_none(tmp_path: Path) -> None:
+    for image in (
+        np.zeros((4, 4), np.uint16), np.zeros((4, 4, 3), np.float32), np.zeros((3, 400, 400), np.uint8),
+        np.zeros((0, 4, 3), np.uint8), np.zeros(4, np.uint8), PICTURE.convert("I"), PICTURE.convert("F"),
+        b"", b"no picture", tmp_path / "missing.jpg", "\0", 7, None,
+    ):  # fmt: skip
+        assert await thumbnail_of(image) is None, image
+
+
+async def test_the_smallest_picture_has_one() -> None:
+    made = await thumbnail_of(np.full((1, 1, 3), 255, np.uint8))
+    assert made is not None
+    assert made.pixels.min() == pytest.approx(1)

@@ -1,0 +1,41 @@
+"""Which part of a picture an encoder sees is found out by asking it."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+from edgecache.client.video.view import picture, seen_by
+from edgecache.encoder.load import load
+from edgecache.protocol.keys import digest_of
+
+from tests.client.video.films import bmp
+
+
+@pytest.mark.parametrize("part", [7 / 8, 1.0, None])
+async def test_the_middle_square_or_all_of_it(part: float | None) -> None:
+    async def encode(pixels: Any) -> Any:
+        height, width = pixels.shape[:2]
+        side = height if part is None else round(height * part)
+        top, left = (height - side) // 2, 0 if part is None else (width - side) // 2
+        seen = pixels[top : top + side, left : width - left].astype(np.float32)
+        return SimpleNamespace(array=seen.mean(2)[::9, ::9] - 127)
+
+    assert await seen_by(encode) == part
+
+
+async def test_the_small_model_sees_the_whole_square() -> None:
+    encoder = load("edgecache/tiny")
+
+    async def encode(pixels: Any) -> Any:
+        return SimpleNamespace(array=encoder.encode_batch([bmp(pixels)])[0])
+
+    assert await seen_by(encode) == 1.0
+
+
+def test_its_pictures_are_the_same_in_each_release() -> None:
+    """Or nodes would encode them again."""
+    digests = [digest_of(picture(part).tobytes()).hex()[:8] for part in (None, 7 / 8, 1.0)]
+    assert digests == ["39fcad6d", "f81efdfc", "8030de0a"]

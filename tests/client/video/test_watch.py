@@ -1,0 +1,382 @@
+"""`Client.watch` on films, cameras and folders that a test makes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+import socket
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+from edgecache import Client, NoNodeAnswers, SyncClient
+from edgecache.client.images.files import Unreadable
+from edgecache.client.video import decoding, folder, watch
+from edgecache.protocol.errors import InvalidValue
+from edgecache.protocol.keys import digest_of
+from PIL import Image
+
+from tests.client.video.films import CORRIDOR, STREET, film
+from tests.client.video.rtsp import RtspCamera
+
+if TYPE_CHECKING:
+    from tests.fakes import FakeNode
+    from tests.fixtures import Connect
+
+pytest.importorskip("av", reason="films need PyAV")
+
+NOWHERE = "http://127.0.0.1:1"  # a port that is given to nothing
+
+
+def encode(image: Any) -> Any:
+    """Features that only the scene decides."""
+    return np.asarray(image)[10::20, 10::20, :].reshape(6, -1).astype(np.float32) - 127
+
+
+MINE: Any = {"encode": encode, "encoder": "mine", "version": "1"}
+
+
+@pytest.fixture
+def corridor(tmp_path: Path) -> Path:
+    """Ten seconds of a corridor, and one of a street."""
+    return film(tmp_path / "corridor.mp4", [CORRIDOR] * 100 + [STREET] * 10)
+
+
+async def test_a_film_is_seen_to_its_end_at_the_rate_that_was_asked_for(corridor: Path) -> None:
+    async with Client(NOWHERE, **MINE) as cache:
+        watched = cache.watch(corridor, fps=5, promise=0.99)
+        frames = [frame async for frame in watched]
+    assert [frame.time for frame in frames] == pytest.approx([number / 5 for number in range(55)], abs=0.01)
+    assert frames[0].how == "encoded"
+    assert frames[50].how == "encoded"
+    assert sum(frame.how == "reused" for frame in frames) >= 40
+    own = {frame.digest for frame in frames if frame.how == "encoded"}
+    assert {frame.features.reused_from for frame in frames} <= own | {None}
+    assert frames[20].image.shape == CORRIDOR.shape
+    assert np.abs(frames[20].image.astype(int) - CORRIDOR).mean() < 20
+    assert (watched.stats.frames, watched.stats.broken, watched.dropped) == (55, 0, 0)
+
+
+async def test_a_frame_has_the_digest_that_its_image_has_in_a_node(connect: Connect, corridor: Path) -> None:
+    cache = await connect(_node())
+    async for frame in cache.watch(corridor):
+        found = await cache.get(frame.digest)
+        assert found is not None or frame.how == "reused"
+        assert (await cache.encode(frame.image)).key.digest.hex() == frame.digest
+
+
+async def test_others_find_reused_frames_by_links(connect: Connect, corridor: Path) -> None:
+    node = _node()
+    cache, other = await connect(node, **MINE), await connect(node, encoder="mine", version="1")
+    reused = 0
+    async for frame in cache.watch(corridor, links=True):
+        if frame.how == "reused" and await other.get(frame.digest) is None:
+            found = await other.get(frame.digest, reuse=0.99)
+            assert found is not None
+            assert found.reused_from == frame.features.reused_from
+            reused += 1
+    assert reused > 5
+
+
+def _node() -> FakeNode:
+    from tests.fakes import FakeNode
+
+    return FakeNode()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"codec": "mjpeg", "pixels": "yuvj420p"},
+        {"codec": "ffv1", "pixels": "yuv420p10le"},
+        {"codec": "mpeg4", "times": [0, 1, 2, 50, 51, 52]},
+        {"codec": "mpeg4", "flags": "+ildct+ilme"},
+    ],
+)
+async def test_unusual_films(tmp_path: Path, options: dict[str, Any]) -> None:
+    path = film(tmp_path / "film.mkv", [CORRIDOR.transpose(1, 0, 2)] * 6, **options)  # portrait
+    async with Client(NOWHERE, encode=lambda image: np.ones((1, 2)), encoder="mine") as cache:
+        frames = [frame async for frame in cache.watch(path, fps=10)]
+    assert len(frames) == 6
+    assert frames[0].image.shape == (160, 120, 3)
+
+
+async def test_a_stream_without_times_is_seen_at_its_usual_rate(tmp_path: Path) -> None:
+    path = film(tmp_path / "film.h264", [CORRIDOR] * 50, 25, codec="h264")
+    async with Client(NOWHERE, **MINE) as cache:
+        frames = [frame async for frame in cache.watch(path, fps=5)]
+    assert [frame.time for frame in frames] == pytest.approx([number / 5 for number in range(10)])
+
+
+async def test_a_film_that_changes_its_size_and_begins_again(tmp_path: Path) -> None:
+    parts = [
+        film(tmp_path / f"{number}.ts", [scene] * 10, 25, codec="mpeg2video")
+        for number, scene in enumerate([CORRIDOR, np.kron(STREET, np.ones((2, 2, 1), np.uint8))])
+    ]
+    (tmp_path / "both.ts").write_bytes(b"".join(part.read_bytes() for part in parts))
+    async with Client(NOWHERE, encode=lambda image: np.ones((1, 2)), encoder="mine") as cache:
+        frames = [frame async for frame in cache.watch(tmp_path / "both.ts", fps=25)]
+    assert {frame.image.shape for frame in frames} == {(120, 160, 3), (240, 320, 3)}
+    times = [frame.time for frame in frames]
+    assert times == sorted(times)
+    assert len(frames) >= 18
+
+
+async def test_what_is_no_film_is_one_plain_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    import av
+
+    (tmp_path / "text.mp4").write_text("no film " * 100)
+    (tmp_path / "empty.mp4").touch()
+    whole = film(tmp_path / "whole.mp4", [CORRIDOR] * 9).read_bytes()
+    (tmp_path / "cut.mp4").write_bytes(whole[: len(whole) // 2])
+    with av.open(str(tmp_path / "sound.wav"), "w") as container:
+        stream = container.add_stream("pcm_s16le", rate=8000)
+        sound = av.AudioFrame.from_ndarray(np.zeros((1, 800), np.int16), "s16", "mono")
+        sound.rate = 8000
+        container.mux(stream.encode(sound))
+    async with Client(NOWHERE, **MINE) as cache:
+        for name, reason in {
+            "text.mp4": "neither a film nor a picture",
+            "empty.mp4": "neither a film nor a picture",
+            "cut.mp4": "its end is missing: the film was cut off, or is still written",
+            "sound.wav": "no video in it",
+        }.items():
+            with pytest.raises(Unreadable, match=reason):
+                await anext(cache.watch(tmp_path / name))
+        with pytest.raises(Unreadable, match="Connection refused") as refusal:
+            await anext(cache.watch("rtsp://admin:hunter2@127.0.0.1:1/live"))
+        assert "hunter2" not in f"{refusal.value} {refusal.value.path} {refusal.value.__cause__}"
+        with pytest.raises(Unreadable, match="no such host, or no stream there"):
+            await anext(cache.watch("rtmp://camera.invalid/live"))
+        with pytest.raises(Unreadable, match="no camera, or one that gives no pictures"):
+            await anext(cache.watch("/dev/null"))
+        with pytest.raises(InvalidValue, match="fps 0"):
+            cache.watch(tmp_path, fps=0)
+        monkeypatch.setitem(sys.modules, "av", None)
+        with pytest.raises(InvalidValue, match=r"pip install 'edgecache\[video\]'"):
+            await anext(cache.watch(tmp_path / "text.mp4"))
+
+
+async def test_without_await_the_frames_come_by_for(corridor: Path) -> None:
+    def story() -> None:
+        with SyncClient(NOWHERE, **MINE) as cache:
+            watched = cache.watch(corridor, fps=5)
+            assert len(list(watched)) == watched.stats.frames == 55
+            again = cache.watch(corridor)
+            assert next(again).how in ("reused", "encoded")
+            again.close()
+            assert list(again) == []
+
+    await asyncio.to_thread(story)
+
+
+async def test_without_a_node_the_first_frame_says_so(corridor: Path) -> None:
+    async with Client(NOWHERE) as cache:
+        with pytest.raises(NoNodeAnswers):
+            await anext(cache.watch(corridor))
+
+
+async def test_a_folder_that_fills(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(folder, "LOOK_S", 0.02)
+    shots = tmp_path / "shots"
+    shots.mkdir()
+    for name in ("1.png", "2.png"):
+        Image.fromarray(CORRIDOR).save(shots / name)
+    (shots / "notes.txt").write_text("no picture")
+    async with Client(NOWHERE, encode=lambda data: encode(Image.open(_file(data))), encoder="mine") as cache:
+        watched = cache.watch(shots)
+        first = [await anext(watched), await anext(watched)]
+        Image.fromarray(STREET).save(shots / "0.png")
+        first.append(await anext(watched))
+        shutil.copy(shots / "0.png", shots / "1.png")  # a camera that writes over its last picture
+        first.append(await anext(watched))
+        assert [Path(frame.file or "").name for frame in first] == ["1.png", "2.png", "0.png", "1.png"]
+        assert first[2].digest == digest_of((shots / "0.png").read_bytes()).hex()
+        watched.close()
+        with pytest.raises(StopAsyncIteration):
+            await anext(watched)
+
+
+def _file(data: bytes) -> Any:
+    import io
+
+    return io.BytesIO(data)
+
+
+# -- cameras ----------------------------------------------------------------------------------------------------
+
+
+class Camera:
+    """Sends pictures over HTTP, as many cameras do, until it is cut off."""
+
+    def __init__(self) -> None:
+        self.scene = CORRIDOR
+        self.calls = 0
+        self.is_cut = asyncio.Event()
+        self.pause_s = 0.01
+
+    async def send(self, request: web.Request) -> web.StreamResponse:
+        import io
+
+        self.calls += 1
+        answer = web.StreamResponse(headers={"Content-Type": "multipart/x-mixed-replace; boundary=frame"})
+        await answer.prepare(request)
+        while not self.is_cut.is_set():
+            jpeg = io.BytesIO()
+            Image.fromarray(self.scene).save(jpeg, "JPEG", quality=95)
+            head = f"--frame\r\nContent-Type: image/jpeg\r\nContent-Length: {jpeg.tell()}\r\n\r\n"
+            await answer.write(head.encode() + jpeg.getvalue() + b"\r\n")
+            await asyncio.sleep(self.pause_s)
+        self.is_cut.clear()
+        return answer
+
+
+@pytest.fixture
+async def camera() -> Any:
+    sender = Camera()
+    application = web.Application()
+    application.router.add_get("/video", sender.send)
+    server = TestServer(application)
+    await server.start_server()
+    sender.url = str(server.make_url("/video")).replace("://", "://admin:hunter2@")
+    yield sender
+    sender.is_cut.set()
+    await server.close()
+
+
+async def test_watch_calls_a_camera_again_that_breaks_off(
+    camera: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(decoding, "_PAUSE_FIRST_S", 0.05)
+    async with Client(NOWHERE, **MINE) as cache:
+        watched = cache.watch(camera.url, fps=50)
+        before = [await anext(watched) for _ in range(5)]
+        camera.is_cut.set()
+        while camera.calls == 1:
+            await anext(watched)
+        assert (await anext(watched)).time > before[0].time > 1e9
+        watched.close()
+    assert "trying again" in caplog.text
+    assert "hunter2" not in caplog.text
+
+
+async def test_watch_calls_a_camera_again_that_falls_silent(
+    camera: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(decoding, "_PAUSE_FIRST_S", 0.05)
+    monkeypatch.setattr(decoding, "SILENCE_S", 0.5)
+    async with Client(NOWHERE, **MINE) as cache:
+        watched = cache.watch(camera.url, fps=50)
+        await anext(watched)
+        camera.pause_s = 60
+        while camera.calls == 1:
+            await asyncio.wait_for(anext(watched), 20)
+        watched.close()
+    assert "no picture for 0.5 s; trying again" in caplog.text
+
+
+async def test_a_film_on_a_server_is_seen_whole(corridor: Path) -> None:
+    application = web.Application()
+    application.router.add_static("/", corridor.parent)
+    server = TestServer(application)
+    await server.start_server()
+    async with Client(NOWHERE, **MINE) as cache:
+        watched = cache.watch(str(server.make_url("/corridor.mp4")))
+        assert len([frame async for frame in watched]) == 55
+        assert watched.dropped == 0
+    await server.close()
+
+
+async def test_a_slow_encoder_drops_frames_and_never_lags(camera: Any) -> None:
+    async def slow(image: Any) -> Any:
+        await asyncio.sleep(0.3)
+        return np.random.default_rng().random((4, 8))
+
+    async with Client(NOWHERE, encode=slow, encoder="mine") as cache:
+        watched = cache.watch(camera.url, fps=50)
+        times = [(await anext(watched)).time for _ in range(4)]
+        assert watched.dropped > 5
+        assert np.diff(times).min() > 0.2
+        watched.close()
+
+
+async def test_watch_waits_for_a_node_that_is_away(
+    corridor: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(watch, "_PAUSE_FIRST_S", 0.01)
+    caplog.set_level(logging.WARNING)
+    async with Client(NOWHERE, **MINE) as cache:
+        stream, calls = cache.stream("door"), 0
+        usual = stream._encode
+
+        async def sometimes(image: Any) -> Any:
+            nonlocal calls
+            calls += 1
+            if calls in (2, 3):
+                raise NoNodeAnswers("nobody there")
+            return await usual(image)
+
+        stream._encode = sometimes  # type: ignore[method-assign]
+        assert len([frame async for frame in cache.watch(corridor, name="door")]) == 55
+    assert caplog.text.count("nobody there; trying again") == 1
+
+
+async def test_watch_survives_an_interruption_of_rtsp(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(decoding, "_PAUSE_FIRST_S", 0.05)
+    camera = RtspCamera(film(tmp_path / "corridor.ts", [CORRIDOR] * 50, 25, codec="mpeg2video"), "hunter2")
+    port = await camera.start()
+    async with Client(NOWHERE, **MINE) as cache:
+        with pytest.raises(Unreadable, match="another user or password is needed"):
+            await anext(cache.watch(f"rtsp://admin:wrong@127.0.0.1:{port}/live"))
+        watched = cache.watch(f"rtsp://admin:hunter2@127.0.0.1:{port}/live", fps=50)
+        first = await anext(watched)
+        assert first.image.shape == CORRIDOR.shape
+        camera.cut()
+        while camera.plays == 1:
+            await anext(watched)
+        assert (await anext(watched)).how in ("encoded", "reused")
+        watched.close()
+    assert f"rtsp://127.0.0.1:{port}: " in caplog.text
+    assert "hunter2" not in caplog.text
+    await camera.close()
+
+
+# A process of its own, since PyAV lets no other thread run while it waits for a caller.
+SERVER = """
+import sys
+from tests.client.video.films import CORRIDOR, film
+for _ in range(10):  # A busy reader may consume a whole session before it sees the first interruption.
+    film(sys.argv[1], [CORRIDOR] * 30, codec="flv", waits_s=60)
+"""
+
+
+async def test_an_rtmp_stream_is_watched_through_an_interruption(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(decoding, "_PAUSE_FIRST_S", 0.05)
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        url = f"rtmp://127.0.0.1:{free.getsockname()[1]}/live/hunter2"
+    server = await asyncio.create_subprocess_exec(sys.executable, "-c", SERVER, url, stderr=asyncio.subprocess.DEVNULL)
+    async with Client(NOWHERE, **MINE) as cache:
+        frame = None
+        while frame is None:
+            watched = cache.watch(url, fps=50)
+            with suppress(Unreadable):  # the server has not begun to listen
+                frame = await anext(watched)
+        assert frame.image.shape == CORRIDOR.shape
+        while "trying again" not in caplog.text:
+            await anext(watched)
+        assert (await anext(watched)).how in ("encoded", "reused")
+        watched.close()
+    server.kill()
+    await server.wait()
+    assert "hunter2" not in caplog.text

@@ -1,0 +1,128 @@
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import ifaddr
+import pytest
+from edgecache.common.discovery import interfaces
+from edgecache.common.discovery.interfaces import (
+    InterfaceAddress,
+    OwnAddresses,
+    announced,
+    is_only_here,
+    is_tunnel,
+    is_virtual,
+    own_addresses,
+    present_addresses,
+)
+
+LO = InterfaceAddress("lo", 1, "127.0.0.1", 8)
+ETH = InterfaceAddress("eth0", 2, "192.168.1.20", 24)
+WIFI = InterfaceAddress("wlan0", 3, "192.168.1.21", 24)
+DOCKER = InterfaceAddress("docker0", 4, "172.17.0.1", 16)
+HOST = [LO, ETH, WIFI, DOCKER]
+VPN = InterfaceAddress("home-vpn", 5, "10.8.0.2", 24, is_tunnel=True)
+
+
+def test_a_loopback_node_is_announced_only_on_loopback() -> None:
+    assert announced("127.0.0.1", HOST) == [LO]
+    assert announced("localhost", HOST) == [LO]
+
+
+def test_all_of_127_is_loopback() -> None:
+    assert announced("127.0.0.9", HOST) == [InterfaceAddress("lo", 1, "127.0.0.9", 8)]
+
+
+def test_an_address_is_announced_on_the_interface_that_has_it() -> None:
+    assert announced("192.168.1.21", HOST) == [WIFI]
+
+
+def test_an_address_that_no_interface_has_is_announced_nowhere() -> None:
+    assert announced("192.168.1.99", HOST) == []
+
+
+@pytest.mark.parametrize("host", ["::1", "fe80::1", "camera.example", "not an address"])
+def test_only_ipv4_addresses_are_announced(host: str) -> None:
+    assert announced(host, HOST) == []
+
+
+@pytest.mark.parametrize("host", ["0.0.0.0", "::", ""])
+def test_a_node_on_all_addresses_is_announced_on_real_interfaces(host: str) -> None:
+    assert announced(host, HOST) == [LO, ETH, WIFI]
+
+
+def test_a_device_with_only_a_virtual_interface_uses_it() -> None:
+    assert announced("0.0.0.0", [LO, DOCKER]) == [LO, DOCKER]
+
+
+def test_a_tunnel_is_no_lan_unless_its_address_is_named() -> None:
+    assert announced("0.0.0.0", [LO, VPN, ETH]) == [LO, ETH]
+    assert announced("0.0.0.0", [LO, VPN]) == [LO]
+    assert announced("10.8.0.2", [LO, VPN, ETH]) == [VPN]
+
+
+@pytest.mark.parametrize("name", ["tun0", "wg0", "wg-home", "tailscale0", "ztabcdefgh", "utun3", "tap0", "ppp0"])
+def test_vpns_make_tunnels(name: str) -> None:
+    assert is_tunnel(name)
+
+
+@pytest.mark.parametrize("name", ["lo", "eth0", "wlan0", "br-lan", "venet0", "it has just gone"])
+def test_other_interfaces_are_no_tunnels(name: str) -> None:
+    assert not is_tunnel(name)
+
+
+def device(monkeypatch: pytest.MonkeyPatch, *found: tuple[str, str]) -> None:
+    """This machine has these interfaces, each with an address."""
+    adapters = []
+    for number, (name, host) in enumerate(found):
+        ip = ifaddr.IP((host, 0, 0) if ":" in host else host, 64 if ":" in host else 24, name)
+        adapters.append(ifaddr.Adapter(name, name, [ip], index=number))
+    monkeypatch.setattr(interfaces.ifaddr, "get_adapters", lambda: adapters)
+
+
+@pytest.mark.parametrize(
+    ("found", "lan"),
+    [
+        ([("lo", "127.0.0.1")], []),
+        ([("lo", "127.0.0.1"), ("wg0", "10.8.0.2")], []),
+        ([("wg0", "10.8.0.2"), ("eth0", "10.0.0.2"), ("wlan0", "10.0.1.2")], ["10.0.0.2", "10.0.1.2"]),
+        ([("docker0", "172.17.0.1"), ("eth0", "10.0.0.2")], ["10.0.0.2"]),
+        ([("eth0", "169.254.7.7")], ["169.254.7.7"]),
+        ([("eth0", "169.254.7.7"), ("eth0:1", "10.0.0.2")], ["10.0.0.2"]),
+        ([("lo", "::1"), ("eth0", "fe80::2"), ("eth0", "fd00::2"), ("wg0", "fd01::2")], ["fd00::2"]),
+        ([("eth0", "fd00::2"), ("eth0", "10.0.0.2")], ["10.0.0.2"]),
+    ],
+)
+def test_own_addresses_are_sorted_by_use_for_other_devices(
+    monkeypatch: pytest.MonkeyPatch, found: Sequence[tuple[str, str]], lan: Sequence[str]
+) -> None:
+    device(monkeypatch, *found)
+    own = own_addresses("::")
+    assert own == OwnAddresses(tuple(lan), frozenset(host for _, host in found))
+    assert own.first == (lan[0] if lan else "")
+
+
+def test_addresses_that_only_this_device_can_use_are_recognised() -> None:
+    assert is_only_here("127.0.0.1")
+    assert is_only_here("fe80::2%3")
+    assert not is_only_here("10.0.0.2")
+
+
+def test_without_a_network_a_node_is_announced_on_loopback() -> None:
+    assert announced("0.0.0.0", [LO]) == [LO]
+
+
+@pytest.mark.parametrize(
+    "name", ["docker0", "br-0123456789ab", "veth1a2b3c4", "virbr0", "cni0", "flannel.1", "lxcbr0", "vmnet8", "podman0"]
+)
+def test_interfaces_of_container_engines_and_hypervisors_are_virtual(name: str) -> None:
+    assert is_virtual(name)
+
+
+@pytest.mark.parametrize("name", ["eth0", "enp3s0", "wlan0", "br0", "br-lan", "bond0", "usb0", "lo", "end0"])
+def test_interfaces_that_lead_to_other_devices_are_not_virtual(name: str) -> None:
+    assert not is_virtual(name)
+
+
+def test_this_machine_has_loopback() -> None:
+    assert "127.0.0.1" in [a.address for a in present_addresses() if a.is_loopback]

@@ -1,0 +1,36 @@
+"""common/discovery/link_changes.py: what Linux counts of a link."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from edgecache.common.discovery import link_changes
+from edgecache.common.discovery.link_changes import LinkChanges
+
+
+def test_a_link_that_came_back_is_reported_once(tmp_path: Path) -> None:
+    links = LinkChanges(tmp_path)
+    (tmp_path / "eth0").mkdir()
+
+    def link(*, is_up: bool, changes: int) -> bool:
+        (tmp_path / "eth0" / "carrier").write_text(f"{int(is_up)}\n")
+        (tmp_path / "eth0" / "carrier_changes").write_text(f"{changes}\n")
+        return links.since("eth0")
+
+    assert not link(is_up=True, changes=4)
+    assert not link(is_up=True, changes=4)
+    assert not link(is_up=False, changes=5)
+    assert link(is_up=True, changes=6)
+    assert not link(is_up=True, changes=6)
+    assert not links.since("wlan0")
+
+
+def test_a_sleep_of_the_device_is_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    slept_s = 100.0
+    monkeypatch.setattr(link_changes, "_slept_s", lambda: slept_s)
+    links = LinkChanges()
+    assert not links.has_slept()
+    slept_s = 4000.0
+    assert links.has_slept()
+    assert not links.has_slept()

@@ -1,0 +1,25 @@
+"""common/network/routes.py: whether this machine's network leads somewhere."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from typing import Any
+
+import pytest
+from edgecache.common.network.routes import has_route
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "kitchen.lan"])
+def test_loopback_has_a_route_and_names_are_not_looked_up(host: str) -> None:
+    assert has_route((host, 7441))
+
+
+@pytest.mark.parametrize(("number", "is_there"), [(errno.ENETUNREACH, False), (errno.EACCES, True)])
+def test_an_unreachable_network_is_noticed(monkeypatch: pytest.MonkeyPatch, number: int, is_there: bool) -> None:
+    class Unconnected(socket.socket):
+        def connect(self, address: Any) -> None:
+            raise OSError(number, "no")
+
+    monkeypatch.setattr(socket, "socket", Unconnected)
+    assert has_route(("127.0.0.1", 7441)) is is_there

@@ -1,0 +1,90 @@
+"""On loopback alone, and on the loops that a node runs on."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+
+import pytest
+from edgecache.common.network import sockets
+from edgecache.common.network.link import Address
+from edgecache.common.network.sockets import host_in, opened
+from edgecache.common.network.tcp import TcpNetwork, UdpSockets
+
+from .test_peer_protocol import LOOPS, NewLoop
+
+
+def _has_ipv6() -> bool:
+    try:
+        with socket.create_server(("::1", 0), family=socket.AF_INET6):
+            return True
+    except OSError:
+        return False
+
+
+needs_ipv6 = pytest.mark.skipif(not _has_ipv6(), reason="this machine has no IPv6")
+
+
+@needs_ipv6
+@LOOPS
+def test_a_node_on_all_addresses_uses_one_port_for_ipv4_and_ipv6(new_loop: NewLoop) -> None:
+    async def run() -> None:
+        heard: asyncio.Queue[tuple[bytes, Address]] = asyncio.Queue()
+        network = TcpNetwork()
+        server = await network.listen(asyncio.Protocol, ("::", 0))
+        ears = await network.datagrams(lambda *heard_: heard.put_nowait(heard_), server.address)
+        port = server.address[1]
+        for host in ("127.0.0.1", "::1"):
+            await network.connect(asyncio.Protocol, (host, port))
+            ears.send(b"hello", (host, port))
+            assert await asyncio.wait_for(heard.get(), 5) == (b"hello", (host, port))
+        ears.close()
+        server.close()
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(run())
+
+
+@LOOPS
+def test_a_datagram_that_cannot_be_sent_raises_nothing(new_loop: NewLoop) -> None:
+    async def run() -> None:
+        heard: asyncio.Queue[bytes] = asyncio.Queue()
+        ears = await UdpSockets.opened(lambda data, _: heard.put_nowait(data), ("127.0.0.1", 0))
+        port = ears._transports[4].get_extra_info("sockname")[1]
+        for host in ("::1", "fe80::1%nowhere", "a.name", "127.0.0.1"):
+            ears.send(host.encode(), (host, port))
+        assert await asyncio.wait_for(heard.get(), 5) == b"127.0.0.1"
+        ears.close()
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(run())
+
+
+async def test_without_ipv6_all_addresses_means_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
+    class NoIpv6(socket.socket):
+        def __init__(self, family: int = socket.AF_INET, *more: int) -> None:
+            if family == socket.AF_INET6:
+                raise OSError(errno.EAFNOSUPPORT, "no IPv6 here")
+            super().__init__(family, *more)
+
+    monkeypatch.setattr(sockets.socket, "socket", NoIpv6)
+    (only,) = await opened(("::", 0), socket.SOCK_DGRAM)
+    assert only.family == socket.AF_INET
+    only.close()
+    with pytest.raises(OSError, match="no IPv6 here"):
+        await opened(("::1", 0), socket.SOCK_DGRAM)
+
+
+async def test_a_port_in_use_is_an_error_and_leaves_no_socket_open() -> None:
+    (held,) = await opened(("127.0.0.1", 0), socket.SOCK_STREAM, 1)
+    with pytest.raises(OSError, match="in use") as refused:
+        await opened(("127.0.0.1", held.getsockname()[1]), socket.SOCK_STREAM, 1)
+    assert refused.value.errno == errno.EADDRINUSE
+    held.close()
+
+
+def test_an_address_valid_on_one_interface_includes_it() -> None:
+    assert host_in(("10.0.0.2", 1)) == "10.0.0.2"
+    assert host_in(("fd00::2", 1, 0, 0)) == "fd00::2"
+    assert host_in(("fe80::2", 1, 0, 3)) == "fe80::2%3"

@@ -1,0 +1,107 @@
+"""Errors of the clouds, as the library reports them: each becomes one plain line, and a kind."""
+
+from __future__ import annotations
+
+import pytest
+from edgecache.common.objectstore.refusals import SAID_CHARS_MAX, Kind, understood
+
+ASKED = "Error performing GET http://nas:9000/bucket/a%20b/c in 2.01ms"
+
+
+def answered(status: str, code: str, message: str, more: str = "") -> str:
+    """An error for an object; Azure and Amazon begin a new line after the first tag."""
+    error = f"<Error><Code>{code}</Code><Message>{message}</Message>{more}</Error>"
+    answer = f'non-2xx status code: {status}: <?xml version="1.0" encoding="UTF-8"?>\n{error}'
+    return f"Generic S3 error: {ASKED} - Server returned {answer}\n\nDebug source:\nGeneric {{ store: S3 }}"
+
+
+def connecting(cause: str) -> str:
+    return f"Generic S3 error: {ASKED}, after 2 retries  - HTTP error: error sending request\n\nDebug source:\n{cause}"
+
+
+@pytest.mark.parametrize(
+    ("text", "kind", "said"),
+    [
+        (answered("403 Forbidden", "AccessDenied", "Access Denied"), Kind.RIGHT, "AccessDenied: these credentials"),
+        (answered("403 Forbidden", "RequestTimeTooSkewed", "…"), Kind.CREDENTIALS, "the clock of this device is wrong"),
+        (answered("400 Bad Request", "ExpiredToken", "…"), Kind.CREDENTIALS, "the session token has expired"),
+        (answered("404 Not Found", "NoSuchBucket", "…"), Kind.BUCKET, "there is no such bucket"),
+        (answered("503 Service Unavailable", "SlowDown", "…"), Kind.WEATHER, "it asks for fewer requests"),
+        (answered("403 Forbidden", "InvalidObjectState", "…"), Kind.ARCHIVED, "the object is archived"),
+        (answered("403 Forbidden", "Quota", "Pay first\nRequestId:1"), Kind.RIGHT, "Quota: Pay first"),
+        (answered("400 Bad Request", "EntityTooLarge", "It is"), Kind.WEATHER, "EntityTooLarge: It is"),
+        ("DeleteObjects request failed for key a/b: Access Denied (code: AccessDenied)", Kind.RIGHT, "AccessDenied: "),
+        (
+            f"{ASKED} - Received redirect without LOCATION, this normally indicates …",
+            Kind.REGION,
+            "AWS_REGION names it",
+        ),
+        (f"{ASKED} - Server returned non-2xx status code: 403 Forbidden: ", Kind.RIGHT, "HTTP status 403"),
+        (f"{ASKED} - Server returned non-2xx status code: 400 Bad Request: ", Kind.CREDENTIALS, "HTTP status 400"),
+        (
+            f"{ASKED} - Server returned non-2xx status code: 500 Internal Server Error: ",
+            Kind.WEATHER,
+            "HTTP status 500",
+        ),
+        (
+            "… for path External AWS credential provider: UnauthorizedSSOTokenError: The SSO session has expired\nmore",
+            Kind.CREDENTIALS,
+            "no credentials: The SSO session has expired",
+        ),
+        (
+            "Error performing PUT http://nowhere/latest/api/token in 1s - HTTP error: error sending request",
+            Kind.CREDENTIALS,
+            "no credentials: none are in the environment, and this machine has no role",
+        ),
+        (
+            connecting('ConnectError("tcp connect error", Os { code: 111, message: "Connection refused" })'),
+            Kind.WEATHER,
+            "http://nas:9000: Connection refused",
+        ),
+        (
+            connecting("error: InvalidCertificate(\n    UnknownIssuer,\n)"),
+            Kind.WEATHER,
+            "http://nas:9000: its certificate is not trusted (UnknownIssuer): AWS_CA_BUNDLE",
+        ),
+        (connecting("source: reqwest::Error { source: TimedOut }"), Kind.WEATHER, "http://nas:9000: no answer in time"),
+        (
+            connecting("hyper::Error(\n    IncompleteMessage,\n)"),
+            Kind.WEATHER,
+            "http://nas:9000: it broke off the connection",
+        ),
+        (
+            "Generic S3 error: Error getting list response body: …\n\nDebug source:\n{ error: IncompleteBody }",
+            Kind.WEATHER,
+            "the object store: it broke off the connection",
+        ),
+        (
+            connecting("hyper::Error(\n    Parse(\n    Version,\n))"),
+            Kind.WEATHER,
+            "what answers there is no object store",
+        ),
+        ("Generic S3 error: Got invalid list response: no XML", Kind.WEATHER, "what answers there is no object store"),
+        ("Generic LocalFileSystem error: Unable to copy data\n\nDebug source: …", Kind.WEATHER, "Unable to copy data"),
+    ],
+)
+def test_an_error_gets_a_plain_reason_and_a_kind(text: str, kind: Kind, said: str) -> None:
+    refusal = understood(text)
+    assert refusal.kind is kind
+    assert said in refusal.said
+    assert refusal.said.isprintable()
+
+
+def test_the_missing_right_and_the_region_are_read_from_the_error() -> None:
+    amazon = "User: arn:aws:iam::1:user/robot is not authorized to perform: s3:ListBucket on resource: …"
+    assert understood(answered("403 Forbidden", "AccessDenied", amazon)).right == "s3:ListBucket"
+    google = "<Details>robot@home does not have storage.objects.get access to the object.</Details>"
+    assert (
+        understood(answered("403 Forbidden", "AccessDenied", "Access denied.", google)).right == "storage.objects.get"
+    )
+    malformed = "the region 'us-east-1' is wrong; expecting 'eu-west-1'"
+    assert understood(answered("400 Bad Request", "AuthorizationHeaderMalformed", malformed)).region == "eu-west-1"
+
+
+def test_a_long_error_or_one_with_escapes_is_shortened() -> None:
+    said = understood(answered("500 Internal Server Error", "Odd", "\x1b[31m" + 1000 * "a")).said
+    assert said.isprintable()
+    assert len(said) == SAID_CHARS_MAX + 1

@@ -1,0 +1,160 @@
+"""What all commands have in common: `--version`, and no value of a repeated option is dropped in silence."""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import re
+import tomllib
+from collections.abc import Iterator
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+from edgecache.client.cli import main as client
+from edgecache.common.command_line import OneLineParser, nearest
+from edgecache.encoder.workbench import cli as encoder
+from edgecache.node import config as node
+from edgecache.simulations import cli as simulations
+
+COMMANDS = {
+    "edgecache": client._parser,
+    "edgecache-node": node.flag_parser,
+    "edgecache-sim": simulations._parser,
+    "edgecache-encoder": encoder._parser,
+}
+
+
+def parsers_of(parser: OneLineParser) -> Iterator[OneLineParser]:
+    yield parser
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for command in action.choices.values():
+                yield from parsers_of(command)
+
+
+EVERY_PARSER = [parser for made in COMMANDS.values() for parser in parsers_of(made())]
+
+
+def test_these_are_all_the_commands() -> None:
+    scripts = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]["scripts"]
+    assert scripts.keys() == COMMANDS.keys()
+    for script in scripts.values():
+        module, _, function = script.partition(":")
+        assert callable(getattr(importlib.import_module(module), function))
+
+
+@pytest.mark.parametrize(
+    "command", [*COMMANDS, "edgecache key", "edgecache-encoder library"], ids=lambda command: command.replace(" ", "-")
+)
+def test_every_command_prints_the_same_version(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    name, *rest = command.split()
+    with pytest.raises(SystemExit) as ended:
+        COMMANDS[name]().parse_args([*rest, "--version"])
+    assert ended.value.code == 0
+    assert capsys.readouterr().out == f"edgecache {metadata.version('edgecache')}\n"
+
+
+@pytest.mark.parametrize(
+    ("asked", "usage"),
+    [
+        (["help"], "usage: edgecache [-h]"),
+        (["help", "key", "new"], "usage: edgecache key new"),
+        (["key", "help"], "usage: edgecache key ["),
+    ],
+)
+def test_help_and_version_are_commands_too(asked: list[str], usage: str, capsys: pytest.CaptureFixture[str]) -> None:
+    for words, printed in ((asked, usage), (["version"], "edgecache ")):
+        with pytest.raises(SystemExit) as ended:
+            client._parser().parse_args(words)
+        assert ended.value.code == 0
+        assert capsys.readouterr().out.startswith(printed)
+
+
+def test_the_version_of_an_encoder_is_still_that() -> None:
+    assert client._parser().parse_args(["get", "--version", "2", "ab"]).version == "2"
+
+
+@pytest.mark.parametrize("parser", EVERY_PARSER, ids=lambda parser: parser.prog.replace(" ", "-"))
+def test_every_option_collects_its_values_if_it_takes_several(parser: OneLineParser) -> None:
+    # argparse's own store does. Whoever wants something else says so with an action of another name.
+    assert [action.dest for action in parser._actions if type(action) is argparse._StoreAction] == []
+
+
+def test_values_of_an_option_that_takes_several_are_collected() -> None:
+    line = "policies --trace a.csv b.csv --policy lru --size 1%,5% --trace c.csv --policy arc lru --size 9%"
+    given = simulations._parser().parse_args(line.split())
+    assert given.trace == [Path("a.csv"), Path("b.csv"), Path("c.csv")]
+    assert given.policy == ["lru", "arc"]
+    assert given.size == [0.01, 0.05, 0.09]
+
+
+def test_of_a_single_value_the_last_counts_as_scripts_expect() -> None:
+    parser = node.flag_parser()
+    for _ in range(2):  # a node reads its flags again on SIGHUP
+        assert parser.parse_args(["--memory", "1GiB", "--name", "a", "--memory", "2GiB"]).memory == "2GiB"
+    parsed = client._parser().parse_args(["--url", "http://127.0.0.1:1", "status", "--url", "http://127.0.0.1:2"])
+    assert parsed.url == "http://127.0.0.1:2"
+
+
+def test_an_error_is_one_line_that_no_terminal_obeys(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        node.flag_parser().parse_args(["--no\n\x1b[2J\u202e"])
+    assert capsys.readouterr().err == (
+        "edgecache-node: unrecognized arguments: --no\\n\\x1b[2J\\u202e (see edgecache-node --help)\n"
+    )
+
+
+@pytest.mark.parametrize("command", ["edgecache", "edgecache key", "edgecache-sim", "edgecache-encoder"])
+def test_a_program_alone_lists_its_commands(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    name, *more = command.split()
+    with pytest.raises(SystemExit) as ended:
+        COMMANDS[name]().parse_args(more)
+    assert ended.value.code == 2
+    assert capsys.readouterr().err.startswith(f"usage: {command} ")
+
+
+@pytest.mark.parametrize(
+    ("command", "parsed"),
+    [
+        ("edgecache stauts", "argument COMMAND: 'stauts' is not one of put, .*; did you mean status"),
+        ("edgecache encode --encodr x a.jpg", "unrecognized arguments: --encodr.*; did you mean --encoder"),
+        ("edgecache-node --lsten=1", "unrecognized arguments: --lsten=1; did you mean --listen"),
+        ("edgecache-encoder tune --runtime trch", "'trch' is not one of torch, onnx, openvino; did you mean torch"),
+        ("edgecache-sim policies --trace x.csv --policy siev", "there is no policy 'siev'; .*; did you mean sieve"),
+        ("edgecache-sim xyz", r"is not one of cluster, plan, sweep, record, policies, soak \("),
+    ],
+)
+def test_a_typo_gets_the_nearest_word(command: str, parsed: str, capsys: pytest.CaptureFixture[str]) -> None:
+    name, *rest = command.split()
+    with pytest.raises(SystemExit):
+        COMMANDS[name]().parse_args(rest)
+    assert re.search(parsed, capsys.readouterr().err)
+
+
+def test_the_nearest_word_may_be_a_longer_one() -> None:
+    assert nearest("jetson", ["rpi5", "jetson-orin-nano"]) == "; did you mean jetson-orin-nano?"
+    assert nearest("--port", ["--convert", "--listen"]) == ""  # dashes are no likeness
+    assert nearest("moon", ["rpi5", "jetson-orin-nano"]) == ""
+
+
+@pytest.mark.parametrize(
+    ("command", "extra"),
+    [
+        ("bench --images .", "tune"),
+        ("tune --images .", "tune"),
+        ("export", "tune"),
+        ("library build . --to file:///nowhere", "encoder,cloud"),
+    ],
+)
+def test_a_missing_package_is_one_line_with_the_command_that_installs_it(
+    command: str, extra: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def lacking(options: argparse.Namespace) -> None:
+        raise ModuleNotFoundError("No module named 'torch'", name="torch")
+
+    monkeypatch.chdir(tmp_path)
+    for run in ("_bench", "_tune", "_export", "_library_build"):
+        monkeypatch.setattr(encoder, run, lacking)
+    assert encoder.main(command.split()) == 1
+    assert capsys.readouterr().err == f"edgecache-encoder: torch is not installed: pip install 'edgecache[{extra}]'\n"

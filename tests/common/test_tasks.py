@@ -1,0 +1,99 @@
+"""common/tasks.py: tasks are held until done, and cancelled in order."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import pytest
+from edgecache.common.tasks import INLINE_BYTES_MAX, Tasks, aside, first_of
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+
+@in_virtual_time
+async def test_a_task_is_held_until_it_is_done() -> None:
+    tasks: Tasks[int] = Tasks()
+
+    async def later() -> int:
+        await asyncio.sleep(1)
+        return 7
+
+    task = tasks.start(later())
+    assert list(tasks) == [task]
+    assert await task == 7
+    assert len(tasks) == 0
+
+
+@in_virtual_time
+async def test_tasks_are_cancelled_in_the_order_of_their_start() -> None:
+    tasks: Tasks[None] = Tasks()
+    ended: list[int] = []
+
+    async def until_cancelled(number: int) -> None:
+        try:
+            await asyncio.sleep(60)
+        finally:
+            ended.append(number)
+
+    for number in range(50):
+        tasks.start(until_cancelled(number))
+    await asyncio.sleep(1)
+    await tasks.close()
+    assert ended == list(range(50))
+    assert len(tasks) == 0
+
+
+@in_virtual_time
+async def test_a_failing_task_does_not_stop_the_others_from_ending() -> None:
+    tasks: Tasks[None] = Tasks()
+
+    async def fail() -> None:
+        try:
+            await asyncio.sleep(60)
+        finally:
+            raise OSError("the disk is gone")
+
+    tasks.start(fail())
+    other = tasks.start(asyncio.sleep(60))
+    await asyncio.sleep(1)
+    await tasks.close()
+    assert other.cancelled()
+
+
+@in_virtual_time
+async def test_the_first_success_counts_and_ends_the_other_attempts() -> None:
+    loop = asyncio.get_running_loop()
+    begun: list[tuple[float, str]] = []
+
+    async def attempt(name: str, takes_s: float, error: Exception | None = None) -> str:
+        begun.append((loop.time(), name))
+        await asyncio.sleep(takes_s)
+        if error is not None:
+            raise error
+        return name
+
+    hangs, fails, works = (
+        partial(attempt, "hangs", 99),
+        partial(attempt, "fails", 0.25, OSError()),
+        partial(attempt, "works", 0.5),
+    )
+    assert await first_of([hangs, fails, works, hangs], gap_s=1.0) == "works"
+    assert begun == [(0, "hangs"), (1.0, "fails"), (1.25, "works")]
+    with pytest.raises(KeyError):
+        await first_of([partial(attempt, "late", 9, KeyError()), fails], gap_s=1.0)
+    assert loop.time() == 1.75 + 9
+
+
+async def test_large_work_has_a_thread_of_its_own() -> None:
+    here = threading.get_ident()
+    assert await aside(INLINE_BYTES_MAX, threading.get_ident) == here
+    assert await aside(INLINE_BYTES_MAX + 1, threading.get_ident) != here
+
+
+async def test_a_program_that_ends_has_no_threads_left_and_works_on() -> None:
+    ended = ThreadPoolExecutor()
+    ended.shutdown()
+    asyncio.get_running_loop().set_default_executor(ended)
+    assert await aside(INLINE_BYTES_MAX + 1, threading.get_ident) == threading.get_ident()

@@ -1,0 +1,396 @@
+"""A node without a network: a real Lookup over a real store, with scripted peers and a scripted encoder."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from hashlib import sha256
+from typing import Any
+
+import numpy as np
+from edgecache.common.stats import Stats
+from edgecache.node import status
+from edgecache.node.eviction.lru import LRU
+from edgecache.node.eviction.policy import EvictionPolicy
+from edgecache.node.lookup.keeping import Keeping
+from edgecache.node.lookup.lookup import Lookup
+from edgecache.node.members.membership import Membership
+from edgecache.node.members.ring import Ring, RingHistory
+from edgecache.node.members.rumors import Rumors
+from edgecache.node.peers.cost import Costs
+from edgecache.node.peers.leases import Grant, LeaseDesk
+from edgecache.node.peers.peers import Neighbourhood, Reply
+from edgecache.node.peers.streams import Streams
+from edgecache.node.placement.copies import Copies
+from edgecache.node.store.memory.memory import MemoryStore
+from edgecache.node.store.tiers import Tiers
+from edgecache.node.validity.admission import Validity
+from edgecache.node.validity.conversions import Conversions
+from edgecache.node.validity.retention import Retention
+from edgecache.node.validity.sweep import Sweep
+from edgecache.node.validity.versions import Invalidated, Versions
+from edgecache.node.validity.write_order import WriteOrder, clear_name
+from edgecache.protocol import messages
+from edgecache.protocol.conversion import Conversion
+from edgecache.protocol.errors import EncoderUnavailable
+from edgecache.protocol.keys import EncoderIdentity
+from edgecache.protocol.payload import Payload, read_label
+from numpy.typing import NDArray
+
+OWN = EncoderIdentity("edgecache/tiny", "1", sha256(b"weights").digest())
+
+
+class FakePeers:
+    """Members that hold what a test says, at once."""
+
+    def __init__(self) -> None:
+        self.held: dict[str, dict[bytes, Payload]] = {}
+        self.lists: dict[bytes, list[str]] = {}
+        self.silent: set[str] = set()
+
+    def others(self) -> Sequence[str]:
+        return list(self.held)
+
+    def believed(self, key: bytes) -> Sequence[str]:
+        return self.lists.get(key, ())
+
+    def unlisted(self) -> Sequence[str]:
+        return list(self.held)
+
+    def is_healthy(self, node: str) -> bool:
+        return node not in self.silent
+
+    def is_sending(self, node: str) -> bool:
+        return False
+
+    def name(self, node: str) -> str:
+        return f"the {node}"
+
+    async def get(self, node: str, key: bytes, timeout_s: float) -> Reply | None:
+        return Reply(self.held[node].get(key)) if node not in self.silent else None
+
+    async def claim(self, node: str, key: bytes, encode_s: float, timeout_s: float) -> Reply | None:
+        held = self.held[node].get(key)
+        return Reply(held, Grant(2 * encode_s) if held is None else None)
+
+    async def wait_for(self, node: str, key: bytes, timeout_s: float) -> Reply | None:
+        return Reply(self.held[node].get(key))
+
+    async def release(self, node: str, key: bytes, timeout_s: float) -> None:
+        pass
+
+    async def get_many(self, node: str, keys: Sequence[bytes], timeout_s: float) -> dict[bytes, Payload | None] | None:
+        return None if node in self.silent else {key: self.held[node].get(key) for key in keys}
+
+    def away(self) -> Sequence[str]:
+        return ()
+
+    async def has(self, node: str, keys: Sequence[bytes], timeout_s: float) -> set[bytes] | None:
+        return set(keys) & set(self.held[node]) if node in self.held and node not in self.silent else None
+
+    async def put(self, node, payload, age_s, timeout_s, previous=None):
+        self.held[node][payload.key.packed] = payload
+        return messages.Applied(1, 0 if previous is None else payload.knows)
+
+    async def alike(
+        self, node: str, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float
+    ) -> messages.Alike | None:
+        return None
+
+    async def apply(self, node, write):
+        if node in self.silent:
+            return None
+        gone = [key for key in self.held[node] if key in write.names or key[:32] in write.names]
+        for key in gone:
+            del self.held[node][key]
+        return messages.Applied(len(gone), write.stamp)
+
+
+class FakeRings(RingHistory):
+    """The ring of `me` and of the members that `peers` has at the moment; there were no others before."""
+
+    def __init__(self, me: str, peers: FakePeers) -> None:
+        super().__init__(Membership(me, "boot", Rumors()), 1 << 30, 2, time.monotonic)
+        self._me = me
+        self._peers = peers
+
+    def ring(self) -> Ring:
+        return Ring(dict.fromkeys([self._me, *self._peers.held], 1 << 30), copies=2)
+
+
+class FakeEncoder:
+    """(4, 8) features that only the image decides. `error` is raised instead, after `gate` has opened."""
+
+    is_finishing = False
+
+    def __init__(self) -> None:
+        self.images: list[bytes] = []
+        self.error: Exception | None = None
+        self.gate = asyncio.Event()
+        self.gate.set()
+        self.called = asyncio.Event()
+
+    async def encode(self, image: bytes) -> NDArray[np.float32]:
+        self.images.append(image)
+        self.called.set()
+        await self.gate.wait()
+        if self.error is not None:
+            raise self.error
+        return features_of(image)
+
+
+def features_of(image: bytes) -> NDArray[np.float32]:
+    """What the fake encoder makes of `image`: float32 (4, 8)."""
+    seed = int.from_bytes(sha256(image).digest()[:8], "little")
+    return np.random.default_rng(seed).standard_normal((4, 8), dtype=np.float32)
+
+
+class FakeTier:
+    """A tier below memory that does what a test says. Each read waits for `gate`, and is counted."""
+
+    def __init__(self, capacity_bytes: int = 1 << 30) -> None:
+        self.held: dict[bytes, bytes] = {}
+        self.capacity_bytes = capacity_bytes
+        self.queued_bytes = 0
+        self.error: OSError | None = None
+        self.takes = True
+        self.is_durable = True
+        self.is_closed = False
+        self.reads: list[bytes] = []
+        self.reading = 0
+        self.reading_max = 0
+        self.removed: list[bytes] = []
+        self.withdrawn: list[bytes] = []
+        self.touched: list[bytes] = []
+        self.trouble: str | None = None
+        self.on_drop: Callable[[bytes], None] | None = None
+        self.evictions = 0
+        self.written_bytes = 0
+        self.gate = asyncio.Event()
+        self.gate.set()
+
+    @property
+    def used_bytes(self) -> int:
+        return sum(map(len, self.held.values()))
+
+    @property
+    def file_bytes(self) -> int:
+        return self.capacity_bytes
+
+    def __len__(self) -> int:
+        return len(self.held)
+
+    def __contains__(self, key: object) -> bool:
+        return key in self.held
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(list(self.held))
+
+    def keys_of_image(self, digest: bytes) -> list[bytes]:
+        return [key for key in self.held if key.startswith(digest)]
+
+    def count_of(self, encoder: bytes) -> int:
+        return sum(key.endswith(encoder) for key in self.held)
+
+    async def get(self, key: bytes) -> bytes | None:
+        self.reads.append(key)
+        self.reading += 1
+        self.reading_max = max(self.reading, self.reading_max)
+        data = self.held.get(key)
+        try:
+            await self.gate.wait()
+        finally:
+            self.reading -= 1
+        if self.error is not None:
+            raise self.error
+        return data
+
+    def put(self, key: bytes, data: memoryview) -> bool:
+        if self.takes:
+            self.held[key] = bytes(data)
+            self.written_bytes += len(data)
+        return self.takes
+
+    def remove(self, key: bytes) -> bool:
+        self.removed.append(key)
+        return self.held.pop(key, None) is not None
+
+    def remove_image(self, digest: bytes) -> int:
+        self.removed.append(digest)
+        return sum(self.remove(key) for key in self.keys_of_image(digest))
+
+    # As the cloud, which asks its remote for everything and is shared with others:
+
+    is_degraded = False
+    miss_s = 0.0
+    is_available = False  # Keeps background repair away.
+
+    def mark_missing(self, key):
+        pass
+
+    def use_names_of(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
+        pass
+
+    def pays(self, key: bytes, instead_s: float | None) -> bool:
+        return True
+
+    def lacks(self, key: bytes) -> bool:
+        return self.error is None and self.gate.is_set() and key not in self.held
+
+    async def has(self, key: bytes) -> bool:
+        return key in self.held
+
+    async def encoders(self) -> list[EncoderIdentity]:
+        return []
+
+    async def has_encoder(self, encoder: bytes) -> bool:
+        return self.count_of(encoder) > 0
+
+    def withdraw(self, name: bytes) -> None:
+        self.withdrawn.append(name)
+
+    async def remove_now(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
+        return sum(self.remove(name) if len(name) == 64 else self.remove_image(name) for name in names)
+
+    def remove_encoder(self, encoder: bytes) -> None:
+        self.held = {key: data for key, data in self.held.items() if not key.endswith(encoder)}
+
+    def counters(self) -> Mapping[str, Any]:
+        return {"state": "closed"}
+
+    # As the disk, which outlives the process:
+
+    async def flush(self, key: bytes | None = None) -> bool:
+        return self.is_durable and (key is None or key in self.held)
+
+    def label_of(self, key):
+        return read_label(self.held[key]) if key in self.held else None
+
+    async def ready(self) -> None:
+        await asyncio.sleep(0)
+
+    def touch(self, key: bytes) -> None:
+        self.touched.append(key)
+
+    def by_worth(self) -> list[bytes]:
+        return list(self.held)
+
+    def uses(self) -> Iterator[bytes]:
+        return iter(())
+
+    async def close(self) -> None:
+        self.is_closed = True
+
+
+class FakeNode:
+    """A NodeFace whose parts a test can reach."""
+
+    def __init__(
+        self,
+        name: str = "camera-1",
+        *,
+        own: EncoderIdentity | None = OWN,
+        capacity: int = 1 << 20,
+        disk: FakeTier | None = None,
+        cloud: FakeTier | None = None,
+        conversions: Sequence[Conversion] = (),
+        policy: EvictionPolicy[bytes] | None = None,
+        delegation: Any = None,
+    ) -> None:
+        self.name = name
+        self.id = sha256(name.encode()).hexdigest()[:32]
+        self.peers = FakePeers()
+        self.encoder = FakeEncoder()
+        self.own = own
+        self.own_error: EncoderUnavailable | None = None
+        self.serving: tuple[bool, dict[str, str]] = (True, {"memory": "ok"})
+        self.http = "http://127.0.0.1:1"  # where nobody listens, whatever else runs on this machine
+        self.other_members: list[dict[str, Any]] = []
+        self.stats = Stats()
+        self.store = Tiers(
+            MemoryStore(capacity, LRU() if policy is None else policy), disk=disk, cloud=cloud, hour=lambda: 9
+        )
+        self.versions = Versions(own, held=self.store.count_of)
+        self.order = WriteOrder(random.Random(1))
+        self.rings = FakeRings(self.id, self.peers)
+        self.neighbourhood = Neighbourhood(
+            self.id,
+            peers=self.peers,
+            rings=self.rings,
+            costs=Costs(),
+            rng=random.Random(name),
+            now=time.monotonic,
+        )
+        self.desk = LeaseDesk(self.neighbourhood, held=self.store.peek, now=time.monotonic)
+        self.validity = validity = Validity(self.versions, self.order, Conversions(conversions), Retention())
+        self.sweep = Sweep(validity, self.store)
+        self.copies = Copies(self.neighbourhood, time.monotonic)
+        self.keeping = Keeping(self.store, validity, self.sweep, self.desk, self.copies, time.monotonic)
+        self.streams: list[str] = []
+        self.lookup = Lookup(
+            name=name,
+            store=self.store,
+            neighbourhood=self.neighbourhood,
+            desk=self.desk,
+            copies=self.copies,
+            streams=Streams(),
+            keeping=self.keeping,
+            validity=validity,
+            persistence=self,
+            encoder=None if own is None else self.encoder,
+            delegation=delegation,
+            now=time.monotonic,
+            stats=self.stats,
+            on_asked=lambda stream, key: self.streams.append(stream),
+        )
+
+    async def wait_until_writable(self):
+        pass
+
+    async def save_writes(self):
+        return True
+
+    async def clear(self, name, *, by):
+        return await self.lookup.forget([clear_name(name)], by)
+
+    async def own_encoder(self) -> EncoderIdentity | None:
+        if self.own_error is not None:
+            raise self.own_error
+        if self.own is not None:
+            self.versions.use(self.own)
+        return self.own
+
+    async def ask_cloud_for(self, name: str | None, version: str | None) -> bool:
+        return False
+
+    async def caught_up(self) -> None:
+        pass
+
+    async def ask_who_runs(self) -> None:
+        pass
+
+    async def introduce(self, encoder: EncoderIdentity, dim: int = 0) -> None:
+        self.versions.bring(encoder, dim)
+
+    async def invalidate(self, name: str, version: str, *, at_once: bool, by: str) -> Invalidated:
+        self.versions.make_current(name, version, by)
+        gone = self.store.remove_outdated(self.versions.is_current, self.versions.known())
+        return Invalidated(version, is_current=True, forgotten=gone)
+
+    def is_serving(self) -> tuple[bool, Mapping[str, str]]:
+        return self.serving
+
+    def cluster(self) -> dict[str, Any]:
+        me = {
+            "id": self.id, "name": self.name, "http": self.http, "peer": "127.0.0.1:7441", "state": "alive",
+            "capacity_bytes": self.store.capacity_bytes, "used_bytes": self.store.used_bytes, "boot": "b" * 32,
+        }  # fmt: skip
+        return {"node": me, "members": [me, *self.other_members], "ring": {"copies": 2}}
+
+    async def members(self) -> list[dict[str, Any]]:
+        return status.active(self.cluster()["members"], {self.id: status.activity(self.stats, "", 0.1)})
+
+    def counters(self) -> dict[str, Any]:
+        return status.counters(self.stats, self.store, peer_connections=0)

@@ -1,0 +1,120 @@
+"""node/access_log.py: what programs asked for, as simulations read it."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+from edgecache.node import access_log
+from edgecache.node.access_log import AccessLog
+from edgecache.simulations.workloads.log import read_log
+
+A, B, C = (bytes([letter]) * 32 for letter in b"abc")
+
+
+class Clock:
+    now = 1797584400.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
+@pytest.fixture
+def clock() -> Clock:
+    return Clock()
+
+
+def images(path: Path) -> list[bytes]:
+    requests = read_log(path)
+    return [requests.digest(image) for image in requests.images]
+
+
+def test_simulations_read_the_log_of_several_runs_and_devices(tmp_path: Path, clock: Clock) -> None:
+    path = tmp_path / "access.csv"
+    for device in ("Tür, vorn", "till-2"):
+        log = AccessLog(path, device, clock)
+        log.asked([A, B])
+        clock.now += 1.5
+        log.asked([A])
+        log.write()
+        clock.now -= 0.5  # a clock is corrected
+    requests = read_log(path)
+    assert requests.times.tolist() == pytest.approx([0, 0, 1.5, 1.5, 1.5, 2.5])
+    assert requests.devices.tolist() == [0, 0, 0, 1, 1, 1]
+    assert images(path) == [A, B, A] * 2
+    path.with_name("joined.csv").write_text(path.read_text() + "time,device,digest\n")
+    assert len(read_log(path.with_name("joined.csv"))) == 6
+
+
+def test_an_image_that_is_sent_because_nobody_had_its_features_counts_once(tmp_path: Path, clock: Clock) -> None:
+    log = AccessLog(tmp_path / "access.csv", "cam", clock)
+    log.asked([A])
+    log.missed([A])
+    for digest in (A, B, A):
+        log.sent(digest)
+    log.write()
+    assert images(tmp_path / "access.csv") == [A, B, A]
+
+
+def test_a_long_log_and_one_after_a_jump_of_the_clock_begin_anew(
+    tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(access_log, "FILE_BYTES_MAX", 200)
+    log = AccessLog(tmp_path / "access.csv", "cam", clock)
+    for digest in (A, B, C):
+        log.asked([digest])
+        log.write()
+    assert (images(tmp_path / "access.1.csv"), images(tmp_path / "access.csv")) == ([A, B], [C])
+    clock.now -= 3600
+    log.asked([A])
+    log.write()
+    assert (images(tmp_path / "access.1.csv"), images(tmp_path / "access.csv")) == ([C], [A])
+
+
+def test_a_line_that_a_power_cut_tore_is_cut_off(tmp_path: Path, clock: Clock) -> None:
+    path = tmp_path / "access.csv"
+    for _ in range(2):
+        log = AccessLog(path, "cam", clock)
+        log.asked([A])
+        log.write()
+        with path.open("a") as file:
+            file.write("1797584")
+    AccessLog(path, "cam", clock)._resumed()
+    assert images(path) == [A, A]
+
+
+def test_a_full_disk_costs_rows_and_is_logged_once(
+    tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    path, write, room = tmp_path / "access.csv", os.write, [40]
+    monkeypatch.setattr(os, "write", lambda file, data: write(file, data[: room[0]]))
+    log = AccessLog(path, "cam", clock)
+    for digest in (A, B):
+        log.asked([digest])
+        log.write()
+    assert path.read_bytes() == b""
+    room[0] = 1000
+    log.asked([C])
+    log.write()
+    assert images(path) == [C]
+    assert [record.getMessage() for record in caplog.records] == [
+        f"access log {path}: No space left on device: requests are missing in it"
+    ]
+
+
+def test_another_file_stays_as_it_is(tmp_path: Path, clock: Clock) -> None:
+    path = tmp_path / "photos.csv"
+    path.write_text("name,size\na.jpg,1")
+    log = AccessLog(path, "cam", clock)
+    log.asked([A])
+    log.write()
+    assert path.read_text() == "name,size\na.jpg,1"
+
+
+def test_the_last_rows_are_written_when_it_closes(tmp_path: Path, clock: Clock) -> None:
+    log = AccessLog(tmp_path / "access.csv", "cam", clock)
+    log.start()
+    log.asked([A])
+    log.close()
+    assert images(tmp_path / "access.csv") == [A]
