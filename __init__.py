@@ -8,10 +8,10 @@ from . import aliases
 
 if TYPE_CHECKING:
     from .client.client import Client
+    from .client.errors import NoNodeAnswers, Refused
     from .client.integrations.cached import cached
     from .client.integrations.vision_cache import vision_cache
     from .client.sync import SyncClient
-    from .client.transports.http import NoNodeAnswers, Refused
     from .protocol.errors import EdgeCacheError, InvalidValue
     from .protocol.features import Features, Source
     from .protocol.keys import FeatureKey
@@ -38,8 +38,8 @@ _LAZY = {
     "FeatureKey": "protocol.keys",
     "Features": "protocol.features",
     "InvalidValue": "protocol.errors",
-    "NoNodeAnswers": "client.transports.http",
-    "Refused": "client.transports.http",
+    "NoNodeAnswers": "client.errors",
+    "Refused": "client.errors",
     "Source": "protocol.features",
     "SyncClient": "client.sync",
     "cached": "client.integrations.cached",

@@ -11,8 +11,8 @@ from types import ModuleType
 ALIASES = {
     "node.client.alike.Similar": "client.alike.Similar",
     "node.client.client.Client": "client.client.Client",
-    "node.client.nodes.NoNodeAnswers": "client.transports.http.NoNodeAnswers",
-    "node.client.nodes.Refused": "client.transports.http.Refused",
+    "node.client.nodes.NoNodeAnswers": "client.errors.NoNodeAnswers",
+    "node.client.nodes.Refused": "client.errors.Refused",
     "node.client.pictures.Unreadable": "client.images.files.Unreadable",
     "node.client.sync.SyncClient": "client.sync.SyncClient",
     "node.client.sync._again": "client.sync._again",

@@ -12,7 +12,7 @@ from ..protocol.errors import InvalidValue
 from ..protocol.names import is_name
 from . import answers
 from .arguments import batches, is_digest_given, whose
-from .transports.http import Refused
+from .errors import Refused
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -17,8 +17,8 @@ from ..protocol.http import NAMESPACE_HEADER
 from ..protocol.keys import parse_digest
 from ..protocol.namespaces import Namespace, kept_as
 from ..protocol.tensor_files import NotATensor, safetensors_entries
+from .errors import NO_DETAILS, HolderSilent, Refused
 from .looked import checked
-from .transports.http import NO_DETAILS, HolderSilent, Refused
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

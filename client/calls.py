@@ -16,7 +16,8 @@ from ..protocol.notes import NOTHING
 from ..protocol.tensor_files import npy_head
 from . import answers
 from .answers import Many, Wanted
-from .transports.http import Nodes, Refused
+from .errors import Refused
+from .transports.http import Nodes
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

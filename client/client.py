@@ -58,8 +58,9 @@ from .arguments import (
     whose,
 )
 from .calls import FILL, JSON_HEADERS, Calls, path_of, viewed
+from .errors import HolderSilent, NoNodeAnswers, Refused
 from .images.snapshot import Held, ImageLike, held
-from .transports.http import HolderSilent, Nodes, NoNodeAnswers, Refused
+from .transports.http import Nodes
 from .transports.urls import urls_of_members
 from .video.key_frames import KeyFrameStore
 from .video.reuse import PROMISE

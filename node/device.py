@@ -37,7 +37,7 @@ from .validity.write_log import WriteLog
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from ..common.network.link import Network
+    from ..common.network.base import Network
     from ..protocol.conversion import Conversion
     from .access_log import AccessLog
     from .store.cloud.cloud import Remote

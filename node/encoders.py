@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING
 from ..protocol import messages
 from ..protocol.errors import EncoderUnavailable
 from ..protocol.keys import DIGEST_BYTES, UNNAMED
-from .validity.versions import AnotherLength
+from .validity.errors import AnotherLength
 
 if TYPE_CHECKING:
     from ..protocol.keys import EncoderIdentity
     from .members.encoder_uses import EncoderUses
     from .members.roster import Roster
-    from .peers.peers import Neighbourhood
+    from .peers.peer_selector import Neighbourhood
     from .settings import LocalEncoder
     from .store.tiers import Tiers
     from .validity.versions import Versions
@@ -75,7 +75,7 @@ class KnownEncoders:
         self._used_until: dict[bytes, float] = {}
         self._trouble: str | None = None
         if own is not None and own.known is not None:
-            versions.use(own.known.identity, own.known.shape)
+            versions.registry.use(own.known.identity, own.known.shape)
 
     # -- the node's own -----------------------------------------------------------------------------------------
 
@@ -84,7 +84,7 @@ class KnownEncoders:
         """The state of the node's own encoder, for `/readyz`."""
         if self._trouble is not None:
             return f"degraded: {self._trouble}"
-        return "none" if self._own is None else "known" if self._versions.own is not None else "loading"
+        return "none" if self._own is None else "known" if self._versions.registry.own is not None else "loading"
 
     async def load(self) -> None:
         """Start the node's own encoder after a short delay, and wait until its identity is known."""
@@ -108,7 +108,7 @@ class KnownEncoders:
             self._trouble = str(error)
             raise
         self._trouble = None
-        self._versions.use(described.identity, described.shape)
+        self._versions.registry.use(described.identity, described.shape)
         return described.identity
 
     # -- others ---------------------------------------------------------------------------------------------------
@@ -123,7 +123,7 @@ class KnownEncoders:
             return None
         listed = [it for it in there if name is None or it.name == name]
         listed = [it for it in listed if version in (None, it.version) or it.is_spelled(version)][:CLOUD_ENCODERS_MAX]
-        return sum(map(self._versions.learn, listed)) > 0
+        return sum(map(self._versions.registry.learn, listed)) > 0
 
     async def introduce(self, encoder: EncoderIdentity, dim: int = 0) -> str | None:
         """Announce to every member the `encoder` of features that a user stores, if it is new to this node.
@@ -135,19 +135,19 @@ class KnownEncoders:
         soon as this node has acknowledged them. It does not wait for a member that answers late: that one hangs, and
         reads this message before any later question for those features, or hears the rumor.
         """
-        if dim and not self._versions.length(encoder).dim and self._store.memory.count_of(encoder.digest):
+        if dim and not self._versions.registry.length(encoder).dim and self._store.memory.count_of(encoder.digest):
             # These came from the cloud, or from a member that does not send lengths.
-            self._versions.saw(next(held for held in self._store.memory if held.key.encoder == encoder))
+            self._versions.registry.saw(next(held for held in self._store.memory if held.key.encoder == encoder))
         try:
-            is_news = self._versions.bring(encoder, dim)
+            is_news = self._versions.registry.bring(encoder, dim)
         except AnotherLength as error:
             # Members that we cannot reach may hold thousands of features, so do not change the length for all.
             if self._membership.gone_ids or await self._uses.is_used(encoder):
                 if self._strict_width:
                     raise
                 return self._warn_of_widths(encoder, error)
-            self._versions.end(encoder)
-            is_news = self._versions.bring(encoder, dim)
+            self._versions.registry.end(encoder)
+            is_news = self._versions.registry.bring(encoder, dim)
         if is_news:
             said = messages.State([], [self._gossip.encoder(encoder)], [])
             await self._links.tell(said, TELL_TIMEOUT_S, patience_s=self._neighbourhood.late_after_s)
@@ -165,30 +165,30 @@ class KnownEncoders:
     async def ask_who_runs(self) -> None:
         """Ask members which encoders they run, and of which they have features, since a name may fit several."""
         now = asyncio.get_running_loop().time()
-        while not self._versions.known() and now < self._meets_until:
+        while not self._versions.registry.known() and now < self._meets_until:
             await asyncio.sleep(MEET_LOOK_S)
             now = asyncio.get_running_loop().time()
         async with self._asking:  # calls that come meanwhile share the answer
             if self._is_fresh(now):
                 return
-            of_what = self._membership.version, self._versions.changes
-            in_use = await self._uses.of([known.digest for known in self._versions.known()])
+            of_what = self._membership.version, self._versions.revision.changes
+            in_use = await self._uses.of([known.digest for known in self._versions.registry.known()])
             self._asked_at = now, *of_what
             if in_use.is_all_run or in_use.run:
-                self._versions.are_in_use(in_use.run, in_use.held)
+                self._versions.registry.are_in_use(in_use.run, in_use.held)
 
     def _is_fresh(self, now: float) -> bool:
         """Whether the members' answers are still valid."""
         if self._asked_at is None:
             return False
         asked_at, *of_what = self._asked_at
-        return now < asked_at + IN_USE_S and of_what == [self._membership.version, self._versions.changes]
+        return now < asked_at + IN_USE_S and of_what == [self._membership.version, self._versions.revision.changes]
 
     def has_doubts(self, now: float) -> bool:
         """Whether there are encoders to check for use; called each second."""
         if self._asked_at is not None and not self._is_fresh(now):
             self._asked_at = None
-            self._versions.may_be_in_use()
+            self._versions.registry.may_be_in_use()
         if now < self._look_at or self._membership.gone_ids:  # a dead member may return with its features
             return False
         self._look_at = now + LOOK_S
@@ -197,8 +197,8 @@ class KnownEncoders:
     def _doubtful(self, now: float) -> list[EncoderIdentity]:
         """The encoders that this node owns, does not use itself, and should check now."""
         self._used_until = {encoder: until for encoder, until in self._used_until.items() if until > now}
-        known = [known for known in self._versions.known() if known.digest not in self._used_until]
-        elsewhere = [known for known in known if not self._versions.uses(known.digest)]
+        known = [known for known in self._versions.registry.known() if known.digest not in self._used_until]
+        elsewhere = [known for known in known if not self._versions.registry.uses(known.digest)]
         return [known for known in elsewhere if self._neighbourhood.is_owner(bytes(DIGEST_BYTES) + known.digest)]
 
     async def forget_unused(self) -> None:
@@ -207,6 +207,8 @@ class KnownEncoders:
         for encoder in self._doubtful(now()):
             if await self._uses.is_used(encoder):
                 self._used_until[encoder.digest] = now() + LOOK_AGAIN_S
-            elif not self._membership.gone_ids and not self._versions.uses(encoder.digest):
-                _log.info("%s is forgotten: no node runs it or has features of it", self._versions.shown(encoder))
-                self._versions.end(encoder)
+            elif not self._membership.gone_ids and not self._versions.registry.uses(encoder.digest):
+                _log.info(
+                    "%s is forgotten: no node runs it or has features of it", self._versions.registry.shown(encoder)
+                )
+                self._versions.registry.end(encoder)

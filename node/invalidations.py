@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from ..protocol import messages
 from ..protocol.errors import EncoderUnavailable
 from ..protocol.links import with_derived
-from .validity.versions import Invalidated
+from .validity.version_table import Invalidated
 from .validity.write_order import clear_name
 
 if TYPE_CHECKING:
@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from .restart import Lasting
     from .store.tiers import Tiers
     from .validity.sweep import Sweep
-    from .validity.versions import Current, Versions
+    from .validity.version_table import Current
+    from .validity.versions import Versions
 
 
 TELL_TIMEOUT_S = 2.0
@@ -68,7 +69,7 @@ class Invalidations:
     async def clear(self, name: str, *, by: str = "") -> int:
         """Delete the features, links and thumbnails of all versions of an encoder, and return the number of copies."""
         _log.info("clearing %s, requested by %s", name, by or "an unknown user")
-        known = dict.fromkeys([*self._versions.known(), *(await self._store.encoders_in_cloud() or ())])
+        known = dict.fromkeys([*self._versions.registry.known(), *(await self._store.encoders_in_cloud() or ())])
         encoders = [each for encoder in known if encoder.name == name for each in with_derived(encoder)]
         dropped = 0
         for each in dict.fromkeys([name, *(encoder.name for encoder in encoders)]):
@@ -90,21 +91,23 @@ class Invalidations:
         `version` may have digits of a fingerprint, to pick one of several encoders with that name and version: features
         of the others go, too.
         """
-        if not self._versions.has_name(name):
+        if not self._versions.registry.has_name(name):
             with suppress(EncoderUnavailable):
                 await self._own()  # otherwise its name would count as a user's encoder
-        named = self._versions.of_version(name, version)
+        named = self._versions.registry.of_version(name, version)
         version = named[0].version if named else version
         if not at_once and not await self._is_ready_for(name, version):
-            self._versions.announce(name, version, by)
+            self._versions.table.announce(name, version, by)
             _log.info("%s will be current when a node runs it, requested by %s", f"{name}@{version}", by)
             await self._lasting.save_versions()
             await self._links.tell(messages.State([], [], [], self._gossip.coming()), TELL_TIMEOUT_S)
-            running = [one for one in self._versions.made_by_nodes(name) if self._versions.is_current(one)]
-            of_use = {self._versions.shown(one): self._store.count_of(one.digest) for one in running}
+            running = [
+                one for one in self._versions.registry.made_by_nodes(name) if self._versions.table.is_current(one)
+            ]
+            of_use = {self._versions.registry.shown(one): self._store.count_of(one.digest) for one in running}
             return Invalidated(version, is_current=False, of_use=of_use)
-        others = [known for known in self._versions.of_version(name, version) if known not in named]
-        self._versions.make_current(name, version, by)
+        others = [known for known in self._versions.registry.of_version(name, version) if known not in named]
+        self._versions.table.make_current(name, version, by)
         gone = await self._apply_current(name)
         if others:
             gone += sum([await self._store.remove_encoder(other.digest) for other in others])
@@ -116,16 +119,16 @@ class Invalidations:
     async def _apply_current(self, name: str) -> int:
         """Drop the features of outdated versions here and on all members; how many this node dropped."""
         gone = self._sweep.outdated()
-        current = self._versions.current()[name]
+        current = self._versions.table.current()[name]
         _log.info(
             "%s is current now, requested by %s: dropped %d features of other versions",
             f"{name}@{current.version}",
             current.by,
             gone,
         )
-        known = [known for known in self._versions.known() if known.name == name]
+        known = [known for known in self._versions.registry.known() if known.name == name]
         if self._cloud is not None:
-            self._cloud.remove_encoders(each for each in known if not self._versions.is_current(each))
+            self._cloud.remove_encoders(each for each in known if not self._versions.table.is_current(each))
         await self._lasting.save_versions()
         self._gossip.announce_current(name)
         self._roster.spread()
@@ -136,7 +139,7 @@ class Invalidations:
 
     def may_have_come(self) -> bool:
         """Whether a node may run a coming version now; called each second."""
-        return any(self._unasked(name, one) for name, one in self._versions.coming().items())
+        return any(self._unasked(name, one) for name, one in self._versions.table.coming().items())
 
     async def take_up(self) -> None:
         """Make the coming versions current that a node runs now.
@@ -144,28 +147,32 @@ class Invalidations:
         A node that runs one does it itself, but nodes of the first release cannot. So this node asks the members once
         for each encoder that may be the coming one.
         """
-        for name, one in self._versions.coming().items():
+        for name, one in self._versions.table.coming().items():
             unasked = self._unasked(name, one)
-            if unasked and await self._is_run(unasked) and self._versions.coming().get(name) == one:
-                self._versions.has_come(name)
+            if unasked and await self._is_run(unasked) and self._versions.table.coming().get(name) == one:
+                self._versions.table.has_come(name)
                 await self._apply_current(name)
             self._asked_of |= {(one.counter, encoder.digest) for encoder in unasked}
-        counters = {one.counter for one in self._versions.coming().values()}
+        counters = {one.counter for one in self._versions.table.coming().values()}
         self._asked_of = {asked for asked in self._asked_of if asked[0] in counters}
 
     def _unasked(self, name: str, coming: Current) -> list[EncoderIdentity]:
-        made = self._versions.made_by_nodes(name, coming.version)
-        return [one for one in made if one == self._versions.own or (coming.counter, one.digest) not in self._asked_of]
+        made = self._versions.registry.made_by_nodes(name, coming.version)
+        return [
+            one
+            for one in made
+            if one == self._versions.registry.own or (coming.counter, one.digest) not in self._asked_of
+        ]
 
     async def _is_ready_for(self, name: str, version: str) -> bool:
         """Whether `version` of `name` may become current now: users declare that encoder, or a node runs it."""
-        if not self._versions.made_by_nodes(name):
+        if not self._versions.registry.made_by_nodes(name):
             return True
-        return await self._is_run(self._versions.made_by_nodes(name, version))
+        return await self._is_run(self._versions.registry.made_by_nodes(name, version))
 
     async def _is_run(self, encoders: Sequence[EncoderIdentity]) -> bool:
         """Whether a node runs one of `encoders`, or may run it: nodes of the first release do not answer that."""
-        if self._versions.own in encoders:
+        if self._versions.registry.own in encoders:
             return True
         if not encoders:
             return False

@@ -16,7 +16,7 @@ from .validity.retention import uptime_s
 
 if TYPE_CHECKING:
     from ..common.discovery.sightings import Discovery
-    from ..common.network.link import Address, Network
+    from ..common.network.base import Address, Network
     from ..protocol.conversion import Conversion
     from ..protocol.payload import Payload
     from .access_log import AccessLog

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..common.discovery.interfaces import OwnAddresses, is_loopback
 from ..common.discovery.sightings import Announcement, Sighting
-from ..common.network.link import Address, Server
+from ..common.network.base import Address, Server
 from ..common.network.partials import Partials
 from ..common.tasks import Tasks
 from ..protocol import messages
@@ -25,21 +25,22 @@ from .encoders import KnownEncoders
 from .eviction.policies import POLICIES
 from .invalidations import Invalidations
 from .lookup.delegation import Delegation
-from .lookup.found import PATIENCE_S, Unanswered
 from .lookup.keeping import Keeping
 from .lookup.lookup import Lookup
 from .lookup.prefetching import Prefetching
+from .lookup.unanswered import PATIENCE_S, Unanswered
 from .machine import Machine
 from .members.contact import BACK_S
 from .members.encoder_uses import EncoderUses
 from .members.introduction import Introduction
-from .members.ring import Ring, RingHistory
+from .members.ring import Ring
+from .members.ring_history import RingHistory
 from .members.roster import Roster
 from .peers.activity import Activities
 from .peers.calls import PeerCalls
 from .peers.cost import Costs
-from .peers.leases import LeaseDesk
-from .peers.peers import Neighbourhood
+from .peers.lease_coordinator import LeaseDesk
+from .peers.peer_selector import Neighbourhood
 from .peers.streams import Streams
 from .peers.writes import WriteSender
 from .placement.cloud_repair import CloudRepair
@@ -119,7 +120,7 @@ class Node:
             second_use=SecondUse() if settings.spares_disk else None,
         )
         if machine.cloud is not None:
-            machine.cloud.use_names_of(self.versions.known)
+            machine.cloud.use_names_of(self.versions.registry.known)
         self._sweep = Sweep(validity, self.store)
         expects_others = machine.discovery is not None or bool(settings.seeds)
         self.lasting = Lasting(
@@ -249,7 +250,7 @@ class Node:
         self.programs = Programs(self.lookup, self.versions, self._introduction.hello, machine.access_log)
         self.sharing = None
         if machine.shared is not None:
-            self.versions.on_change = machine.shared.meaning_changed
+            self.versions.revision.on_change = machine.shared.meaning_changed
             self.sharing = Sharing(
                 machine.shared, group=settings.share_with, on_uses=self.lookup.were_used, tidy=memory.take_back
             )
@@ -479,8 +480,8 @@ class Node:
 
     def activity(self) -> messages.Activity:
         """What this node has done since its start, in short."""
-        own = self.versions.own
-        return status.activity(self.stats, self.versions.shown(own) if own else "", self._costs.encode_s(0))
+        own = self.versions.registry.own
+        return status.activity(self.stats, self.versions.registry.shown(own) if own else "", self._costs.encode_s(0))
 
     def counters(self) -> dict[str, Any]:
         """This node's counters, and what it holds."""

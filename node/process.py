@@ -19,8 +19,8 @@ from aiohttp import web
 from ..common.command_line import let_go_of_stdout
 from ..common.discovery.interfaces import is_loopback
 from ..common.network import local
+from ..common.network.base import shown
 from ..common.network.cluster_key import ClusterKey, read_keys
-from ..common.network.link import shown
 from ..common.network.sockets import opened
 from ..common.resources import allow_descriptors, give_back_freed_memory, keep_freed_memory
 from ..protocol.errors import EdgeCacheError, InvalidValue
@@ -37,7 +37,7 @@ from .settings import Settings
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence
 
-    from ..common.network.link import Address
+    from ..common.network.base import Address
     from .access_log import AccessLog
 
 # A node reports that it is ready when its disk answers, or after this time at the latest.

@@ -114,7 +114,7 @@ class Lasting:
             return
         await self._store.disk.tier.ready()
         async for held in self._store.one_of_each():
-            self._versions.saw(held)
+            self._versions.registry.saw(held)
         if len(self._store.disk.tier):
             await self.has_caught_up.wait()
         await self._sweep.check_disk()

@@ -13,7 +13,7 @@ from .peers.offers import Delegate
 from .validity.write_order import TOMBSTONES_MAX
 
 if TYPE_CHECKING:
-    from ..common.network.link import Address
+    from ..common.network.base import Address
     from ..protocol.keys import EncoderIdentity
 
 

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..common.network.link import shown
+from ..common.network.base import shown
 from ..protocol import messages
 from .members.membership import State
 
 if TYPE_CHECKING:
-    from ..common.network.link import Address
+    from ..common.network.base import Address
     from ..common.stats import Stats
     from .members.membership import Member
     from .members.ring import Ring
@@ -55,7 +55,7 @@ def cluster(
     has_mdns: bool,
 ) -> dict[str, Any]:
     """This node and how it was started, the members as it sees them (itself too), the ring, and the encoders."""
-    own = versions.own
+    own = versions.registry.own
     return {
         "node": {
             **me,
@@ -64,7 +64,7 @@ def cluster(
             "listens": shown(listens),
             "mdns": has_mdns,
             "protocol": messages.PROTOCOL_VERSION,
-            "encoder": versions.shown(own) if own is not None else None,
+            "encoder": versions.registry.shown(own) if own is not None else None,
         },
         "members": [
             me,
@@ -74,8 +74,8 @@ def cluster(
             ),
         ],
         "ring": {"copies": ring.copies, "virtual_nodes": ring.virtual_nodes},
-        "coming": {name: one.version for name, one in versions.coming().items()},
-        "encoders": [versions.shown(known) for known in versions.known()],
+        "coming": {name: one.version for name, one in versions.table.coming().items()},
+        "encoders": [versions.registry.shown(known) for known in versions.registry.known()],
     }
 
 

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..common.discovery.interfaces import OwnAddresses
-from ..common.network.link import Address
+from ..common.network.base import Address
 from ..node.identity import Identity
 from ..node.machine import Machine
 from ..node.members.membership import State

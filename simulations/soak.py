@@ -24,12 +24,13 @@ import numpy as np
 
 from ..common.tasks import Tasks
 from ..node.eviction.lru import LRU
-from ..node.lookup.found import FoundFeatures, Unanswered
+from ..node.lookup.found import FoundFeatures
+from ..node.lookup.unanswered import Unanswered
 from ..node.members.membership import State
 from ..node.node import HOUSEKEEPING_S, Node
 from ..node.store.disk.disk import DiskStore
 from ..node.store.disk.threads import NoThreads
-from ..node.validity.versions import AnotherVersionIsCurrent
+from ..node.validity.errors import AnotherVersionIsCurrent
 from ..protocol import payload as payloads
 from ..protocol.errors import EncoderUnavailable
 from ..protocol.keys import EncoderIdentity, FeatureKey, digest_of
@@ -182,11 +183,13 @@ class Soak:
         node, version = self._cluster.nodes[index], max(1, self._version - self._rng.randrange(2))
         wanted = _made_elsewhere(image, version)
         try:
-            node.versions.check_current(USERS_ENCODER, str(version))  # like the HTTP face
+            node.versions.table.check_current(USERS_ENCODER, str(version))  # like the HTTP face
         except AnotherVersionIsCurrent:
             packed = wanted.key.packed
             # The disk knows encoders by digest only. Those of one that the node has not heard of go when read.
-            if node.store.peek(packed) or (packed in node.store and wanted.key.encoder in node.versions.known()):
+            if node.store.peek(packed) or (
+                packed in node.store and wanted.key.encoder in node.versions.registry.known()
+            ):
                 self._break(f"n{index} holds {wanted.key}, though it knows a newer version")
             return
         found = await _found(node, wanted.key)
@@ -304,13 +307,13 @@ class Soak:
             await self._cluster.until(self._agree, CONVERGES_WITHIN_S)
         except TimeoutError:
             alive = {n.name: sum(m.state is State.ALIVE for m in n.membership.all()) + 1 for n in nodes}
-            known = {n.name: {e: str(c.version) for e, c in n.versions.current().items()} for n in nodes}
+            known = {n.name: {e: str(c.version) for e, c in n.versions.table.current().items()} for n in nodes}
             self._break(f"no agreement {CONVERGES_WITHIN_S:g} s after the last fault: {alive} alive, versions {known}")
         for node in nodes:
             for held in [await node.store.read(key) for key in node.store.keys()]:  # noqa: SIM118
                 if held is None:
                     continue
-                if not node.versions.is_current(held.key.encoder):
+                if not node.versions.table.is_current(held.key.encoder):
                     self._break(f"{node.name} still holds {held.key}")
                 if any(not other.order.allows(held) for other in nodes):
                     self._break(f"{node.name} still holds {held.key}, which was removed")
@@ -370,7 +373,7 @@ class Soak:
         nodes = self._cluster.nodes
         rings = {tuple(sorted(node.cluster()["ring"]["virtual_nodes"].items())) for node in nodes}
         current = {
-            tuple(sorted((name, now.version) for name, now in node.versions.current().items())) for node in nodes
+            tuple(sorted((name, now.version) for name, now in node.versions.table.current().items())) for node in nodes
         }
         removed = {node.order.tombstones.checksum for node in nodes}
         return len(rings) == len(current) == len(removed) == 1 and self._cluster.has_met() and self._cluster.has_found()

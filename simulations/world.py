@@ -318,7 +318,7 @@ class World:
             self._break(f"{len(rings)} different rings after the last fault")
         for node in self.cluster.nodes:
             for held in node.store.memory:
-                if not node.versions.is_current(held.key.encoder):
+                if not node.versions.table.is_current(held.key.encoder):
                     self._break(f"{node.name} still holds {held.key}")
         if self._broken is not None:
             raise self._broken

@@ -17,11 +17,14 @@ from edgecache.node.eviction.policy import EvictionPolicy
 from edgecache.node.lookup.keeping import Keeping
 from edgecache.node.lookup.lookup import Lookup
 from edgecache.node.members.membership import Membership
-from edgecache.node.members.ring import Ring, RingHistory
+from edgecache.node.members.ring import Ring
+from edgecache.node.members.ring_history import RingHistory
 from edgecache.node.members.rumors import Rumors
 from edgecache.node.peers.cost import Costs
-from edgecache.node.peers.leases import Grant, LeaseDesk
-from edgecache.node.peers.peers import Neighbourhood, Reply
+from edgecache.node.peers.lease_coordinator import LeaseDesk
+from edgecache.node.peers.leases import Grant
+from edgecache.node.peers.peer_selector import Neighbourhood
+from edgecache.node.peers.peers import Reply
 from edgecache.node.peers.streams import Streams
 from edgecache.node.placement.copies import Copies
 from edgecache.node.store.memory.memory import MemoryStore
@@ -30,7 +33,8 @@ from edgecache.node.validity.admission import Validity
 from edgecache.node.validity.conversions import Conversions
 from edgecache.node.validity.retention import Retention
 from edgecache.node.validity.sweep import Sweep
-from edgecache.node.validity.versions import Invalidated, Versions
+from edgecache.node.validity.version_table import Invalidated
+from edgecache.node.validity.versions import Versions
 from edgecache.node.validity.write_order import WriteOrder, clear_name
 from edgecache.protocol import messages
 from edgecache.protocol.conversion import Conversion
@@ -359,7 +363,7 @@ class FakeNode:
         if self.own_error is not None:
             raise self.own_error
         if self.own is not None:
-            self.versions.use(self.own)
+            self.versions.registry.use(self.own)
         return self.own
 
     async def ask_cloud_for(self, name: str | None, version: str | None) -> bool:
@@ -372,11 +376,11 @@ class FakeNode:
         pass
 
     async def introduce(self, encoder: EncoderIdentity, dim: int = 0) -> None:
-        self.versions.bring(encoder, dim)
+        self.versions.registry.bring(encoder, dim)
 
     async def invalidate(self, name: str, version: str, *, at_once: bool, by: str) -> Invalidated:
-        self.versions.make_current(name, version, by)
-        gone = self.store.remove_outdated(self.versions.is_current, self.versions.known())
+        self.versions.table.make_current(name, version, by)
+        gone = self.store.remove_outdated(self.versions.table.is_current, self.versions.registry.known())
         return Invalidated(version, is_current=True, forgotten=gone)
 
     def is_serving(self) -> tuple[bool, Mapping[str, str]]:

@@ -24,8 +24,8 @@ import numpy as np
 from ...protocol.errors import InvalidValue
 from ...protocol.features import Features, Source
 from ...protocol.keys import digest_of
+from ..errors import NoNodeAnswers, Refused
 from ..images.pixel_files import bmp
-from ..transports.http import NoNodeAnswers, Refused
 from .show import table
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from ...common.logs import escaped
 from ...common.network.cluster_key import new_key, read_keys, retire, rotate
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import check_names
-from ..transports.http import NoNodeAnswers, Refused
+from ..errors import NoNodeAnswers, Refused
 from ..transports.urls import checked
 from . import top as client_top
 from .keyboard import keys

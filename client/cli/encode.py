@@ -16,8 +16,8 @@ from ...protocol.keys import digest_of, format_digest, parse_digest
 from ...protocol.names import PREFIX, digest_of_name, is_name
 from ...protocol.notes import NOTHING
 from ...protocol.tensor_files import NPY_MAGIC, is_safetensors, npy_array, safetensors_features
+from ..errors import Refused
 from ..images.files import Unreadable, are_missing, pictures
-from ..transports.http import Refused
 from .many import Patience, in_order
 from .outputs import STANDARD_OUTPUT, FeatureFile, FeatureFiles, write_npy
 from .reading import TooLargeToSend, read_file

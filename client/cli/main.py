@@ -15,8 +15,9 @@ from ...protocol.errors import EdgeCacheError, InvalidValue
 from ...protocol.tensor_files import NotATensor
 from .. import environment
 from ..client import TIMEOUT_S, Client
+from ..errors import NoNodeAnswers
 from ..images.files import Unreadable, are_missing
-from ..transports.http import DEFAULT_URL, NoNodeAnswers
+from ..transports.http import DEFAULT_URL
 from ..video.reuse import PROMISE
 from ..video.sampling import FPS
 from . import commands

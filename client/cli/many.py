@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, TypeVar
 
-from ..transports.http import NoNodeAnswers, Refused
+from ..errors import NoNodeAnswers, Refused
 
 if TYPE_CHECKING:
     from ..client import Client

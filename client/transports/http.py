@@ -18,6 +18,7 @@ from yarl import URL
 
 from ...protocol.errors import CorruptPayload, EdgeCacheError, InvalidValue
 from ...protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
+from ..errors import NO_DETAILS, NoNodeAnswers, Refused
 from .socket import Direct, Way
 from .urls import HTTP_PORT, checked, urls_of
 
@@ -54,29 +55,9 @@ _SEND_WHOLE_MAX = 512 * 1024
 WORTH_TELLING_S = 0.1
 # aiohttp takes a time-out of 0 for no limit.
 _SOON_S = 1e-6
-
-NO_DETAILS = "no details"
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/-]+=*", re.ASCII)  # RFC 6750, 2.1
 
 _T = TypeVar("_T")
-
-
-class NoNodeAnswers(EdgeCacheError):
-    """No node could be reached, or none answered in time."""
-
-
-class HolderSilent(NoNodeAnswers):
-    """A node answers, but has not found the features, and another one that may have them does not answer."""
-
-
-class Refused(EdgeCacheError):
-    """A node will not or cannot do what was asked: its problem's `status` and `detail`, and when to retry."""
-
-    def __init__(self, status: int, detail: str, retry_after_s: float | None = None) -> None:
-        super().__init__(f"{detail} ({status})")
-        self.status = status
-        self.detail = detail
-        self.retry_after_s = retry_after_s
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,8 @@ import msgspec
 from yarl import URL
 
 from ...common.discovery.interfaces import own_addresses
-from ...common.network.link import Address, Link, dial
+from ...common.network.base import Address
+from ...common.network.link import Link, dial
 from ...common.network.local import CAN_BE, MEMORY, Sockets, address_of
 from ...protocol import messages
 from ...protocol.connection import Answered, Connection, Opened

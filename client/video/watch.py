@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ...protocol.errors import EdgeCacheError, UndecodableImage
-from ..transports.http import NoNodeAnswers, Refused
+from ..errors import NoNodeAnswers, Refused
 from .decoding import PAUSE_MAX_S, shots
 from .handover import Handover
 from .reuse import ReuseStats

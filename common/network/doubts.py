@@ -12,7 +12,7 @@ from collections import OrderedDict, deque
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from .link import Address
+    from .base import Address
 
 # The second handshake follows after a round trip and the time that a slow device takes to sign: well below a second.
 DOUBT_S = 2.0

@@ -19,8 +19,8 @@ from ..stats import Stats
 from .tcp import TcpNetwork, dialled
 
 if TYPE_CHECKING:
+    from .base import Address
     from .cluster_key import ClusterKey
-    from .link import Address
     from .tls import TlsNetwork
 
 _P = TypeVar("_P", bound=asyncio.BaseProtocol)
@@ -65,7 +65,7 @@ def listening(node: str, boot: str) -> socket.socket:
 
 
 class Sockets:
-    """A program's connections to nodes on this device and elsewhere (`link.Dialer`).
+    """A program's connections to nodes on this device and elsewhere (`Dialer`).
 
     With `keys`, to nodes that have one of them: elsewhere over TLS.
     """

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 if TYPE_CHECKING:
-    from .link import Address, Datagrams
+    from .base import Address, Datagrams
 
 SALT_BYTES = 16
 SEALED_BYTES = SALT_BYTES + 8 + 16  # added to each datagram
@@ -98,7 +98,7 @@ class Seals:
 
 
 class SealedDatagrams:
-    """Seals datagrams before it sends them (`link.Datagrams`)."""
+    """Seals datagrams before it sends them (`Datagrams`)."""
 
     def __init__(self, datagrams: Datagrams, seals: Seals) -> None:
         self._datagrams = datagrams

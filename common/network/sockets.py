@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from .link import Address
+    from .base import Address
 
 # `::` means every address of this machine, as for most servers. This needs a second socket for IPv4: a single one would
 # show IPv4 callers as ::ffff:10.0.0.7, and the event loops cannot send datagrams to such addresses.

@@ -1,4 +1,4 @@
-"""The real network without a cluster key: TCP and UDP (`link.Network`)."""
+"""The real network without a cluster key: TCP and UDP (`Network`)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from functools import lru_cache
 from ipaddress import ip_address
 from typing import TypeVar
 
-from .link import Address
+from .base import Address
 from .sockets import host_in, opened
 
 _P = TypeVar("_P", bound=asyncio.BaseProtocol)
@@ -41,7 +41,7 @@ class TcpNetwork:
         return _Listener([await loop.create_server(protocol_factory, sock=one, backlog=BACKLOG) for one in listening])
 
     async def datagrams(self, receive: Callable[[bytes, Address], None], address: Address) -> UdpSockets:
-        """See `link.Network.datagrams`; without a cluster key it receives from everybody."""
+        """See `Network.datagrams`; without a cluster key it receives from everybody."""
         return await UdpSockets.opened(receive, address)
 
 
@@ -56,7 +56,7 @@ class _Listener:
 
 
 class UdpSockets:
-    """Sends and receives datagrams (`link.Datagrams`), with a socket for each family of addresses."""
+    """Sends and receives datagrams (`Datagrams`), with a socket for each family of addresses."""
 
     def __init__(self, transports: dict[int, asyncio.DatagramTransport]) -> None:
         """`transports`: by the version of IP."""

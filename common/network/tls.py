@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 from ..logs import Refusals
 from ..tasks import Tasks
+from .base import Address
 from .doubts import DOUBT_S, Doubts
-from .link import Address
 from .sealing import SealedDatagrams, Seals
 from .sockets import host_in, opened
 from .tcp import BACKLOG, UdpSockets, dialled
@@ -100,7 +100,7 @@ class TlsNetwork:
         return _Listener(listening, protocol_factory, self._contexts.server, self._doubts.shook_hands, self._refused)
 
     async def datagrams(self, receive: Callable[[bytes, Address], None], address: Address) -> SealedDatagrams:
-        """See `link.Network.datagrams`."""
+        """See `Network.datagrams`."""
         seals = Seals(self._datagrams_keys)
 
         def open_and_receive(data: bytes, source: Address) -> None:

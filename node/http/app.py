@@ -12,8 +12,9 @@ from .bodies import BODIES_BYTES_MAX
 from .changes import ChangesApi
 from .embeddings import EmbeddingsApi
 from .features import FeaturesApi
-from .guards import IN_FLIGHT_MAX, Guard, Shedding
+from .guards import Guard
 from .hits import HITS, Hits
+from .load_shedding import IN_FLIGHT_MAX, Shedding
 from .metrics import Metrics
 from .pages import StatusApi
 from .problems import problems, sign_prepared

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from codecs import BOM_UTF8
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -12,20 +11,11 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 from aiohttp import HttpVersion11, hdrs, web
 
-from ...common.tasks import aside
-from ...protocol import payload as payloads
-from ...protocol.errors import CorruptPayload, InvalidValue
-from ...protocol.given import Given
-from ...protocol.http import BODY_BYTES_MAX, PICTURE_BYTES_MAX, UNBOUND, Form
-from ...protocol.keys import FINGERPRINT_DIGITS_MIN, FeatureKey
-from ...protocol.notes import NOTHING
-from ...protocol.tensor_files import NPY_MAGIC, NotATensor, is_safetensors, npy_array, safetensors_features
+from ...protocol.http import BODY_BYTES_MAX, PICTURE_BYTES_MAX
 from .problems import Problem
 
 if TYPE_CHECKING:
-    from ...protocol.payload import Payload
-    from ..validity.versions import Versions
-    from .query import Ask
+    pass
 BODY_BYTES_SMALL = PICTURE_BYTES_MAX
 # 1,024 digests of 71 characters take 76 kB.
 JSON_BYTES_MAX = 256 * 1024
@@ -159,163 +149,3 @@ async def _read(request: web.Request, bytes_max: int, grown: Callable[[int], Awa
             raise
         raise Problem(408, f"the body did not arrive within {timeout_s:.0f} s") from None
     return b"".join(chunks)
-
-
-# -- images -----------------------------------------------------------------------------------------------------------
-
-# Each encoder decides which formats it reads. The node refuses, before the lookup, formats that none reads and common
-# mistakes, such as a file's name instead of its content, with an answer that shows how to send an image.
-IMAGE_TYPES = tuple(f"image/{kind}" for kind in ("jpeg", "png", "webp", "bmp", "gif", "tiff", "heic", "heif", "avif"))
-# Object stores send this for files of unknown type.
-_UNKNOWN_TYPE = "binary/octet-stream"
-
-_OTHER_FORMATS = {
-    (0, b"%PDF"): "PDF", (4, b"JXL "): "JPEG XL", (0, b"\xff\x0a"): "JPEG XL", (4, b"jP  "): "JPEG 2000",
-    (0, b"8BPS"): "Photoshop", (0, b"<svg"): "SVG", (0, b"<?xml"): "XML",
-}  # fmt: skip
-
-# Common mistakes, by the beginning of the body.
-_INSTEAD = {
-    rb"\s{0,99}(\{|\[\s{0,99}[\"{\[\d])": "JSON",
-    rb"\s{0,99}--[^\r\n]{1,99}\r?\nContent-": "a form",
-    rb"[\w.\[\]-]{1,99}=[\w%+/-]{60}|(%[\da-f]{2}|[\w.+-]){60}.{0,999}%[\da-f]{2}": "a form's field",
-    rb"\s{0,99}(https?|s3|gs|ftp)://": "a URL, and nodes do not fetch images",
-    rb"(sha256:)?[\da-f]{64}\s{0,99}\Z": "a digest: use GET /v1/features/DIGEST",
-    rb"\s{0,99}b?[\"']?(data:[^,\s]{0,99},|/9j/|iVBORw0KGgo|UklGR|R0lGOD|[\w+/-]{60})": "an image in base64",
-    rb"b[\"'].{0,9}\\x": "the text form of a Python bytes object",
-    rb"\x80[\2-\5]": "a Python pickle",
-    rb"\xc3\xbf\xc3\x98|\xc2\x89PNG|\xef\xbf\xbd": "an image damaged by a conversion to text",
-    rb"\s{0,99}<(!doctype )?html": "an HTML page",
-    rb"(\xef\xbb\xbf)?\s{0,99}<(svg|\?xml|!doctype svg|!--)": "a drawing (SVG) or other XML",
-    rb"\x93NUMPY": "an array: to store features made elsewhere, use PUT /v1/features/DIGEST",
-    rb"[^\0-\x1f]{1,500}\.(jpe?g|png|webp|bmp|gif|tiff?|hei[cf]|avif)\s?\Z": "a file's name, without the @ before it",
-    # A PNG starts with line ends and zeros, a JPEG has some soon, and every image before long.
-    rb"\x89PNG\x1a|\xff\xd8\xff[^\0]{60}|(?=.{0,999}[\x80-\xff])[^\0\r\n]{1000}": (
-        "an image without its zeros and line ends, which curl -d removes"
-    ),
-}
-_INSTEAD_OF_FILES = tuple((re.compile(start, re.IGNORECASE), name) for start, name in _INSTEAD.items())
-_START_BYTES = 1024
-
-_IMAGE_STARTS = re.compile(rb"\xff\xd8\xff|\x89PNG|RIFF....WEBP|BM|GIF8|II\*\0|MM\0\*|....ftyp", re.DOTALL)
-
-
-def refuse_other_type(declared: str, request: web.Request) -> None:
-    """Raise Problem 415 for a media type that is no image's. Which kind of image it is, the bytes decide."""
-    if declared in UNSPECIFIC_TYPES or declared == _UNKNOWN_TYPE:
-        return
-    if declared.startswith("image/") and declared != "image/svg+xml":
-        return
-    raise Problem(415, f"Content-Type {declared!a}: expected {', '.join(IMAGE_TYPES)}. {_how(request)}")
-
-
-def refuse_other_body(image: bytes, request: web.Request) -> None:
-    """Raise Problem 415 for a body that no node could read as an image, whatever its media type."""
-    for (start, magic), name in _OTHER_FORMATS.items():
-        if image.startswith(magic, start):
-            raise Problem(415, f"the image looks like {name}, expected {', '.join(IMAGE_TYPES)}")
-    beginning = image[:_START_BYTES]
-    for pattern, name in () if _is_jpeg(image) else _INSTEAD_OF_FILES:
-        if pattern.match(beginning):
-            raise Problem(415, f"the body is {name}. {_how(request)}")
-
-
-def _is_jpeg(image: bytes) -> bool:
-    """Whether the first segment, which may be a comment without any zero, ends where its length says."""
-    end = 4 + int.from_bytes(image[4:6], "big")
-    return image.startswith(b"\xff\xd8\xff") and image[end : end + 1] == b"\xff"
-
-
-def _how(request: web.Request) -> str:
-    url = f"{request.scheme}://{request.host}/v1/features"
-    return f"The body must be the image file itself: curl --data-binary @photo.jpg {url}"
-
-
-def how_to_encode(declared: str, body: bytes) -> str:
-    """A hint for a caller that puts an image where features belong; empty for any other body."""
-    if declared.startswith("image/") or _IMAGE_STARTS.match(body):
-        return "; to encode an image, use POST: curl --data-binary @photo.jpg http://NODE/v1/features"
-    return ""
-
-
-# -- features ---------------------------------------------------------------------------------------------------------
-
-
-async def uploaded(declared: str, body: bytes, digest: bytes, ask: Ask, versions: Versions) -> Payload:
-    """The features in `body`, for the image `digest` and the encoder that `ask` names.
-
-    Problem 415 for an unknown media type, 422 for any fault in the bytes; and what `Versions.resolve` raises.
-    """
-    kind = _kind(declared, body)
-    if kind == Form.PAYLOAD:
-        return await _payload(body, digest, ask, versions)
-    key = ask.key(digest, versions.resolve(ask.encoder, ask.version, declare=True))
-    least = max(ask.min_fidelity, payloads.FIDELITY_USUAL)
-
-    def encoded() -> Payload:
-        if kind == UNBOUND:
-            unbound = payloads.parse(body)
-            return unbound.under(key if unbound.is_open else FeatureKey(key.digest, key.encoder))
-        given, note = (
-            safetensors_features(body) if kind == Form.SAFETENSORS else (Given.of_one_image(npy_array(body)), NOTHING)
-        )
-        return payloads.encode(given, key, min_fidelity=least, exact=ask.exact, note=note)
-
-    try:
-        payload = await aside(len(body), encoded)
-    except (NotATensor, InvalidValue, CorruptPayload) as error:
-        raise Problem(422, str(error)) from None
-    if ask.exact and payload.fidelity < 1:
-        raise Problem(422, f"exact: the client has already rounded these features (fidelity {payload.fidelity:.6f})")
-    return _fitting(payload, versions)
-
-
-async def _payload(body: bytes, digest: bytes, ask: Ask, versions: Versions) -> Payload:
-    """The payload `body`; Problem 422 if its image or encoder is not the one that the request or this node means."""
-    try:
-        payload = await aside(len(body), payloads.parse, body)
-    except CorruptPayload as error:
-        raise Problem(422, str(error)) from None
-    if payload.key.digest != ask.kept_as(digest):
-        raise Problem(422, "payload: its header has another image's digest")
-    encoder = payload.key.encoder
-    is_spelled = ask.version is not None and encoder.is_spelled(ask.version)
-    if ask.encoder not in (None, encoder.name) or not (is_spelled or ask.version in (None, encoder.version)):
-        raise Problem(422, f"payload: its header names {encoder}")
-    if is_spelled or encoder in versions.known():
-        versions.check_current(encoder.name, encoder.version)
-    elif (known := versions.resolve(encoder.name, encoder.version, declare=True)) in versions.known():
-        exactly = f"encoder={encoder.name}&version={encoder.version_with(FINGERPRINT_DIGITS_MIN)}"
-        raise Problem(
-            422,
-            f"payload: its {encoder} has other weights, preprocessing or shape than the one here, {known.name}@"
-            f"{known.version_with(FINGERPRINT_DIGITS_MIN)}; to store both, use {exactly}",
-        )
-    return _fitting(payload, versions)
-
-
-def _fitting(payload: Payload, versions: Versions) -> Payload:
-    if not versions.fits(payload):
-        shape = (payload.tokens, payload.dim)
-        raise Problem(422, f"features of shape {shape}: {payload.key.encoder} makes {versions.own_shape}")
-    return payload
-
-
-def _kind(declared: str, body: bytes) -> str:
-    """The media type of the body: as declared, otherwise by its first bytes."""
-    if declared == UNBOUND:
-        return UNBOUND
-    if declared not in UNSPECIFIC_TYPES:
-        try:
-            return Form(declared)
-        except ValueError:
-            raise Problem(
-                415, f"Content-Type {declared!a}: expected {', '.join(Form)}{how_to_encode(declared, body)}"
-            ) from None
-    if body.startswith(NPY_MAGIC):
-        return Form.NPY
-    if body.startswith(payloads.MAGIC):
-        return Form.PAYLOAD
-    if is_safetensors(body):
-        return Form.SAFETENSORS
-    raise Problem(422, f"the body is neither npy nor safetensors{how_to_encode(declared, body)}")

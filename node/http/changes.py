@@ -16,16 +16,18 @@ from ...protocol.errors import InvalidValue
 from ...protocol.http import FILL_HEADER
 from ...protocol.keys import FeatureKey, check_names, format_digest, parse_digest
 from ...protocol.names import is_name
-from ..lookup.found import Unanswered
-from ..validity.versions import SeveralEncoders, UnknownEncoder
+from ..lookup.unanswered import Unanswered
+from ..validity.errors import SeveralEncoders, UnknownEncoder
 from .answers import key_headers
-from .bodies import content_type, expected, read_json, uploaded
+from .bodies import content_type, expected, read_json
+from .encoder_selection import Meant
 from .features import Digests
 from .problems import Problem
-from .query import PUT_PARAMETERS, WRITE_PARAMETERS, Ask, Meant, deadline, digest_in, named_in, since_ms, stream_of
+from .query import PUT_PARAMETERS, WRITE_PARAMETERS, Ask, deadline, digest_in, named_in, since_ms, stream_of
+from .uploads import uploaded
 
 if TYPE_CHECKING:
-    from ..validity.versions import Invalidated
+    from ..validity.version_table import Invalidated
     from .face import NodeFace
     from .features import FeaturesApi
 
@@ -73,7 +75,7 @@ class ChangesApi:
             started = time.perf_counter()
             await self._features.meaning.own_or_none()  # otherwise its name and version would count as a user's encoder
             versions = self._node.versions
-            if ask.encoder is not None and ask.version is None and not versions.has_name(ask.encoder):
+            if ask.encoder is not None and ask.version is None and not versions.registry.has_name(ask.encoder):
                 await self._node.caught_up()  # members and the cloud may know of versions
                 await self._node.ask_cloud_for(ask.encoder, None)
             try:
@@ -85,12 +87,12 @@ class ChangesApi:
             warning = await self._node.introduce(payload.key.encoder, payload.dim)
             stored = await self._node.lookup.put(payload, stream=stream_of(request, ask), is_fill=is_fill)
             payload = stored.payload
-            versions.saw(payload)  # in case the encoder was forgotten a moment ago
+            versions.registry.saw(payload)  # in case the encoder was forgotten a moment ago
             if stored.copies == 0:
                 raise Problem(507, f"no node has room for these {payload.nbytes} bytes")
             if ask.durable:
                 await self._features.make_durable(stored.payload)
-        encoder, version = payload.key.encoder.name, versions.version_of(payload.key.encoder)
+        encoder, version = payload.key.encoder.name, versions.registry.version_of(payload.key.encoder)
         headers = {
             **key_headers(digest, payload.key.encoder),
             **self._features.named(payload.key.encoder),
@@ -162,7 +164,7 @@ class ChangesApi:
             if version is None:
                 version = (await self._features.meaning.encoder(Ask(encoder=what.encoder))).version
             await self._features.meaning.own_or_none()
-            heard_of = {known.name for known in self._node.versions.known()}
+            heard_of = {known.name for known in self._node.versions.registry.known()}
             if what.known and what.encoder not in heard_of:
                 await self._refuse_misspelt(what.encoder)
             done = await self._node.invalidate(what.encoder, version, at_once=what.now, by=self._asker(request))
@@ -181,7 +183,7 @@ class ChangesApi:
             raise InvalidValue("clear cannot be limited to a namespace; omit the namespace to clear all of them")
         check_names(what.encoder, None)
         await self._features.meaning.own_or_none()
-        if what.known and not self._node.versions.has_name(what.encoder):
+        if what.known and not self._node.versions.registry.has_name(what.encoder):
             await self._refuse_misspelt(what.encoder)
         dropped = await self._node.clear(what.encoder, by=self._asker(request))
         return web.json_response({"encoder": what.encoder, "forgotten": dropped})
@@ -191,7 +193,7 @@ class ChangesApi:
         try:
             await self._features.meaning.encoder(Ask(encoder=name))
         except UnknownEncoder:
-            if meant := self._node.versions.like(name):
+            if meant := self._node.versions.resolver.like(name):
                 near = " or ".join(meant)
                 raise UnknownEncoder(
                     f"{name}: no node knows this encoder; did you mean {near}? If it is a new one, use --new (over "

@@ -25,7 +25,8 @@ from ...protocol.keys import check_names, digest_of
 from ...protocol.texts import file_of
 from ..lookup.vectors import unit
 from .bodies import check_json, expected, parsed
-from .query import Ask, Meaning, deadline
+from .encoder_selection import Meaning
+from .query import Ask, deadline
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -81,7 +82,7 @@ class EmbeddingsApi:
     async def models(self, request: web.Request) -> web.StreamResponse:
         """GET /v1/models: the encoders whose vectors `embed` may give, this node's own first."""
         own = await self._meaning.own_or_none()
-        known = [identity for identity in self._node.versions.known() if not identity.is_declared]
+        known = [identity for identity in self._node.versions.registry.known() if not identity.is_declared]
         names = dict.fromkeys([*([own.name] if own is not None else []), *(identity.name for identity in known)])
         models = [{"id": name, "object": "model", "created": 0, "owned_by": "edgecache"} for name in names]
         return web.json_response({"object": "list", "data": models})

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
     from ..lookup.lookup import Lookup
-    from ..validity.versions import Invalidated, Versions
+    from ..validity.version_table import Invalidated
+    from ..validity.versions import Versions
 
 
 class NodeFace(Protocol):

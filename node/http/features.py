@@ -24,7 +24,8 @@ from ...protocol.http import BODY_BYTES_MAX, PICTURE_BYTES_MAX, BatchForm, Form
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_digest, parse_digest
 from ...protocol.texts import is_text
 from ..lookup.batch import SomeUnanswered
-from ..lookup.found import FoundFeatures, Reach, Unanswered
+from ..lookup.found import FoundFeatures, Reach
+from ..lookup.unanswered import Unanswered
 from .answers import (
     answer_parts,
     answer_size,
@@ -37,9 +38,11 @@ from .answers import (
     origins,
     readable,
 )
-from .bodies import BODIES_BYTES_MAX, Bodies, content_type, expected, read_json, refuse_other_body, refuse_other_type
+from .bodies import BODIES_BYTES_MAX, Bodies, content_type, expected, read_json
+from .encoder_selection import Meaning
+from .image_checks import refuse_other_body, refuse_other_type
 from .problems import Problem
-from .query import GET_PARAMETERS, WRITE_PARAMETERS, Ask, Meaning, deadline, digest_in, named_in, since_ms, stream_of
+from .query import GET_PARAMETERS, WRITE_PARAMETERS, Ask, deadline, digest_in, named_in, since_ms, stream_of
 
 if TYPE_CHECKING:
     from ...protocol.features import Source
@@ -292,7 +295,7 @@ class FeaturesApi:
         return Problem(404, f"{who} features of {named_in(request, digest)} by {self._shown(encoder)}{limit}")
 
     def _shown(self, encoder: EncoderIdentity) -> str:
-        return self._node.versions.shown(encoder)
+        return self._node.versions.registry.shown(encoder)
 
     def named(self, encoder: EncoderIdentity) -> dict[str, str]:
         """The header that names `encoder`, with enough of its identity to be unique."""

@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..access_log import AccessLog
     from .face import NodeFace
-    from .guards import Guard, Shedding
+    from .guards import Guard
+    from .load_shedding import Shedding
     from .metrics import Metrics
 
 Buffer = bytes | memoryview
@@ -176,8 +177,8 @@ class Hits:
 
     def _meant(self, connection: web.RequestHandler, data: bytes, rest: bytes) -> Known | None:
         """What the head of `data` means, if it may be answered here; `rest` is what follows the digest in it."""
-        if self._meanings != self._node.versions.meanings:
-            self._known, self._meanings = {}, self._node.versions.meanings
+        if self._meanings != self._node.versions.revision.meanings:
+            self._known, self._meanings = {}, self._node.versions.revision.meanings
         host = connection.peername[0] if isinstance(connection.peername, tuple) else ""
         known = self._known.get((host, rest))
         if known is None and rest[:1] in (b" ", b"?") and (known := self._learnt(connection, data)) is not None:
@@ -204,12 +205,12 @@ class Hits:
                 check_json(request)
             ask = Ask.of(request, PARAMETERS if is_batch else GET_PARAMETERS)
             form = negotiated(request, BatchForm if is_batch else Form)
-            if ask.encoder is None and versions.own is None:  # other nodes must say which encoder is meant
+            if ask.encoder is None and versions.registry.own is None:  # other nodes must say which encoder is meant
                 return None
-            encoder = versions.resolve(ask.encoder, ask.version)
+            encoder = versions.resolver.resolve(ask.encoder, ask.version)
         except (Problem, EdgeCacheError):
             return None
-        shown, closes = versions.shown(encoder), not request.keep_alive
+        shown, closes = versions.registry.shown(encoder), not request.keep_alive
         if is_batch:
             headers: dict[str, str] = {hdrs.CONTENT_TYPE: form}
             gaps = {"Server-Timing": "lookup;dur=%(lookup).3f"}

@@ -18,8 +18,8 @@ from ...protocol.keys import (
 from ...protocol.names import NAME_CHARS_MAX, PREFIX
 from ...protocol.namespaces import SECRET_CHARS_MAX, SECRET_CHARS_MIN, SECRET_PATTERN
 from ..status import EVICTION_REASONS
-from .bodies import IMAGE_TYPES
 from .embeddings import INPUTS_MAX
+from .image_checks import IMAGE_TYPES
 from .query import GET_PARAMETERS, PARAMETERS, PUT_PARAMETERS, STREAM_CHARS_MAX, TIMEOUT_MS_MAX, WRITE_PARAMETERS
 from .similar import COUNT_MAX, COUNT_USUAL, SIMILAR_PARAMETERS
 

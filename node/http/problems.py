@@ -24,8 +24,8 @@ from ...protocol.errors import (
     UnsupportedImage,
 )
 from ...protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
-from ..lookup.found import RETRY_S, Unanswered
-from ..validity.versions import AnotherLength, AnotherVersionIsCurrent, UnknownEncoder
+from ..lookup.unanswered import RETRY_S, Unanswered
+from ..validity.errors import AnotherLength, AnotherVersionIsCurrent, UnknownEncoder
 
 OPENAI_PATHS = ("/v1/embeddings", "/v1/models")
 

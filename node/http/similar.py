@@ -47,7 +47,7 @@ class SimilarApi:
         body = {
             "digest": format_digest(digest),
             "encoder": encoder.name,
-            "version": self._node.versions.version_of(encoder),
+            "version": self._node.versions.registry.version_of(encoder),
             "node": self._node.name,
             "compared": similar.compared,
             "unread": similar.unread,

@@ -11,8 +11,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from .found import FoundFeatures, Overwritten, Reach, Unanswered, patiently
+from .found import FoundFeatures, Reach
 from .search import CLOUD_TIMEOUT_S, FETCH_TIMEOUT_S
+from .unanswered import Overwritten, Unanswered, patiently
 
 if TYPE_CHECKING:
     from ...common.stats import Stats

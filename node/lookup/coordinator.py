@@ -24,14 +24,14 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..eviction.policy import Facts
     from ..members.ring import NodeId
-    from ..peers.peers import Neighbourhood
+    from ..peers.peer_selector import Neighbourhood
     from ..peers.streams import Streams
     from ..placement.copies import Copies
     from ..store.tiers import Tiers
     from ..validity.admission import Validity
     from ..validity.write_order import Write
-    from .found import Unanswered
     from .keeping import Keeping
+    from .unanswered import Unanswered
 
 ATTEMPTS = 2
 CLOUD_TIMEOUT_S = 2.0

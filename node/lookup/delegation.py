@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
     from ..members.ring import NodeId
-    from ..peers.peers import Neighbourhood
+    from ..peers.peer_selector import Neighbourhood
 
 ASK_TIMEOUT_S = 0.5
 # After the first offer, the others have this time: a busy device's event loop is 15 to 33 ms late.
@@ -81,8 +81,7 @@ class Delegation:
         """`wants(payload, min_fidelity=...)`: whether a payload may be an answer."""
         self._neighbourhood = neighbourhood
         self._may_leave = policy is not Delegate.NEVER
-        self.may_be_sooner = policy is Delegate.ALWAYS or (policy is Delegate.AUTO and is_secured)
-        """Whether members may get images that this node can encode itself."""
+        self._may_be_sooner = policy is Delegate.ALWAYS or (policy is Delegate.AUTO and is_secured)
         self._wants = wants
         self._now = now
         self._stats = stats
@@ -219,7 +218,7 @@ class Delegation:
     def ask_ahead(self, encoder: bytes, own_s: float | None) -> None:
         """Ask quicker members how soon they could encode an image, while the lookup searches for its features."""
         now = self._now()
-        if own_s is None or own_s < OWN_ENCODE_S_MIN or now - self._asked_at < FRESH_S / 2:
+        if not self._may_be_sooner or own_s is None or own_s < OWN_ENCODE_S_MIN or now - self._asked_at < FRESH_S / 2:
             return
         self._asked_at = now
         if nodes := self._offers.to_ask(now, self._members(), encoder, SOONER_SHARE * own_s):
@@ -241,7 +240,7 @@ class Delegation:
         Waits for the members' offers until `offers_until`.
         """
         choice = None
-        if own_s is not None and own_s >= OWN_ENCODE_S_MIN:
+        if self._may_be_sooner and own_s is not None and own_s >= OWN_ENCODE_S_MIN:
             if self._asking is not None and not self._asking.done():
                 await asyncio.wait({self._asking}, timeout=max(0.0, offers_until - self._now()))
             since = self._now() - FRESH_S

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from ...protocol.messages import Alike
     from ...protocol.payload import Payload
     from ..members.ring import NodeId
-    from ..peers.peers import Neighbourhood
+    from ..peers.peer_selector import Neighbourhood
     from .similar import Likeness
 
 # What a member may take. It answers then from what it has read, so one that hangs costs a user no more than this.

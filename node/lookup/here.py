@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from ...protocol.features import Source
 from ..eviction.policy import Facts
-from .found import FoundFeatures, Unanswered
+from .found import FoundFeatures
 from .search import CLOUD_TIMEOUT_S
+from .unanswered import Unanswered
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey

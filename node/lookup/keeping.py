@@ -17,7 +17,7 @@ from ..validity.write_order import Write, is_clear
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
-    from ..peers.leases import LeaseDesk
+    from ..peers.lease_coordinator import LeaseDesk
     from ..placement.copies import Copies
     from ..store.tiers import Tiers
     from ..validity.admission import Validity
@@ -75,7 +75,7 @@ class Keeping:
             cost_s: How long it took to encode or fetch.
         """
         validity, key = self._validity, payload.key
-        if self._forgotten.forbids(key, began) or not validity.versions.is_current(key.encoder):
+        if self._forgotten.forbids(key, began) or not validity.versions.table.is_current(key.encoder):
             return False
         validity.observe(payload)
         if not self._is_cloud and (held := self._store.label_of(key.packed)) and held.stamp > payload.knows:

@@ -39,12 +39,13 @@ from ..peers.streams import Streams
 from .batch import Batch
 from .coordinator import Coordinator, Persistence
 from .everywhere import similar_everywhere
-from .found import NAMED_MAX, RETRY_S, Asker, FoundFeatures, Overwritten, Reach, Unanswered, patiently
+from .found import Asker, FoundFeatures, Reach
 from .here import Here
 from .search import Question, Search
 from .search_many import SearchMany
 from .similar import Likeness, Similar
 from .stand_ins import StandIns
+from .unanswered import NAMED_MAX, RETRY_S, Overwritten, Unanswered, patiently
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -52,8 +53,8 @@ if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Label, Payload
-    from ..peers.leases import LeaseDesk
-    from ..peers.peers import Neighbourhood
+    from ..peers.lease_coordinator import LeaseDesk
+    from ..peers.peer_selector import Neighbourhood
     from ..placement.copies import Copies
     from ..store.tiers import Tiers
     from ..validity.admission import Validity
@@ -199,8 +200,6 @@ class Lookup:
             return self._count(found)
         may_stand_in = may_stand_in and self._converts  # so that equal requests still share
         look = partial(self._look, key, image, reach, min_fidelity, stream, may_stand_in, asker)
-        if image is not None:  # some node encodes it, so that no member has to answer
-            return self._count(await look())
         return self._count(await patiently(look, patience_s, self._now))
 
     async def _look(
@@ -300,12 +299,11 @@ class Lookup:
         started, label = self._now(), self._keeping.label_for_fill(key)
         if (found := await self._here.on_disk(key, min_fidelity, facts)) is not None:
             return found
-        if self._converts and (waiting := self._stand_ins.renewals.pop(key)) is not None:
+        if (waiting := self._stand_ins.renewals.pop(key)) is not None:
             image, may_stand_in = image or waiting, False  # the second request: encode now
         wants = partial(self._validity.may_answer, min_fidelity=min_fidelity)
         question = Question(key, wants, reach, started, self.ahead, facts=facts)
         delegation = self._delegation if asker is Asker.USER and reach is not Reach.LOCAL else None
-        sooner = delegation if delegation is not None and delegation.may_be_sooner else None
 
         async def make() -> FoundFeatures:
             assert image is not None
@@ -313,9 +311,9 @@ class Lookup:
                 self._stand_ins.renewals.add(key, image)
                 return old
             encode = partial(self._encode, key, image, min_fidelity, question, asker, label)
-            if sooner is None:
+            if delegation is None:
                 return await encode()
-            return await sooner.encode_soonest(
+            return await delegation.encode_soonest(
                 key,
                 image,
                 min_fidelity,
@@ -337,8 +335,8 @@ class Lookup:
         elif reach is Reach.LOCAL or asker is Asker.LESSEE:
             found = await make()
         else:
-            if sooner is not None:
-                sooner.ask_ahead(key.encoder.digest, self._costs.encode_s(question.ahead))
+            if delegation is not None:
+                delegation.ask_ahead(key.encoder.digest, self._costs.encode_s(question.ahead))
             try:
                 found = await self._search.find_or_make(question, make)
             except EncoderUnavailable as error:
@@ -374,7 +372,7 @@ class Lookup:
 
     def _cannot_encode(self, key: FeatureKey, doubt: Unanswered | None) -> EncoderUnavailable:
         """The error for an image whose features were not found, and whose encoder runs elsewhere, if anywhere."""
-        here = f"this node does not run {self._versions.shown(key.encoder)}"
+        here = f"this node does not run {self._versions.registry.shown(key.encoder)}"
         away = self._neighbourhood.peers.away()
         if doubt is None and not away:
             return EncoderUnavailable(f"nobody holds these features, and {here}", retry_after_s=60)
@@ -387,7 +385,7 @@ class Lookup:
 
     def _can_encode(self, key: FeatureKey) -> bool:
         """Whether this node runs the encoder that `key` names."""
-        return self._encoder is not None and key.encoder == self._versions.own
+        return self._encoder is not None and key.encoder == self._versions.registry.own
 
     @property
     def ahead(self) -> int:

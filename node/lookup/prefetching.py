@@ -12,7 +12,7 @@ from .forecasts import Prefetcher
 from .search import CLOUD_TIMEOUT_S, FETCH_TIMEOUT_S
 
 if TYPE_CHECKING:
-    from ..peers.peers import Neighbourhood
+    from ..peers.peer_selector import Neighbourhood
     from ..store.tiers import Tiers
     from .keeping import Keeping
 

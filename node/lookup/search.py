@@ -25,14 +25,15 @@ from ...protocol.features import Source
 from ..eviction.policy import NO_FACTS, Facts
 from ..peers.cost import ENCODE_UNKNOWN_S
 from ..peers.leases import Busy, Grant
-from .found import FoundFeatures, Reach, silent
+from .found import FoundFeatures, Reach
+from .unanswered import silent
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
     from ..members.ring import NodeId
-    from ..peers.leases import LeaseDesk
-    from ..peers.peers import Neighbourhood
+    from ..peers.lease_coordinator import LeaseDesk
+    from ..peers.peer_selector import Neighbourhood
     from ..store.tiers import Tiers
 
 # How long all peers together may take when this node cannot encode: a LAN answers in milliseconds, a busy Wi-Fi in some

@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING
 
 from ...common.tasks import Tasks
 from ...protocol.features import Source
-from .found import FoundFeatures, Unanswered, silent
+from .found import FoundFeatures
+from .unanswered import Unanswered, silent
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
     from ..members.ring import NodeId
-    from ..peers.peers import Neighbourhood
+    from ..peers.peer_selector import Neighbourhood
 
 
 class SearchMany:

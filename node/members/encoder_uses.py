@@ -50,7 +50,7 @@ class EncoderUses:
     async def is_used(self, encoder: EncoderIdentity) -> bool:
         """Whether any member may run `encoder`, or any member or the cloud may have features of it."""
         digest = encoder.digest
-        if self._versions.uses(digest) or not self._store.is_disk_open:
+        if self._versions.registry.uses(digest) or not self._store.is_disk_open:
             return True
         user = self._users.get(digest)
         if user is not None and user in self._links.nodes() and await self._ask(user, [digest]) != b"\0":
@@ -73,7 +73,7 @@ class EncoderUses:
             self._users.update(dict.fromkeys(users, node))
         while len(self._users) > USERS_MAX:
             del self._users[next(iter(self._users))]
-        answered = [flags for flags in (bytes(map(self._versions.uses, encoders)), *answers) if flags]
+        answered = [flags for flags in (bytes(map(self._versions.registry.uses, encoders)), *answers) if flags]
         return InUse(
             frozenset(encoder for at, encoder in enumerate(encoders) if any(flags[at] & RUNS for flags in answered)),
             frozenset(encoder for at, encoder in enumerate(encoders) if any(flags[at] & HOLDS for flags in answered)),

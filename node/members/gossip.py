@@ -20,7 +20,7 @@ from ...protocol.errors import InvalidValue, RemoteProtocolError
 from ...protocol.frames import HEAD_BYTES_MAX
 from ...protocol.keys import UNNAMED, EncoderIdentity
 from ..validity.lengths import RUN_WEIGHT
-from ..validity.versions import Current
+from ..validity.version_table import Current
 from .membership import MEMBERS_MAX
 
 if TYPE_CHECKING:
@@ -82,10 +82,15 @@ class Gossip:
 
     def digest(self) -> bytes:
         """16 bytes that differ between nodes with different knowledge."""
-        seen = self._membership.sum, self._versions.changes, self._order.tombstones.checksum, self._order.horizon
+        seen = (
+            self._membership.sum,
+            self._versions.revision.changes,
+            self._order.tombstones.checksum,
+            self._order.horizon,
+        )
         if seen != self._summed:
             first = self._membership.digest()
-            if coming := self._versions.coming():  # not in the second half, which old nodes compare without it
+            if coming := self._versions.table.coming():  # not in the second half, which old nodes compare without it
                 first = xxhash.xxh3_64_digest(
                     first + b"\0".join(_version_bytes(name, one) for name, one in coming.items())
                 )
@@ -94,8 +99,11 @@ class Gossip:
 
     def _sum_of_versions(self, removed: int) -> bytes:
         self._announce_encoders()
-        known = [encoder.digest + _settled(self._versions.length(encoder)) for encoder in self._versions.known()]
-        current = [_version_bytes(name, now) for name, now in self._versions.current().items()]
+        known = [
+            encoder.digest + _settled(self._versions.registry.length(encoder))
+            for encoder in self._versions.registry.known()
+        ]
+        current = [_version_bytes(name, now) for name, now in self._versions.table.current().items()]
         return xxhash.xxh3_64_digest(b"\0\0".join([*known, b"", *current, b"", removed.to_bytes(8, "little")]))
 
     def beside(self, said: Said, to: NodeId | None, news: datagrams.ListNews | None = None) -> list[bytes]:
@@ -113,7 +121,7 @@ class Gossip:
 
         `beyond`: what the receiver has just sent; members that both describe alike are left out.
         """
-        encoders = [self.encoder(known) for known in self._versions.shared()]
+        encoders = [self.encoder(known) for known in self._versions.registry.shared()]
         members = self._membership.described()
         if beyond is not None:
             said = {_claim(member) for member in beyond.members}
@@ -135,19 +143,19 @@ class Gossip:
 
     def current(self) -> list[messages.CurrentVersion]:
         """Only the current versions, to send at once after an invalidation."""
-        return _versions(self._versions.current())
+        return _versions(self._versions.table.current())
 
     def coming(self) -> list[messages.CurrentVersion]:
         """Only the coming versions."""
-        return _versions(self._versions.coming())
+        return _versions(self._versions.table.coming())
 
     def encoder(self, known: EncoderIdentity) -> messages.Encoder:
         """An encoder in the form that nodes exchange."""
-        return messages.Encoder(known.name, known.version, known.fingerprint, self._versions.length(known))
+        return messages.Encoder(known.name, known.version, known.fingerprint, self._versions.registry.length(known))
 
     def _announce_encoders(self) -> None:
         """Start a rumor about each new encoder, and about each with new facts."""
-        encoders = {known.digest: self.encoder(known) for known in self._versions.shared()}
+        encoders = {known.digest: self.encoder(known) for known in self._versions.registry.shared()}
         for digest, it in encoders.items():
             # No rumor about unnamed encoders, since nodes of the first release would misunderstand it
             # (`protocol/readers.py`); newer nodes learn of them by exchange.
@@ -158,7 +166,7 @@ class Gossip:
 
     def announce_current(self, name: str) -> None:
         """Start a rumor about the current version of `name`."""
-        now = self._versions.current()[name]
+        now = self._versions.table.current()[name]
         self._rumors.add(f"current {name}", datagrams.encode_rumor(NowCurrent(name, now.version, now.counter, now.by)))
 
     # -- in -----------------------------------------------------------------------------------------------------
@@ -231,13 +239,13 @@ class Gossip:
 
     def _learn(self, said: messages.Encoder | Exists) -> None:
         try:
-            self._versions.hear(EncoderIdentity(said.name, said.version, said.fingerprint), said.length)
+            self._versions.registry.hear(EncoderIdentity(said.name, said.version, said.fingerprint), said.length)
         except InvalidValue as error:
             raise RemoteProtocolError(f"state: {error}") from None
 
     def _hear_current(self, name: str, current: Current, heard: Heard) -> None:
         try:
-            is_news = self._versions.hear_current(name, current)
+            is_news = self._versions.table.hear_current(name, current)
         except InvalidValue as error:
             raise RemoteProtocolError(f"state: {error}") from None
         if is_news:
@@ -246,7 +254,7 @@ class Gossip:
 
     def _hear_coming(self, name: str, coming: Current, heard: Heard) -> None:
         try:
-            if self._versions.hear_coming(name, coming):
+            if self._versions.table.hear_coming(name, coming):
                 heard.coming.append(name)
         except InvalidValue as error:
             raise RemoteProtocolError(f"state: {error}") from None

@@ -17,11 +17,12 @@ from ...protocol.readers import understandable
 from .probing import PERIOD_S, Action, Call, Compare, Prober, Send, Timed
 
 if TYPE_CHECKING:
-    from ...common.network.link import Address, Datagrams, Link, Network
+    from ...common.network.base import Address, Datagrams, Network
+    from ...common.network.link import Link
     from ...common.stats import Stats
     from ..store.tiers import Tiers
     from .contact import Contact
-    from .directory import Following
+    from .directory_sync import Following
     from .gossip import Gossip, Heard
     from .links import Links
     from .membership import Member, Membership

@@ -17,7 +17,7 @@ from ...common.discovery.interfaces import EVERYWHERE, OwnAddresses, is_loopback
 from ...protocol import messages
 
 if TYPE_CHECKING:
-    from ...common.network.link import Address
+    from ...common.network.base import Address
     from .ring import NodeId
 
 

@@ -20,7 +20,8 @@ from ...protocol.errors import RemoteProtocolError
 from ...protocol.readers import understandable
 
 if TYPE_CHECKING:
-    from ...common.network.link import Address, Link, Network
+    from ...common.network.base import Address, Network
+    from ...common.network.link import Link
     from ...common.stats import Stats
     from ...protocol.messages import Hello, Message
     from .introduction import Introduction

@@ -15,11 +15,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from ...common.discovery.sightings import Sighting
-from ...common.network.link import shown
+from ...common.network.base import shown
 from ...common.network.sockets import host_in
 
 if TYPE_CHECKING:
-    from ...common.network.link import Address, Link
+    from ...common.network.base import Address
+    from ...common.network.link import Link
     from .links import Links
     from .membership import Membership
     from .ring import NodeId

@@ -13,10 +13,11 @@ import random
 from typing import TYPE_CHECKING, Protocol
 
 from ...common.discovery.sightings import Sighting
-from ...common.network.link import shown
+from ...common.network.base import shown
 from ...protocol import messages
 from .contact import Contact
-from .directory import Directory, Following
+from .directory import Directory
+from .directory_sync import Following
 from .gossip import Gossip
 from .heartbeat import Heartbeat
 from .journal import Journal
@@ -28,7 +29,9 @@ from .write_sync import WriteSync
 
 if TYPE_CHECKING:
     from ...common.discovery.interfaces import OwnAddresses
-    from ...common.network.link import Address, Link, Network, PeerProtocol
+    from ...common.network.base import Address, Network
+    from ...common.network.link import Link
+    from ...common.network.peer_protocol import PeerProtocol
     from ...common.stats import Stats
     from ..store.tiers import Tiers
     from ..validity.admission import Validity
@@ -228,11 +231,11 @@ class Roster:
         if heard.outdated:
             gone = self._sweep.outdated()
             for name in heard.outdated:
-                current = self._versions.current()[name]
+                current = self._versions.table.current()[name]
                 said = f"{name}@{current.version}", current.by or "an unknown user", gone
                 _log.info("%s is current now, requested by %s: dropped %d features of other versions", *said)
         for name in heard.coming:
-            coming = self._versions.coming()[name]
+            coming = self._versions.table.coming()[name]
             version = f"{name}@{coming.version}"
             _log.info("%s will be current when a node runs it, requested by %s", version, coming.by)
         self._changed(heard.changed)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ...common.network.link import shown
+from ...common.network.base import shown
 from ...protocol import delta, messages, payload
 from ...protocol.connection import LARGE_BYTES
 from ...protocol.errors import CorruptPayload, RemoteProtocolError
@@ -206,8 +206,6 @@ class PeerCalls:
         return made
 
     def _begun(self, key: bytes) -> messages.Begun | None:
-        if not self._partials.nbytes:  # no transfer broke lately
-            return None
         return self._partials.begun(asyncio.get_running_loop().time(), key)
 
     def _keep_begun(self, key: bytes, answer: Message, came: memoryview) -> None:

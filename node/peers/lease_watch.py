@@ -19,7 +19,7 @@ from ...common.tasks import Tasks
 
 if TYPE_CHECKING:
     from ..members.ring import NodeId
-    from .peers import Neighbourhood
+    from .peer_selector import Neighbourhood
 
 # Most waits are over before the first question. The pause then doubles with each, up to `WATCH_EVERY_S`.
 WATCH_FIRST_S = 0.02

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
     from ...protocol.payload import Payload
     from ..members.roster import Roster
-    from ..peers.peers import Neighbourhood
+    from ..peers.peer_selector import Neighbourhood
     from ..store.tier import Cloud
     from ..store.tiers import Tiers
     from ..validity.admission import Validity
@@ -200,7 +200,7 @@ class CloudRepair:
         self._cloud.mark_missing(key)
         if not self._order.allows(payload):
             self._order.add_to_outbox([(key, self._order.stamp_of(payload.key))])
-        elif not (validity.is_kept(payload.key.encoder) and validity.versions.fits(payload)):
+        elif not (validity.is_kept(payload.key.encoder) and validity.versions.registry.fits(payload)):
             self._cloud.remove(key)
 
     # Work that one member does for the whole cluster
@@ -240,4 +240,6 @@ class CloudRepair:
                 await self._cloud.purge(encoder.digest, is_expired)
 
     async def _encoders(self) -> list[EncoderIdentity]:
-        return list(dict.fromkeys([*await self._cloud.encoders(is_fresh=True), *self._validity.versions.known()]))
+        return list(
+            dict.fromkeys([*await self._cloud.encoders(is_fresh=True), *self._validity.versions.registry.known()])
+        )

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from ...protocol.messages import Applied
     from ...protocol.payload import Payload
     from ..members.ring import NodeId
-    from ..peers.peers import Neighbourhood
+    from ..peers.peer_selector import Neighbourhood
 
 # When a holder takes longer to store a copy, the next node on the ring gets it instead.
 PUT_TIMEOUT_S = 0.5

@@ -25,8 +25,9 @@ from ..members.ring import takers
 if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.payload import Payload
-    from ..members.ring import Change, NodeId, Ring
-    from ..peers.peers import Neighbourhood
+    from ..members.ring import NodeId, Ring
+    from ..members.ring_history import Change
+    from ..peers.peer_selector import Neighbourhood
     from ..store.tiers import Tiers
     from .copies import Copies
 

@@ -56,8 +56,8 @@ class DelegatedImages:
 
     def how_soon(self, encoder: bytes) -> messages.Soon | messages.Missing:
         """How soon this node could encode an image with the encoder of that digest."""
-        own = self._versions.own
-        if own is None or own.digest != encoder or not self._versions.is_current(own):
+        own = self._versions.registry.own
+        if own is None or own.digest != encoder or not self._versions.table.is_current(own):
             return messages.Missing()
         alone_s = self._costs.encode_s(0)
         waiting = max(self._lookup.ahead, self.count)
@@ -68,8 +68,8 @@ class DelegatedImages:
 
     async def encode(self, request: messages.Encode, image: memoryview) -> FoundFeatures | messages.NotEncoded:
         """The features of `image`, as this node's own users would get them, or why there are none."""
-        own = self._versions.own
-        if own is None or own.digest != request.key[DIGEST_BYTES:] or not self._versions.is_current(own):
+        own = self._versions.registry.own
+        if own is None or own.digest != request.key[DIGEST_BYTES:] or not self._versions.table.is_current(own):
             return refusal(EncoderUnavailable("this node does not run that encoder", retry_after_s=60))
         if self.count >= IMAGES_MAX or len(image) > self._bytes_left:
             return refusal(

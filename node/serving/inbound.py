@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from ...common.logs import Refusals
-from ...common.network.link import PENDING_BYTES_MAX, PeerProtocol
+from ...common.network.peer_protocol import PENDING_BYTES_MAX, PeerProtocol
 from ...common.tasks import Tasks
 from ...protocol import messages
 from ...protocol.connection import Asked, Event, Opened

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ...common.network.link import PeerProtocol
+from ...common.network.peer_protocol import PeerProtocol
 from ...protocol import messages
 from ...protocol.connection import Asked, Opened
 from ...protocol.errors import EdgeCacheError, RemoteProtocolError
@@ -73,8 +73,8 @@ class Programs:
 
     def at_once(self, protocol: PeerProtocol, asked: bytes) -> Sequence[Buffer]:
         """The frame that answers `asked`, if that is one Look like an earlier one, for features that memory has."""
-        if self._meanings != self._versions.meanings:
-            self._known, self._meanings = {}, self._versions.meanings
+        if self._meanings != self._versions.revision.meanings:
+            self._known, self._meanings = {}, self._versions.revision.meanings
         known, program = self._known.get(_without_digest(asked)), protocol.connection.peer
         stream = int.from_bytes(asked[STREAM_AT:STREAM_END], "little")
         if known is None or not stream or program is None or not reads_all(program):
@@ -100,10 +100,10 @@ class Programs:
 
     def _encoder(self, name: str, version: str) -> bytes | None:
         """The digest of the encoder that a program means; None if finding that out would take other nodes."""
-        if not name and self._versions.own is None:
+        if not name and self._versions.registry.own is None:
             return None
         try:
-            return self._versions.resolve(name or None, version or None).digest
+            return self._versions.resolver.resolve(name or None, version or None).digest
         except EdgeCacheError:
             return None
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from ..members.gossip import Gossip
     from ..members.journal import Journal
     from ..members.write_sync import WriteSync
-    from ..peers.leases import LeaseDesk
+    from ..peers.lease_coordinator import LeaseDesk
     from ..store.tiers import Tiers
     from ..validity.versions import Versions
     from .delegated import DelegatedImages
@@ -166,7 +166,7 @@ class Responder:
         held = [self._has(key) for key in keys]
         # Until the disk has opened after a start, it may hold features of any encoder.
         at_least = 0 if self._store.is_disk_open else messages.HOLDS
-        used = [self._versions.uses(encoder) | at_least for encoder in encoders]
+        used = [self._versions.registry.uses(encoder) | at_least for encoder in encoders]
         return Answer(messages.Held(bytes([*held, *used])))
 
     def _has(self, key: bytes) -> bool:
@@ -303,7 +303,7 @@ class Responder:
         for encoder in encoders:
             gone += await self._store.remove_encoder(encoder)
             if self._is_cloud:  # a cloud node lists only the encoders that it has features of
-                self._versions.forget(encoder)
+                self._versions.registry.forget(encoder)
         return Answer(messages.Done(gone))
 
     def _put(self, peer: Hello, request: messages.Put, blob: memoryview) -> Answer | Coroutine[Any, Any, Answer]:
@@ -334,7 +334,7 @@ class Responder:
         elif not is_ordered or self._sync.trusts(peer.id):
             response = messages.Done(int(self._keeping.accept(given, max(0.0, age_s), may_be_put=not is_ordered)))
         if response.count:
-            self._versions.saw(given)
+            self._versions.registry.saw(given)
         return Answer(response)
 
 

@@ -36,11 +36,11 @@ class Validity:
         """Return whether `payload` has its encoder's shape, and is neither superseded nor expired."""
         if self.retention.max_age_s is not None and self.retention.is_expired(payload.label.created_s):
             return False
-        return self.versions.fits(payload) and self.order.allows(payload)
+        return self.versions.registry.fits(payload) and self.order.allows(payload)
 
     def may_answer(self, payload: Payload, min_fidelity: float = -1.0) -> bool:
         """Whether `payload` may answer a request: sound, of a current version, with at least `min_fidelity`."""
-        is_current = self.versions.is_current(payload.key.encoder)
+        is_current = self.versions.table.is_current(payload.key.encoder)
         return is_current and payload.fidelity >= min_fidelity and self.is_sound(payload)
 
     def is_wanted(self, payload: Payload) -> bool:
@@ -58,4 +58,6 @@ class Validity:
 
     def is_kept(self, encoder: EncoderIdentity) -> bool:
         """Whether features of `encoder` may be answered, or converted to those of a current version."""
-        return self.versions.is_current(encoder) or self.conversions.keeps(encoder, self.versions.is_current)
+        return self.versions.table.is_current(encoder) or self.conversions.keeps(
+            encoder, self.versions.table.is_current
+        )

@@ -15,7 +15,8 @@ import msgspec
 from ...common.files import SmallFiles, decoded_small_file
 from ...protocol.errors import InvalidValue
 from ...protocol.messages import Length
-from .versions import Current, Versions
+from .version_table import Current
+from .versions import Versions
 
 FILE_BYTES_MAX = 64 * 1024
 LENGTHS = "lengths.json"
@@ -56,27 +57,31 @@ class RememberedVersions:
         """Add what was known before the restart to `versions`."""
         for name, current in self._saved.items():
             try:
-                versions.hear_current(name, current)
+                versions.table.hear_current(name, current)
             except InvalidValue as error:
                 _log.warning("%s: %s", self._path, error)
         for name, coming in self._saved_coming.items():
             try:
-                versions.hear_coming(name, coming)
+                versions.table.hear_coming(name, coming)
             except InvalidValue as error:
                 _log.warning("%s: %s", self._path, error)
-        versions.recall(self._saved_lengths)
+        versions.registry.recall(self._saved_lengths)
 
     def has_news(self, versions: Versions) -> bool:
         """Whether the files should be written now, since `versions` has changed."""
-        return self._path is not None and versions.changes != self._saved_changes and self._files.are_due
+        return self._path is not None and versions.revision.changes != self._saved_changes and self._files.are_due
 
     async def save(self, versions: Versions) -> bool:
         """Write what has changed in `versions`, on a thread; whether the disk now has all of it. Never raises."""
         if self._path is None:
             return False
         async with self._files.lock:
-            changes, current, lengths = versions.changes, versions.current(), dict(versions.lengths())
-            coming = versions.coming()
+            changes, current, lengths = (
+                versions.revision.changes,
+                versions.table.current(),
+                dict(versions.registry.lengths()),
+            )
+            coming = versions.table.coming()
             if current != self._saved:
                 if not await self._replace(self._path, _by_name(current)):
                     return False

@@ -34,7 +34,7 @@ class Sweep:
 
     def outdated(self) -> int:
         """Drop the entries of outdated encoder versions, and return their number."""
-        return self._store.remove_outdated(self._validity.is_kept, self._validity.versions.known())
+        return self._store.remove_outdated(self._validity.is_kept, self._validity.versions.registry.known())
 
     def superseded(self, name: bytes) -> int:
         """Drop the entries under `name` that are older than their tombstones, and return their number."""

@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 import numpy as np
 
 from ...common.tasks import Tasks
-from ...node.lookup.found import Unanswered
+from ...node.lookup.unanswered import Unanswered
 from ...protocol import payload as payloads
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from ..machines import virtual_time

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from ...common.network.link import Address
+from ...common.network.base import Address
 from .virtual_time import running_loop
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ UNREAD_MAX = 256
 
 
 class InMemoryDatagrams:
-    """One host's socket (`link.Datagrams`)."""
+    """One host's socket (`Datagrams`)."""
 
     def __init__(self, host: Host, port: int, receive: Callable[[bytes, Address], None], rng: random.Random) -> None:
         self._host = host

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeVar
 
-from ...common.network.link import Address
+from ...common.network.base import Address
 from .datagrams import InMemoryDatagrams
 from .links import LINKS, Access, Channel, Link, Path
 from .transport import InMemoryTransport
@@ -154,7 +154,7 @@ class InMemoryNetwork:
 
 
 class Host:
-    """One device's network (`link.Network`)."""
+    """One device's network (`Network`)."""
 
     def __init__(self, network: InMemoryNetwork, name: str, access: Access) -> None:
         self.network = network

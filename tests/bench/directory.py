@@ -20,7 +20,8 @@ from dataclasses import replace
 from itertools import count
 
 from edgecache.node.members.directory import Directory
-from edgecache.node.members.journal import Holdings, Journal
+from edgecache.node.members.holdings import Holdings
+from edgecache.node.members.journal import Journal
 from edgecache.node.members.probing import PERIOD_S
 from edgecache.protocol import fingerprints
 from edgecache.protocol.datagrams import ListNews

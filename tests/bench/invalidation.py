@@ -29,7 +29,7 @@ IMAGE = b"i" * 32
 
 
 def _knows_version(node: Node) -> bool:
-    return not node.versions.is_current(OLD)
+    return not node.versions.table.is_current(OLD)
 
 
 def _knows_removal(node: Node) -> bool:

@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
-from edgecache.common.network.link import Address, Datagrams
+from edgecache.common.network.base import Address, Datagrams
 from edgecache.protocol.datagrams import Here, Probe, decode_datagram, encode_datagram
 from edgecache.simulations.cluster import PEER_PORT
 from edgecache.simulations.machines import virtual_time

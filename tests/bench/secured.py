@@ -19,9 +19,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from statistics import median
 
+from edgecache.common.network.base import Network
 from edgecache.common.network.certificates import contexts
 from edgecache.common.network.cluster_key import new_key, read_keys
-from edgecache.common.network.link import Network, dial
+from edgecache.common.network.link import dial
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.common.network.tls import TlsNetwork
 from edgecache.common.stats import Stats

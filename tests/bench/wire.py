@@ -23,7 +23,9 @@ from statistics import median, quantiles
 import lz4.block
 import numpy as np
 import zstandard
-from edgecache.common.network.link import Link, PeerProtocol, Server, dial
+from edgecache.common.network.base import Server
+from edgecache.common.network.link import Link, dial
+from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.encoder.spec import TINY
 from edgecache.encoder.worker.worker import EncoderWorker

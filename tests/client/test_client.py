@@ -44,7 +44,7 @@ async def test_an_image_is_encoded_once_and_then_found_by_its_digest(connect: Co
     made = await cache.encode(PHOTO)
     assert (made.source, made.node, made.codec) == (Source.ENCODER, "camera-1", "int8")
     assert (made.array.dtype.name, made.array.shape, made.array.flags.writeable) == ("float32", (4, 8), False)
-    assert made.key == FeatureKey(DIGEST, node.versions.resolve(None, None))
+    assert made.key == FeatureKey(DIGEST, node.versions.resolver.resolve(None, None))
     for digest in (DIGEST, DIGEST.hex(), format_digest(DIGEST)):
         got = await cache.get(digest)
         assert got is not None

@@ -185,7 +185,7 @@ async def test_when_its_node_dies_the_client_takes_another(
 ) -> None:
     bare_node.name = "kitchen"
     first = await serve(node)
-    bare_node.versions.learn(EncoderIdentity.declared("mine", "1"))
+    bare_node.versions.registry.learn(EncoderIdentity.declared("mine", "1"))
     second = await serve(bare_node)
     bare_node.http = str(second.make_url("/"))
     node.other_members = [bare_node.cluster()["node"]]
@@ -200,7 +200,7 @@ async def test_when_its_node_dies_the_client_takes_another(
 async def test_a_node_that_cannot_encode_is_passed_over(connect: Connect, node: FakeNode, bare_node: FakeNode) -> None:
     cache = await connect(bare_node, node)
     await cache.cluster()
-    bare_node.versions.learn(node.versions.resolve(None, None))
+    bare_node.versions.registry.learn(node.versions.resolver.resolve(None, None))
     assert (await cache.encode(PHOTO)).source is Source.ENCODER
     node.encoder.error = EncoderUnavailable("its worker died")
     with pytest.raises(Refused) as refused:
@@ -316,7 +316,7 @@ async def test_an_image_that_a_node_keeps_at_home_is_not_taken_to_another(connec
             raise StaysHere("--delegate never keeps images on this node", retry_after_s=60)
 
     weak = FakeNode("kitchen", own=None, delegation=NeverDelegated())
-    weak.versions.learn(node.versions.resolve(None, None))
+    weak.versions.registry.learn(node.versions.resolver.resolve(None, None))
     cache = await connect(weak, node)
     await cache.cluster()  # now it knows both
     with pytest.raises(Refused, match="--delegate never keeps images on this node"):

@@ -131,7 +131,7 @@ async def test_what_is_no_function_is_refused_at_once(connect: Connect, node: Fa
 
 
 async def test_a_name_without_a_version_is_enough(connect: Connect, node: FakeNode) -> None:
-    node.versions.learn(EncoderIdentity.declared("mine", "3"))
+    node.versions.registry.learn(EncoderIdentity.declared("mine", "3"))
     cache = await connect(node, encode=mean, encoder="mine")
     for source in (Source.ENCODER, Source.MEMORY):
         features = await cache.encode(wall(1))

@@ -37,7 +37,7 @@ EVERY_PARSER = [parser for made in COMMANDS.values() for parser in parsers_of(ma
 
 
 def test_these_are_all_the_commands() -> None:
-    scripts = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]["scripts"]
+    scripts = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]["scripts"]
     assert scripts.keys() == COMMANDS.keys()
     for script in scripts.values():
         module, _, function = script.partition(":")

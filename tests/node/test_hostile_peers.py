@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 import zstandard
-from edgecache.common.network import link as link_module
+from edgecache.common.network import peer_protocol
 from edgecache.node.node import Node
 from edgecache.node.serving import inbound
 from edgecache.protocol import connection as limits
@@ -264,13 +264,13 @@ async def test_a_put_answers_for_its_own_key_and_for_no_other(node: Node) -> Non
 
 async def test_an_invalidation_replayed_or_old_changes_nothing(node: Node) -> None:
     link = await linked(node)
-    node.versions.make_current("theirs", "1")
-    node.versions.make_current("theirs", "1")
+    node.versions.table.make_current("theirs", "1")
+    node.versions.table.make_current("theirs", "1")
     for counter in (1, 2):
         said = await link.ask(State([], [], [CurrentVersion("theirs", "0", counter)]), PATIENCE_S)
         assert said is not None
         assert said.answer == Done(1)
-    assert node.versions.is_current(IDENTITY)
+    assert node.versions.table.is_current(IDENTITY)
     assert HELD.key.packed in node.store
     link.protocol.close()
 
@@ -317,7 +317,7 @@ async def test_connections_are_limited_and_those_within_the_limit_served(
 
 
 async def test_a_peer_that_reads_no_answers_does_not_block_others(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_module, "PENDING_BYTES_MAX", 8 * 1024 * 1024)
+    monkeypatch.setattr(peer_protocol, "PENDING_BYTES_MAX", 8 * 1024 * 1024)
     large = features(b"large", 400, 1000)
     node.store.put(large)
     _, writer = await asyncio.open_connection(*node.peer_address)

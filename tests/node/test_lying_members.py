@@ -9,7 +9,8 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 import pytest
-from edgecache.common.network.link import Address, PeerProtocol
+from edgecache.common.network.base import Address
+from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.node.node import Node
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.connection import Asked, Event

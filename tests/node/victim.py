@@ -8,7 +8,8 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-from edgecache.common.network.link import Address, Link, dial
+from edgecache.common.network.base import Address
+from edgecache.common.network.link import Link, dial
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.node.identity import Identity
 from edgecache.node.machine import Machine

@@ -154,7 +154,7 @@ async def test_a_users_encoder_is_known_to_all_before_its_first_acknowledgement(
     async with Cluster(5) as cluster:
         mine = EncoderIdentity.declared("mine", "1")
         await cluster.nodes[0].introduce(mine)
-        assert all(node.versions.resolve("mine", None) == mine for node in cluster.nodes)
+        assert all(node.versions.resolver.resolve("mine", None) == mine for node in cluster.nodes)
         sent = cluster.nodes[0].counters()["bytes_out"]
         await cluster.nodes[0].introduce(mine)  # nothing new, so nothing is sent
         assert cluster.nodes[0].counters()["bytes_out"] == sent
@@ -170,10 +170,10 @@ def test_a_hanging_member_does_not_delay_a_new_encoder(idle_s: float, limit_s: f
             mine = EncoderIdentity.declared("mine", "1")
             await cluster.nodes[0].introduce(mine)
             assert 0.8 * limit_s < asyncio.get_running_loop().time() - began < 1.2 * limit_s
-            assert [mine in node.versions.known() for node in cluster.nodes] == [True, False, True, True, True]
+            assert [mine in node.versions.registry.known() for node in cluster.nodes] == [True, False, True, True, True]
             cluster.network.thaw("n1")
             await asyncio.sleep(0.1)
-            assert mine in cluster.nodes[1].versions.known()
+            assert mine in cluster.nodes[1].versions.registry.known()
 
     run(story())
 
@@ -218,7 +218,7 @@ async def test_a_users_own_features_are_shared_without_an_encoder() -> None:
         assert (await cluster.nodes[0].lookup.put(given)).copies >= 2
         await asyncio.sleep(3)
         for node in cluster.nodes:
-            assert node.versions.resolve(None, None) == given.key.encoder
+            assert node.versions.resolver.resolve(None, None) == given.key.encoder
             found = await node.lookup.get(given.key)
             assert found is not None
             assert np.array_equal(found.payload.array(), given.array())
@@ -268,7 +268,7 @@ async def test_an_invalidation_removes_older_features_on_every_node() -> None:
         await cluster.nodes[1].invalidate("mine", "2")
         assert copies(cluster, old.key) == 0
         for node in cluster.nodes:
-            assert not node.versions.is_current(old.key.encoder)
+            assert not node.versions.table.is_current(old.key.encoder)
         assert (await cluster.nodes[2].lookup.put(old)).copies == 0  # a late put of the old version
         assert (await cluster.nodes[2].lookup.put(made_elsewhere(IMAGES[0], 2.0, "2"))).copies >= 2
 
@@ -283,9 +283,9 @@ async def test_an_invalidation_reaches_a_node_that_was_cut_off() -> None:
         cluster.network.cut("n1", "n2")
         await cluster.nodes[0].invalidate("mine", "2")
         await asyncio.sleep(20)
-        assert cluster.nodes[2].versions.is_current(old.key.encoder)
+        assert cluster.nodes[2].versions.table.is_current(old.key.encoder)
         cluster.network.heal()
-        took_s = await cluster.until(lambda: not cluster.nodes[2].versions.is_current(old.key.encoder))
+        took_s = await cluster.until(lambda: not cluster.nodes[2].versions.table.is_current(old.key.encoder))
         assert took_s < 10
         assert copies(cluster, old.key) == 0
 

@@ -17,7 +17,7 @@ OLD = ModelledEncoder().known.identity
 def currents(cluster: Cluster) -> set[str | None]:
     """The current version on each running node."""
     running = [node for index, node in enumerate(cluster.nodes) if cluster.is_running(index)]
-    return {now.version if (now := node.versions.current().get(OLD.name)) else None for node in running}
+    return {now.version if (now := node.versions.table.current().get(OLD.name)) else None for node in running}
 
 
 async def upgrade(cluster: Cluster, index: int) -> None:
@@ -35,12 +35,12 @@ async def test_a_mistyped_version_costs_nothing() -> None:
         assert (done.is_current, done.forgotten, list(done.of_use)) == (False, 0, [f"{OLD}"])
         await asyncio.sleep(600)
         for node in cluster.nodes:
-            assert node.versions.resolve(None, None) == OLD
+            assert node.versions.resolver.resolve(None, None) == OLD
             assert all([await node.lookup.get(cluster.key(image)) for image in IMAGES])
         taken_back = await cluster.nodes[2].invalidate(OLD.name, OLD.version)
         assert (taken_back.is_current, taken_back.forgotten) == (True, 0)
         await asyncio.sleep(1)
-        assert [node.versions.coming() for node in cluster.nodes] == [{}] * 3
+        assert [node.versions.table.coming() for node in cluster.nodes] == [{}] * 3
 
 
 @in_virtual_time
@@ -54,7 +54,7 @@ async def test_the_first_node_that_runs_a_coming_version_makes_it_current_everyw
         await cluster.crash(0)  # the node that was asked need not live to see it
         await asyncio.sleep(30)
         cluster.network.heal()
-        await cluster.until(lambda: bool(cluster.nodes[3].versions.coming()))
+        await cluster.until(lambda: bool(cluster.nodes[3].versions.table.coming()))
         assert currents(cluster) == {None}
         await upgrade(cluster, 3)
         await cluster.until(lambda: currents(cluster) == {"2"}, timeout_s=5)
@@ -68,7 +68,7 @@ async def test_during_an_announced_upgrade_every_node_answers_new_images() -> No
         await upgrade(cluster, 0)
         await cluster.until(lambda: currents(cluster) == {"2"})
         for index, node in enumerate(cluster.nodes):
-            meant = node.versions.resolve(None, None)
+            meant = node.versions.resolver.resolve(None, None)
             found = await node.lookup.get(FeatureKey(digest_of(IMAGES[index]), meant), IMAGES[index])
             assert (meant.version, found is not None) == ("2", True)
 
@@ -90,7 +90,7 @@ async def test_a_version_of_which_only_features_are_left_is_not_run() -> None:
         for index in range(2):
             await upgrade(cluster, index)
             await cluster.until(cluster.has_met)
-        assert any(OLD in node.versions.known() for node in cluster.nodes)
+        assert any(OLD in node.versions.registry.known() for node in cluster.nodes)
         assert not (await cluster.nodes[0].invalidate(OLD.name, OLD.version)).is_current
         await asyncio.sleep(100)
         assert currents(cluster) == {None}

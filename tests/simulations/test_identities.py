@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from edgecache.node.encoders import LOOK_S
 from edgecache.node.node import Node
-from edgecache.node.validity.versions import AnotherLength, SeveralEncoders
+from edgecache.node.validity.errors import AnotherLength, SeveralEncoders
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster, ModelledEncoder
@@ -23,12 +23,12 @@ async def put(node: Node, image: bytes, dim: int) -> FeatureKey:
     payload = payloads.encode(np.ones((1, dim), np.float32), key)
     await node.introduce(MINE, dim)
     await node.lookup.put(payload)
-    node.versions.saw(payload)
+    node.versions.registry.saw(payload)
     return key
 
 
 def lengths(cluster: Cluster) -> set[int]:
-    return {node.versions.length(MINE).dim for node in cluster.nodes}
+    return {node.versions.registry.length(MINE).dim for node in cluster.nodes}
 
 
 @in_virtual_time
@@ -112,14 +112,14 @@ async def test_only_encoders_that_nobody_runs_or_has_are_forgotten() -> None:
     async with Cluster(5) as cluster:
         key = await put(cluster.nodes[0], b"first", 512)
         await asyncio.sleep(20 * LOOK_S)
-        assert all(MINE in node.versions.known() for node in cluster.nodes)
+        assert all(MINE in node.versions.registry.known() for node in cluster.nodes)
         await cluster.nodes[1].lookup.forget([key.digest])
-        await cluster.until(lambda: all(MINE not in node.versions.known() for node in cluster.nodes), 80)
+        await cluster.until(lambda: all(MINE not in node.versions.registry.known() for node in cluster.nodes), 80)
         await asyncio.sleep(10 * LOOK_S)
         modelled = cluster.key(b"").encoder
-        assert [node.versions.known() for node in cluster.nodes] == [[modelled]] * 5
+        assert [node.versions.registry.known() for node in cluster.nodes] == [[modelled]] * 5
         await put(cluster.nodes[3], b"again", 768)
-        assert all(MINE in node.versions.known() for node in cluster.nodes)
+        assert all(MINE in node.versions.registry.known() for node in cluster.nodes)
 
 
 @in_virtual_time
@@ -132,7 +132,7 @@ async def test_the_encoder_of_a_dead_device_is_not_forgotten() -> None:
         left = next(node for index, node in enumerate(cluster.nodes) if cluster.is_running(index))
         left.keeping.forget([key.digest])
         await asyncio.sleep(20 * LOOK_S)
-        assert MINE in left.versions.known()
+        assert MINE in left.versions.registry.known()
 
 
 @in_virtual_time
@@ -143,15 +143,19 @@ async def test_the_running_one_of_two_fine_tunes_with_one_name_counts() -> None:
         third = cluster.nodes[2]
         made = await cluster.nodes[0].lookup.get(FeatureKey(digest_of(b"image"), one), b"image")
         assert made is not None
-        await cluster.until(lambda: len(third.versions.known()) == 2)
+        await cluster.until(lambda: len(third.versions.registry.known()) == 2)
         await third.ask_who_runs()
         with pytest.raises(SeveralEncoders, match="2 encoders"):
-            third.versions.resolve("modelled", None)
+            third.versions.resolver.resolve("modelled", None)
         await cluster.leave(0)
         await cluster.until(lambda: third.membership.size == 2)
         await third.ask_who_runs()
-        assert third.versions.resolve("modelled", None) == third.versions.resolve("modelled", "1") == other
-        by_fingerprint = third.versions.resolve("modelled", one.version_with(8))
+        assert (
+            third.versions.resolver.resolve("modelled", None)
+            == third.versions.resolver.resolve("modelled", "1")
+            == other
+        )
+        by_fingerprint = third.versions.resolver.resolve("modelled", one.version_with(8))
         found = await third.lookup.get(FeatureKey(digest_of(b"image"), by_fingerprint))
         assert found is not None
         assert found.payload.data == made.payload.data
@@ -165,6 +169,6 @@ async def test_a_fine_tune_made_current_replaces_the_other() -> None:
         for node, key in zip(cluster.nodes, keys, strict=False):
             await node.lookup.get(key, b"image")
         third = cluster.nodes[2]
-        await cluster.until(lambda: len(third.versions.known()) == 2)
+        await cluster.until(lambda: len(third.versions.registry.known()) == 2)
         await third.invalidate("modelled", keys[1].encoder.version_with(8))
         assert [await third.lookup.get(key) is not None for key in keys] == [False, True]

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 import pytest
 from edgecache.node.lookup.search_many import SearchMany
-from edgecache.node.members.ring import SETTLED_S
+from edgecache.node.members.ring_history import SETTLED_S
 from edgecache.node.node import Node
 from edgecache.node.placement import moving as limits
 from edgecache.protocol import payload as payloads

@@ -13,7 +13,8 @@ from hashlib import sha256
 from typing import Any
 
 import pytest
-from edgecache.common.network.link import Link, PeerProtocol
+from edgecache.common.network.link import Link
+from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.simulations.machines.transport import InMemoryTransport
 from edgecache.simulations.machines.virtual_time import VirtualTimeLoop
 from edgecache.simulations.scenario import scenario_named

@@ -42,7 +42,7 @@ def test_every_answer_has_the_version_that_its_node_runs(seed: int) -> None:
                     if not cluster.is_running(index):
                         continue
                     node = cluster.nodes[index]
-                    own = node.versions.resolve(None, None)
+                    own = node.versions.resolver.resolve(None, None)
                     in_hand = image if rng.random() < 0.7 else None
                     found = await node.lookup.get(FeatureKey(digest_of(image), own), in_hand)
                     assert found is not None or in_hand is None

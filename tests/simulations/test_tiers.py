@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Iterable
 
 import pytest
-from edgecache.node.lookup.found import FoundFeatures, Reach, Unanswered
+from edgecache.node.lookup.found import FoundFeatures, Reach
+from edgecache.node.lookup.unanswered import Unanswered
 from edgecache.node.node import Node
 from edgecache.node.restart import CATCH_UP_TIMEOUT_S
 from edgecache.protocol.features import Source
@@ -189,5 +190,5 @@ async def test_after_a_restart_a_node_knows_the_encoders_on_its_disk() -> None:
         await cluster.crash(1)
         node = await cluster.restart(1)
         await asyncio.sleep(CATCH_UP_TIMEOUT_S + 0.1)
-        assert node.versions.known() == [cluster.key(IMAGE).encoder]
+        assert node.versions.registry.known() == [cluster.key(IMAGE).encoder]
         assert source(await node.lookup.get(cluster.key(IMAGE))) is Source.MEMORY, "which is warm again"

@@ -8,7 +8,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from edgecache.node.lookup.batch import SomeUnanswered
-from edgecache.node.lookup.found import PATIENCE_S, Reach, Unanswered
+from edgecache.node.lookup.found import Reach
+from edgecache.node.lookup.unanswered import PATIENCE_S, Unanswered
 from edgecache.node.members.contact import SILENCE_S
 from edgecache.node.node import HOUSEKEEPING_S, Node
 from edgecache.node.restart import CATCH_UP_TIMEOUT_S

@@ -326,7 +326,7 @@ async def test_an_outdated_version_is_not_taken_from_an_uninformed_peer() -> Non
     async with Cluster(2, encoder=lambda index: None) as cluster:
         key = FeatureKey(digest_of(IMAGES[0]), EncoderIdentity.declared("mine", "1"))
         cluster.nodes[1].store.put(payloads.encode(np.ones((2, 4), np.float32), key))
-        cluster.nodes[0].versions.make_current("mine", "2")
+        cluster.nodes[0].versions.table.make_current("mine", "2")
         assert await cluster.nodes[0].lookup.get(key) is None
         assert await cluster.nodes[0].lookup.get_many([key]) == {}
         assert key.packed not in cluster.nodes[0].store

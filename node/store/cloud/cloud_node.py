@@ -21,7 +21,8 @@ from ....protocol.readers import readable
 from .cloud import READ_TIMEOUT_S, UPLINK_BYTES_PER_S, WRITE_TIMEOUT_S
 
 if TYPE_CHECKING:
-    from ....common.network.link import Address, Link, Network
+    from ....common.network.base import Address, Network
+    from ....common.network.link import Link
     from ....common.network.partials import Partials
     from ....protocol.connection import Answered
     from ....protocol.frames import Buffer

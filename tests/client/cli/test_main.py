@@ -23,7 +23,8 @@ from edgecache.client.cli.doctor import Check
 from edgecache.client.cli.show import status_lines
 from edgecache.common.network.cluster_key import read_keys
 from edgecache.node.http import changes
-from edgecache.node.validity.versions import Invalidated, Versions
+from edgecache.node.validity.version_table import Invalidated
+from edgecache.node.validity.versions import Versions
 from edgecache.protocol.keys import EncoderIdentity, digest_of, format_digest
 from safetensors.numpy import load_file
 
@@ -144,17 +145,17 @@ async def test_invalidate_explains_a_version_that_no_node_runs(
 
 
 async def test_invalidate_refuses_a_mistyped_encoder_and_names_those_that_were_meant(run: Run, node: FakeNode) -> None:
-    node.versions.learn(EncoderIdentity.declared("colours", "1"))
+    node.versions.registry.learn(EncoderIdentity.declared("colours", "1"))
     for wrong, meant in (("edgecache/tinny", "edgecache/tiny"), ("tiny", "edgecache/tiny"), ("Colors", "colours")):
         command = ["invalidate", "--encoder", wrong, "--version", "2"]
         status, output, errors = await run(*command)
         assert (status, output, errors.count("\n")) == (1, "", 1)
         assert f"did you mean {meant}?" in errors
-        assert not node.versions.current()
+        assert not node.versions.table.current()
         assert (await run(*command, "--new"))[0] == 0
         assert (await run(*command))[0] == 0  # the name has a current version since
         node.versions = Versions(OWN)
-        node.versions.learn(EncoderIdentity.declared("colours", "1"))
+        node.versions.registry.learn(EncoderIdentity.declared("colours", "1"))
 
 
 @pytest.mark.parametrize("is_in_cloud", [True, None])
@@ -163,12 +164,12 @@ async def test_invalidate_takes_an_encoder_that_only_the_cloud_may_know(
 ) -> None:
     async def ask_cloud_for(name: str | None, version: str | None) -> bool | None:
         if is_in_cloud:
-            node.versions.learn(EncoderIdentity.declared("edgecache/tinny", "1"))
+            node.versions.registry.learn(EncoderIdentity.declared("edgecache/tinny", "1"))
         return is_in_cloud
 
     monkeypatch.setattr(node, "ask_cloud_for", ask_cloud_for)
     assert (await run("invalidate", "--encoder", "edgecache/tinny", "--version", "2"))[0] == 0
-    assert node.versions.current()["edgecache/tinny"].version == "2"
+    assert node.versions.table.current()["edgecache/tinny"].version == "2"
 
 
 async def test_invalidate_asks_a_node_of_an_older_release_as_it_did(

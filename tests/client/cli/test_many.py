@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 from edgecache.client.cli.many import AT_ONCE, Patience, in_order
-from edgecache.client.transports.http import NoNodeAnswers, Refused
+from edgecache.client.errors import NoNodeAnswers, Refused
 
 if TYPE_CHECKING:
     from edgecache import Client

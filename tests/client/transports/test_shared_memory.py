@@ -14,11 +14,12 @@ from edgecache.client.answers import Wanted
 from edgecache.client.results import Results
 from edgecache.client.transports.shared_memory import ALIVE_NS, SharedMemory
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.store.memory import shared as layout
+from edgecache.node.store.memory import shared as node_memory
 from edgecache.node.store.memory.arena import Arena
 from edgecache.node.store.memory.memory import MemoryStore
 from edgecache.protocol import atomics as ordered
 from edgecache.protocol import native, payload
+from edgecache.protocol import shared_memory as layout
 from edgecache.protocol.codecs import Codec
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
@@ -27,7 +28,7 @@ from xxhash import xxh3_64_intdigest
 
 from tests.client.forked import in_a_process
 
-pytestmark = pytest.mark.skipif(not layout._MAY_BE, reason="this system has no such memory")
+pytestmark = pytest.mark.skipif(not node_memory._MAY_BE, reason="this system has no such memory")
 
 MINE, ASK = EncoderIdentity.declared("mine", "1"), Wanted("mine", None, None)
 
@@ -50,7 +51,7 @@ class Node:
     """The memory of one, and a program that reads it."""
 
     def __init__(self, capacity_bytes: int = 8 << 20) -> None:
-        self.shared = layout.SharedMemory(capacity_bytes)
+        self.shared = node_memory.SharedMemory(capacity_bytes)
         self.store = MemoryStore(capacity_bytes, LRU(), Arena(capacity_bytes, shared=self.shared))
         self.page = os.memfd_create("page")
         os.ftruncate(self.page, layout.PAGE_BYTES)
@@ -167,9 +168,9 @@ def test_a_request_may_mean_another_encoder_after_each_change(node: Node) -> Non
 
 def test_a_silent_node_is_not_believed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.put(1)
-    now = layout.time.monotonic_ns()
+    now = node_memory.time.monotonic_ns()
     for later, is_believed in ((ALIVE_NS // 2, True), (2 * ALIVE_NS, False), (-ALIVE_NS, False)):
-        monkeypatch.setattr(layout.time, "monotonic_ns", lambda later=later: now + later)
+        monkeypatch.setattr(node_memory.time, "monotonic_ns", lambda later=later: now + later)
         assert (node.program.get(digest(1), ASK) is not None) == is_believed
 
 

@@ -6,8 +6,10 @@ import asyncio
 from collections.abc import Callable
 
 import pytest
-from edgecache.common.network import link as link_module
-from edgecache.common.network.link import WRITE_BYTES, Address, Link, Network, PeerProtocol, dial
+from edgecache.common.network import peer_protocol
+from edgecache.common.network.base import Address, Network
+from edgecache.common.network.link import Link, dial
+from edgecache.common.network.peer_protocol import WRITE_BYTES, PeerProtocol
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.protocol.connection import Asked, Event
 from edgecache.protocol.frames import CHUNK_BYTES
@@ -99,7 +101,7 @@ async def test_a_small_answer_is_not_stuck_behind_large_ones() -> None:
 async def test_two_sides_that_send_large_answers_do_not_block_each_other(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(link_module, "PENDING_BYTES_MAX", 8 * MB)
+    monkeypatch.setattr(peer_protocol, "PENDING_BYTES_MAX", 8 * MB)
     network, answering = InMemoryNetwork(), Answering(bytes_each=1 * MB)
     link = await _dial(network.host("a"), await answering.start(network.host("b"), ("b", 1)))
     given = bytes(1 * MB)
@@ -114,7 +116,7 @@ async def test_two_sides_that_send_large_answers_do_not_block_each_other(
 async def test_a_peer_that_reads_nothing_does_not_delay_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(link_module, "PENDING_BYTES_MAX", 8 * MB)
+    monkeypatch.setattr(peer_protocol, "PENDING_BYTES_MAX", 8 * MB)
     network, answering = InMemoryNetwork(), Answering(bytes_each=1 * MB)
     address = await answering.start(network.host("b"), ("b", 1))
     deaf, honest = await _dial(network.host("deaf"), address), await _dial(network.host("a"), address)
@@ -140,7 +142,7 @@ async def test_a_closed_connection_ends_even_if_the_peer_reads_nothing() -> None
     await asyncio.sleep(0.005)
     network.cut("a", "b")
     answering.protocols[0].close("enough")
-    await asyncio.sleep(link_module.CLOSE_TIMEOUT_S + 0.1)
+    await asyncio.sleep(peer_protocol.CLOSE_TIMEOUT_S + 0.1)
     assert answering.lost == ["enough"]
     assert answering.protocols[0]._timer is None or answering.protocols[0]._timer.cancelled()
     asking.cancel()
@@ -234,8 +236,8 @@ def test_large_transfers_both_ways_let_small_answers_pass(new_loop: NewLoop) -> 
 
 @LOOPS
 def test_a_peer_that_reads_nothing_costs_bounded_memory(new_loop: NewLoop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_module, "CLOSE_TIMEOUT_S", 0.05)
-    monkeypatch.setattr(link_module, "PENDING_BYTES_MAX", 8 * MB)
+    monkeypatch.setattr(peer_protocol, "CLOSE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(peer_protocol, "PENDING_BYTES_MAX", 8 * MB)
 
     async def story() -> None:
         answering = Answering(bytes_each=1 * MB)

@@ -8,7 +8,7 @@ import socket
 
 import pytest
 from edgecache.common.network import sockets
-from edgecache.common.network.link import Address
+from edgecache.common.network.base import Address
 from edgecache.common.network.sockets import host_in, opened
 from edgecache.common.network.tcp import TcpNetwork, UdpSockets
 

@@ -11,11 +11,11 @@ from collections.abc import Awaitable, Callable, Sequence
 import numpy as np
 import pytest
 from cryptography import x509
-from edgecache.common.network import doubts, tls
-from edgecache.common.network import link as link_module
+from edgecache.common.network import doubts, peer_protocol, tls
+from edgecache.common.network.base import Address, Network
 from edgecache.common.network.certificates import contexts
 from edgecache.common.network.cluster_key import ClusterKey
-from edgecache.common.network.link import WRITE_BYTES, Address, Network
+from edgecache.common.network.peer_protocol import WRITE_BYTES
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.common.network.tls import TlsNetwork
 from edgecache.common.stats import Stats
@@ -140,7 +140,7 @@ def test_large_transfers_both_ways_arrive_whole_over_tls(new_loop: NewLoop) -> N
 def test_a_peer_that_reads_nothing_costs_bounded_memory_over_tls(
     new_loop: NewLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(link_module, "CLOSE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(peer_protocol, "CLOSE_TIMEOUT_S", 0.05)
 
     async def story() -> None:
         answering = Answering(bytes_each=1 * MB)

@@ -84,7 +84,7 @@ async def test_json_has_a_limit_of_its_own(client: Client, path: str) -> None:
 
 
 async def test_a_batch_over_its_limit_says_so(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("edgecache.protocol.http.BATCH_BYTES_MAX", 127)
+    monkeypatch.setattr("edgecache.node.http.answers.BATCH_BYTES_MAX", 127)
     await client.post("/v1/features", data=PHOTO)  # 4 × 8 float32 are 128 bytes
     answer = await client.post("/v1/features:batchGet", json={"digests": [DIGEST.hex()]})
     assert "at most 127" in await problem(answer, 413)
@@ -261,7 +261,7 @@ def stored(digest: bytes, encoder: EncoderIdentity) -> bytearray:
     ids=["another name", "other weights"],
 )
 async def test_a_payload_of_another_encoder_is_422(client: Client, node: FakeNode, encoder: EncoderIdentity) -> None:
-    node.versions.learn(EncoderIdentity.declared("mine", "1"))
+    node.versions.registry.learn(EncoderIdentity.declared("mine", "1"))
     answer = await client.put(URL, data=bytes(stored(DIGEST, encoder)), params=MINE)
     await problem(answer, 422)
 

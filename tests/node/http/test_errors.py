@@ -265,9 +265,9 @@ async def test_the_encoder_is_known_once_its_model_is_loaded(bare_node: FakeNode
 
 
 async def test_hits_go_on_while_the_nodes_own_encoder_fails_to_load(client: Client, node: FakeNode) -> None:
-    node.own_error, node.versions.own = EncoderUnavailable("the model cannot be read"), None
+    node.own_error, node.versions.registry.own = EncoderUnavailable("the model cannot be read"), None
     assert node.own is not None
-    node.versions.forget(node.own.digest)
+    node.versions.registry.forget(node.own.digest)
     await problem(await client.get(URL), 503)
     assert (await client.put(URL, data=npy(ARRAY), params=MINE)).status == 201
     assert (await client.get(URL, params=MINE)).status == 200
@@ -294,7 +294,7 @@ async def test_internal_errors_are_logged_and_not_shown(
         detail = await problem(await client.post("/v1/features", data=PHOTO), 500)
     assert "secret" not in detail
     assert "secret internals" in caplog.text
-    node.versions.resolve = None  # type: ignore[assignment,method-assign]
+    node.versions.resolver.resolve = None  # type: ignore[assignment,method-assign]
     caplog.clear()
     await problem(await client.get(URL), 500)
     assert DIGEST.hex()[:8] in caplog.text
@@ -312,7 +312,7 @@ async def test_an_encoder_that_makes_nan_is_an_internal_error(
 
 
 async def test_no_name_can_add_a_header(client: Client, node: FakeNode) -> None:
-    key = FeatureKey(DIGEST, node.versions.resolve(None, None))
+    key = FeatureKey(DIGEST, node.versions.resolver.resolve(None, None))
     node.peers.held["kitchen\r\nX-Evil: ü"] = {key.packed: payloads.encode(ARRAY, key)}
     answer = await client.get(URL)
     assert answer.headers["EdgeCache-Node"] == "the kitchen%0D%0AX-Evil: %C3%BC"

@@ -125,14 +125,14 @@ async def test_a_client_that_has_the_features_gets_304(client: Client) -> None:
 
 
 async def test_features_from_a_peer_name_that_peer(client: Client, node: FakeNode) -> None:
-    payload = stored(encoder=node.versions.resolve(None, None))
+    payload = stored(encoder=node.versions.resolver.resolve(None, None))
     node.peers.held["kitchen"] = {payload.key.packed: payload}
     answer = await client.get(URL)
     assert (answer.headers["EdgeCache-Source"], answer.headers["EdgeCache-Node"]) == ("peer", "the kitchen")
 
 
 async def test_source_local_does_not_ask_the_peers(client: Client, node: FakeNode) -> None:
-    payload = stored(encoder=node.versions.resolve(None, None))
+    payload = stored(encoder=node.versions.resolver.resolve(None, None))
     node.peers.held["kitchen"] = {payload.key.packed: payload}
     assert (await client.get(URL, params={"source": "local"})).status == 404
     assert (await client.get(URL, params={"source": "cluster"})).status == 200
@@ -159,7 +159,7 @@ async def test_head_finds_features_without_fetching_them(client: Client, node: F
     assert all(answer.headers["Server-Timing"].startswith(timing) for answer in (head, got))
     assert _lasting(head) == _lasting(got)
     assert (await client.head(URL, headers={"If-None-Match": got.headers["ETag"]})).status == 304
-    payload = stored(encoder=node.versions.resolve(None, None))
+    payload = stored(encoder=node.versions.resolver.resolve(None, None))
     node.keeping.forget([DIGEST])
     node.peers.held["kitchen"] = {payload.key.packed: payload}
     head = await client.head(URL)
@@ -361,7 +361,7 @@ async def test_converted_features_name_their_original_encoder(serve: Serve) -> N
     old, width = EncoderIdentity(OWN.name, "0", bytes(32)), ARRAY.shape[1]
     weight, bias = 2 * np.eye(width, dtype=np.float32), np.zeros(width, np.float32)
     node = FakeNode(conversions=[Conversion(old, OWN, weight, bias, 0.97, 0.99, 20)])
-    node.versions.use(OWN, ARRAY.shape)
+    node.versions.registry.use(OWN, ARRAY.shape)
     node.store.put(stored(ARRAY, old))
     client = await serve(node)
     answer = await client.get(URL)

@@ -51,7 +51,7 @@ async def detail(answer: Answer, status: int) -> str:
 
 
 async def test_unnamed_features_never_count_as_the_nodes_own(client: Client, node: FakeNode) -> None:
-    node.versions.use(OWN, (4, 8))
+    node.versions.registry.use(OWN, (4, 8))
     for shape in ((4, 8), (1, 768)):  # the own encoder's, and another
         assert whose(await client.put(URL, data=npy(np.ones(shape, np.float32)))) == (201, "unnamed@1")
         for method in ("GET", "HEAD"):
@@ -88,7 +88,7 @@ async def test_a_node_without_an_encoder_returns_unnamed_features(bare_node: Fak
 
 async def test_users_encoders_do_not_change_requests_without_a_name(bare_node: FakeNode, serve: Serve) -> None:
     client = await serve(bare_node)
-    bare_node.versions.learn(OWN)  # another node runs it
+    bare_node.versions.registry.learn(OWN)  # another node runs it
     bare_node.store.put(stored(OWN))
     for name in ("mine", "yours"):
         await client.put(URL, data=npy(ARRAY), params={"encoder": name})
@@ -174,7 +174,7 @@ async def test_features_of_another_length_are_refused_with_advice(client: Client
 async def test_two_fine_tunes_of_one_name_are_shown_with_their_fingerprints(bare_node: FakeNode, serve: Serve) -> None:
     client = await serve(bare_node)
     for scale, encoder in enumerate((TUNED, AGAIN), start=1):
-        bare_node.versions.learn(encoder)
+        bare_node.versions.registry.learn(encoder)
         bare_node.store.put(stored(encoder, scale))
     words = await detail(await client.get(URL, params={"encoder": "vit"}), 400)
     for scale, version in enumerate(("local~61616161", "local~62626262"), start=1):
@@ -193,7 +193,7 @@ async def test_two_fine_tunes_of_one_name_are_shown_with_their_fingerprints(bare
 
 async def test_the_python_client_names_a_fine_tune_as_the_node_does(bare_node: FakeNode, connect: Connect) -> None:
     for scale, encoder in enumerate((TUNED, AGAIN), start=1):
-        bare_node.versions.learn(encoder)
+        bare_node.versions.registry.learn(encoder)
         bare_node.store.put(stored(encoder, scale))
     cache = await connect(bare_node, encoder="vit")
     found = await cache.get(DIGEST, version="local~62626262")
@@ -204,7 +204,7 @@ async def test_the_python_client_names_a_fine_tune_as_the_node_does(bare_node: F
 
 
 async def test_a_payload_of_other_weights_needs_its_fingerprint(client: Client, node: FakeNode) -> None:
-    node.versions.learn(TUNED)
+    node.versions.registry.learn(TUNED)
     body = bytes(stored(AGAIN).data)
     words = await detail(await client.put(URL, data=body, params={"encoder": "vit", "version": "local"}), 422)
     assert "version=local~62626262" in words
@@ -218,6 +218,6 @@ async def test_a_payload_of_other_weights_needs_its_fingerprint(client: Client, 
 async def test_a_suffix_that_is_no_fingerprint_belongs_to_the_version(
     client: Client, node: FakeNode, digits: str
 ) -> None:
-    node.versions.learn(TUNED)
+    node.versions.registry.learn(TUNED)
     answer = await client.get(URL, params={"encoder": "vit", "version": f"local~{digits}"})
     assert answer.status == (404 if len(digits) < 64 else 400)

@@ -71,8 +71,8 @@ async def test_the_client_links_and_follows(connect: Connect, node: FakeNode) ->
 def test_links_are_no_encoder_that_a_request_may_mean() -> None:
     mine, versions = EncoderIdentity.declared("mine", "1"), Versions()
     for encoder in (mine, linker(mine)):
-        versions.learn(encoder)
-    assert versions.resolve(None, None) == mine
+        versions.registry.learn(encoder)
+    assert versions.resolver.resolve(None, None) == mine
 
 
 async def test_no_link_tells_what_a_namespace_has_seen(connect: Connect, node: FakeNode) -> None:

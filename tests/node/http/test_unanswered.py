@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from edgecache import NoNodeAnswers
 from edgecache.client.client import ASK_FIRST_BYTES
-from edgecache.node.lookup import found
-from edgecache.node.lookup.found import Unanswered
+from edgecache.node.lookup import unanswered
+from edgecache.node.lookup.unanswered import Unanswered
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
@@ -35,7 +35,7 @@ def stored(digest: str, encoder: EncoderIdentity) -> payloads.Payload:
 
 @pytest.fixture(autouse=True)
 def _short_patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(found, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(unanswered, "PATIENCE_S", 0.05)
 
 
 @pytest.fixture
@@ -76,7 +76,7 @@ async def test_an_image_is_encoded_even_if_a_node_is_silent(apart: Client) -> No
 
 async def test_unnamed_features_are_found_while_a_holder_is_silent(apart: Client, node: FakeNode) -> None:
     unnamed = stored(DIGEST, EncoderIdentity.declared("unnamed", "1"))
-    node.versions.learn(unnamed.key.encoder)
+    node.versions.registry.learn(unnamed.key.encoder)
     node.store.put(unnamed)
     assert (await apart.get(f"/v1/features/{DIGEST}")).status == 200
 
@@ -102,7 +102,7 @@ async def test_features_that_a_silent_member_may_hold_can_be_forgotten(apart: Cl
 
 
 async def test_a_request_does_not_wait_for_a_cloud_that_is_down(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(found, "PATIENCE_S", 30.0)
+    monkeypatch.setattr(unanswered, "PATIENCE_S", 30.0)
     cloud = FakeTier()
     cloud.error = OSError("no route")
     cloud.is_degraded = True
@@ -147,7 +147,7 @@ async def test_the_python_client_does_not_take_silence_for_a_miss(cache: Cache, 
 async def test_a_client_with_the_image_does_not_wait_for_silent_nodes(
     cache: Cache, monkeypatch: pytest.MonkeyPatch, node: FakeNode
 ) -> None:
-    monkeypatch.setattr(found, "PATIENCE_S", 30.0)
+    monkeypatch.setattr(unanswered, "PATIENCE_S", 30.0)
     async with asyncio.timeout(10.0):
         made = await cache.encode(b"an image", encode=lambda image: np.ones((2, 4)), encoder="mine", version="1")
         assert made.node == ""

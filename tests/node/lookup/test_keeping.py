@@ -38,10 +38,10 @@ async def test_a_peers_removal_covers_later_features_of_nodes_that_do_not_know_i
 
 
 async def test_only_current_versions_of_the_right_shape_are_kept(node: FakeNode) -> None:
-    node.versions.use(OWN, SHAPE)
+    node.versions.registry.use(OWN, SHAPE)
     assert not node.keeping.accept(made(tokens=5), age_s=0.0)
     assert node.keeping.accept(made(), age_s=0.0)
-    node.versions.make_current(OWN.name, "2")
+    node.versions.table.make_current(OWN.name, "2")
     assert not node.keeping.accept(made(b"another"), age_s=0.0)
 
 

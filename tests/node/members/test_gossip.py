@@ -49,27 +49,27 @@ def hello(node: str) -> messages.Hello:
 
 def test_two_nodes_know_the_same_after_an_exchange() -> None:
     one, other = Room("a", "b", "c"), Room("b")
-    one.versions.learn(MINE)
-    one.versions.make_current("mine", "2")
+    one.versions.registry.learn(MINE)
+    one.versions.table.make_current("mine", "2")
     assert one.gossip.digest() != other.gossip.digest()
     heard = other.gossip.merge(1.0, one.gossip.state())
     assert [member.id for member in heard.changed] == ["a", "c"]
     assert heard.outdated == ["mine"]
-    assert other.versions.known() == [MINE]
-    assert not other.versions.is_current(MINE)
+    assert other.versions.registry.known() == [MINE]
+    assert not other.versions.table.is_current(MINE)
     assert one.gossip.digest() == other.gossip.digest()
 
 
 def test_two_nodes_know_the_same_after_rumors() -> None:
     one, other = Room("a", "c"), Room("b", "a")
-    one.versions.learn(MINE)
-    one.versions.make_current("mine", "2")
+    one.versions.registry.learn(MINE)
+    one.versions.table.make_current("mine", "2")
     one.gossip.announce_current("mine")
     one.gossip.digest()
     heard = other.gossip.hear(1.0, one.says())
     assert [member.id for member in heard.changed] == ["c"]
     assert heard.outdated == ["mine"]
-    assert other.versions.known() == [MINE]
+    assert other.versions.registry.known() == [MINE]
     assert NowCurrent("mine", "2", 1) in other.says()  # and tells it on
 
 
@@ -104,7 +104,7 @@ def test_rumors_are_ignored_if_one_does_not_decode() -> None:
 def test_the_answer_to_a_state_leaves_out_what_its_sender_knows() -> None:
     one, other = Room("a", "b", "c", "d"), Room("b", "a", "c")
     one.membership.heard_suspected(1.0, Suspected("c", 0, "d"))
-    one.versions.make_current("mine", "2")
+    one.versions.table.make_current("mine", "2")
     said = one.gossip.state(beyond=other.gossip.state())
     assert {member.id: State(list(State)[member.state]) for member in said.members} == {
         "a": State.ALIVE,  # itself
@@ -120,7 +120,7 @@ def test_the_answer_to_a_state_leaves_out_what_its_sender_knows() -> None:
 
 def test_known_facts_are_no_news() -> None:
     one, other = Room("a"), Room("b")
-    one.versions.make_current("mine", "2")
+    one.versions.table.make_current("mine", "2")
     assert other.gossip.merge(0.0, one.gossip.state()).outdated == ["mine"]
     assert other.gossip.merge(0.0, one.gossip.state()).outdated == []
     assert other.gossip.hear(0.0, [NowCurrent("mine", "1", 1)]).outdated == []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from array import array
 
-from edgecache.node.members.journal import Holdings
+from edgecache.node.members.holdings import Holdings
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from edgecache.common.network.link import Link, PeerProtocol
+from edgecache.common.network.link import Link
+from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.common.stats import Stats
 from edgecache.node.members import links as module
 from edgecache.node.members.introduction import Introduction

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from edgecache.node.members.membership import Membership
-from edgecache.node.members.ring import FORMER_S, SETTLED_S, Change, RingHistory
+from edgecache.node.members.ring_history import FORMER_S, SETTLED_S, Change, RingHistory
 from edgecache.node.members.rumors import Rumors
 from edgecache.protocol.datagrams import Alive
 

@@ -8,7 +8,7 @@ from typing import cast
 
 import numpy as np
 import pytest
-from edgecache.common.network.link import PeerProtocol
+from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.common.stats import Stats
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.members.introduction import Introduction
@@ -129,7 +129,7 @@ async def test_the_node_follows_as_members_come_and_say_goodbye(caplog: pytest.L
 @in_virtual_time
 async def test_features_of_a_version_that_a_peer_says_is_old_are_dropped() -> None:
     room = Room()
-    room.versions.learn(ENCODER)
+    room.versions.registry.learn(ENCODER)
     key = FeatureKey(digest_of(b"image"), ENCODER)
     assert room.store.put(payloads.encode(np.ones((4, 8), np.float32), key))
     room.roster.heard_state(messages.State([], [], [messages.CurrentVersion("mine", "2", 1)]))

@@ -6,7 +6,7 @@ import asyncio
 import time
 
 import pytest
-from edgecache.node.peers import leases
+from edgecache.node.peers import lease_coordinator
 from edgecache.node.peers.leases import Busy, Grant
 from edgecache.protocol import messages, payload
 from edgecache.protocol.messages import Await, Claim, Done, Found, Missing, Release
@@ -85,7 +85,7 @@ async def test_a_wait_without_a_lease_ends_at_once(room: Room) -> None:
 
 
 async def test_the_number_of_waiting_questions_is_bounded(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leases, "WAITING_MAX", 1)
+    monkeypatch.setattr(lease_coordinator, "WAITING_MAX", 1)
     key = features(b"a").key.packed
     claim(room, key)
     first = asyncio.ensure_future(room.ask_later(Await(key, 10_000)))

@@ -9,7 +9,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 from edgecache.common.network.breaker import FAILURES_MAX, PAUSE_FIRST_S
 from edgecache.node.peers.cost import PEERS_MAX, Costs
-from edgecache.node.peers.peers import LATE_FACTOR, OTHERS_ASKED_MAX, Neighbourhood, Reply
+from edgecache.node.peers.peer_selector import LATE_FACTOR, OTHERS_ASKED_MAX, Neighbourhood
+from edgecache.node.peers.peers import Reply
 
 from tests.fakes import FakePeers, FakeRings
 

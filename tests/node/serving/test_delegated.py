@@ -56,7 +56,7 @@ async def test_a_node_encodes_only_with_exactly_the_requested_encoder(node, dele
 
 
 async def test_an_outdated_encoder_takes_no_delegated_images(node, delegated) -> None:
-    node.versions.make_current(node.own.name, "2")
+    node.versions.table.make_current(node.own.name, "2")
     assert delegated.how_soon(node.own.digest) == Missing()
     assert isinstance(await delegated.encode(encode(node.own), memoryview(IMAGE)), NotEncoded)
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import numpy as np
 import pytest
-from edgecache.common.network.link import PeerProtocol
+from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.node.eviction.policies import POLICIES, POLICY_USUAL
 from edgecache.node.serving import programs as module
 from edgecache.node.serving.programs import Programs, is_program
@@ -52,7 +52,7 @@ def answered(versions, memory, *names, fidelity=-1.0):
 
 def test_a_program_names_an_encoder_as_over_http() -> None:
     versions, memory = Versions(own=OWN), Memory(OWN, MINE)
-    versions.learn(MINE)
+    versions.registry.learn(MINE)
     assert answered(versions, memory, "", "") == OWN
     assert answered(versions, memory, "mine", "") == answered(versions, memory, "mine", "1") == MINE
     assert answered(versions, memory, "mine", "2") == answered(versions, memory, "other", "") == messages.Missing()
@@ -61,7 +61,7 @@ def test_a_program_names_an_encoder_as_over_http() -> None:
 
 def test_without_a_name_nothing_is_found_until_the_own_encoder_is_known() -> None:
     versions = Versions()
-    versions.learn(MINE)
+    versions.registry.learn(MINE)
     assert answered(versions, Memory(MINE), "", "") == messages.Missing()
 
 
@@ -141,7 +141,7 @@ async def test_what_is_answered_at_once_is_what_the_connection_would_answer(seed
         values = np.random.default_rng(number).standard_normal(shape, np.float32)
         made = payload.encode(values, FeatureKey(digest, chance.choice([OWN, MINE])))
         node.store.put(made.at(np.frombuffer(made.data, np.uint8)))  # as in a node's arena
-    node.versions.learn(MINE)
+    node.versions.registry.learn(MINE)
     programs, outputs, at_once = Programs(node.lookup, node.versions, lambda: PROGRAM), [Written(), Written()], []
     answer = programs.at_once
     monkeypatch.setattr(programs, "at_once", lambda *asked: at_once.append(found := answer(*asked)) or found)
@@ -160,7 +160,7 @@ async def test_what_is_answered_at_once_is_what_the_connection_would_answer(seed
         data = frames((stream, look), *[(1000 + stream, look)] * (chance.random() < 0.1))
         cut = chance.randrange(len(data)) if chance.random() < 0.2 else 0
         if chance.random() < 0.02:  # the same request means another encoder from now on
-            node.versions.learn(EncoderIdentity.declared("mine", str(stream)))
+            node.versions.registry.learn(EncoderIdentity.declared("mine", str(stream)))
         for protocol in protocols:
             give(protocol, data[:cut])
             give(protocol, data[cut:])

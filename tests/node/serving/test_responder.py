@@ -214,7 +214,7 @@ def test_a_put_is_kept_and_its_encoder_learnt(room: Room) -> None:
     held = room.store.peek(given.key.packed)
     assert held is not None
     assert held.data == given.data
-    assert theirs in room.versions.known()
+    assert theirs in room.versions.registry.known()
     assert room.stats.bytes_in == given.nbytes
 
 
@@ -227,7 +227,7 @@ def test_a_put_that_was_made_before_it_was_forgotten_is_not_kept(room: Room) -> 
 
 def test_a_put_of_an_outdated_version_is_not_kept(room: Room) -> None:
     given = features(b"a", EncoderIdentity("theirs", "1", bytes(32)))
-    room.versions.make_current("theirs", "2")
+    room.versions.table.make_current("theirs", "2")
     assert room.ask(messages.Put(0), given.data) == Answer(messages.Done(0))
 
 

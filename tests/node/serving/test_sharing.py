@@ -14,13 +14,14 @@ from edgecache.client.transports.shared_memory import attached
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.serving import sharing as module
 from edgecache.node.serving.sharing import TOLD_MAX, Sharing
-from edgecache.node.store.memory import shared as layout
+from edgecache.node.store.memory import shared as node_memory
 from edgecache.node.store.memory.arena import Arena
 from edgecache.node.store.memory.memory import MemoryStore
 from edgecache.protocol import payload
+from edgecache.protocol import shared_memory as layout
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
-pytestmark = pytest.mark.skipif(not layout._MAY_BE, reason="this system has no such memory")
+pytestmark = pytest.mark.skipif(not node_memory._MAY_BE, reason="this system has no such memory")
 
 MIB = 1 << 20
 ADDRESS = f"\0edgecache-test-{os.getpid()}"
@@ -32,7 +33,7 @@ class Shares(Sharing):
     """With a store of three features; `heard` has what programs used."""
 
     def __init__(self, group: int | None = None) -> None:
-        shared = layout.SharedMemory(MIB)
+        shared = node_memory.SharedMemory(MIB)
         self.store = MemoryStore(MIB, LRU(), Arena(MIB, shared=shared))
         for key in KEYS:
             self.store.put(payload.encode(np.random.default_rng(0).standard_normal((2, 64)), key))

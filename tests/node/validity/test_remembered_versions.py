@@ -5,37 +5,39 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from edgecache.node.validity.errors import AnotherLength
 from edgecache.node.validity.remembered_versions import LENGTHS, RememberedVersions
-from edgecache.node.validity.versions import AnotherLength, Current, Versions
+from edgecache.node.validity.version_table import Current
+from edgecache.node.validity.versions import Versions
 from edgecache.protocol.keys import EncoderIdentity
 
 
 def invalidated() -> Versions:
     versions = Versions()
-    versions.make_current("mine", "2")
-    versions.make_current("other", "7")
+    versions.table.make_current("mine", "2")
+    versions.table.make_current("other", "7")
     return versions
 
 
 def recalled(path: Path | None) -> dict[str, Current]:
     versions = Versions()
     RememberedVersions(path).restore(versions)
-    return versions.current()
+    return versions.table.current()
 
 
 async def test_coming_versions_survive_a_restart(tmp_path: Path) -> None:
     versions, again = invalidated(), Versions()
-    versions.announce("other", "8", "a user")
+    versions.table.announce("other", "8", "a user")
     assert await RememberedVersions(tmp_path / "versions.json").save(versions)
     RememberedVersions(tmp_path / "versions.json").restore(again)
-    assert again.coming() == versions.coming()
-    assert again.coming()["other"].by == "a user"
+    assert again.table.coming() == versions.table.coming()
+    assert again.table.coming()["other"].by == "a user"
 
 
 async def test_current_versions_survive_a_restart(tmp_path: Path) -> None:
     path = tmp_path / "versions.json"
     assert await RememberedVersions(path).save(invalidated())
-    assert recalled(path) == invalidated().current()
+    assert recalled(path) == invalidated().table.current()
 
 
 async def test_nothing_is_written_without_news(tmp_path: Path) -> None:
@@ -53,9 +55,9 @@ async def test_newer_invalidations_of_a_peer_replace_remembered_ones(tmp_path: P
     path = tmp_path / "versions.json"
     await RememberedVersions(path).save(invalidated())
     versions = Versions()
-    versions.hear_current("mine", Current(99, "3"))
+    versions.table.hear_current("mine", Current(99, "3"))
     RememberedVersions(path).restore(versions)
-    assert versions.current()["mine"].version == "3"
+    assert versions.table.current()["mine"].version == "3"
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b'{"mine": 3}', b"\xff", b"{" * 100_000])
@@ -96,7 +98,7 @@ MINE = EncoderIdentity.declared("mine", "1")
 async def test_lengths_settled_by_users_survive_a_restart(tmp_path: Path) -> None:
     path = tmp_path / "versions.json"
     before, after = Versions(), Versions()
-    before.bring(MINE, 512)
+    before.registry.bring(MINE, 512)
     remembered = RememberedVersions(path)
     assert remembered.has_news(before)
     assert await remembered.save(before)
@@ -104,7 +106,7 @@ async def test_lengths_settled_by_users_survive_a_restart(tmp_path: Path) -> Non
     assert not path.exists()  # no version is current
     RememberedVersions(path).restore(after)
     with pytest.raises(AnotherLength):
-        after.bring(MINE, 768)
+        after.registry.bring(MINE, 768)
 
 
 @pytest.mark.parametrize("content", [b"[]", b'{"mine": [0, 1, 512]}', b'{"%s": [0, 1, -1]}' % (b"0" * 64)])
@@ -112,5 +114,5 @@ async def test_an_unusable_file_of_lengths_leaves_invalidations_intact(tmp_path:
     path = tmp_path / "versions.json"
     await RememberedVersions(path).save(invalidated())
     (tmp_path / LENGTHS).write_bytes(content)
-    assert recalled(path) == invalidated().current()
+    assert recalled(path) == invalidated().table.current()
     assert (tmp_path / f"{LENGTHS}.corrupt").exists()

@@ -6,16 +6,16 @@ from collections import Counter
 
 import numpy as np
 import pytest
-from edgecache.node.validity.versions import (
-    IDENTITIES_MAX,
+from edgecache.node.validity.encoder_registry import IDENTITIES_MAX
+from edgecache.node.validity.errors import (
     NAMED_MAX,
     AnotherLength,
     AnotherVersionIsCurrent,
-    Current,
     SeveralEncoders,
     UnknownEncoder,
-    Versions,
 )
+from edgecache.node.validity.version_table import Current
+from edgecache.node.validity.versions import Versions
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import EdgeCacheError, InvalidValue
 from edgecache.protocol.keys import UNNAMED, EncoderIdentity, FeatureKey
@@ -28,60 +28,64 @@ MINE = EncoderIdentity.declared("mine", "1")
 
 
 def test_a_request_without_a_name_means_the_nodes_own_encoder() -> None:
-    assert Versions(TINY).resolve(None, None) == TINY
-    assert Versions(TINY).resolve(None, "1") == TINY
+    assert Versions(TINY).resolver.resolve(None, None) == TINY
+    assert Versions(TINY).resolver.resolve(None, "1") == TINY
 
 
 def test_another_version_of_the_own_encoder_is_not_current() -> None:
     with pytest.raises(AnotherVersionIsCurrent, match="requested version 2, but 1 is current"):
-        Versions(TINY).resolve(None, "2")
+        Versions(TINY).resolver.resolve(None, "2")
 
 
 def test_without_an_own_encoder_the_only_known_one_is_meant() -> None:
     versions = Versions()
     with pytest.raises(UnknownEncoder):
-        versions.resolve(None, None)
-    versions.learn(MINE)
-    assert versions.resolve(None, None) == MINE
-    versions.learn(EncoderIdentity.declared("yours", "1"))
+        versions.resolver.resolve(None, None)
+    versions.registry.learn(MINE)
+    assert versions.resolver.resolve(None, None) == MINE
+    versions.registry.learn(EncoderIdentity.declared("yours", "1"))
     with pytest.raises(UnknownEncoder, match="mine, yours"):
-        versions.resolve(None, None)
+        versions.resolver.resolve(None, None)
 
 
 def test_users_encoders_do_not_change_the_default_if_a_node_runs_one() -> None:
     versions = knowing(MINE, EncoderIdentity.declared("yours", "1"), TINY)
-    assert versions.resolve(None, None) == TINY
-    versions.are_in_use(run=[], held=[MINE.digest])  # its node is away
-    assert versions.resolve(None, None) == TINY
+    assert versions.resolver.resolve(None, None) == TINY
+    versions.registry.are_in_use(run=[], held=[MINE.digest])  # its node is away
+    assert versions.resolver.resolve(None, None) == TINY
 
 
 def test_of_two_names_the_one_that_nodes_run_now_is_meant() -> None:
     versions = knowing(MINE, TINY, TUNED)
     with pytest.raises(SeveralEncoders, match="edgecache/tiny, vit"):
-        versions.resolve(None, None)
-    versions.are_in_use(run=[TUNED.digest], held=[MINE.digest, TINY.digest])
-    assert versions.resolve(None, None) == TUNED
-    versions.are_in_use(run=[], held=[MINE.digest, TINY.digest])
+        versions.resolver.resolve(None, None)
+    versions.registry.are_in_use(run=[TUNED.digest], held=[MINE.digest, TINY.digest])
+    assert versions.resolver.resolve(None, None) == TUNED
+    versions.registry.are_in_use(run=[], held=[MINE.digest, TINY.digest])
     with pytest.raises(UnknownEncoder):
-        versions.resolve(None, None)
+        versions.resolver.resolve(None, None)
 
 
 def test_a_declared_encoder_is_the_same_on_every_node() -> None:
-    assert Versions().resolve("mine", "1", declare=True) == Versions(TINY).resolve("mine", "1", declare=True) == MINE
+    assert (
+        Versions().resolver.resolve("mine", "1", declare=True)
+        == Versions(TINY).resolver.resolve("mine", "1", declare=True)
+        == MINE
+    )
 
 
 def test_an_undeclared_encoder_is_unknown() -> None:
     with pytest.raises(UnknownEncoder, match="mine@1"):
-        Versions(TINY).resolve("mine", "1")
+        Versions(TINY).resolver.resolve("mine", "1")
 
 
 def test_a_name_without_a_version_means_the_only_known_version() -> None:
     versions = Versions(TINY)
-    versions.learn(MINE)
-    assert versions.resolve("mine", None) == MINE
-    versions.learn(EncoderIdentity.declared("mine", "2"))
+    versions.registry.learn(MINE)
+    assert versions.resolver.resolve("mine", None) == MINE
+    versions.registry.learn(EncoderIdentity.declared("mine", "2"))
     with pytest.raises(InvalidValue, match="1, 2"):
-        versions.resolve("mine", None)
+        versions.resolver.resolve("mine", None)
 
 
 # -- two of one name and version ---------------------------------------------------------------------------------
@@ -92,7 +96,7 @@ TUNED, AGAIN = EncoderIdentity("vit", "local", b"a" * 32), EncoderIdentity("vit"
 def knowing(*identities: EncoderIdentity, own: EncoderIdentity | None = None) -> Versions:
     versions = Versions(own)
     for identity in identities:
-        versions.learn(identity)
+        versions.registry.learn(identity)
     return versions
 
 
@@ -100,46 +104,54 @@ def test_fingerprints_distinguish_encoders_of_one_name_and_version() -> None:
     versions = knowing(TUNED, AGAIN)
     for version in ("local", None):
         with pytest.raises(SeveralEncoders, match=r"2 encoders.* add version=local~61616161 or version=local~62626262"):
-            versions.resolve("vit", version)
-    assert versions.resolve("vit", "local~61616161") == TUNED
-    assert versions.resolve("vit", "local~6262626262") == AGAIN
-    assert [versions.shown(known) for known in versions.known()] == ["vit@local~61616161", "vit@local~62626262"]
+            versions.resolver.resolve("vit", version)
+    assert versions.resolver.resolve("vit", "local~61616161") == TUNED
+    assert versions.resolver.resolve("vit", "local~6262626262") == AGAIN
+    assert [versions.registry.shown(known) for known in versions.registry.known()] == [
+        "vit@local~61616161",
+        "vit@local~62626262",
+    ]
 
 
 def test_a_running_encoder_is_preferred_and_others_need_their_fingerprint() -> None:
     versions = knowing(TUNED, AGAIN)
-    versions.are_in_use(run=[AGAIN.digest], held=[TUNED.digest, AGAIN.digest])
-    assert versions.resolve("vit", "local") == versions.resolve("vit", None) == versions.resolve(None, None) == AGAIN
-    assert versions.resolve("vit", "local~61616161") == TUNED
-    versions.may_be_in_use()
+    versions.registry.are_in_use(run=[AGAIN.digest], held=[TUNED.digest, AGAIN.digest])
+    assert (
+        versions.resolver.resolve("vit", "local")
+        == versions.resolver.resolve("vit", None)
+        == versions.resolver.resolve(None, None)
+        == AGAIN
+    )
+    assert versions.resolver.resolve("vit", "local~61616161") == TUNED
+    versions.registry.may_be_in_use()
     with pytest.raises(SeveralEncoders):
-        versions.resolve("vit", "local")
+        versions.resolver.resolve("vit", "local")
 
 
 def test_if_none_runs_the_encoder_with_features_is_meant() -> None:
     versions = knowing(TUNED, AGAIN)
-    versions.are_in_use(run=[], held=[TUNED.digest])
-    assert versions.resolve("vit", None) == TUNED
+    versions.registry.are_in_use(run=[], held=[TUNED.digest])
+    assert versions.resolver.resolve("vit", None) == TUNED
 
 
 def test_of_several_encoders_of_a_name_a_node_means_its_own() -> None:
     versions = knowing(AGAIN, own=TUNED)
-    assert versions.resolve("vit", "local") == versions.resolve("vit", None) == TUNED
-    assert versions.resolve("vit", "local~62626262") == AGAIN
+    assert versions.resolver.resolve("vit", "local") == versions.resolver.resolve("vit", None) == TUNED
+    assert versions.resolver.resolve("vit", "local~62626262") == AGAIN
 
 
 def test_a_declared_version_may_look_like_a_fingerprint() -> None:
     versions = knowing(MINE)
-    looks_so = versions.resolve("mine", "1~deadbeef", declare=True)
+    looks_so = versions.resolver.resolve("mine", "1~deadbeef", declare=True)
     assert looks_so == EncoderIdentity.declared("mine", "1~deadbeef")
-    versions.learn(looks_so)
-    assert versions.resolve("mine", "1~deadbeef") == looks_so
-    assert versions.resolve("mine", "1") == MINE
+    versions.registry.learn(looks_so)
+    assert versions.resolver.resolve("mine", "1~deadbeef") == looks_so
+    assert versions.resolver.resolve("mine", "1") == MINE
 
 
 def test_a_version_with_an_unknown_fingerprint_cannot_become_current() -> None:
     with pytest.raises(UnknownEncoder, match="mine@1"):
-        knowing(MINE).make_current("mine", "1~deadbeef")
+        knowing(MINE).table.make_current("mine", "1~deadbeef")
 
 
 _VERSIONS = ["1", "2", "local", "1~11111111", "local~22222222"]
@@ -170,31 +182,35 @@ def test_a_request_resolves_to_one_encoder_or_an_error_with_the_choices(
 ) -> None:
     versions = knowing(*known, own=own)
     if current is not None:
-        versions.hear_current(current[0], Current(1, current[1]))
+        versions.table.hear_current(current[0], Current(1, current[1]))
     if in_use is not None:
-        versions.are_in_use(*([one.digest for at, one in enumerate(known) if at in used] for used in in_use))
-    alive = [one for one in versions.known() if versions.is_current(one)]
+        versions.registry.are_in_use(*([one.digest for at, one in enumerate(known) if at in used] for used in in_use))
+    alive = [one for one in versions.registry.known() if versions.table.is_current(one)]
     for one in alive:
-        assert versions.resolve(one.name, versions.version_of(one)) == one, "what is shown names it, and no other"
+        assert versions.resolver.resolve(one.name, versions.registry.version_of(one)) == one, (
+            "what is shown names it, and no other"
+        )
     match answer_of(versions, name, version, declare):
         case EncoderIdentity() as meant:
             assert name in (None, meant.name)
             assert version in (None, meant.version) or meant.is_spelled(version)
-            assert versions.is_current(meant)
+            assert versions.table.is_current(meant)
             assert declare or meant in alive
             assert name is not None or (meant.name == UNNAMED) is declare
         case SeveralEncoders() as error:
             assert len(set(error.meant)) == len(error.meant) > 1
             assert name is None or {one.name for one in error.meant} == {name}
             names = sorted({one.name for one in error.meant})
-            works = names if len(names) > 1 else [versions.version_of(one) for one in error.meant]
+            works = names if len(names) > 1 else [versions.registry.version_of(one) for one in error.meant]
             assert all(one in str(error) for one in works[:NAMED_MAX])
         case AnotherVersionIsCurrent() as error:
-            now = {it.version for it in versions.current().values()} | ({own.version} if own is not None else set())
+            now = {it.version for it in versions.table.current().values()} | (
+                {own.version} if own is not None else set()
+            )
             assert any(str(error).endswith(f"{one} is current") for one in now)
         case UnknownEncoder() as error:
             assert not declare
-            assert all(versions.shown(one) in str(error) for one in alive if one.name == name)
+            assert all(versions.registry.shown(one) in str(error) for one in alive if one.name == name)
         case other:
             raise AssertionError(other)
 
@@ -203,7 +219,7 @@ def answer_of(
     versions: Versions, name: str | None, version: str | None, declare: bool
 ) -> EncoderIdentity | EdgeCacheError:
     try:
-        return versions.resolve(name, version, declare=declare)
+        return versions.resolver.resolve(name, version, declare=declare)
     except EdgeCacheError as error:
         return error
 
@@ -213,24 +229,24 @@ def answer_of(
 
 def test_features_put_without_a_name_belong_to_no_encoder() -> None:
     for versions in (Versions(TINY), Versions(), knowing(MINE)):
-        assert versions.resolve(None, None, declare=True) == EncoderIdentity.declared(UNNAMED, "1")
-        assert versions.resolve(None, "7", declare=True) == EncoderIdentity.declared(UNNAMED, "7")
+        assert versions.resolver.resolve(None, None, declare=True) == EncoderIdentity.declared(UNNAMED, "1")
+        assert versions.resolver.resolve(None, "7", declare=True) == EncoderIdentity.declared(UNNAMED, "7")
 
 
 def test_unnamed_features_do_not_count_as_a_known_encoder() -> None:
     unnamed = EncoderIdentity.declared(UNNAMED, "1")
     with pytest.raises(UnknownEncoder):
-        knowing(unnamed).resolve(None, None)
-    assert knowing(unnamed, MINE).resolve(None, None) == MINE
-    assert knowing(unnamed, MINE).unnamed(None) == [unnamed]
+        knowing(unnamed).resolver.resolve(None, None)
+    assert knowing(unnamed, MINE).resolver.resolve(None, None) == MINE
+    assert knowing(unnamed, MINE).resolver.unnamed(None) == [unnamed]
 
 
 def test_a_name_alone_is_enough_to_put_features() -> None:
-    assert Versions().resolve("mine", None, declare=True) == MINE
+    assert Versions().resolver.resolve("mine", None, declare=True) == MINE
     second = EncoderIdentity.declared("mine", "2")
-    assert knowing(second).resolve("mine", None, declare=True) == second
+    assert knowing(second).resolver.resolve("mine", None, declare=True) == second
     with pytest.raises(SeveralEncoders, match="1, 2"):
-        knowing(MINE, second).resolve("mine", None, declare=True)
+        knowing(MINE, second).resolver.resolve("mine", None, declare=True)
 
 
 # -- lengths, and what is over ------------------------------------------------------------------------------------
@@ -238,61 +254,65 @@ def test_a_name_alone_is_enough_to_put_features() -> None:
 
 def test_an_encoder_keeps_one_length_until_it_is_forgotten() -> None:
     versions = Versions()
-    assert versions.bring(MINE, 512)
-    assert not versions.bring(MINE, 512)
+    assert versions.registry.bring(MINE, 512)
+    assert not versions.registry.bring(MINE, 512)
     with pytest.raises(AnotherLength, match=r"mine@1.* 512 numbers .* 768: .* another version"):
-        versions.bring(MINE, 768)
-    assert versions.bring(EncoderIdentity.declared("mine", "2"), 768)
-    versions.end(MINE)
-    assert MINE not in versions.known()
-    assert versions.bring(MINE, 768)
-    assert MINE in versions.known()
+        versions.registry.bring(MINE, 768)
+    assert versions.registry.bring(EncoderIdentity.declared("mine", "2"), 768)
+    versions.registry.end(MINE)
+    assert MINE not in versions.registry.known()
+    assert versions.registry.bring(MINE, 768)
+    assert MINE in versions.registry.known()
 
 
 def test_unnamed_features_may_have_any_length() -> None:
     versions, unnamed = Versions(), EncoderIdentity.declared(UNNAMED, "1")
-    versions.bring(unnamed, 512)
-    versions.bring(unnamed, 768)
+    versions.registry.bring(unnamed, 512)
+    versions.registry.bring(unnamed, 768)
 
 
 def test_the_length_of_a_running_encoder_counts_on_every_node() -> None:
     runs, other = Versions(), Versions()
-    runs.use(TINY, (64, 192))
-    other.bring(TINY, 7)  # before it has heard
-    runs.hear(TINY, other.length(TINY))
-    other.hear(TINY, runs.length(TINY))
-    assert runs.length(TINY) == other.length(TINY)
+    runs.registry.use(TINY, (64, 192))
+    other.registry.bring(TINY, 7)  # before it has heard
+    runs.registry.hear(TINY, other.registry.length(TINY))
+    other.registry.hear(TINY, runs.registry.length(TINY))
+    assert runs.registry.length(TINY) == other.registry.length(TINY)
     with pytest.raises(AnotherLength, match="192"):
-        other.bring(TINY, 7)
+        other.registry.bring(TINY, 7)
 
 
 def test_a_forgotten_encoder_stays_known_where_a_node_has_its_features() -> None:
     held: Counter[bytes] = Counter()
     over, other, holder = Versions(), Versions(), Versions(held=lambda encoder: held[encoder])
     for versions in (over, other, holder):
-        versions.bring(MINE, 512)
-    over.end(MINE)
+        versions.registry.bring(MINE, 512)
+    over.registry.end(MINE)
     held[MINE.digest] = 1
     for versions in (other, holder):
-        versions.hear(MINE, over.length(MINE))
-        versions.hear(MINE)  # from one that tells no length
-    assert (other.known(), holder.known()) == ([], [MINE])
+        versions.registry.hear(MINE, over.registry.length(MINE))
+        versions.registry.hear(MINE)  # from one that tells no length
+    assert (other.registry.known(), holder.registry.known()) == ([], [MINE])
     for versions in (over, other):  # and hear of it
-        versions.hear(MINE, holder.length(MINE))
-        assert versions.known() == [MINE]
-        assert versions.length(MINE).dim == 512
+        versions.registry.hear(MINE, holder.registry.length(MINE))
+        assert versions.registry.known() == [MINE]
+        assert versions.registry.length(MINE).dim == 512
 
 
 def test_the_first_features_from_a_peer_settle_an_unknown_length() -> None:
     versions = Versions()
     for dim in (4, 8):
-        versions.saw(payloads.encode(np.ones((1, dim), np.float32), FeatureKey(bytes(32), MINE)))
-    assert versions.length(MINE) == Length(0, 1, 4)
+        versions.registry.saw(payloads.encode(np.ones((1, dim), np.float32), FeatureKey(bytes(32), MINE)))
+    assert versions.registry.length(MINE) == Length(0, 1, 4)
 
 
 def test_a_node_says_which_encoder_it_runs_and_of_which_it_has_features() -> None:
     versions = Versions(TINY, held=lambda encoder: 3 if encoder in (TINY.digest, MINE.digest) else 0)
-    assert [versions.uses(digest) for digest in (TINY.digest, MINE.digest, bytes(32))] == [RUNS | HOLDS, HOLDS, 0]
+    assert [versions.registry.uses(digest) for digest in (TINY.digest, MINE.digest, bytes(32))] == [
+        RUNS | HOLDS,
+        HOLDS,
+        0,
+    ]
 
 
 # -- versions -----------------------------------------------------------------------------------------------------
@@ -300,123 +320,126 @@ def test_a_node_says_which_encoder_it_runs_and_of_which_it_has_features() -> Non
 
 def test_a_node_still_answers_for_a_known_older_version() -> None:
     old = EncoderIdentity(TINY.name, "0", b"o" * 32)
-    assert knowing(old, own=TINY).resolve(TINY.name, "0") == old
-    assert knowing(old, own=TINY).resolve(TINY.name, None) == TINY
+    assert knowing(old, own=TINY).resolver.resolve(TINY.name, "0") == old
+    assert knowing(old, own=TINY).resolver.resolve(TINY.name, None) == TINY
     with pytest.raises(AnotherVersionIsCurrent):
-        knowing(old, own=TINY).resolve(TINY.name, "0", declare=True)
+        knowing(old, own=TINY).resolver.resolve(TINY.name, "0", declare=True)
 
 
 def test_an_invalidation_outdates_other_versions() -> None:
     versions = Versions(TINY)
-    versions.learn(MINE)
-    versions.make_current("mine", "2")
-    assert not versions.is_current(MINE)
+    versions.registry.learn(MINE)
+    versions.table.make_current("mine", "2")
+    assert not versions.table.is_current(MINE)
     with pytest.raises(AnotherVersionIsCurrent):
-        versions.resolve("mine", "1")
-    assert versions.resolve("mine", "2", declare=True) == EncoderIdentity.declared("mine", "2")
+        versions.resolver.resolve("mine", "1")
+    assert versions.resolver.resolve("mine", "2", declare=True) == EncoderIdentity.declared("mine", "2")
     with pytest.raises(UnknownEncoder, match="mine: version 2 is current, and this node knows of no encoder"):
-        versions.resolve("mine", None)
+        versions.resolver.resolve("mine", None)
 
 
 def test_nodes_agree_on_the_last_invalidation_in_any_order() -> None:
     first, second = Current(1, "2"), Current(2, "1")
     one, other = Versions(), Versions()
-    assert one.hear_current("mine", first)
-    assert one.hear_current("mine", second)
-    assert other.hear_current("mine", second)
-    assert not other.hear_current("mine", first)  # an old one, replayed
-    assert one.current() == other.current() == {"mine": second}
+    assert one.table.hear_current("mine", first)
+    assert one.table.hear_current("mine", second)
+    assert other.table.hear_current("mine", second)
+    assert not other.table.hear_current("mine", first)  # an old one, replayed
+    assert one.table.current() == other.table.current() == {"mine": second}
 
 
 def test_a_new_invalidation_counts_above_all_known_ones() -> None:
     versions = Versions()
-    versions.hear_current("other", Current(41, "7"))
-    versions.make_current("mine", "2")
-    assert versions.current()["mine"] == Current(42, "2")
+    versions.table.hear_current("other", Current(41, "7"))
+    versions.table.make_current("mine", "2")
+    assert versions.table.current()["mine"] == Current(42, "2")
 
 
 def test_a_coming_version_changes_nothing_until_it_has_come() -> None:
     one, other = Versions(TINY), Versions()
-    one.announce(TINY.name, "11", "a user")
-    ((name, coming),) = one.coming().items()
+    one.table.announce(TINY.name, "11", "a user")
+    ((name, coming),) = one.table.coming().items()
     assert (name, coming, coming.by) == (TINY.name, Current(1, "11"), "a user")
-    assert one.resolve(None, None) == TINY
-    assert one.is_current(TINY)
-    assert other.hear_coming(name, coming)
-    assert not other.hear_coming(name, coming)
-    other.has_come(name)
-    assert one.hear_current(name, other.current()[name])
-    assert one.coming() == other.coming() == {}
-    assert not one.is_current(TINY)
-    assert not other.hear_coming(name, coming)  # an old word, replayed
+    assert one.resolver.resolve(None, None) == TINY
+    assert one.table.is_current(TINY)
+    assert other.table.hear_coming(name, coming)
+    assert not other.table.hear_coming(name, coming)
+    other.table.has_come(name)
+    assert one.table.hear_current(name, other.table.current()[name])
+    assert one.table.coming() == other.table.coming() == {}
+    assert not one.table.is_current(TINY)
+    assert not other.table.hear_coming(name, coming)  # an old word, replayed
 
 
 def test_a_version_with_an_unknown_fingerprint_is_not_announced() -> None:
     with pytest.raises(UnknownEncoder, match="has not heard of this encoder"):
-        Versions(TINY).announce(TINY.name, f"{TINY.version}~ffffffff")
+        Versions(TINY).table.announce(TINY.name, f"{TINY.version}~ffffffff")
 
 
 def test_a_later_invalidation_cancels_a_coming_version() -> None:
     one, other = Versions(TINY), Versions()
-    one.announce(TINY.name, "11")
-    other.hear_coming(TINY.name, one.coming()[TINY.name])
-    one.make_current(TINY.name, TINY.version)
-    assert other.hear_current(TINY.name, one.current()[TINY.name])
-    assert one.coming() == other.coming() == {}
-    assert one.is_current(TINY)
+    one.table.announce(TINY.name, "11")
+    other.table.hear_coming(TINY.name, one.table.coming()[TINY.name])
+    one.table.make_current(TINY.name, TINY.version)
+    assert other.table.hear_current(TINY.name, one.table.current()[TINY.name])
+    assert one.table.coming() == other.table.coming() == {}
+    assert one.table.is_current(TINY)
 
 
 def test_only_encoders_with_a_fingerprint_of_their_own_are_made_by_nodes() -> None:
     versions = knowing(MINE, own=TINY)
-    assert (versions.made_by_nodes("mine"), versions.made_by_nodes(TINY.name)) == ([], [TINY])
-    assert versions.made_by_nodes(TINY.name, "11") == []
+    assert (versions.registry.made_by_nodes("mine"), versions.registry.made_by_nodes(TINY.name)) == ([], [TINY])
+    assert versions.registry.made_by_nodes(TINY.name, "11") == []
 
 
 @pytest.mark.parametrize("counter", [0, -1, 2**63])
 def test_an_absurd_counter_is_refused(counter: int) -> None:
     with pytest.raises(InvalidValue, match="counter"):
-        Versions().hear_current("mine", Current(counter, "2"))
+        Versions().table.hear_current("mine", Current(counter, "2"))
 
 
 def test_known_encoders_are_bounded_and_include_the_nodes_own() -> None:
     versions = Versions(TINY)
     for number in range(3 * IDENTITIES_MAX):
-        versions.learn(EncoderIdentity.declared("mine", str(number)))
-    assert len(versions.known()) == IDENTITIES_MAX
-    assert TINY in versions.known()
+        versions.registry.learn(EncoderIdentity.declared("mine", str(number)))
+    assert len(versions.registry.known()) == IDENTITIES_MAX
+    assert TINY in versions.registry.known()
 
 
 def test_a_cluster_remembers_a_limited_number_of_current_and_coming_versions() -> None:
     one = Versions()
     for number in range(IDENTITIES_MAX):
-        one.make_current(f"n{number}", "1")
-        one.announce(f"n{number}", "2")
-    for more in (one.announce, one.make_current):  # the latter cancels what is coming
+        one.table.make_current(f"n{number}", "1")
+        one.table.announce(f"n{number}", "2")
+    for more in (one.table.announce, one.table.make_current):  # the latter cancels what is coming
         with pytest.raises(InvalidValue, match=f"^n64: {IDENTITIES_MAX} other encoders have a"):
             more("n64", "1")
         more("n3", "3")  # a name that has one already
-    assert len(one.current()) == IDENTITIES_MAX
+    assert len(one.table.current()) == IDENTITIES_MAX
 
 
 def test_nodes_that_reach_the_limit_at_the_same_moment_agree() -> None:
     one, other = Versions(), Versions()
     for number in range(IDENTITIES_MAX - 1):
-        one.make_current(f"n{number}", "1")
-        one.announce(f"m{number}", "1")
-    for name, current in one.current().items():
-        other.hear_current(name, current)
-    for name, coming in one.coming().items():
-        other.hear_coming(name, coming)
-    one.make_current("here", "1")
-    other.make_current("there", "1")
-    one.announce("here", "2")
-    other.announce("there", "2")
-    for versions, told in ((one, (other.current(), other.coming())), (other, (one.current(), one.coming()))):
+        one.table.make_current(f"n{number}", "1")
+        one.table.announce(f"m{number}", "1")
+    for name, current in one.table.current().items():
+        other.table.hear_current(name, current)
+    for name, coming in one.table.coming().items():
+        other.table.hear_coming(name, coming)
+    one.table.make_current("here", "1")
+    other.table.make_current("there", "1")
+    one.table.announce("here", "2")
+    other.table.announce("there", "2")
+    for versions, told in (
+        (one, (other.table.current(), other.table.coming())),
+        (other, (one.table.current(), one.table.coming())),
+    ):
         for name, current in told[0].items():
-            versions.hear_current(name, current)
+            versions.table.hear_current(name, current)
         for name, coming in told[1].items():
-            versions.hear_coming(name, coming)
-    assert one.current() == other.current()
-    assert one.coming() == other.coming()
-    assert len(one.current()) == len(one.coming()) == IDENTITIES_MAX
-    assert {"here", "there"} <= one.current().keys() & one.coming().keys()
+            versions.table.hear_coming(name, coming)
+    assert one.table.current() == other.table.current()
+    assert one.table.coming() == other.table.coming()
+    assert len(one.table.current()) == len(one.table.coming()) == IDENTITIES_MAX
+    assert {"here", "there"} <= one.table.current().keys() & one.table.coming().keys()

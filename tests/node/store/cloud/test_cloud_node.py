@@ -10,8 +10,9 @@ from dataclasses import dataclass
 
 import numpy as np
 import pytest
+from edgecache.common.network.base import Address
 from edgecache.common.network.breaker import BreakerState
-from edgecache.common.network.link import Address, dial
+from edgecache.common.network.link import dial
 from edgecache.common.network.partials import Partials
 from edgecache.common.objectstore.objects import ObjectStoreError
 from edgecache.node.identity import Identity
