@@ -1,0 +1,47 @@
+"""EXIF orientation rules, which the client and the encoder must apply identically.
+
+Pillow is optional for clients, so import this module only from code that already requires it.
+"""
+
+from __future__ import annotations
+
+import struct
+from contextlib import suppress
+
+from PIL.Image import Transpose
+
+ORIENTATION_TAG = 0x0112
+TRANSPOSE_BY_ORIENTATION = {
+    2: Transpose.FLIP_LEFT_RIGHT,
+    3: Transpose.ROTATE_180,
+    4: Transpose.FLIP_TOP_BOTTOM,
+    5: Transpose.TRANSPOSE,
+    6: Transpose.ROTATE_270,
+    7: Transpose.TRANSVERSE,
+    8: Transpose.ROTATE_90,
+}
+"""The operation that turns an image upright, for each EXIF orientation except 1 (already upright)."""
+AUTO_ORIENTED_FORMATS = ("HEIF", "TIFF")
+"""Pillow formats whose decoders apply the orientation themselves."""
+
+_TYPE_SHORT = 3
+_ENTRY_BYTES = 12
+
+
+def read_orientation(exif: object) -> int | None:
+    """Return the orientation in raw EXIF data, or None if `exif` is not bytes or has no readable orientation.
+
+    Other tags are skipped. Pillow stops at the first malformed tag, which may precede the orientation.
+    """
+    if not isinstance(exif, bytes):
+        return None
+    tiff = exif.removeprefix(b"Exif\0\0")
+    order = "<" if tiff.startswith(b"II") else ">"
+    with suppress(struct.error):  # The data is truncated.
+        (start,) = struct.unpack_from(order + "I", tiff, 4)
+        (entries,) = struct.unpack_from(order + "H", tiff, start)
+        for offset in range(start + 2, start + 2 + _ENTRY_BYTES * entries, _ENTRY_BYTES):
+            tag, field_type, count, value = struct.unpack_from(order + "HHIH", tiff, offset)
+            if (tag, field_type, count) == (ORIENTATION_TAG, _TYPE_SHORT, 1):
+                return int(value)
+    return None
