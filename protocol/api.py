@@ -1,0 +1,182 @@
+"""JSON bodies of the HTTP API, shared by the node, the client and the OpenAPI document.
+
+Clients must parse responses from older and newer nodes, so response structs ignore unknown fields and have defaults for
+fields that a node may omit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from .keys import (
+    DIGEST_BYTES,
+    ENCODER_NAME_CHARS_MAX,
+    ENCODER_NAME_PATTERN,
+    ENCODER_VERSION_CHARS_MAX,
+    FINGERPRINT_DIGITS_MIN,
+    VERSION_TEXT_CHARS_MAX,
+)
+
+
+def documented(**keywords: Any) -> Meta:
+    """Return an annotation that adds JSON Schema `keywords` to the OpenAPI document without enforcing them."""
+    return Meta(extra_json_schema=keywords)
+
+
+Count = Annotated[int, documented(minimum=0)]
+Digest = Annotated[str, documented(pattern="^(sha256:)?[0-9a-fA-F]{64}$")]
+EncoderName = Annotated[
+    str, documented(minLength=1, maxLength=ENCODER_NAME_CHARS_MAX, pattern=f"^{ENCODER_NAME_PATTERN}$")
+]
+EncoderVersion = Annotated[
+    str,
+    documented(
+        minLength=1,
+        maxLength=VERSION_TEXT_CHARS_MAX,
+        pattern=f"^[!-~]{{1,{ENCODER_VERSION_CHARS_MAX}}}"
+        f"(~[0-9a-fA-F]{{{FINGERPRINT_DIGITS_MIN},{2 * DIGEST_BYTES}}})?$",
+        description=f"At most {ENCODER_VERSION_CHARS_MAX} characters. If two encoders share a name and version, "
+        f"append ~ and at least {FINGERPRINT_DIGITS_MIN} leading digits of the fingerprint",
+    ),
+]
+
+
+class MemberInfo(Struct, frozen=True):
+    """A cluster member, as seen by the responding node. Sizes cover its memory and disk together."""
+
+    id: str = ""
+    name: str = ""
+    http: Annotated[str, Meta(description="The base URL of its HTTP API, or empty if it has none")] = ""
+    peer: Annotated[str, Meta(description="The HOST:PORT that peers connect to")] = ""
+    state: str = ""
+    capacity_bytes: Count = 0
+    used_bytes: Count = 0
+    boot: Annotated[str, Meta(description="An ID that changes each time the member starts")] = ""
+
+
+class NodeInfo(MemberInfo, frozen=True):
+    """The responding node and its configuration. Older releases omit `listens` and `mdns`."""
+
+    cluster: str = ""
+    secured: Annotated[bool, Meta(description="Whether the node has a cluster key")] = False
+    listens: Annotated[str, Meta(description="The configured HOST:PORT of the peer listener")] = ""
+    mdns: Annotated[bool, Meta(description="Whether the node announces itself over mDNS")] = True
+    protocol: int = 0
+    encoder: Annotated[str | None, Meta(description="The NAME@VERSION of the node's own encoder")] = None
+
+
+class RingInfo(Struct, frozen=True):
+    """The parameters of the consistent hash ring. `copies` is the replication factor."""
+
+    copies: Count = 0
+    virtual_nodes: Count = 0
+
+
+class ClusterInfo(Struct, frozen=True):
+    """The response to GET /v1/cluster. `members` includes the responding node."""
+
+    node: NodeInfo = NodeInfo()
+    members: list[MemberInfo] = []
+    ring: RingInfo = RingInfo()
+    coming: Annotated[dict[str, str], Meta(description="Pending versions that no node runs yet, by encoder name")] = {}
+    encoders: Annotated[list[str], Meta(description="The NAME@VERSION of every known encoder")] = []
+
+
+def parse_cluster(body: Any, *, node_fields: Sequence[str] = (), member_fields: Sequence[str] = ()) -> ClusterInfo:
+    """Validate the decoded JSON `body` of GET /v1/cluster and return it as a struct.
+
+    Missing fields take their defaults, except those that the caller requires of the node (`node_fields`) or of every
+    member (`member_fields`).
+
+    Raises:
+        msgspec.ValidationError: If a field has the wrong type or a required field is missing.
+    """
+    cluster = msgspec.convert(body, ClusterInfo)
+    if node_fields:
+        _require_fields(body, ["node"], "$")
+        _require_fields(body["node"], node_fields, "$.node")
+    if member_fields:
+        _require_fields(body, ["members"], "$")
+        for index, member in enumerate(body["members"]):
+            _require_fields(member, member_fields, f"$.members[{index}]")
+    return cluster
+
+
+def _require_fields(body: dict[str, Any], fields: Sequence[str], path: str) -> None:
+    for field in fields:
+        if field not in body:
+            raise msgspec.ValidationError(f"Object missing required field `{field}` - at `{path}`")
+
+
+class Readiness(Struct, frozen=True):
+    """The response to GET /readyz. Unauthenticated clients do not receive `parts`."""
+
+    status: Annotated[str | int, Meta(description="serving or degraded; in an error, the HTTP status code")] = ""
+    parts: Annotated[dict[str, str], Meta(description="The state of each component")] = {}
+
+
+class BaseStats(Struct):
+    """The fields of GET /v1/stats that every release reports."""
+
+    requests: Count
+    hits: Annotated[dict[str, Count], Meta(description="Hits by tier: memory, disk, peer and cloud")]
+    misses: Count
+    encodes: Count
+    coalesced: Count
+    evictions: Count
+    bytes_in: Count
+    bytes_out: Count
+    items: Count
+    used_bytes: Count
+    capacity_bytes: Count
+
+
+class Stored(Struct, kw_only=True, omit_defaults=True):
+    """The response to a put. For a link, it contains only `digest`, `reused_from` and `copies`."""
+
+    digest: Digest = ""
+    reused_from: Digest = ""
+    encoder: EncoderName = ""
+    version: EncoderVersion = ""
+    tokens: int | UnsetType = UNSET
+    dim: int | UnsetType = UNSET
+    codec: Annotated[str, documented(enum=["int8", "float16", "bfloat16", "float32"])] = ""
+    fidelity: float | UnsetType = UNSET
+    copies: Annotated[int, Meta(description="The number of nodes that stored the entry")]
+    warning: str = ""
+
+
+class SimilarImage(Struct):
+    """An image and its cosine similarity to the query image."""
+
+    digest: Digest
+    cosine: Annotated[float, documented(minimum=-1, maximum=1)]
+
+
+class Similar(Struct, kw_only=True):
+    """The response to a similarity search, with the most similar image first."""
+
+    digest: Digest = ""
+    encoder: EncoderName = ""
+    version: EncoderVersion = ""
+    node: str = ""
+    compared: Annotated[Count, Meta(description="The number of images compared, across all nodes")]
+    unread: Annotated[Count, Meta(description="The number of images skipped because they are still being indexed")]
+    asked: Annotated[Count, Meta(description="The number of other members queried")] = 0
+    answered: Annotated[Count, Meta(description="The number of members that responded in time")] = 0
+    similar: list[SimilarImage]
+
+
+class InvalidationResult(Struct, kw_only=True, omit_defaults=True):
+    """The response to POST /v1/invalidations."""
+
+    digests: Annotated[Count, Meta(description="The number of digests in the request")] | UnsetType = UNSET
+    encoder: EncoderName = ""
+    version: EncoderVersion = ""
+    forgotten: Annotated[int, Meta(description="The number of entries deleted")]
+    current: Annotated[bool, Meta(description="False if no node runs the version yet, so nothing was deleted")] = True
+    detail: Annotated[str, Meta(description="An explanation if the version is pending or the encoder is unknown")] = ""
