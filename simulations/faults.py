@@ -6,15 +6,34 @@ agree on members and ring, and hold nothing outdated.
 
 from __future__ import annotations
 
+import random
 from collections.abc import Awaitable, Callable, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from .world import World
+from typing import Protocol
 
 
-async def churn(world: World) -> None:
+class FaultTarget(Protocol):
+    """The operations that a fault may perform on a running simulation. `World` implements and documents them."""
+
+    devices: int
+    minutes: float
+    rng: random.Random
+
+    async def wait(self, *, minutes: float) -> None: ...
+    async def any_running_device(self) -> int: ...
+    async def crash(self, device: int) -> None: ...
+    async def leave(self, device: int) -> None: ...
+    async def restart(self, device: int) -> None: ...
+    def upgrade(self, device: int, version: str) -> None: ...
+    async def invalidate_all_but(self, version: str) -> None: ...
+    def cut_into_halves(self) -> None: ...
+    def heal(self) -> None: ...
+    def slow_down(self, device: int, extra_delay_s: float) -> None: ...
+    def cut_cloud(self) -> None: ...
+    def heal_cloud(self) -> None: ...
+
+
+async def churn(world: FaultTarget) -> None:
     """Every few minutes a device dies, and returns a minute later with empty memory."""
     while True:
         await world.wait(minutes=world.rng.uniform(1, 4))
@@ -24,7 +43,7 @@ async def churn(world: World) -> None:
         await world.restart(device)
 
 
-async def partition(world: World) -> None:
+async def partition(world: FaultTarget) -> None:
     """Twice, the two halves of the devices are cut off from each other for ten minutes, or a tenth of a shorter run."""
     minutes = min(10.0, world.minutes / 10)
     for _ in range(2):
@@ -34,13 +53,13 @@ async def partition(world: World) -> None:
         world.heal()
 
 
-async def slow_device(world: World) -> None:
+async def slow_device(world: FaultTarget) -> None:
     """From a third of the run on, all messages to and from one device take 300 ms more."""
     await world.wait(minutes=world.minutes / 3)
     world.slow_down(await world.any_running_device(), 0.3)
 
 
-async def cloud_outage(world: World) -> None:
+async def cloud_outage(world: FaultTarget) -> None:
     """The cloud is unreachable for the second third of the run."""
     await world.wait(minutes=world.minutes / 3)
     world.cut_cloud()
@@ -48,7 +67,7 @@ async def cloud_outage(world: World) -> None:
     world.heal_cloud()
 
 
-async def rolling_upgrade(world: World) -> None:
+async def rolling_upgrade(world: FaultTarget) -> None:
     """From mid-run on, one device a minute restarts with version 2 of the encoder; then version 1 is invalidated."""
     await world.wait(minutes=world.minutes / 2)
     for device in range(world.devices):
@@ -59,7 +78,7 @@ async def rolling_upgrade(world: World) -> None:
     await world.invalidate_all_but("2")
 
 
-FAULTS: Mapping[str, Callable[[World], Awaitable[None]]] = MappingProxyType(
+FAULTS: Mapping[str, Callable[[FaultTarget], Awaitable[None]]] = MappingProxyType(
     {
         "churn": churn,
         "partition": partition,

@@ -4,23 +4,49 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from ...common.network.base import Address
+from .links import Access
 from .virtual_time import running_loop
-
-if TYPE_CHECKING:
-    from .network import Host
 
 IP_HEADERS_BYTES = 28
 # Linux keeps 208 KB for a process that does not read; a small datagram counts as about 800 bytes.
 UNREAD_MAX = 256
 
 
+class DatagramNetwork(Protocol):
+    """The part of `InMemoryNetwork` that a datagram socket uses."""
+
+    bytes_sent: int
+    is_whole: bool
+
+    def at(self, address: str) -> DatagramHost | None: ...
+    def is_cut(self, source: str, target: str) -> bool: ...
+    def is_frozen(self, host: str) -> bool: ...
+
+
+class DatagramHost(Protocol):
+    """The part of `Host` that a datagram socket uses."""
+
+    name: str
+    address: str
+    access: Access
+    sockets: dict[int, InMemoryDatagrams]
+    bytes_sent: int
+    bytes_received: int
+    datagrams_sent: int
+
+    @property
+    def network(self) -> DatagramNetwork: ...
+
+
 class InMemoryDatagrams:
     """One host's socket (`Datagrams`)."""
 
-    def __init__(self, host: Host, port: int, receive: Callable[[bytes, Address], None], rng: random.Random) -> None:
+    def __init__(
+        self, host: DatagramHost, port: int, receive: Callable[[bytes, Address], None], rng: random.Random
+    ) -> None:
         self._host = host
         self._network = host.network
         self._loop = running_loop()
@@ -47,7 +73,7 @@ class InMemoryDatagrams:
         if at is not None:
             self._loop.post_at(at, self._arrive, data, target, address[1])
 
-    def _arrive(self, data: bytes, target: Host, port: int) -> None:
+    def _arrive(self, data: bytes, target: DatagramHost, port: int) -> None:
         socket = target.sockets.get(port)
         if socket is None:
             return

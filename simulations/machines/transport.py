@@ -7,15 +7,34 @@ import functools
 import itertools
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
+from .links import Path
 from .virtual_time import running_loop
 
-if TYPE_CHECKING:
-    from .links import Path
-    from .network import Host
-
 _numbers = itertools.count()
+
+
+class StreamNetwork(Protocol):
+    """The part of `InMemoryNetwork` that a connection uses."""
+
+    bytes_sent: int
+    is_whole: bool
+
+    def deliver(self, source: str, target: str, action: Callable[[], None]) -> None: ...
+
+
+class StreamHost(Protocol):
+    """The part of `Host` that a connection uses."""
+
+    name: str
+    address: str
+    transports: dict[int, InMemoryTransport]
+    bytes_sent: int
+    bytes_received: int
+
+    @property
+    def network(self) -> StreamNetwork: ...
 
 
 class InMemoryTransport(asyncio.Transport):
@@ -24,7 +43,9 @@ class InMemoryTransport(asyncio.Transport):
     So a written buffer must not change. Nodes keep to that: they write payloads and frames.
     """
 
-    def __init__(self, host: Host, remote: Host, path: Path, protocol: asyncio.BaseProtocol, port: int) -> None:
+    def __init__(
+        self, host: StreamHost, remote: StreamHost, path: Path, protocol: asyncio.BaseProtocol, port: int
+    ) -> None:
         """`port`: of the other end."""
         super().__init__({"sockname": (host.address, 0), "peername": (remote.address, port)})
         self.number = next(_numbers)
