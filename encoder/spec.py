@@ -76,27 +76,6 @@ def _meant(text: str) -> str:
     return f"; did you mean {kind}:{name}?" if kind and ":" not in name and name.isprintable() else ""
 
 
-def identity_of(spec: str) -> Description | None:
-    """Describe the encoder that `spec` names; None if only loading it can. InvalidValue for a wrong spec.
-
-    Reads nothing but the profile, or tiny's weights; a missing file raises InvalidValue, whatever the spec.
-    """
-    parsed = Spec.parse(spec)
-    if parsed.kind is Kind.PROFILE:
-        from .shortcuts import profile
-
-        return profile.read(Path(parsed.source)).description
-    if parsed.kind is not Kind.TINY:
-        is_path = parsed.kind in (Kind.VIT, Kind.ONNX) or parsed.source.startswith(("/", "./", "../"))
-        if is_path and not Path(parsed.source).exists():
-            raise InvalidValue(f"encoder {spec!a}: no such file or directory")
-        return None
-    try:
-        return tiny_description(TINY_WEIGHTS.read_bytes())
-    except OSError as error:
-        raise InvalidValue(f"encoder {TINY}: its weights cannot be read: {error}") from error
-
-
 def tiny_description(weights: bytes) -> Description:
     """Describe `edgecache/tiny` with these weights: the content of a safetensors file."""
     fingerprint = fingerprint_of([("tiny.safetensors", sha256(weights).digest())], TINY_PREPROCESSING, TINY_SHAPE)

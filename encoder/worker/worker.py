@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 
 from ...protocol.errors import DeadlyImage, EncoderUnavailable, ImageTooLarge, InvalidValue
 from ...protocol.keys import digest_of
+from ..describe import identity_of
 from ..description import Description
-from ..spec import identity_of
 from .batching import Batcher
 from .process import Outcome, WorkerFailed, WorkerProcess
 from .restarts import Restarts

@@ -10,9 +10,10 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from edgecache.encoder import spec
+from edgecache.encoder import describe, spec
+from edgecache.encoder.describe import identity_of
 from edgecache.encoder.description import fingerprint_of
-from edgecache.encoder.spec import Kind, Spec, identity_of
+from edgecache.encoder.spec import Kind, Spec
 from edgecache.protocol.errors import InvalidValue
 
 FILES = [("model.safetensors", sha256(b"weights").digest()), ("config.json", sha256(b"{}").digest())]
@@ -73,7 +74,7 @@ def test_a_model_without_its_kind_is_understood_in_the_error(text: str, meant: s
 
 def test_tiny_is_known_without_torch_and_without_pillow() -> None:
     program = (
-        "import sys; from edgecache.encoder.spec import identity_of;"
+        "import sys; from edgecache.encoder.describe import identity_of;"
         "from edgecache.encoder.worker.worker import EncoderWorker;"
         "known = EncoderWorker('edgecache/tiny').known; assert known == identity_of('edgecache/tiny');"
         "print(known.identity, known.shape, len(known.identity.fingerprint), *{'torch', 'PIL'} & set(sys.modules))"
@@ -94,7 +95,7 @@ def test_a_file_that_is_not_there_is_a_wrong_spec(text: str) -> None:
 
 
 def test_missing_weights_are_an_error_for_the_user(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(spec, "TINY_WEIGHTS", tmp_path / "gone.safetensors")
+    monkeypatch.setattr(describe, "TINY_WEIGHTS", tmp_path / "gone.safetensors")
     with pytest.raises(InvalidValue, match=r"gone\.safetensors"):
         identity_of("edgecache/tiny")
 
@@ -105,7 +106,7 @@ def test_the_identity_changes_with_the_weights(monkeypatch: pytest.MonkeyPatch, 
     weights = bytearray(spec.TINY_WEIGHTS.read_bytes())
     weights[-1] ^= 1
     (tmp_path / "other.safetensors").write_bytes(weights)
-    monkeypatch.setattr(spec, "TINY_WEIGHTS", tmp_path / "other.safetensors")
+    monkeypatch.setattr(describe, "TINY_WEIGHTS", tmp_path / "other.safetensors")
     after = identity_of("edgecache/tiny")
     assert after is not None
     assert after.identity.digest != before.identity.digest

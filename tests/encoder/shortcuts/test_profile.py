@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
+from edgecache.encoder.describe import identity_of
 from edgecache.encoder.load import load
 from edgecache.encoder.models import tiny
 from edgecache.encoder.models.vit import VisionTransformer
@@ -18,7 +19,7 @@ from edgecache.encoder.shortcuts.build import build
 from edgecache.encoder.shortcuts.options import Options, Precision
 from edgecache.encoder.shortcuts.profile import Origin, Profile
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
-from edgecache.encoder.spec import TINY_PREPROCESSING, identity_of
+from edgecache.encoder.spec import TINY_PREPROCESSING
 from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.protocol.errors import InvalidValue
 from PIL import Image

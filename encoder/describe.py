@@ -1,0 +1,30 @@
+"""Describes an encoder without loading it, so that a node needs neither torch nor Pillow to serve cache hits."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from ..protocol.errors import InvalidValue
+from .description import Description
+from .spec import TINY, TINY_WEIGHTS, Kind, Spec, tiny_description
+
+
+def identity_of(spec: str) -> Description | None:
+    """Describe the encoder that `spec` names; None if only loading it can. InvalidValue for a wrong spec.
+
+    Reads nothing but the profile, or tiny's weights; a missing file raises InvalidValue, whatever the spec.
+    """
+    parsed = Spec.parse(spec)
+    if parsed.kind is Kind.PROFILE:
+        from .shortcuts import profile
+
+        return profile.read(Path(parsed.source)).description
+    if parsed.kind is not Kind.TINY:
+        is_path = parsed.kind in (Kind.VIT, Kind.ONNX) or parsed.source.startswith(("/", "./", "../"))
+        if is_path and not Path(parsed.source).exists():
+            raise InvalidValue(f"encoder {spec!a}: no such file or directory")
+        return None
+    try:
+        return tiny_description(TINY_WEIGHTS.read_bytes())
+    except OSError as error:
+        raise InvalidValue(f"encoder {TINY}: its weights cannot be read: {error}") from error
