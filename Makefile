@@ -1,4 +1,4 @@
-# Everything here works from nothing but make and Python: the first target that needs it makes .venv.
+# Only make and Python are required. The first target that needs .venv creates it.
 
 PYTHON ?= $(or $(shell for python in python3.11 python3.12 python3.13; do \
   $$python -c pass 2>/dev/null && echo $$python && break; done),python3)
@@ -18,9 +18,9 @@ TORCH_INDEX := https://download.pytorch.org/whl/cpu
 PIP := pip install --quiet --disable-pip-version-check
 INSTALL := $(BIN)/$(PIP)
 
-# Said before minutes are spent on torch.
+# Fail before spending minutes installing torch.
 IS_RECENT = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-  { echo "$(PYTHON) is no Python 3.11 or later: docs/install.md says how to bring one along"; exit 1; }
+  { echo "$(PYTHON) is older than Python 3.11. See docs/install.md for ways to install a newer one."; exit 1; }
 
 .DEFAULT_GOAL := help
 .PHONY: help install demo test test-vllm soak soak-memory agreement lint format bench bench-restart clean
@@ -39,24 +39,24 @@ $(VENV)/ready: $(VENV)/encodes
 	$(INSTALL) --editable '.[dev]'
 	@touch $@
 
-install:  ## edgecache's commands for good, in ~/.edgecache (PREFIX=DIR: there)
+install:  ## install the commands in ~/.edgecache (or PREFIX=DIR)
 	$(IS_RECENT)
 	$(PYTHON) -m venv $(PREFIX)
 	$(PREFIX)/bin/$(PIP) '$(TORCH)+cpu' 2>/dev/null || $(PREFIX)/bin/$(PIP) '$(TORCH)' --index-url $(TORCH_INDEX)
 	$(PREFIX)/bin/$(PIP) '.[encoder]'
 	@echo 'Installed. Now, and in each new terminal: . $(PREFIX)/bin/activate'
 
-demo: $(VENV)/encodes  ## three nodes on this machine share the features of real photographs (ARGS=--exit: and stop)
+demo: $(VENV)/encodes  ## run three local nodes that share features of real photographs (ARGS=--exit stops afterward)
 	$(BIN)/python -m edgecache.client.cli.demo $(ARGS)
 
-test: $(VENV)/ready  ## every test, as many at once as there are cores
+test: $(VENV)/ready  ## run the tests on all cores
 	$(BIN)/python -m pytest --numprocesses auto --dist loadgroup $(ARGS)
 
-soak: $(VENV)/ready  ## what takes minutes: SEEDS=N random days on virtual time, a writer killed two hundred times
+soak: $(VENV)/ready  ## run the slow fault-injection tests (SEEDS=N)
 	$(BIN)/edgecache-sim soak --seeds $(SEEDS)
 	$(BIN)/python -m pytest -m soak $(ARGS)
 
-soak-memory: $(VENV)/ready  ## two real nodes under mixed load for MINUTES=60: do memory and descriptors stay what they are?
+soak-memory: $(VENV)/ready  ## check two loaded nodes for memory and descriptor leaks (MINUTES=60)
 	$(BIN)/python -m tests.bench.mixed_load --minutes $(MINUTES) $(ARGS)
 
 $(VENV)/vllm/ready: tests/system/vllm_environment.sh
@@ -64,28 +64,28 @@ $(VENV)/vllm/ready: tests/system/vllm_environment.sh
 	sh $< $(VENV)/vllm $(PYTHON)
 	@touch $@
 
-test-vllm: $(VENV)/vllm/ready  ## a real vLLM on this CPU, with a tiny model made on the spot: minutes, and 3.5 GB the first time
+test-vllm: $(VENV)/vllm/ready  ## test against a real vLLM on the CPU (installs 3.5 GB the first time)
 	$(VENV)/vllm/bin/python -m pytest tests/system/test_vllm.py $(ARGS)
 
-lint: $(VENV)/ready  ## ruff, mypy --strict, and the dependency rule
+lint: $(VENV)/ready  ## run ruff, mypy and import-linter
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
 
-format: $(VENV)/ready  ## let ruff format and sort
+format: $(VENV)/ready  ## format the code and sort imports
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-bench: $(VENV)/ready  ## measure what docs/benchmarks.md says, and write it (CIFAR10=FILE.npz: edgecache/tiny's table too)
+bench: $(VENV)/ready  ## run the benchmarks and update docs/benchmarks.md (CIFAR10=FILE.npz adds edgecache/tiny)
 	$(if $(CIFAR10),$(BIN)/python -m tests.bench.encoders tiny --images $(CIFAR10) --keep $(VENV)/bench-tiny)
 	$(BIN)/python -m tests.bench $(ARGS)
 
-bench-restart: $(VENV)/ready  ## a node's hit ratio before and after a restart (ARGS=--kill: by SIGKILL)
+bench-restart: $(VENV)/ready  ## measure the hit ratio across a restart (ARGS=--kill uses SIGKILL)
 	$(BIN)/python -m tests.bench.restart $(ARGS)
 
-agreement: $(VENV)/ready  ## the same requests through five real processes and through the simulation, side by side
+agreement: $(VENV)/ready  ## compare the simulator with five real nodes
 	$(BIN)/python -m tests.bench.agreement $(ARGS)
 
-clean:  ## remove what the targets made
+clean:  ## remove .venv and build artifacts
 	rm -rf $(VENV) build dist *.egg-info protocol/*.so .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -1,4 +1,4 @@
-"""edgecache: the features of an image, by its hash, from the nearest device that has them."""
+"""A distributed feature cache for vision models on edge devices."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ __all__ = [
     "vision_cache",
 ]
 
-# The clients bring numpy and aiohttp, which take a quarter of a second: only programs that use them wait for that. A
-# command also comes by here before it can say what Ctrl-C is to do.
+# Importing the clients loads numpy and aiohttp, which takes 0.25 s. Commands also import this module before they can
+# install a Ctrl-C handler, so all names are resolved lazily.
 _LAZY = {
     "Client": "client.client",
     "EdgeCacheError": "protocol.errors",
@@ -54,9 +54,9 @@ def __getattr__(name: str) -> object:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
-    found: object = getattr(import_module(f".{_LAZY[name]}", __name__), name)
-    globals()[name] = found
-    return found
+    value: object = getattr(import_module(f".{_LAZY[name]}", __name__), name)
+    globals()[name] = value
+    return value
 
 
 def __dir__() -> list[str]:

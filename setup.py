@@ -1,4 +1,4 @@
-"""Builds the part in C, where there is a compiler; `pyproject.toml` has everything else."""
+"""Builds the C extension if a compiler is available. All other metadata is in `pyproject.toml`."""
 
 import os
 import tempfile
@@ -10,20 +10,20 @@ NATIVE = Extension(
     "edgecache.protocol._native",
     ["protocol/_native.c"],
     depends=["protocol/_kernels.h", "protocol/_received.h", "protocol/_shared.h"],
-    # A multiplication and an addition in one step, as some processors have it, would give other features than numpy.
+    # Fused multiply-add would round differently from numpy and change the features.
     extra_compile_args=["-O3", "-fopenmp-simd", "-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math"],
     py_limited_api=True,
     optional=True,
 )
 
 
-# Left in this folder, these files would get into the next wheel although their sources are gone, and those of
-# `sudo pip install .` would bar the way for everybody else.
-BETWEEN = tempfile.TemporaryDirectory(prefix="edgecache-build-")
+# Build outside the source tree. Stale artifacts would end up in later wheels, and those left by `sudo pip install .`
+# would block other users' builds.
+BUILD_DIRECTORY = tempfile.TemporaryDirectory(prefix="edgecache-build-")
 
 
 class Wheel(bdist_wheel):
-    """For every Python from 3.11 on, and for every machine if nothing was compiled."""
+    """Tags the wheel abi3, or as pure Python if the extension was not compiled."""
 
     def get_tag(self) -> tuple[str, str, str]:
         is_built = any(map(os.path.exists, self.get_finalized_command("build_ext").get_outputs()))
@@ -31,12 +31,12 @@ class Wheel(bdist_wheel):
 
 
 setup(
-    script_name="setup.py",  # keeps it out of the package, whose folder this is
+    script_name="setup.py",  # Excludes this file from the package, whose root is this directory.
     ext_modules=[NATIVE],
     cmdclass={"bdist_wheel": Wheel},
     options={
         "bdist_wheel": {"py_limited_api": "cp311"},
-        "build": {"build_base": BETWEEN.name},
-        "egg_info": {"egg_base": BETWEEN.name},
+        "build": {"build_base": BUILD_DIRECTORY.name},
+        "egg_info": {"egg_base": BUILD_DIRECTORY.name},
     },
 )

@@ -1,4 +1,4 @@
-"""The module that vLLM's `--ec-transfer-config` names, so that engines share what their vision towers made."""
+"""The connector module for vLLM's `--ec-transfer-config`, which lets engines share vision encoder outputs."""
 
 from .client.integrations.connector import EdgecacheConnector
 

@@ -1,4 +1,4 @@
-"""The pages for look-up have every call, setting, name and command that there is, and no other."""
+"""The reference pages list exactly the routes, settings, names and commands that exist."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _rows(page: str) -> dict[str, str]:
     return {word: row for first, row in rows for word in re.findall(r"`([^`]+)`", first)}
 
 
-def test_each_http_call_has_its_parameters_and_answers() -> None:
+def test_http_reference_matches_openapi() -> None:
     common = set(re.findall(r"\d{3}", re.search(r"Every call may answer .*", HTTP)[0]))
     told = {f"GET {path}": (set(), set()) for path in re.findall(r"^\| `GET (\S+)`", HTTP, re.M)}
     for call, text in re.findall(r"^### `(\S+ \S+)`\n(.*?)(?=^##)", HTTP, re.M | re.S):
@@ -63,11 +63,11 @@ def test_each_http_parameter_header_and_status_is_explained() -> None:
     assert CALLS["components"]["responses"].keys() <= set(explained)
 
 
-def test_each_setting_of_a_node_is_in_the_configuration() -> None:
+def test_node_settings_are_documented() -> None:
     assert settings.PAGE.read_text() == settings.page(), "run: python -m tests.settings"
 
 
-def test_each_setting_of_the_clients_is_in_the_configuration() -> None:
+def test_client_settings_are_documented() -> None:
     rows = _rows(settings.PAGE.read_text().partition(settings.END)[2])
     flags = {name for action in cli._everywhere()._actions for name in action.option_strings}
     variables = set(re.findall(r"\bEDGECACHE_\w+", inspect.getsource(cli)))
@@ -77,13 +77,13 @@ def test_each_setting_of_the_clients_is_in_the_configuration() -> None:
     assert {name.partition(" ")[0] for name in rows} == flags | variables | arguments
 
 
-def test_the_file_in_the_configuration_is_one_that_a_node_reads(tmp_path: Path) -> None:
+def test_example_config_file_loads(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(re.search(r"```toml\n(.*?)```", settings.PAGE.read_text(), re.S)[1])
     assert config.load(["--config", str(file)], {}).no_mdns
 
 
-def test_each_command_has_a_line() -> None:
+def test_every_command_is_documented() -> None:
     text = (DOCS / "command-line.md").read_text().partition("exit status")[0]
     told = [re.match(r"[a-z-]+( [a-z][a-z-]*)*", name)[0] for name in _rows(text) if name.startswith("edgecache")]
     parsers = (config.flag_parser(), cli._parser(), workbench._parser(), simulations._parser())
@@ -96,7 +96,7 @@ def _commands(parser: argparse.ArgumentParser) -> list[str]:
     return [name for choices in inner for command in choices.values() for name in _commands(command)] or [parser.prog]
 
 
-def test_each_name_of_the_package_is_explained() -> None:
+def test_every_public_name_is_documented() -> None:
     text = (DOCS / "python.md").read_text()
     calls = {name for name in vars(edgecache.Client) if not name.startswith("_")}
     fields = {name for name in dir(edgecache.Features) if not name.startswith("_")} - {"entries"}
@@ -106,7 +106,7 @@ def test_each_name_of_the_package_is_explained() -> None:
     assert [name for name in edgecache.__all__ if not re.search(rf"`(?:edgecache\.)?{name}\b", text)] == []
 
 
-def test_the_scenarios_and_grids_of_the_simulations_can_be_read(tmp_path: Path) -> None:
+def test_example_scenarios_and_grids_load(tmp_path: Path) -> None:
     file = tmp_path / "one.toml"
     for text in re.findall(r"```toml\n(.*?)```", (DOCS / "simulations.md").read_text(), re.S):
         file.write_text(re.sub(r', film = "[^"]*"', "", text))

@@ -1,4 +1,4 @@
-"""What lies in packaging/ fits the product: its flags, variables, routes and folders are there."""
+"""The files in packaging/ use flags, variables, routes and directories that exist."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ POD = yaml.safe_load((PACKAGING / "kubernetes.yaml").read_text())["spec"]["templ
 (NODE,) = POD["containers"]
 
 
-def test_the_unit_starts_a_node_with_settings_that_there_are() -> None:
+def test_systemd_unit_uses_valid_settings() -> None:
     unit = configparser.ConfigParser(interpolation=None)
     unit.optionxform = str
     unit.read(PACKAGING / "edgecache.service")
@@ -30,7 +30,7 @@ def test_the_unit_starts_a_node_with_settings_that_there_are() -> None:
     assert data_dir == Path("/var/lib") / unit["Service"]["StateDirectory"]
 
 
-def test_the_pods_start_a_node_where_the_probes_ask_for_it() -> None:
+def test_kubernetes_probes_match_the_listen_address() -> None:
     settings = config.load(NODE["args"], {variable["name"]: "kiosk" for variable in NODE["env"]})
     ports = {port["name"]: port["containerPort"] for port in NODE["ports"]}
     assert settings.listen[1] == ports["http"]
@@ -42,7 +42,7 @@ def test_the_pods_start_a_node_where_the_probes_ask_for_it() -> None:
     assert {mount["name"] for mount in NODE["volumeMounts"]} == {volume["name"] for volume in POD["volumes"]}
 
 
-def test_the_image_is_built_from_all_that_the_wheel_needs() -> None:
+def test_container_build_copies_all_sources() -> None:
     lines = (PACKAGING / "Containerfile").read_text().splitlines()
     copied = {
         name for line in lines if line.startswith("COPY ") and "--from" not in line for name in line.split()[1:-1]
@@ -58,6 +58,6 @@ def test_the_image_is_built_from_all_that_the_wheel_needs() -> None:
 
 
 @pytest.mark.parametrize("page", [*PACKAGING.iterdir(), ROOT / "docs/running.md"], ids=lambda page: page.name)
-def test_every_variable_that_is_named_is_one_of_a_node_or_a_client(page: Path) -> None:
+def test_environment_variables_exist(page: Path) -> None:
     known = {f"EDGECACHE_{key.upper()}" for key in setting_values.READERS} | {"EDGECACHE_URL", "EDGECACHE_NATIVE"}
     assert set(re.findall(r"\bEDGECACHE_[A-Z_]+\b", page.read_text())) <= known

@@ -24,6 +24,6 @@ def test_each_row_names_a_test_or_says_why_not() -> None:
 
 
 @pytest.mark.parametrize("name", NAMED)
-def test_what_is_named_exists(name: str) -> None:
+def test_referenced_test_exists(name: str) -> None:
     file, _, function = name.partition("::")
     assert re.search(rf"^\s*(async )?def {function}\(", (ROOT / "tests" / file).read_text(), re.MULTILINE), name

@@ -1,4 +1,4 @@
-"""The wheel holds what the tree holds, and what is installed does its job far from the checkout."""
+"""The wheel is complete and works when installed outside the checkout."""
 
 from __future__ import annotations
 
@@ -69,20 +69,20 @@ def repository() -> str:
     return f"git+file://{ROOT}"
 
 
-def test_a_build_leaves_nothing_beside_the_sources(wheel: Path) -> None:
+def test_build_leaves_the_source_tree_clean(wheel: Path) -> None:
     tree = wheel.parent / "tree"  # else `sudo pip install .` would bar the way for everybody else
     assert {path.name for path in tree.iterdir()} <= {path.name for path in ROOT.iterdir()} - {"build"}
     assert not list(tree.glob("*.egg-info"))
 
 
-def test_the_wheel_holds_every_module_and_data_file_of_the_tree(wheel: Path) -> None:
+def test_wheel_contains_every_module_and_data_file(wheel: Path) -> None:
     # An unlisted subpackage or data file would be left out in silence.
     there = [*ROOT.glob("*"), *(path for name in PACKAGES for path in (ROOT / name).rglob("*"))]
     files = git("ls-files") or [str(path.relative_to(ROOT)) for path in there]
     assert files_in(wheel) - {NATIVE} == belonging(files)
 
 
-def test_a_wheel_with_a_part_in_c_is_for_one_processor_and_every_python(wheel: Path, tmp_path: Path) -> None:
+def test_wheel_tag_depends_on_the_c_extension(wheel: Path, tmp_path: Path) -> None:
     tag = "-cp311-abi3-linux_" if NATIVE in files_in(wheel) else "-py3-none-any"
     assert tag in wheel.name
     without_compiler = built(tmp_path, CC=str(tmp_path / "cc"))
@@ -90,7 +90,7 @@ def test_a_wheel_with_a_part_in_c_is_for_one_processor_and_every_python(wheel: P
     assert without_compiler.name.endswith("-py3-none-any.whl")
 
 
-def test_the_source_distribution_has_all_that_a_wheel_is_built_from(wheel: Path, tmp_path: Path) -> None:
+def test_sdist_contains_all_build_inputs(wheel: Path, tmp_path: Path) -> None:
     made = subprocess.run(
         [sys.executable, "setup.py", "--quiet", "sdist", "--dist-dir", tmp_path],
         cwd=wheel.parent / "tree", capture_output=True, check=False,
@@ -104,7 +104,7 @@ def test_the_source_distribution_has_all_that_a_wheel_is_built_from(wheel: Path,
     assert held >= needed | in_c | {"pyproject.toml", "setup.py"}
 
 
-def test_installed_from_its_repository_it_has_every_file(repository: str, tmp_path: Path) -> None:
+def test_install_from_git_contains_every_file(repository: str, tmp_path: Path) -> None:
     command = [*PIP, "install", *WITHOUT_INDEX, "--no-compile", "--target", tmp_path, repository]
     without_compiler = {**os.environ, "CC": str(tmp_path / "cc")}  # it takes most of the time
     subprocess.run(command, check=True, capture_output=True, env=without_compiler)
@@ -112,7 +112,7 @@ def test_installed_from_its_repository_it_has_every_file(repository: str, tmp_pa
     assert files == belonging(git("ls-tree", "-r", "--name-only", "HEAD"))
 
 
-def test_installed_elsewhere_three_nodes_share_the_features_of_a_photograph(wheel: Path, tmp_path: Path) -> None:
+def test_installed_wheel_shares_features_between_three_nodes(wheel: Path, tmp_path: Path) -> None:
     there, photos = tmp_path / "packages", tmp_path / "photos"
     subprocess.run([*PIP, "install", *WITHOUT_INDEX, "--target", there, wheel], check=True, capture_output=True)
     photos.mkdir()
@@ -131,7 +131,7 @@ def test_installed_elsewhere_three_nodes_share_the_features_of_a_photograph(whee
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
-def test_a_fresh_environment_gets_all_that_a_node_needs(repository: str, tmp_path: Path) -> None:
+def test_fresh_environment_installs_all_node_dependencies(repository: str, tmp_path: Path) -> None:
     commands = tmp_path / "fresh" / "bin"
     subprocess.run([sys.executable, "-m", "venv", commands.parent], check=True, capture_output=True)
     asked = subprocess.run(

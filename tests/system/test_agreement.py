@@ -25,7 +25,7 @@ def agree_on_times(really: Side, simulated: Side) -> bool:
 
 
 @pytest.mark.timeout(300)
-def test_real_processes_and_the_simulation_agree_on_who_answers(tmp_path: Path) -> None:
+def test_simulation_matches_real_hit_sources(tmp_path: Path) -> None:
     # On a machine that has no time for a node within a quarter of a second, another one encodes: try again then.
     sides: list[tuple[Side, Side]] = []
     for attempt in range(ATTEMPTS):
@@ -41,7 +41,7 @@ def test_real_processes_and_the_simulation_agree_on_who_answers(tmp_path: Path) 
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_real_processes_and_the_simulation_agree_on_times(tmp_path: Path) -> None:
+def test_simulation_matches_real_latencies(tmp_path: Path) -> None:
     sides: list[tuple[Side, Side]] = []
     for attempt in range(ATTEMPTS):
         directory = tmp_path / str(attempt)

@@ -1,4 +1,4 @@
-"""Real nodes above a directory as their cloud."""
+"""Real nodes with a directory as their cloud tier."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def encoded(node: RunningNode, image: bytes) -> str:
     return sha256(image).hexdigest()
 
 
-def test_what_one_node_made_another_finds_in_the_cloud_when_the_first_is_gone(nodes: Nodes, bucket: Path) -> None:
+def test_cloud_serves_features_after_their_node_exits(nodes: Nodes, bucket: Path) -> None:
     first = start(nodes, bucket)
     digest = encoded(first, photo(1))
     made = first.get(f"/v1/features/{digest}").array()
@@ -63,7 +63,7 @@ def test_what_one_node_made_another_finds_in_the_cloud_when_the_first_is_gone(no
     assert third.get(f"/v1/features/{digest}?encoder=another").status == 404
 
 
-def test_what_waits_to_be_uploaded_is_uploaded_before_a_node_leaves(nodes: Nodes, bucket: Path) -> None:
+def test_shutdown_flushes_pending_uploads(nodes: Nodes, bucket: Path) -> None:
     node = start(nodes, bucket)
     for seed in range(5):
         encoded(node, photo(seed))
@@ -71,7 +71,7 @@ def test_what_waits_to_be_uploaded_is_uploaded_before_a_node_leaves(nodes: Nodes
     assert len(objects(bucket)) == 5
 
 
-def test_what_is_removed_is_removed_from_the_cloud_too(nodes: Nodes, bucket: Path) -> None:
+def test_delete_reaches_the_cloud(nodes: Nodes, bucket: Path) -> None:
     node = start(nodes, bucket)
     digest, kept = encoded(node, photo(1)), encoded(node, photo(2))
     until(lambda: len(objects(bucket)) == 2, "uploaded")
@@ -83,7 +83,7 @@ def test_what_is_removed_is_removed_from_the_cloud_too(nodes: Nodes, bucket: Pat
     assert later.get(f"/v1/features/{digest}").status == 404
 
 
-def test_an_invalidated_version_goes_from_the_cloud(nodes: Nodes, bucket: Path) -> None:
+def test_invalidation_deletes_cloud_objects(nodes: Nodes, bucket: Path) -> None:
     node = start(nodes, bucket)
     encoded(node, photo(1))
     until(lambda: len(objects(bucket)) == 1, "uploaded")
@@ -93,7 +93,7 @@ def test_an_invalidated_version_goes_from_the_cloud(nodes: Nodes, bucket: Path) 
     until(lambda: objects(bucket, "encoders") == [], "its description too")
 
 
-def test_damaged_bytes_in_the_cloud_are_a_miss_counted_and_deleted(nodes: Nodes, bucket: Path) -> None:
+def test_corrupt_cloud_object_is_a_counted_miss_and_is_deleted(nodes: Nodes, bucket: Path) -> None:
     first = start(nodes, bucket)
     digest = encoded(first, photo(1))
     until(lambda: len(objects(bucket)) == 1, "uploaded")
@@ -106,7 +106,7 @@ def test_damaged_bytes_in_the_cloud_are_a_miss_counted_and_deleted(nodes: Nodes,
     assert second.get("/v1/stats").json()["tiers"]["cloud"]["corrupt"] == 1
 
 
-def test_a_cloud_that_fails_is_shown_and_nothing_waits_for_it(nodes: Nodes, bucket: Path) -> None:
+def test_cloud_failure_is_reported_without_blocking_requests(nodes: Nodes, bucket: Path) -> None:
     node = start(nodes, bucket)
     disk = bucket.rename(bucket.with_name("disk"))
     bucket.mkdir()  # an empty mount point
@@ -128,7 +128,7 @@ def test_a_cloud_that_fails_is_shown_and_nothing_waits_for_it(nodes: Nodes, buck
     until(lambda: again.get("/readyz").json()["parts"]["cloud"] == "ok", "ok again")
 
 
-def test_a_bucket_that_may_not_be_listed_is_a_cloud(nodes: Nodes, tmp_path: Path) -> None:
+def test_bucket_works_without_list_permission(nodes: Nodes, tmp_path: Path) -> None:
     with serving_s3() as s3:
         s3.rights = OBJECTS_ONLY
         flags, environment = ("--cloud", "s3://bucket/my cache/", "--no-mdns", *MODELLED), s3.environment(tmp_path)
@@ -156,7 +156,7 @@ def test_a_bucket_that_may_not_be_listed_is_a_cloud(nodes: Nodes, tmp_path: Path
         ("", "file:///nowhere/at/all", "/nowhere/at/all does not exist: make it, or mount what it is on"),
     ],
 )
-def test_a_wrong_cloud_is_one_line_and_exit_status_2(prelude: str, url: str, expected: str, tmp_path: Path) -> None:
+def test_invalid_cloud_url_exits_with_status_2(prelude: str, url: str, expected: str, tmp_path: Path) -> None:
     command = [sys.executable, "-c", prelude + NODE, "--cloud", url, "--listen", "127.0.0.1:0", "--no-encoder"]
     done = subprocess.run(
         [*command, "--data-dir", str(tmp_path)], capture_output=True, text=True, timeout=60, check=False
@@ -168,9 +168,7 @@ def test_a_wrong_cloud_is_one_line_and_exit_status_2(prelude: str, url: str, exp
     assert "secret" not in done.stderr
 
 
-def test_a_cloud_node_gives_an_empty_edge_its_features_back_and_is_not_missed_when_it_is_out(
-    nodes: Nodes, tmp_path: Path
-) -> None:
+def test_cloud_node_refills_an_empty_edge_and_its_outage_is_tolerated(nodes: Nodes, tmp_path: Path) -> None:
     key, cluster = str(tmp_path / "key"), ("--cluster", "home")
     new_key(Path(key))
     cloud = nodes.start("--role", "cloud", "--cluster-key", key, "--disk", "64MiB", *cluster)

@@ -1,4 +1,4 @@
-"""A cluster key with real processes, and on devices of their own: only nodes that have it are members."""
+"""Only nodes that hold the cluster key can join."""
 
 from __future__ import annotations
 
@@ -40,9 +40,7 @@ def keys(tmp_path: Path) -> tuple[str, str]:
     return str(files[0]), str(files[1])
 
 
-def test_nodes_with_one_key_share_features_and_one_with_another_is_turned_away(
-    nodes: Nodes, keys: tuple[str, str]
-) -> None:
+def test_node_with_a_different_key_is_rejected(nodes: Nodes, keys: tuple[str, str]) -> None:
     key, other_key = keys
     first = nodes.start("--cluster-key", key, "--no-mdns", *MODELLED)
     seed = first.get("/v1/cluster").json()["node"]["peer"]
@@ -73,7 +71,7 @@ def test_nodes_with_one_key_share_features_and_one_with_another_is_turned_away(
     assert first.terminate() == 0
 
 
-def test_a_key_is_changed_node_by_node_and_nobody_falls_out(nodes: Nodes, keys: tuple[str, str]) -> None:
+def test_rolling_key_rotation_keeps_all_members(nodes: Nodes, keys: tuple[str, str]) -> None:
     former, changing = keys
     shutil.copy(former, changing)
     rotate(Path(changing))
@@ -94,7 +92,7 @@ def test_a_key_is_changed_node_by_node_and_nobody_falls_out(nodes: Nodes, keys: 
     )
 
 
-def test_a_key_that_cannot_be_used_is_one_line_and_status_2(tmp_path: Path, keys: tuple[str, str]) -> None:
+def test_unusable_key_exits_with_status_2(tmp_path: Path, keys: tuple[str, str]) -> None:
     (tmp_path / "no-key").write_text("a shopping list\n")
     for flags, complaint in (
         (["--cluster-key", str(tmp_path / "none")], "edgecache key new FILE makes one"),
@@ -108,7 +106,7 @@ def test_a_key_that_cannot_be_used_is_one_line_and_status_2(tmp_path: Path, keys
         assert "shopping" not in ended.stderr
 
 
-def test_the_command_line_makes_a_key_and_a_doctor_sees_it_in_use(nodes: Nodes, tmp_path: Path) -> None:
+def test_doctor_reports_a_key_created_by_the_cli(nodes: Nodes, tmp_path: Path) -> None:
     file = str(tmp_path / "made")
     assert edgecache("key", "new", file, url="http://127.0.0.1:1").returncode == 0
     node = nodes.start("--cluster-key", file, "--no-encoder", "--no-mdns")
@@ -135,9 +133,7 @@ def _nodes_on(lan: Lan, home: Path, keys: dict[int, str]) -> Iterator[None]:
             process.wait()
 
 
-def test_on_a_lan_other_devices_need_the_key_and_find_each_other_with_it(
-    lan: Lan, tmp_path: Path, keys: tuple[str, str]
-) -> None:
+def test_lan_devices_need_the_key_to_join(lan: Lan, tmp_path: Path, keys: tuple[str, str]) -> None:
     key, other_key = keys
     token = read_keys(Path(key))[0].token
 

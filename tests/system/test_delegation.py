@@ -1,4 +1,4 @@
-"""Real nodes: one without an encoder takes pictures from its first second on, and a neighbour encodes them."""
+"""A node without an encoder delegates images to a peer from its first second."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]  # where the workers find the encoder
 PHOTOS = 10
 
 
-def test_pictures_are_taken_beside_a_node_without_an_encoder(nodes: Nodes, tmp_path: Path) -> None:
+def test_node_without_an_encoder_delegates_images(nodes: Nodes, tmp_path: Path) -> None:
     environment = {versioned.VARIABLE: "1", "PYTHONPATH": str(ROOT)}
     strong = nodes.start("--name", "strong", "--encoder", versioned.SPEC, environment=environment)
     weak = nodes.start("--name", "weak", "--no-encoder")

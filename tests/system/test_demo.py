@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.system.nodes import photo
 
 
-def test_the_demonstration_finds_every_photograph_on_every_node(tmp_path: Path) -> None:
+def test_demo_finds_every_photo_on_every_node(tmp_path: Path) -> None:
     for number in range(2):
         (tmp_path / f"photo-{number}.jpg").write_bytes(photo(number))
     shown = subprocess.run(
@@ -26,7 +26,7 @@ def test_the_demonstration_finds_every_photograph_on_every_node(tmp_path: Path) 
     assert "4 of 4 answers by digest are there, the same to the last bit" in shown.stdout
 
 
-def test_photographs_that_are_not_there_are_one_line(tmp_path: Path) -> None:
+def test_missing_photos_give_a_one_line_error(tmp_path: Path) -> None:
     shown = subprocess.run(
         [sys.executable, "-m", "edgecache.client.cli.demo", "--exit", "--photos", str(tmp_path)],
         capture_output=True, text=True, timeout=30, check=False,

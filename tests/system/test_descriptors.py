@@ -16,7 +16,7 @@ QUESTION = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 @pytest.mark.parametrize("is_secured", [False, True])
-def test_connections_up_to_the_last_descriptor_harm_nobody_who_is_served(nodes: Nodes, is_secured: bool) -> None:
+def test_descriptor_exhaustion_does_not_affect_connected_clients(nodes: Nodes, is_secured: bool) -> None:
     flags = []
     if is_secured:
         new_key(nodes.directory / "key")

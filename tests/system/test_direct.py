@@ -1,4 +1,4 @@
-"""Programs on the node's device ask its memory directly, and over HTTP whenever that way is of no use."""
+"""Clients use the socket transport where they can and fall back to HTTP."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def filled(client: SyncClient) -> None:
     until(lambda: client._client._nodes.direct is not None, "the direct way is open")
 
 
-def test_what_memory_has_is_answered_without_http(node, no_http) -> None:
+def test_memory_hit_avoids_http(node, no_http) -> None:
     with SyncClient(node.url) as client:
         filled(client)
         no_http()
@@ -67,7 +67,7 @@ def test_what_memory_has_is_answered_without_http(node, no_http) -> None:
         assert all(np.array_equal(many[digest].array, client.get(digest, **MINE).array) for digest in DIGESTS)
 
 
-async def test_the_asynchronous_client_asks_directly_too(node, no_http) -> None:
+async def test_async_client_uses_the_socket(node, no_http) -> None:
     async with Client(node.url) as client:
         await client.put(DIGESTS[0], features(0), **MINE)
         await client._nodes._opening
@@ -76,7 +76,7 @@ async def test_the_asynchronous_client_asks_directly_too(node, no_http) -> None:
         assert list(await client.get_many(DIGESTS[:1], **MINE)) == DIGESTS[:1]
 
 
-def test_what_memory_lacks_is_answered_as_before(node) -> None:
+def test_memory_miss_falls_back_to_http(node) -> None:
     with SyncClient(node.url) as client:
         filled(client)
         assert client.get(sha256(b"unknown").digest(), **MINE) is None
@@ -89,7 +89,7 @@ def test_what_memory_lacks_is_answered_as_before(node) -> None:
         assert client.get(DIGESTS[1], encoder="mine") is None
 
 
-def test_a_namespace_keeps_its_features(node, no_http) -> None:
+def test_namespaces_are_isolated(node, no_http) -> None:
     secret = "a-secret-of-its-own"
     with SyncClient(node.url, namespace=secret) as owner, SyncClient(node.url) as other:
         filled(owner)
@@ -119,7 +119,7 @@ def test_threads_and_a_forked_process_share_a_client(node) -> None:
         assert client.get(DIGESTS[0], **MINE) is not None
 
 
-def test_a_restarted_node_is_found_again(nodes: Processes, node, no_http) -> None:
+def test_client_reconnects_after_node_restart(nodes: Processes, node, no_http) -> None:
     with SyncClient(node.url) as client:
         filled(client)
         assert client.get(DIGESTS[0], **MINE) is not None
@@ -132,7 +132,7 @@ def test_a_restarted_node_is_found_again(nodes: Processes, node, no_http) -> Non
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="abstract sockets are Linux's")
-def test_the_socket_of_a_device_lets_programs_look_and_do_nothing_else(nodes: Processes) -> None:
+def test_local_socket_allows_only_lookups(nodes: Processes) -> None:
     new_key(nodes.directory / "key")
     node = nodes.start("--no-encoder", "--no-mdns", "--cluster-key", str(nodes.directory / "key"))
     with SyncClient(node.url) as client:
@@ -147,7 +147,7 @@ def test_the_socket_of_a_device_lets_programs_look_and_do_nothing_else(nodes: Pr
     assert isinstance(wire.ask(messages.Look(DIGESTS[0], "mine", "1"))[0], messages.Found)
 
 
-def test_a_program_on_another_device_asks_over_tls_if_it_has_the_key(nodes: Processes, no_http, monkeypatch) -> None:
+def test_remote_client_with_the_key_uses_tls(nodes: Processes, no_http, monkeypatch) -> None:
     monkeypatch.setattr(direct, "CAN_BE", False)  # as on another device
     key, other_key = nodes.directory / "key", nodes.directory / "other-key"
     new_key(key)
@@ -166,7 +166,7 @@ def test_a_program_on_another_device_asks_over_tls_if_it_has_the_key(nodes: Proc
         Wire(way, way.addresses[0], Sockets(read_keys(other_key)))
 
 
-def test_another_node_at_its_address_is_not_asked(nodes: Processes, node) -> None:
+def test_different_node_at_the_same_address_is_not_queried(nodes: Processes, node) -> None:
     with SyncClient(node.url) as client:
         way = Way.to(node.url, client.cluster())
     other = nodes.start("--no-encoder", "--no-mdns")
@@ -178,7 +178,7 @@ def test_another_node_at_its_address_is_not_asked(nodes: Processes, node) -> Non
         Wire(way, silent.getsockname(), Sockets())
 
 
-def test_a_hit_takes_few_calls_of_python(node) -> None:
+def test_hit_makes_few_python_calls(node) -> None:
     with SyncClient(node.url) as client:
         filled(client)
         direct = client._client._nodes.direct

@@ -27,7 +27,7 @@ def put(node: RunningNode, number: int, *, durable: bool) -> int:
     return node.request("PUT", url(number) + ("&durable=true" if durable else ""), npy(number)).status
 
 
-def test_what_was_put_durably_is_there_after_kill_9(nodes: Nodes, tmp_path: Path) -> None:
+def test_durable_put_survives_kill_9(nodes: Nodes, tmp_path: Path) -> None:
     flags = (*FLAGS, "--data-dir", str(tmp_path / "kept"))
     node = nodes.start(*flags)
     for number in range(20):
@@ -43,7 +43,7 @@ def test_what_was_put_durably_is_there_after_kill_9(nodes: Nodes, tmp_path: Path
     assert 'edgecache_tier_evictions_total{tier="disk"}' in again.get("/metrics").body.decode()
 
 
-def test_an_invalidation_outlives_every_process_that_heard_it(nodes: Nodes, tmp_path: Path) -> None:
+def test_invalidation_survives_a_full_restart(nodes: Nodes, tmp_path: Path) -> None:
     flags = (*FLAGS, "--data-dir", str(tmp_path / "kept"))
     node = nodes.start(*flags)
     assert put(node, 1, durable=True) == 201
@@ -55,14 +55,14 @@ def test_an_invalidation_outlives_every_process_that_heard_it(nodes: Nodes, tmp_
     assert again.get(url(1)).status == 409, "another version is current"
 
 
-def test_without_a_disk_nothing_is_durable_and_that_is_said(nodes: Nodes) -> None:
+def test_durable_put_without_a_disk_is_refused(nodes: Nodes) -> None:
     node = nodes.start("--no-encoder", "--no-mdns")
     assert put(node, 1, durable=True) == 507
     assert put(node, 1, durable=False) == 201
     assert node.get("/readyz").json()["parts"]["disk"] == "none"
 
 
-def test_a_data_directory_that_cannot_be_is_said_to_be_missing(nodes: Nodes) -> None:
+def test_unusable_data_directory_is_reported(nodes: Nodes) -> None:
     node = nodes.start(*FLAGS, "--data-dir", "/proc/nowhere")
     assert put(node, 1, durable=False) == 201
     ready = node.get("/readyz")
@@ -71,7 +71,7 @@ def test_a_data_directory_that_cannot_be_is_said_to_be_missing(nodes: Nodes) -> 
     assert "WARNING identity: degraded: no data directory" in node.log.read_text()
 
 
-def test_a_data_directory_whose_disk_part_is_a_symlink_is_not_followed(nodes: Nodes, tmp_path: Path) -> None:
+def test_symlinked_disk_directory_is_not_followed(nodes: Nodes, tmp_path: Path) -> None:
     kept, outside = tmp_path / "kept", tmp_path / "outside"
     kept.mkdir()
     outside.mkdir()

@@ -1,4 +1,4 @@
-"""A node that is fed three times what its memory and its disk hold, above a directory as its cloud."""
+"""A node receives three times the capacity of its memory and disk."""
 
 from __future__ import annotations
 
@@ -140,11 +140,11 @@ def fed_and_restarted(nodes: Nodes, memory_mib: int, disk_mib: int, fed_mib: int
     )
 
 
-def test_a_node_fed_three_times_what_it_holds_keeps_its_limits_and_answers_from_every_tier(nodes: Nodes) -> None:
+def test_overfilled_node_respects_limits_and_serves_from_every_tier(nodes: Nodes) -> None:
     fed_and_restarted(nodes, memory_mib=16, disk_mib=64, fed_mib=192)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
-def test_the_same_with_three_gibibytes(nodes: Nodes) -> None:
+def test_overfilled_node_with_three_gibibytes(nodes: Nodes) -> None:
     fed_and_restarted(nodes, memory_mib=256, disk_mib=1024, fed_mib=3072)

@@ -1,4 +1,4 @@
-"""A real node whose memory becomes less: by its user's word, and by the kernel's."""
+"""A real node shrinks its memory tier on SIGHUP and under cgroup pressure."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def capacity(node: RunningNode) -> int:
     return int(stats["capacity_bytes"])
 
 
-def test_a_hangup_has_the_memory_read_again(nodes: Nodes, tmp_path: Path) -> None:
+def test_sighup_reloads_the_memory_limit(nodes: Nodes, tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('memory = "8MiB"\nreplicas = 1\n')
     node = nodes.start("--config", str(file), "--no-encoder", "--no-mdns", without=("--memory",))
@@ -77,7 +77,7 @@ def cgroup() -> Iterator[Path]:
     pytest.skip("no cgroup may be made here")
 
 
-def test_a_node_gives_back_what_its_cgroup_has_no_room_for(nodes: Nodes, cgroup: Path) -> None:
+def test_node_shrinks_under_cgroup_pressure(nodes: Nodes, cgroup: Path) -> None:
     limit = next(path for name in ("memory.limit_in_bytes", "memory.max") if (path := cgroup / name).exists())
     limit.write_text(str(1024 * MIB))
     node = nodes.start(

@@ -79,7 +79,7 @@ def fleet(lan: Lan, tmp_path: Path) -> Iterator[Fleet]:
         fleet.kill_all()
 
 
-def test_a_running_device_with_another_lease_is_found_there(fleet: Fleet) -> None:
+def test_device_is_found_after_its_dhcp_address_changes(fleet: Fleet) -> None:
     for device in (1, 2):
         fleet.lan.add_device(device)
         fleet.start(device)
@@ -100,7 +100,7 @@ def test_a_node_on_a_device_with_only_a_vpn_waits_for_the_lan(fleet: Fleet) -> N
     assert "wg0" not in fleet.log(1)
 
 
-def test_nodes_of_both_families_are_members_of_one_cluster(fleet: Fleet) -> None:
+def test_ipv4_and_ipv6_nodes_share_a_cluster(fleet: Fleet) -> None:
     for device, listen in ((1, "[fd99::1]:7440"), (2, "[::]:7440"), (3, "0.0.0.0:7440")):
         fleet.lan.add_device(device)
         fleet.lan.configure(device, f"address add fd99::{device}/64 dev eth0 nodad")

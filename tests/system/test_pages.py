@@ -157,7 +157,7 @@ COMMANDS = {page: [block for block in _blocks(page) if not block.language] for p
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if COMMANDS[page]], ids=lambda page: page.stem)
-def test_the_commands_of_a_page_run(page: Path, running: Running, folder: Path) -> None:
+def test_documented_commands_run(page: Path, running: Running, folder: Path) -> None:
     steps = [step for block in COMMANDS[page] for step in _steps(block)]
     script = "".join(f"{'' if step.prints else 'failed='}\n{step.commands}\nended\n" for step in steps)
     told = _run(["bash", "-c", _SHELL + script], running, folder).split("\036")
@@ -172,7 +172,7 @@ def test_the_commands_of_a_page_run(page: Path, running: Running, folder: Path) 
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if CODE[page]], ids=lambda page: page.stem)
-def test_the_python_of_a_page_runs(page: Path, running: Running, folder: Path) -> None:
+def test_documented_python_runs(page: Path, running: Running, folder: Path) -> None:
     if page.stem in OF_KEPT:
         running.nodes.running[0].request("POST", "/v1/features", (folder / "photo.jpg").read_bytes())
     blocks = [(block.line, block.text.replace(URL, running.url)) for block in CODE[page]]
@@ -185,7 +185,7 @@ def test_the_python_of_a_page_runs(page: Path, running: Running, folder: Path) -
             pytest.fail(f"{page.name}:{block.line} prints\n{printed}\nand not the block below it", pytrace=False)
 
 
-def test_the_metrics_that_the_pages_name_are_there(running: Running) -> None:
+def test_documented_metrics_exist(running: Running) -> None:
     there = re.findall(r"^# TYPE (\w+)", running.nodes.running[0].get("/metrics").body.decode(), re.M)
     named = {name for page in PAGES for name in re.findall(r"\bedgecache_[a-z_]+[a-z]\b", page.read_text())}
     assert {name for name in named if not any(one.startswith(name) for one in there)} == set()

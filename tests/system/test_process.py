@@ -1,4 +1,4 @@
-"""`edgecache-node` as a process: its one line, its exit statuses, and what it says when something is wrong."""
+"""Output, exit statuses and error messages of the `edgecache-node` process."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def run(*flags: str) -> subprocess.CompletedProcess[str]:
         (["--nonsense"], "unrecognized arguments: --nonsense"),
     ],
 )
-def test_a_wrong_flag_is_one_line_that_says_what_and_why(flags: list[str], complaint: str, tmp_path: Path) -> None:
+def test_invalid_flag_gives_a_one_line_error(flags: list[str], complaint: str, tmp_path: Path) -> None:
     listen = [] if "--listen" in flags else ["--listen", "127.0.0.1:0"]
     ended = run(*flags, *listen, "--data-dir", str(tmp_path))
     assert ended.returncode == 2
@@ -50,7 +50,7 @@ def test_a_wrong_flag_is_one_line_that_says_what_and_why(flags: list[str], compl
     assert complaint in line
 
 
-def test_an_encoder_that_cannot_be_loaded_leaves_a_node_that_says_so(nodes: Nodes) -> None:
+def test_node_reports_an_encoder_that_fails_to_load(nodes: Nodes) -> None:
     node = nodes.start("--encoder", "module:edgecache.node:missing", "--no-mdns")
     refused = node.request("POST", "/v1/features", b"an image")
     assert (refused.status, "retry-after" in refused.headers) == (503, True)
@@ -59,7 +59,7 @@ def test_an_encoder_that_cannot_be_loaded_leaves_a_node_that_says_so(nodes: Node
     assert ready["parts"]["encoder"].startswith("degraded: encoder module:edgecache.node:missing: ")
 
 
-def test_a_copied_data_directory_makes_another_node_and_no_second_line(nodes: Nodes, tmp_path: Path) -> None:
+def test_copied_data_directory_gets_a_new_node_id(nodes: Nodes, tmp_path: Path) -> None:
     first = nodes.start("--no-encoder", "--data-dir", str(tmp_path / "first"))
     shutil.copytree(tmp_path / "first", tmp_path / "copy")
     with socket.create_server(("127.0.0.1", 0)) as free:
@@ -73,7 +73,7 @@ def test_a_copied_data_directory_makes_another_node_and_no_second_line(nodes: No
 
 
 @pytest.mark.parametrize(("environment", "shown"), [({"PYTHONIOENCODING": "ascii"}, r"K\xfcche"), ({}, "Küche")])
-def test_a_name_is_shown_wherever_it_is_printed(nodes: Nodes, environment: dict[str, str], shown: str) -> None:
+def test_node_name_is_printable_in_any_output_encoding(nodes: Nodes, environment: dict[str, str], shown: str) -> None:
     node = nodes.start("--no-encoder", "--no-mdns", "--name", "Küche", environment=environment)
     asked = subprocess.run(
         [sys.executable, "-c", CLIENT, "peers", "--url", node.url],
@@ -84,7 +84,7 @@ def test_a_name_is_shown_wherever_it_is_printed(nodes: Nodes, environment: dict[
 
 
 @pytest.mark.parametrize("redirected", [">&- 2>&- <&-", "> /dev/full", "| :"])
-def test_a_node_serves_and_encodes_whatever_became_of_its_standard_output(redirected: str, tmp_path: Path) -> None:
+def test_node_works_with_broken_stdout(redirected: str, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     flags = [
@@ -133,7 +133,7 @@ def test_a_command_without_standard_streams_leaves_no_traceback(command: str, re
     assert len(ended.stderr.splitlines()) == ("2>&-" not in redirected)
 
 
-def test_a_request_that_is_open_when_the_node_is_told_to_stop_is_answered(nodes: Nodes) -> None:
+def test_in_flight_request_completes_during_shutdown(nodes: Nodes) -> None:
     node = nodes.start(*MODELLED, environment={VARIABLE: "vit-b16:1.5"})
     node.request("POST", "/v1/features", b"to have it loaded")
     with ThreadPoolExecutor(1) as pool:
@@ -143,7 +143,7 @@ def test_a_request_that_is_open_when_the_node_is_told_to_stop_is_answered(nodes:
         assert asked.result().status == 200
 
 
-def test_a_port_in_use_is_one_line(tmp_path: Path) -> None:
+def test_port_in_use_gives_a_one_line_error(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         for flag in ("--listen", "--peer-listen"):
@@ -161,7 +161,7 @@ def test_a_data_directory_serves_one_node_at_a_time(nodes: Nodes, tmp_path: Path
 
 
 @pytest.mark.parametrize(("host", "level"), [("0.0.0.0", "WARNING"), ("127.0.0.1", "INFO")])
-def test_without_a_key_it_listens_on_loopback_only_and_says_so(nodes: Nodes, host: str, level: str) -> None:
+def test_node_without_a_key_listens_on_loopback_only(nodes: Nodes, host: str, level: str) -> None:
     node = nodes.start("--listen", f"{host}:0", "--no-encoder", "--no-mdns")
     assert node.url.startswith("http://127.0.0.1:")
     assert f"{level} process: listening on loopback only" in node.log.read_text()
@@ -185,7 +185,7 @@ sys.meta_path.insert(0, Interrupted())
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_while_it_starts_ends_it_in_peace(number: signal.Signals) -> None:
+def test_signal_during_startup_exits_cleanly(number: signal.Signals) -> None:
     start = f"""
 import os
 from edgecache.node.cli import node_main
@@ -212,7 +212,7 @@ def test_flags_win_over_variables_and_variables_over_the_file(nodes: Nodes, tmp_
     assert cluster["node"]["encoder"] is None
 
 
-def test_the_id_survives_a_restart_and_the_boot_does_not(nodes: Nodes, tmp_path: Path) -> None:
+def test_restart_keeps_the_node_id_and_changes_the_boot_id(nodes: Nodes, tmp_path: Path) -> None:
     flags = ("--data-dir", str(tmp_path / "kept"), "--no-encoder", "--no-mdns")
     first = nodes.start(*flags)
     before = first.get("/v1/cluster").json()["node"]
@@ -222,7 +222,7 @@ def test_the_id_survives_a_restart_and_the_boot_does_not(nodes: Nodes, tmp_path:
     assert after["boot"] > before["boot"]
 
 
-def test_seeds_do_without_mdns_and_are_remembered(nodes: Nodes) -> None:
+def test_seeds_work_without_mdns_and_are_persisted(nodes: Nodes) -> None:
     first = nodes.start("--no-encoder", "--no-mdns", "--peer-listen", "127.0.0.1:0")
     seed = first.get("/v1/cluster").json()["node"]["peer"]
     second = nodes.start("--no-encoder", "--no-mdns", "--seed", seed)
@@ -236,7 +236,7 @@ def test_seeds_do_without_mdns_and_are_remembered(nodes: Nodes) -> None:
     again.until_members(3)
 
 
-def test_nodes_on_ipv6_tell_urls_that_lead_to_them(nodes: Nodes) -> None:
+def test_ipv6_nodes_advertise_reachable_urls(nodes: Nodes) -> None:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
@@ -251,7 +251,7 @@ def test_nodes_on_ipv6_tell_urls_that_lead_to_them(nodes: Nodes) -> None:
     assert f"'n1' at {first.peer} is alive" in second.log.read_text()
 
 
-def test_the_log_can_be_json(nodes: Nodes) -> None:
+def test_json_log_format(nodes: Nodes) -> None:
     node = nodes.start("--log-format", "json", "--no-encoder", "--no-mdns")
     events = [json.loads(line) for line in node.log.read_text().splitlines()]
     assert {"time", "level", "room", "message"} <= events[0].keys()

@@ -21,7 +21,7 @@ RELEASED = sorted((Path(__file__).parent / "released").glob("*.tar.xz"))
 
 @pytest.mark.parametrize("archive", RELEASED, ids=lambda archive: archive.name.partition(".")[0])
 @pytest.mark.parametrize("place", ["disk", "cloud"])
-def test_what_a_release_has_stored_opens_whole(archive: Path, place: str, tmp_path: Path, nodes: Nodes) -> None:
+def test_data_from_earlier_releases_opens_intact(archive: Path, place: str, tmp_path: Path, nodes: Nodes) -> None:
     with tarfile.open(archive) as tar:
         tar.extractall(tmp_path, filter="data")
     flags = ["--disk", "16MiB", "--data-dir", str(tmp_path / "data")]

@@ -1,4 +1,4 @@
-"""Five real nodes get a new version of their encoder, one after another, while they are asked all the time."""
+"""Five real nodes upgrade their encoder one by one under continuous load."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def start(nodes: Nodes, index: int, version: str, *flags: str) -> RunningNode:
 
 
 @pytest.mark.timeout(400)  # ten starts of a process, one after another: 20 s, and minutes on a busy machine
-def test_a_rolling_upgrade_shows_no_answer_of_another_version_and_no_failed_request(nodes: Nodes) -> None:
+def test_rolling_upgrade_has_no_stale_response_or_failed_request(nodes: Nodes) -> None:
     running = [start(nodes, index, "1") for index in range(5)]
     for node in running:
         node.until_members(5)
@@ -103,7 +103,7 @@ def test_a_rolling_upgrade_shows_no_answer_of_another_version_and_no_failed_requ
     until(lambda: all(node.get(path).status == 409 for node in load.nodes), "version 1 is gone everywhere")
 
 
-def test_after_an_upgrade_old_features_on_disk_stand_in_where_a_map_was_given(nodes: Nodes, tmp_path: Path) -> None:
+def test_conversion_serves_old_features_after_an_upgrade(nodes: Nodes, tmp_path: Path) -> None:
     old, new = versioned.identity("1"), versioned.identity("2")
     dim = versioned.Encoder.shape[1]
     weight, bias = np.zeros((dim, dim), np.float32), np.arange(1, dim + 1, dtype=np.float32)

@@ -1,4 +1,4 @@
-"""Programs of the node's user read its memory themselves, and are right whatever happens to it meanwhile."""
+"""Local clients read the node's shared memory correctly while it changes."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def near(found, n: int) -> bool:
     return found is not None and np.abs(found.array - features(n)).max() < 0.05
 
 
-def test_what_memory_has_is_read_without_a_question(node, no_questions) -> None:
+def test_memory_hit_sends_no_request(node, no_questions) -> None:
     with SyncClient(node.url) as client:
         filled(client, note={"grid": [1, 2]})
         client.put(DIGESTS[0], features(0), **MINE, exact=True)
@@ -109,7 +109,7 @@ def test_what_memory_has_is_read_without_a_question(node, no_questions) -> None:
         assert all(near(many[digest.hex()], n) for n, digest in enumerate(DIGESTS))
 
 
-def test_views_are_right_whatever_the_node_does_with_its_copy(node) -> None:
+def test_views_stay_valid_when_the_entry_changes(node) -> None:
     with SyncClient(node.url) as client:
         filled(client, exact=True)
         asked = client.get(DIGESTS[1], **MINE, copy=False)  # maybe a copy: the node hears first that views are wanted
@@ -132,7 +132,7 @@ def test_views_are_right_whatever_the_node_does_with_its_copy(node) -> None:
         assert np.array_equal(found, features(1))
 
 
-async def test_the_asynchronous_client_has_views_too(node, no_questions) -> None:
+async def test_async_client_returns_views(node, no_questions) -> None:
     async with Client(node.url) as client:
         await client.put(DIGESTS[1], features(1), **MINE)
         await client._nodes._opening
@@ -145,7 +145,7 @@ async def test_the_asynchronous_client_has_views_too(node, no_questions) -> None
         assert np.array_equal(many.kept[0], found.kept[0])
 
 
-async def test_the_asynchronous_client_reads_too(node, no_questions) -> None:
+async def test_async_client_reads_shared_memory(node, no_questions) -> None:
     async with Client(node.url) as client:
         await client.put(DIGESTS[0], features(0), **MINE)
         await client._nodes._opening
@@ -156,7 +156,7 @@ async def test_the_asynchronous_client_reads_too(node, no_questions) -> None:
         assert near((await client.get_many(DIGESTS[:1], **MINE))[DIGESTS[0]], 0)
 
 
-def test_changes_hold_at_once(node) -> None:
+def test_writes_are_visible_immediately(node) -> None:
     with SyncClient(node.url) as client, SyncClient(node.url) as other:
         filled(client)
         filled(other)
@@ -174,7 +174,7 @@ def test_changes_hold_at_once(node) -> None:
             other.get(DIGESTS[3], **MINE)
 
 
-def test_a_namespace_keeps_its_features(node, no_questions) -> None:
+def test_namespaces_are_isolated(node, no_questions) -> None:
     with SyncClient(node.url, namespace="a-secret-of-its-own") as owner, SyncClient(node.url) as other:
         filled(owner)
         assert other.get(DIGESTS[0], **MINE) is None
@@ -182,7 +182,7 @@ def test_a_namespace_keeps_its_features(node, no_questions) -> None:
         assert near(owner.get(DIGESTS[0], **MINE), 0)
 
 
-def test_the_node_hears_of_uses(node) -> None:
+def test_node_records_client_accesses(node) -> None:
     with SyncClient(node.url) as client:
         filled(client)
         before = client.stats()["hits"]["memory"]
@@ -192,7 +192,7 @@ def test_the_node_hears_of_uses(node) -> None:
         assert client.stats()["requests"] >= before + 1000
 
 
-def test_many_programs_read_at_once_and_some_are_killed(node) -> None:
+def test_concurrent_clients_survive_others_being_killed(node) -> None:
     with SyncClient(node.url) as client:
         filled(client)
         way, encoder = client._client._nodes.direct.way, client.get(DIGESTS[0], **MINE).key.encoder
@@ -212,7 +212,7 @@ def test_many_programs_read_at_once_and_some_are_killed(node) -> None:
         assert near(client.get(DIGESTS[0], **MINE), 0)
 
 
-async def test_a_node_is_recognised_by_any_address_of_its_device(node, monkeypatch) -> None:
+async def test_local_node_is_recognized_at_any_address(node, monkeypatch) -> None:
     async with Client(node.url) as client:
         cluster = await client.cluster()
     assert await kind_of(node.url, cluster) == "memory"
@@ -221,7 +221,7 @@ async def test_a_node_is_recognised_by_any_address_of_its_device(node, monkeypat
     assert not Way.to("http://192.0.2.2:7440", cluster).addresses[0][0].startswith("\0")
 
 
-def test_a_hit_takes_few_calls_of_python(node) -> None:
+def test_hit_makes_few_python_calls(node) -> None:
     with SyncClient(node.url) as client:
         filled(client)
         assert client.get_many(DIGESTS, **MINE)
@@ -229,7 +229,7 @@ def test_a_hit_takes_few_calls_of_python(node) -> None:
         assert calls_of(lambda: [one.array for one in client.get_many(DIGESTS, **MINE).values()]) <= EIGHT_MAX
 
 
-def test_a_killed_node_leaves_nothing_and_its_successor_is_read(nodes: Processes, node, no_questions) -> None:
+def test_client_attaches_to_the_successor_of_a_killed_node(nodes: Processes, node, no_questions) -> None:
     with SyncClient(node.url) as client:
         filled(client)
         node.kill()
@@ -241,7 +241,7 @@ def test_a_killed_node_leaves_nothing_and_its_successor_is_read(nodes: Processes
         assert near(client.get(DIGESTS[0], **MINE), 0)
 
 
-def test_a_node_that_hangs_is_not_believed(node) -> None:
+def test_hung_node_memory_is_not_trusted(node) -> None:
     with SyncClient(node.url, timeout_s=1) as client:
         filled(client)
         memory = memory_of(client)
@@ -254,7 +254,7 @@ def test_a_node_that_hangs_is_not_believed(node) -> None:
             node.process.send_signal(signal.SIGCONT)
 
 
-def test_a_forked_process_does_not_keep_the_memory(node) -> None:
+def test_forked_process_drops_the_mapping(node) -> None:
     def mapped() -> set[str]:
         return {line for line in Path("/proc/self/maps").read_text().splitlines() if "memfd:edgecache" in line}
 
@@ -276,7 +276,7 @@ def test_a_forked_process_does_not_keep_the_memory(node) -> None:
         ((), f"import os; del os.memfd_create; {NODE}"),  # as on systems that lack it
     ],
 )
-def test_without_it_programs_ask_the_node(nodes: Processes, flags, program, tmp_path) -> None:
+def test_client_falls_back_without_shared_memory(nodes: Processes, flags, program, tmp_path) -> None:
     given = [str(tmp_path / flag) if "." in flag else flag for flag in flags]
     node = nodes.start("--no-encoder", "--no-mdns", *given, program=program)
     with SyncClient(node.url) as client:

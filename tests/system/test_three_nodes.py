@@ -18,7 +18,7 @@ def path_of(image: bytes) -> str:
     return f"/v1/features/{sha256(image).hexdigest()}"
 
 
-def test_features_encoded_on_one_node_are_answered_by_the_others_and_survive_its_kill(nodes: Nodes) -> None:
+def test_features_are_shared_and_survive_killing_their_node(nodes: Nodes) -> None:
     first, *others = nodes.start_cluster(3)
     made = [first.request("POST", "/v1/features", image) for image in PHOTOS]
     assert [answer.status for answer in made] == [200] * len(PHOTOS)
@@ -48,9 +48,7 @@ def test_features_encoded_on_one_node_are_answered_by_the_others_and_survive_its
             assert time.monotonic() - asked_at < 1.0
 
 
-def test_a_node_without_torch_serves_stores_and_shares_what_a_users_own_encoder_made(
-    nodes: Nodes, tmp_path: Path
-) -> None:
+def test_node_without_torch_shares_user_features(nodes: Nodes, tmp_path: Path) -> None:
     # An installation without extras: an import of one of these fails.
     shim = tmp_path / "shim"
     shim.mkdir()
@@ -75,7 +73,7 @@ def test_a_node_without_torch_serves_stores_and_shares_what_a_users_own_encoder_
     assert "not installed" in second.log.read_text()
 
 
-def test_who_is_told_to_end_hands_over_and_exits_with_0(nodes: Nodes) -> None:
+def test_sigterm_hands_off_entries_and_exits_with_0(nodes: Nodes) -> None:
     first, second = nodes.start_cluster(2, "--replicas", "1")
     made = [first.request("POST", "/v1/features", image) for image in PHOTOS]
     assert first.terminate() == 0
@@ -87,7 +85,7 @@ def test_who_is_told_to_end_hands_over_and_exits_with_0(nodes: Nodes) -> None:
     assert states == {"alive", "left"}
 
 
-def test_the_command_line_tells_the_same_story(nodes: Nodes, tmp_path: Path) -> None:
+def test_cli_shares_features_across_nodes(nodes: Nodes, tmp_path: Path) -> None:
     first, second = nodes.start_cluster(2)
     file = tmp_path / "photo.jpg"
     file.write_bytes(PHOTOS[0])

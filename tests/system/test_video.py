@@ -27,7 +27,7 @@ def encodes(*nodes: RunningNode) -> int:
     return sum(node.get("/v1/stats").json()["encodes"] for node in nodes)
 
 
-def test_two_cameras_of_one_corridor(nodes: Nodes, tmp_path: Path) -> None:
+def test_second_camera_reuses_the_first_cameras_frames(nodes: Nodes, tmp_path: Path) -> None:
     one, two = nodes.start_cluster(2)
     counts = [0]
     for number, node in enumerate((one, two)):

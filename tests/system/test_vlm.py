@@ -38,7 +38,7 @@ def test_the_second_device_encodes_nothing_that_the_first_has_seen(nodes: Nodes)
     assert last_word(two.url) == (first, 0)
 
 
-def test_a_program_that_ends_at_once_has_handed_its_features_over(nodes: Nodes) -> None:
+def test_short_lived_client_flushes_its_features(nodes: Nodes) -> None:
     node = nodes.start("--no-encoder", "--no-mdns")
     program = """
 import sys, torch, edgecache
@@ -55,7 +55,7 @@ with torch.no_grad():
 
 
 @pytest.mark.parametrize("exact", [True, False])
-def test_it_finds_the_node_on_this_machine_by_itself(nodes: Nodes, monkeypatch, exact: bool) -> None:
+def test_cached_model_finds_the_local_node(nodes: Nodes, monkeypatch, exact: bool) -> None:
     monkeypatch.setattr(of_the_client, "DEFAULT_URL", nodes.start("--no-encoder", "--no-mdns").url)
     model = tiny("llava")
     question = asked(model, [Picture(1)])
