@@ -18,6 +18,7 @@ from ...common.discovery.interfaces import InterfaceAddress, announced, is_loopb
 from ...common.discovery.mdns import hear_nodes
 from ...common.discovery.multicast import echo
 from ...common.discovery.sightings import Claim
+from ...protocol.api import ClusterInfo, NodeInfo, Readiness
 from ..transports.http import in_words
 from ..transports.socket import kind_of
 
@@ -55,53 +56,14 @@ class Check:
     """What to do; empty when there is nothing to do."""
 
 
-class NodeSeen(msgspec.Struct, frozen=True):
-    """What the checks need of a node's own account. `peer` is HOST:PORT.
-
-    `listens` is the HOST:PORT for peers that it was started with, and `mdns` whether it announces itself; a node of an
-    earlier release does not say.
-    """
-
-    id: str = ""
-    name: str = ""
-    cluster: str = ""
-    peer: str = ""
-    secured: bool = False
-    listens: str = ""
-    mdns: bool = True
-    boot: str = ""
-
-    @property
-    def listen_host(self) -> str:
-        """Where it listens for peers; "" where the node does not say."""
-        return (self.listens or self.peer).rpartition(":")[0].strip("[]")
-
-    @property
-    def is_kept_here(self) -> bool:
-        """Whether only this device reaches it."""
-        return not self.listen_host or is_loopback(self.listen_host)
+def _listen_host(node: NodeInfo) -> str:
+    """Return the host on which `node` listens for peers, or "" if it does not report one."""
+    return (node.listens or node.peer).rpartition(":")[0].strip("[]")
 
 
-class MemberSeen(msgspec.Struct, frozen=True):
-    """One member, as the node that answered knows it. `peer` is HOST:PORT."""
-
-    id: str = ""
-    name: str = ""
-    peer: str = ""
-    state: str = ""
-
-
-class ClusterSeen(msgspec.Struct, frozen=True):
-    """What the checks need of the answer to `GET /v1/cluster`."""
-
-    node: NodeSeen = NodeSeen()
-    members: tuple[MemberSeen, ...] = ()
-
-
-class PartsSeen(msgspec.Struct, frozen=True):
-    """What the checks need of the answer to `GET /readyz`."""
-
-    parts: dict[str, str] = {}
+def _is_local_only(node: NodeInfo) -> bool:
+    """Return whether `node` is reachable only from its own device."""
+    return not _listen_host(node) or is_loopback(_listen_host(node))
 
 
 async def examine(url: str, tokens: Sequence[str] = ()) -> list[Check]:
@@ -113,14 +75,14 @@ async def examine(url: str, tokens: Sequence[str] = ()) -> list[Check]:
     listens on, on loopback alone for a node there. On a device without a node it looks for nodes on all its networks.
     """
     cluster = await ask_cluster(url, tokens)
-    is_kept_here = cluster.startswith(NEEDS_TOKEN) if isinstance(cluster, str) else cluster.node.is_kept_here
+    is_kept_here = cluster.startswith(NEEDS_TOKEN) if isinstance(cluster, str) else _is_local_only(cluster.node)
     places = announced("127.0.0.1" if is_kept_here else "0.0.0.0", present_addresses())
     echoes, claims = await asyncio.gather(
         asyncio.gather(*(echo(place) for place in places)), hear_nodes(LISTEN_S, present=places)
     )
     hits = "" if isinstance(cluster, str) else await kind_of(url, msgspec.to_builtins(cluster))
-    parts = await _ask(url, "/readyz", PartsSeen, {})
-    own = cluster.node.id if isinstance(cluster, ClusterSeen) else ""
+    parts = await _ask(url, "/readyz", Readiness, {})
+    own = cluster.node.id if isinstance(cluster, ClusterInfo) else ""
     others = [claim for claim in claims if claim.id != own]
     dials = await asyncio.gather(*(dial(claim.address) for claim in others))
     reached = [claim for claim, seconds in zip(others, dials, strict=True) if not isinstance(seconds, str)]
@@ -140,11 +102,11 @@ async def examine(url: str, tokens: Sequence[str] = ()) -> list[Check]:
     ]
 
 
-async def ask_cluster(url: str, tokens: Sequence[str] = ()) -> ClusterSeen | str:
+async def ask_cluster(url: str, tokens: Sequence[str] = ()) -> ClusterInfo | str:
     """What the node at `url` says of its cluster, or why it says nothing. Tries each token until one is accepted."""
-    seen: ClusterSeen | str = ""
+    seen: ClusterInfo | str = ""
     for headers in [{"Authorization": f"Bearer {token}"} for token in tokens] or [{}]:
-        seen = await _ask(url, "/v1/cluster", ClusterSeen, headers)
+        seen = await _ask(url, "/v1/cluster", ClusterInfo, headers)
         if not isinstance(seen, str) or not seen.startswith(NEEDS_TOKEN):
             break
     return seen
@@ -190,7 +152,7 @@ async def dial(address: tuple[str, int]) -> float | str:
     return seconds
 
 
-def judge_node(url: str, cluster: ClusterSeen | str) -> Check:
+def judge_node(url: str, cluster: ClusterInfo | str) -> Check:
     """Does a node answer?"""
     name = "node answers"
     if isinstance(cluster, str):
@@ -201,7 +163,7 @@ def judge_node(url: str, cluster: ClusterSeen | str) -> Check:
     return Check(name, True, f"{_shown(cluster.node.name)} at {url}, cluster {_shown(cluster.node.cluster)}")
 
 
-def judge_hits(cluster: ClusterSeen | str, hits: str) -> list[Check]:
+def judge_hits(cluster: ClusterInfo | str, hits: str) -> list[Check]:
     """How long does a hit take a program here? Nothing to say without a node."""
     if isinstance(cluster, str):
         return []
@@ -217,7 +179,7 @@ def judge_hits(cluster: ClusterSeen | str, hits: str) -> list[Check]:
     return [Check(name, None, "asked for over the network" if hits else "asked for over HTTP")]
 
 
-def judge_parts(seen: PartsSeen | str) -> list[Check]:
+def judge_parts(seen: Readiness | str) -> list[Check]:
     """Which of the node's parts do not work?"""
     parts = {} if isinstance(seen, str) else seen.parts
     return [
@@ -227,21 +189,21 @@ def judge_parts(seen: PartsSeen | str) -> list[Check]:
     ]
 
 
-def judge_key(cluster: ClusterSeen | str) -> list[Check]:
+def judge_key(cluster: ClusterInfo | str) -> list[Check]:
     """Is there a cluster key? Nothing to say without a node."""
     if isinstance(cluster, str):
         return []
     name = "cluster key"
     if cluster.node.secured:
         return [Check(name, True, "in use: peers are members by it, over TLS 1.3")]
-    if cluster.node.listen_host and cluster.node.is_kept_here:
+    if _listen_host(cluster.node) and _is_local_only(cluster.node):
         return [Check(name, None, "none: this machine only")]
     hint = "edgecache key new FILE, FILE on every device, and each node with --cluster-key FILE instead of --insecure"
     return [Check(name, None, "none: everybody who reaches its ports can read and write features", hint)]
 
 
 def judge_interfaces(
-    cluster: ClusterSeen | str, places: Sequence[InterfaceAddress], claims: Iterable[Claim]
+    cluster: ClusterInfo | str, places: Sequence[InterfaceAddress], claims: Iterable[Claim]
 ) -> list[Check]:
     """Where is the node announced? Nothing to say without a node."""
     if isinstance(cluster, str):
@@ -254,21 +216,21 @@ def judge_interfaces(
     if any(not place.is_loopback and place.address in heard for place in places):
         return [Check(name, True, ", ".join(where))]
     here = f"{', '.join(where)}: this machine only" if where else "the node's own announcement is not heard"
-    if node.is_kept_here:
+    if _is_local_only(node):
         return [Check(name, None if where else False, here, _to_be_seen(node) if where else _FIREWALL)]
     return [Check(name, False, here, _why_unseen(node, places))]
 
 
-def _to_be_seen(node: NodeSeen) -> str:
+def _to_be_seen(node: NodeInfo) -> str:
     """The flags that a node on loopback lacks."""
     if node.secured:
         return f"for others to see it, start it with {_LISTEN} beside its --cluster-key"
     return f"for others to see it, start it with {_WITH_KEY}, or with {_LISTEN} --insecure to let anybody in"
 
 
-def _why_unseen(node: NodeSeen, places: Sequence[InterfaceAddress]) -> str:
+def _why_unseen(node: NodeInfo, places: Sequence[InterfaceAddress]) -> str:
     """Why a node that listens for others is not announced to them."""
-    host = node.listen_host
+    host = _listen_host(node)
     if all(place.is_loopback for place in places):
         listen = "" if ":" in host else "--listen [::]:7440 and "
         return (
@@ -288,7 +250,7 @@ def judge_echo(place: InterfaceAddress, error: str | None) -> Check:
     return Check(name, False, f"{place.address}: {error}", _FIREWALL)
 
 
-def judge_others(cluster: ClusterSeen | str, others: Sequence[Claim]) -> Check:
+def judge_others(cluster: ClusterInfo | str, others: Sequence[Claim]) -> Check:
     """Are other nodes heard? Members found by a seed are a cluster too, with or without mDNS."""
     name = "other nodes by mDNS"
     if others:
@@ -302,15 +264,15 @@ def judge_others(cluster: ClusterSeen | str, others: Sequence[Claim]) -> Check:
         f"{begin} it may listen on loopback only, a firewall may stop UDP port 5353, or the Wi-Fi may isolate its "
         "clients (a guest network does). --seed HOST:PORT needs no mDNS"
     )
-    if isinstance(cluster, ClusterSeen) and not cluster.node.mdns:
+    if isinstance(cluster, ClusterInfo) and not cluster.node.mdns:
         hint = "without mDNS, give it --seed HOST:PORT, the peer port of another"
-    elif isinstance(cluster, ClusterSeen) and cluster.node.listens and cluster.node.is_kept_here:
+    elif isinstance(cluster, ClusterInfo) and cluster.node.listens and _is_local_only(cluster.node):
         hint = "this node listens on loopback, so it meets only nodes on this device"
         return Check(name, None, f"none within {LISTEN_S:g} s", hint)  # as it was started
     return Check(name, False if alone else None, f"none within {LISTEN_S:g} s", hint)
 
 
-def judge_neighbours(cluster: ClusterSeen | str, reached: Iterable[Claim]) -> list[Check]:
+def judge_neighbours(cluster: ClusterInfo | str, reached: Iterable[Claim]) -> list[Check]:
     """Which node could this device ask, that has none? Nothing to say where one answers."""
     if not isinstance(cluster, str) or cluster.startswith(NEEDS_TOKEN):
         return []
@@ -334,7 +296,7 @@ def judge_dial(claim: Claim, seconds: float | str) -> Check:
     return Check(name, True, detail)
 
 
-def judge_agreement(cluster: ClusterSeen | str, claims: Iterable[Claim]) -> list[Check]:
+def judge_agreement(cluster: ClusterInfo | str, claims: Iterable[Claim]) -> list[Check]:
     """Are all announced nodes in one cluster? Nothing to say without a node, or when its announcement is not heard."""
     if isinstance(cluster, str):
         return []
@@ -354,7 +316,7 @@ def judge_agreement(cluster: ClusterSeen | str, claims: Iterable[Claim]) -> list
     return checks
 
 
-def judge_members(cluster: ClusterSeen | str) -> list[Check]:
+def judge_members(cluster: ClusterInfo | str) -> list[Check]:
     """Are the members alive? Nothing to say without a node."""
     if isinstance(cluster, str):
         return []
@@ -366,7 +328,7 @@ def judge_members(cluster: ClusterSeen | str) -> list[Check]:
     return checks
 
 
-def judge_refused(cluster: ClusterSeen | str, reached: Iterable[Claim]) -> list[Check]:
+def judge_refused(cluster: ClusterInfo | str, reached: Iterable[Claim]) -> list[Check]:
     """Does a node of this cluster answer here without being a member? Nothing to say without a node."""
     if isinstance(cluster, str):
         return []

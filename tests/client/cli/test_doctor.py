@@ -12,10 +12,6 @@ from edgecache.client.cli import doctor
 from edgecache.client.cli.doctor import (
     REFUSED,
     Check,
-    ClusterSeen,
-    MemberSeen,
-    NodeSeen,
-    PartsSeen,
     ask_cluster,
     dial,
     examine,
@@ -33,13 +29,19 @@ from edgecache.client.cli.doctor import (
 )
 from edgecache.common.discovery.interfaces import InterfaceAddress
 from edgecache.common.discovery.sightings import Claim
+from edgecache.protocol.api import ClusterInfo, MemberInfo, NodeInfo, Readiness
 
 LO = InterfaceAddress("lo", 1, "127.0.0.1", 8)
 ETH = InterfaceAddress("eth0", 2, "192.168.1.20", 24)
 OWN = Claim("1" * 32, "a" * 32, "kitchen", "home", 1, ("192.168.1.20", 7441), 7440, ETH)
 OTHER = Claim("2" * 32, "b" * 32, "garage", "home", 1, ("192.168.1.30", 7441), 7440, ETH)
-ALONE = ClusterSeen(NodeSeen(OWN.id, "kitchen", "home"), (MemberSeen(OWN.id, "kitchen", "192.168.1.20:7441", "alive"),))
-BOTH = ClusterSeen(ALONE.node, (*ALONE.members, MemberSeen(OTHER.id, "garage", "192.168.1.30:7441", "suspect")))
+ALONE = ClusterInfo(
+    NodeInfo(OWN.id, "kitchen", cluster="home"),
+    [MemberInfo(OWN.id, "kitchen", peer="192.168.1.20:7441", state="alive", boot="a")],
+)
+BOTH = ClusterInfo(
+    ALONE.node, [*ALONE.members, MemberInfo(OTHER.id, "garage", peer="192.168.1.30:7441", state="suspect")]
+)
 
 
 def test_without_a_node_only_the_network_is_judged() -> None:
@@ -54,10 +56,12 @@ def test_the_doctor_names_the_node_that_answers() -> None:
 
 
 def test_the_doctor_names_the_parts_of_a_node_that_do_not_work() -> None:
-    assert judge_parts("no answer") == judge_parts(PartsSeen({"disk": "ok", "encoder": "none", "cloud": "ok"})) == []
+    assert (
+        judge_parts("no answer") == judge_parts(Readiness(parts={"disk": "ok", "encoder": "none", "cloud": "ok"})) == []
+    )
     full, expired = "the disk store cannot grow: No space left on device", "ExpiredToken: the session token has expired"
     parts = {"node": "serving", "disk": f"degraded: {full}", "cloud": "degraded", "cloud_trouble": expired}
-    disk, cloud = judge_parts(PartsSeen(parts))
+    disk, cloud = judge_parts(Readiness(parts=parts))
     assert (disk.name, disk.ok, disk.detail) == ("disk", False, full)
     assert (cloud.name, cloud.ok, cloud.detail) == ("cloud", False, expired)
     assert "is there space" in disk.hint
@@ -77,8 +81,11 @@ def test_the_doctor_says_how_programs_get_what_memory_has(hits: str, ok: bool | 
 NEAR = replace(OWN, address=("127.0.0.1", 7441), heard_on=LO)
 
 
-def seen(listens: str, *, secured: bool = False, mdns: bool = True) -> ClusterSeen:
-    return ClusterSeen(NodeSeen(OWN.id, "kitchen", "home", listens, secured, listens, mdns), ALONE.members)
+def seen(listens: str, *, secured: bool = False, mdns: bool = True) -> ClusterInfo:
+    return ClusterInfo(
+        NodeInfo(OWN.id, "kitchen", cluster="home", peer=listens, secured=secured, listens=listens, mdns=mdns),
+        ALONE.members,
+    )
 
 
 @pytest.mark.parametrize(
@@ -92,11 +99,11 @@ def seen(listens: str, *, secured: bool = False, mdns: bool = True) -> ClusterSe
         (seen("192.168.1.9:7441"), [LO, ETH], [], False, "listens at 192.168.1.9, which no interface has now"),
         (seen("0.0.0.0:7441", mdns=False), [LO, ETH], [], None, ""),
         (seen("0.0.0.0:7441"), [LO, ETH], [NEAR, OWN], True, ""),
-        (ClusterSeen(NodeSeen(OWN.id)), [LO], [NEAR], None, "--listen 0.0.0.0:7440"),  # an earlier release
+        (ClusterInfo(NodeInfo(OWN.id)), [LO], [NEAR], None, "--listen 0.0.0.0:7440"),  # an earlier release
     ],
 )
 def test_the_doctor_says_why_others_do_not_hear_a_node(
-    node: ClusterSeen, places: list[InterfaceAddress], claims: list[Claim], ok: bool | None, advice: str
+    node: ClusterInfo, places: list[InterfaceAddress], claims: list[Claim], ok: bool | None, advice: str
 ) -> None:
     (check,) = judge_interfaces(node, places, claims)
     assert check.ok is ok
@@ -106,7 +113,7 @@ def test_the_doctor_says_why_others_do_not_hear_a_node(
 
 def test_a_node_says_whether_a_cluster_key_is_in_use() -> None:
     def judged(peer: str, *, secured: bool) -> Check:
-        (check,) = judge_key(ClusterSeen(NodeSeen(OWN.id, "kitchen", "home", peer, secured)))
+        (check,) = judge_key(ClusterInfo(NodeInfo(OWN.id, "kitchen", cluster="home", peer=peer, secured=secured)))
         return check
 
     assert judged("192.168.1.20:7441", secured=True).ok
@@ -127,13 +134,15 @@ def test_a_node_of_this_cluster_that_is_no_member_may_have_another_key() -> None
         assert judge_refused(with_other(state), [OTHER])[0].ok is False
 
 
-def with_other(state: str) -> ClusterSeen:
-    return ClusterSeen(ALONE.node, (*ALONE.members, MemberSeen(OTHER.id, "garage", "192.168.1.30:7441", state)))
+def with_other(state: str) -> ClusterInfo:
+    return ClusterInfo(
+        ALONE.node, [*ALONE.members, MemberInfo(OTHER.id, "garage", peer="192.168.1.30:7441", state=state)]
+    )
 
 
 async def test_a_node_on_another_machine_is_shown_the_token() -> None:
     async with node_that_answers(b'{"node": {"id": "1", "secured": true}}', token="token") as url:
-        assert await ask_cluster(url, ["former", "token"]) == ClusterSeen(NodeSeen("1", secured=True))
+        assert await ask_cluster(url, ["former", "token"]) == ClusterInfo(NodeInfo("1", secured=True))
         refused = await ask_cluster(url)
     assert isinstance(refused, str)
     assert "--cluster-key FILE" in judge_node(url, refused).hint
@@ -184,7 +193,7 @@ def test_members_that_are_not_alive_are_named() -> None:
 
 
 def test_what_a_node_says_cannot_write_on_the_terminal() -> None:
-    rogue = ClusterSeen(NodeSeen("1", "\x1b[2J", "a\nb"), (MemberSeen("2", "\r", "\x07", "\x1b"),))
+    rogue = ClusterInfo(NodeInfo("1", "\x1b[2J", cluster="a\nb"), [MemberInfo("2", "\r", peer="\x07", state="\x1b")])
     checks = [judge_node("http://here", rogue), *judge_agreement(rogue, []), *judge_members(rogue)]
     assert all((check.name + check.detail + check.hint).isprintable() for check in checks)
 
