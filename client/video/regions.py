@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 import numpy as np
 
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from ...protocol.features import Features
     from ..images.snapshot import ImageLike
     from .reuse import ReuseStats
-    from .stream import Stream
 
 Box: TypeAlias = tuple[int, int, int, int]
 """Left, top, right and bottom, in pixels."""
@@ -25,10 +24,19 @@ _BOXES_MAX = 8
 TILES_MAX = 8
 
 
+class FrameEncoder(Protocol):
+    """The part of `Stream` that a region uses."""
+
+    @property
+    def stats(self) -> ReuseStats: ...
+
+    async def encode(self, image: ImageLike) -> Features: ...
+
+
 class Region:
     """What is in one box of a stream's frames. Made by `Stream.region`."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: FrameEncoder) -> None:
         self.box: Box | None = None
         """What was cut out of the last frame: an earlier box, if the given one covers almost the same."""
         self._stream = stream

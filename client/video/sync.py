@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
+    from collections.abc import Coroutine
     from typing import Self
 
     from ...protocol.features import Features
-    from ..client import Client
     from ..images.snapshot import ImageLike
-    from ..sync import SyncClient
     from . import regions
     from . import stream as streams
     from . import watch as watches
@@ -18,11 +17,29 @@ if TYPE_CHECKING:
     from .reuse import ReuseStats
     from .watch import Frame
 
+_T = TypeVar("_T")
+
+
+class StreamProvider(Protocol):
+    """The part of `Client` that the wrappers use."""
+
+    def stream(self, name: str, *, promise: float) -> streams.Stream: ...
+
+
+class LoopRunner(Protocol):
+    """The part of `SyncClient` that the wrappers use."""
+
+    def _here(self) -> StreamProvider:
+        """Return the asynchronous client of the current process."""
+
+    def _wait(self, call: Coroutine[Any, Any, _T], /) -> _T:
+        """Run `call` on the client's event loop, block until it finishes and return its result."""
+
 
 class Stream:
     """`Client.stream` without await: the same features and stats."""
 
-    def __init__(self, client: SyncClient, name: str, promise: float) -> None:
+    def __init__(self, client: LoopRunner, name: str, promise: float) -> None:
         self._client = client
         self._name = name
         self._promise = promise
@@ -45,14 +62,14 @@ class Stream:
         """See `Stream.tiles` of the asynchronous client."""
         return self._client._wait(self._tiles(self._client._here(), image, across))
 
-    async def _encode(self, client: Client, image: ImageLike) -> Features:
+    async def _encode(self, client: StreamProvider, image: ImageLike) -> Features:
         self._stream = await self._here(client)
         return await self._stream.encode(image)
 
-    async def _tiles(self, client: Client, image: ImageLike, across: int) -> list[Features]:
+    async def _tiles(self, client: StreamProvider, image: ImageLike, across: int) -> list[Features]:
         return await (await self._here(client)).tiles(image, across)
 
-    async def _here(self, client: Client) -> streams.Stream:
+    async def _here(self, client: StreamProvider) -> streams.Stream:
         """The stream of this process, asked for on the client's own thread."""
         return client.stream(self._name, promise=self._promise)
 
@@ -80,11 +97,13 @@ class Region:
         """The features of what `box` has of `image`, an array or a Pillow picture."""
         return self._client._wait(self._encode(self._client._here(), image, box))
 
-    async def _encode(self, client: Client, image: ImageLike, box: tuple[float, float, float, float]) -> Features:
+    async def _encode(
+        self, client: StreamProvider, image: ImageLike, box: tuple[float, float, float, float]
+    ) -> Features:
         self._region = await self._find(client)
         return await self._region.encode(image, box)
 
-    async def _find(self, client: Client) -> regions.Region:
+    async def _find(self, client: StreamProvider) -> regions.Region:
         """The region of this process."""
         return (await self._here(client)).region(self._name)
 
@@ -92,7 +111,7 @@ class Region:
 class Watch:
     """`Client.watch` without await."""
 
-    def __init__(self, client: SyncClient, watched: watches.Watch) -> None:
+    def __init__(self, client: LoopRunner, watched: watches.Watch) -> None:
         self._client = client
         self._watched = watched
 
