@@ -192,3 +192,8 @@ def test_another_vllm_and_another_option_are_refused_in_words(vllm, model, monke
     sys.modules.pop("edgecache.client.integrations.connector")
     with pytest.raises(ImportError, match=r"needs vLLM 0\.24 or later; this is 0\.16\.0"):
         importlib.import_module("edgecache.vllm_connector")
+
+
+def test_old_import_path_resolves_to_the_connector(vllm):
+    old = importlib.import_module("edgecache.node.client.vlm.connector")
+    assert old.EdgecacheConnector is importlib.import_module("edgecache.vllm_connector").EdgecacheConnector
