@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from ...common.columns import format_columns
 from ...protocol.errors import InvalidValue
 from ...protocol.features import Features, Source
 from ...protocol.keys import digest_of
 from ..errors import NoNodeAnswers, Refused
 from ..images.pixel_files import bmp
-from .show import table
 
 if TYPE_CHECKING:
     from ..client import Client
@@ -70,7 +70,7 @@ class Times:
             rows.append((source, str(row["requests"]), *(f"{row[key]:.2f}" for key in ("p50_ms", "p95_ms", "mean_ms"))))
         shape = " × ".join(map(str, self.shape))
         lines = [
-            *table(rows),
+            *format_columns(rows),
             f"one request at a time, as Python programs ask; features of {shape} as float32",
         ]
         return [*lines, self.note] if self.note else lines

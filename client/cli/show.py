@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import sys
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from ...common.columns import format_columns
 from ...common.logs import escaped
 from ...protocol.keys import format_digest
 
@@ -115,7 +116,7 @@ def peers_lines(cluster: Mapping[str, Any]) -> list[str]:
         name = f"{member['name']} (asked)" if member["id"] == here else str(member["name"])
         row = (name, str(member["id"])[:8], member["http"], member["peer"], member["state"], memory)
         rows.append(tuple(escaped(str(cell)) for cell in row))
-    return table(rows)
+    return format_columns(rows)
 
 
 def checks_lines(checks: Iterable[Check], *, as_json: bool) -> list[str]:
@@ -128,12 +129,6 @@ def checks_lines(checks: Iterable[Check], *, as_json: bool) -> list[str]:
         if check.hint:
             lines.append(escaped(f"      {check.hint}"))
     return lines
-
-
-def table(rows: Sequence[tuple[str, ...]]) -> list[str]:
-    """Columns under one another."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
 
 
 def size(nbytes: float) -> str:

@@ -6,12 +6,11 @@ import json
 import shutil
 import sys
 import tempfile
-import time
 from collections import Counter
 from collections.abc import Mapping
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
+from ...common.progress import ProgressBar
 from .show import fail
 
 if TYPE_CHECKING:
@@ -36,11 +35,10 @@ class Tally:
         self.failed = 0
         self.is_shown = sys.stderr.isatty()
         """Whether anybody would see how far it is."""
-        self._total = 0
+        self._progress = ProgressBar(quiet=True)
         self._as_json = as_json
         self._are_last = are_last
         self._spool = tempfile.SpooledTemporaryFile(_SPOOL_BYTES, "w+", encoding="utf-8")  # noqa: SIM115
-        self._started = time.monotonic()
         self._said: Counter[str] = Counter()
 
     def __enter__(self) -> Self:
@@ -59,32 +57,31 @@ class Tally:
 
     def expect(self, total: int) -> None:
         """Set how many things there will be."""
-        self._total = total
-        self._show()
+        self._progress = ProgressBar(total=total, unit="image", quiet=total <= 1)
+        self._update_progress()
 
     def well(self, fields: Mapping[str, Any], line: str | None) -> None:
         """Report a success: `fields` for programs, `line` for people."""
         self._tell(fields)
         self.done += 1
+        self._update_progress()
         if not self._as_json and line is not None:
-            self._clear()
-            print(line, file=self._spool if self._are_last else sys.stdout, flush=True)
-        self._show()
+            with self._progress.suspend():
+                print(line, file=self._spool if self._are_last else sys.stdout, flush=True)
 
     def badly(self, fields: Mapping[str, Any], name: str, reason: str, *, is_of_all: bool = False) -> None:
         """Report a failure and its reason. A reason that `is_of_all` is printed only a few times."""
         self._tell(fields)
         self.failed += 1
         self._said[reason] += is_of_all
+        self._update_progress()
         if self._said[reason] <= _SAME_MAX:
-            self._clear()
-            fail(0, f"{name}: {reason}")
-        self._show()
+            with self._progress.suspend():
+                fail(0, f"{name}: {reason}")
 
     def conclude(self) -> None:
         """End the results: later output stands below them."""
-        self._clear()
-        self._total = 0
+        self._progress.close()
         for reason, count in self._said.items():
             if count > _SAME_MAX:
                 fail(0, f"and {count - _SAME_MAX:,} more: {reason}")
@@ -99,20 +96,5 @@ class Tally:
         if self._as_json:
             self._spool.write((", " if self.done or self.failed else "[") + json.dumps(fields))
 
-    def _clear(self) -> None:
-        if self.is_shown and self._total > 1:
-            sys.stderr.write("\r\x1b[K")
-            sys.stderr.flush()
-
-    def _show(self) -> None:
-        if not self.is_shown or self._total <= 1:
-            return
-        gone = self.done + self.failed
-        parts = [f"{gone:,} of {self._total:,}"]
-        if self.failed:
-            parts.append(f"{self.failed:,} not done")
-        if gone:
-            left_s = (time.monotonic() - self._started) / gone * max(self._total - gone, 0)
-            parts.append(f"{timedelta(seconds=round(left_s))} left")
-        sys.stderr.write(f"\r{', '.join(parts)}\x1b[K")
-        sys.stderr.flush()
+    def _update_progress(self) -> None:
+        self._progress.update(self.done + self.failed, f"{self.failed:,} failed" if self.failed else "")

@@ -7,8 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from ...common.columns import format_columns
 from ...common.logs import escaped
-from .show import size, table
+from .show import size
 
 SOURCES = ("memory", "disk", "peer", "cloud")
 _HEAD = ("NAME", "STATE", "REQ/S", "HIT %", "MEM/S", "DISK/S", "PEER/S", "CLOUD/S", "ENC/S", "EVICT/S", "IN/S", "OUT/S",
@@ -65,13 +66,13 @@ def lines(members: Sequence[Mapping[str, Any]], width: int | None = None) -> lis
     counted = [member for member in members if member["requests_per_s"] is not None]
     if len(counted) > 1:
         rows.append(_row(_sum(counted)))
-    made = table(rows)
+    made = format_columns(rows)
     for spare in _SPARE:
         if width is None or max(map(len, made)) <= width:
             break
         at = rows[0].index(spare)
         rows = [(*row[:at], *row[at + 1 :]) for row in rows]
-        made = table(rows)
+        made = format_columns(rows)
     return made
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import argparse
 import asyncio
 import logging
-import shutil
 import sys
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+from ...common.progress import ProgressBar
 from ..images.files import Unreadable, are_missing
 from .json_lines import JsonLines
 from .outputs import STANDARD_OUTPUT
@@ -74,6 +74,7 @@ class _Progress(logging.Handler):
         self._watched = watched
         self._how: Counter[str] = Counter()
         self._is_shown = sys.stderr.isatty()
+        self._bar = ProgressBar(total=None)
         self._next: asyncio.TimerHandle | None = None
         self._log = logging.getLogger("edgecache")
         self._log.addHandler(self)
@@ -86,9 +87,7 @@ class _Progress(logging.Handler):
 
     def _show(self) -> None:
         self._next = None
-        columns = shutil.get_terminal_size().columns  # a line that wraps could not be taken away
-        sys.stderr.write(f"\r{self.summary()[: columns - 1]}\x1b[K")
-        sys.stderr.flush()
+        self._bar.update(status=self.summary())
 
     def summary(self) -> str:
         """`50 frames: 41 reused, 8 encoded, 1 from a peer; the promise held in 4 of 4 checks`."""
@@ -107,16 +106,15 @@ class _Progress(logging.Handler):
         if self._next is not None:
             self._next.cancel()
             self._next = None
-        if self._is_shown:
-            sys.stderr.write("\r\x1b[K")
-            sys.stderr.flush()
+        self._bar.close()
 
     def emit(self, record: logging.LogRecord) -> None:
         """Print what was logged, as all that the command says."""
-        self.clear()
-        fail(0, record.getMessage())
+        with self._bar.suspend():
+            fail(0, record.getMessage())
 
     def close(self) -> None:
         """Leave the log alone again."""
+        self.clear()
         self._log.removeHandler(self)
         super().close()

@@ -7,6 +7,7 @@ import io
 import json
 import os
 import pty
+import re
 import signal
 import subprocess
 import sys
@@ -225,8 +226,8 @@ async def test_a_terminal_sees_how_far_it_is(node: FakeNode) -> None:
             break
     os.close(ours)
     assert digests(output.decode()) == GOOD
-    assert b"\r1 of 6, 0:00:0" in seen
-    assert b"\r6 of 6, 3 not done, 0:00:00 left\x1b[K\r\x1b[Kedgecache: 3 pictures done, 3 not" in seen
+    assert b"| 1/6 [00:0" in seen
+    assert re.search(rb"\| 6/6 \[00:00 left, [^\r]*, 3 failed\]\r +\redgecache: 3 pictures done, 3 not", seen)
 
 
 async def test_exactly_kept_features_are_bit_for_bit_what_was_made(run: Run, folder: Path) -> None:
