@@ -1,1 +1,1 @@
-"""One member of the cluster. `lookup/lookup.py` is the story: how one request for features is answered."""
+"""The cache server. Start with `lookup/lookup.py`, which shows how a request for features is served."""

@@ -1,6 +1,7 @@
-"""Writes which images this device needed, and when: the log that `edgecache-sim` replays.
+"""A CSV log of which images were requested and when, for `edgecache-sim` to replay.
 
-Requests only leave a row in memory. A thread of its own writes them: a slow or full disk costs rows, and nothing else.
+Requests only append a row in memory. A background thread writes the rows, so a slow or full disk loses rows but never
+delays a request.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 FILE_BYTES_MAX = 64 * 1024 * 1024
-"""Some 700,000 requests. A longer file becomes `NAME.1.csv`, in place of the former one."""
+"""About 700,000 requests. A larger file is rotated to `NAME.1.csv`, replacing the previous one."""
 ROWS_MAX = 65_536
 MISSED_MAX = 4096
 PAUSE_S = 1.0
 CLOSE_S = 2.0
 _HEADING = b"time,device,digest\n"
-# A clock is set back a little by every correction; after a larger jump, a new file keeps its times in order.
+# Clock corrections cause small backward steps. After a larger jump, the log is rotated to keep each file in order.
 _JITTER_S = 60.0
 _TAIL_BYTES = 4096
 
@@ -31,15 +32,15 @@ _log = logging.getLogger(__name__)
 
 
 class AccessLog:
-    """Appends to a file for one device, from `start` to `close`."""
+    """Buffers one device's accesses and appends them to a file between `start` and `close`."""
 
     def __init__(self, path: Path, device: str, clock: Callable[[], float] = time.time) -> None:
         self._path = path
         self._device = device
         self._clock = clock
-        self._rows: deque[tuple[float, bytes]] = deque(maxlen=ROWS_MAX)  # the oldest go if the disk stands still
+        self._rows: deque[tuple[float, bytes]] = deque(maxlen=ROWS_MAX)  # Drops the oldest rows if the disk stalls.
         self._missed: OrderedDict[bytes, None] = OrderedDict()
-        self._last: float | None = None  # the time of the file's last row, once it is known
+        self._last: float | None = None  # The timestamp of the file's last row, once known.
         self._is_failing = False
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._keep_writing, name="access log", daemon=True)
@@ -47,18 +48,18 @@ class AccessLog:
     # -- requests -------------------------------------------------------------------------------------------------
 
     def asked(self, digests: Iterable[bytes]) -> None:
-        """A program needs the features of these images."""
+        """Record that a client requested the features of these images."""
         now = self._clock()
         self._rows.extend((now, digest) for digest in digests)
 
     def missed(self, digests: Iterable[bytes]) -> None:
-        """Nobody has features of these images: the program may send them, for the same need."""
+        """Record cache misses, so that the uploads that follow them are not logged as new requests."""
         self._missed.update(dict.fromkeys(digests))
         while len(self._missed) > MISSED_MAX:
             self._missed.popitem(last=False)
 
     def sent(self, digest: bytes) -> None:
-        """A program sends an image, and needs its features."""
+        """Record an image upload as a request, unless it follows a miss for the same image."""
         if digest in self._missed:
             del self._missed[digest]
         else:
@@ -67,11 +68,11 @@ class AccessLog:
     # -- the file -------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Write each second what has come."""
+        """Start the thread that writes buffered rows once per second."""
         self._thread.start()
 
     def close(self) -> None:
-        """Write the last rows, unless the disk takes too long."""
+        """Stop the writer thread, waiting up to `CLOSE_TIMEOUT_S` for it to write the remaining rows."""
         self._closing.set()
         if self._thread.is_alive():
             self._thread.join(CLOSE_S)
@@ -82,7 +83,7 @@ class AccessLog:
         self.write()
 
     def write(self) -> None:
-        """Append the rows that wait; a failure is logged once, and costs these rows."""
+        """Append the buffered rows to the file. On failure, drop them and log one warning per outage."""
         rows = [self._rows.popleft() for _ in range(len(self._rows))]
         if not rows:
             return
@@ -96,6 +97,7 @@ class AccessLog:
             self._is_failing = False
 
     def _append(self, rows: Iterable[tuple[float, bytes]]) -> None:
+        """Write (time, digest) rows with non-decreasing timestamps, rotating the file if the clock jumped back."""
         if self._last is None:
             self._last = self._resumed()
         text = io.StringIO()
@@ -109,7 +111,7 @@ class AccessLog:
         self._flush(text)
 
     def _flush(self, text: io.StringIO) -> None:
-        """Append all of `text` or nothing, so that a full disk leaves no half line."""
+        """Append and clear `text`, rotating a full file. A short write is rolled back to avoid a partial line."""
         data = text.getvalue().encode("utf-8", "backslashreplace")
         text.seek(0)
         text.truncate()
@@ -140,7 +142,7 @@ class AccessLog:
         self._last = 0.0
 
     def _resumed(self) -> float:
-        """The time of the last row of an earlier run; what a power cut left behind it is cut off."""
+        """Truncate any partial line left by a power failure and return the last row's timestamp, or 0."""
         try:
             file = self._path.open("r+b")
         except FileNotFoundError:
@@ -158,6 +160,6 @@ class AccessLog:
             return 0.0
         try:
             return float(last.partition(b",")[0])
-        except ValueError:  # a power cut left more than a line
+        except ValueError:  # More than the last line is damaged.
             self._set_aside()
             return 0.0

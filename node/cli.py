@@ -1,4 +1,4 @@
-"""`edgecache-node` and `edgecache`: command lines and exit statuses."""
+"""The entry point of `edgecache-node`."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 
 
 def node_main() -> int:
-    """Run a node; 0 after a graceful end, 1 when it cannot start, 2 for a wrong flag."""
-    _end_on_signals()  # before the imports, which take most of a start
+    """Run a node and return the exit status: 0 after a clean shutdown, 1 if it cannot start, 2 for a usage error."""
+    _end_on_signals()  # Before the imports, which dominate startup time.
     from ..common import command_line
 
     command_line.prepare_streams()
@@ -28,9 +28,9 @@ def node_main() -> int:
     except InvalidValue as error:
         return _fail(2, error)
     logs.set_up(config.log_format)
-    # What is imported stays: looking it through for garbage takes a fifth of the start, and time again and again later.
+    # Imported objects are never freed. Scanning them for garbage takes a fifth of the startup time and recurs later.
     gc.disable()
-    from . import process  # after the flags, so that --help does not wait for it
+    from . import process  # Imported late to keep --help fast.
 
     gc.freeze()
     gc.enable()
@@ -44,12 +44,13 @@ def node_main() -> int:
 
 
 def _end_on_signals() -> None:
-    """End the process at once on a signal: before a node starts and after it ends, no peer expects a goodbye."""
+    """Exit immediately on SIGTERM or SIGINT. While no node is running, there are no peers to notify."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: os._exit(0))
 
 
 def _run(main: Coroutine[Any, Any, None]) -> None:
+    """Run `main` to completion, on uvloop if it is installed."""
     import asyncio
 
     run: Callable[[Coroutine[Any, Any, None]], None] = asyncio.run
@@ -64,6 +65,7 @@ def _run(main: Coroutine[Any, Any, None]) -> None:
 
 
 def _fail(status: int, error: Exception) -> int:
+    """Print `error` to stderr and return the exit code `status`."""
     from ..common import logs
 
     print(f"edgecache-node: {logs.escaped(str(error))}", file=sys.stderr)

@@ -23,10 +23,10 @@ from .store.memory.readings import MemoryReadings
 
 MEMORY_SHARE = 0.25
 DISK_SHARE = 0.1
-CLOUD_DISK_SHARE = 0.8  # the disk of a cloud node has no other use
+CLOUD_DISK_SHARE = 0.8  # A cloud node's disk is dedicated to the cache.
 DISK_BYTES_USUAL_MAX = 4 * 1024**3
 
-# Settings whose field of `Config` has another name.
+# Settings whose `Config` field has a different name.
 _RENAMED = {
     "memory": "memory_bytes",
     "disk": "disk_bytes",
@@ -42,70 +42,72 @@ class Config:
     """One node's configuration."""
 
     name: str | None = None
-    """The node's name for people; default: the host's name, with `-2` and so on for further nodes on one machine."""
+    """The display name. Defaults to the hostname, with `-2` and so on for additional nodes on one machine."""
     listen: Address = ("127.0.0.1", HTTP_PORT)
-    """Where it listens for HTTP; port 0 takes a free one."""
+    """The HTTP address. Port 0 selects a free port."""
     peer_listen: Address | None = None
-    """Where it listens for peers; default: the host of `listen`, the port after its port, or a free one."""
+    """The peer address. Defaults to the host of `listen` with the next port, or a free one."""
     advertise: Address | None = None
-    """Where peers reach it, if a published or forwarded port leads to `peer_listen`; default: where they met it."""
+    """The address that peers should use if a forwarded port leads to `peer_listen`. Defaults to the observed one."""
     host_names: tuple[str, ...] = ()
-    """Further host names that clients may use without a token, such as those that a router or a proxy gives it."""
+    """Additional hostnames that clients may use without a token, such as those assigned by a router or proxy."""
     data_dir: Path | None = None
-    """Where it keeps its id, peers' addresses and disk tier; default: a directory below the XDG data directory."""
+    """Where the node ID, peer addresses and disk tier are stored. Defaults to a path in the XDG data directory."""
     memory_bytes: int | None = None
-    """Memory for features; default: 25 % of the memory that this process may use."""
+    """The size of the memory tier. Defaults to 25% of the memory available to this process."""
     disk_bytes: int | None = None
-    """Disk space for features, 0 for none; default: 10 % of the free space, 4 GiB at most."""
+    """The size of the disk tier, or 0 to disable it. Defaults to 10% of the free space, up to 4 GiB."""
     disk_admit: str = "always"
-    """Which features go to disk: `always` all, or with `second-use` only those requested twice; `docs/disk.md`."""
+    """The disk admission policy: `always`, or `second-use` for features requested twice (`docs/disk.md`)."""
     eviction: str = POLICY_USUAL
-    """The policy that picks what to evict when memory is full; `docs/eviction.md` compares them."""
+    """The eviction policy of the memory tier (`docs/eviction.md`)."""
     encoder: str | None = None
-    """SPEC of the encoder for images on a miss; default: `edgecache/tiny` if torch is installed."""
+    """The spec of the encoder to run on a miss. Defaults to `edgecache/tiny` if torch is installed."""
     no_encoder: bool = False
     """Run no encoder: only store, serve and share features."""
     delegate: Delegate = Delegate.AUTO
-    """When another member encodes an image on a miss: `auto`: if this node cannot, and in a cluster with a key also if
-    the other finishes sooner; `always`: the latter even without a key; `never`; `docs/encoders.md`."""
+    """When to delegate encoding to another member (`docs/encoders.md`).
+
+    `auto` delegates if this node cannot encode or, with a cluster key, if another member would finish sooner. `always`
+    does the same without requiring a key. `never` disables delegation.
+    """
     conversions: tuple[Path, ...] = ()
     """Maps from old features to a new version's (`edgecache-encoder fit`), used until the new ones are encoded."""
     cloud: str | None = None
-    """Storage for what the devices cannot keep: an object store, s3://, gs://, az:// or file:///, or a cloud node,
-    edgecache://HOST:PORT; `docs/cloud.md`."""
+    """The URL of the cloud tier: s3://, gs://, az://, file:/// or edgecache://HOST:PORT (`docs/cloud.md`)."""
     role: str = "edge"
-    """`edge`, or `cloud`: a node outside the cluster, which the members reach over the WAN by `--cloud`."""
+    """`edge`, or `cloud` for a node outside the cluster that members reach over the WAN with `--cloud`."""
     cluster: str = "default"
-    """Only nodes of one cluster name talk to each other."""
+    """The cluster name. Nodes connect only to peers with the same name."""
     cluster_key: Path | None = None
-    """The file of the cluster key: peers speak TLS, and the node accepts only those with the key, on any machine."""
+    """The cluster key file. With a key, peers on any machine connect over TLS and must have the same key."""
     insecure: bool = False
     """Listen beyond loopback without a key: anybody on the network can read and write features."""
     seeds: tuple[Address, ...] = ()
-    """Peer addresses to call besides those that mDNS finds."""
+    """Peer addresses to contact in addition to those discovered by mDNS."""
     no_mdns: bool = False
-    """Neither announce this node nor look for others by mDNS."""
+    """Disable mDNS announcements and discovery."""
     replicas: int = 2
-    """How many nodes keep each feature."""
+    """The number of nodes that store each entry."""
     energy: Prices = ONLY_TIME
-    """The price of a joule in seconds, and the joules of a received byte and of an encode; `docs/waiting.md`."""
+    """The cost of a joule in seconds, and the joules per received byte and per encode (`docs/waiting.md`)."""
     share_with: int | None = None
-    """A group whose programs may read this node's memory, as those of its own user may; `docs/memory.md`."""
+    """The ID of a group that may map this node's memory, in addition to the node's own user (`docs/memory.md`)."""
     no_shared_memory: bool = False
-    """Let no program read this node's memory: all ask over a socket."""
+    """Disable shared memory, so that all clients use a socket."""
     access_log: Path | None = None
-    """Where it writes which images are asked for, and when, as `edgecache-sim` reads it; `docs/simulations.md`."""
+    """The CSV file in which requests are logged for `edgecache-sim` (`docs/simulations.md`)."""
     log_format: str = "text"
     """`text` or `json`."""
     config_file: Path | None = None
-    """The TOML file; on SIGHUP the node reads it again, and applies `memory`."""
+    """The TOML file. On SIGHUP, the node reloads it and applies `memory`."""
     max_age_s: float | None = None
-    """The age at which features are deleted; default: no limit; `docs/retention.md`."""
+    """The age at which features are deleted, or None for no limit (`docs/retention.md`)."""
     strict_width: bool = False
     """Refuse a put whose width differs from that of its encoder's other features, instead of warning."""
 
     def peer_candidates(self, http_port: int) -> list[Address]:
-        """The addresses to try for the peer port, in order."""
+        """Return the addresses on which to try listening for peers, in order of preference."""
         if self.peer_listen is not None:
             return [self.peer_listen]
         host = self.listen[0]
@@ -115,9 +117,9 @@ class Config:
 
 
 def load(argv: Sequence[str], environment: Mapping[str, str], parser: argparse.ArgumentParser | None = None) -> Config:
-    """The configuration from flags, variables and the file; InvalidValue names the wrong one.
+    """Build the configuration from flags, environment variables and the TOML file.
 
-    A wrong flag, and `--help`, end the process as argparse does.
+    Raises `InvalidValue` naming any invalid setting. As usual with argparse, an unknown flag or `--help` exits.
     """
     parsed = vars((parser or flag_parser()).parse_args(argv))
     flags = {f"--{key.replace('_', '-')}": (key, value) for key, value in parsed.items() if value is not None}
@@ -131,18 +133,18 @@ def load(argv: Sequence[str], environment: Mapping[str, str], parser: argparse.A
         layers.append({f"{config_file}: {key}": (key, value) for key, value in table.items()})
     values: dict[str, Any] = {}
     for layer in layers:
-        read = {}
-        for spelled, (key, raw) in layer.items():
+        layer_values = {}
+        for source, (key, raw) in layer.items():
             try:
-                read[key] = READERS[key](raw)
+                layer_values[key] = READERS[key](raw)
             except InvalidValue as error:
-                raise InvalidValue(f"{spelled}: {error}") from None
-        if "encoder" in read and read.get("no_encoder"):
+                raise InvalidValue(f"{source}: {error}") from None
+        if "encoder" in layer_values and layer_values.get("no_encoder"):
             raise InvalidValue("--encoder and --no-encoder exclude each other")
         if "no_encoder" in values or "encoder" in values:  # a layer of higher precedence decides
-            read.pop("encoder", None)
-            read.pop("no_encoder", None)
-        values = read | values
+            layer_values.pop("encoder", None)
+            layer_values.pop("no_encoder", None)
+        values = layer_values | values
     if values.get("insecure") and "cluster_key" in values:
         # Even from different sources: a forgotten line in a file must not open a cluster that has a key.
         raise InvalidValue(
@@ -157,17 +159,17 @@ def load(argv: Sequence[str], environment: Mapping[str, str], parser: argparse.A
 
 
 def _check_cloud(config: Config) -> None:
-    """Refuse a cloud without encryption, and flags that a cloud node cannot take, since it only answers."""
+    """Raise `InvalidValue` for an unencrypted remote cloud node, or for flags that `--role cloud` does not support."""
     if config.role == "cloud":
-        for flag, given in (("--cloud", config.cloud), ("--seed", config.seeds), ("--encoder", config.encoder)):
-            if given:
+        for flag, value in (("--cloud", config.cloud), ("--seed", config.seeds), ("--encoder", config.encoder)):
+            if value:
                 raise InvalidValue(f"--role cloud: cannot take {flag}: a cloud node only answers")
         if config.disk_admit != "always":
             raise InvalidValue(
                 f"--role cloud: cannot take --disk-admit {config.disk_admit}: a cloud node stores all features"
             )
-        listens_at = [config.listen, *([config.peer_listen] if config.peer_listen is not None else [])]
-        if config.insecure and any(not is_loopback(host) for host, _ in listens_at):
+        addresses = [config.listen, *([config.peer_listen] if config.peer_listen is not None else [])]
+        if config.insecure and any(not is_loopback(host) for host, _ in addresses):
             raise InvalidValue(
                 "--role cloud: needs --cluster-key FILE to listen beyond loopback, and does not take --insecure: "
                 "otherwise anybody who reaches it could read and replace the features of every site"
@@ -181,18 +183,18 @@ def _check_cloud(config: Config) -> None:
 
 
 def flag_parser() -> argparse.ArgumentParser:
-    """The flags of `edgecache-node`. Their values stay text, so that flags, variables and the file share one reader."""
+    """Build the `edgecache-node` parser. Values stay strings, so that all three sources share their validation."""
     parser = OneLineParser(
         prog="edgecache-node",
-        description="One member of a cluster of devices that share the features of images.",
-        epilog="Every flag is also a key of the TOML file and a variable: --peer-listen, peer_listen, "
-        "EDGECACHE_PEER_LISTEN. Flags override variables, and those the file.",
+        description="Run a node in a cluster of devices that share image features.",
+        epilog="Every flag is also a TOML key and an environment variable: --peer-listen, peer_listen, "
+        "EDGECACHE_PEER_LISTEN. Flags override variables, and variables override the file.",
         allow_abbrev=False,
     )
     add = parser.add_argument
-    add("--name", help="the node's name for people (default: the host's name)")
-    add("--listen", metavar="HOST:PORT", help="address for HTTP (default: 127.0.0.1:7440; port 0 takes a free one)")
-    add("--peer-listen", metavar="HOST:PORT", help="address for peers (default: the port after that of --listen: 7441)")
+    add("--name", help="display name of the node (default: the hostname)")
+    add("--listen", metavar="HOST:PORT", help="HTTP address; port 0 selects a free port (default: 127.0.0.1:7440)")
+    add("--peer-listen", metavar="HOST:PORT", help="peer address (default: the --listen port plus one, 7441)")
     add(
         "--advertise",
         metavar="HOST:PORT",
@@ -203,10 +205,10 @@ def flag_parser() -> argparse.ArgumentParser:
     add(
         "--data-dir",
         metavar="DIR",
-        help="directory for the node's id, peers and disk tier (default: below the XDG data directory)",
+        help="directory for the node's ID, known peers and disk tier (default: under the XDG data directory)",
     )
-    add("--memory", metavar="SIZE", help="memory for features, such as 512MiB (default: 25 %% of the available memory)")
-    add("--disk", metavar="SIZE", help="disk space for features, such as 8GiB; 0: memory only (default: 10 %% of the "
+    add("--memory", metavar="SIZE", help="memory for features, such as 512MiB (default: 25%% of the available memory)")
+    add("--disk", metavar="SIZE", help="disk space for features, such as 8GiB; 0 disables it (default: 10%% of the "
         "free space in --data-dir, at most 4GiB)")  # fmt: skip
     add("--disk-admit", metavar="always|second-use", help="second-use: write only features requested twice, to spare "
         "an SD card (default: always)")  # fmt: skip
@@ -214,77 +216,79 @@ def flag_parser() -> argparse.ArgumentParser:
         "this flag have no age and are deleted at startup, so set it on every node (default: off)")  # fmt: skip
     add("--strict-width", action="store_true", default=None, help="refuse a put whose width differs from that of its "
         "encoder's other features (default: accept it with a warning)")  # fmt: skip
-    add("--eviction", metavar="POLICY", help="which features to evict when memory is full: one of "
+    add("--eviction", metavar="POLICY", help="eviction policy of the memory tier: one of "
         f"{', '.join(POLICIES)} (default: {POLICY_USUAL})")  # fmt: skip
     add("--encoder", metavar="SPEC", help="edgecache/tiny, hf:ID-or-directory, vit:FILE, onnx:FILE, PROFILE.toml or "
         "module:python.path:factory (default: edgecache/tiny if torch is installed)")  # fmt: skip
     add("--no-encoder", action="store_true", default=None, help="run no encoder: only store, serve and share features")
-    add("--delegate", metavar="auto|never|always", help="when other members encode images for this node. auto: if it "
-        "cannot, and in a cluster with a key also if they finish sooner; always: the latter even without a key; "
-        "never")  # fmt: skip
+    add("--delegate", metavar="auto|never|always", help="when to delegate encoding to another member. auto: if this "
+        "node cannot encode or, with a cluster key, if another would finish sooner; always: like auto, but no key is "
+        "required; never: do not delegate")  # fmt: skip
     add("--convert", metavar="FILE", action="append", help="after an upgrade, convert the old version's features "
-        "by this map (edgecache-encoder fit) until the new ones are encoded; repeatable")  # fmt: skip
-    add("--cloud", metavar="URL", help="storage for what the devices cannot keep: an object store, s3://BUCKET/PREFIX, "
+        "with this map (edgecache-encoder fit) until the new ones are encoded; repeatable")  # fmt: skip
+    add("--cloud", metavar="URL", help="cloud tier behind memory and disk: an object store, s3://BUCKET/PREFIX, "
         "gs://, az:// or file:///DIR (needs edgecache[cloud]), or a cloud node, edgecache://HOST:PORT")  # fmt: skip
-    add("--role", metavar="edge|cloud", help="cloud: not a member of the cluster, but a node with a big disk that "
-        "members reach by --cloud edgecache://HOST:PORT, with this node's peer port (default: edge)")  # fmt: skip
-    add("--cluster", metavar="NAME", help="only nodes of one cluster name talk to each other (default: default)")
+    add("--role", metavar="edge|cloud", help="cloud: run outside the cluster as a storage node, which members reach "
+        "at its peer port with --cloud edgecache://HOST:PORT (default: edge)")  # fmt: skip
+    add("--cluster", metavar="NAME", help="cluster name; only nodes with the same name connect (default: default)")
     add(
         "--cluster-key",
         metavar="FILE",
-        help="admit only nodes and programs with this key; edgecache key new FILE makes one",
+        help="admit only nodes and clients that have this key; create one with edgecache key new FILE",
     )
     add("--insecure", action="store_true", default=None, help="listen beyond loopback without a key")
-    add("--seed", metavar="HOST:PORT", action="append", help="peer to call besides those that mDNS finds; repeatable")
+    add("--seed", metavar="HOST:PORT", action="append", help="peer to contact in addition to mDNS results; repeatable")
     add(
         "--no-mdns",
         action="store_true",
         default=None,
-        help="neither announce this node nor search for others by mDNS: use only seeds and known peers",
+        help="disable mDNS announcements and discovery, and use only seeds and known peers",
     )
-    add("--replicas", metavar="N", help="how many nodes keep each feature (default: 2)")
-    add("--energy", metavar="S,J,J", help="on a battery: the price of a joule in seconds, the joules to receive a byte "
-        "and to encode an image, such as 0.1,1e-6,2.4 (default: only time counts)")  # fmt: skip
-    add("--share-with", metavar="GROUP", help="let programs of this group on this device read the node's memory, all "
-        "namespaces included (default: only those of the node's own user)")  # fmt: skip
-    add("--no-shared-memory", action="store_true", default=None, help="let no program read the node's memory: they ask "
-        "over a socket, which takes longer")  # fmt: skip
+    add("--replicas", metavar="N", help="number of nodes that store each entry (default: 2)")
+    add("--energy", metavar="S,J,J", help="energy costs on battery power: seconds per joule, joules per received byte "
+        "and joules per encoded image, such as 0.1,1e-6,2.4 (default: optimize for latency only)")  # fmt: skip
+    add("--share-with", metavar="GROUP", help="let local clients in this group read the node's memory, all "
+        "namespaces included (default: only the node's own user)")  # fmt: skip
+    add("--no-shared-memory", action="store_true", default=None, help="disable shared memory; local clients use a "
+        "socket instead, which is slower")  # fmt: skip
     add(
         "--config",
         metavar="FILE.toml",
-        help="read these settings from a file; on SIGHUP the node reads its memory setting again",
+        help="read settings from a TOML file; SIGHUP reloads the memory setting",
     )
-    add("--access-log", metavar="FILE.csv", help="write each request's time, device and digest there, for "
-        "edgecache-sim to replay; 128 MiB at most")  # fmt: skip
+    add("--access-log", metavar="FILE.csv", help="log each request's time, device and digest for "
+        "edgecache-sim to replay; uses up to 128 MiB")  # fmt: skip
     add("--log-format", metavar="text|json", help="format of the log on standard error (default: text)")
     parser.add_version()
     return parser
 
 
 def default_memory_bytes() -> int:
-    """25 % of the memory that this process may use: the machine's, its cgroup's, or its address space."""
+    """Return 25% of the memory available to this process, as limited by the machine, cgroup or address space."""
     usable = MemoryReadings().limit_bytes or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     return max(MEMORY_BYTES_MIN, fitting(int(min(usable, 2 * sys.maxsize) * MEMORY_SHARE)))
 
 
 def default_disk_bytes(directory: Path, held_bytes: int, *, is_cloud: bool = False) -> int:
-    """10 % of the free space on the file system of `directory`, where we already hold `held_bytes`; 4 GiB at most.
+    """Return the default disk tier size, or 0 if it would be too small to be useful.
 
-    80 % for a cloud node, without that limit. 0 if it would be too little to be useful.
+    The default is 10% of the free space up to 4 GiB, or 80% without a cap for a cloud node. `used_bytes`, which the
+    tier already occupies, counts as free.
     """
-    there = os.statvfs(directory)
-    free_bytes = there.f_bavail * there.f_frsize + held_bytes
-    share = int(free_bytes * CLOUD_DISK_SHARE) if is_cloud else min(int(free_bytes * DISK_SHARE), DISK_BYTES_USUAL_MAX)
-    return share if share >= DISK_BYTES_MIN else 0
+    fs = os.statvfs(directory)
+    free_bytes = fs.f_bavail * fs.f_frsize + held_bytes
+    size = int(free_bytes * CLOUD_DISK_SHARE) if is_cloud else min(int(free_bytes * DISK_SHARE), DISK_BYTES_USUAL_MAX)
+    return size if size >= DISK_BYTES_MIN else 0
 
 
 def _read_toml(path: Path) -> dict[str, Any]:
+    """Return the raw settings in a TOML file. Raises `InvalidValue` if it is unreadable or has an unknown key."""
     try:
         table = {key.replace("-", "_"): value for key, value in read_toml(path).items()}
     except InvalidValue as error:
         raise InvalidValue(f"--config {error}") from None
     unknown = sorted(table.keys() - READERS.keys())
     if unknown:
-        meant = nearest(unknown[0], READERS)
-        raise InvalidValue(f"{path}: {unknown[0]}: no such setting; there are {', '.join(sorted(READERS))}{meant}")
+        hint = nearest(unknown[0], READERS)
+        raise InvalidValue(f"{path}: {unknown[0]}: no such setting; there are {', '.join(sorted(READERS))}{hint}")
     return table

@@ -1,4 +1,4 @@
-"""Builds what a real node stands on (`machine.py`), as its configuration says: sockets, files, an encoder process."""
+"""Builds the `Machine` of a real node from its configuration: sockets, files and the encoder process."""
 
 from __future__ import annotations
 
@@ -46,9 +46,9 @@ if TYPE_CHECKING:
 TINY = "edgecache/tiny"
 DISK_DIRECTORY = "features"
 WRITES_DIRECTORY = "writes"
-# Hot entries of the disk are in memory too, and the disk hears of their uses there; S3-FIFO keeps out those used once.
+# Hot disk entries are also in memory, which reports their accesses to the disk tier. S3-FIFO filters one-hit wonders.
 DISK_POLICY = "s3-fifo"
-# The disk's index is memory too: an eighth of the memory tier's bytes at most.
+# The disk index lives in memory and is limited to an eighth of the memory tier's size.
 INDEX_SHARE = 8
 ENTRIES_MIN = 1024
 
@@ -62,7 +62,7 @@ async def machine_of(
     settings: Settings,
     access_log: AccessLog | None,
 ) -> Machine:
-    """The parts of this device for a node with `settings`. InvalidValue for a file or a cloud that cannot be used."""
+    """Create the network, storage and encoder for a node. Raises `InvalidValue` for an unusable file or cloud URL."""
     stats = Stats()
     network = _network(keys, identity.id, stats)
     conversions = await asyncio.to_thread(_conversions, config)
@@ -103,8 +103,8 @@ def _write_log(identity: Identity) -> WriteLog | None:
 
 
 def _shared(config: Config, memory_bytes: int) -> SharedMemory | None:
-    """Memory that programs can read; None if unwanted, and where there is none: they ask over a socket then."""
-    if config.no_shared_memory or config.access_log is not None:  # the log has each request with its time
+    """Create the memory shared with local clients, or return None if it is disabled or unavailable."""
+    if config.no_shared_memory or config.access_log is not None:  # Shared-memory hits would bypass the access log.
         return None
     try:
         return SharedMemory(memory_bytes)
@@ -114,7 +114,7 @@ def _shared(config: Config, memory_bytes: int) -> SharedMemory | None:
 
 
 def _disk(config: Config, identity: Identity, memory_bytes: int) -> DiskStore | str | None:
-    """The disk tier, in a directory of the data directory; None if unwanted, or why there can be none."""
+    """Create the disk tier. Return None if it is disabled, or a string that explains why it is unavailable."""
     if config.disk_bytes == 0:
         return None
     if identity.data_dir is None:
@@ -124,9 +124,9 @@ def _disk(config: Config, identity: Identity, memory_bytes: int) -> DiskStore | 
     if capacity_bytes is None:
         capacity_bytes = default_disk_bytes(identity.data_dir, held_bytes(path), is_cloud=config.role == "cloud")
         if capacity_bytes == 0:
-            missing = f"no disk tier: a share of what is free below {identity.data_dir} is under {DISK_BYTES_MIN} bytes"
-            _log.warning("degraded: %s; memory only", missing)
-            return missing
+            reason = f"no disk tier: a share of what is free below {identity.data_dir} is under {DISK_BYTES_MIN} bytes"
+            _log.warning("degraded: %s; memory only", reason)
+            return reason
     return DiskStore(
         lambda: RealDirectory(path),
         capacity_bytes,
@@ -137,7 +137,7 @@ def _disk(config: Config, identity: Identity, memory_bytes: int) -> DiskStore | 
 
 
 def _conversions(config: Config) -> list[Conversion]:
-    """The maps that the user gave; InvalidValue for a file without one."""
+    """Load the `--convert` files. Raises `InvalidValue` for an invalid file."""
     if not config.conversions:
         return []
     from ..protocol.conversion import load  # imports safetensors
@@ -146,15 +146,17 @@ def _conversions(config: Config) -> list[Conversion]:
 
 
 def _network(keys: Sequence[ClusterKey], node: str, stats: Stats) -> Network:
+    """Create a TLS network if there are cluster keys, otherwise a plain TCP network."""
     if not keys:
         return TcpNetwork()
-    from ..common.network.certificates import contexts  # imports cryptography: 16 MB that a node without a key saves
+    from ..common.network.certificates import contexts  # Lazy, because cryptography takes 16 MB.
     from ..common.network.tls import TlsNetwork
 
     return TlsNetwork(contexts(keys, node), [key.datagrams for key in keys], stats)
 
 
 async def _cloud(config: Config, settings: Settings, identity: Identity, network: Network) -> Cloud | None:
+    """Create the cloud tier, or return None if none is configured."""
     if config.cloud is None:
         return None
     from .store.cloud.cloud import CloudTier
@@ -176,6 +178,7 @@ async def _cloud(config: Config, settings: Settings, identity: Identity, network
 
 
 def _cloud_node(config: Config, settings: Settings, identity: Identity, network: Network) -> Remote | None:
+    """Create the client for a cloud node, or return None unless the cloud URL starts with edgecache://."""
     address = cloud_node_address(config.cloud or "")
     if address is None:
         return None
@@ -192,6 +195,7 @@ def _cloud_node(config: Config, settings: Settings, identity: Identity, network:
 
 
 def _encoder(config: Config) -> EncoderWorker | None:
+    """Create the configured or default encoder worker. Return None if it is disabled or lacks dependencies."""
     if config.no_encoder:
         return None
     if config.encoder is not None:
@@ -207,4 +211,5 @@ def _encoder(config: Config) -> EncoderWorker | None:
 
 
 def _kept(identity: Identity, name: str) -> Path | None:
+    """Return the path of `name` in the data directory, or None if the node has no data directory."""
     return identity.data_dir / name if identity.data_dir is not None else None

@@ -1,7 +1,6 @@
-"""Keeps track of encoders, and announces them to all members: the node's own, those of its users, and the cloud's.
+"""Discovers encoders (the node's own, user-declared ones and those in the cloud) and announces them to members.
 
-When no member runs an encoder or has features of it any more, all forget it: the owner that the ring names for it
-starts that.
+Once no member runs an encoder or stores its features, its owner on the hash ring retires it cluster-wide.
 """
 
 from __future__ import annotations
@@ -24,26 +23,25 @@ if TYPE_CHECKING:
     from .store.tiers import Tiers
     from .validity.versions import Versions
 
-# Reading a model keeps all cores of a small device busy for seconds, so the node meets its peers first. If an image
-# comes before that, the encoder starts at once.
+# Loading a model saturates a small device's CPU for seconds, so the node connects to its peers first. A request that
+# needs the encoder starts it immediately.
 ENCODER_DELAY_S = 1.0
 TELL_TIMEOUT_S = 2.0
-# Devices that are switched on together do not start equally fast: a node without an encoder may first meet others
-# without one.
+# Devices that are powered on together boot at different speeds, so the first peers found may have no encoder either.
 MEET_S = 10.0
 MEET_LOOK_S = 0.05
-CLOUD_ENCODERS_MAX = 16  # new ones from the cloud for one question; all encoders known before stay known
-# The members' answers about encoders that they run are valid for so long: one may have loaded since.
+CLOUD_ENCODERS_MAX = 16  # Per query. Encoders that are already known are unaffected.
+# How long members' usage reports stay valid. A member may load an encoder at any time.
 IN_USE_S = 3.0
 LOOK_S = 10.0
-# How often an owner asks whether an encoder is still in use elsewhere; that takes one question.
+# How often an owner rechecks an encoder that is in use elsewhere, which takes one request.
 LOOK_AGAIN_S = 60.0
 
 _log = logging.getLogger(__name__)
 
 
 class KnownEncoders:
-    """Finds encoders for one node, and announces them to the others."""
+    """Loads the local encoder, announces new encoders and retires unused ones."""
 
     def __init__(
         self,
@@ -57,7 +55,7 @@ class KnownEncoders:
         expects_others: bool = False,
         strict_width: bool = False,
     ) -> None:
-        """`expects_others`: this node looks for members, and may just not have met any yet."""
+        """Set `expects_others` if peer discovery is enabled, so members may exist that have not been found yet."""
         self._meets_until = asyncio.get_running_loop().time() + (MEET_S if expects_others else 0.0)
         self._own = own
         self._strict_width = strict_width
@@ -70,14 +68,14 @@ class KnownEncoders:
         self._neighbourhood = neighbourhood
         self._uses = uses
         self._asking = asyncio.Lock()
-        self._asked_at: tuple[float, int, int] | None = None  # with the counts of changes then
+        self._asked_at: tuple[float, int, int] | None = None  # Time, membership version and encoder revision.
         self._look_at = 0.0
         self._used_until: dict[bytes, float] = {}
         self._trouble: str | None = None
         if own is not None and own.known is not None:
             versions.registry.use(own.known.identity, own.known.shape)
 
-    # -- the node's own -----------------------------------------------------------------------------------------
+    # -- local encoder - -----------------------------------------------------------------------------------------
 
     @property
     def state(self) -> str:
@@ -95,97 +93,103 @@ class KnownEncoders:
                 await self.own()
             except EncoderUnavailable as error:
                 _log.error("this node cannot encode images: %s", error)
-        # No request names this one, so ask now. The cloud's other encoders are looked up when a request names them.
+        # Requests never name this encoder, so fetch it now. The cloud's other encoders are fetched on demand.
         await self.ask_cloud_for(UNNAMED, None)
 
     async def own(self) -> EncoderIdentity | None:
-        """The identity of the node's own encoder; waits while a model that must be read loads. EncoderUnavailable."""
+        """Return the local encoder's identity, or None if the node has no encoder.
+
+        Waits for the model to load if necessary. Raises `EncoderUnavailable` if loading fails.
+        """
         if self._own is None:
             return None
         try:
-            described = await self._own.described()
+            description = await self._own.described()
         except EncoderUnavailable as error:
             self._trouble = str(error)
             raise
         self._trouble = None
-        self._versions.registry.use(described.identity, described.shape)
-        return described.identity
+        self._versions.registry.use(description.identity, description.shape)
+        return description.identity
 
     # -- others ---------------------------------------------------------------------------------------------------
 
     async def ask_cloud_for(self, name: str | None, version: str | None) -> bool | None:
-        """Ask the cloud for encoders of that name and version, or for all; whether it knows one. None: no answer.
+        """Register the cloud tier's encoders that match `name` and `version`. None matches anything.
 
-        For encoders that this node does not know: a node that has just started without one knows only what its peers
-        know, and the cloud may hold more.
+        A new node without an encoder knows only what its peers know, and the cloud may have more. Returns whether any
+        encoder was new, or None if the cloud did not respond.
         """
-        if (there := await self._store.encoders_in_cloud()) is None:
+        if (available := await self._store.encoders_in_cloud()) is None:
             return None
-        listed = [it for it in there if name is None or it.name == name]
-        listed = [it for it in listed if version in (None, it.version) or it.is_spelled(version)][:CLOUD_ENCODERS_MAX]
-        return sum(map(self._versions.registry.learn, listed)) > 0
+        matches = [each for each in available if name is None or each.name == name]
+        matches = [each for each in matches if version in (None, each.version) or each.is_spelled(version)][
+            :CLOUD_ENCODERS_MAX
+        ]
+        return sum(map(self._versions.registry.learn, matches)) > 0
 
     async def introduce(self, encoder: EncoderIdentity, dim: int = 0) -> str | None:
-        """Announce to every member the `encoder` of features that a user stores, if it is new to this node.
+        """Register the `encoder` of a put and, if it is new, announce it to every member.
 
-        The features have `dim` numbers a token (0: unknown). If its other features have a different width, this
-        returns a warning, or raises AnotherLength with `strict_width`.
+        `dim` is the feature dimension, or 0 if unknown. If it differs from the encoder's existing features, this
+        returns a warning, or raises `DimensionMismatch` with `strict_width`.
 
-        Rumors would take a second or two, but programs ask other members for the features, by the encoder's name, as
-        soon as this node has acknowledged them. It does not wait for a member that answers late: that one hangs, and
-        reads this message before any later question for those features, or hears the rumor.
+        Gossip would take a second or two, but clients may query other members by encoder name as soon as the put is
+        acknowledged. Slow members are not awaited: they will read this message before any later request, or get the
+        rumor.
         """
         if dim and not self._versions.registry.length(encoder).dim and self._store.memory.count_of(encoder.digest):
-            # These came from the cloud, or from a member that does not send lengths.
-            self._versions.registry.saw(next(held for held in self._store.memory if held.key.encoder == encoder))
+            # These entries came from the cloud, or from a member that does not send dimensions.
+            self._versions.registry.saw(next(entry for entry in self._store.memory if entry.key.encoder == encoder))
         try:
-            is_news = self._versions.registry.bring(encoder, dim)
+            is_new = self._versions.registry.bring(encoder, dim)
         except AnotherLength as error:
-            # Members that we cannot reach may hold thousands of features, so do not change the length for all.
+            # Unreachable members may store thousands of entries, so do not reset the dimension without them.
             if self._membership.gone_ids or await self._uses.is_used(encoder):
                 if self._strict_width:
                     raise
                 return self._warn_of_widths(encoder, error)
             self._versions.registry.end(encoder)
-            is_news = self._versions.registry.bring(encoder, dim)
-        if is_news:
-            said = messages.State([], [self._gossip.encoder(encoder)], [])
-            await self._links.tell(said, TELL_TIMEOUT_S, patience_s=self._neighbourhood.late_after_s)
+            is_new = self._versions.registry.bring(encoder, dim)
+        if is_new:
+            state = messages.State([], [self._gossip.encoder(encoder)], [])
+            await self._links.tell(state, TELL_TIMEOUT_S, patience_s=self._neighbourhood.late_after_s)
         return None
 
     def _warn_of_widths(self, encoder: EncoderIdentity, error: AnotherLength) -> str:
+        """Return a warning about mixed feature dimensions, and log it once per encoder."""
         warning = f"stored features of mixed widths, which --strict-width would refuse: {error}"
         if encoder.digest not in self._mixed and len(self._mixed) < messages.ENCODERS_MAX:
             self._mixed.add(encoder.digest)
             _log.warning("%s", warning)
         return warning
 
-    # -- which are in use -----------------------------------------------------------------------------------------
+    # -- usage tracking -- -----------------------------------------------------------------------------------------
 
     async def ask_who_runs(self) -> None:
-        """Ask members which encoders they run, and of which they have features, since a name may fit several."""
+        """Query which encoders the members run or store, to resolve ambiguous names. Recent results are reused."""
         now = asyncio.get_running_loop().time()
         while not self._versions.registry.known() and now < self._meets_until:
             await asyncio.sleep(MEET_LOOK_S)
             now = asyncio.get_running_loop().time()
-        async with self._asking:  # calls that come meanwhile share the answer
+        async with self._asking:  # Single-flight: concurrent callers share the result.
             if self._is_fresh(now):
                 return
-            of_what = self._membership.version, self._versions.revision.changes
+            revisions = self._membership.version, self._versions.revision.changes
             in_use = await self._uses.of([known.digest for known in self._versions.registry.known()])
-            self._asked_at = now, *of_what
+            self._asked_at = now, *revisions
             if in_use.is_all_run or in_use.run:
                 self._versions.registry.are_in_use(in_use.run, in_use.held)
 
     def _is_fresh(self, now: float) -> bool:
-        """Whether the members' answers are still valid."""
+        """Return whether the last usage query is recent and neither members nor encoders have changed since."""
         if self._asked_at is None:
             return False
-        asked_at, *of_what = self._asked_at
-        return now < asked_at + IN_USE_S and of_what == [self._membership.version, self._versions.revision.changes]
+        queried_at, *revisions = self._asked_at
+        return now < queried_at + IN_USE_S and revisions == [self._membership.version, self._versions.revision.changes]
 
     def has_doubts(self, now: float) -> bool:
-        """Whether there are encoders to check for use; called each second."""
+        """Expire stale usage data and return whether `retire_unused` should run. Call this every second."""
         if self._asked_at is not None and not self._is_fresh(now):
             self._asked_at = None
             self._versions.registry.may_be_in_use()
@@ -195,14 +199,14 @@ class KnownEncoders:
         return bool(self._doubtful(now))
 
     def _doubtful(self, now: float) -> list[EncoderIdentity]:
-        """The encoders that this node owns, does not use itself, and should check now."""
+        """Return the encoders that this node owns on the ring, does not use, and has not checked recently."""
         self._used_until = {encoder: until for encoder, until in self._used_until.items() if until > now}
         known = [known for known in self._versions.registry.known() if known.digest not in self._used_until]
         elsewhere = [known for known in known if not self._versions.registry.uses(known.digest)]
         return [known for known in elsewhere if self._neighbourhood.is_owner(bytes(DIGEST_BYTES) + known.digest)]
 
     async def forget_unused(self) -> None:
-        """Forget, on all members, the encoders that no member runs or has features of."""
+        """Retire, cluster-wide, the encoders that no member runs or stores features of."""
         now = asyncio.get_running_loop().time
         for encoder in self._doubtful(now()):
             if await self._uses.is_used(encoder):

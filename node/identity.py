@@ -1,14 +1,14 @@
-"""Gives a node its id, which survives restarts; one running node has it at a time, and a copy of its disk gets another.
+"""Persistent node IDs that stay unique across restarts and cloned disks.
 
-The id is stored in the data directory, because it belongs to the features there: the ring gave this id its share of
-the keys. Three things could give two nodes one id, and this module prevents each:
+The ID is stored in the data directory, because the hash ring assigned the features there to that ID. Duplicates can
+arise in three ways:
 
-- *Two processes on one directory.* A running node holds a lock on its directory. With no directory named, nodes on one
-  machine take the first free of `node-1`, `node-2`, ... below the default root.
-- *A cloned disk image.* Beside the id are marks of the machine that made it. Each kind of hardware in both the stored
-  marks and this machine's must agree; otherwise the id belongs to the original, and this node makes its own.
-- *What those cannot see* (virtual machines with equal hardware, a copied container): the cluster notices, and the newer
-  node calls `renew`.
+- *Two processes share a directory.* A running node locks its directory. By default, nodes on one machine take the first
+  free slot (`node-1`, `node-2`, ...) under the default root.
+- *A disk image is cloned.* The ID is stored with a hardware fingerprint. If any kind of hardware known to both the
+  stored and the current fingerprint differs, the node generates a new ID.
+- *The clone is undetectable*, as with identical virtual machines or a copied container. The cluster notices the
+  duplicate, and the newer node calls `renew`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from ..common.discovery.interfaces import is_virtual
 from ..common.files import read_small_file, replace_small_file, set_aside
 from ..protocol.errors import InvalidValue
 
-# Slots below the default root. More nodes than that on one machine are a test, and tests name their directories.
+# Only tests run more nodes than this on one machine, and they specify their directories.
 SLOTS_MAX = 64
 NODE_FILE_BYTES_MAX = 64 * 1024
 MARKS_MAX = 64
@@ -52,7 +52,7 @@ _NOT_SERIALS = frozenset(
         "system serial number",
         "base board serial number",
         "123456789",
-        "03000200-0400-0500-0006-000700080009",  # the uuid of some ten thousand mini PCs
+        "03000200-0400-0500-0006-000700080009",  # shared by some ten thousand mini PCs
     }
 )
 
@@ -61,10 +61,11 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """`id`: 32 hexadecimal digits, for as long as the data directory lives. `boot`: 32 more, new at each start.
+    """A node's persistent `id` and its per-start `boot` ID, each 32 hexadecimal digits.
 
-    Boots of one id are ordered by their text, also on a device that wakes up in 1970. `data_dir` is None when nothing
-    can be written: then the id is a temporary one. `slot` numbers the nodes on the default root from 1; 0 elsewhere.
+    A node's boot IDs sort in start order, even if its clock resets to 1970. `data_dir` is None if no directory is
+    writable, in which case the ID is temporary. `slot` numbers the nodes under the default root from 1, and is
+    otherwise 0.
     """
 
     id: str
@@ -74,11 +75,10 @@ class Identity:
 
 
 class Marks(msgspec.Struct, frozen=True):
-    """Digests that identify this machine; not its serial numbers themselves, which are private.
+    """Hashes of this machine's hardware identifiers. The identifiers themselves are private.
 
-    `serials` and `cards` (permanent addresses of real network cards; a randomised Wi-Fi address is none) stay with the
-    hardware. `virtual` addresses are all that a container or a network namespace has, and may change when it is made
-    again.
+    `serials` and `cards` (permanent MAC addresses of physical interfaces, excluding randomized ones) are tied to the
+    hardware. A container or network namespace has only `virtual` addresses, which may change when it is recreated.
     """
 
     serials: tuple[str, ...] = ()
@@ -87,7 +87,7 @@ class Marks(msgspec.Struct, frozen=True):
 
 
 class Kin(enum.Enum):
-    """Whether a directory was made on this machine, by its marks."""
+    """Where a data directory was created, judging by its hardware fingerprint."""
 
     HERE = "here"
     ELSEWHERE = "elsewhere"
@@ -95,11 +95,11 @@ class Kin(enum.Enum):
 
 
 def kin(stored: Marks, mine: Marks) -> Kin:
-    """Whether a directory with the marks `stored` was made on the machine that has `mine`.
+    """Decide whether the `stored` fingerprint belongs to the machine whose fingerprint is `local`.
 
-    Each kind of hardware mark that both sides know must have one in common: a USB network card that is gone or new
-    changes nothing, and a board serial that a whole series shares is not enough. If there is no such kind, another
-    virtual address only makes it unsure. With nothing to compare, the directory counts as made here.
+    Every kind of hardware identifier known to both must have a value in common. Adding or removing a USB adapter
+    therefore changes nothing, and a board serial shared by a whole product line is not enough. Without hardware
+    identifiers, differing virtual addresses give UNSURE. With nothing to compare, the result is HERE.
     """
     known = [(a, b) for a, b in ((stored.serials, mine.serials), (stored.cards, mine.cards)) if a and b]
     if known:
@@ -110,7 +110,7 @@ def kin(stored: Marks, mine: Marks) -> Kin:
 
 
 class _NodeFile(msgspec.Struct, frozen=True):
-    """What `node.json` holds. `inode` is its directory's: another in a copy made file by file, not on a cloned disk."""
+    """The content of `node.json`. The directory's `inode` changes in a file-level copy, but not in a disk clone."""
 
     id: str
     boot: str
@@ -124,7 +124,7 @@ class _NodeFile(msgspec.Struct, frozen=True):
 
 
 class HeldIdentity:
-    """An identity that no other process can take until `release`. Ends with the process too."""
+    """An identity whose data directory stays locked until `release` is called or the process exits."""
 
     def __init__(self, identity: Identity, marks: Marks, lock: int | None) -> None:
         self.identity = identity
@@ -132,7 +132,7 @@ class HeldIdentity:
         self._lock = lock
 
     def renew(self) -> Identity:
-        """Take a new id for good, because another live node was found with this one. Blocks for an fsync."""
+        """Generate, persist and return a new identity after a duplicate ID was detected. Blocks on fsync."""
         old = self.identity
         self.identity = replace(old, id=_new_id(), boot=_next_boot(old.boot))
         _log.warning("node id %s is another live node's too: this one is %s from now on", old.id, self.identity.id)
@@ -143,25 +143,24 @@ class HeldIdentity:
         return self.identity
 
     def remember(self) -> None:
-        """Write the identity into its directory, if it has one. OSError."""
+        """Write the identity to its data directory, if it has one. Raises `OSError` on failure."""
         if (directory := self.identity.data_dir) is None:
             return
         content = _NodeFile(self.identity.id, self.identity.boot, self._marks, directory.stat().st_ino)
         replace_small_file(directory / _NODE_FILE, msgspec.json.format(msgspec.json.encode(content)))
 
     def release(self) -> None:
-        """Let another process have the directory. Harmless when repeated."""
+        """Unlock the data directory. This method is idempotent."""
         if self._lock is not None:
             os.close(self._lock)  # closing the last descriptor of a flock releases it
             self._lock = None
 
 
 def claim(data_dir: Path | None, default_root: Path | None, marks: Marks | None = None) -> HeldIdentity:
-    """The identity in `data_dir`, or in the slot of `default_root` that is this machine's, made if there is none.
+    """Lock `data_dir`, or else a slot under `default_root`, and load or create its identity. This call blocks.
 
-    InvalidValue when another node holds `data_dir`. A directory that cannot be written is no error: the node runs with
-    a temporary id, as it does where there is neither. `marks` are this machine's unless a test gives others. Blocks for
-    a few file operations.
+    Without a writable directory, the node gets a temporary ID. Tests can override the hardware fingerprint with
+    `marks`. Raises `InvalidValue` if another node has locked `data_dir`.
     """
     marks = machine_marks() if marks is None else marks
     try:
@@ -178,8 +177,8 @@ def claim(data_dir: Path | None, default_root: Path | None, marks: Marks | None 
 
 
 def machine_marks(system: Path = Path("/sys"), device_tree: Path = Path("/proc/device-tree")) -> Marks:
-    """The marks of this machine, as far as this user may read them. Empty without /sys."""
-    # Only root reads the product's uuid, so a node started as another user may know other kinds than are stored.
+    """Read the hardware identifiers that this user can access. The result is empty without /sys."""
+    # Only root can read the product UUID, so the available identifiers depend on the user.
     sources = [system / "class/dmi/id" / name for name in ("product_uuid", "product_serial", "board_serial")]
     sources.append(device_tree / "serial-number")
     serials = [text for source in sources if _is_serial(text := _line(source))]
@@ -191,22 +190,22 @@ def machine_marks(system: Path = Path("/sys"), device_tree: Path = Path("/proc/d
         if not (interface / "device").exists():
             if not is_virtual(interface.name):
                 virtual.append(address)
-        elif _line(interface / "addr_assign_type") == "0":  # NET_ADDR_PERM: burnt in, not random and not set by a user
+        elif _line(interface / "addr_assign_type") == "0":  # NET_ADDR_PERM: factory-assigned
             cards.append(address)
     return Marks(_digests(serials), _digests(cards), _digests(virtual))
 
 
 def _claim_slot(root: Path, marks: Marks) -> HeldIdentity:
-    """The free slot that was made on this machine, else a fresh one, else the one that was left longest ago.
+    """Claim a free slot, preferring one created on this machine, then a new one, then the least recently used.
 
-    Slots of other machines are left alone while there is room: several machines or network namespaces may share this
-    root, and the owner may only be switched off.
+    Other machines' slots come last, because several machines or network namespaces may share this root and the owner
+    may merely be switched off.
     """
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
-    # Looking into a slot takes its lock for a moment, so nodes that start at once take turns.
-    turn = _open_lock(root)
+    # Inspecting a slot briefly locks it, so concurrent startups are serialized.
+    root_lock = _open_lock(root)
     try:
-        fcntl.flock(turn, fcntl.LOCK_EX)
+        fcntl.flock(root_lock, fcntl.LOCK_EX)
         found = [_slot_found(root, slot, marks) for slot in range(1, SLOTS_MAX + 1)]
         free = sorted(slot for slot in found if slot is not None)
         if free and free[0].kinship != _OURS and any(slot.kinship == _STRANGE for slot in free):
@@ -216,12 +215,12 @@ def _claim_slot(root: Path, marks: Marks) -> HeldIdentity:
             if (lock := _lock(directory)) is not None:
                 return _settle(directory, slot, marks, lock)
     finally:
-        os.close(turn)
+        os.close(root_lock)
     raise OSError(f"all {SLOTS_MAX} slots of {root} are in use: name a directory with --data-dir")
 
 
 class _Slot(NamedTuple):
-    """A free slot. The least is the one to take: of ours the closest in marks, of strange ones the longest left."""
+    """A free slot. The best sorts first: the closest match among local slots, the oldest among foreign ones."""
 
     kinship: int
     order: float
@@ -232,7 +231,7 @@ _OURS, _FRESH, _STRANGE = range(3)
 
 
 def _slot_found(root: Path, number: int, marks: Marks) -> _Slot | None:
-    """The slot with that number, as this machine sees it; None if another node holds it or it cannot be used."""
+    """Classify slot `number` as local, new or foreign. Return None if it is locked or unusable."""
     directory = root / f"node-{number}"
     if not directory.exists():
         return _Slot(_FRESH, 0, number)
@@ -251,7 +250,7 @@ def _slot_found(root: Path, number: int, marks: Marks) -> _Slot | None:
 
 
 def _settle(directory: Path, slot: int, marks: Marks, lock: int) -> HeldIdentity:
-    """The identity in a locked directory, or a new one if there is none or it is another machine's."""
+    """Load the identity in a locked directory, or create one if it is missing or belongs to another machine."""
     stored = _recall(directory)
     inode = directory.stat().st_ino
     if stored is None:
@@ -266,37 +265,38 @@ def _settle(directory: Path, slot: int, marks: Marks, lock: int) -> HeldIdentity
         )
     else:
         identity = Identity(stored.id, _next_boot(stored.boot), directory, slot)
-        # Keep stored marks that are missing now: this user may not read them, or a card is unplugged today.
+        # Keep stored identifiers that are missing now: they may be unreadable, or an adapter may be unplugged.
         marks = Marks(
             serials=marks.serials or stored.marks.serials,
             cards=marks.cards or stored.marks.cards,
             virtual=marks.virtual or stored.marks.virtual,
         )
-    held = HeldIdentity(identity, marks, lock)
+    locked = HeldIdentity(identity, marks, lock)
     try:
-        held.remember()
+        locked.remember()
     except OSError as error:
         if stored is None or stored.id != identity.id:
-            held.release()
+            locked.release()
             raise
         _log.warning("%s cannot be written (%s): the node keeps its id", directory / _NODE_FILE, error)
-    return held
+    return locked
 
 
 def _is_copy(stored: _NodeFile, mine: Marks, inode: int, slot: int) -> bool:
+    """Return whether the data directory was copied from another machine and needs a new ID."""
     match kin(stored.marks, mine):
         case Kin.HERE:
             return False
         case Kin.ELSEWHERE:
             return True
         case Kin.UNSURE:
-            # Probably a container made again on its old volume, unless the directory is new too. We take an unsure slot
-            # only when there is no other, and then the node that left it may come back.
+            # Probably a container recreated on its old volume, unless the inode changed too. An uncertain slot is
+            # claimed only as a last resort, and its previous node may still return.
             return slot != _NO_SLOT or stored.inode != inode
 
 
 def _recall(directory: Path) -> _NodeFile | None:
-    """The node file in the directory; None if there is none. An unusable one is set aside."""
+    """Read `node.json`, or return None if it is missing. A corrupt file is renamed and treated as missing."""
     path = directory / _NODE_FILE
     try:
         content = read_small_file(path, NODE_FILE_BYTES_MAX)
@@ -311,7 +311,7 @@ def _open_lock(directory: Path) -> int:
 
 
 def _lock(directory: Path) -> int | None:
-    """The descriptor of the lock on the directory, which this creates if needed; None if another node holds it."""
+    """Create and lock `directory`. Return the lock's file descriptor, or None if another node holds the lock."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     lock = _open_lock(directory)
     try:
@@ -328,7 +328,7 @@ def _lock(directory: Path) -> int | None:
 
 
 def _holder(directory: Path) -> str:
-    """The process that holds the directory, worded for a message."""
+    """Return the PID in the directory's lock file as a string, or "unknown"."""
     try:
         content = read_small_file(directory / _LOCK_FILE, 32)
         return str(int(content or b""))
@@ -341,9 +341,9 @@ def _new_id() -> str:
 
 
 def _next_boot(last: str) -> str:
-    """A boot id that sorts after `last`: 48 bits of milliseconds, then 80 random ones.
+    """Return a boot ID that sorts after `last`: a 48-bit millisecond timestamp followed by 80 random bits.
 
-    A device without a clock of its own wakes up in the past, and then counts on from its last boot.
+    A device without a real-time clock may boot in the past. It then continues from the previous timestamp.
     """
     after_last = int(last[:_BOOT_TIME_DIGITS], 16) + 1 if last else 0
     milliseconds = min(max(time.time_ns() // 1_000_000, after_last), 16**_BOOT_TIME_DIGITS - 1)
@@ -356,7 +356,7 @@ def _in_common(stored: Marks, mine: Marks) -> int:
 
 
 def _is_serial(text: str) -> bool:
-    """Whether `text` can be one device's own number. Boards without one have various placeholders, or only 0s or Fs."""
+    """Return whether `text` looks like a unique serial number rather than a vendor's placeholder."""
     return len(text) >= 6 and text.lower() not in _NOT_SERIALS and len(set(text) - set(" -.0fF")) >= 2
 
 
@@ -366,6 +366,7 @@ def _digests(values: Iterable[str]) -> tuple[str, ...]:
 
 
 def _line(path: Path) -> str:
+    """Return the stripped content of a text file, or an empty string if it is unreadable."""
     try:
         return path.read_text("utf-8", "replace").strip(" \t\r\n\0")
     except OSError:

@@ -35,7 +35,7 @@ _log = logging.getLogger(__name__)
 
 
 class Invalidations:
-    """Changes which versions are current, and drops the features of the others."""
+    """Changes an encoder's current version cluster-wide and drops the features of its other versions."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class Invalidations:
         lookup: Lookup,
         sender: WriteSender,
     ) -> None:
-        """`own` waits for the identity of this node's encoder."""
+        """Create the invalidator. Awaiting `own()` returns the identity of the local encoder."""
         self._own = own
         self._versions = versions
         self._store = store
@@ -64,7 +64,7 @@ class Invalidations:
         self._lookup = lookup
         self._sender = sender
         self._uses = uses
-        self._asked_of: set[tuple[int, bytes]] = set()  # for each coming version by its counter: encoders asked for
+        self._asked_of: set[tuple[int, bytes]] = set()  # (pending version's counter, encoder) pairs already checked
 
     async def clear(self, name: str, *, by: str = "") -> int:
         """Delete the features, links and thumbnails of all versions of an encoder, and return the number of copies."""
@@ -80,51 +80,55 @@ class Invalidations:
         await asyncio.gather(self._sender.clear_legacy(digests), self._lasting.save_writes())
         return dropped
 
-    # -- which are current ------------------------------------------------------------------------------------------
+    # -- current versions - ------------------------------------------------------------------------------------------
 
     async def invalidate(self, name: str, version: str, *, at_once: bool = False, by: str = "") -> Invalidated:
-        """Make `version` of encoder `name` current on every member, for a user that the log calls `by`.
+        """Make `version` of encoder `name` current on every member. `by` names the requester in logs.
 
-        If nodes run that encoder, and none that version yet, it is announced: the first node that runs it makes it
-        current. `at_once` does not wait for that.
+        If nodes run the encoder but none runs that version yet, the version stays pending until one does. Set `at_once`
+        to skip that wait.
 
-        `version` may have digits of a fingerprint, to pick one of several encoders with that name and version: features
-        of the others go, too.
+        A fingerprint suffix in `version` selects one of several encoders with the same name and version. The features
+        of the others are dropped too.
         """
         if not self._versions.registry.has_name(name):
             with suppress(EncoderUnavailable):
-                await self._own()  # otherwise its name would count as a user's encoder
-        named = self._versions.registry.of_version(name, version)
-        version = named[0].version if named else version
+                await self._own()  # Otherwise the local encoder would be mistaken for a user-declared one.
+        matches = self._versions.registry.of_version(name, version)
+        version = matches[0].version if matches else version
         if not at_once and not await self._is_ready_for(name, version):
             self._versions.table.announce(name, version, by)
             _log.info("%s will be current when a node runs it, requested by %s", f"{name}@{version}", by)
             await self._lasting.save_versions()
             await self._links.tell(messages.State([], [], [], self._gossip.coming()), TELL_TIMEOUT_S)
             running = [
-                one for one in self._versions.registry.made_by_nodes(name) if self._versions.table.is_current(one)
+                encoder
+                for encoder in self._versions.registry.made_by_nodes(name)
+                if self._versions.table.is_current(encoder)
             ]
-            of_use = {self._versions.registry.shown(one): self._store.count_of(one.digest) for one in running}
-            return Invalidated(version, is_current=False, of_use=of_use)
-        others = [known for known in self._versions.registry.of_version(name, version) if known not in named]
+            still_serving = {
+                self._versions.registry.shown(encoder): self._store.count_of(encoder.digest) for encoder in running
+            }
+            return Invalidated(version, is_current=False, of_use=still_serving)
+        others = [known for known in self._versions.registry.of_version(name, version) if known not in matches]
         self._versions.table.make_current(name, version, by)
-        gone = await self._apply_current(name)
+        dropped = await self._apply_current(name)
         if others:
-            gone += sum([await self._store.remove_encoder(other.digest) for other in others])
+            dropped += sum([await self._store.remove_encoder(other.digest) for other in others])
             if self._cloud is not None:
                 self._cloud.remove_encoders(others)
             await self._links.tell(messages.Forget([], [other.digest for other in others]), TELL_TIMEOUT_S)
-        return Invalidated(version, is_current=True, forgotten=gone)
+        return Invalidated(version, is_current=True, forgotten=dropped)
 
     async def _apply_current(self, name: str) -> int:
-        """Drop the features of outdated versions here and on all members; how many this node dropped."""
-        gone = self._sweep.outdated()
+        """Drop outdated features, persist and broadcast the new version, and return the number dropped locally."""
+        dropped = self._sweep.outdated()
         current = self._versions.table.current()[name]
         _log.info(
             "%s is current now, requested by %s: dropped %d features of other versions",
             f"{name}@{current.version}",
             current.by,
-            gone,
+            dropped,
         )
         known = [known for known in self._versions.registry.known() if known.name == name]
         if self._cloud is not None:
@@ -133,45 +137,46 @@ class Invalidations:
         self._gossip.announce_current(name)
         self._roster.spread()
         await self._links.tell(messages.State([], [], self._gossip.current()), TELL_TIMEOUT_S)
-        return gone
+        return dropped
 
-    # -- which are coming -------------------------------------------------------------------------------------------
+    # -- pending versions -------------------------------------------------------------------------------------------
 
     def may_have_come(self) -> bool:
-        """Whether a node may run a coming version now; called each second."""
-        return any(self._unasked(name, one) for name, one in self._versions.table.coming().items())
+        """Return whether some node may now be running a pending version. This is polled every second."""
+        return any(self._unasked(name, pending) for name, pending in self._versions.table.coming().items())
 
     async def take_up(self) -> None:
-        """Make the coming versions current that a node runs now.
+        """Promote each pending version that some node now runs to the current version.
 
-        A node that runs one does it itself, but nodes of the first release cannot. So this node asks the members once
-        for each encoder that may be the coming one.
+        Nodes do this for their own encoder, except those of the first release. The members are therefore queried once
+        for each encoder that matches a pending version.
         """
-        for name, one in self._versions.table.coming().items():
-            unasked = self._unasked(name, one)
-            if unasked and await self._is_run(unasked) and self._versions.table.coming().get(name) == one:
+        for name, pending in self._versions.table.coming().items():
+            unchecked = self._unasked(name, pending)
+            if unchecked and await self._is_run(unchecked) and self._versions.table.coming().get(name) == pending:
                 self._versions.table.has_come(name)
                 await self._apply_current(name)
-            self._asked_of |= {(one.counter, encoder.digest) for encoder in unasked}
-        counters = {one.counter for one in self._versions.table.coming().values()}
-        self._asked_of = {asked for asked in self._asked_of if asked[0] in counters}
+            self._asked_of |= {(pending.counter, encoder.digest) for encoder in unchecked}
+        counters = {pending.counter for pending in self._versions.table.coming().values()}
+        self._asked_of = {pair for pair in self._asked_of if pair[0] in counters}
 
     def _unasked(self, name: str, coming: Current) -> list[EncoderIdentity]:
-        made = self._versions.registry.made_by_nodes(name, coming.version)
+        """Return the encoders of the `pending` version that are local or have not been queried yet."""
+        candidates = self._versions.registry.made_by_nodes(name, coming.version)
         return [
-            one
-            for one in made
-            if one == self._versions.registry.own or (coming.counter, one.digest) not in self._asked_of
+            encoder
+            for encoder in candidates
+            if encoder == self._versions.registry.own or (coming.counter, encoder.digest) not in self._asked_of
         ]
 
     async def _is_ready_for(self, name: str, version: str) -> bool:
-        """Whether `version` of `name` may become current now: users declare that encoder, or a node runs it."""
+        """Return whether `version` can become current now, because a node runs it or the encoder is user-declared."""
         if not self._versions.registry.made_by_nodes(name):
             return True
         return await self._is_run(self._versions.registry.made_by_nodes(name, version))
 
     async def _is_run(self, encoders: Sequence[EncoderIdentity]) -> bool:
-        """Whether a node runs one of `encoders`, or may run it: nodes of the first release do not answer that."""
+        """Return whether any node runs one of `encoders`. Nodes of the first release cannot say, so they count."""
         if self._versions.registry.own in encoders:
             return True
         if not encoders:

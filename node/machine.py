@@ -1,4 +1,4 @@
-"""The parts under a node: a real process gives it sockets, files and an encoder, a simulation gives models of them."""
+"""A node's injected dependencies: real sockets, files and encoder in production, and models in simulations."""
 
 from __future__ import annotations
 
@@ -34,45 +34,45 @@ def _hour_of_the_day() -> int:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Machine:
-    """The parts that differ from one kind of machine to another. The clock is the running loop's."""
+    """The environment that a node runs in. Monotonic time comes from the running event loop."""
 
     network: Network
     seed: str
-    """The seed of all random choices of the node."""
+    """The seed for all of the node's random choices."""
     discovery: Discovery | None = None
     own_addresses: Callable[[], OwnAddresses] = OwnAddresses
-    """Reads the device's present addresses; a node that listens on one address needs none."""
+    """Returns the device's current addresses. Not needed if the node listens on a single address."""
     encoder: LocalEncoder | None = None
     stats: Stats = field(default_factory=Stats)
-    """Where the node counts; `network` may count there too."""
+    """The node's counters, which `network` may share."""
     access_log: AccessLog | None = None
-    """Hears which images programs ask for."""
+    """Records which images clients request."""
     hour: Callable[[], int] = _hour_of_the_day
-    """The hour of the day, for forecasts by daily habits."""
+    """Returns the hour of the day, for prefetching by daily patterns."""
     wall: Callable[[], float] = time.time
     """The wall clock, which may be wrong."""
     uptime: Callable[[], float] = uptime_s
 
     has_route: Callable[[Address], bool] = lambda address: True
-    """Whether the machine's network leads to an address."""
+    """Returns whether the machine has a route to an address."""
 
     memory: MemoryStore | None = None
-    """A memory tier instead of the usual one; a simulation gives one that holds no bodies."""
+    """Overrides the default memory tier. Simulations supply one that stores no payload bodies."""
     shared: SharedMemory | None = None
-    """Where the usual memory tier keeps features, so that programs on the device can read them."""
+    """Backs the default memory tier, so that local clients can read features directly."""
     pressure: Callable[[], Reading] | None = None
-    """Reads how much memory the device has left; without it, the memory tier never shrinks."""
+    """Reports the device's available memory. Without it, the memory tier never shrinks."""
     disk: DiskTier | None = None
     no_disk: str | None = None
-    """Why there is no `disk`, if the user wanted one."""
+    """The reason why `disk` is None even though a disk tier was requested."""
     cloud: Cloud | None = None
 
     conversions: Sequence[Conversion] = ()
     """Maps from features of older encoders to those of newer ones."""
     pack: Callable[..., Payload] = payloads.encode
-    """Quantises the encoder's features; a simulation gives one that knows the result."""
+    """Quantizes the encoder's output. Simulations supply a function with a precomputed result."""
 
     address_book: AddressBook = field(default_factory=lambda: AddressBook(None))
-    """The peers' addresses from the node's last run; the next two fields hold what else it remembered."""
+    """Peer addresses from the previous run. The next two fields hold the remaining persistent state."""
     remembered: RememberedVersions = field(default_factory=lambda: RememberedVersions(None))
     write_log: WriteLog | None = None

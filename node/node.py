@@ -1,6 +1,6 @@
-"""Puts a node together from its parts, and owns its sockets, tasks and timers; the parts make all decisions.
+"""Wires a node's components together and owns its sockets, tasks and timers. The components make all decisions.
 
-A real process gives it a `Machine` with TCP, mDNS and torch; a simulation, one with an in-memory network on virtual
+A real process supplies a `Machine` with TCP, mDNS and torch. A simulation supplies an in-memory network and virtual
 time.
 """
 
@@ -73,8 +73,8 @@ if TYPE_CHECKING:
     from .store.memory.shared import SharedMemory
 
 HOUSEKEEPING_S = 1.0
-# Members call a dead one for an hour. After that, each node calls one of the peers that it remembers a minute: that is
-# how the halves of a network that was split for longer find each other.
+# Members retry a dead peer for an hour. After that, each node dials one peer from its address book per minute, which
+# heals longer partitions.
 REMEMBERED_CALL_S = 60.0
 REMEMBERED_TIMEOUT_S = 2.0
 BINDS_MAX = 5  # a port that is free for TCP may be taken for UDP
@@ -91,18 +91,18 @@ def _usual_memory(settings: Settings, shared: SharedMemory | None) -> MemoryStor
 
 
 class Node:
-    """One member of the cluster, from `start` to `leave`. Its HTTP face uses it as a `face.NodeFace`."""
+    """One cluster member, from `start` to `leave`. The HTTP layer uses it through `NodeApi`."""
 
     def __init__(self, settings: Settings, identity: Identity, machine: Machine) -> None:
-        """Each part uses only parts that are made above it."""
+        """Create the components in dependency order. Nothing runs until `start` is called."""
         now = asyncio.get_running_loop().time
         self.name, self.id, self.boot = settings.name, identity.id, identity.boot
         self.stats = machine.stats
         self._settings = settings
         self._machine = machine
 
-        # Which features may be answered, and the store that holds them.
-        memory = machine.memory  # an empty one is false
+        # Validity and storage.
+        memory = machine.memory  # An empty store is falsy, so compare with None.
         if memory is None:
             memory = _usual_memory(settings, machine.shared)
         self.versions = Versions(held=partial(count_of, memory, machine.disk))
@@ -134,15 +134,15 @@ class Node:
             now=now,
         )
 
-        # The other members. All must build the same ring, so the capacity that we announce stays that of the start.
-        placed_bytes = self.store.capacity_bytes
+        # Membership. All nodes must build the same ring, so the announced capacity is fixed at startup.
+        ring_capacity_bytes = self.store.capacity_bytes
         self._introduction = Introduction(
             self.id,
             self.boot,
             self.name,
             cluster=settings.cluster,
             http=settings.http,
-            capacity_bytes=placed_bytes,
+            capacity_bytes=ring_capacity_bytes,
             abilities=settings.abilities,
             advertise=settings.advertise,
         )
@@ -160,9 +160,9 @@ class Node:
         )
         self.membership, self.directory, self.twin = self.roster.membership, self.roster.directory, self.roster.twin
         self.roster.sync.was_away = self.lasting.was_away
-        self._rings = RingHistory(self.membership, placed_bytes, settings.copies, now)
+        self._rings = RingHistory(self.membership, ring_capacity_bytes, settings.copies, now)
 
-        # Getting features from other members, and leaving copies with them.
+        # Peer lookups and replication.
         streams = Streams()
         self._sender = WriteSender(self.roster.links, self.roster.sync)
         self.peers = PeerCalls(
@@ -184,14 +184,16 @@ class Node:
             now=now,
         )
         self.desk = LeaseDesk(self.neighbourhood, held=self.store.peek, now=now)
-        copies = Copies(self.neighbourhood, now)
-        self.moving = Moving(self.neighbourhood, store=self.store, copies=copies, stats=self.stats, now=now)
+        replicator = Copies(self.neighbourhood, now)
+        self.moving = Moving(self.neighbourhood, store=self.store, copies=replicator, stats=self.stats, now=now)
         self._cloud_repair = None
         if machine.cloud is not None:
             self._cloud_repair = CloudRepair(machine.cloud, self.store, validity, self.neighbourhood, self.roster, now)
 
-        # Answering this node's users.
-        self.keeping = Keeping(self.store, validity, self._sweep, self.desk, copies, now, is_cloud=settings.is_cloud)
+        # The request path.
+        self.keeping = Keeping(
+            self.store, validity, self._sweep, self.desk, replicator, now, is_cloud=settings.is_cloud
+        )
         self._prefetching = Prefetching(self.store, self.neighbourhood, self.keeping, now=now, hour=machine.hour)
         self.resizing = Resizing(memory, machine.pressure, self._prefetching.resized)
         self.lookup = Lookup(
@@ -199,7 +201,7 @@ class Node:
             store=self.store,
             neighbourhood=self.neighbourhood,
             desk=self.desk,
-            copies=copies,
+            copies=replicator,
             streams=streams,
             keeping=self.keeping,
             validity=validity,
@@ -246,7 +248,7 @@ class Node:
         self.ask_cloud_for, self.ask_who_runs = self._encoders.ask_cloud_for, self._encoders.ask_who_runs
         self.invalidate, self.clear = self._invalidations.invalidate, self._invalidations.clear
 
-        # Answering peers and programs.
+        # Handlers for peer and client connections.
         self.programs = Programs(self.lookup, self.versions, self._introduction.hello, machine.access_log)
         self.sharing = None
         if machine.shared is not None:
@@ -283,7 +285,7 @@ class Node:
             on_lost=self.desk.gone,
         )
 
-        # Sockets, timers and tasks that are running, and what they have seen last.
+        # Runtime state: sockets, timers and tasks.
         self._own = OwnAddresses()
         self._server: Server | None = None
         self._tasks: list[asyncio.Task[None]] = []
@@ -298,7 +300,7 @@ class Node:
     # -- start --------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Listen, look for the others, and soon load the encoder. OSError when the peer port is not free."""
+        """Start listening, peer discovery and background tasks. Raises `OSError` if the peer port is in use."""
         await self._listen()
         self._look_where_it_is()
         self.roster.introduce()
@@ -325,7 +327,7 @@ class Node:
         self._tasks.append(asyncio.ensure_future(self.resizing.watch()))
 
     async def _listen(self) -> None:
-        """Listen for connections, and if there may be members, for datagrams at the same port."""
+        """Bind the peer port for TCP and, except on a cloud node, for UDP."""
         for attempt in range(1, BINDS_MAX + 1):
             self._server = await self._machine.network.listen(self.inbound.protocol, self._settings.peer_listen)
             self._introduction.listens_at(self._server.address)
@@ -340,7 +342,7 @@ class Node:
                     raise
 
     def _keep_time(self) -> None:
-        """Do what is due each second; start a task only for work that waits."""
+        """Run the once-per-second maintenance, starting background tasks only when they have work."""
         loop = asyncio.get_running_loop()
         self._housekeeping = loop.call_later(HOUSEKEEPING_S, self._keep_time)
         now = loop.time()
@@ -367,6 +369,7 @@ class Node:
             self._begin(self.lasting.save)
 
     def _maintain_writes(self) -> None:
+        """Advance tombstone sync and, after startup, run any disk check, tombstone trim or cloud repair that is due."""
         self.roster.sync.tick()
         if not (self.lasting.has_recalled.is_set() and self.lasting.has_caught_up.is_set()):
             return
@@ -378,74 +381,75 @@ class Node:
             self._begin(job)
 
     def _begin(self, chore: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Start a `chore`, unless it is still under way."""
+        """Run `job` in the background unless it is already running."""
         if (task := self._chores.get(chore)) is None or task.done():
             self._chores[chore] = self._late.start(chore())
 
     def _look_where_it_is(self) -> None:
-        """Notice when this device has other addresses: it has moved to another network, or its network has come up."""
+        """Notify the membership layer if the device's addresses have changed, for example after switching networks."""
         own = self._machine.own_addresses()
         if own != self._own:
             self._own = own
             self.roster.has_addresses(own)
 
     async def _call_remembered(self) -> None:
+        """Dial a random peer from the address book that is no longer a member."""
         lost = [peer for peer in self.lasting.peers() if peer.id != self.id and self.membership.get(peer.id) is None]
         if lost:
             peer = self._rng.choice(lost)
             await self.roster.links.at(peer.id, peer.address, REMEMBERED_TIMEOUT_S)
 
     def ring(self) -> Ring:
-        """The ring of the present members."""
+        """Return the hash ring of the current members."""
         return self._rings.ring()
 
     @property
     def peer_address(self) -> Address:
-        """Where this node listens for peers."""
+        """The address on which this node listens for peers."""
         assert self._server is not None
         return self._server.address
 
-    # -- what follows when others come and go: `Roster` calls these -------------------------------------------------
+    # -- membership callbacks ---------------------------------------------------------------------------------------
 
     def member_is_there(self, member: Member) -> None:
-        """Use `member` again, whatever it did before, and remember its address."""
+        """Clear the failure history of a live `member` and save its address."""
         self.neighbourhood.is_back(member.id)
         self.lasting.met(member)
 
     def member_is_away(self, member: Member) -> None:
-        """Stop waiting for features that `member` was going to encode."""
+        """Release the encode leases of an unreachable `member`."""
         self.desk.gone(member.id)
 
     def probe_answered(self, node: NodeId, round_trip_s: float) -> None:
-        """Update how fast `node` answers."""
+        """Update the latency estimate for `node` with a probe's round-trip time."""
         self._costs.answered(asyncio.get_running_loop().time(), node, round_trip_s)
 
     def has_caught_up(self) -> None:
-        """Let the disk answer."""
+        """Mark the initial sync as complete, which allows the disk tier to serve reads."""
         self.lasting.caught_up()
 
-    # -- for the HTTP interface, with what `KnownEncoders` does -----------------------------------------------------
+    # -- the HTTP API, together with the methods bound in `__init__` ------------------------------------------------
 
     async def caught_up(self) -> None:
-        """Wait after a start until a member has sent the known encoders, or until the time for that is over."""
+        """Wait, up to a timeout, until a member has sent the known encoders after startup."""
         if not self.lasting.has_caught_up.is_set():
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self.lasting.has_caught_up.wait(), PATIENCE_S)
 
     def is_serving(self) -> tuple[bool, Mapping[str, str]]:
-        """Whether this node should be sent requests, and the state of its parts."""
+        """Return whether this node accepts requests, and the status of each component."""
         parts = status.parts(
             self.membership.all(), self.store, encoder=self._encoders.state, no_disk=self._machine.no_disk
         )
         return not self._is_leaving, {"node": "leaving" if self._is_leaving else "serving", **parts}
 
     def _doubt(self) -> Unanswered | None:
-        """Why there may be members that this node cannot ask, although it knows of none."""
+        """Return the reason why a miss is inconclusive if this node is starting or isolated, otherwise None."""
         if self._settings.is_cloud:  # it has no members
             return None
         contact, now = self.roster.contact, asyncio.get_running_loop().time()
-        is_meeting = now < self._meets_until and self.membership.size == 1 and bool(self.lasting.peers())
-        if is_meeting or not self.lasting.has_caught_up.is_set():
+        is_bootstrapping = now < self._meets_until and self.membership.size == 1 and bool(self.lasting.peers())
+        if is_bootstrapping or not self.lasting.has_caught_up.is_set():
             return Unanswered(f"{self.name} has just started, and no other node has answered yet")
         if contact.is_offline(now):
             return Unanswered(f"{self.name} has no network", is_lasting=True)
@@ -454,10 +458,10 @@ class Node:
         return None
 
     def cluster(self) -> dict[str, Any]:
-        """This node, the members as it sees them (itself too), and the ring."""
-        settings, shown = self._settings, self._introduction.shown()
+        """Return the cluster status: this node, its view of all members, and the hash ring."""
+        settings, addresses = self._settings, self._introduction.shown()
         me = status.member(
-            self.id, self.name, shown.http, shown.peer, "alive",
+            self.id, self.name, addresses.http, addresses.peer, "alive",
             self.store.capacity_bytes, self.store.used_bytes, self.boot,
         )  # fmt: skip
         return status.cluster(
@@ -472,19 +476,19 @@ class Node:
         )
 
     async def members(self) -> list[dict[str, Any]]:
-        """All members as in `cluster`, this node first, each with what it has done since its start."""
+        """Return every member's status and activity counters, starting with this node."""
         rows = self.cluster()["members"]
         alive = [row["id"] for row in rows[1:] if self.peers.is_healthy(row["id"])]
-        said = {self.id: self.activity(), **await self._activities.of(alive)}
-        return status.active(rows, said)
+        activities = {self.id: self.activity(), **await self._activities.of(alive)}
+        return status.active(rows, activities)
 
     def activity(self) -> messages.Activity:
-        """What this node has done since its start, in short."""
+        """Return a summary of this node's counters since startup."""
         own = self.versions.registry.own
         return status.activity(self.stats, self.versions.registry.shown(own) if own else "", self._costs.encode_s(0))
 
     def counters(self) -> dict[str, Any]:
-        """This node's counters, and what it holds."""
+        """Return this node's counters and storage statistics."""
         connections = len(self.inbound.protocols) + self.roster.links.open
         prefetch = self._prefetching.counters()
         given_bytes = self.resizing.pressure.given_bytes
@@ -497,10 +501,10 @@ class Node:
             encode_s=self._costs.encode_s(0),
         ) | {"tombstones": len(self.order.tombstones), "cloud_pending": len(self.order.outbox)}
 
-    # -- the end ------------------------------------------------------------------------------------------------
+    # -- shutdown -----------------------------------------------------------------------------------------------
 
     async def leave(self) -> None:
-        """Leave gracefully: hand over features that would be lost, tell the members, and stop."""
+        """Shut down gracefully: hand over features that would be lost, notify the members and stop."""
         self._is_leaving = True
         await self.moving.close()
         if self._machine.discovery is not None:
@@ -519,7 +523,7 @@ class Node:
         await self.stop()
 
     async def stop(self) -> None:
-        """End everything at once, without telling the members, like a crash."""
+        """Stop immediately without notifying the members, which see this as a crash."""
         self._is_leaving = True
         await self.moving.close()
         await self._prefetching.close()

@@ -1,4 +1,4 @@
-"""Runs a real node: HTTP, signals, and one life after another around a `node.Node` on this device (`device.py`)."""
+"""Runs a `Node` as a real process: the HTTP server, signal handling, and restarts after an ID conflict."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from ..common.network.base import Address
     from .access_log import AccessLog
 
-# A node reports that it is ready when its disk answers, or after this time at the latest.
+# The node reports that it is ready once its disk tier is open, or after this timeout.
 REMEMBER_PATIENCE_S = 0.5
 HTTP_BACKLOG = 128
 
@@ -48,23 +48,29 @@ _log = logging.getLogger(__name__)
 
 
 class PortInUse(EdgeCacheError):
-    """Another program listens on this node's port."""
+    """The node cannot bind its HTTP or peer port."""
 
 
 async def run(given: Config, environment: Mapping[str, str], read_again: Callable[[], Config]) -> None:
-    """Run a node until a signal ends it. PortInUse, InvalidValue. `read_again` reads the configuration again."""
+    """Run a node until SIGTERM or SIGINT. `reload_config` is called on SIGHUP.
+
+    Raises `PortInUse` if a port cannot be bound, and `InvalidValue` if the configuration is unusable.
+    """
     keys = read_keys(given.cluster_key) if given.cluster_key is not None else ()
     config = _kept_to_loopback(_in_its_role(given))
     announce = _Announcement(_confined(given, config))
     allow_descriptors()
     keep_freed_memory()
-    held = await asyncio.to_thread(claim, config.data_dir, default_data_root(environment))
+    identity_lock = await asyncio.to_thread(claim, config.data_dir, default_data_root(environment))
     stop = _stop_on_signals()
     try:
-        while await _live(config, keys, held, stop, announce, partial(_reload_on_hangup, given, read_again)) == "twin":
-            held.renew()
+        while (
+            await _live(config, keys, identity_lock, stop, announce, partial(_reload_on_hangup, given, read_again))
+            == "duplicate"
+        ):
+            identity_lock.renew()
     finally:
-        held.release()
+        identity_lock.release()
 
 
 async def _live(
@@ -75,16 +81,16 @@ async def _live(
     announce: _Announcement,
     reload: Callable[[Node], Coroutine[Any, Any, None]],
 ) -> str:
-    """Run a node under one id: until `stop`, or until it meets a twin that had the id before.
+    """Serve under one node ID, calling `announce` with the URL once ready.
 
-    Calls `announce` with the address where it serves.
+    Returns "stopped" when `stop` is set, or "duplicate" if an older node turns out to have the same ID.
     """
     identity = held.identity
-    listening = await _bind(config.listen)
-    http_host, http_port = listening[0].getsockname()[:2]
+    sockets = await _bind(config.listen)
+    http_host, http_port = sockets[0].getsockname()[:2]
     node: Node | None = None
     runner: web.AppRunner | None = None
-    programs: asyncio.Server | None = None
+    unix_server: asyncio.Server | None = None
     access_log = _access_log(config, identity)
     try:
         node = await _start_node(config, keys, held, http_port, access_log)
@@ -94,38 +100,38 @@ async def _live(
         app = http_app(node, body_bytes_max=body_bytes_max, host_names=names, tokens=tokens, access_log=access_log)
         runner = http_runner(app)
         await runner.setup()
-        for one in listening:
-            await web.SockSite(runner, one, backlog=HTTP_BACKLOG).start()
+        for sock in sockets:
+            await web.SockSite(runner, sock, backlog=HTTP_BACKLOG).start()
         if local.CAN_BE:
-            at_once = local.listening(identity.id, identity.boot)
-            programs = await asyncio.get_running_loop().create_unix_server(node.programs.protocol, sock=at_once)
+            unix_socket = local.listening(identity.id, identity.boot)
+            unix_server = await asyncio.get_running_loop().create_unix_server(node.programs.protocol, sock=unix_socket)
         if node.sharing is not None:
             node.sharing.listen(local.listening(identity.id, identity.boot + local.MEMORY))
         with contextlib.suppress(TimeoutError):  # a large or slow disk continues in the background
             await asyncio.wait_for(node.lasting.has_recalled.wait(), REMEMBER_PATIENCE_S)
         members = len(node.membership.in_ring()) + 1
-        counted = "1 member" if members == 1 else f"{members} members"
+        member_count = "1 member" if members == 1 else f"{members} members"
         _log.info("node %s, peers at %s, data in %s", identity.id[:8], shown(node.peer_address), identity.data_dir)
-        announce(node.name, f"http://{shown((http_host, http_port))}", f"cluster {config.cluster}, {counted}")
-        asides = [asyncio.ensure_future(reload(node)), asyncio.ensure_future(give_back_freed_memory())]
-        ends = [asyncio.ensure_future(event.wait()) for event in (stop, node.twin)]
-        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        for task in (*ends, *asides):
+        announce(node.name, f"http://{shown((http_host, http_port))}", f"cluster {config.cluster}, {member_count}")
+        background = [asyncio.ensure_future(reload(node)), asyncio.ensure_future(give_back_freed_memory())]
+        stop_waiters = [asyncio.ensure_future(event.wait()) for event in (stop, node.twin)]
+        await asyncio.wait(stop_waiters, return_when=asyncio.FIRST_COMPLETED)
+        for task in (*stop_waiters, *background):
             task.cancel()
-        # Open requests end first, while the encoder still runs; their features are handed over like the rest.
+        # Finish in-flight requests while the encoder is still running, so that their features are handed over too.
         await runner.cleanup()
         runner = None
         await node.leave()
-        return "stopped" if stop.is_set() else "twin"
+        return "stopped" if stop.is_set() else "duplicate"
     finally:
-        if programs is not None:
-            programs.close()
+        if unix_server is not None:
+            unix_server.close()
         if node is not None:
             await node.stop()
         if runner is not None:
             await runner.cleanup()
-        for one in listening:
-            one.close()
+        for sock in sockets:
+            sock.close()
         if access_log is not None:
             await asyncio.to_thread(access_log.close)
 
@@ -147,14 +153,15 @@ def _name(config: Config, identity: Identity) -> str:
 async def _start_node(
     config: Config, keys: Sequence[ClusterKey], held: HeldIdentity, http_port: int, access_log: AccessLog | None
 ) -> Node:
+    """Create and start a node on the first available peer address. Raises `PortInUse` if there is none."""
     identity = held.identity
     name = _name(config, identity)
-    is_reached = not is_loopback(config.listen[0])
+    is_http_reachable = not is_loopback(config.listen[0])
     addresses = config.peer_candidates(http_port)
     while True:
         address = addresses.pop(0)
-        # Do not announce an HTTP face that only this machine reaches to peers elsewhere.
-        http_port_for_peers = http_port if is_reached or is_loopback(address[0]) else 0
+        # Do not advertise a loopback-only HTTP port to remote peers.
+        http_port_for_peers = http_port if is_http_reachable or is_loopback(address[0]) else 0
         settings = Settings(
             name=name,
             cluster=config.cluster,
@@ -186,6 +193,7 @@ async def _start_node(
 
 
 async def _bind(address: Address) -> list[socket.socket]:
+    """Return TCP sockets listening on `address`. Raises `PortInUse` on failure."""
     try:
         return await opened(address, socket.SOCK_STREAM, HTTP_BACKLOG)
     except OSError as error:
@@ -199,7 +207,7 @@ def _reason(error: OSError) -> str:
 
 
 def _kept_to_loopback(config: Config) -> Config:
-    """`config`, but listening only on loopback if there is neither a key nor --insecure."""
+    """Return `config` restricted to loopback, unless it has a cluster key or `--insecure`."""
     if config.insecure or config.cluster_key is not None:
         return config
     listen, peer_listen = _on_loopback(config.listen), config.peer_listen and _on_loopback(config.peer_listen)
@@ -207,9 +215,9 @@ def _kept_to_loopback(config: Config) -> Config:
 
 
 class _Announcement:
-    """Prints on standard output that the node is ready, and again only if its url changes.
+    """Prints the `ready at` line to stdout, and repeats it only if the URL changes.
 
-    If the node listens on loopback only, it also logs why, at the level `confined`.
+    Unless `loopback_log_level` is None, it also logs why the node is restricted to loopback.
     """
 
     def __init__(self, confined: int | None) -> None:
@@ -229,21 +237,24 @@ class _Announcement:
             )
         try:
             print(f"edgecache-node {name} ready at {url} ({more})", flush=True)
-        except OSError as error:  # the disk is full, or the reading script has ended: serve anyway
+        except OSError as error:  # Keep serving if the disk is full or the pipe is closed.
             let_go_of_stdout()
             _log.warning("ready at %s; standard output does not work: %s", url, error.strerror)
 
 
 def _confined(given: Config, config: Config) -> int | None:
-    """The log level for "loopback only": WARNING if the user wanted another address, else INFO; None if it is not."""
+    """Return the log level for the "loopback only" notice, or None if the node is not restricted.
+
+    The level is WARNING if the user requested another address, otherwise INFO.
+    """
     if config.insecure or config.cluster_key is not None:
         return None
-    is_as_given = (given.listen, given.peer_listen) == (config.listen, config.peer_listen)
-    return logging.INFO if is_as_given else logging.WARNING
+    is_unchanged = (given.listen, given.peer_listen) == (config.listen, config.peer_listen)
+    return logging.INFO if is_unchanged else logging.WARNING
 
 
 def _in_its_role(config: Config) -> Config:
-    """`config` for its role: a cloud node seeks no peers and encodes nothing; its cluster's name keeps members out."""
+    """Adjust `config` for its role. A cloud node has no mDNS, no encoder, and a cluster name that excludes members."""
     if config.role == "edge":
         return config
     from .store.cloud.cloud_node import cloud_cluster
@@ -256,22 +267,23 @@ def _on_loopback(address: Address) -> Address:
 
 
 def _default_name(slot: int) -> str:
+    """Return the hostname, suffixed with the slot number for every node after the first."""
     name = "".join(c for c in socket.gethostname() if c.isprintable()) or "node"
     return name if slot <= 1 else f"{name}-{slot}"
 
 
 def default_data_root(environment: Mapping[str, str]) -> Path | None:
-    """The root of data directories; None for a user without a home, as in containers: no HOME and no passwd entry."""
+    """Return the default parent of data directories, or None if the user has no home, as in some containers."""
     base = environment.get("XDG_DATA_HOME", "")
-    if not os.path.isabs(base):  # the XDG base directory specification: a relative path is to be ignored
+    if not os.path.isabs(base):  # The XDG specification says to ignore relative paths.
         base = os.path.expanduser("~/.local/share")
     return Path(base) / "edgecache" if os.path.isabs(base) else None
 
 
 async def _reload_on_hangup(given: Config, read_again: Callable[[], Config], node: Node) -> None:
-    """At each SIGHUP, give the store the memory that the configuration file now names; until cancelled.
+    """Reload the configuration file and resize the memory tier on each SIGHUP, until canceled.
 
-    Without a file, SIGHUP ends the node, as a closed terminal ends every other program.
+    Without a configuration file, SIGHUP keeps its default action and terminates the process.
     """
     if given.config_file is None:
         return
@@ -293,6 +305,7 @@ async def _reload_on_hangup(given: Config, read_again: Callable[[], Config], nod
 
 
 def _stop_on_signals() -> asyncio.Event:
+    """Return an event that SIGTERM or SIGINT sets. A second signal exits immediately."""
     stop = asyncio.Event()
 
     def on_signal(number: signal.Signals) -> None:

@@ -1,7 +1,7 @@
-"""Keeps what a node needs after a restart: versions, tombstones, peers' addresses, and the features on its disk.
+"""State that survives a restart: encoder versions, tombstones, peer addresses and the disk tier.
 
-The disk answers nothing until this node knows what is current now: else it could answer features that were removed or
-outdated while the node was down.
+The disk tier serves no reads until the node has caught up with the cluster. Otherwise it could return features that
+were deleted or invalidated while the node was down.
 """
 
 from __future__ import annotations
@@ -24,10 +24,9 @@ if TYPE_CHECKING:
     from .validity.sweep import Sweep
     from .validity.write_log import WriteLog
 
-# After a start, this node waits so long for a member to send the known encoders and current versions: if there is one,
-# mDNS finds it in 1.1 s.
+# How long to wait at startup for a member to send the known encoders and versions. mDNS finds one in 1.1 s.
 CATCH_UP_TIMEOUT_S = 2.0
-# A device that by its clock was off for more than a month waits longer for a member.
+# The timeout for a device whose clock shows that it was off for more than a month.
 CATCH_UP_LATE_TIMEOUT_S = 60.0
 DOWNTIME_S_MAX = 10 * 365 * 24 * 3600.0  # A longer downtime means that the clock had not been set before.
 
@@ -35,7 +34,7 @@ _log = logging.getLogger(__name__)
 
 
 class Lasting:
-    """Restores what the node's last process knew, and saves it for the next one."""
+    """Restores the previous process's state at startup and persists changes for the next one."""
 
     def __init__(
         self,
@@ -49,11 +48,11 @@ class Lasting:
         expects_others: bool,
         now: Callable[[], float],
     ) -> None:
-        """`expects_others`: whether there may be members that are not in the address book."""
+        """Load the saved state. Set `expects_others` if members may exist that are not in the address book."""
         self.has_recalled = asyncio.Event()
-        """Set when the disk answers."""
+        """Set once the disk tier serves reads."""
         self.has_caught_up = asyncio.Event()
-        """Set when this node has taken in all that a member knows, or has waited long enough for one."""
+        """Set once this node has synchronized with a member or has timed out waiting for one."""
         self._store = store
         self._sweep = sweep
         self._versions, self._retention = validity.versions, validity.retention
@@ -74,21 +73,21 @@ class Lasting:
             store.close_disk()
 
     def peers(self) -> list[RememberedPeer]:
-        """The peers in the address book."""
+        """Return the peers in the address book."""
         return self._address_book.peers()
 
     def met(self, member: Member) -> None:
-        """Remember the address of `member`, which is alive."""
-        with contextlib.suppress(ValueError):  # a name that does not print is not saved
+        """Add a live `member` to the address book."""
+        with contextlib.suppress(ValueError):  # A peer with an unprintable name is not saved.
             self._address_book.remember(RememberedPeer(member.id, member.name, member.peer, member.boot))
 
     def caught_up(self) -> None:
-        """Let the disk open: this node and a member have exchanged all that they know."""
+        """Mark the initial sync as complete, which allows the disk tier to open."""
         self._retention.finish_startup()
         self.has_caught_up.set()
 
     async def catch_up(self, is_syncing: Callable[[], bool]) -> None:
-        """Wait until a member has sent what it knows, if there may be any; not for ever, since all may be off."""
+        """Wait for the initial sync if there may be other members. The wait times out, since all may be offline."""
         peers = self.peers()
         if self._expects_others or peers:
             # While this node was down, another version may have become current, or a user may have removed features.
@@ -108,23 +107,23 @@ class Lasting:
             await asyncio.wait_for(self.has_caught_up.wait(), timeout_s)
 
     async def recall(self) -> None:
-        """Restore the encoders of features on disk, open the disk, and load its best features into memory."""
+        """Register the encoders found on disk, validate and open the disk tier, and warm the memory tier from it."""
         if self._store.disk is None:
             self.has_recalled.set()
             return
         await self._store.disk.tier.ready()
-        async for held in self._store.one_of_each():
-            self._versions.registry.saw(held)
+        async for payload in self._store.one_of_each():
+            self._versions.registry.saw(payload)
         if len(self._store.disk.tier):
             await self.has_caught_up.wait()
         await self._sweep.check_disk()
         await self._store.open_disk()
         self.has_recalled.set()
-        if came := await warm_memory(self._store):
-            _log.info("%d features are back in memory", came)
+        if loaded := await warm_memory(self._store):
+            _log.info("%d features are back in memory", loaded)
 
     def has_news(self, now: float) -> bool:
-        """Whether there is something to save."""
+        """Return whether any unsaved changes are due to be written."""
         return (
             self._remembered_versions.has_news(self._versions)
             or (self._write_log is not None and self._write_log.is_due(now))
@@ -132,7 +131,7 @@ class Lasting:
         )
 
     async def save_versions(self) -> None:
-        """Save which versions are current."""
+        """Persist the encoder versions and feature dimensions."""
         await self._remembered_versions.save(self._versions)
 
     async def save_writes(self) -> bool:

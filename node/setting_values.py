@@ -1,4 +1,4 @@
-"""Reads the value of each setting of a node: text from a flag or a variable, or a TOML value. InvalidValue."""
+"""Parsers for node settings. Each accepts a string or a TOML value and raises `InvalidValue` if it is invalid."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ LOG_FORMATS = ("text", "json")
 ADMISSIONS = ("always", "second-use")
 CLOUD_NODE_SCHEME = "edgecache"
 COPIES_MAX = 16
-NAME_BYTES_MAX = 200  # so that it fits into an announcement, and into a line of a table
+NAME_BYTES_MAX = 200  # Must fit in an mDNS announcement and a table row.
 MEMORY_BYTES_MIN = 1024 * 1024
-MEMORY_BYTES_MAX = 1024**4  # the table of pages takes 1/1024 of that, and no edge device has more
+MEMORY_BYTES_MAX = 1024**4  # The page table takes 1/1024 of this, and no edge device has more.
 DISK_BYTES_MIN = 16 * 1024 * 1024
 AGE_S_MIN, AGE_DAYS_MAX = 2, 3650  # Creation times are rounded down to whole seconds.
 
@@ -45,7 +45,7 @@ _HOST_NAME = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*", re.ASCII)
 
 
 def parse_size(text: str) -> int:
-    """Bytes of `512MiB`, `4GiB`, `1.5g` or `1048576`; InvalidValue."""
+    """Parse a size such as `512MiB`, `1.5g` or `1048576` into bytes. Raises `InvalidValue` if it is malformed."""
     match = _SIZE.fullmatch(text.strip())
     unit = _UNITS.get(match[2].lower()) if match is not None else None
     if match is None or unit is None:
@@ -54,7 +54,7 @@ def parse_size(text: str) -> int:
 
 
 def parse_address(text: str) -> Address:
-    """Host and port of `HOST:PORT` or `[IPv6]:PORT`; InvalidValue."""
+    """Parse `HOST:PORT` or `[IPv6]:PORT` into (host, port). Raises `InvalidValue` if it is malformed."""
     host, colon, port = text.rpartition(":")
     host = host.removeprefix("[").removesuffix("]") if host.startswith("[") else host
     is_port = port.isascii() and port.isdigit() and len(port) <= 5 and int(port) <= 65535
@@ -66,7 +66,7 @@ def parse_address(text: str) -> Address:
 
 
 def _with_port(text: str, port: int) -> str:
-    """`text`, with `port` where it is an IPv4 address alone."""
+    """Append `port` if `text` is a bare IPv4 address. Otherwise, return `text` unchanged."""
     try:
         return f"{IPv4Address(text)}:{port}"
     except ValueError:
@@ -74,7 +74,7 @@ def _with_port(text: str, port: int) -> str:
 
 
 def _may_be_a_host(host: str) -> bool:
-    """Whether `host` can be looked up at all: `a..b` cannot."""
+    """Return whether `host` is syntactically valid for a DNS lookup. For example, `a..b` is not."""
     try:
         return bool(host.encode("idna"))
     except UnicodeError:
@@ -82,7 +82,7 @@ def _may_be_a_host(host: str) -> bool:
 
 
 def cloud_node_address(url: str) -> Address | None:
-    """Where the cloud node of an edgecache:// URL listens for its edges; None for any other URL. InvalidValue."""
+    """Return the address in an edgecache:// URL, or None for other schemes. Raises `InvalidValue` if malformed."""
     scheme, _, rest = url.partition("://")
     if scheme != CLOUD_NODE_SCHEME:
         return None
@@ -108,6 +108,7 @@ def _name(value: object) -> str:
 
 
 def _max_age(value: object) -> float | None:
+    """Parse a duration such as `7d` into seconds, or `off` into None."""
     text = str(value).strip()
     if text == "off":
         return None
@@ -181,10 +182,10 @@ def _eviction(value: object) -> str:
 
 
 def _seeds(value: object) -> tuple[Address, ...]:
-    given = value.split(",") if isinstance(value, str) else value
-    if not isinstance(given, list):
+    items = value.split(",") if isinstance(value, str) else value
+    if not isinstance(items, list):
         raise InvalidValue(f"{value!a}: expected a list of HOST:PORT")
-    return tuple(_seed(_text(seed).strip()) for seed in given)
+    return tuple(_seed(_text(seed).strip()) for seed in items)
 
 
 def _seed(text: str) -> Address:
@@ -195,14 +196,14 @@ def _seed(text: str) -> Address:
 
 
 def _host_names(value: object) -> tuple[str, ...]:
-    given = value.split(",") if isinstance(value, str) else value
-    if not isinstance(given, list):
+    items = value.split(",") if isinstance(value, str) else value
+    if not isinstance(items, list):
         raise InvalidValue(f"{value!a}: expected a list of names")
-    return tuple(_host_name(_text(name).strip()) for name in given)
+    return tuple(_host_name(_text(name).strip()) for name in items)
 
 
 def _host_name(text: str) -> str:
-    """A name as browsers send it: in lower case, and in ASCII (RFC 5891)."""
+    """Validate a hostname and normalize it as browsers do, to lowercase ASCII (RFC 5891)."""
     try:
         name = text.removesuffix(".").encode("idna").decode().lower()
     except UnicodeError:
@@ -220,6 +221,7 @@ def _replicas(value: object) -> int:
 
 
 def _group(value: object) -> int:
+    """Return the ID of the Unix group named `value`."""
     name = _text(value)
     try:
         import grp
@@ -276,10 +278,10 @@ def _path(value: object) -> Path:
 
 
 def _paths(value: object) -> tuple[Path, ...]:
-    given = value.split(os.pathsep) if isinstance(value, str) else value
-    if not isinstance(given, list):
+    items = value.split(os.pathsep) if isinstance(value, str) else value
+    if not isinstance(items, list):
         raise InvalidValue(f"{value!a}: expected a list of files")
-    return tuple(_path(path) for path in given)
+    return tuple(_path(path) for path in items)
 
 
 READERS: dict[str, Callable[[object], Any]] = {

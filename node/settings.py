@@ -26,25 +26,25 @@ class _Described(Protocol):
 
 
 class LocalEncoder(Encoder, Protocol):
-    """A node's encoder: `edgecache.encoder.worker.worker.EncoderWorker` is one, a simulation gives another."""
+    """The interface of a node's encoder, implemented by `EncoderWorker` and by simulated encoders."""
 
     @property
     def known(self) -> _Described | None:
-        """Its description, if it is known without loading the model."""
+        """The encoder's identity and output shape, or None if the model must be loaded to determine them."""
 
     async def start(self) -> None:
-        """Begin to load; returns at once."""
+        """Start loading the model in the background."""
 
     async def described(self) -> _Described:
-        """Its description; EncoderUnavailable if there is none."""
+        """Wait for and return the encoder's identity and output shape. Raises `EncoderUnavailable` on failure."""
 
     async def close(self) -> None:
-        """End it."""
+        """Shut down the encoder."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The settings of a node, fixed at its start."""
+    """A node's resolved settings, which are fixed at startup."""
 
     name: str
     cluster: str
@@ -52,24 +52,24 @@ class Settings:
     memory_bytes: int
     peer_listen: Address
     http: Address
-    """Where it listens for HTTP; port 0 if others cannot reach it."""
+    """The HTTP address. The port is 0 if peers cannot reach it."""
     advertise: Address | None = None
-    """Where peers reach it, if that is elsewhere than where it listens."""
+    """The address that peers should use, if it differs from `peer_listen`."""
     seeds: tuple[Address, ...] = ()
     eviction: str = POLICY_USUAL
-    """The one of `eviction.policies.POLICIES` that picks what to evict when memory is full."""
+    """The name of the memory tier's eviction policy, a key of `POLICIES`."""
     spares_disk: bool = False
-    """Whether the disk gets only features that are used a second time."""
+    """Whether features are written to disk only on their second access."""
     is_secured: bool = False
     """Whether `network` accepts only peers with the cluster key."""
     is_cloud: bool = False
-    """Whether it is a cloud node: it only answers nodes that dial it, and has no members."""
+    """Whether this is a cloud node, which serves incoming connections and has no members."""
     prices: Prices = ONLY_TIME
-    """The price of energy."""
+    """The energy costs to weigh against latency."""
     delegate: Delegate = Delegate.AUTO
-    """When another member encodes an image for this node."""
+    """When to delegate encoding to another member."""
     share_with: int | None = None
-    """The group whose programs may read this node's memory, besides those of its own user."""
+    """The ID of a group that may map this node's memory, in addition to the node's own user."""
     max_age_s: float | None = None
     """The age at which entries expire, or None for no limit."""
     strict_width: bool = False
@@ -86,4 +86,4 @@ class Settings:
         | messages.ALIKE
         | messages.ORDERED
     )
-    """The abilities that its Hello announces."""
+    """The capability flags that this node announces in its Hello."""

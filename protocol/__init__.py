@@ -1,1 +1,1 @@
-"""What nodes say to each other, and what features look like in bytes. Knows nothing of nodes or encoders."""
+"""Wire and storage formats for messages and features. This package does not depend on nodes or encoders."""

@@ -1,4 +1,4 @@
-"""What `_native.c` offers. It is there only where it was built: take its functions from `native.py`."""
+"""Type stubs for the optional C extension (`_native.c`). Import its functions from `native.py`."""
 
 from typing import Any, TypeAlias
 
@@ -8,16 +8,16 @@ from typing_extensions import Buffer as _Buffer
 Buffer: TypeAlias = _Buffer | NDArray[Any]  # numpy calls an array a buffer only from Python 3.12 on
 
 def load_acquire(buffer: Buffer, offset: int, /) -> int:
-    """The unsigned 64-bit number at `offset`; whatever is read afterwards is at least as new.
+    """Load the unsigned 64-bit integer at `offset` with acquire ordering.
 
-    ValueError if its address is no multiple of 8, or outside of the buffer.
+    Raises `ValueError` if the address is not 8-byte aligned or is outside the buffer.
     """
 
 def store_release(buffer: Buffer, offset: int, value: int, /) -> None:
-    """Write an unsigned 64-bit number; a reader by `load_acquire` also sees all that was written before."""
+    """Store an unsigned 64-bit integer at `offset` with release ordering. Pairs with `load_acquire`."""
 
 def fence() -> None:
-    """Let no read or write pass this point in either direction, in the compiler or the processor."""
+    """Issue a full memory barrier for both the compiler and the CPU."""
 
 def read_shared(
     memory: Buffer,
@@ -30,50 +30,52 @@ def read_shared(
     facts: Buffer,
     /,
 ) -> int:
-    """Write the features of packed `keys` that a node's `memory` has to `out`, float32 (keys, tokens, dim); how many.
+    """Decode the features of the packed `keys` from a node's shared `memory` and return the number of hits.
 
-    Leaves out those in another shape, compressed, with a note, or less near than `min_fidelity`. `facts` gets 64 bytes
-    for each key: seq, the entry's number or 0, and `shared.FACTS`. Notes the uses in the program's `page`.
+    `out` is float32 (keys, tokens, dim). Entries that have another shape, are compressed, have a note or fall below
+    `min_fidelity` are skipped. `facts` receives 64 bytes per key: the sequence number, the entry index (0 for a miss)
+    and `shared_memory.ENTRY_METADATA`. Accesses are recorded in the client's `page`.
     """
 
 def read_payloads(payloads: Buffer, digests: Buffer, like: Buffer, min_fidelity: float, out: Buffer, /) -> int:
-    """Check payloads that lie one after another, and write their features to `out`, float32 (digests, tokens, dim).
+    """Validate concatenated payloads, decode them into `out` and return the number decoded.
 
-    `like` is the header of a payload that `payload.parse` has accepted, uncompressed and without a note. The others may
-    differ from it in checksum, digest, fidelity and body. Stops at the first one that is damaged, or not of its image
-    in `digests`, or less near than `min_fidelity`, or that takes a closer look; how many came before it.
+    `out` is float32 (digests, tokens, dim). `like` is the header of an uncompressed payload without a note that
+    `payload.parse` has accepted. Payloads may differ from it only in checksum, digest, fidelity and body. Decoding
+    stops at the first one that is corrupt, does not match its digest, is below `min_fidelity` or needs a full parse.
     """
 
 def decode(
     buffer: Buffer, at: int, codec: int, tokens: int, dim: int, out: Buffer, first: int = 0, step: int = 1, /
 ) -> None:
-    """Write the features whose uncompressed body begins at byte `at` of `buffer` to `out`, float32 (tokens, dim).
+    """Decode the uncompressed body at offset `at` of `buffer` into `out`, float32 (tokens, dim).
 
-    `codec` is a `codecs.Codec`. `out` is contiguous and of that very size; ValueError otherwise, and where the body
-    would end behind the buffer. With `first` and `step`, `out` is for some of the tokens: every `step`th from `first`
-    on, as many as it has room for. The values are not checked. Above 262,144 of them other threads run meanwhile.
+    `codec` is a `codecs.Codec`. With `first` and `step`, decode every `step`th token from `first` until `out` is full.
+    The values are not validated. The GIL is released for more than 262,144 values.
+
+    Raises `ValueError` if `out` is not contiguous or has the wrong size, or if the body extends past the buffer.
     """
 
 def measure(
     values: Buffer, type: int, tokens: int, dim: int, together: int,
     centre: Buffer, deviation: Buffer, weights: Buffer, lengths: Buffer, /,
 ) -> bool:  # fmt: skip
-    """Measure features as `fidelity.Channels` does, in groups of so many tokens; False where float32 is not enough.
+    """Compute `fidelity.ChannelStats` in chunks of `together` tokens. Return False if float32 is too imprecise.
 
-    `values` are (tokens, dim) in the numbers of a `given.FloatType`. Writes `centre`, `deviation` and `weights`,
-    float32 (dim,), and `lengths`, float64 (tokens,).
+    `values` is (tokens, dim), and `type` is its `FloatType`. The outputs are `centre`, `deviation` and `weights`,
+    each float32 (dim,), and `lengths`, float64 (tokens,).
     """
 
 def encode(
     values: Buffer, type: int, tokens: int, dim: int, codec: int,
     body: Buffer, weights: Buffer, lengths: Buffer, share_max: float, /,
 ) -> float:  # fmt: skip
-    """Write `values` as a body of `codec`; how much of them is lost.
+    """Encode `values` into `body` with `codec` and return the worst token's relative squared error.
 
-    That is the largest share of a token's squared length that its error takes, by the `weights` and `lengths` of
-    `measure`. It is 0.0 only if every bit is the same, infinite if a value has become so, and -1.0 if one was not
-    finite. Stops at the first token above `share_max`. The centres and deviations of CHANNELS are in `body` already.
+    The error uses the `weights` and `lengths` from `measure`. It is 0.0 only for a bit-exact result, infinity if a
+    value overflowed, and -1.0 if an input was not finite. Encoding stops at the first token above `share_max`.
+    For CHANNELS, `body` must already contain the centers and deviations.
     """
 
 def convert(values: Buffer, type: int, out: Buffer, out_type: int, /) -> None:
-    """Write the same numbers, rounded to the nearest, to `out`; both types are a `given.FloatType`."""
+    """Convert `values` from one `FloatType` to another, rounding to nearest, and write the result to `out`."""

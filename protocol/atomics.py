@@ -1,7 +1,7 @@
-"""Reads and writes numbers in memory that two processes share, in the order in which the program says so.
+"""Ordered loads and stores for memory shared between processes.
 
-x86 keeps that order by itself. Other processors, such as Arm's, need instructions for it that Python does not have:
-there it takes the part in C (`protocol/native.py`).
+x86 provides this ordering in hardware. Other CPUs, such as Arm, need memory barriers that Python does not expose, so
+they require the C extension (`protocol/native.py`).
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ IS_ORDERED = platform.machine() in ("x86_64", "AMD64")
 
 
 def can_be() -> bool:
-    """Whether this process can keep the order."""
+    """Return whether ordered loads and stores are available in this process."""
     return IS_ORDERED or native.is_built
 
 
 def loading(memory: mmap.mmap) -> Callable[[int], int]:
-    """Reads the u64 word with that number: after all reads before it, and before all reads that follow."""
+    """Return a function that loads a u64 from `memory` by word index, ordered with respect to all other reads."""
     if IS_ORDERED:
         return memoryview(memory).cast("Q").__getitem__
 
@@ -37,7 +37,7 @@ def loading(memory: mmap.mmap) -> Callable[[int], int]:
 
 
 def storing(memory: mmap.mmap) -> Callable[[int, int], None]:
-    """Writes the u64 word with that number: after all writes before it, and before all writes that follow."""
+    """Return a function that stores a u64 in `memory` by word index, ordered with respect to all other writes."""
     if IS_ORDERED:
         return memoryview(memory).cast("Q").__setitem__
 

@@ -1,10 +1,10 @@
-"""Writes and reads the values of a payload: the body, which follows the header.
+"""Codecs for the payload body, which follows the header and contains the feature values.
 
     FLOAT32, FLOAT16, BFLOAT16   (tokens, dim)
     INT8                         float32 scales (tokens,), then int8 codes (tokens, dim)
-    CHANNELS                     float32 centres (dim,) and deviations (dim,), then the standardized values as INT8
+    CHANNELS                     float32 centers (dim,) and deviations (dim,), then the standardized values as INT8
 
-Everything is little-endian, and processed some tokens at a time.
+All values are little-endian. Large tensors are processed in chunks of tokens.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ FLOAT32_MAX = float(np.finfo(np.float32).max)
 
 
 class Codec(IntEnum):
-    """How the values are written."""
+    """The numeric format of a payload body."""
 
     FLOAT32 = 0
     FLOAT16 = 1
     INT8 = 2
     BFLOAT16 = 3
     CHANNELS = 4
-    """INT8 with a centre and a deviation for each channel."""
+    """INT8 after standardizing each channel by its center and deviation."""
 
     @property
     def label(self) -> str:
-        """`float32`, `float16`, `bfloat16` or `int8`."""
+        """The name shown to users: `float32`, `float16`, `bfloat16` or `int8`."""
         return "int8" if self is Codec.CHANNELS else self.name.lower()
 
     def body_bytes(self, tokens: int, dim: int) -> int:
-        """Size of an uncompressed body."""
+        """Return the uncompressed body size for features of shape (tokens, dim)."""
         if self in (Codec.INT8, Codec.CHANNELS):
             return (8 * dim if self is Codec.CHANNELS else 0) + tokens * 4 + tokens * dim
         return tokens * dim * (4 if self is Codec.FLOAT32 else 2)
@@ -51,42 +51,42 @@ EXACT = {
     FloatType.FLOAT16: Codec.FLOAT16,
     FloatType.BFLOAT16: Codec.BFLOAT16,
 }
-"""The codec that keeps each type bit for bit."""
+"""The lossless codec for each float type."""
 
-# The integer type of the bits, a mask without the sign, and the bits of infinity; those of a NaN are greater.
+# Per codec: the unsigned integer dtype, a mask that clears the sign, and the bits of infinity. NaNs compare greater.
 _ENDLESS = {
     Codec.FLOAT32: ("<u4", 0x7FFF_FFFF, 0x7F80_0000),
     Codec.FLOAT16: ("<u2", 0x7FFF, 0x7C00),
     Codec.BFLOAT16: ("<u2", 0x7FFF, 0x7F80),
 }
 _FLOATS = {Codec.FLOAT32: "<f4", Codec.FLOAT16: "<f2", Codec.BFLOAT16: "<u2"}
-FEW_TOKENS = 16  # numpy takes longer to begin than Python takes for so many numbers
+FEW_TOKENS = 16  # Up to this size, plain Python beats numpy's call overhead.
 
 
 class Body:
-    """The values in an uncompressed body."""
+    """A typed view of an uncompressed payload body that encodes and decodes its values."""
 
     def __init__(self, codec: Codec, buffer: Any, tokens: int, dim: int) -> None:
-        """`buffer` has `codec.body_bytes(tokens, dim)` bytes; it is written to only by `write`."""
+        """Wrap `buffer`, which must have `codec.body_bytes(tokens, dim)` bytes. Only `write` modifies it."""
         self.codec = codec
         self.tokens = tokens
         self.dim = dim
         self._buffer = buffer
-        at = 0
+        offset = 0
         if codec is Codec.CHANNELS:
             self.centre = np.frombuffer(buffer, "<f4", dim)
             self.deviation = np.frombuffer(buffer, "<f4", dim, 4 * dim)
-            at = 8 * dim
+            offset = 8 * dim
         if codec in _FLOATS:
             self.values = np.frombuffer(buffer, _FLOATS[codec], tokens * dim).reshape(tokens, dim)
         else:
-            self.scales = np.frombuffer(buffer, "<f4", tokens, at)
-            self.values = np.frombuffer(buffer, np.int8, tokens * dim, at + 4 * tokens).reshape(tokens, dim)
+            self.scales = np.frombuffer(buffer, "<f4", tokens, offset)
+            self.values = np.frombuffer(buffer, np.int8, tokens * dim, offset + 4 * tokens).reshape(tokens, dim)
 
     # -- reading ------------------------------------------------------------------------------------------------
 
     def rows(self, start: int, end: int, step: int = 1) -> NDArray[np.float32]:
-        """Every `step`th token from `start` to `end`, float32; a view if the codec is FLOAT32."""
+        """Decode the tokens `[start:end:step]` to float32. The FLOAT32 codec returns a view."""
         values = self.values[start:end:step]
         if self.codec is Codec.FLOAT32:
             return values
@@ -103,53 +103,53 @@ class Body:
         return restored(decoded, self.centre, self.deviation) if self.codec is Codec.CHANNELS else decoded
 
     def array(self) -> NDArray[np.float32]:
-        """All values, float32 (tokens, dim)."""
-        # numpy decodes most without intermediate arrays.
+        """Decode all values to a float32 array of shape (tokens, dim)."""
+        # numpy decodes most codecs without temporary arrays, so they need no chunking.
         if native.is_built or self.codec not in (Codec.BFLOAT16, Codec.CHANNELS):
             return self.rows(0, self.tokens)
-        few = list(spans(self.tokens, self.dim))
-        if len(few) == 1:
+        chunks = list(spans(self.tokens, self.dim))
+        if len(chunks) == 1:
             return self.rows(0, self.tokens)
         array = np.empty((self.tokens, self.dim), np.float32)
-        for start, end in few:
+        for start, end in chunks:
             array[start:end] = self.rows(start, end)
         return array
 
     def complaint(self) -> str:
-        """What no correct node writes: an invalid scale, or a value that is not finite; empty if all is well."""
+        """Return an error message if a scale is invalid or a value is not finite, otherwise an empty string."""
         if self.codec in _FLOATS:
             return "" if self._is_finite() else "a value is NaN or infinite"
         if self.tokens <= FEW_TOKENS:
             scales = self.scales.tolist()
-            largest, is_sound = max(scales), all(0 < scale < math.inf for scale in scales)
+            largest, is_valid = max(scales), all(0 < scale < math.inf for scale in scales)
         else:
             largest = float(self.scales.max())
-            is_sound = self.scales.min() > 0 and largest < math.inf
-        if not is_sound:
+            is_valid = self.scales.min() > 0 and largest < math.inf
+        if not is_valid:
             return "a scale is zero, below zero, NaN or infinite"
-        reach = largest * (CODE_MAX + 1)
+        upper_bound = largest * (CODE_MAX + 1)
         if self.codec is Codec.CHANNELS:
             if not (self.deviation.min() > 0 and self.deviation.max() < math.inf and np.isfinite(self.centre).all()):
                 return "a channel's deviation is zero, below zero, NaN or infinite, or its centre no number"
-            reach = reach * float(self.deviation.max()) + float(np.abs(self.centre).max())
+            upper_bound = upper_bound * float(self.deviation.max()) + float(np.abs(self.centre).max())
         # Check every value only if the largest scale times the largest code could exceed float32.
-        return "" if reach < FLOAT32_MAX or self._is_finite() else "a code times its scale is infinite"
+        return "" if upper_bound < FLOAT32_MAX or self._is_finite() else "a code times its scale is infinite"
 
     def _is_finite(self) -> bool:
-        if self.codec in _FLOATS:  # their exponent is all ones: comparing bits takes a third of the time
-            unsigned, without_sign, endless = _ENDLESS[self.codec]
+        if self.codec in _FLOATS:  # Testing for an all-ones exponent takes a third of the time of `isfinite`.
+            unsigned, without_sign, infinity = _ENDLESS[self.codec]
             bits = self.values.view(unsigned)
-            few = spans(self.tokens, self.dim)
-            return all(int((bits[start:end] & without_sign).max()) < endless for start, end in few)
+            chunks = spans(self.tokens, self.dim)
+            return all(int((bits[start:end] & without_sign).max()) < infinity for start, end in chunks)
         with np.errstate(over="ignore", invalid="ignore"):
             return all(np.isfinite(self.rows(*span)).all() for span in spans(self.tokens, self.dim))
 
     # -- writing ------------------------------------------------------------------------------------------------
 
     def write(self, given: Given, min_fidelity: float = -1.0, channels: Channels | None = None) -> float:
-        """Write `given`; how near the result is to it, as `Channels.nearness`. Stops when that is below `min_fidelity`.
+        """Encode `tensor` into the buffer and return the fidelity of the result.
 
-        InvalidValue for a value that is not finite.
+        Encoding stops early once the fidelity falls below `min_fidelity`. Raises `InvalidValue` for a non-finite value.
         """
         if EXACT[given.type] is self.codec and not given.is_double:
             self.values[:] = given.values
@@ -161,42 +161,43 @@ class Body:
         if self.codec is Codec.CHANNELS:
             self.centre[:], self.deviation[:] = channels.centre, channels.deviation
             if not (self.deviation.min() > 0 and np.isfinite(self.deviation).all()):
-                return -1.0  # float64's
+                return -1.0  # The float64 deviations do not fit in float32.
         if native.is_built and channels.is_usual and not given.is_double:
             return self._write_natively(given, min_fidelity, channels)
-        least = 1.0
+        fidelity = 1.0
         for start, end in spans(self.tokens, self.dim):
             rows = given.rows(start, end)
             with np.errstate(over="ignore", invalid="ignore", divide="ignore"):
-                least = min(least, self._write_rows(start, end, rows, channels))
-                if given.type is not FloatType.FLOAT32:  # some callers get numbers of that type, rounded once more
-                    again = Given(in_type(self.rows(start, end), given.type), given.type).rows(0, end - start)
-                    least = min(least, channels.nearness(start, rows, again))
-            if least < min_fidelity:
+                fidelity = min(fidelity, self._write_rows(start, end, rows, channels))
+                if given.type is not FloatType.FLOAT32:  # Callers that read the original dtype see a second rounding.
+                    round_trip = Given(in_type(self.rows(start, end), given.type), given.type).rows(0, end - start)
+                    fidelity = min(fidelity, channels.nearness(start, rows, round_trip))
+            if fidelity < min_fidelity:
                 break
-        # Values rounded on the way may be equal only by luck, so do not promise 1.0.
-        return min(least, INEXACT_MAX) if given.is_double and self.codec is not Codec.FLOAT32 else least
+        # Values that were rounded twice match only by chance, so do not report 1.0.
+        return min(fidelity, INEXACT_MAX) if given.is_double and self.codec is not Codec.FLOAT32 else fidelity
 
     def _write_natively(self, given: Given, min_fidelity: float, channels: Channels) -> float:
-        share_max = 1 - min_fidelity**2 if min_fidelity > 0 else math.inf
+        """Encode `tensor` with the C extension and return the fidelity of the result."""
+        error_max = 1 - min_fidelity**2 if min_fidelity > 0 else math.inf
         lengths = channels.lengths.astype(np.float64, copy=False)
         return nearness_of(
             native.encode(
                 given.values, given.type, self.tokens, self.dim, self.codec,
-                self._buffer, channels.weights, lengths, share_max,
+                self._buffer, channels.weights, lengths, error_max,
             )
         )  # fmt: skip
 
     def _write_rows(self, start: int, end: int, rows: NDArray[Any], channels: Channels) -> float:
-        """Write the tokens from `start` to `end`; how near they are to `rows`, as `Channels.nearness`."""
-        near = None
+        """Encode `rows` as the tokens `[start:end]` and return their fidelity."""
+        fidelity = None
         if self.codec in _FLOATS:
             self.values[start:end] = narrowed(rows) if self.codec is Codec.BFLOAT16 else rows
         else:
             values = channels.standardized(rows) if self.codec is Codec.CHANNELS else rows
-            (codes, scales), left = quantized_and_left(values.astype(np.float32, copy=False))
+            (codes, scales), residuals = quantized_and_left(values.astype(np.float32, copy=False))
             self.scales[start:end] = scales
             self.values[start:end] = codes
             if self.codec is Codec.INT8:
-                near = channels.nearness_of_codes(start, left, scales)
-        return channels.nearness(start, rows, self.rows(start, end)) if near is None else near
+                fidelity = channels.nearness_of_codes(start, residuals, scales)
+        return channels.nearness(start, rows, self.rows(start, end)) if fidelity is None else fidelity

@@ -1,7 +1,8 @@
-"""One peer's conversation, sans-IO: the handshake, the requests in flight, their deadlines, and every limit.
+"""Sans-I/O state machine for one connection: handshake, multiplexed requests, deadlines and limits.
 
-The dialer asks, the node it dialled answers. Each side first sends Hello; then streams, numbered by the dialer, carry
-one request and one answer each, many at once. The owner reports bytes and time (`received`, `tick`), and gets events.
+The dialer sends requests and the listener responds. Each side first sends Hello. After that, concurrent streams
+numbered by the dialer carry one request and one response each. The caller supplies bytes (`receive`) and time (`tick`),
+and gets events back.
 """
 
 from __future__ import annotations
@@ -38,31 +39,31 @@ from .messages import (
 from .payload import PAYLOAD_BYTES_MAX, VERSION_1_BODY_BYTES_MAX
 
 BLOB_BYTES_MAX = PAYLOAD_BYTES_MAX + 64 * 1024  # a payload and its header
-# Payloads of one batch together, unless it is a single one; a node of the first release takes no more.
+# Total size of a batch with more than one payload. Nodes of the first release accept no more.
 BATCH_BYTES_MAX = VERSION_1_BODY_BYTES_MAX + 64 * 1024
 STREAMS_MAX = 1024  # requests in flight on one connection
-ARRIVING_BYTES_MAX = 2 * BLOB_BYTES_MAX  # all blobs that are partly here; the sender keeps to this limit
+ARRIVING_BYTES_MAX = 2 * BLOB_BYTES_MAX  # Total size of all partially received blobs. The sender observes it too.
 HANDSHAKE_TIMEOUT_S = 5.0
-# A frame has at most 320 KB; on a link that cannot carry it in this time, encoding is faster anyway.
+# A frame is at most 320 KB. If a link cannot carry that in this time, running the encoder is faster anyway.
 FRAME_TIMEOUT_S = 10.0
-# A whole message may take this long, 64 MB at 10 Mbit/s, and a larger one proportionally longer. Otherwise a peer could
-# hold our memory by sending blobs a few bytes at a time.
+# Enough for 64 MB at 10 Mbit/s; larger messages get proportionally longer. Without this limit, a peer could tie up
+# memory by sending blobs a few bytes at a time.
 MESSAGE_TIMEOUT_S = 60.0
 REASON_CHARS_MAX = 200
-# Features of a large photograph take seconds on any network. The dialer waits for an answer of this size while it
-# comes. It may pause for as long as it has been coming, and for so long at most.
+# The features of a large photograph take seconds on any network, so the deadline of a response above this size is
+# extended while it keeps arriving. It may stall for as long as it has been in flight, up to STALL_TIMEOUT_S.
 LARGE_BYTES = 4 * 1024 * 1024
 COMING_S = 1.0
 
 
 class Opened(msgspec.Struct, frozen=True):
-    """The handshake is done, and the other side is acceptable."""
+    """The handshake succeeded. `hello` describes the peer."""
 
     hello: Hello
 
 
 class Asked(msgspec.Struct, frozen=True):
-    """The dialer wants an answer on `stream`."""
+    """A complete request arrived and awaits a response on `stream`."""
 
     stream: int
     request: Message
@@ -70,9 +71,9 @@ class Asked(msgspec.Struct, frozen=True):
 
 
 class Answered(msgspec.Struct, frozen=True):
-    """The answer to the request on `stream`, or None: its deadline has passed.
+    """The response to the request on `stream`. `response` is None if the request timed out.
 
-    In that case `begun` may be the answer that had begun, and `blob` the part of its blob that came.
+    After a timeout, `partial` may hold a partially received response, and `blob` the bytes received so far.
     """
 
     stream: int
@@ -84,12 +85,12 @@ class Answered(msgspec.Struct, frozen=True):
 Event = Opened | Asked | Answered
 
 _EMPTY = memoryview(b"")
-PAYLOADS = frozenset({Found.kind, Put.kind, Encoded.kind})  # their blob is one payload
+PAYLOADS = frozenset({Found.kind, Put.kind, Encoded.kind})  # Messages whose blob is a single payload.
 
 
 @dataclass(slots=True)
 class _Arriving:
-    """A message whose blob is partly here. `blob` is None when the dialer has given it up."""
+    """A message whose blob is still arriving. `blob` is None if the dialer has canceled the request."""
 
     message: Message
     blob: memoryview | None
@@ -99,7 +100,7 @@ class _Arriving:
 
 
 class Connection:
-    """One side of one connection. Raises RemoteProtocolError when the other side breaks the rules: close it then."""
+    """One side of a connection. After a `RemoteProtocolError`, the caller must close it."""
 
     def __init__(
         self,
@@ -110,9 +111,10 @@ class Connection:
         receive_into: Callable[[int], memoryview] = uninitialized,
         received_there: frozenset[int] = PAYLOADS,
     ) -> None:
-        """`receive_into` gives the memory for a payload of some size, so that it arrives where it will be kept.
+        """Create the connection and queue the Hello `me`.
 
-        `received_there`: the kinds of messages whose blob arrives there.
+        `receive_into(size)` allocates the blob buffer for the message kinds in `zero_copy_kinds`, so that a payload is
+        received directly into the memory where it will be stored.
         """
         self._me = me
         self._receive_into = receive_into
@@ -121,66 +123,66 @@ class Connection:
         self._reader = FrameReader(BLOB_BYTES_MAX)
         self._writer = FrameWriter(ARRIVING_BYTES_MAX)
         self._may_cut = False
-        self._meter: PaceMeter | None = None  # if both sides know coding
+        self._meter: PaceMeter | None = None  # Set if both sides support compression.
         self._peer: Hello | None = None
         self._opened_at = now
         self._heard_at = now
         self._progress_at = now
         self._arriving: dict[int, _Arriving] = {}
         self._arriving_bytes = 0
-        self._is_elsewhere = False  # the last `buffer()` was part of a blob
-        self._deadlines: dict[int, float] = {}  # dialer: stream -> when its answer becomes useless
-        self._answering: set[int] = set()  # dialled: streams that wait for our answer
-        self._abandoned: set[int] = set()  # dialer: streams whose answer may still come, and is dropped then
+        self._is_elsewhere = False  # Whether the last `buffer()` pointed into a blob.
+        self._deadlines: dict[int, float] = {}  # Dialer: the deadline of each stream.
+        self._answering: set[int] = set()  # Listener: streams that await a response.
+        self._abandoned: set[int] = set()  # Dialer: canceled streams whose late response is discarded.
         self._next_stream = 1
-        self._next_expiry = math.inf  # no deadline of a request is earlier
-        self._said = ANSWERS if is_dialer else REQUESTS  # messages that the other side may send
+        self._next_expiry = math.inf  # A lower bound on all request deadlines.
+        self._said = ANSWERS if is_dialer else REQUESTS
         self._send(0, me)
 
     @property
     def peer(self) -> Hello | None:
-        """The other side's Hello; None before the handshake is done."""
+        """The peer's Hello, or None until the handshake completes."""
         return self._peer
 
     @property
     def heard_at(self) -> float:
-        """When anything last came from the other side."""
+        """The time at which data last arrived from the peer."""
         return self._heard_at
 
     @property
     def pace(self) -> float | None:
-        """Bytes a second at which answers come; None if the link is fast, or not measured."""
+        """The incoming bandwidth in bytes per second, or None if the link is fast or has not been measured."""
         return self._meter.pace if self._meter is not None else None
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes that wait to be sent."""
+        """The number of bytes queued for sending."""
         return self._writer.pending_bytes
 
     def is_sending(self, now: float) -> bool:
-        """Whether the other side is sending a large answer that this side still wants."""
-        silent_s = now - self._heard_at
-        return silent_s < COMING_S and any(
+        """Return whether a large response that has not been canceled is still making progress."""
+        idle_s = now - self._heard_at
+        return idle_s < COMING_S and any(
             arriving.blob is not None
             and arriving.blob_bytes > LARGE_BYTES
-            and silent_s < self._heard_at - arriving.began_at
+            and idle_s < self._heard_at - arriving.began_at
             for arriving in self._arriving.values()
         )
 
     @property
     def requests_in_flight(self) -> int:
-        """Requests that wait for their answer: the dialer's to come, or the dialled side's to give."""
+        """The number of requests that await a response."""
         return len(self._deadlines) if self._is_dialer else len(self._answering)
 
     # -- out ----------------------------------------------------------------------------------------------------
 
     def ask(self, request: Message, deadline: float, blob: Sequence[Buffer] = (), blob_bytes: int = 0) -> int | None:
-        """Send a request; the stream on which its Answered will come, or None when too many are in flight."""
+        """Queue a request and return its stream ID, or None if too many requests are in flight."""
         assert self._is_dialer
         if len(self._deadlines) + len(self._abandoned) >= STREAMS_MAX:
             return None
         stream = self._next_stream
-        while stream in self._deadlines or stream in self._abandoned:  # still in use since the numbers began anew
+        while stream in self._deadlines or stream in self._abandoned:  # Still in use after the IDs wrapped around.
             stream = stream % 0xFFFF_FFFF + 1
         self._next_stream = stream % 0xFFFF_FFFF + 1
         self._deadlines[stream] = deadline
@@ -189,7 +191,7 @@ class Connection:
         return stream
 
     def cancel(self, stream: int) -> None:
-        """Give up the answer on `stream`; no event comes for it."""
+        """Cancel the request on `stream`. No event will be emitted for it."""
         if self._deadlines.pop(stream, None) is None:
             return
         if self._writer.drop(stream):
@@ -197,24 +199,25 @@ class Connection:
         self._abandon(stream)
 
     def answer(self, stream: int, answer: Message, blob: Sequence[Buffer] = (), blob_bytes: int = 0) -> None:
-        """Answer the request on `stream`; nothing is sent if the dialer has cancelled it."""
+        """Queue the response to the request on `stream`, unless the dialer has canceled it."""
         assert not self._is_dialer
         if stream in self._answering:
             self._answering.discard(stream)
             self._send(stream, answer, blob, blob_bytes)
 
     def refuse(self, reason: str) -> None:
-        """Say why this connection ends; the owner closes it once this is sent."""
+        """Queue a Refused message with `reason`. The caller closes the connection once it has been sent."""
         self._send(0, Refused(reason[:REASON_CHARS_MAX]))
 
     def take(self, bytes_wanted: int) -> list[Buffer]:
-        """Buffers to send now."""
+        """Dequeue about `bytes_wanted` bytes and return the buffers to write to the socket."""
         return self._writer.take(bytes_wanted)
 
     def _send(self, stream: int, message: Message, blob: Sequence[Buffer] = (), blob_bytes: int = 0) -> None:
         self._writer.send(message.kind, stream, encode(message), blob, blob_bytes, is_coded=message.is_coded)
 
     def _abandon(self, stream: int) -> None:
+        """Send Cancel for `stream` and discard whatever arrives of its response."""
         self._abandoned.add(stream)
         arriving = self._arriving.get(stream)
         if arriving is not None and arriving.blob is not None:
@@ -225,7 +228,7 @@ class Connection:
     # -- in -----------------------------------------------------------------------------------------------------
 
     def buffer(self) -> memoryview:
-        """Where to receive the next bytes: the rest of a large frame goes directly into its blob's memory."""
+        """Return the buffer for the next socket read. The rest of a large frame is read directly into its blob."""
         missing = self._reader.missing
         arriving = self._arriving.get(self._reader.split_stream) if missing else None
         self._is_elsewhere = arriving is not None and arriving.blob is not None
@@ -234,9 +237,9 @@ class Connection:
         return arriving.blob[arriving.filled : arriving.filled + missing]
 
     def alone(self, now: float, count: int) -> bytes | None:
-        """The `count` bytes that came, if nothing else is under way.
+        """Return the `count` bytes just read if the connection is idle and uncompressed, otherwise None.
 
-        Who answers them without this connection does not call `received` for them.
+        This lets a fast path handle a request itself, in which case it must not call `receive` for those bytes.
         """
         is_busy = self._arriving or self._answering or self._writer.pending_bytes or not self._reader.is_between_frames
         if is_busy or self._peer is None or self._writer.coder is not None:
@@ -245,7 +248,7 @@ class Connection:
         return self._reader.came(count)
 
     def received(self, now: float, count: int) -> list[Event]:
-        """The events that `count` more bytes in `buffer()` cause."""
+        """Process `count` bytes that were read into `buffer()` and return the resulting events."""
         if self._meter is not None and self._is_mid_message:
             self._measure(count, now - self._heard_at)
         self._heard_at = now
@@ -258,22 +261,24 @@ class Connection:
             return [event] if event is not None else []
         was_between = not self._is_mid_message
         frames = self._reader.received(count)
-        if (frames and not self._reader.missing) or was_between:  # a slow trickle inside one frame is no progress
+        if (frames and not self._reader.missing) or was_between:  # A trickle within one frame is not progress.
             self._progress_at = now
         events: list[Event] = []
         for frame in frames:
             if (event := self._frame(frame)) is not None:
                 events.append(event)
-        if (begun := self._reader.split()) is not None:
-            self._frame(begun)
+        if (partial := self._reader.split()) is not None:
+            self._frame(partial)
         return events
 
     def _measure(self, count: int, seconds: float) -> None:
+        """Record a read and, if the bandwidth estimate has changed, report it to the peer."""
         assert self._meter is not None
-        if (pace := self._meter.came(count, seconds)) is not None:
-            self._send(0, Pace(pace))
+        if (bandwidth := self._meter.came(count, seconds)) is not None:
+            self._send(0, Pace(bandwidth))
 
     def _frame(self, frame: Frame) -> Event | None:
+        """Validate and process one frame. Return an event if it completes a message."""
         kind, stream, head, blob_bytes, piece, missing = frame
         piece_bytes = len(piece) + missing
         if kind == DATA:
@@ -291,7 +296,7 @@ class Connection:
             self._aside(stream, message)
             return None
         if self._may_cut and kind == Refused.kind and stream in self._abandoned:
-            self._arriving.pop(stream, None)  # its blob is broken off
+            self._arriving.pop(stream, None)  # The peer aborted the blob.
         if stream in self._arriving:
             raise RemoteProtocolError(f"{type(message).__name__} on stream {stream}, where a blob is still arriving")
         if len(piece) == blob_bytes:
@@ -300,6 +305,7 @@ class Connection:
         return self._continued(stream, piece, missing)
 
     def _handshake(self, message: Message) -> Opened:
+        """Validate the peer's first message and enable the capabilities that both sides support."""
         if isinstance(message, Refused):
             raise _refused(message)
         if not isinstance(message, Hello):
@@ -319,7 +325,7 @@ class Connection:
         return Opened(message)
 
     def _aside(self, stream: int, message: Message) -> None:
-        """Handle a message that is neither a request nor an answer; refuse one that the other side may not send."""
+        """Handle a message that is neither a request nor a response. Raise if the peer may not send it."""
         if isinstance(message, Refused):
             raise _refused(message)
         if isinstance(message, Pace) and self._writer.coder is not None:
@@ -331,7 +337,7 @@ class Connection:
         self._cancelled(stream)
 
     def _open(self, stream: int, message: Message, blob_bytes: int) -> None:
-        """Make room for the blob of a message, unless its dialer gave it up; it must be within the limits."""
+        """Check the limits and allocate a buffer for an incoming blob. A canceled stream gets no buffer."""
         wanted = stream not in self._abandoned
         if not self._is_dialer:
             self._check_request(stream)
@@ -356,7 +362,7 @@ class Connection:
         return blob.toreadonly()
 
     def _continued(self, stream: int, piece: memoryview, missing: int) -> Event | None:
-        """Take a piece of a blob; `missing` more bytes of its frame are still to come."""
+        """Append `piece` to the blob on `stream`. `missing` bytes of its frame have yet to arrive."""
         arriving = self._arriving.get(stream)
         if arriving is None:
             raise RemoteProtocolError(f"DATA on stream {stream}, where no blob is arriving")
@@ -368,7 +374,7 @@ class Connection:
         return self._grown(stream, len(piece))
 
     def _grown(self, stream: int, count: int) -> Event | None:
-        """Count `count` more bytes of the blob on `stream`."""
+        """Record `count` more bytes of the blob on `stream`, and return an event if it is now complete."""
         arriving = self._arriving[stream]
         arriving.filled += count
         if arriving.filled < arriving.blob_bytes:
@@ -381,6 +387,7 @@ class Connection:
         )
 
     def _complete(self, stream: int, message: Message, blob: memoryview) -> Event | None:
+        """Return the event for a fully received message, or None if its request was canceled."""
         if not self._is_dialer:
             self._check_request(stream)
             self._answering.add(stream)
@@ -395,14 +402,15 @@ class Connection:
         return None
 
     def _check_request(self, stream: int) -> None:
+        """Raise `RemoteProtocolError` if `stream` is in use or too many requests are in flight."""
         if stream == 0 or stream in self._answering:
             raise RemoteProtocolError(f"request on stream {stream}, which is taken")
-        # A request is in flight for the dialer until it has the whole answer, so those that wait to be sent count too.
+        # The dialer counts a request as in flight until it has the whole response, so queued responses count too.
         if len(self._answering) + len(self._arriving) + self._writer.pending_messages > STREAMS_MAX:
             raise RemoteProtocolError(f"more than {STREAMS_MAX} requests in flight")
 
     def _cancelled(self, stream: int) -> None:
-        """Stop answering a request that the dialer gave up; break off a half-sent answer if the dialer allows that."""
+        """Drop the response to a canceled request. Abort a partially sent one if the dialer supports that."""
         unsent = stream in self._answering or self._writer.drop(stream)
         self._answering.discard(stream)
         if unsent or (self._may_cut and self._writer.cut(stream)):
@@ -411,7 +419,7 @@ class Connection:
     # -- time ---------------------------------------------------------------------------------------------------
 
     def deadline(self) -> float:
-        """When `tick` is next needed, if nothing happens before; perhaps a little early."""
+        """Return the time at which `tick` must next be called. It may be slightly early."""
         deadline = self._next_expiry
         if self._peer is None:
             deadline = min(deadline, self._opened_at + HANDSHAKE_TIMEOUT_S)
@@ -420,7 +428,10 @@ class Connection:
         return deadline
 
     def tick(self, now: float) -> Sequence[Event]:
-        """End late requests with an empty answer; RemoteProtocolError when the other side is too slow."""
+        """Expire overdue requests and return a timeout event for each.
+
+        Raises `RemoteProtocolError` if the handshake, a frame or a message has timed out.
+        """
         if self._peer is None and now >= self._opened_at + HANDSHAKE_TIMEOUT_S:
             raise RemoteProtocolError(f"no Hello within {HANDSHAKE_TIMEOUT_S} s")
         if self._is_mid_message and now >= self._progress_at + FRAME_TIMEOUT_S:
@@ -439,14 +450,14 @@ class Connection:
         return expired
 
     def broken(self, stream: int) -> Answered:
-        """The part of the answer on `stream` that has come, if the rest will not."""
+        """Return a failure event for `stream` that includes any part of the response received so far."""
         arriving = self._arriving.get(stream)
         if arriving is None or arriving.blob is None:
             return Answered(stream, None, _EMPTY)
         return Answered(stream, None, arriving.blob[: arriving.filled].toreadonly(), arriving.message)
 
     def check(self) -> None:
-        """Assert that the bookkeeping agrees with itself."""
+        """Assert the internal invariants."""
         arriving_bytes = sum(arriving.blob_bytes for arriving in self._arriving.values() if arriving.blob is not None)
         assert self._arriving_bytes == arriving_bytes <= ARRIVING_BYTES_MAX, (self._arriving_bytes, arriving_bytes)
         assert self._next_expiry <= min(self._deadlines.values(), default=math.inf)
@@ -466,7 +477,7 @@ class Connection:
 
     @property
     def _arriving_until(self) -> float:
-        """When the message that began to arrive first has to be complete."""
+        """The deadline of the oldest partially received message."""
         if not self._arriving:
             return math.inf
         oldest = next(iter(self._arriving.values()))

@@ -1,10 +1,9 @@
-"""Converts features of one encoder to another's, by a linear map that was fitted on images both have seen.
+"""Linear maps that convert one encoder's features to another's, fitted on images encoded by both.
 
-After an upgrade, nodes would encode every feature anew. If the versions are near, a map of the old tokens to the new
-ones gives nearly what the new encoder makes, in a thousandth of the time. The fit measures how near on images that it
-did not use, and a converted feature carries that fidelity (A. Hu et al., "Feature adaptation for embedding
-compatibility", CVPR 2020 is one of many that upgrade stored features without their images; ours is the plainest of
-maps).
+After an upgrade, nodes would otherwise re-encode every image. If the two versions are similar, mapping the old tokens
+approximates the new encoder's output in a thousandth of the time. The fit measures fidelity on held-out images, and
+converted features report that fidelity. A. Hu et al., "Feature adaptation for embedding compatibility" (CVPR 2020), is
+one of many methods that upgrade stored features without their images; a linear map is the simplest.
 """
 
 from __future__ import annotations
@@ -29,17 +28,17 @@ _FORMAT = "1"
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Conversion:
-    """Maps tokens: (tokens, dim of `source`) @ `weight` + `bias` is nearly what `target` makes of the same image."""
+    """An affine map: `source` features `@ weight + bias` approximate the `target` features of the same image."""
 
     source: EncoderIdentity
     target: EncoderIdentity
     weight: NDArray[np.float32]  # (dim of source, dim of target)
     bias: NDArray[np.float32]  # (dim of target,)
     fidelity: float
-    """The least cosine between what it makes and what `target` made, over the images it was measured on."""
+    """The lowest cosine similarity between converted and actual `target` features on the held-out images."""
     fidelity_mean: float
     pairs: int
-    """How many images it was measured on; the fit used none of them."""
+    """The number of held-out images."""
 
     def __post_init__(self) -> None:
         if self.source == self.target:
@@ -54,7 +53,7 @@ class Conversion:
             raise InvalidValue(f"a conversion measured on {self.pairs} images, at least {PAIRS_MIN}")
 
     def apply(self, tokens: NDArray[np.float32]) -> NDArray[np.float32]:
-        """The features (tokens, dim of `target`) nearest to those of `target`; InvalidValue for another dim."""
+        """Convert `source` features to (tokens, target dim). Raises `InvalidValue` if the input shape is wrong."""
         if tokens.ndim != 2 or tokens.shape[1] != len(self.weight):
             raise InvalidValue(f"features of shape {tokens.shape}: {self.source} makes (tokens, {len(self.weight)})")
         converted: NDArray[np.float32] = tokens @ self.weight + self.bias
@@ -62,7 +61,7 @@ class Conversion:
 
 
 def save(conversion: Conversion, path: Path) -> None:
-    """Write `conversion` as safetensors. OSError."""
+    """Write `conversion` to a safetensors file. Raises `OSError` on failure."""
     metadata = {
         "format": _FORMAT,
         **_fields("source", conversion.source),
@@ -75,7 +74,7 @@ def save(conversion: Conversion, path: Path) -> None:
 
 
 def load(path: Path) -> Conversion:
-    """The conversion in a file; InvalidValue if the file has none."""
+    """Load a conversion written by `save`. Raises `InvalidValue` if the file is unreadable or invalid."""
     try:
         if path.stat().st_size > FILE_BYTES_MAX:
             raise InvalidValue(f"conversion {path}: more than {FILE_BYTES_MAX} bytes")
@@ -119,5 +118,5 @@ def _identity(role: str, metadata: dict[str, str]) -> EncoderIdentity:
 def _number(text: str) -> float:
     number = float(text)
     if not math.isfinite(number):
-        raise ValueError(f"{text} is no fidelity")
+        raise ValueError(f"{text} is not a valid fidelity")
     return number

@@ -1,6 +1,6 @@
-"""The datagrams that members send each other: which nodes live, and what has changed.
+"""UDP datagrams for failure detection and gossip between members.
 
-Each has one message (`Said`), and as many rumors and changes of the sender's list of keys as fit beside it.
+A datagram carries one message, and piggybacks as many rumors and key directory changes as fit.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 
     from .frames import Buffer
 
-# One Ethernet packet, with room for IPv6, UDP and encryption. A datagram in pieces is lost when any piece is.
+# Fits one Ethernet frame with IPv6, UDP and encryption overhead. A fragmented datagram is lost if any fragment is.
 DATAGRAM_BYTES_MAX = 1400
 
 
 class Alive(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """This boot of a node is alive. An empty host: the one that the receiver knows."""
+    """Announces that this boot of a node is alive. An empty host means the address that the receiver already has."""
 
     id: Id
     incarnation: Annotated[int, Meta(ge=0, le=INCARNATION_MAX)]
@@ -37,7 +37,7 @@ class Alive(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
 
 class Suspected(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The node has not answered `by`."""
+    """Reports that the node did not respond to the member `by`."""
 
     id: Id
     incarnation: Annotated[int, Meta(ge=0, le=INCARNATION_MAX)]
@@ -45,7 +45,7 @@ class Suspected(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Gone(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The node is dead, or has left."""
+    """Reports that the node has died or left the cluster."""
 
     id: Id
     incarnation: Annotated[int, Meta(ge=0, le=INCARNATION_MAX)]
@@ -53,7 +53,7 @@ class Gone(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class NowCurrent(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """An invalidation: see CurrentVersion."""
+    """Announces an invalidation. See `messages.CurrentVersion`."""
 
     encoder: Annotated[str, Meta(max_length=255)]
     version: Annotated[str, Meta(max_length=255)]
@@ -62,7 +62,7 @@ class NowCurrent(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Exists(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """An encoder exists: see Encoder."""
+    """Announces an encoder. See `messages.Encoder`."""
 
     name: Annotated[str, Meta(max_length=255)]
     version: Annotated[str, Meta(max_length=255)]
@@ -71,7 +71,7 @@ class Exists(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class Removed(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """A user removed a key (64 bytes) or image (32 bytes), so long ago; `by` says who, for the log."""
+    """Reports that a key (64 bytes) or image (32 bytes) was deleted `age_s` ago. `by` names the user in logs."""
 
     name: bytes
     stamp: Annotated[int, Meta(ge=1, le=2**53)]
@@ -86,7 +86,7 @@ Digest = Annotated[bytes, Meta(max_length=64)]
 
 
 class Probe(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """Are you there, `target`? `digest` sums up what the sender knows."""
+    """A liveness probe for `target`. `digest` is a hash of the sender's cluster state."""
 
     number: Number
     target: Id
@@ -95,7 +95,7 @@ class Probe(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
 
 class Here(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The answer to a Probe of that number."""
+    """Acknowledges the probe with the same `number`."""
 
     number: Number
     digest: Digest
@@ -103,7 +103,7 @@ class Here(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class ProbeFor(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Probe `target` for me: it does not answer me. Answer: Here or NotHere with that number."""
+    """Asks the receiver to probe an unresponsive `target` for the sender. Response: ProbeAck or ProbeNack."""
 
     number: Number
     target: Id
@@ -112,13 +112,13 @@ class ProbeFor(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class NotHere(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Your ProbeFor came, and its target has not answered yet."""
+    """Reports that an IndirectProbe arrived, but that its target has not responded yet."""
 
     number: Number
 
 
 class News(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Only carries the rumors beside it."""
+    """An empty message, sent only to carry rumors."""
 
 
 Said = Probe | Here | ProbeFor | NotHere | News
@@ -127,7 +127,7 @@ Fingerprints = Annotated[bytes, Meta(max_length=CHANGES_BYTES_MAX)]
 
 
 class Changes(msgspec.Struct, frozen=True, array_like=True):
-    """What a node's list gained and lost between two of its versions: fingerprints of 4 bytes."""
+    """The 4-byte fingerprints added to and removed from a node's key list after version `since`."""
 
     since: ListVersion
     added: Fingerprints
@@ -135,10 +135,10 @@ class Changes(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ListNews(msgspec.Struct, frozen=True, array_like=True):
-    """The version of the sender's list, the version that it has of the receiver's list, and the sender's changes.
+    """The versions of both nodes' key lists as the sender knows them, and the sender's recent changes.
 
-    `has` is 0 if the sender does not have the receiver's list yet, and None if it does not want it. The changes lead to
-    `version`; None if there are none, or too many for a datagram.
+    `has` is the sender's version of the receiver's list: 0 if it has none yet, None if it does not want one. `changes`
+    brings the sender's list up to `version`. It is None if nothing changed or the changes do not fit in a datagram.
     """
 
     version: ListVersion
@@ -147,7 +147,7 @@ class ListNews(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Datagram(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """Rumors are encoded separately, since each is sent and received many times."""
+    """The wire format. Rumors are encoded separately because each is sent and received many times."""
 
     said: Said
     rumors: list[msgspec.Raw] = []
@@ -160,24 +160,24 @@ _rumors: Final[msgspec.msgpack.Decoder[Rumor]] = msgspec.msgpack.Decoder(Rumor)
 
 
 def encode_rumor(rumor: Rumor) -> bytes:
-    """A rumor as `encode_datagram` takes it."""
+    """Serialize a rumor for `encode_datagram`."""
     return _encoder.encode(rumor)
 
 
 def encode_datagram(said: Said, rumors: list[bytes], news: ListNews | None = None) -> bytes:
-    """One datagram; `rumors` are encoded (`encode_rumor`) and small enough (`rumors_room`)."""
+    """Serialize a datagram. `rumors` must come from `encode_rumor` and fit within `rumor_budget_bytes`."""
     return _encoder.encode(_Datagram(said, [msgspec.Raw(rumor) for rumor in rumors] if rumors else [], news))
 
 
 def rumors_room(said: Said, news: ListNews | None = None) -> int:
-    """How many bytes of rumors fit beside `said` and `news`."""
+    """Return the number of bytes left for rumors in a datagram that carries `message` and `update`."""
     return DATAGRAM_BYTES_MAX - len(_encoder.encode(said)) - len(_encoder.encode(news)) - 4  # two array headers
 
 
 def decode_datagram(data: bytes) -> tuple[Said, Sequence[msgspec.Raw], ListNews | None]:
-    """The message in `data`, its rumors and its list news; RemoteProtocolError if `data` is no datagram.
+    """Parse a datagram and return its message, its still encoded rumors and its directory update.
 
-    The rumors are still encoded (`decode_rumor`).
+    Raises `RemoteProtocolError` if `data` is malformed.
     """
     try:
         datagram = _datagrams.decode(data)
@@ -187,7 +187,7 @@ def decode_datagram(data: bytes) -> tuple[Said, Sequence[msgspec.Raw], ListNews 
 
 
 def decode_rumor(encoded: Buffer) -> Rumor:
-    """One of the rumors of a datagram; RemoteProtocolError if it does not decode."""
+    """Parse one rumor from a datagram. Raises `RemoteProtocolError` if it is malformed."""
     try:
         return _rumors.decode(encoded)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

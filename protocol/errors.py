@@ -1,50 +1,50 @@
-"""What can go wrong, sorted by whose fault it is.
+"""Exception types, grouped by cause.
 
-*Ours* is an `assert`. *The weather's* (a dead peer, a timeout, a miss) is an ordinary value, not an exception. What is
-left is the user's (`InvalidValue` and the image errors), the peer's (`RemoteProtocolError`) and the encoder's.
+Internal bugs fail assertions. Expected conditions, such as a dead peer, a timeout or a miss, are return values.
+Exceptions report faults of the caller (`InvalidValue`, `ImageError`), a peer (`RemoteProtocolError`) or the encoder.
 """
 
 from __future__ import annotations
 
 
 class EdgeCacheError(Exception):
-    """Any error that edgecache raises on purpose; its text names the value and the limit."""
+    """Base class of all edgecache errors. Messages state the offending value and the limit."""
 
 
 class InvalidValue(EdgeCacheError, ValueError):
-    """The user gave a value that cannot be used."""
+    """An argument or setting is invalid."""
 
 
 class RemoteProtocolError(EdgeCacheError):
-    """A peer sent what no correct peer sends: close that connection, count it, carry on."""
+    """A peer violated the protocol. The node closes that connection, counts the error and continues."""
 
 
 class CorruptPayload(RemoteProtocolError):
-    """Bytes that are not a payload, not the payload of that key, or a payload that was damaged."""
+    """A payload is malformed, is damaged or belongs to another key."""
 
 
 class ImageError(EdgeCacheError):
-    """The user's image cannot be encoded."""
+    """Base class for images that cannot be encoded."""
 
 
 class UnsupportedImage(ImageError):
-    """A format that edgecache does not read."""
+    """The image format is not supported."""
 
 
 class UndecodableImage(ImageError):
-    """Bytes that claim to be an image and cannot be decoded as one."""
+    """The data looks like an image but cannot be decoded."""
 
 
 class DeadlyImage(UndecodableImage):
-    """The encoder's process died each time it got this image; for some time it will not get it again."""
+    """The image repeatedly crashed the encoder process and is temporarily blocked."""
 
 
 class ImageTooLarge(ImageError):
-    """More bytes or pixels than the limit; raised before the pixels are allocated."""
+    """The image exceeds the byte or pixel limit. Raised before any pixels are allocated."""
 
 
 class EncoderUnavailable(EdgeCacheError):
-    """The encoder cannot answer now: it failed, died, is starting, or was never there. Retry after `retry_after_s`."""
+    """The encoder has failed, is still starting or is not configured. Retry after `retry_after_s` seconds."""
 
     def __init__(self, reason: str, retry_after_s: float = 1.0) -> None:
         super().__init__(reason)
@@ -52,4 +52,4 @@ class EncoderUnavailable(EdgeCacheError):
 
 
 class StaysHere(EncoderUnavailable):
-    """This node cannot encode the image, and its user lets no other node have it."""
+    """This node cannot encode the image and is not allowed to forward it to another node."""

@@ -1,4 +1,4 @@
-"""The features of one image as a user gets them, and where they came from."""
+"""The result of a lookup: one image's features and their provenance."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Source(StrEnum):
-    """Which step of a lookup had the features."""
+    """The tier that supplied the features."""
 
     MEMORY = "memory"
     DISK = "disk"
@@ -30,19 +30,19 @@ class Source(StrEnum):
 
 
 class Kept(NamedTuple):
-    """Features as nodes keep them, read-only: `codes` times `scales`, then times `deviation` plus `centre`."""
+    """A read-only view of features in their stored form. They decode to `codes * scales * deviation + centre`."""
 
     codes: NDArray[Any]
-    """(tokens, dim): int8, or the features themselves in float32, float16, or uint16 with the bits of bfloat16."""
+    """Shape (tokens, dim): int8 codes, or unquantized float32, float16 or bfloat16 (as uint16 bits)."""
     scales: NDArray[np.float32] | None
-    """(tokens,); None if the codes are the features."""
+    """Shape (tokens,), or None if the features are not quantized."""
     deviation: NDArray[np.float32] | None
-    """(dim,); None if no channel needed one."""
+    """Shape (dim,), or None if the channels are not standardized."""
     centre: NDArray[np.float32] | None
 
 
 class Features:
-    """The features of one image, as a user gets them."""
+    """The features of one image, with their fidelity and provenance."""
 
     __slots__ = (
         "_array",
@@ -68,27 +68,26 @@ class Features:
         converted_from: str | None = None,
         note: Note = NOTHING,
     ) -> None:
-        """A payload is decoded at the first use of `array`, and has its own `note`."""
+        """Wrap feature values. A `Payload` is decoded on first access to `array` and supplies its own `note`."""
         self._values = Given(array) if isinstance(array, np.ndarray) else array
         self._array: NDArray[np.float32] | None = None
         self._note = array.note() if isinstance(array, Payload) else note
         self.key = key
         self.fidelity = fidelity
-        """How near the worst token is to what the encoder made, from 0 to 1, measured when they were stored
-        (`fidelity.py`). 1.0 is exact."""
+        """The worst token's similarity to the encoder's output, from 0 to 1 (exact), measured when it was stored."""
         self.codec = codec
-        """How they were stored: `int8`, `float16`, `bfloat16` or `float32`."""
+        """The storage format: `int8`, `float16`, `bfloat16` or `float32`."""
         self.source = source
         self.node = node
-        """The name of the node that held or made them."""
+        """The name of the node that stored or computed the features."""
         self.converted_from = converted_from
-        """NAME@VERSION of the older encoder from whose features a fitted map made these (`--convert`); usually None."""
+        """NAME@VERSION of the older encoder if the features were converted from it (`--convert`), otherwise None."""
         self.reused_from: str | None = None
-        """The digest of the earlier frame that they are of, if a stream gave them again; usually None."""
+        """The digest of the earlier frame if a stream reused its features, otherwise None."""
 
     @property
     def array(self) -> NDArray[np.float32]:
-        """float32 (tokens, dim), C order, and read-only."""
+        """The features as a read-only, C-contiguous float32 array of shape (tokens, dim)."""
         if self._array is None:
             array = self._values.array()
             if array.flags.writeable:
@@ -98,7 +97,7 @@ class Features:
         return self._array
 
     def rows(self, start: int, end: int) -> NDArray[np.float32]:
-        """`array[start:end]`, read-only; of features that came by `get(copy=False)` only these tokens are decoded."""
+        """Return `array[start:end]`, read-only. After `get(copy=False)`, only these tokens are decoded."""
         payload = self._values
         if self._array is not None or not isinstance(payload, Payload) or payload.compression:
             return self.array[start:end]
@@ -109,7 +108,7 @@ class Features:
 
     @property
     def kept(self) -> Kept | None:
-        """As the node keeps them, without decoding. None if they came decoded: `get(copy=False)` has them."""
+        """The stored form, or None if the features arrived already decoded. Use `get(copy=False)` to obtain it."""
         if not isinstance(self._values, Payload):
             return None
         body = self._values.body()
@@ -123,17 +122,17 @@ class Features:
 
     @property
     def shape(self) -> tuple[int, int]:
-        """(tokens, dim) of `array`, without decoding it."""
+        """The shape (tokens, dim) of `array`, available without decoding."""
         return self._values.tokens, self._values.dim
 
     @property
     def dtype(self) -> str:
-        """The type that their model computed in: `float32`, `float16` or `bfloat16`."""
+        """The model's original dtype: `float32`, `float16` or `bfloat16`."""
         return self._values.type.label
 
     @property
     def tensor(self) -> Tensor:
-        """A new torch tensor (tokens, dim) in that type; needs torch."""
+        """A new torch tensor of shape (tokens, dim) in the original dtype. Requires torch."""
         import torch
 
         values = given_of(self).values
@@ -143,37 +142,38 @@ class Features:
 
     @property
     def note(self) -> dict[str, str | NDArray[Any]]:
-        """The note beside them, by name: texts and small arrays, bit for bit as the caller of `put` gave them."""
+        """The metadata stored with the features: named strings and small arrays, exactly as passed to `put`."""
         return shown(self._note)
 
     @property
     def entries(self) -> Note:
-        """The note in the form that payloads and files hold."""
+        """The metadata in the form used by payloads and files."""
         return self._note
 
     def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> NDArray[Any]:
-        """`array`, for numpy: without this, `np.asarray(features)` would be an array of one object."""
+        """Return `array`, so that `np.asarray(features)` yields the values instead of an object array."""
         return np.array(self.array, dtype, copy=True) if copy else np.asarray(self.array, dtype)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """For another process: decoded, since they may lie in a node's memory."""
+        """Pickle the decoded values, because the payload may be a view of a node's shared memory."""
         values = Decoded(np.asarray(self), self._values.type)
-        about = self.key, self.fidelity, self.codec, self.source, self.node, self.converted_from, dict(self._note)
-        return _again, (values, *about, self.reused_from)
+        fields = self.key, self.fidelity, self.codec, self.source, self.node, self.converted_from, dict(self._note)
+        return _again, (values, *fields, self.reused_from)
 
     def __repr__(self) -> str:
         tokens, dim = self.shape
         return f"Features({tokens} × {dim} of {self.key}, {self.codec}, from {self.source} of {self.node!r})"
 
 
-def _again(*given: Any) -> Features:
-    *about, reused_from = given
-    features = Features(*about)
+def _again(*state: Any) -> Features:
+    """Unpickle a `Features` object. Existing pickles refer to this function by name, so do not rename it."""
+    *args, reused_from = state
+    features = Features(*args)
     features.reused_from = reused_from
     return features
 
 
 def given_of(features: Features) -> Given:
-    """The values in their model's type."""
+    """Return the values of `features` in the model's original dtype."""
     values = features._values
     return values if isinstance(values, Given) else values.given()

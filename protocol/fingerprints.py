@@ -1,16 +1,16 @@
-"""Sets of keys in few bytes: 32-bit fingerprints, and the Elias-Fano code of a sorted set of them.
+"""Compact key sets: 32-bit fingerprints and their Elias-Fano encoding.
 
-**Why fingerprints of a fixed size.** A node sends the changes of its set at 4 bytes for each key added or removed, so
-peers that once got the whole set keep it up to date, however large it grows. A Bloom filter takes no removals, and the
-fingerprints of a cuckoo filter depend on its size.
+**Fixed-size fingerprints.** An update costs 4 bytes per added or removed key, so a peer that has fetched the set once
+can keep it current however large it grows. A Bloom filter does not support removal, and a cuckoo filter's fingerprints
+depend on its size.
 
 **Elias-Fano** (Elias, "Efficient storage and retrieval by content and address of static files", JACM 1974; Fano, 1971).
-Of n sorted numbers below 2^32 the low l = ⌊log2(2^32 / n)⌋ bits of each stand one after another. The high parts never
-fall, so the code holds how much they rise: the i-th number sets bit (high part + i) of a bit array. That is l bits a
-number and 2 to 3 more: 18.3 at 50,000 keys, half a bit above the least that any code for such sets needs.
+For n sorted numbers below 2^32, the low l = ⌊log2(2^32 / n)⌋ bits of each are concatenated. The high parts never
+decrease, so their gaps are stored in unary: the i-th number sets bit (high part + i) of a bit array. This takes l + 2
+to l + 3 bits per number: 18.3 at 50,000 keys, half a bit above the information-theoretic minimum.
 
-**A false positive**: two of all keys have one fingerprint. A key that is not in a set of n is taken for one with the
-probability n / 2^32: 0.0012 % at 50,000, 0.04 % for 32 such sets together.
+**False positives.** An absent key collides with one of n fingerprints with probability n / 2^32. That is 0.0012% at
+50,000 keys, and 0.04% across 32 such sets.
 """
 
 from __future__ import annotations
@@ -30,24 +30,24 @@ _SPACE = 1 << FINGERPRINT_BITS
 
 
 def fingerprint(key: bytes) -> int:
-    """The fingerprint of a packed key, below 2^32."""
+    """Return the 32-bit fingerprint of a packed key."""
     return xxhash.xxh32_intdigest(key)
 
 
 def listed(fingerprints: Sequence[int]) -> bytes:
-    """Fingerprints one after another, 4 bytes each, little-endian."""
+    """Serialize fingerprints as consecutive little-endian u32 values."""
     return struct.pack(f"<{len(fingerprints)}I", *fingerprints)
 
 
 def from_list(data: bytes | memoryview) -> list[int]:
-    """The fingerprints that `listed` wrote; RemoteProtocolError when `data` is no such list."""
+    """Parse the output of `encode_list`. Raises `RemoteProtocolError` if its size is not a multiple of 4."""
     if len(data) % FINGERPRINT_BYTES:
         raise RemoteProtocolError(f"list of fingerprints of {len(data)} bytes: a multiple of 4 expected")
     return list(struct.unpack(f"<{len(data) // FINGERPRINT_BYTES}I", data))
 
 
 def packed_bytes(count: int) -> int:
-    """The size of `count` fingerprints in the Elias-Fano code."""
+    """Return the size of the Elias-Fano encoding of `count` fingerprints."""
     if not count:
         return 0
     low_bits, high_bits = _layout(count)
@@ -55,7 +55,7 @@ def packed_bytes(count: int) -> int:
 
 
 def pack(fingerprints: array[int]) -> bytes:
-    """The Elias-Fano code of strictly rising fingerprints."""
+    """Return the Elias-Fano encoding of strictly increasing fingerprints."""
     count = len(fingerprints)
     if not count:
         return b""
@@ -70,9 +70,9 @@ def pack(fingerprints: array[int]) -> bytes:
 
 
 def unpack(count: int, data: bytes | memoryview) -> array[int]:
-    """The `count` fingerprints in `data`, strictly rising; RemoteProtocolError if `pack` did not write it.
+    """Decode `count` Elias-Fano encoded fingerprints, allocating about 16 times the size of `data`.
 
-    `data` must have the size that `count` implies; this allocates some 16 times as much.
+    Raises `RemoteProtocolError` if the size does not match `count` or the values are not strictly increasing.
     """
     if count < 0 or count > _SPACE or len(data) != packed_bytes(count):
         raise RemoteProtocolError(f"{count} fingerprints in {len(data)} bytes")
@@ -80,15 +80,15 @@ def unpack(count: int, data: bytes | memoryview) -> array[int]:
         return array("I")
     low_bits, high_bits = _layout(count)
     low_bytes = -(-count * low_bits // 8)
-    every = np.frombuffer(data, np.uint8)
-    bits = np.unpackbits(every[:low_bytes], count=count * low_bits, bitorder="little").reshape(count, low_bits)
+    raw = np.frombuffer(data, np.uint8)
+    bits = np.unpackbits(raw[:low_bytes], count=count * low_bits, bitorder="little").reshape(count, low_bits)
     low = np.zeros(count, np.uint32)
     for bit in range(low_bits):
         low |= bits[:, bit].astype(np.uint32) << np.uint32(bit)
-    at = np.flatnonzero(np.unpackbits(every[low_bytes:], count=high_bits, bitorder="little"))
-    if len(at) != count:
-        raise RemoteProtocolError(f"{len(at)} fingerprints where {count} were announced")
-    values = ((at - np.arange(count)).astype(np.uint32) << np.uint32(low_bits)) | low
+    positions = np.flatnonzero(np.unpackbits(raw[low_bytes:], count=high_bits, bitorder="little"))
+    if len(positions) != count:
+        raise RemoteProtocolError(f"{len(positions)} fingerprints where {count} were announced")
+    values = ((positions - np.arange(count)).astype(np.uint32) << np.uint32(low_bits)) | low
     if count > 1 and not bool((values[1:] > values[:-1]).all()):
         raise RemoteProtocolError("fingerprints that do not rise")
     fingerprints = array("I")
@@ -97,6 +97,6 @@ def unpack(count: int, data: bytes | memoryview) -> array[int]:
 
 
 def _layout(count: int) -> tuple[int, int]:
-    """How many low bits each of `count` fingerprints has, and how many bits the high parts take together."""
+    """Return the number of low bits per fingerprint and the total number of high bits for a set of `count`."""
     low_bits = min(FINGERPRINT_BITS - 1, (_SPACE // count).bit_length() - 1)
     return low_bits, count + (_SPACE >> low_bits)

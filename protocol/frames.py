@@ -1,15 +1,14 @@
-"""A byte stream <-> frames: chunked, many requests at once. Sans-IO: owns no socket and never waits.
+"""Sans-I/O framing that multiplexes chunked messages over one byte stream.
 
-A message travels as one opening frame, which has its kind, its head (MessagePack) and the first part of its blob, and
-as many DATA frames as the rest of the blob needs. No frame has more of a blob than a chunk, and short messages
-alternate with the chunks of long ones: a small answer waits for one chunk of a large one, however many those are.
-Header, little-endian:
+A message starts with a frame that carries its kind, its head (MessagePack) and the first chunk of its blob. DATA frames
+carry the remaining chunks. Short messages are interleaved with the chunks of long ones, so a small response waits for
+at most one chunk, however many large ones are queued. The frame header is little-endian:
 
     0  body bytes u32     4  kind u8     5  coding u8   6  head bytes u16     8  stream u32     12  blob bytes u32
 
-`blob bytes` is the size of the whole blob in the opening frame, and zero in a DATA frame. Where `coding` is 1, not 0,
-the frame's part of the blob is coded (`coding.py`), and counted so in `body bytes`, but not in `blob bytes`. All of it
-is checked against the limits before anything is allocated for it.
+`blob bytes` is the total blob size in the first frame, and zero in DATA frames. If `coding` is 1, the chunk is
+compressed (`compression.py`): `body bytes` counts the compressed size and `blob bytes` the original size. All sizes are
+checked against their limits before any memory is allocated.
 """
 
 from __future__ import annotations
@@ -27,27 +26,27 @@ from .errors import RemoteProtocolError
 DATA = 0
 PLAIN, CODED = 0, 1
 
-# Features of a usual size fit in one frame, and most of it is received directly into the memory where it stays. With
-# chunks of 64 KB a receiver needed a fifth longer for 64 features of 151 KB in flight.
+# Typical features fit in one frame, most of which is received directly into its final buffer. With 64 KB chunks,
+# receiving 64 concurrent payloads of 151 KB took 20% longer.
 CHUNK_BYTES = 256 * 1024
 SHORT_BYTES_MAX = 64 * 1024
 HEAD_BYTES_MAX = 65_535
 BODY_BYTES_MAX = HEAD_BYTES_MAX + CHUNK_BYTES
-# Parts of a blob that are smaller than this are copied together with their header: one buffer costs less than two.
+# Smaller blob parts are copied into one buffer with their header, which is cheaper than sending two buffers.
 _JOINED_BYTES_MAX = 8 * 1024
-# Received bytes are copied from here while they are still in the core's own cache.
+# Reads are capped so that the data is still in the CPU core's cache when it is copied.
 _READ_BYTES = 64 * 1024
-# A frame that lacks fewer bytes is received whole, not split.
+# A frame with fewer bytes outstanding is buffered whole instead of being split.
 _SPLIT_BYTES_MIN = 8 * 1024
 
 HEADER = struct.Struct("<IBBHII")
 HEADER_BYTES = HEADER.size
-# Sizes of the receive buffer. Most connections never need more than the first, since the rest of a large frame is
-# received elsewhere; if many small frames come at once, they are read together. A new peer may send anything: with more
-# room we read all of it, so that the connection does not break before the peer has received our refusal.
+# Receive buffer sizes. Most connections need only the smallest, because large frames are read directly into their
+# blobs. The buffer grows to batch many small frames. A new connection starts with the middle size so that whatever the
+# peer sends is drained; otherwise the connection could be reset before the peer receives the refusal.
 _READER_BYTES = (1024, 8 * 1024, HEADER_BYTES + BODY_BYTES_MAX)
 
-# First bytes of other protocols that reach this port by mistake; we would read them as the size of a frame.
+# The first bytes of other protocols that reach this port by mistake, and would be read as a frame size.
 _STRANGERS = {b"\x16\x03": " (it speaks TLS: its node has a cluster key, and this one has none)"} | dict.fromkeys(
     (b"GE", b"PO", b"PU", b"HE"), " (it speaks HTTP: this is the port for peers)"
 )
@@ -56,12 +55,12 @@ Buffer = bytes | bytearray | memoryview
 
 
 def uninitialized(size: int) -> memoryview:
-    """Writable memory that the system provides as it is filled: an announced blob costs nothing until it comes."""
+    """Return an uninitialized buffer of `size` bytes. The OS commits its pages only as they are written."""
     return np.empty(size, np.uint8).data
 
 
 class Frame(NamedTuple):
-    """One frame. `head` and `piece` are views that hold only until the reader is fed again."""
+    """One frame. `head` and `piece` (its part of the blob) are views that are valid only until the next read."""
 
     kind: int
     stream: int
@@ -69,68 +68,71 @@ class Frame(NamedTuple):
     blob_bytes: int
     piece: memoryview
     missing: int = 0
-    """Bytes of the piece that are not here yet; above 0 only for a frame that was split."""
+    """The number of bytes of `piece` that have yet to arrive. Nonzero only for a split frame."""
 
 
 class FrameReader:
-    """Turns received bytes into frames.
+    """Parses a byte stream into frames.
 
-    The owner receives directly into `buffer()`, says with `received` how much came, and uses the frames that this
-    completes before it asks for the next `buffer()`: they are views of it.
+    The caller reads into `buffer()` and passes the byte count to `receive`. The returned frames are views of the buffer
+    and must be consumed before the next call to `buffer()`.
 
-    A large frame that is partly here can be `split`: its rest then comes as a DATA frame of each read, or the owner
-    receives some of it elsewhere and says so with `received_elsewhere`.
+    `split` returns the start of a large, incomplete frame. Each later read then yields a DATA frame, unless the caller
+    reads into its own buffer and reports that with `record_direct_read`.
     """
 
     def __init__(self, blob_bytes_max: int) -> None:
         self._blob_bytes_max = blob_bytes_max
         self._view = uninitialized(_READER_BYTES[1])
-        self._start = 0  # of the bytes that are in no frame yet
+        self._start = 0  # Offset of the first unparsed byte.
         self._end = 0
         self._is_too_small = False
         self.split_stream = 0
         self.missing = 0
-        """Bytes of the frame that was split, on `split_stream`, that are still to come."""
+        """The number of outstanding bytes of the split frame on `split_stream`."""
 
     def buffer(self) -> memoryview:
-        """Where to receive the next bytes; never empty, since a whole frame fits."""
+        """Return a non-empty buffer for the next read, compacting or growing the storage as needed."""
         if self._start == self._end:
             self._start = self._end = 0
         elif self._start:
             rest = self._end - self._start
             self._view[:rest] = self._view[self._start : self._end]
             self._start, self._end = 0, rest
-        if self._end == len(self._view) or self._is_too_small:  # it may be part of a frame that is received whole
+        if self._end == len(self._view) or self._is_too_small:  # An unsplit frame must fit entirely.
             view = uninitialized(next(size for size in _READER_BYTES if size > len(self._view)))
             view[: self._end] = self._view[: self._end]
             self._view, self._is_too_small = view, False
         return self._view[self._end : _READ_BYTES if self._end < _READ_BYTES else None]
 
     def settle(self) -> None:
-        """Use a small buffer from now on: frames will be small, or received elsewhere."""
+        """Switch to the smallest buffer unless data is pending. Later frames will be small or read directly."""
         if self._start == self._end:
             self._view = uninitialized(_READER_BYTES[0])
 
     @property
     def is_between_frames(self) -> bool:
-        """Whether no part of a frame is waiting for its rest."""
+        """Whether no frame is partially received."""
         return self._start == self._end and not self.missing
 
     def came(self, count: int) -> bytes:
-        """The `count` bytes that came last, before `received` is called for them."""
+        """Return a copy of the `count` bytes just read. Call this before `receive`."""
         return bytes(self._view[self._end : self._end + count])
 
     def received(self, count: int) -> list[Frame]:
-        """The frames that `count` more bytes in `buffer()` complete; RemoteProtocolError if no peer sends such."""
-        view, at = self._view, self._start
+        """Process `count` bytes that were read into `buffer()` and return the completed frames.
+
+        Raises `RemoteProtocolError` for an invalid frame.
+        """
+        view, offset = self._view, self._start
         end = self._end = self._end + count
         frames = []
         if self.missing:
-            rest_at, at = at, min(end, at + self.missing)
-            self.missing -= at - rest_at
-            frames.append(Frame(DATA, self.split_stream, view[:0], 0, view[rest_at:at], self.missing))
-        while end - at >= HEADER_BYTES:
-            body_bytes, kind, coding, head_bytes, stream, blob_bytes = HEADER.unpack_from(view, at)
+            rest_at, offset = offset, min(end, offset + self.missing)
+            self.missing -= offset - rest_at
+            frames.append(Frame(DATA, self.split_stream, view[:0], 0, view[rest_at:offset], self.missing))
+        while end - offset >= HEADER_BYTES:
+            body_bytes, kind, coding, head_bytes, stream, blob_bytes = HEADER.unpack_from(view, offset)
             if (
                 body_bytes > BODY_BYTES_MAX
                 or head_bytes > body_bytes
@@ -138,7 +140,7 @@ class FrameReader:
                 or blob_bytes > self._blob_bytes_max
             ):
                 raise RemoteProtocolError(self._complaint(body_bytes, coding, head_bytes, blob_bytes))
-            head_at = at + HEADER_BYTES
+            head_at = offset + HEADER_BYTES
             piece_at, next_at = head_at + head_bytes, head_at + body_bytes
             if next_at > end:
                 break
@@ -146,22 +148,22 @@ class FrameReader:
             if coding == CODED:
                 piece = memoryview(unpack(piece, CHUNK_BYTES))
             frames.append(Frame(kind, stream, view[head_at:piece_at], blob_bytes, piece))
-            at = next_at
-        self._start = at
-        frames_min = 1 if len(view) == _READER_BYTES[0] else 2  # one answer of 1 KB fills the smallest
+            offset = next_at
+        self._start = offset
+        frames_min = 1 if len(view) == _READER_BYTES[0] else 2  # One 1 KB response fills the smallest buffer.
         if end == len(view) < _READER_BYTES[-1] and len(frames) >= frames_min:
             self._is_too_small = True
         return frames
 
     def split(self) -> Frame | None:
-        """The part that is here of a large frame, with all of its head; None when there is no such frame.
+        """Consume and return the received part of a large frame whose head is complete, or None if there is none.
 
-        A coded frame is never split, since it can only be unpacked whole.
+        Compressed frames are never split, because they must be decompressed whole.
         """
         view, at, end = self._view, self._start, self._end
         if end - at < HEADER_BYTES or self.missing:
             return None
-        body_bytes, kind, coding, head_bytes, stream, blob_bytes = HEADER.unpack_from(view, at)  # checked by `received`
+        body_bytes, kind, coding, head_bytes, stream, blob_bytes = HEADER.unpack_from(view, at)  # checked by `receive`
         head_at = at + HEADER_BYTES
         piece_at = head_at + head_bytes
         missing = head_at + body_bytes - end
@@ -173,12 +175,12 @@ class FrameReader:
         return Frame(kind, stream, view[head_at:piece_at], blob_bytes, view[piece_at:end], missing)
 
     def received_elsewhere(self, count: int) -> None:
-        """Count `count` more bytes of the split frame that the owner received elsewhere."""
+        """Record that the caller read `count` bytes of the split frame into its own buffer."""
         assert count <= self.missing
         self.missing -= count
 
     def feed(self, data: Buffer) -> list[Frame]:
-        """The frames that `data` completes; copies it into the buffer."""
+        """Copy `data` into the buffer and return copies of the completed frames."""
         frames: list[Frame] = []
         view = memoryview(data)
         while view:
@@ -192,9 +194,10 @@ class FrameReader:
         return frames
 
     def _complaint(self, body_bytes: int, coding: int, head_bytes: int, blob_bytes: int) -> str:
+        """Return the error message for an invalid frame header."""
         if body_bytes > BODY_BYTES_MAX:
-            stranger = _STRANGERS.get(body_bytes.to_bytes(4, "little")[:2], "")
-            return f"frame of {body_bytes} bytes, at most {BODY_BYTES_MAX}{stranger}"
+            hint = _STRANGERS.get(body_bytes.to_bytes(4, "little")[:2], "")
+            return f"frame of {body_bytes} bytes, at most {BODY_BYTES_MAX}{hint}"
         if coding > CODED:
             return f"frame coded by {coding}: there are {PLAIN} and {CODED}"
         if head_bytes > body_bytes:
@@ -203,12 +206,12 @@ class FrameReader:
 
 
 class _Outgoing:
-    """A message that is partly sent."""
+    """A queued message and the unsent part of its blob."""
 
-    __slots__ = ("blob", "blob_bytes", "head", "is_coded", "kind", "left", "stream")
+    __slots__ = ("blob", "blob_bytes", "head", "is_compressed", "kind", "left", "stream")
 
     def __init__(
-        self, kind: int, stream: int, head: bytes, blob: Sequence[Buffer], blob_bytes: int, is_coded: bool
+        self, kind: int, stream: int, head: bytes, blob: Sequence[Buffer], blob_bytes: int, is_compressed: bool
     ) -> None:
         self.kind = kind
         self.stream = stream
@@ -216,16 +219,16 @@ class _Outgoing:
         self.blob = deque(memoryview(part) for part in blob)
         self.blob_bytes = blob_bytes
         self.left = blob_bytes
-        self.is_coded = is_coded
+        self.is_compressed = is_compressed
 
     def next_frame(self, out: list[Buffer], coder: Coder | None) -> int:
-        """Append the next frame's buffers to `out`; returns their size in bytes."""
+        """Append the next frame's buffers to `out` and return their size in bytes."""
         size = min(self.left, CHUNK_BYTES)
         self.left -= size
         parts = self._next_parts(size)
         coding = PLAIN
-        if coder is not None and not self.is_coded and (coded := coder.coded(parts, size)) is not None:
-            parts, size, coding = [coded], len(coded), CODED
+        if coder is not None and not self.is_compressed and (compressed := coder.coded(parts, size)) is not None:
+            parts, size, coding = [compressed], len(compressed), CODED
         if self.kind == DATA:
             out.append(HEADER.pack(size, DATA, coding, 0, self.stream, 0))
             sent = HEADER_BYTES + size
@@ -234,12 +237,12 @@ class _Outgoing:
             header = HEADER.pack(head_bytes + size, self.kind, coding, head_bytes, self.stream, self.blob_bytes)
             out.append(header + self.head)
             sent = HEADER_BYTES + head_bytes + size
-            self.kind = DATA  # of all further frames
+            self.kind = DATA  # All later frames are continuations.
         out += parts
         return sent
 
     def _next_parts(self, size: int) -> list[Buffer]:
-        """The next `size` bytes of the blob."""
+        """Consume and return the next `size` bytes of the blob."""
         parts: list[Buffer] = []
         while size:
             part = self.blob[0]
@@ -254,15 +257,15 @@ class _Outgoing:
 
 
 class FrameWriter:
-    """Turns messages into frames.
+    """Splits messages into frames and schedules them fairly.
 
-    Small messages go first. Other short ones alternate with the chunks of long ones, so that neither holds up the
-    other, and the long ones take turns.
+    The smallest messages are sent first. Other single-frame messages alternate with the chunks of long ones, which are
+    served round-robin, so neither kind blocks the other.
 
-    Blobs that are partly sent have at most `underway_bytes_max` together, unless there is only one: the other side has
-    room for no more. A blob beyond that waits, and smaller ones pass it.
+    Partially sent blobs total at most `in_flight_bytes_max`, the receiver's limit, unless there is only one. A blob
+    that would exceed the limit waits, and smaller ones may overtake it.
 
-    A `coder` compresses the frames that it thinks worth it.
+    If `compressor` is set, it decides which frames to compress.
     """
 
     def __init__(self, underway_bytes_max: int) -> None:
@@ -272,13 +275,13 @@ class FrameWriter:
         self._ready: list[Buffer] = []  # small messages, whole
         self._ready_bytes = 0
         self.pending_bytes = 0
-        """Bytes that wait to be taken."""
+        """The number of bytes queued for sending."""
         self._short: deque[_Outgoing] = deque()  # one frame each
-        self._long: deque[_Outgoing] = deque()  # the first one is next
+        self._long: deque[_Outgoing] = deque()  # served round-robin
 
     @property
     def pending_messages(self) -> int:
-        """Messages that are not completely taken."""
+        """The number of messages that are still fully or partly queued."""
         return len(self._ready) + len(self._short) + len(self._long)
 
     def send(
@@ -291,9 +294,9 @@ class FrameWriter:
         *,
         is_coded: bool = False,
     ) -> None:
-        """Queue a message. Keeps the blob's buffers until they are taken, and copies them only if they are small.
+        """Queue a message. Small blobs are copied; larger ones are referenced until they are dequeued.
 
-        A blob that `is_coded` already is not coded again.
+        Set `is_compressed` to avoid compressing a blob twice.
         """
         assert len(head) <= HEAD_BYTES_MAX, f"head of {len(head)} bytes, at most {HEAD_BYTES_MAX}"
         if blob_bytes <= _JOINED_BYTES_MAX or blob_bytes <= min(SHORT_BYTES_MAX, _JOINED_BYTES_MAX * len(blob)):
@@ -308,7 +311,7 @@ class FrameWriter:
             self.pending_bytes += blob_bytes
 
     def drop(self, stream: int) -> bool:
-        """Forget the message on `stream` if no part of it has been taken yet; whether there was one."""
+        """Remove the message on `stream` if none of it has been sent, and return whether it was removed."""
         for queue in (self._short, self._long):
             for outgoing in queue:
                 if outgoing.stream == stream and outgoing.kind != DATA:
@@ -318,7 +321,7 @@ class FrameWriter:
         return False
 
     def cut(self, stream: int) -> bool:
-        """Forget the rest of a long blob that is partly sent on `stream`; the caller must inform the other side."""
+        """Discard the rest of a partially sent blob and return whether there was one. The caller notifies the peer."""
         for outgoing in self._long:
             if outgoing.stream == stream and outgoing.kind == DATA:
                 self._long.remove(outgoing)
@@ -328,7 +331,7 @@ class FrameWriter:
         return False
 
     def take(self, bytes_wanted: int) -> list[Buffer]:
-        """Buffers to send now: all small messages, then chunks until there are `bytes_wanted`."""
+        """Dequeue and return buffers to send: all small messages, then chunks until `bytes_wanted` is reached."""
         out, taken = self._ready, self._ready_bytes
         self._ready, self._ready_bytes = [], 0
         self.pending_bytes -= taken
@@ -344,16 +347,16 @@ class FrameWriter:
         return out
 
     def _take_chunk(self, out: list[Buffer]) -> int:
-        """Append a chunk of the next long message to `out`; returns its size in bytes."""
+        """Append a chunk of the next long message to `out` and return its size in bytes."""
         while (outgoing := self._long[0]).kind != DATA:
-            underway_bytes = self._underway_bytes + outgoing.blob_bytes
-            if not self._underway_bytes or underway_bytes <= self.underway_bytes_max:
-                self._underway_bytes = underway_bytes
+            in_flight_bytes = self._underway_bytes + outgoing.blob_bytes
+            if not self._underway_bytes or in_flight_bytes <= self.underway_bytes_max:
+                self._underway_bytes = in_flight_bytes
                 break
-            self._long.rotate(-1)  # ends, since the queue also has the messages under way
-        left = outgoing.left
+            self._long.rotate(-1)  # Terminates because the queue also contains the messages in flight.
+        remaining = outgoing.left
         taken = outgoing.next_frame(out, self.coder)
-        self.pending_bytes -= left - outgoing.left
+        self.pending_bytes -= remaining - outgoing.left
         if not outgoing.left:
             self._long.popleft()
             self._underway_bytes -= outgoing.blob_bytes

@@ -1,7 +1,6 @@
-"""Holds features as a caller gave them: (tokens, dim), in the float type of the model that made them.
+"""Feature tensors of shape (tokens, dim) in the dtype of the model that produced them.
 
-numpy has no bfloat16, which most models of today compute in. So we carry its bits as uint16, and `FloatType` says what
-they are.
+Most current models compute in bfloat16, which numpy lacks. Its bits are carried as uint16 and tagged with `FloatType`.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ from .errors import InvalidValue
 
 TOKENS_MAX = 65_536
 DIM_MAX = 65_536
-# Values to process in one step: 1 MB as float32, so all of 196 × 768, which takes a quarter less time than in two
-# parts. So little extra memory is needed, even for features of 12 megapixels.
+# Values processed per chunk: 1 MB as float32. A 196 × 768 tensor fits in one chunk, which takes 25% less time than two,
+# and the extra memory stays small even for a 12-megapixel image.
 VALUES_TOGETHER = 1 << 18
 
 
 class FloatType(IntEnum):
-    """The type that a model computes in, with its number in a payload's header."""
+    """A model's compute dtype. The values are stored in the payload header."""
 
     FLOAT32 = 0
     FLOAT16 = 1
@@ -35,25 +34,25 @@ class FloatType(IntEnum):
 
     @property
     def label(self) -> str:
-        """`float32`, `float16` or `bfloat16`, as numpy and torch call them."""
+        """The name used by numpy and torch: `float32`, `float16` or `bfloat16`."""
         return self.name.lower()
 
     @property
     def itemsize(self) -> int:
-        """Bytes of one value."""
+        """The size of one value in bytes."""
         return 4 if self is FloatType.FLOAT32 else 2
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Given:
-    """Checked features. `values` is (tokens, dim): float64, float32, float16, or uint16 with the bits of bfloat16."""
+    """Validated features. `values` is (tokens, dim) in float64, float32, float16 or bfloat16 (as uint16 bits)."""
 
     values: NDArray[Any]
     type: FloatType = FloatType.FLOAT32
 
     @classmethod
     def of_one_image(cls, array: NDArray[Any], type_: FloatType | None = None) -> Given:
-        """Like `of`, but also takes a batch axis of 1 before the others, or a single vector, as models return them."""
+        """Validate one image's features like `from_array`, also accepting (dim,) and (1, tokens, dim)."""
         if array.ndim == 3:
             if len(array) != 1:
                 raise InvalidValue(
@@ -64,13 +63,13 @@ class Given:
 
     @classmethod
     def of(cls, array: NDArray[Any], type_: FloatType | None = None) -> Given:
-        """`array` if it can be features; InvalidValue says what is wrong with its shape or type, and the limits.
+        """Validate and wrap a (tokens, dim) array. Pass `type_=BFLOAT16` for bfloat16 bits stored as uint16.
 
-        `type_` BFLOAT16 says that these uint16 are its bits.
+        Raises `InvalidValue` if the shape or dtype is not supported.
         """
         if array.ndim != 2:
             hint = f": reshape to (1, {array.shape[0]})" if array.ndim == 1 else ""
-            if array.ndim == 4 and len(array) == 1:  # the map of a convolutional network
+            if array.ndim == 4 and len(array) == 1:  # A convolutional feature map.
                 hint = ": a map of (1, channels, height, width) is map.flatten(2)[0].T"
             raise InvalidValue(f"features of shape {array.shape}: expected (tokens, width){hint}")
         if type_ is not FloatType.BFLOAT16:
@@ -84,32 +83,31 @@ class Given:
 
     @property
     def nbytes(self) -> int:
-        """Their size in memory."""
         return self.values.nbytes
 
     @property
     def tokens(self) -> int:
-        """Number of vectors."""
+        """The number of token vectors."""
         return int(self.values.shape[0])
 
     @property
     def dim(self) -> int:
-        """Numbers in each vector: the channels."""
+        """The number of channels per token."""
         return int(self.values.shape[1])
 
     @property
     def is_double(self) -> bool:
-        """Whether the values are float64, which payloads keep as float32."""
+        """Whether the values are float64, which payloads store as float32."""
         return self.values.dtype.itemsize == 8
 
     def in_order(self) -> Given:
-        """These features in C order, and in this machine's order of bytes."""
+        """Return this tensor in C order and native byte order, copying only if necessary."""
         if self.values.flags.c_contiguous and self.values.dtype.isnative:
             return self
         return Given(np.ascontiguousarray(self.values, self.values.dtype.newbyteorder("=")), self.type)
 
     def rows(self, start: int, end: int) -> NDArray[Any]:
-        """The tokens from `start` to `end` as float32, or float64 if they are; perhaps a view."""
+        """Return the tokens `[start:end]` as float32, or as float64 for float64 input. The result may be a view."""
         rows = self.values[start:end]
         if native.is_built and self.type is not FloatType.FLOAT32 and rows.flags.c_contiguous and rows.dtype.isnative:
             wide = np.empty(rows.shape, np.float32)
@@ -120,38 +118,38 @@ class Given:
         return rows.astype(np.float64 if self.is_double else np.float32, copy=False)
 
     def array(self) -> NDArray[np.float32]:
-        """All values as float32 (tokens, dim), C order; perhaps a view."""
+        """Return all values as a C-contiguous float32 array. The result may be a view."""
         return np.ascontiguousarray(self.rows(0, self.tokens), np.float32)
 
 
 @dataclass(slots=True, eq=False)
 class Decoded:
-    """Features that were decoded where they lay, and the type that their model computed in."""
+    """Features already decoded to float32, together with the model's original dtype."""
 
     values: NDArray[np.float32]
     type: FloatType
 
     @property
     def tokens(self) -> int:
-        """Number of vectors."""
+        """The number of token vectors."""
         return len(self.values)
 
     @property
     def dim(self) -> int:
-        """Numbers in each vector."""
+        """The number of channels per token."""
         return int(self.values.shape[1])
 
     def array(self) -> NDArray[np.float32]:
-        """The features, float32 (tokens, dim)."""
+        """Return the float32 values, shape (tokens, dim)."""
         return self.values
 
     def given(self) -> Given:
-        """The features in the type of their model."""
+        """Convert the values back to the model's original dtype."""
         return Given(in_type(self.values, self.type), self.type)
 
 
 def in_type(rows: NDArray[Any], kind: FloatType) -> NDArray[Any]:
-    """Float `rows` in the numbers of `kind`: float32, float16, or uint16 with the bits of bfloat16."""
+    """Cast `rows` to the float type `kind`. bfloat16 is returned as uint16 bits."""
     if native.is_built and kind is not FloatType.FLOAT32 and rows.flags.c_contiguous and rows.dtype == np.float32:
         halves = np.empty(rows.shape, np.uint16)
         native.convert(rows, FloatType.FLOAT32, halves, kind)
@@ -162,36 +160,36 @@ def in_type(rows: NDArray[Any], kind: FloatType) -> NDArray[Any]:
 
 
 def widened(bits: NDArray[Any]) -> NDArray[np.float32]:
-    """The float32 values of bfloat16 `bits`, which are their upper half."""
+    """Convert bfloat16 `bits`, which are the upper half of a float32, to float32."""
     wide: NDArray[np.float32] = (bits.astype(np.uint32) << 16).view(np.float32)
     return wide
 
 
 def narrowed(values: NDArray[Any]) -> NDArray[np.uint16]:
-    """The bits of the bfloat16 nearest to each of `values`; of two equally near, the even one."""
+    """Round `values` to the nearest bfloat16, ties to even, and return the bits."""
     wide = values.astype(np.float32, copy=False).view(np.uint32)
     bits: NDArray[np.uint16] = ((wide + 0x7FFF + ((wide >> 16) & 1)) >> 16).astype(np.uint16)
     return bits
 
 
 def spans(tokens: int, dim: int) -> Iterator[tuple[int, int]]:
-    """Start and end of each group of tokens to process in one step."""
+    """Yield (start, end) token ranges that split a tensor into chunks of at most `CHUNK_VALUES` values."""
     step = max(1, VALUES_TOGETHER // dim)
     for start in range(0, tokens, step):
         yield start, min(start + step, tokens)
 
 
 class _Scratch(threading.local):
-    """Scratch memory for computing with some tokens; each thread keeps its own.
+    """Reusable per-thread scratch buffers.
 
-    New memory each time would come from the kernel and go back: half of the time of quantising 196 × 768.
+    Fresh buffers would be mapped and unmapped on each call, which takes half the time of quantizing 196 × 768 values.
     """
 
     def __init__(self) -> None:
         self._arrays: dict[int, NDArray[np.float32]] = {}
 
     def array(self, number: int, shape: tuple[int, ...]) -> NDArray[np.float32]:
-        """An uninitialised float32 array of that `shape`, valid until the next call with this `number`."""
+        """Return an uninitialized float32 array that is valid until the next call with the same `slot`."""
         size = math.prod(shape)
         if size > VALUES_TOGETHER:
             return np.empty(shape, np.float32)

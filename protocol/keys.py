@@ -1,7 +1,7 @@
-"""Defines the key of a feature: which image, seen by which encoder.
+"""Cache keys, which identify an image and the encoder that processed it.
 
-A cache that shortens its keys sooner or later answers with another image's features, and no user notices. So a key is
-two full SHA-256 digests: of the image's bytes, and of everything that decides what an encoder makes of them.
+A truncated key would eventually collide and silently return another image's features. A key therefore consists of two
+full SHA-256 digests: one of the image bytes, and one of everything that determines the encoder's output.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ ENCODER_VERSION_CHARS_MAX = 64
 
 DIGEST_EXPECTED: Final = "64 hexadecimal digits, 'sha256:' before them or not"
 _DIGEST = re.compile(r"(?:sha256:)?([0-9a-fA-F]{64})", re.ASCII)
-# Visible ASCII; names without "@", which parts name from version in headers.
+# Visible ASCII. Names exclude "@", which separates the name from the version in headers.
 ENCODER_NAME_PATTERN: Final = r"[!-?A-~]+"
 ENCODER_VERSION_PATTERN: Final = r"[!-~]+"
 _NAME = re.compile(ENCODER_NAME_PATTERN, re.ASCII)
@@ -31,28 +31,31 @@ _VERSION = re.compile(ENCODER_VERSION_PATTERN, re.ASCII)
 _DECLARED: Final = sha256(b"declared by its user").digest()
 
 UNNAMED: Final = "unnamed"
-"""The encoder name of all features that users put without one: they never answer a request for another encoder."""
+"""The encoder name for features stored without one. They never match a request for another encoder."""
 VERSION_USUAL: Final = "1"
-"""The version of a user's own encoder if the user names none."""
+"""The default version of a user-declared encoder."""
 
-# `local~3fa9c2d1`: a version, and the first digits of the fingerprint. URLs and shells leave "~" unchanged.
+# A version may end in a fingerprint prefix, as in `local~3fa9c2d1`. URLs and shells leave "~" unchanged.
 FINGERPRINT_DIGITS_MIN = 8
 VERSION_TEXT_CHARS_MAX = ENCODER_VERSION_CHARS_MAX + 1 + 2 * DIGEST_BYTES
 _WITH_FINGERPRINT = re.compile(rf"(.+)~([0-9a-fA-F]{{{FINGERPRINT_DIGITS_MIN},{2 * DIGEST_BYTES}}})", re.ASCII)
 
 
 def digest_of(image: bytes) -> bytes:
-    """The 32-byte SHA-256 digest of an image file's bytes: what `sha256sum photo.jpg` prints."""
+    """Return the 32-byte SHA-256 digest of an image file, as computed by `sha256sum photo.jpg`."""
     return sha256(image).digest()
 
 
 def is_digest(text: str) -> bool:
-    """Whether `text` is 64 hexadecimal digits, with or without `sha256:`."""
+    """Return whether `text` is 64 hexadecimal digits with an optional `sha256:` prefix."""
     return _DIGEST.fullmatch(text) is not None
 
 
 def parse_digest(text: str) -> bytes:
-    """The 32 bytes that `text` spells: 64 hexadecimal digits, with or without `sha256:`, or `name:` and a name."""
+    """Parse a hex digest (optionally prefixed with `sha256:`) or a `name:...` key into 32 bytes.
+
+    Raises `InvalidValue` for anything else.
+    """
     match = _DIGEST.fullmatch(text) if isinstance(text, str) else None
     if match is not None:
         return bytes.fromhex(match[1])
@@ -62,16 +65,16 @@ def parse_digest(text: str) -> bytes:
 
 
 def format_digest(digest: bytes) -> str:
-    """`sha256:` and 64 hexadecimal digits."""
+    """Format `digest` as `sha256:` followed by 64 hexadecimal digits."""
     return f"sha256:{digest.hex()}"
 
 
 @dataclass(frozen=True, slots=True)
 class EncoderIdentity:
-    """Which encoder, exactly: two encoders that could give different features for one image have different identities.
+    """Identifies an encoder. Encoders that could produce different features have different identities.
 
-    `fingerprint` is a SHA-256 over weights, preprocessing and output shape. Features that a user made elsewhere come
-    without those; `EncoderIdentity.declared` trusts the user's name and version.
+    `fingerprint` is a SHA-256 over the weights, preprocessing and output shape. These are unknown for features computed
+    elsewhere, so `EncoderIdentity.declared` relies on the user's name and version.
     """
 
     name: str
@@ -92,55 +95,55 @@ class EncoderIdentity:
             )
         if len(self.fingerprint) != DIGEST_BYTES:
             raise InvalidValue(f"encoder fingerprint of {len(self.fingerprint)} bytes: expected {DIGEST_BYTES}")
-        # Neither name nor version can hold the NUL that ends it, so no two identities share this text.
+        # Names and versions cannot contain NUL, so this serialization is unambiguous.
         text = b"%s\0%s\0%s" % (self.name.encode(), self.version.encode(), self.fingerprint)
         object.__setattr__(self, "digest", sha256(text).digest())
 
     @classmethod
     def declared(cls, name: str, version: str) -> EncoderIdentity:
-        """The identity of a user's own encoder, of which we know only the name and version that the user gives."""
+        """Return the identity of an external encoder that is known only by its name and version."""
         return cls(name, version, _DECLARED)
 
     @property
     def is_declared(self) -> bool:
-        """Whether a user vouches for it: no node runs it."""
+        """Whether this is an external encoder that a user declared and no node runs."""
         return self.fingerprint == _DECLARED
 
     def __str__(self) -> str:
         return f"{self.name}@{self.version}"
 
     def version_with(self, digits: int) -> str:
-        """The version with so many `digits` of the fingerprint, to distinguish encoders of one name and version."""
+        """Return `VERSION~PREFIX` with `digits` fingerprint digits, to distinguish encoders with the same version."""
         return f"{self.version}~{self.fingerprint.hex()[:digits]}"
 
     def is_spelled(self, text: str) -> bool:
-        """Whether `text` is this version with at least 8 digits of this fingerprint."""
+        """Return whether `text` is `VERSION~PREFIX` for this encoder, with at least 8 fingerprint digits."""
         match = _WITH_FINGERPRINT.fullmatch(text)
         return match is not None and match[1] == self.version and self.fingerprint.hex().startswith(match[2].lower())
 
 
 def without_fingerprint(version: str) -> str:
-    """`version` without the digits of a fingerprint, if it has some."""
+    """Strip the `~PREFIX` fingerprint suffix from `version`, if present."""
     match = _WITH_FINGERPRINT.fullmatch(version)
     return version if match is None else match[1]
 
 
 def check_names(encoder: str | None, version: str | None) -> None:
-    """Refuse an invalid name or version; a version may have digits of a fingerprint."""
+    """Raise `InvalidValue` if the encoder name or version is invalid. The version may have a fingerprint suffix."""
     try:
         _check_names(encoder, version)
-    except TypeError:  # an unhashable value, which is no text
+    except TypeError:  # Unhashable, so bypass the cache to get the proper error.
         _check_names.__wrapped__(encoder, version)
 
 
-@lru_cache(256)  # a program names the same few in each call
+@lru_cache(256)  # Clients repeat the same few names.
 def _check_names(encoder: str | None, version: str | None) -> None:
     version = "any" if version is None else without_fingerprint(version)
     EncoderIdentity.declared("any" if encoder is None else encoder, version)
 
 
 class FeatureKey:
-    """The full name of a feature. `packed` is its 64 bytes: the image's digest, then the encoder identity's digest."""
+    """A cache key. `packed` is its 64-byte form: the image digest followed by the encoder identity's digest."""
 
     __slots__ = ("encoder", "packed")
     packed: Final[bytes]
@@ -154,7 +157,7 @@ class FeatureKey:
 
     @property
     def digest(self) -> bytes:
-        """The image's."""
+        """The 32-byte image digest."""
         return self.packed[:DIGEST_BYTES]
 
     def __eq__(self, other: object) -> bool:
@@ -171,9 +174,9 @@ class FeatureKey:
 
 
 class OpenKey(FeatureKey):
-    """The key of an image in no namespace: any program that may ask may hear of it without naming it.
+    """The key of an image outside any namespace, which may be listed to any authorized client.
 
-    Payloads made under it say so (`payload.py`), as the digest alone does not tell.
+    The digest alone does not reveal this, so payloads created with such a key carry a flag (`payload.py`).
     """
 
     __slots__ = ()
@@ -184,5 +187,5 @@ def _is_spelt(text: object, pattern: re.Pattern[str], chars_max: int) -> bool:
 
 
 def _shown(given: object) -> str:
-    """`given` made safe for a message: short, and without control characters."""
+    """Return a truncated, escaped representation of `value` for error messages."""
     return ascii(given if not isinstance(given, str) or len(given) <= 80 else given[:77] + "...")[:240]

@@ -1,7 +1,7 @@
-"""A link says that a picture looks as good as the same as an earlier one, so that its features need not be kept twice.
+"""Links, which point from an image to a near-identical earlier one so that features are stored only once.
 
-It is kept as features of an encoder of its own: nodes of any release hold, find, bring and forget it like all others,
-and a request that does not ask for links never sees one.
+A link is stored as the features of a pseudo-encoder. Nodes of any release therefore store, look up, replicate and
+delete it like any other entry, and only requests that ask for links ever see one.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from .keys import DIGEST_BYTES, EncoderIdentity, FeatureKey
 if TYPE_CHECKING:
     from .payload import Payload
 
-_ROUNDING = 1e-6  # of a promise in float32
+_ROUNDING = 1e-6  # Tolerance for storing the similarity as float32.
 _LINKER = "reuse/"
 _TARGET_STAMP = "target stamp"
 
 
 def linker(encoder: EncoderIdentity) -> EncoderIdentity:
-    """Whose features links to those of `encoder` pass for."""
+    """Return the pseudo-encoder under which links to the features of `encoder` are stored."""
     return EncoderIdentity.declared(f"{_LINKER}{encoder.digest.hex()}", "1")
 
 
@@ -37,12 +37,12 @@ def with_derived(encoder: EncoderIdentity) -> tuple[EncoderIdentity, ...]:
 
 
 def is_linker(encoder: EncoderIdentity) -> bool:
-    """Whether links or thumbnails pass for features of `encoder`."""
+    """Return whether `encoder` is a pseudo-encoder for links or thumbnails."""
     return encoder.is_declared and encoder.name.startswith(_LINKER)
 
 
 def link(key: FeatureKey, earlier: bytes, promise: float, target_stamp: int = 0) -> Payload:
-    """What is kept for `key`, whose features are at `promise` or more to those of the image `earlier`, as a cosine."""
+    """Create a link from `key` to the image `target_digest`, promising a cosine of at least `similarity`."""
     values = np.array([[*earlier, promise]], np.float32)
     note = {_TARGET_STAMP: str(target_stamp)} if target_stamp else {}
     return payloads.encode(values, FeatureKey(key.digest, linker(key.encoder)), exact=True, note=note)
@@ -55,7 +55,7 @@ def is_intact(link: Payload, target: Payload) -> bool:
 
 
 def earlier_of(payload: Payload, promise: float) -> bytes | None:
-    """The digest of the image that a link leads to; None if it promises less than `promise`, or is no link."""
+    """Return the digest that a link points to, or None if it is malformed or promises less than `min_similarity`."""
     values = payload.array()
     if values.shape != (1, DIGEST_BYTES + 1) or not values[0, -1] >= promise - _ROUNDING:
         return None

@@ -1,7 +1,7 @@
-"""All messages that one node can send another. Payloads follow a message raw, as its blob.
+"""The messages of the peer protocol. Payloads follow a message as a raw blob.
 
-A dialer asks, the node it dialled answers. Each message's `kind` travels in its frame's header, so the decoder never
-guesses. Structs are arrays in MessagePack: a field may be added at the end, with a default.
+The dialer sends requests and the listener responds. The frame header carries each message's `kind`. Structs are
+serialized as MessagePack arrays, so a new field must be appended and have a default.
 """
 
 from __future__ import annotations
@@ -16,26 +16,21 @@ from .errors import RemoteProtocolError
 
 PROTOCOL_VERSION: Final = 1
 
-KEYS_MAX = 512  # in one BatchGet, Has or Forget: 66 bytes each, and all of a message but its blob has at most 65535
+KEYS_MAX = 512  # Per BatchGet, Has or Drop. Each takes 66 bytes, and a message head is limited to 65,535.
 MEMBERS_MAX = 1024
-NOT_HERE, DID_NOT_FIT = -1, -2  # in the place of a size
+NOT_HERE, DID_NOT_FIT = -1, -2  # Sentinels in Batch.sizes.
 ENCODERS_MAX = 64
 INCARNATION_MAX = 2**53
-# Hello.abilities. ZSTD: the node reads coded frames (`coding.py`). CUT: a peer may break off an answer that the node
-# cancelled. DELTA: the node can answer with the difference from a payload that the asker has (`delta.py`). PAYLOAD_2:
-# the node reads payloads of format version 2, and larger ones than those of version 1 (`payload.py`). IMAGES: the node
-# knows the messages about images that one member encodes for another. LOOKS: the node answers programs (Look,
-# LookMany). ACTIVITY: the node says what it has done (GetActivity). ALIKE: it finds similar pictures (FindAlike).
-# ORDERED: the node orders puts as well as deletes (Apply, GetTombstones, Put.previous).
-ZSTD: Final = 1
-CUT: Final = 2
-DELTA: Final = 4
-PAYLOAD_2: Final = 8
-IMAGES: Final = 16
-LOOKS: Final = 32
-ACTIVITY: Final = 64
-ALIKE: Final = 128
-ORDERED: Final = 256
+# Capability flags in Hello.abilities.
+ZSTD: Final = 1  # Reads compressed frames (`compression.py`).
+CUT: Final = 2  # Lets the peer abort a partially sent response after a Cancel.
+DELTA: Final = 4  # Can respond with a delta from a payload that the requester has (`delta.py`).
+PAYLOAD_2: Final = 8  # Reads payload format version 2, which also allows larger payloads (`payload.py`).
+IMAGES: Final = 16  # Supports remote encoding (GetEstimate, Encode).
+LOOKS: Final = 32  # Serves clients (ClientGet, ClientBatchGet).
+ACTIVITY: Final = 64  # Reports its counters (GetActivity).
+ALIKE: Final = 128  # Supports similarity search (FindSimilar).
+ORDERED: Final = 256  # Orders puts as well as deletes (Apply, GetTombstones, Put.previous).
 
 # Names and addresses of nodes end up in tables, logs and calls to connect, so they are checked when they arrive.
 Id = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[!-~]*\Z")]
@@ -44,28 +39,28 @@ Host = Annotated[str, Meta(max_length=255, pattern=r"\A[!-~]*\Z")]
 Port = Annotated[int, Meta(ge=0, le=65535)]
 Stamp = Annotated[int, Meta(ge=0, le=2**53)]
 Age = Annotated[int, Meta(ge=0, le=2**31)]
-# How long the asker can still use an answer, from when the request arrives; 0: unknown.
+# The requester's remaining timeout, counted from the request's arrival. 0 means unknown.
 MS_MAX = 2**31 - 1
 LeftMs = Annotated[int, Meta(ge=0, le=MS_MAX)]
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True):
-    """Any message."""
+    """Base class of all messages."""
 
     kind: ClassVar[int]
     is_coded: ClassVar[bool] = False
-    """Whether its blob is already coded, so that frames do not code it again."""
+    """Whether the blob is already compressed, so that framing must not compress it again."""
 
 
 # -- encoders --------------------------------------------------------------------------------------------------
 
-# In Held.flags, for an encoder that Has names.
+# Bits in HasResult.flags for each requested encoder.
 HOLDS: Final = 1
 RUNS: Final = 2
 
 
 class Length(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Numbers in a token of an encoder's features, if known. The greater wins (`node/validity/lengths.py`)."""
+    """An encoder's feature dimension, if known. The greater record wins (`node/validity/feature_dimensions.py`)."""
 
     ends: Annotated[int, Meta(ge=0, le=2**53)] = 0
     weight: Annotated[int, Meta(ge=0, le=63)] = 0
@@ -73,7 +68,7 @@ class Length(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class Encoder(msgspec.Struct, frozen=True, array_like=True):
-    """An encoder identity: `keys.EncoderIdentity` on the wire; and the length of its features."""
+    """The wire form of a `keys.EncoderIdentity`, with the encoder's feature dimension."""
 
     name: str
     version: str
@@ -81,11 +76,11 @@ class Encoder(msgspec.Struct, frozen=True, array_like=True):
     length: Length = Length()
 
 
-# -- the handshake: each side sends it once, before all else ---------------------------------------------------
+# -- handshake and connection control ---------------------- ---------------------------------------------------
 
 
 class Hello(Message, frozen=True, array_like=True):
-    """The sender introduces itself. An empty host means: the address that this connection comes from or goes to."""
+    """The first message from each side. An empty host means the address of this connection."""
 
     kind = 1
 
@@ -100,16 +95,16 @@ class Hello(Message, frozen=True, array_like=True):
     http_port: Port
     capacity_bytes: Annotated[int, Meta(ge=0)]
     abilities: Annotated[int, Meta(ge=0)] = 0
-    """What the sender can do beyond the first protocol, such as ZSTD and CUT. Ignore unknown bits."""
+    """The sender's capability flags, such as ZSTD. Unknown bits must be ignored."""
     own_host: Host = ""
-    """With an empty `peer_host`: where else the sender may be, if the connection comes from a gateway before it."""
+    """An alternative address for an empty `peer_host`, in case the connection comes through a gateway."""
     your_host: Host = ""
-    """From the dialer: where it has reached the other side, which cannot see that behind a published port."""
+    """The address that the dialer connected to, which a listener behind a published port cannot see."""
     your_port: Port = 0
 
 
 class Refused(Message, frozen=True, array_like=True):
-    """Why the connection ends now (at the handshake), or why a request was not done (instead of its answer)."""
+    """Gives the reason for closing the connection or, as a response, for rejecting a request."""
 
     kind = 2
 
@@ -117,13 +112,13 @@ class Refused(Message, frozen=True, array_like=True):
 
 
 class Cancel(Message, frozen=True, array_like=True):
-    """The dialer no longer wants the answer to the request on this stream."""
+    """Cancels the request on this stream."""
 
     kind = 3
 
 
 class Pace(Message, frozen=True, array_like=True):
-    """Your bytes arrive at this pace: code them if that is slow. Either side may send it to one that can code."""
+    """Reports the measured bandwidth so that the peer can decide whether to compress. Requires ZSTD."""
 
     kind = 4
 
@@ -134,23 +129,23 @@ class Pace(Message, frozen=True, array_like=True):
 
 
 class Begun(msgspec.Struct, frozen=True, array_like=True):
-    """The part of a payload that the asker has already: its first `size` bytes, the first 16 of which are `same`."""
+    """Resumes a transfer: the requester has the first `size` bytes of the payload whose first 16 are `same`."""
 
     size: Annotated[int, Meta(ge=1, lt=2**32)]
     same: Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 
 class Like(msgspec.Struct, frozen=True, array_like=True):
-    """A payload that the asker has and that may be similar: its packed key, and its first 16 bytes."""
+    """A payload that the requester has and offers as a delta base: its packed key and its first 16 bytes."""
 
     key: Annotated[bytes, Meta(min_length=64, max_length=64)]
     same: Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 
 class Get(Message, frozen=True, array_like=True):
-    """The payload of a packed key. Answer: Found with the payload as its blob, or Missing.
+    """Requests the payload of a packed key. Response: Found or Missing.
 
-    To a node with the ability DELTA, the asker may name a similar payload in `like`; it may answer with a Difference.
+    If the receiver supports DELTA, `like` may name a similar payload, and the response may be a Difference.
     """
 
     kind = 10
@@ -162,7 +157,7 @@ class Get(Message, frozen=True, array_like=True):
 
 
 class Found(Message, frozen=True, array_like=True):
-    """The payload from byte `start` on: 0, or where the asker's part ends."""
+    """A hit. The blob is the payload from byte `start`, which is nonzero for a resumed transfer."""
 
     kind = 11
 
@@ -170,13 +165,13 @@ class Found(Message, frozen=True, array_like=True):
 
 
 class Missing(Message, frozen=True, array_like=True):
-    """The node does not have it."""
+    """A miss."""
 
     kind = 12
 
 
 class BatchGet(Message, frozen=True, array_like=True):
-    """Many payloads. Answer: Batch."""
+    """Requests several payloads. Response: Batch."""
 
     kind = 13
 
@@ -185,9 +180,9 @@ class BatchGet(Message, frozen=True, array_like=True):
 
 
 class Batch(Message, frozen=True, array_like=True):
-    """A size for each requested key, and the payloads after one another as the blob.
+    """One size per requested key. The blob contains the concatenated payloads.
 
-    NOT_HERE for a key that the node does not hold; DID_NOT_FIT for one that the asker should request again.
+    The size is NOT_STORED for a miss, and DID_NOT_FIT for a key that should be requested again.
     """
 
     kind = 14
@@ -196,7 +191,7 @@ class Batch(Message, frozen=True, array_like=True):
 
 
 class Has(Message, frozen=True, array_like=True):
-    """Which of these keys do you hold, and which of these encoders (32 bytes) do you use? Answer: Held."""
+    """Asks which of these keys the receiver stores and which encoders (32 bytes) it uses. Response: HasResult."""
 
     kind = 15
 
@@ -206,9 +201,9 @@ class Has(Message, frozen=True, array_like=True):
 
 
 class Held(Message, frozen=True, array_like=True):
-    """One byte for each requested key: 1 held, 0 not. Then one per encoder: HOLDS features of it, RUNS it, both, or 0.
+    """One byte per requested key (1 if stored), followed by one byte of HOLDS and RUNS flags per encoder.
 
-    Old nodes send nothing about encoders.
+    Older nodes omit the encoder bytes.
     """
 
     kind = 16
@@ -217,9 +212,9 @@ class Held(Message, frozen=True, array_like=True):
 
 
 class Put(Message, frozen=True, array_like=True):
-    """Store the payload that follows, whose encode began `age_ms` ago. Answer: Done(1), or Done(0) if it was refused.
+    """Stores the payload in the blob, whose encoding began `age_ms` ago. Response: Done(1), or Done(0) if rejected.
 
-    With `previous`, the message also acts as an Apply for the payload's key and stamp, and the answer is Applied.
+    With `previous`, the message also acts as an Apply for the payload's key and stamp, and the response is Applied.
     """
 
     kind = 17
@@ -229,7 +224,7 @@ class Put(Message, frozen=True, array_like=True):
 
 
 class Forget(Message, frozen=True, array_like=True):
-    """Drop keys (64 bytes), images (32 bytes), and all features of encoders (32 bytes). Answer: Done, how many went."""
+    """Drops keys (64 bytes), images (32 bytes) and all features of encoders (32 bytes). Response: Done."""
 
     kind = 18
 
@@ -238,7 +233,7 @@ class Forget(Message, frozen=True, array_like=True):
 
 
 class Done(Message, frozen=True, array_like=True):
-    """The request is done, with the number of entries."""
+    """Acknowledges a request, with the number of entries affected."""
 
     kind = 19
 
@@ -246,7 +241,7 @@ class Done(Message, frozen=True, array_like=True):
 
 
 class Remove(Message, frozen=True, array_like=True):
-    """A delete of keys (64 bytes) and images (32 bytes), to or from a node without ORDERED. Answer: Applied."""
+    """Deletes keys (64 bytes) and images (32 bytes) when either node lacks ORDERED. Response: Applied."""
 
     kind = 20
 
@@ -268,7 +263,7 @@ class Applied(Message, frozen=True, array_like=True):
 
 
 class Claim(Message, frozen=True, array_like=True):
-    """Get of a key that the sender would otherwise encode in `encode_ms`. Answer: Found, Granted or Leased."""
+    """A Get that requests a lease on a miss, for an encode of `encode_ms`. Response: Found, Granted or Leased."""
 
     kind = 22
 
@@ -280,7 +275,7 @@ class Claim(Message, frozen=True, array_like=True):
 
 
 class Granted(Message, frozen=True, array_like=True):
-    """Encode it: the owner picks no other node for `lease_ms`. A Put of it ends the lease, and so does Release."""
+    """Grants the exclusive right to encode the key for `lease_ms`. A Put or Release ends the lease."""
 
     kind = 23
 
@@ -288,7 +283,7 @@ class Granted(Message, frozen=True, array_like=True):
 
 
 class Leased(Message, frozen=True, array_like=True):
-    """Another node encodes it, and should be done in `expected_ms`."""
+    """Reports that another node holds the lease and should finish in `expected_ms`."""
 
     kind = 24
 
@@ -296,7 +291,7 @@ class Leased(Message, frozen=True, array_like=True):
 
 
 class Await(Message, frozen=True, array_like=True):
-    """Wait for the payload of a leased key. Answer: Found, or Missing when no node encodes it any more."""
+    """Waits for the payload of a leased key. Response: Found, or Missing if no node is encoding it anymore."""
 
     kind = 25
 
@@ -305,7 +300,7 @@ class Await(Message, frozen=True, array_like=True):
 
 
 class Release(Message, frozen=True, array_like=True):
-    """The sender does not encode the key after all. Answer: Done(1), or Done(0) if it had no lease."""
+    """Gives up a lease without encoding. Response: Done(1), or Done(0) if the sender held no lease."""
 
     kind = 26
 
@@ -313,7 +308,7 @@ class Release(Message, frozen=True, array_like=True):
 
 
 class Difference(Message, frozen=True, array_like=True):
-    """Like Found, but the blob is the difference from the similar payload that the asker has (`delta.py`)."""
+    """A hit whose blob is a delta from the requester's base payload (`delta.py`)."""
 
     kind = 27
     is_coded = True
@@ -323,7 +318,7 @@ class Difference(Message, frozen=True, array_like=True):
 
 
 class Ping(Message, frozen=True, array_like=True):
-    """Are you alive? Answer: Ack. `digest` sums up what the sender knows (see State)."""
+    """A liveness check. `digest` is a hash of the sender's State. Response: Ack."""
 
     kind = 30
 
@@ -332,7 +327,7 @@ class Ping(Message, frozen=True, array_like=True):
 
 
 class Ack(Message, frozen=True, array_like=True):
-    """Yes. If the digests differ, the receiver asks for the State."""
+    """The response to Ping. If the digests differ, the receiver requests the State."""
 
     kind = 31
 
@@ -341,7 +336,7 @@ class Ack(Message, frozen=True, array_like=True):
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """A member, and its state as the sender sees it (`node/members/membership.py`), at an incarnation."""
+    """The sender's view of a member's address and state at an incarnation (`node/members/membership.py`)."""
 
     id: Id
     boot: Id
@@ -356,7 +351,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CurrentVersion(msgspec.Struct, frozen=True, array_like=True):
-    """The last invalidation of an encoder's older versions; `by` says who asked for it, for the log."""
+    """The latest invalidation of an encoder's older versions. `by` names the requester in logs."""
 
     encoder: str
     version: str
@@ -365,15 +360,15 @@ class CurrentVersion(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GetState(Message, frozen=True, array_like=True):
-    """What do you know? Answer: State."""
+    """Requests the receiver's view of the cluster. Response: State."""
 
     kind = 32
 
 
 class State(Message, frozen=True, array_like=True):
-    """Members, encoders and current versions that the sender knows. Nodes also send it unasked (answer: Done).
+    """The members, encoders and current versions known to the sender. Also pushed as a request (response: Done).
 
-    `coming`: versions that become current when a node runs them. Old nodes neither send nor read it.
+    `coming` lists pending versions, which become current once a node runs them. Older nodes neither send nor read it.
     """
 
     kind = 33
@@ -385,23 +380,23 @@ class State(Message, frozen=True, array_like=True):
 
 
 class Leave(Message, frozen=True, array_like=True):
-    """The sender leaves on purpose: take it out of the ring at once. Answer: Done."""
+    """Announces a graceful departure, which removes the sender from the ring immediately. Response: Done."""
 
     kind = 34
 
 
 class RemovedSums(Message, frozen=True, array_like=True):
-    """8 bytes for each part of the sender's removals. Answer: RemovedSums of the other side."""
+    """An 8-byte checksum for each partition of the sender's tombstones. The response is the receiver's checksums."""
 
     kind = 35
 
     sums: Annotated[bytes, Meta(min_length=512, max_length=512)]
     forgotten: Stamp | None = None
-    """The highest stamp of a removal that was dropped for its age, 0 for none. Old nodes do not send it."""
+    """The highest stamp of an expired tombstone, or 0 if there is none. Older nodes omit it."""
 
 
 class RemovedPart(Message, frozen=True, array_like=True):
-    """At most 512 removals of one part: names, stamps, ages in seconds. Answer: RemovedPart of the other side."""
+    """Up to 512 tombstones of one partition, with ages in seconds. The response is the receiver's partition."""
 
     kind = 36
 
@@ -421,7 +416,7 @@ UnixTime = Annotated[float, Meta(ge=0, le=TIME_S_MAX)]
 
 
 class Apply(Message, frozen=True, array_like=True):
-    """Record a write's tombstones and drop older values (`node/validity/write_order.py`). Answer: Applied."""
+    """Record a write's tombstones and drop older values (`node/validity/write_order.py`). Response: Applied."""
 
     kind = 37
 
@@ -458,7 +453,7 @@ class WriteSummary(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GetTombstones(Message, frozen=True, array_like=True):
-    """Request a page of the tombstones that `summary` does not cover, or of all tombstones. Answer: Tombstones."""
+    """Request a page of the tombstones that `summary` does not cover, or of all tombstones. Response: Tombstones."""
 
     kind = 38
 
@@ -478,17 +473,17 @@ class Tombstones(Message, frozen=True, array_like=True):
 
 # -- the directory: which node holds which keys ----------------------------------------------------------------
 
-# Fingerprints of one node, at most: 0.5 MB in one answer. At 151 KB each that is 40 GB of features.
+# The limit on one node's fingerprints: a 0.5 MB response, or 40 GB of features at 151 KB each.
 HOLDINGS_MAX = 262_144
-CHANGES_MAX = 65_536  # in one answer
-CHANGES_BYTES_MAX = 640  # of added and removed fingerprints in one datagram, so that rumors have room beside them
+CHANGES_MAX = 65_536  # per response
+CHANGES_BYTES_MAX = 640  # Per datagram, which leaves space for rumors.
 
-# The state of a node's own list: 24 bits that name the boot, and 40 that count its changes.
+# The version of a node's key list: 24 bits identify the boot, and 40 count the changes.
 ListVersion = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
 class GetKeys(Message, frozen=True, array_like=True):
-    """Which keys do you hold? The asker has the list at version `has`; 0: none. Answer: Keys."""
+    """Requests the receiver's key list, given that the sender has version `has` (0 for none). Response: Keys."""
 
     kind = 40
 
@@ -496,10 +491,10 @@ class GetKeys(Message, frozen=True, array_like=True):
 
 
 class Keys(Message, frozen=True, array_like=True):
-    """The fingerprints of a node's keys at version `until`; the blob has `added` new and `removed` old ones.
+    """The fingerprints of a node's keys at version `until`.
 
-    If `since` is 0, the blob is the code of all (`protocol/fingerprints.pack`). Otherwise it lists those added since
-    that version, and then those removed, 4 bytes each.
+    If `since` is 0, the blob is the full set (`fingerprints.pack`). Otherwise it lists the `added` and then the
+    `removed` fingerprints since that version, 4 bytes each.
     """
 
     kind = 41
@@ -514,7 +509,7 @@ class Keys(Message, frozen=True, array_like=True):
 
 
 class HowSoon(Message, frozen=True, array_like=True):
-    """How soon would you encode an image with this encoder? Answer: Soon, or Missing if you do not run it."""
+    """Asks how soon the receiver could run `encoder`. Response: EncodeEstimate, or Missing if it does not run it."""
 
     kind = 50
 
@@ -522,9 +517,9 @@ class HowSoon(Message, frozen=True, array_like=True):
 
 
 class Soon(Message, frozen=True, array_like=True):
-    """The encoder would begin in `wait_ms`, and then take `encode_ms`; 0: not known yet.
+    """The expected queueing time (`wait_ms`) and inference time (`encode_ms`, 0 if unknown).
 
-    An image may have `room_bytes` now; 0: the node has enough images of other members.
+    `room_bytes` is the largest image that the node accepts now. It is 0 if its queue for other members is full.
     """
 
     kind = 51
@@ -535,9 +530,9 @@ class Soon(Message, frozen=True, array_like=True):
 
 
 class Encode(Message, frozen=True, array_like=True):
-    """Encode the image that follows, and keep its features as `key`. Answer: Encoded or NotEncoded.
+    """Asks the receiver to encode the image in the blob and store it as `key`. Response: Encoded or NotEncoded.
 
-    `digest` is the image's SHA-256. The one in `key` is another if the image is in a namespace (`namespaces.py`).
+    `digest` is the image's SHA-256. It differs from the digest in `key` for a namespaced image (`namespaces.py`).
     """
 
     kind = 52
@@ -547,11 +542,11 @@ class Encode(Message, frozen=True, array_like=True):
     left_ms: LeftMs
     min_fidelity: Annotated[float, Meta(ge=-1, le=1)] = -1.0
     is_leased: bool = False
-    """The sender has the lease to make `key`, and leaves it to the receiver."""
+    """Whether the sender holds the lease for `key` and delegates it to the receiver."""
 
 
 class Encoded(Message, frozen=True, array_like=True):
-    """The payload follows. `node` held it, or has made it now if `is_new`."""
+    """Carries the payload as its blob. `node` computed it if `is_new`, and otherwise had it cached."""
 
     kind = 53
 
@@ -560,7 +555,7 @@ class Encoded(Message, frozen=True, array_like=True):
 
 
 class NotEncoded(Message, frozen=True, array_like=True):
-    """Why there are no features (`refusals.py`), and when it is of use to ask again; 0: never, with this image."""
+    """An encoding error (`encode_errors.py`). A `retry_ms` of 0 means that this image should not be retried."""
 
     kind = 54
 
@@ -569,17 +564,17 @@ class NotEncoded(Message, frozen=True, array_like=True):
     retry_ms: LeftMs = 0
 
 
-# -- programs: clients ask by an encoder's name; only nodes with the ability LOOKS know these messages ------------
+# -- client lookups by encoder name: only to nodes with the ability CLIENT_GETS -----------------------------------
 
-# A name or version from a program's user; the node checks the limits in `keys.py`.
+# A user-supplied name or version. The node checks it against the limits in `keys.py`.
 Named = Annotated[str, Meta(max_length=255)]
 
 
 class Look(Message, frozen=True, array_like=True):
-    """The features of the image `digest`, if the node has them in memory. Answer: Found, or Missing.
+    """Requests the features of the image `digest` from the node's memory. Response: Found or Missing.
 
-    `encoder` and `version` are empty if the program's user named none. After Missing the program asks over HTTP: the
-    features may be on disk, at a peer or in the cloud.
+    `encoder` and `version` are empty if unspecified. After Missing, the client retries over HTTP, which also searches
+    the disk, the peers and the cloud.
     """
 
     kind = 60
@@ -591,7 +586,7 @@ class Look(Message, frozen=True, array_like=True):
 
 
 class LookMany(Message, frozen=True, array_like=True):
-    """Like Look, for many images. Answer: Batch."""
+    """A ClientGet for several images. Response: Batch."""
 
     kind = 61
 
@@ -600,13 +595,13 @@ class LookMany(Message, frozen=True, array_like=True):
     version: Named = ""
 
 
-# -- what members have done, for the dashboard: only to nodes with the ability ACTIVITY ---------------------------
+# -- member counters for the dashboard: only to nodes with the ability ACTIVITY ---------------------------
 
 Count = Annotated[int, Meta(ge=0)]
 
 
 class GetActivity(Message, frozen=True, array_like=True):
-    """What have you done since your start? Answer: Activity."""
+    """Requests the receiver's counters since startup. Response: Activity."""
 
     kind = 70
 
@@ -625,16 +620,16 @@ class Activity(Message, frozen=True, array_like=True):
     bytes_in: Count
     bytes_out: Count
     encode_ms: Count
-    """What an image takes to encode there; 0: not known yet."""
+    """The inference time per image, or 0 if unknown."""
 
 
-# -- pictures like another one: only to nodes with the ability ALIKE ------------------------------------------------
+# -- similarity search: only to nodes with the ability SIMILARITY -------------------------------------------------
 
 ALIKE_MAX: Final = 1000
 
 
 class FindAlike(Message, frozen=True, array_like=True):
-    """Which of your images are most like that of `key`? The blob is the mean of its tokens, float32. Answer: Alike."""
+    """Requests the images most similar to `key`. The blob is its float32 mean token. Response: SimilarResult."""
 
     kind = 80
 
@@ -644,9 +639,9 @@ class FindAlike(Message, frozen=True, array_like=True):
 
 
 class Alike(Message, frozen=True, array_like=True):
-    """The digests of images after one another, the nearest first, and the cosine of each.
+    """Concatenated image digests, most similar first, with their cosine similarities.
 
-    So many images were `compared`; `unread` others were not, as the sender is still reading their features.
+    `compared` counts the images searched, and `unread` those that the sender has not indexed yet.
     """
 
     kind = 81
@@ -694,14 +689,14 @@ _decoders: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
 
 
 def encode(message: Message | Member) -> bytes:
-    """The message's fields; its kind goes into the frame. For a Member, its part of a message."""
+    """Serialize the fields of a message or Member. The message kind is sent separately, in the frame header."""
     return _encoder.encode(message)
 
 
 def decode(kind: int, head: bytes | memoryview) -> Message:
-    """The message of a known `kind`; RemoteProtocolError when `head` is not one."""
+    """Parse a message of a known `kind`. Raises `RemoteProtocolError` if `head` is malformed."""
     try:
         message: Message = _decoders[kind].decode(head)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:  # arrays nested a thousand deep
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:  # Deep nesting causes RecursionError.
         raise RemoteProtocolError(f"{MESSAGES[kind].__name__} that does not decode: {error}") from None
     return message

@@ -1,9 +1,9 @@
-"""Names of a user's own: `name:shelf-17/2026-12-17` stands wherever a digest does.
+"""User-defined keys, such as `name:shelf-17/2026-12-17`, which are accepted wherever a digest is.
 
-Two programs that call one thing by one name find each other's features of it, without a picture that either of them
-would have to hash or send. A name is its user's word: nobody can check that the features are of what it says.
+Clients that agree on a name can share features without hashing or sending an image. Names are taken on trust: nothing
+can verify that the features match the name.
 
-It is kept as a digest. What is hashed begins as no picture does, so no picture has the same digest.
+A name is stored as a digest. It is hashed with a prefix that no image starts with, so the two cannot collide.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ _NAME = re.compile(r"\S+(?: \S+)*")
 
 
 def is_name(text: str) -> bool:
-    """Whether `text` is meant as a name and not as a digest."""
+    """Return whether `text` starts with `name:`."""
     return text.startswith(PREFIX)
 
 
 def digest_of_name(text: str) -> bytes:
-    """The 32 bytes under which `name:…` is kept; InvalidValue for a name past the limits.
+    """Return the 32-byte digest for a `name:...` key. Raises `InvalidValue` if the name is invalid.
 
-    Capitals count. Accents do not depend on how they were typed: Unicode's form NFC is hashed.
+    Names are case-sensitive and normalized to Unicode NFC.
     """
     name = unicodedata.normalize("NFC", text.removeprefix(PREFIX))
     if len(name) > NAME_CHARS_MAX or not name.isprintable() or _NAME.fullmatch(name) is None:
-        shown = text if len(text) <= 80 else text[:77] + "..."
-        raise InvalidValue(f"{shown!a}: expected {EXPECTED}")
+        truncated = text if len(text) <= 80 else text[:77] + "..."
+        raise InvalidValue(f"{truncated!a}: expected {EXPECTED}")
     return sha256(_HASHED_FIRST + name.encode()).digest()

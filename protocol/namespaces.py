@@ -1,8 +1,8 @@
-"""Namespaces: only programs that know a secret find the features in one.
+"""Namespaces, which hide features from clients that do not know a shared secret.
 
-Any program that may ask a cluster can ask for an image whose digest it knows, and learn from the answer, or from its
-speed, whether the cluster has seen the image. In a namespace the digest is salted with the secret. Peers, disks and
-clouds know the image only by the salted digest, which nobody can compute without the secret.
+Any authorized client that knows an image's digest can learn from a response, or from its latency, whether the cluster
+has seen that image. A namespace salts the digest with its secret. Peers, disks and cloud storage see only the salted
+digest, which cannot be computed without the secret.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ _SECRET = re.compile(SECRET_PATTERN, re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class Namespace:
-    """One namespace, given by its secret: visible ASCII, too long to guess."""
+    """A namespace, identified by a visible ASCII secret that is too long to guess."""
 
     secret: str = field(repr=False)
 
     def __post_init__(self) -> None:
         if not isinstance(self.secret, str):
             raise InvalidValue(f"namespace of type {type(self.secret).__name__}: expected a text")
-        if not _SECRET.fullmatch(self.secret):  # not shown: it may be a secret with a stray line end
+        if not _SECRET.fullmatch(self.secret):  # Never echo it: it may be a real secret with a stray newline.
             raise InvalidValue(
                 f"namespace of {len(self.secret)} characters: "
                 f"expected {SECRET_CHARS_MIN} to {SECRET_CHARS_MAX} visible ASCII characters"
             )
 
     def salted(self, digest: bytes) -> bytes:
-        """The 32 bytes under which features of the image with `digest` are kept: HMAC-SHA-256 (RFC 2104)."""
+        """Return the HMAC-SHA-256 (RFC 2104) of `digest`, under which this namespace stores the image's features."""
         return hmac.digest(self.secret.encode(), digest, "sha256")
 
 
 def kept_as(digest: bytes, namespace: Namespace | None) -> bytes:
-    """The digest that an image's keys have within `namespace`; its own if that is None."""
+    """Return `digest` salted for `namespace`, or unchanged if there is no namespace."""
     return digest if namespace is None else namespace.salted(digest)

@@ -1,6 +1,6 @@
-"""What is written in C, where it was built: ask `is_built` first. numpy does the same elsewhere, more slowly.
+"""The optional C extension. Check `is_built` before use; callers otherwise fall back to slower numpy code.
 
-`_native.pyi` says what each function does. `EDGECACHE_NATIVE=0` leaves them out, to compare the two.
+`_native.pyi` documents the functions. Set `EDGECACHE_NATIVE=0` to disable the extension for comparison.
 """
 
 from __future__ import annotations
@@ -36,5 +36,5 @@ if os.environ.get("EDGECACHE_NATIVE") != "0":
         )
 
         is_built = True
-    except ImportError:  # no compiler was there, or it is for another processor
+    except ImportError:  # Installed without a compiler, or built for another CPU.
         pass

@@ -1,10 +1,10 @@
-"""Notes: small named arrays and texts beside the array of features, kept bit for bit.
+"""Notes: metadata of small named arrays and strings, stored losslessly with the features.
 
-A vision-language model's features mean little without the grid that their tokens came from, the sizes of the picture's
-crops, or the mask of the padding. Those are small, and must not be rounded.
+A vision-language model's features are of little use without their token grid, crop sizes or padding mask. These are
+small and must not be rounded.
 
-In a payload a note is one MessagePack map, from each name to a text, or to an array's type, shape and little-endian
-bytes. Types have the names of safetensors files, which carry notes in and out.
+A payload stores its note as a MessagePack map from each name to a string, or to an array's type, shape and
+little-endian bytes. Type names follow safetensors, the file format in which notes are uploaded and downloaded.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ ENTRIES_MAX: Final = 64
 NAME_CHARS_MAX: Final = 200
 AXES_MAX: Final = 8
 
-# numpy has no BF16: files carry its bits unchanged, and users see them as float32, whose upper half they are.
+# numpy has no BF16. Files carry its bits unchanged, and users receive the equivalent float32 values.
 TYPES: Final[Mapping[str, str]] = MappingProxyType(
     {
         "BOOL": "|b1", "U8": "|u1", "I8": "|i1", "U16": "<u2", "I16": "<i2", "U32": "<u4", "I32": "<i4",
@@ -46,11 +46,11 @@ class NoteArray(msgspec.Struct, frozen=True, array_like=True):
     data: bytes
 
     def array(self) -> NDArray[Any]:
-        """The numpy array, read-only."""
+        """Return the values as a read-only numpy array."""
         bits = np.frombuffer(self.data, TYPES[self.type]).reshape(self.shape)
         if self.type != "BF16":
             return bits
-        wide = np.asarray(widened(bits))  # an array without axes has become a number
+        wide = np.asarray(widened(bits))  # Arithmetic turns a 0-d array into a scalar.
         wide.flags.writeable = False
         return wide
 
@@ -65,12 +65,12 @@ _decoder = msgspec.msgpack.Decoder(dict[str, str | NoteArray])
 
 
 def entry(name: str, value: object) -> Entry:
-    """The user's `value` under `name`, as a note keeps it: a text, or anything that numpy turns into numbers.
+    """Convert a string or numeric array-like to a note entry.
 
-    InvalidValue for anything else.
+    Raises `InvalidValue`, citing `name`, for other values.
     """
     if isinstance(value, str):
-        return str(value)  # numpy's texts, too
+        return str(value)  # Also converts `np.str_`.
     if isinstance(value, NoteArray):
         return value
     if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
@@ -86,7 +86,7 @@ def entry(name: str, value: object) -> Entry:
 
 
 def packed(note: Note) -> bytes:
-    """`note` as bytes, none for an empty one; InvalidValue past the limits."""
+    """Serialize `note`. An empty note yields no bytes. Raises `InvalidValue` if it exceeds a limit."""
     if not note:
         return b""
     if len(note) > ENTRIES_MAX:
@@ -110,7 +110,7 @@ def packed(note: Note) -> bytes:
 
 
 def unpacked(data: bytes | memoryview) -> dict[str, Entry]:
-    """The note in `data`; CorruptPayload if it does not decode."""
+    """Parse a serialized note. Raises `CorruptPayload` if it is malformed."""
     if not len(data):
         return {}
     try:
@@ -127,5 +127,5 @@ def unpacked(data: bytes | memoryview) -> dict[str, Entry]:
 
 
 def shown(note: Note) -> dict[str, str | NDArray[Any]]:
-    """`note` as texts and numpy arrays, for a user."""
+    """Convert `note` to the dict of strings and numpy arrays that users receive."""
     return {name: value if isinstance(value, str) else value.array() for name, value in note.items()}

@@ -1,23 +1,23 @@
-"""Features as bytes: nodes store, send and answer them unchanged.
+"""The payload format: serialized features, which nodes store and transfer unchanged.
 
-The node or client that makes a payload quantises it, once; nothing changes it afterwards. Layout, little-endian:
+Features are quantized once, by the node or client that creates the payload. The layout is little-endian:
 
      0  magic "ECFP"        4  format version u32       8  checksum u64: xxh3 of everything from byte 16 on
     16  header bytes u32   20  tokens u32              24  dim u32         28  fidelity f32
     32  stored body bytes u64                          40  codec u8        41  compression u8
-    42  name bytes u8      43  version bytes u8        44  knows u64       52  type u8     53  open u8, zeros
+    42  name bytes u8      43  version bytes u8        44  stamp u64       52  type u8     53  open u8, zeros
     56  note bytes u32     60  created u32
     64  image digest 32    96  encoder fingerprint 32  128 name, version, zeros up to a multiple of 64
      …  body, as its codec writes it (`codecs.py`)      …  note (`notes.py`)
 
-The header holds the whole key, so a payload cannot answer for another one; and the body starts at a multiple of 64, so
-that `numpy.frombuffer` reads it without a copy. `knows` is the stamp of the write that stored the features or, for a
-cache fill, of the last write to the key (`node/validity/write_order.py`). `created` is a Unix time that only nodes with
-`--max-age` set; otherwise it is 0. `type` is the type that the model computed in.
-`open` is 1 if the digest is known to be in no namespace, so that the features may be listed (`node/lookup/similar.py`).
+The header contains the full key, so a payload cannot be served for another key. The body is 64-byte aligned, so
+`numpy.frombuffer` reads it without a copy. `stamp` identifies the write that stored the features or, for a cache fill,
+the last write to the key (`node/validity/write_order.py`). `created` is a Unix time that only nodes with `--max-age`
+set; otherwise it is 0. `type` is the model's compute dtype. `open` is 1 if the digest is known to be outside any
+namespace, which allows similarity search to list it.
 
-Format version 1 has the codecs FLOAT32, FLOAT16 and INT8, bodies of up to 64 MiB, and no note. We write it whenever it
-is enough, since some nodes read nothing else; `for_version_1` converts other payloads for them as well as possible.
+Format version 1 supports FLOAT32, FLOAT16 and INT8, bodies of up to 64 MiB, and no note. It is written whenever it
+suffices, because older nodes read nothing else. `to_version_1` converts other payloads for them where possible.
 """
 
 from __future__ import annotations
@@ -46,15 +46,15 @@ from .notes import NOTE_BYTES_MAX, NOTHING, Entry, Note, packed, unpacked
 
 MAGIC = b"ECFP"
 FORMAT_VERSION = 2
-# Features of a photograph of 12 megapixels take up to 385 MB in the 16 bits that models make them in.
+# The features of a 12-megapixel photograph take up to 385 MB in the 16-bit dtypes that models use.
 PAYLOAD_BYTES_MAX = 512 * 1024 * 1024
 VERSION_1_BODY_BYTES_MAX = 64 * 1024 * 1024
 FIDELITY_USUAL = 0.99
-# For encoders that make one vector: its cosines to texts differ by hundredths, and 8 bits change them by up to 0.003.
+# The default for single embeddings. Their cosines to texts differ by hundredths, and INT8 shifts them by up to 0.003.
 FIDELITY_OF_VECTOR = 0.9999
 STAMP_MAX = 2**53
 ORDERED_STAMP_MIN = 2**32  # Lower stamps were issued by releases that did not order puts.
-SAME_BYTES = 16  # format and checksum of everything else: payloads of one key that begin alike are the same
+SAME_BYTES = 16  # Magic, version and checksum: payloads of one key that share this prefix are identical.
 
 _HEADER = struct.Struct("<4sIQIIIfQBBBBQB3xI4x32s32s")
 _BODY_AT_AT, _FIDELITY_AT, _NAME_BYTES_AT, _KNOWS_AT, _TYPE_AT, _NOTE_BYTES_AT, _DIGEST_AT = 16, 28, 42, 44, 52, 56, 64
@@ -64,10 +64,10 @@ LABEL_BYTES = _LABEL.size
 _ALIGNMENT = 64
 _CHECKED_FROM = SAME_BYTES
 
-# lz4 shrinks INT8 ViT features by 0-4 %, and every read costs time: keep the lz4 form only if it is at most this share.
+# lz4 shrinks INT8 ViT features by only 0-4% and slows every read, so it must reach this fraction to be used.
 STORED_SHARE_MAX = 0.9
 _SAMPLE_BYTES = 4096
-# A larger body is stored uncompressed, so that a few bytes never unpack to more than this.
+# Larger bodies are stored uncompressed, which bounds the size of a decompression bomb.
 _UNPACKED_BYTES_MAX = 64 * 1024 * 1024
 
 
@@ -78,7 +78,7 @@ class Compression(IntEnum):
     LZ4 = 1
 
 
-# By their numbers: an enumeration takes ten times as long to find its member.
+# A dict lookup is ten times as fast as calling the enum.
 _CODECS = {codec.value: codec for codec in Codec}
 _COMPRESSIONS = {compression.value: compression for compression in Compression}
 _TYPES = {kind.value: kind for kind in FloatType}
@@ -104,10 +104,10 @@ def read_label(data: bytes | bytearray | memoryview) -> Label:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Payload:
-    """Checked bytes, and what their header says. Made by `encode` from an array or by `parse` from bytes."""
+    """Validated payload bytes and their parsed header. Create one with `encode` or `parse`."""
 
     held: memoryview | NDArray[np.uint8]
-    """The memory with the bytes. A view takes as much memory as a small payload, so `data` makes one at each use."""
+    """The underlying memory. A memoryview is as large as a small payload, so `data` creates one on demand."""
     key: FeatureKey
     codec: Codec
     compression: Compression
@@ -120,7 +120,7 @@ class Payload:
 
     @property
     def data(self) -> memoryview:
-        """The bytes, read-only."""
+        """A read-only view of the serialized payload."""
         held = self.held
         if isinstance(held, np.ndarray):
             return held.data.toreadonly()
@@ -128,16 +128,16 @@ class Payload:
 
     @property
     def sendable(self) -> memoryview:
-        """The bytes to send, without the new view that `data` makes each time."""
-        return self.held  # type: ignore[return-value]  # connections take an array as well
+        """The underlying buffer, for sending without the cost of the view that `data` creates."""
+        return self.held  # type: ignore[return-value]  # Connections also accept arrays.
 
     @property
     def nbytes(self) -> int:
-        """Size of the payload, header and all."""
+        """The total size in bytes, including the header."""
         return len(self.held)
 
     def at(self, held: memoryview | NDArray[np.uint8]) -> Payload:
-        """This payload in the memory `held`, into which the caller copied its bytes and which must not change."""
+        """Return this payload backed by `buffer`, which must already contain its bytes and must not change."""
         return Payload(
             held, self.key, self.codec, self.compression, self.tokens, self.dim, self.fidelity,
             self.checksum, self.body_at, self.knows,
@@ -145,6 +145,7 @@ class Payload:
 
     @property
     def label(self) -> Label:
+        """The write stamp and creation time from the header."""
         return read_label(self.sendable)
 
     def labelled(self, label: Label) -> Payload:
@@ -157,15 +158,15 @@ class Payload:
         return self._rewritten(data, self.fidelity)
 
     def knowing(self, knows: int) -> Payload:
-        """Return this payload with the stamp `knows` and the same creation time."""
+        """Return this payload with the write stamp `stamp` and the same creation time."""
         return self.labelled(Label(knows, self.label.created_s))
 
     def of_fidelity(self, fidelity: float) -> Payload:
-        """A copy with another `fidelity`, for features that were inexact before they were encoded here."""
+        """Return a copy with a different `fidelity`, for features that were already lossy before encoding."""
         return self._rewritten(bytearray(self.data), _float32_below(fidelity))
 
     def under(self, key: FeatureKey) -> Payload:
-        """A copy under `key`."""
+        """Return a copy whose header contains `key`."""
         body_at, name, version = _body_at(key), key.encoder.name.encode(), key.encoder.version.encode()
         rest = self.data[self.body_at :]
         data = np.empty(body_at + len(rest), np.uint8)
@@ -182,6 +183,7 @@ class Payload:
         return replace(self, held=view, key=key, checksum=checksum, body_at=body_at)
 
     def _rewritten(self, data: bytearray, fidelity: float) -> Payload:
+        """Write `fidelity` and a new checksum into `data`, a modified copy of this payload, and wrap it."""
         struct.pack_into("<f", data, _FIDELITY_AT, fidelity)
         checksum = xxhash.xxh3_64_intdigest(memoryview(data)[_CHECKED_FROM:])
         struct.pack_into("<Q", data, 8, checksum)
@@ -192,38 +194,39 @@ class Payload:
 
     @property
     def is_version_1(self) -> bool:
-        """Whether every node reads it."""
+        """Whether the payload uses format version 1, which every release can read."""
         return is_version_1(self.sendable)
 
     @property
     def is_open(self) -> bool:
-        """Whether it was made under an `OpenKey`."""
+        """Whether the payload was created with an `OpenKey`, outside any namespace."""
         return self.data[_OPEN_AT] == 1
 
     @property
     def type(self) -> FloatType:
-        """The type that its model computed in."""
+        """The model's compute dtype."""
         return _TYPES[self.held[_TYPE_AT]]
 
     @property
     def note_bytes(self) -> int:
-        """Size of the note beside the features."""
+        """The size of the serialized note."""
         size: int = struct.unpack_from("<I", self.sendable, _NOTE_BYTES_AT)[0]
         return size
 
     def note(self) -> dict[str, Entry]:
-        """The note beside the features."""
+        """Parse and return the metadata stored with the features."""
         size = self.note_bytes
         return unpacked(self.data[len(self.held) - size :]) if size else {}
 
     def body(self) -> Body:
-        """The values, to read some at a time; without a copy if the payload is uncompressed."""
+        """Return a view of the body for decoding token ranges. Only a compressed payload is copied."""
         return Body(self.codec, self._body(), self.tokens, self.dim)
 
     def array(self) -> NDArray[np.float32]:
-        """The features, float32 (tokens, dim), C order, read-only; a view if the payload is uncompressed float32."""
+        """Decode to a read-only, C-contiguous float32 array (tokens, dim). Uncompressed float32 yields a view."""
         if native.is_built and self.codec is not Codec.FLOAT32 and self.compression is Compression.NONE:
-            array = np.empty((self.tokens, self.dim), np.float32)  # without a Body, which takes longer than a small one
+            # Creating a Body would cost more than a small decode.
+            array = np.empty((self.tokens, self.dim), np.float32)
             native.decode(self.held, self.body_at, self.codec, self.tokens, self.dim, array)
         else:
             array = self.body().array()
@@ -231,25 +234,26 @@ class Payload:
         return array
 
     def given(self) -> Given:
-        """The features in the type of their model; bit for bit if they were kept exactly."""
+        """Decode to the model's original dtype. The result is bit-exact if the payload is lossless."""
         body, kind = self.body(), self.type
         if body.codec is EXACT[kind]:
             return Given(body.values, kind)
         return Given(in_type(body.array(), kind), kind)
 
     def mean(self) -> NDArray[np.float32]:
-        """The mean of all tokens, float32 (dim,), by which pictures are compared."""
+        """Return the mean of all tokens, float32 (dim,), which similarity search compares."""
         body = self.body()
         total = sum(body.rows(*span).sum(axis=0, dtype=np.float32) for span in spans(self.tokens, self.dim))
         return np.asarray(total / np.float32(self.tokens), np.float32)
 
     def mean_token(self, tokens_max: int) -> NDArray[np.float32]:
-        """The mean of at most so many tokens, evenly spread: float32 (dim,)."""
-        some = self.body().rows(0, self.tokens, -(-self.tokens // tokens_max))
-        mean: NDArray[np.float32] = some.mean(axis=0, dtype=np.float32)
+        """Return the mean of up to `tokens_max` evenly spaced tokens, float32 (dim,)."""
+        sample = self.body().rows(0, self.tokens, -(-self.tokens // tokens_max))
+        mean: NDArray[np.float32] = sample.mean(axis=0, dtype=np.float32)
         return mean
 
     def _body(self) -> memoryview | bytes:
+        """Return the uncompressed body. Raises `CorruptPayload` if decompression fails."""
         stored = self.data[self.body_at : len(self.held) - self.note_bytes]
         if self.compression is Compression.NONE:
             return stored
@@ -272,54 +276,59 @@ def encode(
     exact: bool = False,
     note: Note = NOTHING,
 ) -> Payload:
-    """The payload of `array` (tokens, dim) under `key`, with `note` beside it.
+    """Serialize `array` (tokens, dim) and its `note` as a payload for `key`.
 
-    Without a `codec`, the smallest that is at least `min_fidelity` near to `array` (`fidelity.py`); `exact` keeps every
-    bit. InvalidValue for a shape that is not (tokens, dim) within the limits, and for NaN and infinity, with their
-    place; with `exact`, for float64 that has no equal in float32.
+    Unless `codec` is given, the smallest codec that reaches `min_fidelity` is used (`fidelity.py`). `exact` selects
+    lossless storage.
+
+    Raises:
+        InvalidValue: If the shape is invalid or too large, a value is not finite, or `exact` is set for float64 values
+            that float32 cannot represent.
     """
-    given = array if isinstance(array, Given) else Given.of(array)
-    beside, exactly = packed(note), EXACT[given.type]
-    usual = _usual(given.type, given.tokens, given.dim)
-    codecs = _within_limit([exactly] if exact else [codec] if codec is not None else usual, given, len(beside))
-    given = given.in_order()  # perhaps a copy: not of what is too large
-    if given.is_double:
-        check_range(given)
-    wanted = 1.0 if exact else -1.0 if codec is not None else min_fidelity
-    channels = Channels(given) if codecs[0] is not exactly or given.is_double else None
+    tensor = array if isinstance(array, Given) else Given.of(array)
+    note_data, lossless = packed(note), EXACT[tensor.type]
+    candidates = _usual(tensor.type, tensor.tokens, tensor.dim)
+    codecs = _within_limit(
+        [lossless] if exact else [codec] if codec is not None else candidates, tensor, len(note_data)
+    )
+    tensor = tensor.in_order()  # This may copy, so it comes after the size check.
+    if tensor.is_double:
+        check_range(tensor)
+    required = 1.0 if exact else -1.0 if codec is not None else min_fidelity
+    channels = Channels(tensor) if codecs[0] is not lossless or tensor.is_double else None
     body_at = _body_at(key)
     for candidate in codecs:
-        size = candidate.body_bytes(given.tokens, given.dim)
+        size = candidate.body_bytes(tensor.tokens, tensor.dim)
         end = body_at + size
-        data = np.empty(end + len(beside), np.uint8)
-        body = Body(candidate, data[body_at:end], given.tokens, given.dim)
-        stop_below = wanted if candidate is not codecs[-1] else -1.0
-        fidelity = _float32_below(body.write(given, stop_below, channels))
-        if fidelity >= wanted:
+        data = np.empty(end + len(note_data), np.uint8)
+        body = Body(candidate, data[body_at:end], tensor.tokens, tensor.dim)
+        stop_below = required if candidate is not codecs[-1] else -1.0
+        fidelity = _float32_below(body.write(tensor, stop_below, channels))
+        if fidelity >= required:
             break
-    _check_kept(given, body, fidelity, exact=exact)
+    _check_kept(tensor, body, fidelity, exact=exact)
     compression = Compression.NONE
-    if size <= _UNPACKED_BYTES_MAX and (smaller := _compressed(data[body_at:end].data)) is not None:
-        compression, size = Compression.LZ4, len(smaller)
+    if size <= _UNPACKED_BYTES_MAX and (compressed := _compressed(data[body_at:end].data)) is not None:
+        compression, size = Compression.LZ4, len(compressed)
         end = body_at + size
-        data = np.empty(end + len(beside), np.uint8)
-        data[body_at:end] = np.frombuffer(smaller, np.uint8)
+        data = np.empty(end + len(note_data), np.uint8)
+        data[body_at:end] = np.frombuffer(compressed, np.uint8)
     view = data.data
-    view[end:] = beside
-    checksum = _write_header(view, key, candidate, compression, given, fidelity, size, len(beside))
-    tokens, dim, body_at = _shape(given.tokens, given.dim, body_at)
+    view[end:] = note_data
+    checksum = _write_header(view, key, candidate, compression, tensor, fidelity, size, len(note_data))
+    tokens, dim, body_at = _shape(tensor.tokens, tensor.dim, body_at)
     return Payload(view.toreadonly(), key, candidate, compression, tokens, dim, fidelity, checksum, body_at)
 
 
 def is_version_1(data: memoryview) -> bool:
-    """Whether every node reads the payload in `data`."""
+    """Return whether the payload in `data` uses format version 1, which every release can read."""
     return bool(data[4] == 1)
 
 
 def for_version_1(payload: Payload) -> Payload | None:
-    """`payload` for nodes that read only format version 1; None if that cannot hold it.
+    """Convert `payload` to format version 1 for older nodes, or return None if it is too large.
 
-    Leaves out the note. Replaces a codec that they do not know by a larger one that is as near.
+    The note is dropped, and an unsupported codec is replaced by a larger one of comparable fidelity.
     """
     if payload.is_version_1:
         return payload
@@ -333,32 +342,32 @@ def for_version_1(payload: Payload) -> Payload | None:
         struct.pack_into("<I", data, _NOTE_BYTES_AT, 0)
         struct.pack_into("<Q", data, 8, xxhash.xxh3_64_intdigest(memoryview(data)[_CHECKED_FROM:]))
         return parse(data)
-    given = Given(payload.array())
+    tensor = Given(payload.array())
     try:
-        converted = encode(given, payload.key, codec=codec)
+        converted = encode(tensor, payload.key, codec=codec)
     except InvalidValue:  # float16 cannot hold the values
-        converted = encode(given, payload.key, codec=Codec.FLOAT32)
+        converted = encode(tensor, payload.key, codec=Codec.FLOAT32)
     return converted.of_fidelity(chained(payload.fidelity, converted.fidelity)).labelled(payload.label)
 
 
 def chained(*fidelities: float) -> float:
-    """The least fidelity after several losses: assumes that errors add up, as angles do."""
+    """Return the worst-case fidelity after several lossy steps, assuming that their error angles add up."""
     if max(fidelities) == 1.0:
         return min(fidelities)
     return math.cos(min(math.pi, sum(math.acos(max(-1.0, fidelity)) for fidelity in fidelities)))
 
 
 def parse(data: bytes | bytearray | memoryview, expected: bytes | None = None) -> Payload:
-    """The payload in `data`, after every check; CorruptPayload says what is wrong.
+    """Parse and fully validate a payload.
 
-    `expected` is the packed key that the caller wants: the payload of another key is refused.
+    Raises `CorruptPayload` if it is invalid, or if the packed key `expected` is given and does not match.
     """
     view = memoryview(data).toreadonly()
     if len(view) < _HEADER.size:
         raise CorruptPayload(f"payload of {len(view)} bytes: its header alone has {_HEADER.size}")
     (
         magic, version, checksum, body_at, tokens, dim, fidelity, body_bytes,
-        codec_number, compression_number, name_bytes, version_bytes, knows, type_number, note_bytes,
+        codec_number, compression_number, name_bytes, version_bytes, stamp, type_number, note_bytes,
         digest, fingerprint,
     ) = _HEADER.unpack_from(view)  # fmt: skip
     if magic != MAGIC:
@@ -382,7 +391,7 @@ def parse(data: bytes | bytearray | memoryview, expected: bytes | None = None) -
         numbers = {"Codec": codec_number in _CODECS, "Compression": compression_number in _COMPRESSIONS}
         unknown = next((kind for kind, is_known in numbers.items() if not is_known), "FloatType")
         raise CorruptPayload(f"payload header: {error} is not a valid {unknown}") from None
-    except ValueError as error:  # an InvalidValue too
+    except ValueError as error:  # Includes InvalidValue.
         raise CorruptPayload(f"payload header: {error}") from None
     size = codec.body_bytes(tokens, dim)
     is_version_1 = version == 1
@@ -397,21 +406,21 @@ def parse(data: bytes | bytearray | memoryview, expected: bytes | None = None) -
         raise CorruptPayload(f"body of {body_bytes} bytes: {codec.label} ({tokens}, {dim}) has {size}")
     if not -1.0 <= fidelity <= 1.0:
         raise CorruptPayload(f"fidelity {fidelity}: a cosine is between -1 and 1")
-    if knows > STAMP_MAX:
-        raise CorruptPayload(f"stamp {knows} of a removal: at most {STAMP_MAX}")
+    if stamp > STAMP_MAX:
+        raise CorruptPayload(f"write stamp {stamp}: at most {STAMP_MAX}")
     key = FeatureKey(digest, encoder)
     if expected is not None and key.packed != expected:
         raise CorruptPayload(f"payload of {key}: another key was asked for")
-    payload = Payload(view, key, codec, compression, tokens, dim, fidelity, checksum, body_at, knows)
-    if complaint := payload.body().complaint():
-        raise CorruptPayload(f"payload of {key}: {complaint}")
+    payload = Payload(view, key, codec, compression, tokens, dim, fidelity, checksum, body_at, stamp)
+    if problem := payload.body().complaint():
+        raise CorruptPayload(f"payload of {key}: {problem}")
     if note_bytes:
         payload.note()
     return payload
 
 
 def start_of_body(data: bytes | bytearray | memoryview) -> int:
-    """Where the body begins, from the first bytes of a payload; CorruptPayload if `data` is no payload."""
+    """Read the body offset from a payload's header. Raises `CorruptPayload` if the header is truncated or invalid."""
     if len(data) < _HEADER.size:
         raise CorruptPayload(f"payload of {len(data)} bytes: its header alone has {_HEADER.size}")
     body_at: int = _HEADER.unpack_from(data)[3]
@@ -422,26 +431,26 @@ def start_of_body(data: bytes | bytearray | memoryview) -> int:
 
 @lru_cache(maxsize=256)  # an encoder's features have few shapes
 def _usual(kind: FloatType, tokens: int, dim: int) -> tuple[Codec, ...]:
-    """The codecs to try, the smallest first; the last one keeps such features exactly."""
-    exactly = EXACT[kind]
+    """Return the codecs to try, smallest first. The last one is lossless."""
+    lossless = EXACT[kind]
     sizes = {codec: codec.body_bytes(tokens, dim) for codec in (Codec.INT8, Codec.CHANNELS, Codec.FLOAT16)}
-    smaller = [codec for codec, size in sizes.items() if size < exactly.body_bytes(tokens, dim)]
-    return (*sorted(smaller, key=sizes.__getitem__), exactly)
+    smaller = [codec for codec, size in sizes.items() if size < lossless.body_bytes(tokens, dim)]
+    return (*sorted(smaller, key=sizes.__getitem__), lossless)
 
 
 def _within_limit(codecs: Sequence[Codec], given: Given, note_bytes: int) -> Sequence[Codec]:
-    """Those of `codecs` whose payload is within the limit; InvalidValue if there is none."""
+    """Return the `codecs` whose payload would fit the size limit. Raises `InvalidValue` if none does."""
     if 4 * given.tokens * (given.dim + 1) + 8 * given.dim + note_bytes <= PAYLOAD_BYTES_MAX:
-        return codecs  # any of them
+        return codecs  # Even the largest codec fits.
     sizes = {codec: codec.body_bytes(given.tokens, given.dim) + note_bytes for codec in codecs}
     if min(sizes.values()) > PAYLOAD_BYTES_MAX:
-        least = min(codecs, key=sizes.__getitem__)
-        raise InvalidValue(f"features of {sizes[least]} bytes as {least.label}: at most {PAYLOAD_BYTES_MAX}")
+        smallest = min(codecs, key=sizes.__getitem__)
+        raise InvalidValue(f"features of {sizes[smallest]} bytes as {smallest.label}: at most {PAYLOAD_BYTES_MAX}")
     return [codec for codec in codecs if sizes[codec] <= PAYLOAD_BYTES_MAX]
 
 
 def _check_kept(given: Given, body: Body, fidelity: float, *, exact: bool) -> None:
-    """Raise InvalidValue if `body`, of that `fidelity`, does not hold the `given` features."""
+    """Raise `InvalidValue` if encoding `tensor` into `body` overflowed or lost too much float64 precision."""
     if fidelity < 0:
         end = " ends at 65504" if body.codec is Codec.FLOAT16 else " has no number for it"
         raise InvalidValue(f"value {np.abs(given.array()).max()}: {body.codec.label}{end}")
@@ -455,21 +464,24 @@ def _check_kept(given: Given, body: Body, fidelity: float, *, exact: bool) -> No
 
 
 def _compressed(body: memoryview) -> bytes | None:
-    """The lz4 form of `body` if it gains enough; a sample decides first, since for most features it does not."""
+    """Compress `body` with lz4, or return None if that saves too little.
+
+    Most features are incompressible, so a sample is tried first.
+    """
     if len(body) > 4 * _SAMPLE_BYTES:
         step = len(body) // 4
         sample = b"".join(body[at : at + _SAMPLE_BYTES] for at in range(0, 4 * step, step))
         if len(lz4.block.compress(sample, store_size=False)) > STORED_SHARE_MAX * len(sample):
             return None
-    smaller: bytes = lz4.block.compress(body, store_size=False)
-    return smaller if len(smaller) <= STORED_SHARE_MAX * len(body) else None
+    compressed: bytes = lz4.block.compress(body, store_size=False)
+    return compressed if len(compressed) <= STORED_SHARE_MAX * len(body) else None
 
 
 def _write_header(
     data: memoryview, key: FeatureKey, codec: Codec, compression: Compression, given: Given, fidelity: float,
     body_bytes: int, note_bytes: int,
 ) -> int:  # fmt: skip
-    """Write the header into `data`, which already has all that follows; returns the checksum."""
+    """Write the header into `data`, which already contains the body and note, and return the checksum."""
     name, version, body_at = key.encoder.name.encode(), key.encoder.version.encode(), _body_at(key)
     unpacked_bytes = codec.body_bytes(given.tokens, given.dim)
     is_version_1 = codec <= Codec.INT8 and not note_bytes and unpacked_bytes <= VERSION_1_BODY_BYTES_MAX
@@ -489,7 +501,7 @@ def _body_at(key: FeatureKey) -> int:
 
 
 def _float32_below(fidelity: float) -> float:
-    """`fidelity` rounded down to float32, as the header holds it, so that maker and receiver have one number."""
+    """Round `fidelity` down to the header's float32, so that the writer and its readers see the same value."""
     nearest = np.float32(fidelity)
     return float(nearest if float(nearest) <= fidelity else np.nextafter(nearest, np.float32(-math.inf)))
 
@@ -500,11 +512,11 @@ def _aligned(size: int) -> int:
 
 @lru_cache(maxsize=256)
 def _shape(tokens: int, dim: int, body_at: int) -> tuple[int, int, int]:
-    """Share three numbers among all payloads of an encoder: each number takes 32 bytes of memory."""
+    """Intern these integers so that an encoder's payloads share them. Each int object takes 32 bytes."""
     return tokens, dim, body_at
 
 
-@lru_cache(maxsize=256)  # a cluster has a handful of encoders, and their identities are digests that take time to make
+@lru_cache(maxsize=256)  # A cluster has few encoders, and creating an identity computes a hash.
 def _identity(name: bytes, version: bytes, fingerprint: bytes) -> EncoderIdentity:
     return EncoderIdentity(name.decode("ascii"), version.decode("ascii"), fingerprint)
 

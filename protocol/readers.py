@@ -1,8 +1,8 @@
-"""Adapts what a node sends to older peers.
+"""Downgrades outgoing payloads and messages for older peers.
 
-Nodes of the first release read only payloads of format version 1. They would also take features put without a name for
-those of one more encoder, and then refuse every request that names no encoder, since it could mean several. So we do
-not send them those features.
+Nodes of the first release read only payload format version 1. They would also treat unnamed features as belonging to an
+additional encoder, and then reject every request without an encoder name as ambiguous. Such features are therefore not
+sent to them.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from .payload import Payload, for_version_1
 if TYPE_CHECKING:
     from .messages import Hello
 
-# Converting so many bytes to the older format blocks the event loop for 4 ms. Larger payloads are not sent.
+# Converting a payload of this size blocks the event loop for 4 ms. Larger ones are not sent.
 CONVERTED_BYTES_MAX = 1024 * 1024
 
 
 def reads_all(peer: Hello) -> bool:
-    """Whether `peer` reads every payload."""
+    """Return whether `peer` can read every payload format."""
     return bool(peer.abilities & PAYLOAD_2)
 
 
 def readable(payload: Payload, peer: Hello) -> Payload | None:
-    """`payload` in a format that `peer` reads; None if no format holds all of it.
+    """Return `payload` in a format that `peer` can read, or None if it must not be sent.
 
-    We never send a payload without its note: the peer would pass it on like that.
+    A note is never stripped, because the peer would pass on the incomplete payload.
     """
     if reads_all(peer):
         return payload
@@ -42,7 +42,7 @@ def readable(payload: Payload, peer: Hello) -> Payload | None:
 
 
 def understandable(message: Message, peer: Hello) -> Message:
-    """`message` without what `peer` would misunderstand."""
+    """Remove the unnamed encoder from a State message if `peer` is too old to understand it."""
     if not isinstance(message, State) or reads_all(peer):
         return message
-    return msgspec.structs.replace(message, encoders=[it for it in message.encoders if it.name != UNNAMED])
+    return msgspec.structs.replace(message, encoders=[entry for entry in message.encoders if entry.name != UNNAMED])

@@ -1,19 +1,19 @@
 """The layout of the memory that a node shares with clients on its device.
 
-One memfd holds both. Only the node writes; a program maps it read-only and looks itself (`client/shared.py`), so that a
-hit there takes no system call.
+One memfd contains a chained hash table and the payloads. Only the node writes to it. Clients map it read-only and do
+their own lookups, so a hit needs no system call.
 
-    0          head: some u64 words, `LAYOUT_WORD` to `MEANING_WORD`
-    64 KiB     one u64 for each chain: the number of its first entry, or 0
+    0          header: u64 words `LAYOUT_WORD` to `GENERATION_WORD`
+    64 KiB     one u64 per hash chain: the index of its first entry, or 0
     …          entries of 128 bytes, the first of which is never used
     …          the arena
 
-An entry, in u64 words: `seq`, the number of the next entry in its chain, and then what `FIELDS` says. `seq` is even
-while the entry holds, odd while it does not, and grows with each change. So a program that finds the same even `seq`
-before and after it has read the features knows that they were there all the while: that is all that eviction has to do.
+An entry consists of a u64 `seq`, the u64 index of the next entry in its chain, and `FIELDS`. `seq` is a seqlock: it is
+even while the entry is valid, odd otherwise, and increases with each change. A client that sees the same even value
+before and after a read knows that the read was consistent, so eviction only has to increment it.
 
-Each program has a page of its own, which it writes and the node reads: how many features it has used, which lately, and
-which it still looks at (`pins.py`).
+Each client also has its own page, which it writes and the node reads. The page contains an access count, a ring buffer
+of recent accesses, and the payloads that the client has pinned.
 """
 
 from __future__ import annotations
@@ -26,39 +26,38 @@ ALIGNMENT = 64
 
 
 def rounded(size: int) -> int:
-    """The size of an allocation for `size` bytes."""
+    """Round `size` up to a multiple of `ALIGNMENT`."""
     return (size + ALIGNMENT - 1) & -ALIGNMENT
 
 
-# In a program's page, behind the ring of its uses.
+# Pins follow the access ring in a client's page.
 BUDGET_WORD, PINS_WORD, PINS = 1, 520, 256
-"""How many bytes the program may pin, which the node writes; the first of its pins; their number."""
+"""The word with the client's pin budget in bytes (set by the node), the first pin word, and the number of pins."""
 _SIZE_BITS = 28
 _SIZE_MASK = (1 << _SIZE_BITS) - 1
 
 
 def pin_of(at: int, size: int) -> int:
-    """The pin of a payload of `size` bytes at byte `at` of the shared memory."""
+    """Pack a payload's shared-memory `offset` and `size` into one pin word."""
     return at // ALIGNMENT << _SIZE_BITS | rounded(size) // ALIGNMENT
 
 
 LAYOUT = 0x6563_6D65_6D00_0002
-"""Written first in the head; another layout gets another number."""
+"""The first word of the header. Change it whenever the layout changes."""
 LAYOUT_WORD, CHAINS_WORD, ENTRIES_AT_WORD, BEAT_WORD, MEANING_WORD = range(5)
-CHAINS_AT = 65536  # a multiple of every size that pages have
+CHAINS_AT = 65536  # A multiple of every page size.
 ENTRY_BYTES = 128
 ENTRY_WORDS = ENTRY_BYTES // WORD_BYTES
 NEXT_WORD, FIELDS_AT, KEY_AT = 1, 16, 64
 FACTS = struct.Struct("<QQIIIBBBxdI4x")
-"""Where the payload begins, its bytes; tokens, dim, where in it the body begins; codec, compression, type; fidelity;
-bytes of the note."""
+"""Payload offset and size, tokens, dim, body offset, codec, compression, dtype, fidelity and note size."""
 FIELDS = struct.Struct(f"{FACTS.format}64s")
-"""The same, and the packed key."""
+"""The entry metadata followed by the packed key."""
 CHAIN_MAX = 32
-"""A longer chain takes no more entries, whatever digests users invent. Programs ask for the rest over the socket."""
+"""The maximum chain length, even for adversarial digests. Clients fetch any further entries over the socket."""
 
-# A program's page, in u64 words: the number of uses; a ring of the latest: an entry's number and half of its seq; and
-# what `pins.py` says.
+# A client's page, in u64 words: the access count, a ring of recent accesses (the entry index and half of its seq), and
+# the pins.
 PAGE_BYTES = 8192
 USES_WORD, RING_WORD, RING = 0, 8, 512
 assert PINS_WORD >= RING_WORD + RING
@@ -70,7 +69,7 @@ _EIGHT = struct.Struct("<8Q")
 
 
 def chain_of(packed: bytes, chains: int) -> int:
-    """The chain of a packed key. All of its bytes count, since users may invent digests."""
+    """Return the hash chain index of a packed key. Every byte contributes, because users can choose digests."""
     return sum(_EIGHT.unpack(packed)) % 2**64 % chains
 
 

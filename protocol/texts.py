@@ -1,7 +1,7 @@
-"""Texts, for encoders that see them and pictures in one space: CLIP and SigLIP with `?output=projected`.
+"""Text inputs for encoders with a joint text and image space: CLIP and SigLIP with `?output=projected`.
 
-A text travels as a file of its own kind, so that it is cached, shared and encoded as pictures are. It begins as no
-picture does, and an encoder of pictures alone refuses it.
+A text is wrapped in its own file format, so it is cached, shared and encoded like an image. No image starts with its
+magic prefix, and image-only encoders reject it.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ _BEGINNING: Final = b"edgecache text\0"
 
 
 def file_of(text: str) -> bytes:
-    """The file that holds `text`."""
+    """Wrap `text` in a file that can be sent in place of an image."""
     return _BEGINNING + text.encode()
 
 
 def is_text(file: bytes) -> bool:
-    """Whether `file` holds a text and not a picture."""
+    """Return whether `file` contains wrapped text rather than an image."""
     return file.startswith(_BEGINNING)
 
 
 def text_in(file: bytes) -> str:
-    """The text that `file_of` put into `file`; what is no UTF-8 becomes U+FFFD."""
+    """Extract the text from a file created by `wrap_text`. Invalid UTF-8 becomes U+FFFD."""
     return file.removeprefix(_BEGINNING).decode(errors="replace")

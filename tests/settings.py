@@ -15,10 +15,10 @@ BEGIN, END = (
 )
 
 GROUPS = {
-    "Where it is": ("name", "listen", "peer_listen", "advertise", "host_name", "data_dir"),
-    "Who belongs to it": ("cluster_key", "insecure", "cluster", "seed", "no_mdns"),
-    "Which programs read its memory": ("share_with", "no_shared_memory"),
-    "What it keeps": (
+    "Identity and addresses": ("name", "listen", "peer_listen", "advertise", "host_name", "data_dir"),
+    "Cluster membership": ("cluster_key", "insecure", "cluster", "seed", "no_mdns"),
+    "Shared memory": ("share_with", "no_shared_memory"),
+    "Storage": (
         "memory",
         "disk",
         "disk_admit",
@@ -29,7 +29,7 @@ GROUPS = {
         "cloud",
         "role",
     ),
-    "Who encodes": ("encoder", "no_encoder", "delegate", "convert", "energy"),
+    "Encoding": ("encoder", "no_encoder", "delegate", "convert", "energy"),
     "Files and logs": ("config", "access_log", "log_format"),
 }
 _MIB = 1024**2
@@ -37,7 +37,7 @@ LIMITS = {
     "name": f"{setting_values.NAME_BYTES_MAX} bytes",
     "cluster": f"{setting_values.NAME_BYTES_MAX} bytes",
     "memory": f"{setting_values.MEMORY_BYTES_MIN // _MIB}MiB to {setting_values.MEMORY_BYTES_MAX // _MIB**2}TiB",
-    "disk": f"0, or from {setting_values.DISK_BYTES_MIN // _MIB}MiB on",
+    "disk": f"0, or at least {setting_values.DISK_BYTES_MIN // _MIB}MiB",
     "max_age": f"{setting_values.AGE_S_MIN}s to {setting_values.AGE_DAYS_MAX}d",
     "replicas": f"1 to {setting_values.COPIES_MAX}",
     "access_log": "a name that ends in .csv",
@@ -51,7 +51,7 @@ MORE = {
 
 
 def tables() -> str:
-    """The settings of a node, a table for each group."""
+    """Render the node settings as one Markdown table per group."""
     actions = {action.dest: action for action in config.flag_parser()._actions if action.dest.isidentifier()}
     del actions["help"]
     text = ""
@@ -64,17 +64,19 @@ def tables() -> str:
 
 def _row(action: argparse.Action) -> str:
     name = action.dest
-    told = (action.help or "").replace("%%", "%")
-    what, default = re.fullmatch(r"(.*?)(?: \(default: (.*)\))?", told).groups()
-    usual = getattr(config.Config(), name, None)
-    default = default or (usual if isinstance(usual, str) else "")
+    help_text = (action.help or "").replace("%%", "%")
+    description, default = re.fullmatch(r"(.*?)(?: \(default: (.*)\))?", help_text).groups()
+    config_default = getattr(config.Config(), name, None)
+    default = default or (config_default if isinstance(config_default, str) else "")
     flag = f"{action.option_strings[0]} {action.metavar or ''}".rstrip().replace("|", "\\|")
-    more = "".join(f" (`docs/{other}.md`)" for other, names in MORE.items() if name in names)
-    return f"| `{flag}`<br>`EDGECACHE_{name.upper()}` | {what}{more} | {default} | {LIMITS.get(name, '')} |\n"
+    references = "".join(f" (`docs/{other}.md`)" for other, names in MORE.items() if name in names)
+    return (
+        f"| `{flag}`<br>`EDGECACHE_{name.upper()}` | {description}{references} | {default} | {LIMITS.get(name, '')} |\n"
+    )
 
 
 def page() -> str:
-    """The page as it should be."""
+    """Return the page with its tables regenerated."""
     before, _, rest = PAGE.read_text().partition(BEGIN)
     return before + BEGIN + tables() + END + rest.partition(END)[2]
 

@@ -1,1 +1,1 @@
-"""Copies features to the nodes that the ring names: after an encode, when members change, before this node leaves."""
+"""Replicates features to their nodes on the hash ring after writes, membership changes and before shutdown."""

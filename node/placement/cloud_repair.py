@@ -1,6 +1,6 @@
 """Brings the cloud tier in line with the cluster's writes.
 
-A coordinator queues each cloud change at once, and also notes it in a persistent outbox. This module clears the outbox
+A coordinator queues each cloud change immediately and records it in a persistent outbox. This module clears the outbox
 as changes complete. It retries those that a restart, a full queue or a race between two uploads has left behind.
 """
 
@@ -40,7 +40,7 @@ _ALL_IMAGES = sha256(b"edgecache all images").digest()  # With an encoder digest
 
 
 class CloudRepair:
-    """Works off one node's outbox, and deletes expired objects."""
+    """Drains one node's outbox of cloud changes, and deletes expired objects."""
 
     def __init__(
         self,
@@ -122,6 +122,7 @@ class CloudRepair:
                     await self.repair()
 
     async def _repair(self, name: bytes) -> None:
+        """Retry the outbox change for `name`, which identifies an outdated version, a clear, an image or a key."""
         if not (stamp := self._order.outbox.get(name)):
             return
         with suppress(OSError):  # The change stays in the outbox.
@@ -164,17 +165,20 @@ class CloudRepair:
             await cloud.remove_now([key], 0.0, stamp)
 
     def _has_majority(self) -> bool:
+        """Return whether most members, counting this node but not those that have left, are alive."""
         states = [member.state for member in self._roster.membership.all() if member.state is not State.LEFT]
         return 2 * (states.count(State.ALIVE) + 1) > len(states) + 1
 
     async def _current(self, key: bytes, stamp: int) -> Payload | None:
-        near, payload = self._neighbourhood, await self._store.read(key)
-        for node in near.holders(key):
-            if payload is None and near.may_ask(node) and (reply := await near.get(node, key, FETCH_TIMEOUT_S)):
+        """Fetch `key` locally or from a replica. Return None unless it is valid and at least as new as `stamp`."""
+        selector, payload = self._neighbourhood, await self._store.read(key)
+        for node in selector.holders(key):
+            if payload is None and selector.may_ask(node) and (reply := await selector.get(node, key, FETCH_TIMEOUT_S)):
                 payload = reply.payload
         return payload if payload and payload.knows >= stamp and self._validity.may_answer(payload) else None
 
     def _on_written(self, write: Write) -> None:
+        """Remove a completed cloud `write` from the outbox, and requeue any newer change that it may have undone."""
         order = self._order
         if write.kind is Kind.REMOVE_ENCODER:
             order.remove_from_outbox(_ALL_IMAGES + write.name, STAMP_MAX)
@@ -196,6 +200,7 @@ class CloudRepair:
             self._order.add_to_outbox(self._order.tombstones.rows_under(name))
 
     def _on_unwanted(self, payload: Payload) -> None:
+        """Treat a rejected cloud payload as missing, and repair or delete it if it is superseded or outdated."""
         key, validity = payload.key.packed, self._validity
         self._cloud.mark_missing(key)
         if not self._order.allows(payload):
@@ -218,6 +223,7 @@ class CloudRepair:
                 await asyncio.sleep(0)
 
     def _is_designated(self) -> bool:
+        """Return whether the hash ring assigns cluster-wide cloud maintenance to this node."""
         return self._neighbourhood.is_owner(2 * _ALL_IMAGES)
 
     def _is_expiry_due(self) -> bool:
@@ -240,6 +246,7 @@ class CloudRepair:
                 await self._cloud.purge(encoder.digest, is_expired)
 
     async def _encoders(self) -> list[EncoderIdentity]:
+        """Return all encoders that are known locally or listed in the cloud tier."""
         return list(
             dict.fromkeys([*await self._cloud.encoders(is_fresh=True), *self._validity.versions.registry.known()])
         )

@@ -1,16 +1,14 @@
-"""Copies keys to their new holders when members change: in the background, slowly, the most valuable first.
+"""Rate-limited background rebalancing after membership changes.
 
-Once a new ring counts (`members/ring.py`), each node goes through its keys by worth, and copies each one to its
-new holders (`members/ring.py`) that lack it. If the members change meanwhile, the node begins again from the last ring
-that it finished with; it does not send a key again that a holder already has.
+Once a new ring takes effect, each node walks its keys, most valuable first, and sends each to the new replicas that
+lack it. If the membership changes again, the node restarts from the last ring that it completed and skips the keys that
+replicas already have. The rebalancer also delivers the hints in `ReplicationBacklog`.
 
-It also brings holders the copies that they could not take earlier (`Owed` in `copies.py`).
+A restarted member counts as new, because it has lost its memory tier. After its own startup, a node sends the keys on
+its disk to every replica that is not known to have them.
 
-A restarted member counts as new, since it has lost its memory. After its own start, a node copies the keys on its disk
-to all holders that are not known to have them.
-
-Until a key has reached its new holders, requests find it on the former ones. These keep it until it is evicted, and
-nodes ask them too for as long as any node may still be moving keys (`RingHistory.former_holders`).
+Until a key reaches its new replicas, lookups find it on the previous ones. Those keep it until it is evicted, and are
+queried for as long as any node may still be rebalancing (see `RingHistory`).
 """
 
 from __future__ import annotations
@@ -31,20 +29,20 @@ if TYPE_CHECKING:
     from ..store.tiers import Tiers
     from .copies import Copies
 
-# A fifth of a busy Wi-Fi: a node of 10 GB that joins seven others gets its share in 20 minutes.
+# A fifth of a busy Wi-Fi link. A 10 GB node that joins seven others receives its share in 20 minutes.
 BYTES_PER_S = 2_000_000
-# Keys to check at a time: after 5 ms, requests get their turn.
+# A batch takes 5 ms, after which the event loop can serve requests.
 BATCH_KEYS = 128
 PAUSE_S = 0.05
 ASK_TIMEOUT_S = 2.0
-OWED_EVERY_S = 10.0  # a slow or stopped holder may have recovered by then
+OWED_EVERY_S = 10.0  # Gives a slow or stopped replica time to recover.
 PUT_TIMEOUT_S = 5.0
 
 _log = logging.getLogger(__name__)
 
 
 class Moving:
-    """Copies one node's features to the holders that should have them."""
+    """Sends one node's entries to the replicas that should store them."""
 
     def __init__(
         self,
@@ -68,11 +66,11 @@ class Moving:
 
     @property
     def is_done(self) -> bool:
-        """Whether every holder on the latest ring that this node has seen got its copies from here."""
+        """Whether rebalancing for the latest ring is complete and no hints remain."""
         return self._rings.is_settled and not len(self._owed)
 
     def tick(self) -> None:
-        """Start moving keys if members have changed or copies are owed; called each second."""
+        """Start rebalancing or hint delivery if either is due. Call this every second."""
         self._rings.look()
         if self._task is not None or self._is_closed:
             return
@@ -84,6 +82,7 @@ class Moving:
             self._task = asyncio.ensure_future(self._move(change))
 
     async def _move(self, change: Change) -> None:
+        """Transfer all keys affected by a ring `change`, stopping early if the ring changes again."""
         moved, is_complete = self._stats.moved, True
         try:
             keys = self._store.by_worth()
@@ -103,64 +102,64 @@ class Moving:
                 _log.info("brought %d features to their new holders", self._stats.moved - moved)
 
     async def _pay(self) -> None:
-        """Bring holders the copies that they could not take earlier."""
-        near = self._neighbourhood
+        """Retry the replications in the backlog."""
+        selector = self._neighbourhood
         try:
             for node, key in self._owed.take():
-                # By the settled ring, not the present one: a holder that is briefly taken for dead does not count as
-                # new when it returns, so it gets this copy only from here.
+                # Use the settled ring, not the current one. A replica that was briefly presumed dead does not count as
+                # new when it returns, so only this hint can deliver the entry.
                 holders = self._rings.placed_holders(key)
                 if node not in holders:
                     self._owed.settled(node, key)
-                elif near.may_ask(node):
-                    if key in (await near.has(node, [key], ASK_TIMEOUT_S) or ()):
+                elif selector.may_ask(node):
+                    if key in (await selector.has(node, [key], ASK_TIMEOUT_S) or ()):
                         self._owed.settled(node, key)
                         continue
-                    payload, is_known = await self._kept(key, [it for it in holders if it != node])
+                    payload, is_resolved = await self._kept(key, [other for other in holders if other != node])
                     if payload is not None:
-                        is_known = await near.put(node, payload, 0.0, PUT_TIMEOUT_S)
+                        is_resolved = await selector.put(node, payload, 0.0, PUT_TIMEOUT_S)
                         await asyncio.sleep(payload.nbytes / BYTES_PER_S)
-                    if is_known:
+                    if is_resolved:
                         self._owed.settled(node, key)
         finally:
             self._task = None
 
     async def _kept(self, key: bytes, holders: Sequence[NodeId]) -> tuple[Payload | None, bool]:
-        """`key` from here or from one of its `holders`, since another put may have removed the copy here.
+        """Fetch `key` locally or, since another put may have removed the local entry, from one of its `holders`.
 
-        The second value is False when a holder did not answer: it may still have the features.
+        Returns the payload or None, and whether every queried replica responded, which makes a miss conclusive.
         """
-        near, is_known = self._neighbourhood, True
+        selector, is_conclusive = self._neighbourhood, True
         payload = await self._store.read(key)
         for node in holders:
             if payload is None and node != self._me:
-                reply = await near.get(node, key, ASK_TIMEOUT_S) if near.may_ask(node) else None
-                payload, is_known = (None, False) if reply is None else (reply.payload, is_known)
-        return payload, is_known
+                reply = await selector.get(node, key, ASK_TIMEOUT_S) if selector.may_ask(node) else None
+                payload, is_conclusive = (None, False) if reply is None else (reply.payload, is_conclusive)
+        return payload, is_conclusive
 
     async def _bring(self, keys: list[bytes], before: Ring, after: Ring) -> bool:
-        """Copy `keys` to their new holders; False when one of those could not be asked."""
-        near = self._neighbourhood
+        """Send `keys` to the new replicas that lack them. Return False if a replica could not be queried."""
+        selector = self._neighbourhood
         plan: dict[NodeId, list[bytes]] = {}
         for key in keys:
             for node in self._takers(key, before, after):
                 plan.setdefault(node, []).append(key)
         wanted: dict[bytes, list[NodeId]] = {}
         is_complete = True
-        for node, theirs in plan.items():
-            if not near.may_ask(node):
+        for node, assigned in plan.items():
+            if not selector.may_ask(node):
                 is_complete = False
                 continue
-            held = await near.has(node, theirs, ASK_TIMEOUT_S) or set()
-            for key in theirs:
-                if key not in held:
+            stored = await selector.has(node, assigned, ASK_TIMEOUT_S) or set()
+            for key in assigned:
+                if key not in stored:
                     wanted.setdefault(key, []).append(node)
         for key in [key for key in keys if key in wanted]:
             payload = await self._store.read(key)
             if payload is None:  # evicted meanwhile
                 continue
             for node in wanted[key]:
-                if await near.put(node, payload, 0.0, PUT_TIMEOUT_S):
+                if await selector.put(node, payload, 0.0, PUT_TIMEOUT_S):
                     self._stats.moved += 1
                 else:
                     self._owed.add(node, key)
@@ -168,14 +167,15 @@ class Moving:
         return is_complete
 
     def _takers(self, key: bytes, before: Ring, after: Ring) -> list[NodeId]:
-        believed = self._neighbourhood.peers.believed
+        """Return the nodes to which this node must send `key` when the ring changes from `before` to `after`."""
+        known_holders = self._neighbourhood.peers.believed
         if before.nodes:
-            return takers(key, self._me, before, after, believed)
+            return takers(key, self._me, before, after, known_holders)
         # This node has just started, and the others may count on it to copy this key.
-        return [node for node in after.holders(key) if node != self._me and node not in believed(key)]
+        return [node for node in after.holders(key) if node != self._me and node not in known_holders(key)]
 
     async def close(self) -> None:
-        """Stop moving keys."""
+        """Cancel rebalancing and prevent it from restarting."""
         self._is_closed = True
         if self._task is not None:
             self._task.cancel()

@@ -1,1 +1,1 @@
-"""Decides which features may still be answered: by current encoder versions and by removals."""
+"""Decides which features may still be served, based on encoder versions, tombstones and age."""

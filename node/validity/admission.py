@@ -1,7 +1,7 @@
-"""Decides which features this node may keep and answer: those of current versions that nobody has removed.
+"""Admission checks: a node stores and serves only features that are neither invalidated nor deleted.
 
-The node may learn of a new version or a removal late, after a split or a restart. So it checks new features as they
-arrive (`Validity`), and drops stored ones when it learns more (`sweep.py`).
+After a partition or restart, a node may learn of an invalidation or delete late. It therefore checks features as they
+arrive (`ValidityChecker`) and drops stored ones when it learns more (`sweeper.py`).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Validity:
-    """Decides which features may be kept and answered, by what this node knows so far."""
+    """Decides which features may be stored and served, given what this node currently knows."""
 
     def __init__(self, versions: Versions, order: WriteOrder, conversions: Conversions, retention: Retention) -> None:
         self.versions = versions
@@ -39,16 +39,16 @@ class Validity:
         return self.versions.registry.fits(payload) and self.order.allows(payload)
 
     def may_answer(self, payload: Payload, min_fidelity: float = -1.0) -> bool:
-        """Whether `payload` may answer a request: sound, of a current version, with at least `min_fidelity`."""
+        """Return whether `payload` is valid, belongs to a current version and has at least `min_fidelity`."""
         is_current = self.versions.table.is_current(payload.key.encoder)
         return is_current and payload.fidelity >= min_fidelity and self.is_sound(payload)
 
     def is_wanted(self, payload: Payload) -> bool:
-        """Whether `payload` may be kept."""
+        """Return whether `payload` is valid and belongs to an encoder whose features are retained."""
         return self.is_kept(payload.key.encoder) and self.is_sound(payload)
 
     def is_wanted_from_cloud(self, payload: Payload) -> bool:
-        """Like `is_wanted`, for a tier that lags behind the cluster and that other clusters write to."""
+        """Apply `may_store` more strictly for the cloud tier, which lags behind and is shared with other clusters."""
         is_trusted = self.order.trusts_cloud(payload) and not self.retention.is_postdated(payload.label.created_s)
         return is_trusted and self.is_wanted(payload)
 
@@ -57,7 +57,7 @@ class Validity:
         return bool(self.order.stamp_of(key)) or self.order.is_cloud_behind or self.retention.max_age_s is not None
 
     def is_kept(self, encoder: EncoderIdentity) -> bool:
-        """Whether features of `encoder` may be answered, or converted to those of a current version."""
+        """Return whether `encoder` is current or its features can be converted to a current version."""
         return self.versions.table.is_current(encoder) or self.conversions.keeps(
             encoder, self.versions.table.is_current
         )

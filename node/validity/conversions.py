@@ -1,8 +1,8 @@
-"""Converts an older encoder's features to those of the current version, by fitted maps. Pure.
+"""Converts an older encoder's features to the current version with fitted maps. This module does no I/O.
 
-Opt-in (`--convert FILE`): after an upgrade, a node keeps old features if a map leads from them to the current version,
-and answers with converted ones until the new ones are encoded. Such an answer names its fidelity and the old encoder.
-The node never keeps or shares converted features, so that real ones replace them.
+With `--convert FILE`, a node retains old features after an upgrade and serves converted ones until the images are
+re-encoded. Such a response reports its fidelity and the old encoder. Converted features are never stored or replicated,
+so real ones eventually replace them.
 """
 
 from __future__ import annotations
@@ -24,30 +24,30 @@ CONVERSIONS_MAX = 16
 
 
 class Conversions:
-    """The maps that one node was given."""
+    """The conversions configured on one node."""
 
     def __init__(self, given: Iterable[Conversion] = ()) -> None:
-        """InvalidValue for two maps between the same encoders, and for more than 16."""
-        # The truest first, since nodes try them in this order.
+        """Validate `conversions`. Raises `InvalidValue` for more than 16, or for two between the same encoders."""
+        # Conversions are tried in order of decreasing fidelity.
         self._all = sorted(given, key=lambda conversion: conversion.fidelity, reverse=True)
         if len(self._all) > CONVERSIONS_MAX:
             raise InvalidValue(f"{len(self._all)} conversions: at most {CONVERSIONS_MAX}")
         seen: set[tuple[EncoderIdentity, EncoderIdentity]] = set()
         for conversion in self._all:
-            ends = (conversion.source, conversion.target)
-            if ends in seen:
+            pair = (conversion.source, conversion.target)
+            if pair in seen:
                 raise InvalidValue(f"two conversions of {conversion.source} to {conversion.target}")
-            seen.add(ends)
+            seen.add(pair)
 
     def __len__(self) -> int:
         return len(self._all)
 
     def keeps(self, old: EncoderIdentity, is_current: Callable[[EncoderIdentity], bool]) -> bool:
-        """Whether features of `old`, which is not current any more, are worth keeping."""
+        """Return whether features of the outdated encoder `old` can be converted to a current one."""
         return any(conversion.source == old and is_current(conversion.target) for conversion in self._all)
 
     def sources(self, key: FeatureKey, min_fidelity: float) -> list[tuple[FeatureKey, Conversion]]:
-        """The keys of old features that may stand in for those of `key`, and their maps, the truest first."""
+        """Return the (old key, conversion) pairs that could substitute for `key`, highest fidelity first."""
         return [
             (FeatureKey(key.digest, conversion.source), conversion)
             for conversion in self._all
@@ -56,14 +56,14 @@ class Conversions:
 
 
 def convert(old: Payload, conversion: Conversion) -> Payload | None:
-    """Features of the same image for the conversion's target encoder; None when `old` does not fit the map.
+    """Convert `old` to the conversion's target encoder, or return None if it does not fit the map.
 
-    They keep the note of `old`. Their fidelity adds the errors of converting and storing, as angles.
+    The result keeps the note of `old`. Its fidelity combines the error angles of conversion and quantization.
     """
     key = FeatureKey(old.key.digest, conversion.target)
     try:
         stored = payloads.encode(conversion.apply(old.array()), key, note=old.note())
-    except InvalidValue:  # another dim than the map was fitted on, or values that floats cannot hold
+    except InvalidValue:  # The dimension is wrong, or the result overflows.
         return None
     angle = math.acos(max(-1.0, conversion.fidelity)) + math.acos(min(1.0, stored.fidelity))
     return stored.of_fidelity(math.cos(min(math.pi, angle))).labelled(old.label)

@@ -1,4 +1,8 @@
-"""Tracks the encoders in the cluster."""
+"""Tracks the encoders in the cluster. This module does no I/O.
+
+A node learns identities from its own encoder, from puts and from peers. An encoder is retired once no node runs it or
+stores its features.
+"""
 
 from __future__ import annotations
 
@@ -50,22 +54,19 @@ class EncoderRegistry:
     def __init__(self, revision: Revision, held: Callable[[bytes], int]) -> None:
         self.own: EncoderIdentity | None = None
         self.own_shape: tuple[int, int] | None = None
-        self.in_use: tuple[frozenset[bytes], frozenset[bytes]] | None = None  # run by members, held by members
+        self.in_use: tuple[frozenset[bytes], frozenset[bytes]] | None = None  # (running, stored) on any member
         self._revision = revision
         self._held = held
         self._lengths = Lengths()
         self._known: dict[bytes, EncoderIdentity] = {}
-        # Caches, each with the `changes` that it is good for: the sorted identities, and how `version_of` spells them.
+        # The results of `known` and `version_of`, each cached with the revision at which it was computed.
         self._listed: tuple[int, list[EncoderIdentity]] = -1, []
         self._spelled: tuple[int, dict[bytes, str]] = -1, {}
 
     def use(self, own: EncoderIdentity, shape: tuple[int, int] | None = None) -> None:
-        """Take `own` as this node's encoder, which a request means when it names none.
-
-        `shape`: the (tokens, dim) of all its features.
-        """
+        """Set this node's encoder, which is the default for requests. `shape` is its output's (tokens, dim)."""
         if own is self.own and shape == self.own_shape:
-            return  # every request but the first comes here
+            return  # The common case: this is called on every request.
         self.own = own
         self.own_shape = shape
         self._revision.record_local_change()
@@ -74,14 +75,17 @@ class EncoderRegistry:
             self._revision.record_shared_change()
 
     def fits(self, payload: Payload) -> bool:
-        """Whether `payload` has its encoder's shape; always true for encoders that this node does not run."""
+        """Return whether `payload` has its encoder's shape. Only the local encoder's shape can be checked."""
         is_own = self.own_shape is not None and payload.key.encoder == self.own
         return not is_own or (payload.tokens, payload.dim) == self.own_shape
 
     def learn(self, identity: EncoderIdentity) -> bool:
-        """Note that `identity` exists; False if that is no news. Keeps 64 at most and drops the oldest first."""
-        is_back = self._lengths.is_over(identity.digest) and self._lengths.is_there(identity.digest)
-        if identity.digest in self._known and not is_back:
+        """Add or revive `identity` and return whether anything changed.
+
+        Beyond `IDENTITIES_MAX`, the oldest retired identity is evicted, or else the oldest one that is not local.
+        """
+        is_revived = self._lengths.is_over(identity.digest) and self._lengths.is_there(identity.digest)
+        if identity.digest in self._known and not is_revived:
             return False
         self._known[identity.digest] = identity
         self.in_use = None
@@ -92,7 +96,7 @@ class EncoderRegistry:
         return True
 
     def hear(self, identity: EncoderIdentity, length: Length = UNKNOWN) -> None:
-        """A peer announces `identity`, or that it has been forgotten, with the `length` of its features."""
+        """Merge a peer's announcement of `identity`. The dimension `record` may also mark it as retired."""
         digest, before = identity.digest, self._lengths.of(identity.digest)
         if self._lengths.hear(digest, length):
             self._revision.record_shared_change()
@@ -101,11 +105,11 @@ class EncoderRegistry:
         if self._lengths.is_over(digest):
             if not self.uses(digest):
                 return
-            self._lengths.is_there(digest, before.dim, self._held(digest))  # not over: this node uses it
+            self._lengths.is_there(digest, before.dim, self._held(digest))  # Still in use here, so revive it.
         self.learn(identity)
 
     def saw(self, payload: Payload) -> None:
-        """Learn the encoder and its features' length from `payload`, which this node holds."""
+        """Register the encoder and feature dimension of a locally stored `payload`."""
         encoder = payload.key.encoder
         self.learn(encoder)
         if not self._lengths.of(encoder.digest).dim and encoder.name != UNNAMED:
@@ -119,56 +123,53 @@ class EncoderRegistry:
             self._revision.record_shared_change()
 
     def end(self, identity: EncoderIdentity) -> None:
-        """Forget `identity` on all nodes, since none runs it or has its features; its name may get another length.
-
-        It spreads to the members like all other knowledge.
-        """
+        """Retire an unused `identity`, which resets its dimension. The change is gossiped to all members."""
         self._lengths.end(identity.digest)
         self._revision.record_shared_change()
 
     def known(self) -> list[EncoderIdentity]:
-        """Every known identity, sorted by name and version."""
+        """Return all identities that have not been retired, sorted by name and version."""
         if self._listed[0] != self._revision.changes:
             self._listed = (
                 self._revision.changes,
-                [one for one in self.shared() if not self._lengths.is_over(one.digest)],
+                [identity for identity in self.shared() if not self._lengths.is_over(identity.digest)],
             )
         return list(self._listed[1])
 
     def shared(self) -> list[EncoderIdentity]:
-        """Like `known`, but with the forgotten identities, since members must hear that those are forgotten."""
+        """Return all identities, including retired ones, whose retirement must also be gossiped."""
         return sorted(self._known.values(), key=lambda known: (known.name, known.version, known.fingerprint))
 
     def has_name(self, name: str) -> bool:
-        """Whether an encoder of that name is known."""
+        """Return whether an encoder named `name` is known."""
         return any(known.name == name for known in self.known())
 
     def uses(self, encoder: bytes) -> int:
-        """Flags for the encoder with that digest: HOLDS if this node has features of it, RUNS if it runs it."""
+        """Return the flags for an encoder digest: HOLDS if this node stores its features, and RUNS if it runs it."""
         runs = RUNS if self.own is not None and self.own.digest == encoder else 0
         return runs | (HOLDS if self._held(encoder) else 0)
 
     def are_in_use(self, run: Collection[bytes], held: Collection[bytes]) -> None:
-        """Members now `run` these encoders and have features of those in `held`; `resolve` prefers them."""
+        """Record the encoder digests that members are `running` or have `stored`. The resolver prefers these."""
         in_use = frozenset(run), frozenset(held)
         if in_use != self.in_use:
             self.in_use = in_use
             self._revision.record_local_change()
 
     def may_be_in_use(self) -> None:
-        """Drop the last report by `are_in_use`, which is too old."""
+        """Discard the outdated report from `set_usage`."""
         if self.in_use is not None:
             self.in_use = None
             self._revision.record_local_change()
 
     def length(self, identity: EncoderIdentity) -> Length:
-        """How many numbers a token of its features has, in the form that nodes exchange."""
+        """Return the feature dimension of `identity` in the form that nodes gossip."""
         return self._lengths.of(identity.digest)
 
     def bring(self, identity: EncoderIdentity, dim: int) -> bool:
-        """Note that a user puts features of `identity` with `dim` numbers a token; whether to inform members at once.
+        """Register the encoder and dimension of a put, and return whether to notify the members immediately.
 
-        AnotherLength if its existing features have another length. Features without an encoder's name may have any.
+        Raises `DimensionMismatch` if the encoder's features have another dimension. Unnamed features may have any.
         """
         if not dim or identity.name == UNNAMED:
             return self.learn(identity)
@@ -184,29 +185,29 @@ class EncoderRegistry:
         return is_new or not known
 
     def lengths(self) -> Mapping[bytes, Length]:
-        """The lengths that a restart must not change, by the digest of the identity."""
+        """Return the dimension records that must survive a restart, by encoder digest."""
         return self._lengths.settled()
 
     def recall(self, lengths: Mapping[bytes, Length]) -> None:
-        """Restore the `lengths` from before a restart."""
-        for encoder, length in lengths.items():
-            self._lengths.hear(encoder, length)
+        """Merge dimension `records` that were saved before a restart."""
+        for encoder, record in lengths.items():
+            self._lengths.hear(encoder, record)
 
     def version_of(self, identity: EncoderIdentity) -> str:
-        """The version that means only `identity`: with digits of the fingerprint if others share name and version."""
+        """Return the version of `identity`, with a fingerprint suffix if it would otherwise be ambiguous."""
         if self._spelled[0] != self._revision.changes:
             known = self.known()
-            shared = Counter((one.name, one.version) for one in known)
-            unclear = [one for one in known if shared[one.name, one.version] > 1 or "~" in one.version]
-            self._spelled = self._revision.changes, {one.digest: self._spell(one) for one in unclear}
+            counts = Counter((each.name, each.version) for each in known)
+            ambiguous = [each for each in known if counts[each.name, each.version] > 1 or "~" in each.version]
+            self._spelled = self._revision.changes, {each.digest: self._spell(each) for each in ambiguous}
         return self._spelled[1].get(identity.digest, identity.version)
 
     def shown(self, identity: EncoderIdentity) -> str:
-        """`NAME@VERSION`, which distinguishes `identity` from all other known ones."""
+        """Return a `NAME@VERSION` that distinguishes `identity` from all other known encoders."""
         return f"{identity.name}@{self.version_of(identity)}"
 
     def _spell(self, identity: EncoderIdentity) -> str:
-        """The version of `identity`, with as many digits of the fingerprint as needed."""
+        """Return the version of `identity` with the shortest fingerprint suffix that makes it unique."""
         text = identity.version
         for digits in range(FINGERPRINT_DIGITS_MIN, 2 * DIGEST_BYTES + 1):
             if self.of_version(identity.name, text) == [identity]:
@@ -215,15 +216,15 @@ class EncoderRegistry:
         return text
 
     def of_version(self, name: str, version: str) -> list[EncoderIdentity]:
-        """The known identities that `version` means, by digits of the fingerprint or else literally.
+        """Return the known identities that match `version` by its fingerprint suffix or, failing that, literally.
 
-        One fingerprint in four billion fits by chance.
+        An 8-digit suffix matches one fingerprint in four billion by chance.
         """
-        of_name = [known for known in self.known() if known.name == name]
-        spelled = [known for known in of_name if known.is_spelled(version)] if "~" in version else []
-        return spelled or [known for known in of_name if known.version == version]
+        candidates = [known for known in self.known() if known.name == name]
+        by_fingerprint = [known for known in candidates if known.is_spelled(version)] if "~" in version else []
+        return by_fingerprint or [known for known in candidates if known.version == version]
 
     def made_by_nodes(self, name: str, version: str | None = None) -> list[EncoderIdentity]:
-        """The known encoders of that name and version that nodes run or have run; without those that users declare."""
-        known = [one for one in self.known() if one.name == name and not one.is_declared]
-        return [one for one in known if version in (None, one.version)]
+        """Return the matching encoders that nodes run or have run, excluding user-declared ones."""
+        known = [encoder for encoder in self.known() if encoder.name == name and not encoder.is_declared]
+        return [encoder for encoder in known if version in (None, encoder.version)]

@@ -1,4 +1,8 @@
-"""Resolves encoder names."""
+"""Resolves the encoder of a request. This module does no I/O.
+
+A request may omit the encoder name, the version or both. Resolution yields exactly one identity, or raises an error
+that lists the candidates.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from .version_table import VersionTable
 if TYPE_CHECKING:
     pass
 
-PART_CHARS_MIN = 4  # of a name, such as `tiny` for `edgecache/tiny`
+PART_CHARS_MIN = 4  # The shortest substring that yields a suggestion, such as `tiny` for `edgecache/tiny`.
 
 
 class EncoderResolver:
@@ -30,11 +34,15 @@ class EncoderResolver:
         self._table = table
 
     def resolve(self, name: str | None, version: str | None, *, declare: bool = False) -> EncoderIdentity:
-        """The identity that a request means by `name` and `version`, either of which it may leave out.
+        """Return the identity that `name` and `version` refer to. Either may be None.
 
-        With `declare`, for features that a user puts, an unknown name and version make a new encoder; features without
-        a name are UNNAMED, and answer for no encoder. Raises SeveralEncoders when the request fits more than one,
-        UnknownEncoder, or AnotherVersionIsCurrent.
+        Puts set `declare`, so that an unknown name or version creates a user-declared identity. A put without a name
+        resolves to UNNAMED, whose features never match a named encoder.
+
+        Raises:
+            AmbiguousEncoder: If several encoders match.
+            UnknownEncoder: If no encoder matches.
+            StaleVersion: If a different version is current.
         """
         if name is None and declare:
             return self._unnamed(version)
@@ -42,20 +50,20 @@ class EncoderResolver:
             name = self._registry.own.name if self._registry.own is not None else self._usual_name()
         if version is None:
             return self._usual(name, declare)
-        named = self._registry.of_version(name, version)
-        if named and named[0].version != version:  # `version` has digits of the fingerprint
-            self._table.check_current(name, named[0].version)
-            return self._one_of(named)
+        matches = self._registry.of_version(name, version)
+        if matches and matches[0].version != version:  # `version` has a fingerprint suffix.
+            self._table.check_current(name, matches[0].version)
+            return self._one_of(matches)
         self._table.check_current(name, version)
         if self._registry.own is not None and self._registry.own.name == name:
             if self._registry.own.version == version:
                 return self._registry.own
-            if self._table.current_version(name) is None and (declare or not named):
+            if self._table.current_version(name) is None and (declare or not matches):
                 raise AnotherVersionIsCurrent(
                     f"{name}: requested version {version}, but {self._registry.own.version} is current"
                 )
-        if named:
-            return self._one_of(named)
+        if matches:
+            return self._one_of(matches)
         if declare:
             return EncoderIdentity.declared(name, version)
         raise UnknownEncoder(
@@ -63,16 +71,16 @@ class EncoderResolver:
         )
 
     def like(self, name: str) -> list[str]:
-        """The known names that a user who wrote `name` may have meant; none if it has had a current version."""
+        """Return known encoder names similar to a mistyped `name`, or nothing if it has ever been invalidated."""
         if self._table.current_version(name) is not None or name in self._table.coming() or name == UNNAMED:
             return []
         names = {known.name.lower(): known.name for known in self._registry.known() if not is_linker(known)}
-        wrote = name.lower()
-        parts = [known for known in names if len(wrote) >= PART_CHARS_MIN and wrote in known]
-        return [names[known] for known in parts or get_close_matches(wrote, names)][:NAMED_MAX]
+        query = name.lower()
+        containing = [known for known in names if len(query) >= PART_CHARS_MIN and query in known]
+        return [names[known] for known in containing or get_close_matches(query, names)][:NAMED_MAX]
 
     def unnamed(self, version: str | None) -> list[EncoderIdentity]:
-        """The unnamed identities to try when a request names no encoder and the one that it means has no features."""
+        """Return the unnamed identities to try after a request without an encoder name misses."""
         unnamed = [known for known in self._registry.known() if known.name == UNNAMED and self._table.is_current(known)]
         wanted = [known for known in unnamed if version in (None, known.version)]
         return sorted(wanted, key=lambda known: known.version != VERSION_USUAL)
@@ -84,9 +92,9 @@ class EncoderResolver:
         return EncoderIdentity.declared(UNNAMED, version)
 
     def _usual_name(self) -> str:
-        """The name of the encoder that nodes run, even if they are away now; if there is none, the only known name.
+        """Return the name of the encoder that nodes run, even if they are unreachable, or else the only known name.
 
-        Names that users invent for their own features do not matter while there are features of a node's encoder.
+        User-declared names are ignored as long as a node's encoder is known. Raises if there is no unique default.
         """
         named = [known for known in self._registry.known() if known.name != UNNAMED and not is_linker(known)]
         known = [known for known in named if self._table.is_current(known)] or named
@@ -103,7 +111,7 @@ class EncoderResolver:
         raise UnknownEncoder("this node runs no encoder and has not heard of any")
 
     def _usual(self, name: str, declare: bool) -> EncoderIdentity:
-        """The identity that a name alone means."""
+        """Resolve `name` without a version, preferring the current version and the local encoder."""
         current = self._table.current_version(name)
         if (
             self._registry.own is not None
@@ -123,22 +131,22 @@ class EncoderResolver:
         raise UnknownEncoder(f"{name}: version {current} is current, and this node knows of no encoder that makes it")
 
     def _one_of(self, meant: Sequence[EncoderIdentity]) -> EncoderIdentity:
-        """The likely one of `meant`, which share a name; SeveralEncoders when more than one is likely."""
+        """Return the single preferred candidate. Raises `AmbiguousEncoder` if several are equally likely."""
         likely = self._likely(meant)
         if len(likely) == 1:
             return likely[0]
         name, versions = likely[0].name, [self._registry.version_of(known) for known in likely]
         if len({known.version for known in likely}) == 1:
-            shared = (
+            problem = (
                 f"{likely[0]}: {len(likely)} encoders with different weights, preprocessing or shape have this name"
             )
-            raise SeveralEncoders(f"{shared}: add version={format_names(versions, ' or version=')}", likely)
+            raise SeveralEncoders(f"{problem}: add version={format_names(versions, ' or version=')}", likely)
         raise SeveralEncoders(
             f"version: missing, and {name} has versions {format_names(versions)}: add version=V", likely
         )
 
     def _likely(self, meant: Sequence[EncoderIdentity]) -> Sequence[EncoderIdentity]:
-        """Those of `meant` that a member runs now; if none, those that a member has features of; if none, all."""
+        """Narrow `candidates` to those that a member runs, or else to those with stored features, if there are any."""
         if len(meant) > 1 and self._registry.in_use is not None:
             for in_use in self._registry.in_use:
                 if likely := [known for known in meant if known.digest in in_use]:

@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 
 
 class UnknownEncoder(EdgeCacheError):
-    """This node knows no such encoder, so no node can hold its features."""
+    """The encoder is unknown, so no node can have its features."""
 
 
 class SeveralEncoders(InvalidValue):
-    """A request fits more than one encoder: those in `meant`."""
+    """A request matches more than one encoder. `candidates` lists them."""
 
     def __init__(self, message: str, meant: Sequence[EncoderIdentity]) -> None:
         super().__init__(message)
@@ -31,13 +31,13 @@ class AnotherVersionIsCurrent(EdgeCacheError):
 
 
 class AnotherLength(EdgeCacheError):
-    """The tokens of the new features have another length than those of the encoder's existing ones."""
+    """The dimension of new features differs from that of the encoder's existing features."""
 
 
 NAMED_MAX = 8  # in one message
 
 
 def format_names(names: Sequence[str], between: str = ", ") -> str:
-    """`names` for a message: the first `NAMED_MAX`, and the number of others."""
+    """Join up to `LISTED_NAMES_MAX` names for an error message, followed by a count of the rest."""
     more = len(names) - NAMED_MAX
     return between.join(names[:NAMED_MAX]) + (f" and {more} more (GET /v1/cluster has all)" if more > 0 else "")

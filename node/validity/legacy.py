@@ -36,6 +36,7 @@ class RemovalsFile(msgspec.Struct, frozen=True):
     forgotten: Stamp = 0
 
     def import_into(self, order: WriteOrder) -> None:
+        """Add the file's valid tombstones and its sync progress to `order`."""
         lengths = DIGEST_BYTES, PACKED_KEY_BYTES
         order.record((name, at) for name, at, _ in self.removals if len(name) in lengths and 0 < at <= STAMP_MAX)
         order.progress.merge(Progress([0], [max(self.agreed or 0, self.forgotten)], [0, self.forgotten], [0]))
@@ -50,11 +51,12 @@ def read_removals_file(path: Path) -> RemovalsFile | None:
 
 
 def removed_part(number: int, rows: list[Row]) -> RemovedPart:
+    """Build the legacy message for tombstone partition `number` from (name, stamp) rows."""
     return RemovedPart(number, [name for name, _ in rows], [stamp for _, stamp in rows], [0] * len(rows))
 
 
 class LegacyView:
-    """The newest `KEPT_MAX` tombstones, in the form that older releases exchange."""
+    """The newest `LEGACY_TOMBSTONES_MAX` tombstones, in the form that older releases exchange."""
 
     def __init__(self, order: WriteOrder) -> None:
         self._order = order
@@ -78,17 +80,19 @@ class LegacyView:
         return RemovedSums(sums, max(self._order.horizon, self._omitted))
 
     def differing(self, theirs: RemovedSums) -> list[int]:
+        """Return the numbers of the partitions whose checksums differ from a peer's."""
         sums = (int.from_bytes(theirs.sums[8 * part : 8 * part + 8], "little") for part in range(PARTS))
         return [part for part, checksum in enumerate(sums) if checksum != self._sums[part]]
 
     def part(self, number: int) -> RemovedPart:
+        """Return the message with the newest tombstones of partition `number`."""
         return removed_part(number, sorted(self._parts.get(number, ()), key=lambda row: row[1])[-KEYS_MAX:])
 
 
 class RecentlyForgotten:
-    """Names recently dropped by an unstamped `Forget`, so that copies in flight cannot bring them back.
+    """Names recently dropped by an unstamped `Drop`, so that copies in flight cannot bring them back.
 
-    Older releases send `Forget` with each put. Cloud nodes receive it from every release, because the stamps of the
+    Older releases send `Drop` with each put. Cloud nodes receive it from every release, because the stamps of the
     sites that share one are not comparable.
     """
 
@@ -99,6 +103,7 @@ class RecentlyForgotten:
         return len(self._since)
 
     def add(self, name: bytes, now: float) -> None:
+        """Record that `name` was dropped at `now`, and evict expired or excess records."""
         self._since.pop(name, None)
         self._since[name] = now
         while len(self._since) > FORGOTTEN_MAX or next(iter(self._since.values())) < now - FORGOTTEN_S:

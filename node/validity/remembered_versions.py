@@ -1,6 +1,6 @@
-"""Keeps invalidations on disk: features there outlive the process, so invalidations must too.
+"""Persists invalidations, which must outlive the process because the features on disk do.
 
-A second file beside it keeps the lengths of the features that users have put, and a third the versions to come.
+Two files next to the main one store the feature dimensions set by puts and the pending versions.
 """
 
 from __future__ import annotations
@@ -36,82 +36,84 @@ class _Current(msgspec.Struct, frozen=True):
 
 
 class RememberedVersions:
-    """Saves invalidations to one file and lengths to another. `path` None: nothing outlives the process."""
+    """Saves encoder versions and feature dimensions as JSON files. If `path` is None, nothing is saved."""
 
     def __init__(self, path: Path | None) -> None:
-        """Reads `path` and `lengths.json` beside it, which blocks, and sets an unusable file aside."""
+        """Read `path` and its sibling files, renaming any that are corrupt. This call blocks."""
         self._path = path
         self._saved: dict[str, Current] = {}
         self._saved_coming: dict[str, Current] = {}
         self._saved_lengths: dict[bytes, Length] = {}
-        self._saved_changes = 0  # as `Versions.changes` counts
+        self._saved_changes = 0  # The value of `Revision.changes` at the last save.
         self._files = SmallFiles("invalidations")
         if path is None:
             return
         self._saved = _read_versions(path)
         self._saved_coming = _read_versions(path.with_name(COMING))
-        lengths = _read(path.with_name(LENGTHS), dict[_Digest, Length])
-        self._saved_lengths = {bytes.fromhex(encoder): said for encoder, said in lengths.items()}
+        dimensions = _read(path.with_name(LENGTHS), dict[_Digest, Length])
+        self._saved_lengths = {bytes.fromhex(encoder): record for encoder, record in dimensions.items()}
 
     def restore(self, versions: Versions) -> None:
-        """Add what was known before the restart to `versions`."""
+        """Merge the saved state into `versions`, logging and skipping invalid entries."""
         for name, current in self._saved.items():
             try:
                 versions.table.hear_current(name, current)
             except InvalidValue as error:
                 _log.warning("%s: %s", self._path, error)
-        for name, coming in self._saved_coming.items():
+        for name, pending in self._saved_coming.items():
             try:
-                versions.table.hear_coming(name, coming)
+                versions.table.hear_coming(name, pending)
             except InvalidValue as error:
                 _log.warning("%s: %s", self._path, error)
         versions.registry.recall(self._saved_lengths)
 
     def has_news(self, versions: Versions) -> bool:
-        """Whether the files should be written now, since `versions` has changed."""
+        """Return whether `versions` has changed since the last save and a write is due."""
         return self._path is not None and versions.revision.changes != self._saved_changes and self._files.are_due
 
     async def save(self, versions: Versions) -> bool:
-        """Write what has changed in `versions`, on a thread; whether the disk now has all of it. Never raises."""
+        """Write the changed files on a thread and return whether everything is now saved. Never raises."""
         if self._path is None:
             return False
         async with self._files.lock:
-            changes, current, lengths = (
+            changes, current, dimensions = (
                 versions.revision.changes,
                 versions.table.current(),
                 dict(versions.registry.lengths()),
             )
-            coming = versions.table.coming()
+            pending = versions.table.coming()
             if current != self._saved:
                 if not await self._replace(self._path, _by_name(current)):
                     return False
                 self._saved = current
-            if coming != self._saved_coming:
-                if not await self._replace(self._path.with_name(COMING), _by_name(coming)):
+            if pending != self._saved_coming:
+                if not await self._replace(self._path.with_name(COMING), _by_name(pending)):
                     return False
-                self._saved_coming = coming
-            if lengths != self._saved_lengths:
-                by_encoder = {encoder.hex(): said for encoder, said in lengths.items()}
+                self._saved_coming = pending
+            if dimensions != self._saved_lengths:
+                by_encoder = {encoder.hex(): record for encoder, record in dimensions.items()}
                 if not await self._replace(self._path.with_name(LENGTHS), by_encoder):
                     return False
-                self._saved_lengths = lengths
+                self._saved_lengths = dimensions
             self._saved_changes = changes
             return True
 
     async def _replace(self, path: Path, content: object) -> bool:
+        """Atomically replace `path` with `content` as JSON, and return whether that succeeded."""
         return await self._files.replace(path, msgspec.json.format(msgspec.json.encode(content)))
 
 
 def _read_versions(path: Path) -> dict[str, Current]:
     return {
-        name: Current(said.counter, said.version, said.by) for name, said in _read(path, dict[str, _Current]).items()
+        name: Current(record.counter, record.version, record.by)
+        for name, record in _read(path, dict[str, _Current]).items()
     }
 
 
 def _by_name(versions: Mapping[str, Current]) -> dict[str, _Current]:
-    return {name: _Current(said.counter, said.version, said.by) for name, said in versions.items()}
+    return {name: _Current(record.counter, record.version, record.by) for name, record in versions.items()}
 
 
 def _read(path: Path, form: type[dict[_KeyT, _ValueT]]) -> dict[_KeyT, _ValueT]:
-    """The content of the file at `path`; empty when there is none or it cannot be used."""
+    """Parse a JSON file as `schema`. Return an empty dict if it is missing or corrupt."""
     return decoded_small_file(path, FILE_BYTES_MAX, msgspec.json.Decoder(form).decode) or {}

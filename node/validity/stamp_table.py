@@ -113,6 +113,7 @@ class StampTable:
         return int(stamps[rank])
 
     def header(self) -> TableHeader:
+        """Return the metadata that `restore` needs in addition to the buckets."""
         return TableHeader([(id_, suffix, self._counts[id_]) for suffix, id_ in self._ids.items()], self.checksum)
 
     def restore(self, header: TableHeader, buckets: dict[int, bytes]) -> None:
@@ -131,6 +132,7 @@ class StampTable:
         assert len(rows) == len(dict(rows)) == self._length == sum(self._counts.values())
 
     def _intern(self, suffix: bytes) -> int:
+        """Return the ID of `suffix`, assigning one if it is new."""
         if suffix not in self._ids:
             while self._next_id in self._suffixes:
                 self._next_id = (self._next_id + 1) % 2**32
@@ -148,10 +150,12 @@ class StampTable:
         return number, 0, 0
 
     def _row(self, data: bytes, at: int) -> Row:
+        """Decode the (name, stamp) row at byte offset `at`."""
         digest, suffix_id, stamp = _ROW.unpack_from(data, at)
         return digest + self._suffixes[suffix_id], stamp
 
     def _slices(self, cursor: int) -> Iterator[tuple[bytes, int]]:
+        """Yield the buckets from `cursor` on, joined into chunks of about `SCAN_BYTES`, each with the next cursor."""
         parts, nbytes = [], 0
         for number in sorted(number for number in self.buckets if number >= cursor):
             parts.append(self.buckets.get(number, b""))
@@ -173,6 +177,7 @@ def _bucket_of(digest: bytes) -> int:
 
 
 def _offsets(bucket: bytes, digest: bytes) -> Iterator[int]:
+    """Yield the byte offset of each row in `bucket` that starts with `digest`."""
     at = bucket.find(digest)
     while at >= 0:
         if at % _ROW.size == 0:

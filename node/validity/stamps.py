@@ -37,12 +37,15 @@ class StampVector:
         return self._stamps.get(stamp & WRITER_MASK, 0)
 
     def covers(self, stamp: int) -> bool:
+        """Return whether `stamp` is at or below the floor or its writer's entry."""
         return stamp <= self.floor or stamp <= self.entry(stamp)
 
     def covers_all(self, other: StampVector) -> bool:
+        """Return whether this vector dominates `other`."""
         return other.floor <= self.floor and all(map(self.covers, other))
 
     def add(self, stamp: int) -> None:
+        """Raise the writer's entry to `stamp`, evicting the oldest writer if the vector is full."""
         if self.covers(stamp):
             return
         self._stamps[stamp & WRITER_MASK] = stamp
@@ -87,10 +90,12 @@ class Progress:
         return progress
 
     def pack(self) -> messages.Progress:
+        """Return the wire form, omitting the entries of `latest` that `applied` already covers."""
         ahead = [self.latest.floor, *(stamp for stamp in self.latest if not self.applied.covers(stamp))]
         return messages.Progress(self.applied.pack(), ahead, self.discarded.pack(), self.uploaded.pack())
 
     def merge(self, packed: messages.Progress) -> None:
+        """Take the element-wise maximum with each vector in `packed`."""
         self.applied.merge(packed.applied)
         self.latest.merge(packed.applied)
         self.latest.merge(packed.latest)

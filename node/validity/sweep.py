@@ -74,7 +74,7 @@ class Sweep:
         self.is_disk_checked = True
 
     async def expire_forever(self) -> None:
-        """Drop entries before they reach the age limit. Returns at once if there is no limit."""
+        """Drop entries before they reach the age limit. Returns immediately if there is no limit."""
         retention, swept_at = self._validity.retention, -math.inf
         while retention.max_age_s is not None:
             await asyncio.sleep(min(retention.sweep_every_s / 2, CLOCK_CHECK_S))
@@ -94,17 +94,19 @@ class Sweep:
                 await asyncio.sleep(0)
 
     def _keys_under(self, name: bytes) -> list[bytes]:
+        """Return the keys that a tombstone for `name` could cover: one key, an image's keys, or all for a clear."""
         if is_clear(name):
             return self._store.keys()
         return self._store.keys_of_image(name) if len(name) == DIGEST_BYTES else [name]
 
     def _is_superseded(self, key: bytes) -> bool:
-        if (held := self._store.peek(key)) is not None:
-            return not self._order.allows(held)
+        if (payload := self._store.peek(key)) is not None:
+            return not self._order.allows(payload)
         label = self._store.label_of(key)
         return label is not None and label.stamp < self._order.stamp_of_packed(key)
 
     def _drop_below(self, stamp: int, keys: Iterable[bytes]) -> None:
+        """Drop the `keys` whose write stamp is below `stamp`, and log a warning if there were any."""
         older = [key for key in keys if (label := self._store.label_of(key)) is not None and label.stamp < stamp]
         if dropped := sum(map(self._store.remove, older)):
             _log.warning(

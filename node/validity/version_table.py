@@ -1,4 +1,12 @@
-"""Applies invalidations."""
+"""Tracks the current version of each encoder name. This module does no I/O.
+
+An invalidation makes one version current, after which features of other versions are no longer served. It carries a
+Lamport timestamp (Lamport, "Time, Clocks, and the Ordering of Events", CACM 1978), so all nodes agree on the latest
+invalidation regardless of delivery order and wall clocks.
+
+A version that no node runs yet is *pending*. It becomes current, with its original timestamp, when the first node runs
+it. Until then the running version is still served, so a mistyped version does no harm.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +30,7 @@ COUNTER_MAX = 2**53
 
 @dataclass(frozen=True, slots=True, order=True)
 class Current:
-    """An invalidation: `version` is the current one. Of two, the greater wins, by `counter` first."""
+    """An invalidation that makes `version` current. The greater record wins, compared by `counter` first."""
 
     counter: int
     version: str
@@ -38,9 +46,9 @@ class Invalidated:
     is_current: bool
     """False while no node runs that version."""
     forgotten: int = 0
-    """How many entries this node dropped."""
+    """The number of entries that this node dropped."""
     of_use: Mapping[str, int] = field(default_factory=dict)
-    """Until the version is current: the encoders whose features still answer requests, and how many this node has."""
+    """While the version is pending, the local entry count of each encoder that is still served."""
 
 
 class VersionTable:
@@ -57,21 +65,22 @@ class VersionTable:
         return self._current[name].version if name in self._current else None
 
     def check_current(self, name: str, version: str) -> None:
-        """Raise AnotherVersionIsCurrent when an invalidation has made another version of `name` current."""
+        """Raise `StaleVersion` if an invalidation has made another version of `name` current."""
         current = self._current.get(name)
         if current is not None and current.version != version:
             raise AnotherVersionIsCurrent(f"{name}: requested version {version}, but {current.version} is current")
 
     def is_current(self, identity: EncoderIdentity) -> bool:
-        """Whether features of `identity` may be answered and kept."""
+        """Return whether `identity` has the current version, or its name has never been invalidated."""
         current = self._current.get(identity.name)
         return current is None or current.version == identity.version
 
     def make_current(self, name: str, version: str, by: str = "") -> None:
-        """Make `version` of `name` current for a user.
+        """Make `version` the current version of `name`. `by` names the requester in logs.
 
-        UnknownEncoder if `version` has digits of an unknown fingerprint: that would outdate all existing features.
-        InvalidValue if `IDENTITIES_MAX` other names have a current version: members would refuse one more.
+        Raises:
+            UnknownEncoder: If `version` has an unknown fingerprint suffix, which would invalidate all features.
+            InvalidValue: If `IDENTITIES_MAX` other names have a current version. Members would reject one more.
         """
         self._check_spelling(name, version)
         _check_room(self._current, name, "current")
@@ -80,7 +89,8 @@ class VersionTable:
         self._revision.record_shared_change()
 
     def _check_spelling(self, name: str, version: str) -> None:
-        EncoderIdentity.declared(name, version)  # refuses what cannot be a name or a version
+        """Raise if `name` or `version` is malformed, or if the fingerprint suffix matches no known encoder."""
+        EncoderIdentity.declared(name, version)  # Validates the syntax.
         if not self._registry.of_version(name, version) and self._registry.of_version(
             name, without_fingerprint(version)
         ):
@@ -89,11 +99,12 @@ class VersionTable:
             )
 
     def _next(self, version: str, by: str) -> Current:
-        highest = max((one.counter for one in (*self._current.values(), *self._coming.values())), default=0)
+        """Create a record whose Lamport timestamp follows all known ones."""
+        highest = max((record.counter for record in (*self._current.values(), *self._coming.values())), default=0)
         return Current(min(highest + 1, COUNTER_MAX), version, by)  # members refuse higher counters
 
     def hear_current(self, name: str, current: Current) -> bool:
-        """A peer announces an invalidation; False if that is no news. InvalidValue if no correct node would send it."""
+        """Merge a peer's invalidation and return whether it was new. Raises `InvalidValue` if it is malformed."""
         if not self._take_over(self._current, name, current):
             return False
         if name in self._coming and self._coming[name].counter <= current.counter:
@@ -101,15 +112,15 @@ class VersionTable:
         return True
 
     def _take_over(self, known: dict[str, Current], name: str, heard: Current) -> bool:
-        """Keep what a peer says of `name` if it is news, in place of the oldest entry if the table is full.
+        """Store `record` in `table` if it is newer, and return whether it was stored.
 
-        Users may fill it on two nodes at the same moment: all nodes then keep the same, the latest.
+        A full table evicts its oldest record, so nodes whose tables fill concurrently converge on the same records.
         """
         EncoderIdentity.declared(name, heard.version)
         if not 0 < heard.counter <= COUNTER_MAX:
             raise InvalidValue(f"invalidation counter {heard.counter}: between 1 and {COUNTER_MAX}")
         if name not in known and len(known) >= IDENTITIES_MAX:
-            oldest = min(known, key=lambda one: (known[one], one))
+            oldest = min(known, key=lambda key: (known[key], key))
             if (heard, name) <= (known[oldest], oldest):
                 return False
             del known[oldest]
@@ -120,40 +131,41 @@ class VersionTable:
         return True
 
     def announce(self, name: str, version: str, by: str = "") -> None:
-        """Make `version` of `name` current for a user when a node runs it. Raises what `make_current` raises."""
+        """Mark `version` of `name` as pending until a node runs it. Raises the same errors as `make_current`."""
         self._check_spelling(name, version)
         _check_room(self._coming, name, "coming")
         self._coming[name] = self._next(version, by)
         self._revision.record_shared_change()
 
     def hear_coming(self, name: str, coming: Current) -> bool:
-        """A peer says that a version is coming; False if that is no news. InvalidValue as for `hear_current`."""
+        """Merge a peer's pending version and return whether it was new. Raises `InvalidValue` if it is malformed."""
         current = self._current.get(name)
-        is_over = current is not None and current.counter >= coming.counter
-        return not is_over and self._take_over(self._coming, name, coming)
+        is_superseded = current is not None and current.counter >= coming.counter
+        return not is_superseded and self._take_over(self._coming, name, coming)
 
     def has_come(self, name: str) -> None:
-        """A node runs the coming version of `name`: make it current."""
+        """Make the pending version of `name` current."""
         self._current[name] = self._coming.pop(name)
         self._revision.record_shared_change()
 
     def coming(self) -> dict[str, Current]:
-        """The coming version of each name that has one."""
+        """Return the pending version of each name that has one."""
         return dict(sorted(self._coming.items()))
 
     def current(self) -> dict[str, Current]:
-        """The latest invalidation of each name."""
+        """Return the latest invalidation of each name."""
         return dict(sorted(self._current.items()))
 
     def known_encoders_hint(self, name: str) -> str:
-        """The end of an error message about an unknown encoder: the encoders that this node knows."""
+        """Return an error message suffix that lists the current encoders, or only those named `name` if any exist."""
         known = [known for known in self._registry.known() if self.is_current(known)]
-        shown = [self._registry.shown(one) for one in known if one.name == name] or [
-            self._registry.shown(one) for one in known
+        names = [self._registry.shown(encoder) for encoder in known if encoder.name == name] or [
+            self._registry.shown(encoder) for encoder in known
         ]
-        return f"; it knows {format_names(shown)}" if shown else ""
+        return f"; it knows {format_names(names)}" if names else ""
 
 
 def _check_room(known: Mapping[str, Current], name: str, kind: str) -> None:
+    """Raise `InvalidValue` if adding `name` would exceed the table's capacity."""
     if name not in known and len(known) >= IDENTITIES_MAX:
         raise InvalidValue(f"{name}: {IDENTITIES_MAX} other encoders have a {kind} version, and no more may")

@@ -1,16 +1,4 @@
-"""Knows the cluster's encoders, which one a request means, and which version of each is current. Pure.
-
-A request may name an encoder and version, or leave either out; `resolve` finds the one identity that it means, or
-raises an error that names the possible ones. A node learns identities from its own encoder, from features that users
-put, and from peers. It forgets an encoder that no node runs and of which no node has features.
-
-An invalidation makes one version of a name current; features of other versions are then no longer answered. Its counter
-is one above the highest seen (Lamport, "Time, Clocks, and the Ordering of Events", CACM 1978), so that all nodes agree
-on the last one, in whatever order they hear of them and whatever their clocks say.
-
-A version that no node runs yet is *coming*: it becomes current, with the counter that it has, when the first node runs
-it. Until then the features of the running version are answered, so that a mistyped version costs nothing.
-"""
+"""Bundles a node's encoder state: `EncoderRegistry`, `VersionTable` and `EncoderResolver`."""
 
 from __future__ import annotations
 
@@ -32,7 +20,7 @@ class Versions:
     """Groups a node's encoder registry, version table and resolver."""
 
     def __init__(self, own: EncoderIdentity | None = None, held: Callable[[bytes], int] = lambda encoder: 0) -> None:
-        """`held(digest)`: how many features this node has of the encoder with that digest."""
+        """Create the state. `count_entries(digest)` returns the number of local entries of an encoder."""
         self.revision = Revision()
         self.registry = EncoderRegistry(self.revision, held)
         self.table = VersionTable(self.revision, self.registry)

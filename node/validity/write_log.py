@@ -1,7 +1,7 @@
 """Persists tombstones and pending cloud changes: a snapshot followed by an append-only log, in one file.
 
 As with Redis's append-only file, a change is written to the page cache immediately, so it survives `kill -9`. A thread
-syncs the file every two seconds, or at once for a durable write. When the log fills up, a new snapshot replaces it.
+syncs the file every two seconds, or right away for a durable write. When the log fills up, a new snapshot replaces it.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class WriteLog:
     def __init__(
         self, open_directory: Callable[[], Directory], threads: Threads, legacy: RemovalsFile | None = None
     ) -> None:
-        """`legacy` is imported if an older release wrote it after this log was last saved."""
+        """Create the log. `legacy` is imported if an older release wrote it after this log was last saved."""
         self.saved_wall_s: float | None = None
         """The wall clock when the previous process last saved its state."""
         self._open_directory = open_directory
@@ -118,7 +118,7 @@ class WriteLog:
         A tombstone may only be discarded for good once the entries that it superseded have left the disk.
         `flush_store` waits for that, and returns whether they have.
         """
-        return await asyncio.shield(self._save(flush_store))  # A thread cannot be cancelled.
+        return await asyncio.shield(self._save(flush_store))  # A thread cannot be canceled.
 
     async def close(self) -> None:
         async with self._lock:
@@ -128,6 +128,7 @@ class WriteLog:
             self._threads.close()
 
     async def _save(self, flush_store: Callable[[], Awaitable[bool]]) -> bool:
+        """Append a checkpoint and sync the log, compacting it if needed. Return whether that succeeded."""
         async with self._lock:
             if self._is_closed:
                 return False
@@ -157,6 +158,7 @@ class WriteLog:
             return True
 
     async def _replace(self, frames: list[bytes]) -> None:
+        """Replace the log with the snapshot `frames`, followed by the changes made while it was being written."""
         new = await self._threads.write(self._create, frames)
         backlog, self._backlog = self._backlog or [], None
         if sum(map(frame_bytes, backlog)) <= new.free_bytes:
@@ -169,6 +171,7 @@ class WriteLog:
         self._files = [file for file in self._files if file is new]
 
     def _append(self, entry: _Checkpoint | _Changed) -> None:
+        """Append `entry` to the open log files without syncing them."""
         body, self._is_dirty = msgspec.msgpack.encode(entry), True
         if self._backlog is not None:
             self._backlog.append(body)
@@ -183,6 +186,7 @@ class WriteLog:
         return not self._files or self._files[-1].free_bytes < self._compact_below_bytes
 
     def _changes(self) -> int:
+        """Return a counter that increases whenever the persisted version vectors change."""
         progress = self._order.progress
         return progress.applied.changes + progress.discarded.changes + progress.uploaded.changes
 
@@ -191,11 +195,13 @@ class WriteLog:
         return _Checkpoint(order.progress.pack(), order.missed.pack(), order.clock, clock.wall(), clock.reading())
 
     def _snapshot(self, checkpoint: _Checkpoint) -> list[bytes]:
+        """Serialize the tombstones, the outbox and `checkpoint` as the frames that start a new log."""
         tables = self._order.tombstones, self._order.outbox
         first = _Snapshot(FORMAT_VERSION, [(table.header(), list(table.buckets)) for table in tables], checkpoint)
         return [msgspec.msgpack.encode(first), *(bucket for table in tables for bucket in table.buckets.values())]
 
     def _fail(self, error: OSError) -> None:
+        """Stop appending until a new snapshot succeeds, and log `error` once per outage."""
         if not self._is_failing:
             _log.warning("cannot save the write log, so deletes may not survive a restart: %s", error)
         self._is_failing, self._files = True, []
@@ -203,11 +209,13 @@ class WriteLog:
     # Blocking calls
 
     def _opened(self) -> Directory:
+        """Return the log directory, opening it on first use."""
         if self._directory is None:
             self._directory = self._open_directory()
         return self._directory
 
     def _create(self, frames: list[bytes]) -> FrameFile:
+        """Write `frames` to a temporary file that has space for further entries."""
         directory, snapshot_bytes = self._opened(), sum(map(frame_bytes, frames))
         with suppress(FileNotFoundError):
             directory.remove(_NEW_FILE)
@@ -218,11 +226,13 @@ class WriteLog:
         return file
 
     def _commit(self, file: FrameFile) -> None:
+        """Sync the temporary `file` and atomically rename it over the log."""
         file.sync()
         self._opened().rename(_NEW_FILE, _FILE)
         self._opened().sync()
 
     def _load(self) -> None:
+        """Restore the snapshot and replay the log. A corrupt file is renamed."""
         directory, order = self._opened(), self._order
         if _FILE not in directory.names():
             return

@@ -45,6 +45,7 @@ def clear_name(encoder_name: str) -> bytes:
 
 
 def is_clear(name: bytes) -> bool:
+    """Return whether `name` came from `clear_name` and therefore covers a whole encoder."""
     return name[DIGEST_BYTES:] == _CLEAR_SUFFIX
 
 
@@ -102,7 +103,7 @@ class WriteOrder:
         return self.stamp_of_packed(key.packed)
 
     def stamp_of_packed(self, key: bytes) -> int:
-        """Like `stamp_of`, but clears only count for encoders that `stamp_of` has been called with."""
+        """Return the last write stamp of a packed key. Clears count only for encoders that `stamp_of` has seen."""
         if not self.tombstones.buckets:
             return 0
         get, cleared = self.tombstones.get, self._clear_names.get(key[DIGEST_BYTES:])
@@ -128,6 +129,7 @@ class WriteOrder:
     # Writing
 
     def observe(self, stamp: int) -> None:
+        """Advance the logical clock to at least `stamp`."""
         self.clock = max(self.clock, stamp)
 
     def issue(self, names: Sequence[bytes], wall_s: float, deleted_by: str | None = None) -> Write:
@@ -164,11 +166,13 @@ class WriteOrder:
         return new
 
     def _advance(self, stamp: int) -> None:
+        """Mark `stamp` as applied, along with any successors that arrived out of order."""
         while stamp:
             self.progress.applied.add(stamp)
             stamp = self._early.pop(stamp, 0)
 
     def _report(self, change: Change, rows: list[Row]) -> None:
+        """Pass changed `rows`, if there are any, to the `on_change` callback."""
         if rows:
             self.on_change(change, rows)
 
@@ -209,6 +213,7 @@ class WriteOrder:
 
     @property
     def needs_trim(self) -> bool:
+        """Whether the table is over capacity or may contain tombstones that peers have discarded."""
         return len(self.tombstones) > self.capacity or self._trimmed_at != self.progress.discarded.changes
 
     def trim(self) -> Iterator[None]:
@@ -244,6 +249,7 @@ class WriteOrder:
         self._report(Change.OUTBOX_ADD, new)
 
     def remove_from_outbox(self, name: bytes, up_to: int) -> None:
+        """Mark the cloud change for `name` as complete, unless its stamp is higher than `up_to`."""
         if self.outbox.discard(name, up_to):
             self._report(Change.OUTBOX_REMOVE, [(name, up_to)])
 
@@ -282,6 +288,7 @@ class WriteOrder:
 
 
 def _put_bounded(table: dict[_T, _T], key: _T, value: _T, length_max: int) -> None:
+    """Insert an item, evicting the oldest one if `table` exceeds `length_max`."""
     table[key] = value
     if len(table) > length_max:
         del table[next(iter(table))]
