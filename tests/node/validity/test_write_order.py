@@ -56,7 +56,7 @@ def test_tombstone_supersedes_only_lower_stamps(name):
     assert [order.allows(numbered_payload(KEY, 1).knowing(stamp)) for stamp in (6, 7, 8)] == [False, True, True]
 
 
-@pytest.mark.parametrize("arrival", itertools.permutations(range(3)))
+@pytest.mark.parametrize("arrival", list(itertools.permutations(range(3))))
 def test_arrival_order_and_replays_do_not_matter(arrival):
     writer, order = new_order(1), new_order()
     writes = [writer.issue([name], 0) for name in (KEY.packed, KEY.digest, KEY.packed)]
