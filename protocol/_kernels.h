@@ -1,7 +1,7 @@
-/* Payload bodies to float32 and back, in plain C that compilers vectorise; `codecs.py` describes the layouts.
+/* Payload encoding and decoding kernels in auto-vectorizable C. `codecs.py` describes the layouts.
 
-   Each value takes the same steps, in the same order, as in numpy, so codes, scales and features are equal to the last
-   bit. That needs -ffp-contract=off: a fused multiply-add rounds once where numpy rounds twice. */
+   Every value goes through the same operations in the same order as in numpy, so the results are bit-identical. This
+   requires -ffp-contract=off, because a fused multiply-add rounds once where numpy rounds twice. */
 
 #include <float.h>
 #include <math.h>
@@ -13,16 +13,16 @@
 #include <emmintrin.h>
 #endif
 
-/* A body may begin at any address. */
+/* A body may be unaligned. */
 typedef float f32 __attribute__((aligned(1), may_alias));
 typedef uint32_t u32 __attribute__((aligned(1), may_alias));
 typedef uint16_t u16 __attribute__((aligned(1), may_alias));
 
 #define INLINE static inline __attribute__((always_inline))
-#define SUMMED_AS_FLOAT32 1024 /* squares; more would lose digits */
+#define SUMMED_AS_FLOAT32 1024 /* Summing more squares in float32 would lose precision. */
 
 /* `fidelity.py` explains these. */
-#define CONSTANT_SHARE 0x1p-10f
+#define CONSTANT_FRACTION 0x1p-10f
 #define SMALL 1e-15f
 #define LARGE 1e15f
 
@@ -40,9 +40,9 @@ INLINE float float_of(uint32_t bits) {
     return value;
 }
 
-/* Below 2^-14, float16 has steps of 2^-24. These are the last digits of the float32 from 0.5 to 1, and from 2^-14 on if
-   its exponent is one more: so an addition aligns the digits, without subnormal numbers, which take a hundred times as
-   long. */
+/* Below 2^-14, float16 is subnormal, with steps of 2^-24. These steps match the low mantissa bits of a float32 between
+   0.5 and 1, and of one from 2^-14 up once its exponent is incremented. An addition therefore aligns the bits without
+   subnormal arithmetic, which is a hundred times slower. */
 
 INLINE float from_float16(uint16_t half) {
     uint32_t magnitude = (uint32_t)(half & 0x7fff) << 13, sign = (uint32_t)(half & 0x8000) << 16;
@@ -68,20 +68,20 @@ INLINE uint16_t to_bfloat16(float value) {
 
 /* -- Reading -------------------------------------------------------------------------------------------------------- */
 
-/* Where the parts of a body begin. */
+/* Pointers to the sections of a body. */
 struct body {
-    f32 *centre, *deviation, *scales; /* only what its codec has */
+    f32 *center, *deviation, *scales; /* Valid only if the codec has that section. */
     uint8_t *values;
 };
 
-INLINE struct body parts_of(enum codec codec, uint8_t *start, size_t tokens, size_t dim) {
+INLINE struct body split_body(enum codec codec, uint8_t *start, size_t tokens, size_t dim) {
     struct body body = {(f32 *)start, (f32 *)start + dim, (f32 *)start, start};
     if (codec == CHANNELS) body.scales += 2 * dim;
     if (codec == CHANNELS || codec == INT8) body.values = (uint8_t *)(body.scales + tokens);
     return body;
 }
 
-INLINE size_t bytes_of(enum codec type) { return type == FLOAT32 ? 4 : 2; }
+INLINE size_t item_size(enum codec type) { return type == FLOAT32 ? 4 : 2; }
 
 INLINE void widen(enum codec type, const void *restrict from, f32 *restrict out, size_t count) {
     const u16 *restrict halves = from;
@@ -95,32 +95,32 @@ INLINE void widen(enum codec type, const void *restrict from, f32 *restrict out,
 
 INLINE void decode_token(enum codec codec, struct body body, size_t token, f32 *restrict out, size_t dim) {
     if (codec != INT8 && codec != CHANNELS) {
-        widen(codec, body.values + token * dim * bytes_of(codec), out, dim);
+        widen(codec, body.values + token * dim * item_size(codec), out, dim);
         return;
     }
     const int8_t *restrict codes = (const int8_t *)body.values + token * dim;
-    const f32 *restrict centre = body.centre, *restrict deviation = body.deviation;
+    const f32 *restrict center = body.center, *restrict deviation = body.deviation;
     float scale = body.scales[token];
     if (codec == INT8)
         for (size_t i = 0; i < dim; i++) out[i] = (float)codes[i] * scale;
     else
-        for (size_t i = 0; i < dim; i++) out[i] = (float)codes[i] * scale * deviation[i] + centre[i];
+        for (size_t i = 0; i < dim; i++) out[i] = (float)codes[i] * scale * deviation[i] + center[i];
 }
 
-/* Every `step`th token from `first` on, `count` of them. */
+/* Selects `count` tokens, starting at `first` with stride `step`. */
 struct rows {
     size_t first, step, count;
 };
 
 INLINE void decode_body(enum codec codec, const uint8_t *start, size_t tokens, size_t dim, struct rows rows, f32 *out) {
-    struct body body = parts_of(codec, (uint8_t *)start, tokens, dim);
+    struct body body = split_body(codec, (uint8_t *)start, tokens, dim);
     for (size_t i = 0; i < rows.count; i++) decode_token(codec, body, rows.first + i * rows.step, out + i * dim, dim);
 }
 
 /* -- Checking ------------------------------------------------------------------------------------------------------- */
 
-/* The least and the greatest of some numbers by the bits in `mask`. Magnitudes are ordered as those are; a negative number
-   is above them, infinity and NaN are the greatest. */
+/* The minimum and maximum of masked float bits. Magnitudes sort like their bits, with infinity and NaN last. Negative
+   numbers sort above all of them unless the sign is masked out. */
 struct range {
     uint32_t least, most;
 };
@@ -137,33 +137,33 @@ INLINE struct range range_of(const void *numbers, size_t count, uint32_t mask) {
 }
 
 #define MAGNITUDE 0x7fffffffu
-#define ENDLESS 0x7f800000u
+#define INFINITY_BITS 0x7f800000u
 
-/* Whether `codecs.Body.complaint` has none; 0 also if only a look at each value would tell. */
-INLINE int is_sound(enum codec codec, const uint8_t *start, size_t tokens, size_t dim) {
-    struct body body = parts_of(codec, (uint8_t *)start, tokens, dim);
-    if (codec == FLOAT32) return range_of(start, tokens * dim, MAGNITUDE).most < ENDLESS;
+/* Return 1 if the body passes `codecs.Body.find_error`, and 0 if it fails or every value would have to be decoded. */
+INLINE int is_valid_body(enum codec codec, const uint8_t *start, size_t tokens, size_t dim) {
+    struct body body = split_body(codec, (uint8_t *)start, tokens, dim);
+    if (codec == FLOAT32) return range_of(start, tokens * dim, MAGNITUDE).most < INFINITY_BITS;
     if (codec == FLOAT16 || codec == BFLOAT16) {
         const u16 *restrict halves = (const u16 *)start;
-        uint16_t most = 0, endless = codec == FLOAT16 ? 0x7c00 : 0x7f80;
+        uint16_t most = 0, infinity_bits = codec == FLOAT16 ? 0x7c00 : 0x7f80;
         for (size_t i = 0; i < tokens * dim; i++) {
             uint16_t magnitude = halves[i] & 0x7fff;
             most = magnitude > most ? magnitude : most;
         }
-        return most < endless;
+        return most < infinity_bits;
     }
-    struct range scales = range_of(body.scales, tokens, UINT32_MAX), deviations = {1, 0}, centres = {0, 0};
-    double reach = float_of(scales.most) * 128.0;
+    struct range scales = range_of(body.scales, tokens, UINT32_MAX), deviations = {1, 0}, centers = {0, 0};
+    double bound = float_of(scales.most) * 128.0;
     if (codec == CHANNELS) {
         deviations = range_of(body.deviation, dim, UINT32_MAX);
-        centres = range_of(body.centre, dim, MAGNITUDE);
-        reach = reach * float_of(deviations.most) + float_of(centres.most);
+        centers = range_of(body.center, dim, MAGNITUDE);
+        bound = bound * float_of(deviations.most) + float_of(centers.most);
     }
-    return scales.least && deviations.least && scales.most < ENDLESS && deviations.most < ENDLESS && centres.most < ENDLESS &&
-           reach < FLT_MAX;
+    return scales.least && deviations.least && scales.most < INFINITY_BITS && deviations.most < INFINITY_BITS && centers.most < INFINITY_BITS &&
+           bound < FLT_MAX;
 }
 
-/* XXH3 with 64 bits, as xxhash's doc/xxhash_spec.md describes it for more than 240 bytes. */
+/* 64-bit XXH3 for inputs of more than 240 bytes, following xxhash's doc/xxhash_spec.md. */
 
 #define CHECKSUM_BYTES_MIN 241
 
@@ -181,7 +181,7 @@ INLINE uint64_t word_at(const void *bytes, size_t at) {
 }
 
 INLINE void add_stripe(uint64_t *restrict sums, const uint8_t *restrict stripe, const uint8_t *restrict key) {
-#if defined(__x86_64__) /* compilers do not find this multiplication */
+#if defined(__x86_64__) /* Compilers do not vectorize this multiplication. */
     for (int i = 0; i < 8; i += 2) {
         __m128i words = _mm_loadu_si128((const __m128i *)(stripe + 8 * i)), *sum = (__m128i *)(sums + i);
         __m128i mixed = _mm_xor_si128(words, _mm_loadu_si128((const __m128i *)(key + 8 * i)));
@@ -196,8 +196,8 @@ INLINE void add_stripe(uint64_t *restrict sums, const uint8_t *restrict stripe, 
 #endif
 }
 
-/* The halves of a product of 128 bits, which some processors have no number for. */
-INLINE uint64_t folded(uint64_t one, uint64_t other) {
+/* XOR the two halves of a 128-bit product. Some CPUs have no 128-bit integer type. */
+INLINE uint64_t multiply_fold(uint64_t one, uint64_t other) {
     uint64_t mask = 0xffffffff, low = (one & mask) * (other & mask);
     uint64_t middle = (one >> 32) * (other & mask) + (low >> 32), rest = (one & mask) * (other >> 32) + (middle & mask);
     return (rest << 32 | (low & mask)) ^ ((one >> 32) * (other >> 32) + (middle >> 32) + (rest >> 32));
@@ -218,16 +218,16 @@ INLINE uint64_t checksum(const uint8_t *data, size_t bytes) {
     add_stripe(sums, data + bytes - 64, key + 121);
     uint64_t sum = bytes * 0x9e3779b185ebca87;
     for (int i = 0; i < 8; i += 2)
-        sum += folded(sums[i] ^ word_at(key, 11 + 8 * i), sums[i + 1] ^ word_at(key, 19 + 8 * i));
+        sum += multiply_fold(sums[i] ^ word_at(key, 11 + 8 * i), sums[i + 1] ^ word_at(key, 19 + 8 * i));
     sum = (sum ^ sum >> 37) * 0x165667919e3779f9;
     return sum ^ sum >> 32;
 }
 
 /* -- Writing -------------------------------------------------------------------------------------------------------- */
 
-/* Codes of `values`, and the scale, as `quantization.py` explains them; 0 for a NaN or an infinity. */
+/* Quantize one token as `quantization.py` describes. Return 0 if it contains a NaN or an infinity. */
 INLINE int quantize_token(const f32 *restrict values, int8_t *restrict codes, f32 *scale_out, size_t dim) {
-    int32_t most = 0, least = INT32_MAX; /* magnitudes are ordered as their bits are; infinity and NaN are the greatest */
+    int32_t most = 0, least = INT32_MAX; /* Magnitudes sort like their bits, with infinity and NaN last. */
     for (size_t i = 0; i < dim; i++) {
         int32_t magnitude = (int32_t)(bits_of(values[i]) & 0x7fffffff);
         most = magnitude > most ? magnitude : most;
@@ -240,7 +240,7 @@ INLINE int quantize_token(const f32 *restrict values, int8_t *restrict codes, f3
     if (most == least) scale = most ? largest : 1.0f;
     *scale_out = scale;
     for (size_t i = 0; i < dim; i++) {
-        float rounded = (values[i] / scale + 0x1.8p23f) - 0x1.8p23f; /* to the nearest, half to even */
+        float rounded = (values[i] / scale + 0x1.8p23f) - 0x1.8p23f; /* Round to nearest, ties to even. */
         codes[i] = (int8_t)(int32_t)rounded;
     }
     return 1;
@@ -259,13 +259,13 @@ INLINE void narrow(enum codec type, const f32 *restrict values, void *restrict o
 INLINE void convert_values(enum codec type, const uint8_t *values, enum codec out_type, uint8_t *out, size_t count) {
     float some[1024];
     for (size_t start = 0; start < count; start += 1024) {
-        size_t here = count - start < 1024 ? count - start : 1024;
-        widen(type, values + start * bytes_of(type), some, here);
-        narrow(out_type, some, out + start * bytes_of(out_type), here);
+        size_t size = count - start < 1024 ? count - start : 1024;
+        widen(type, values + start * item_size(type), some, size);
+        narrow(out_type, some, out + start * item_size(out_type), size);
     }
 }
 
-/* The square of the distance between two tokens, each channel by its weight. */
+/* Return the weighted squared distance between two tokens. */
 INLINE double distance(const f32 *restrict one, const f32 *restrict other, const f32 *restrict weights, size_t dim) {
     double sum = 0;
     for (size_t start = 0; start < dim; start += SUMMED_AS_FLOAT32) {
@@ -284,103 +284,103 @@ struct features {
     size_t tokens, dim;
 };
 
-/* How each channel and each token varies: `fidelity.py` explains it. */
+/* Per-channel and per-token statistics. See `fidelity.py`. */
 struct channels {
-    f32 *centre, *deviation, *weights; /* (dim,) */
+    f32 *center, *deviation, *weights; /* (dim,) */
     double *lengths;                   /* (tokens,) */
 };
 
-/* The values of a token as float32: where they are, if they are that already, or in `room`. */
-INLINE const f32 *values_of(struct features given, size_t token, float *room) {
-    const uint8_t *values = given.values + token * given.dim * bytes_of(given.type);
-    if (given.type == FLOAT32) return (const f32 *)values;
-    widen(given.type, values, room, given.dim);
-    return room;
+/* Return a token's values as float32, converting them into `scratch` if necessary. */
+INLINE const f32 *load_token(struct features input, size_t token, float *scratch) {
+    const uint8_t *values = input.values + token * input.dim * item_size(input.type);
+    if (input.type == FLOAT32) return (const f32 *)values;
+    widen(input.type, values, scratch, input.dim);
+    return scratch;
 }
 
-/* The mean over all tokens of each channel's values, or of their squared distance from `centre`. What float32 sums are
-   depends on their order; numpy's is this one: `together` tokens one after another, and then these sums. */
-INLINE void mean(struct features given, const f32 *restrict centre, size_t together, f32 *restrict out, float *room) {
-    size_t dim = given.dim;
-    float *restrict sums = room + dim;
-    for (size_t start = 0; start < given.tokens; start += together) {
-        for (size_t t = start; t < given.tokens && t < start + together; t++) {
-            const f32 *restrict values = values_of(given, t, room);
+/* Compute each channel's mean or, if `center` is given, its variance. Float32 sums depend on their order, so this follows
+   numpy: it sums each run of `chunk` tokens and then adds the partial sums. */
+INLINE void mean(struct features input, const f32 *restrict center, size_t chunk, f32 *restrict out, float *scratch) {
+    size_t dim = input.dim;
+    float *restrict sums = scratch + dim;
+    for (size_t start = 0; start < input.tokens; start += chunk) {
+        for (size_t t = start; t < input.tokens && t < start + chunk; t++) {
+            const f32 *restrict values = load_token(input, t, scratch);
             if (t == start) memset(sums, 0, 4 * dim);
-            if (centre)
-                for (size_t i = 0; i < dim; i++) sums[i] += (values[i] - centre[i]) * (values[i] - centre[i]);
+            if (center)
+                for (size_t i = 0; i < dim; i++) sums[i] += (values[i] - center[i]) * (values[i] - center[i]);
             else
                 for (size_t i = 0; i < dim; i++) sums[i] += values[i];
         }
         for (size_t i = 0; i < dim; i++) out[i] = start == 0 ? sums[i] : out[i] + sums[i];
     }
-    for (size_t i = 0; i < dim; i++) out[i] /= (float)given.tokens;
+    for (size_t i = 0; i < dim; i++) out[i] /= (float)input.tokens;
 }
 
-/* Measure `channels`; 0 if float32 is not precise enough, or a value not finite. `room` is for 2 * dim values. */
-INLINE int measure_channels(struct features given, size_t together, struct channels channels, float *room) {
-    f32 *restrict centre = channels.centre, *restrict deviation = channels.deviation, *restrict weights = channels.weights;
-    size_t dim = given.dim;
-    int is_usual = 1;
-    mean(given, NULL, together, centre, room);
-    mean(given, centre, together, deviation, room);
+/* Fill in `channels`. Return 0 if float32 is too imprecise or a value is not finite. `scratch` holds 2 * dim values. */
+INLINE int measure_channels(struct features input, size_t chunk, struct channels channels, float *scratch) {
+    f32 *restrict center = channels.center, *restrict deviation = channels.deviation, *restrict weights = channels.weights;
+    size_t dim = input.dim;
+    int is_precise = 1;
+    mean(input, NULL, chunk, center, scratch);
+    mean(input, center, chunk, deviation, scratch);
     for (size_t i = 0; i < dim; i++) {
-        float off = sqrtf(deviation[i]), least = fabsf(centre[i]) * CONSTANT_SHARE;
-        is_usual &= (off > least) & (off > SMALL) & (off <= LARGE);
+        float off = sqrtf(deviation[i]), least = fabsf(center[i]) * CONSTANT_FRACTION;
+        is_precise &= (off > least) & (off > SMALL) & (off <= LARGE);
         deviation[i] = off;
         weights[i] = 1 / (off * off);
     }
-    if (!is_usual) return 0;
-    for (size_t t = 0; t < given.tokens; t++)
-        channels.lengths[t] = distance(values_of(given, t, room), centre, weights, dim);
+    if (!is_precise) return 0;
+    for (size_t t = 0; t < input.tokens; t++)
+        channels.lengths[t] = distance(load_token(input, t, scratch), center, weights, dim);
     return 1;
 }
 
-/* Write features as a body, whose centres and deviations, if it has any, are there already. Returns the largest share of a
-   token's squared length that its error takes: 0 only if all bits are the same, infinity if a value has become infinite,
-   -1 if one was not finite. Stops above `share_max`. `room` is for 3 * dim values. */
+/* Encode features into a body that already contains any centers and deviations. Return the worst token's relative squared
+   error: 0 only if bit-exact, infinity on overflow, and -1 for non-finite input. Stop once it exceeds `error_max`.
+   `scratch` holds 3 * dim values. */
 INLINE double encode_body(
-    struct features given, enum codec codec, uint8_t *start, const f32 *weights, const double *lengths, double share_max, float *room
+    struct features input, enum codec codec, uint8_t *start, const f32 *weights, const double *lengths, double error_max, float *scratch
 ) {
-    size_t dim = given.dim;
-    struct body body = parts_of(codec, start, given.tokens, dim);
-    float *restrict other = room + dim, *restrict narrowed = room + 2 * dim;
+    size_t dim = input.dim;
+    struct body body = split_body(codec, start, input.tokens, dim);
+    float *restrict other = scratch + dim, *restrict narrowed = scratch + 2 * dim;
     double largest = 0;
     int is_same = 1;
-    for (size_t t = 0; t < given.tokens && largest <= share_max; t++) {
-        const f32 *restrict row = values_of(given, t, room);
+    for (size_t t = 0; t < input.tokens && largest <= error_max; t++) {
+        const f32 *restrict row = load_token(input, t, scratch);
         if (codec == CHANNELS)
-            for (size_t i = 0; i < dim; i++) other[i] = (row[i] - body.centre[i]) / body.deviation[i];
+            for (size_t i = 0; i < dim; i++) other[i] = (row[i] - body.center[i]) / body.deviation[i];
         if (codec != INT8 && codec != CHANNELS)
-            narrow(codec, row, body.values + t * dim * bytes_of(codec), dim);
+            narrow(codec, row, body.values + t * dim * item_size(codec), dim);
         else if (!quantize_token(codec == INT8 ? row : other, (int8_t *)body.values + t * dim, body.scales + t, dim))
             return -1;
         decode_token(codec, body, t, other, dim);
         is_same = is_same && !memcmp(other, row, 4 * dim);
         double off = distance(other, row, weights, dim);
-        if (given.type != FLOAT32) { /* some callers get numbers of that type, rounded once more */
-            narrow(given.type, other, narrowed, dim);
-            widen(given.type, narrowed, other, dim);
-            double again = distance(other, row, weights, dim);
-            off = again > off ? again : off;
+        if (input.type != FLOAT32) { /* Callers that read the original dtype see a second rounding. */
+            narrow(input.type, other, narrowed, dim);
+            widen(input.type, narrowed, other, dim);
+            double rounded_off = distance(other, row, weights, dim);
+            off = rounded_off > off ? rounded_off : off;
         }
         if (!(off < INFINITY)) return INFINITY;
-        double share = off == 0 ? 0 : off < lengths[t] ? off / lengths[t] : 1;
-        largest = share > largest ? share : largest;
+        double error = off == 0 ? 0 : off < lengths[t] ? off / lengths[t] : 1;
+        largest = error > largest ? error : largest;
     }
     return largest == 0 && !is_same ? 0x1p-1022 : largest;
 }
 
-/* -- By the widest vectors ------------------------------------------------------------------------------------------ */
+/* -- Runtime CPU dispatch  ------------------------------------------------------------------------------------------ */
 
-/* x86-64 processors without AVX2 are still in use; elsewhere compilers know the vectors that every processor has. */
+/* x86-64 CPUs without AVX2 are still in use. On other architectures, the compiler's baseline SIMD is used. */
 #if defined(__x86_64__)
 #define AVX2 __attribute__((target("avx2")))
 
 static int has_avx2(void) {
     unsigned a, b, c, d, states;
     if (!__get_cpuid(1, &a, &b, &c, &d) || !(c & bit_OSXSAVE) || !(c & bit_AVX)) return 0;
-    __asm__("xgetbv" : "=a"(states), "=d"(d) : "c"(0)); /* whether the system keeps their upper halves */
+    __asm__("xgetbv" : "=a"(states), "=d"(d) : "c"(0)); /* Check that the OS saves the YMM registers. */
     return (states & 6) == 6 && __get_cpuid_count(7, 0, &a, &b, &c, &d) && (b & bit_AVX2);
 }
 #else
@@ -389,26 +389,26 @@ static int has_avx2(void) { return 0; }
 #endif
 
 #define FOR_EACH_PROCESSOR(type, name, parameters, arguments)             \
-    static type name##_anywhere parameters { return name arguments; }     \
+    static type name##_baseline parameters { return name arguments; }     \
     AVX2 static type name##_by_avx2 parameters { return name arguments; } \
-    static type(*name##_fastest) parameters = name##_anywhere;
+    static type(*name##_fastest) parameters = name##_baseline;
 
 FOR_EACH_PROCESSOR(
     void, decode_body, (enum codec codec, const uint8_t *start, size_t tokens, size_t dim, struct rows rows, f32 *out),
     (codec, start, tokens, dim, rows, out)
 )
 FOR_EACH_PROCESSOR(
-    int, is_sound, (enum codec codec, const uint8_t *start, size_t tokens, size_t dim), (codec, start, tokens, dim)
+    int, is_valid_body, (enum codec codec, const uint8_t *start, size_t tokens, size_t dim), (codec, start, tokens, dim)
 )
 FOR_EACH_PROCESSOR(uint64_t, checksum, (const uint8_t *data, size_t bytes), (data, bytes))
 FOR_EACH_PROCESSOR(
-    int, measure_channels, (struct features given, size_t together, struct channels channels, float *room),
-    (given, together, channels, room)
+    int, measure_channels, (struct features input, size_t chunk, struct channels channels, float *scratch),
+    (input, chunk, channels, scratch)
 )
 FOR_EACH_PROCESSOR(
     double, encode_body,
-    (struct features given, enum codec codec, uint8_t *start, const f32 *weights, const double *lengths, double share_max, float *room),
-    (given, codec, start, weights, lengths, share_max, room)
+    (struct features input, enum codec codec, uint8_t *start, const f32 *weights, const double *lengths, double error_max, float *scratch),
+    (input, codec, start, weights, lengths, error_max, scratch)
 )
 FOR_EACH_PROCESSOR(
     void, convert_values, (enum codec type, const uint8_t *values, enum codec out_type, uint8_t *out, size_t count),
@@ -418,7 +418,7 @@ FOR_EACH_PROCESSOR(
 static void choose_fastest(void) {
     if (!has_avx2()) return;
     decode_body_fastest = decode_body_by_avx2;
-    is_sound_fastest = is_sound_by_avx2;
+    is_valid_body_fastest = is_valid_body_by_avx2;
     checksum_fastest = checksum_by_avx2;
     measure_channels_fastest = measure_channels_by_avx2;
     encode_body_fastest = encode_body_by_avx2;

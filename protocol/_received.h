@@ -1,11 +1,11 @@
-/* Payloads as a node sends them: `payload.py` says what lies where. */
+/* Batch validation and decoding of received payloads. `payload.py` describes the layout. */
 
 #define CHECKED_FROM 16
 #define DIGEST_AT 64
 #define DIGEST_BYTES 32
 
-/* What the payloads of a batch have in common: the header of one, and what it says. */
-struct kind {
+/* The header template and parsed fields that all payloads of a batch share. */
+struct format {
     const uint8_t *header;
     size_t header_bytes, bytes;
     enum codec codec;
@@ -13,56 +13,56 @@ struct kind {
     double min_fidelity;
 };
 
-/* Decode `payload` into `out`; whether it is undamaged, of that kind and of the image `digest`. */
-static int read_payload(const uint8_t *payload, const struct kind *kind, const uint8_t *digest, f32 *out) {
-    /* The rest of a header is the checksum, the fidelity and the digest. */
-    const size_t same[][2] = {{0, 8}, {16, 28}, {32, DIGEST_AT}, {DIGEST_AT + DIGEST_BYTES, kind->header_bytes}};
+/* Decode `payload` into `out`. Return 0 unless it is intact and matches both `format` and `digest`. */
+static int read_payload(const uint8_t *payload, const struct format *format, const uint8_t *digest, f32 *out) {
+    /* Only the checksum, the fidelity and the digest may differ from the template. */
+    const size_t same[][2] = {{0, 8}, {16, 28}, {32, DIGEST_AT}, {DIGEST_AT + DIGEST_BYTES, format->header_bytes}};
     for (int i = 0; i < 4; i++)
-        if (memcmp(payload + same[i][0], kind->header + same[i][0], same[i][1] - same[i][0])) return 0;
+        if (memcmp(payload + same[i][0], format->header + same[i][0], same[i][1] - same[i][0])) return 0;
     double fidelity = *(const f32 *)(payload + 28);
     if (memcmp(payload + DIGEST_AT, digest, DIGEST_BYTES)) return 0;
-    if (!(fidelity >= -1 && fidelity <= 1 && fidelity >= kind->min_fidelity)) return 0;
-    if (checksum_fastest(payload + CHECKED_FROM, kind->bytes - CHECKED_FROM) != word_at(payload, 8)) return 0;
-    const uint8_t *body = payload + kind->header_bytes;
-    if (!is_sound_fastest(kind->codec, body, kind->tokens, kind->dim)) return 0;
-    decode_body_fastest(kind->codec, body, kind->tokens, kind->dim, (struct rows){0, 1, kind->tokens}, out);
+    if (!(fidelity >= -1 && fidelity <= 1 && fidelity >= format->min_fidelity)) return 0;
+    if (checksum_fastest(payload + CHECKED_FROM, format->bytes - CHECKED_FROM) != word_at(payload, 8)) return 0;
+    const uint8_t *body = payload + format->header_bytes;
+    if (!is_valid_body_fastest(format->codec, body, format->tokens, format->dim)) return 0;
+    decode_body_fastest(format->codec, body, format->tokens, format->dim, (struct rows){0, 1, format->tokens}, out);
     return 1;
 }
 
-/* Take `kind` from a header; 0 with an exception if it is not one of an uncompressed payload without a note. */
-static int is_kind(const Py_buffer *like, struct kind *kind) {
+/* Parse a header into `format`. Return 0 with an exception set unless it is uncompressed and has no note. */
+static int parse_format(const Py_buffer *like, struct format *format) {
     const uint8_t *header = like->buf;
     if (like->len < 128 || header[41] || *(const u32 *)(header + 56)) {
         PyErr_Format(PyExc_ValueError, "like of %zd bytes: the header of an uncompressed payload without a note", like->len);
         return 0;
     }
-    kind->header = header, kind->header_bytes = like->len, kind->codec = header[40];
-    kind->tokens = *(const u32 *)(header + 20), kind->dim = *(const u32 *)(header + 24);
-    Py_ssize_t body = body_bytes(kind->codec, kind->tokens, kind->dim);
-    kind->bytes = kind->header_bytes + body;
+    format->header = header, format->header_bytes = like->len, format->codec = header[40];
+    format->tokens = *(const u32 *)(header + 20), format->dim = *(const u32 *)(header + 24);
+    Py_ssize_t body = body_bytes(format->codec, format->tokens, format->dim);
+    format->bytes = format->header_bytes + body;
     return body >= 0;
 }
 
 static PyObject *read_payloads(PyObject *self, PyObject *const *args, Py_ssize_t count) {
     Py_buffer views[4];
-    struct kind kind;
+    struct format format;
     size_t read = 0;
-    if (!takes("read_payloads", count, 5)) return NULL;
-    kind.min_fidelity = PyFloat_AsDouble(args[3]);
+    if (!check_arg_count("read_payloads", count, 5)) return NULL;
+    format.min_fidelity = PyFloat_AsDouble(args[3]);
     if (PyErr_Occurred()) return NULL;
-    struct wanted wanted[] = {
+    struct buffer_spec specs[] = {
         {args[0], "payloads", PyBUF_SIMPLE, -1}, {args[1], "digests", PyBUF_SIMPLE, -1},
         {args[2], "like", PyBUF_SIMPLE, -1}, {args[4], "out", PyBUF_WRITABLE, -1},
     };
-    if (!opened(wanted, views, 4)) return NULL;
-    if (is_kind(&views[2], &kind)) {
+    if (!acquire_buffers(specs, views, 4)) return NULL;
+    if (parse_format(&views[2], &format)) {
         const uint8_t *payloads = views[0].buf, *digests = views[1].buf;
-        size_t all = views[1].len / DIGEST_BYTES, values = (size_t)kind.tokens * kind.dim;
-        if (views[0].len % kind.bytes || views[0].len / kind.bytes != all || (size_t)views[3].len != 4 * all * values)
-            PyErr_Format(PyExc_ValueError, "%zd payloads of %zd bytes, and buffers of other sizes", all, kind.bytes);
-        else if (kind.bytes - CHECKED_FROM >= CHECKSUM_BYTES_MIN)
+        size_t all = views[1].len / DIGEST_BYTES, values = (size_t)format.tokens * format.dim;
+        if (views[0].len % format.bytes || views[0].len / format.bytes != all || (size_t)views[3].len != 4 * all * values)
+            PyErr_Format(PyExc_ValueError, "%zd payloads of %zd bytes, and buffers of other sizes", all, format.bytes);
+        else if (format.bytes - CHECKED_FROM >= CHECKSUM_BYTES_MIN)
             RUN(all * values, while (read < all && read_payload(
-                payloads + read * kind.bytes, &kind, digests + read * DIGEST_BYTES, (f32 *)views[3].buf + read * values
+                payloads + read * format.bytes, &format, digests + read * DIGEST_BYTES, (f32 *)views[3].buf + read * values
             )) read++);
     }
     release(views, 4);

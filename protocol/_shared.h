@@ -1,4 +1,4 @@
-/* Features in the memory of a node on this device: `node/store/memory/shared.py` says what lies where. */
+/* Lock-free reads from a local node's shared memory. `shared_memory.py` describes the layout. */
 
 #define CHAINS_AT 65536
 #define CHAIN_MAX 32
@@ -16,18 +16,18 @@ struct entry {
     uint8_t key[64];
 };
 
-#define FACT_BYTES 64 /* of an entry, all before its key */
+#define METADATA_BYTES 64 /* The part of an entry that precedes its key. */
 
 static inline uint64_t load(const uint64_t *word) { return __atomic_load_n(word, __ATOMIC_ACQUIRE); }
 
-/* Whether `entry` is still the one that had this `seq`, after all that was read before. */
+/* Seqlock: an unchanged sequence number means that the preceding reads were consistent. */
 static inline int is_same(const struct entry *entry, uint64_t seq) {
     __atomic_thread_fence(__ATOMIC_ACQUIRE);
     return load(&entry->seq) == seq;
 }
 
-/* The entry of `key`, copied to `fact`, with its number instead of `next`; NULL if there is none. */
-static const struct entry *entry_of(const uint8_t *memory, size_t bytes, const uint8_t *key, struct entry *fact) {
+/* Find `key` and copy its metadata to `meta`, with the entry index in place of `next`. Return NULL on a miss. */
+static const struct entry *find_entry(const uint8_t *memory, size_t bytes, const uint8_t *key, struct entry *meta) {
     const uint64_t *head = (const uint64_t *)memory;
     uint64_t chains = head[1], entries_at = head[2], words[8], sum = 0;
     memcpy(words, key, 64);
@@ -35,14 +35,14 @@ static const struct entry *entry_of(const uint8_t *memory, size_t bytes, const u
     if (!chains || chains > (bytes - CHAINS_AT) / 8 || entries_at > bytes || entries_at % 8) return NULL;
     uint64_t number = load((const uint64_t *)(memory + CHAINS_AT) + sum % chains);
     for (int i = 0; number && i < CHAIN_MAX; i++) {
-        if (number >= (bytes - entries_at) / sizeof *fact) return NULL;
+        if (number >= (bytes - entries_at) / sizeof *meta) return NULL;
         const struct entry *entry = (const struct entry *)(memory + entries_at) + number;
         uint64_t seq = load(&entry->seq);
         if (!(seq & 1) && !memcmp(entry->key, key, 64)) {
-            memcpy(fact, entry, FACT_BYTES);
+            memcpy(meta, entry, METADATA_BYTES);
             if (!is_same(entry, seq)) return NULL;
-            fact->seq = seq;
-            fact->next = number;
+            meta->seq = seq;
+            meta->next = number;
             return entry;
         }
         number = load(&entry->next);
@@ -50,59 +50,59 @@ static const struct entry *entry_of(const uint8_t *memory, size_t bytes, const u
     return NULL;
 }
 
-/* Decode the features of `key` into `out`; whether they are there, in this shape and without a note. */
+/* Decode the features of `key` into `out`. Return 0 unless they are present, have this shape and have no note. */
 static int read_one(
     const uint8_t *memory, size_t bytes, const uint8_t *key, double min_fidelity, size_t tokens, size_t dim, float *out,
-    struct entry *fact
+    struct entry *meta
 ) {
     for (int i = 0; i < TRIES; i++) {
-        const struct entry *entry = entry_of(memory, bytes, key, fact);
+        const struct entry *entry = find_entry(memory, bytes, key, meta);
         if (!entry) return 0;
-        if (fact->tokens != tokens || fact->dim != dim || fact->compression || fact->note_bytes) return 0;
-        if (fact->fidelity < min_fidelity || fact->codec > CHANNELS) return 0;
-        if (fact->at > bytes || fact->bytes > bytes - fact->at || fact->body_at > fact->bytes) return 0;
-        if ((size_t)body_bytes(fact->codec, tokens, dim) != fact->bytes - fact->body_at) return 0;
-        const uint8_t *body = memory + fact->at + fact->body_at;
-        decode_body_fastest(fact->codec, body, tokens, dim, (struct rows){0, 1, tokens}, out);
-        if (is_same(entry, fact->seq)) return 1;
+        if (meta->tokens != tokens || meta->dim != dim || meta->compression || meta->note_bytes) return 0;
+        if (meta->fidelity < min_fidelity || meta->codec > CHANNELS) return 0;
+        if (meta->at > bytes || meta->bytes > bytes - meta->at || meta->body_at > meta->bytes) return 0;
+        if ((size_t)body_bytes(meta->codec, tokens, dim) != meta->bytes - meta->body_at) return 0;
+        const uint8_t *body = memory + meta->at + meta->body_at;
+        decode_body_fastest(meta->codec, body, tokens, dim, (struct rows){0, 1, tokens}, out);
+        if (is_same(entry, meta->seq)) return 1;
     }
     return 0;
 }
 
-/* Tell the node, in this program's page, that an entry was used. */
-static void tell(uint64_t *page, const struct entry *fact) {
+/* Record an access in this client's page, where the node reads it. */
+static void record_access(uint64_t *page, const struct entry *meta) {
     uint64_t count = __atomic_fetch_add(page, 1, __ATOMIC_RELAXED);
-    page[RING_WORD + count % RING] = fact->next << 32 | (fact->seq & 0xffffffff);
+    page[RING_WORD + count % RING] = meta->next << 32 | (meta->seq & 0xffffffff);
 }
 
 static PyObject *read_shared(PyObject *self, PyObject *const *args, Py_ssize_t count) {
     Py_ssize_t shape[2];
     Py_buffer views[5];
-    if (!takes("read_shared", count, 8) || !integers(args + 4, 2, shape)) return NULL;
+    if (!check_arg_count("read_shared", count, 8) || !parse_integers(args + 4, 2, shape)) return NULL;
     double min_fidelity = PyFloat_AsDouble(args[3]);
     if (PyErr_Occurred()) return NULL;
     Py_ssize_t tokens = shape[0], dim = shape[1], found = 0;
     if (body_bytes(FLOAT32, tokens, dim) < 0) return NULL;
-    struct wanted wanted[] = {
+    struct buffer_spec specs[] = {
         {args[0], "memory", PyBUF_SIMPLE, -1}, {args[1], "page", PyBUF_WRITABLE, PAGE_BYTES},
         {args[2], "keys", PyBUF_SIMPLE, -1}, {args[6], "out", PyBUF_WRITABLE, -1}, {args[7], "facts", PyBUF_WRITABLE, -1},
     };
-    if (!opened(wanted, views, 5)) return NULL;
+    if (!acquire_buffers(specs, views, 5)) return NULL;
     Py_ssize_t keys = views[2].len / 64, values = tokens * dim;
-    if (views[0].len < CHAINS_AT || views[2].len % 64 || views[3].len / 4 != keys * values || views[4].len != keys * FACT_BYTES)
+    if (views[0].len < CHAINS_AT || views[2].len % 64 || views[3].len / 4 != keys * values || views[4].len != keys * METADATA_BYTES)
         PyErr_Format(PyExc_ValueError, "%zd keys and buffers of other sizes", keys);
     else
         RUN(keys * values, for (Py_ssize_t i = 0; i < keys; i++) {
-            struct entry fact;
+            struct entry meta;
             const uint8_t *key = (const uint8_t *)views[2].buf + 64 * i;
             float *out = (float *)views[3].buf + i * values;
-            if (read_one(views[0].buf, views[0].len, key, min_fidelity, tokens, dim, out, &fact)) {
-                tell(views[1].buf, &fact);
+            if (read_one(views[0].buf, views[0].len, key, min_fidelity, tokens, dim, out, &meta)) {
+                record_access(views[1].buf, &meta);
                 found++;
             } else {
-                fact.next = 0;
+                meta.next = 0;
             }
-            memcpy((uint8_t *)views[4].buf + FACT_BYTES * i, &fact, FACT_BYTES);
+            memcpy((uint8_t *)views[4].buf + METADATA_BYTES * i, &meta, METADATA_BYTES);
         });
     release(views, 5);
     return PyErr_Occurred() ? NULL : PyLong_FromSsize_t(found);

@@ -1,4 +1,4 @@
-"""node/access_log.py: what programs asked for, as simulations read it."""
+"""Writing, rotation and recovery of the access log."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_simulations_read_the_log_of_several_runs_and_devices(tmp_path: Path, cl
     assert len(read_log(path.with_name("joined.csv"))) == 6
 
 
-def test_an_image_that_is_sent_because_nobody_had_its_features_counts_once(tmp_path: Path, clock: Clock) -> None:
+def test_upload_after_miss_is_logged_once(tmp_path: Path, clock: Clock) -> None:
     log = AccessLog(tmp_path / "access.csv", "cam", clock)
     log.asked([A])
     log.missed([A])
@@ -57,7 +57,7 @@ def test_an_image_that_is_sent_because_nobody_had_its_features_counts_once(tmp_p
     assert images(tmp_path / "access.csv") == [A, B, A]
 
 
-def test_a_long_log_and_one_after_a_jump_of_the_clock_begin_anew(
+def test_log_rotates_on_size_limit_and_clock_jump(
     tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(access_log, "FILE_BYTES_MAX", 200)
@@ -72,7 +72,7 @@ def test_a_long_log_and_one_after_a_jump_of_the_clock_begin_anew(
     assert (images(tmp_path / "access.1.csv"), images(tmp_path / "access.csv")) == ([C], [A])
 
 
-def test_a_line_that_a_power_cut_tore_is_cut_off(tmp_path: Path, clock: Clock) -> None:
+def test_partial_last_line_is_truncated(tmp_path: Path, clock: Clock) -> None:
     path = tmp_path / "access.csv"
     for _ in range(2):
         log = AccessLog(path, "cam", clock)
@@ -84,7 +84,7 @@ def test_a_line_that_a_power_cut_tore_is_cut_off(tmp_path: Path, clock: Clock) -
     assert images(path) == [A, A]
 
 
-def test_a_full_disk_costs_rows_and_is_logged_once(
+def test_full_disk_drops_rows_and_warns_once(
     tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     path, write, room = tmp_path / "access.csv", os.write, [40]
@@ -103,7 +103,7 @@ def test_a_full_disk_costs_rows_and_is_logged_once(
     ]
 
 
-def test_another_file_stays_as_it_is(tmp_path: Path, clock: Clock) -> None:
+def test_unrelated_file_is_not_modified(tmp_path: Path, clock: Clock) -> None:
     path = tmp_path / "photos.csv"
     path.write_text("name,size\na.jpg,1")
     log = AccessLog(path, "cam", clock)
@@ -112,7 +112,7 @@ def test_another_file_stays_as_it_is(tmp_path: Path, clock: Clock) -> None:
     assert path.read_text() == "name,size\na.jpg,1"
 
 
-def test_the_last_rows_are_written_when_it_closes(tmp_path: Path, clock: Clock) -> None:
+def test_close_flushes_remaining_rows(tmp_path: Path, clock: Clock) -> None:
     log = AccessLog(tmp_path / "access.csv", "cam", clock)
     log.start()
     log.asked([A])

@@ -1,4 +1,4 @@
-"""node/config.py: flags, variables and a file."""
+"""Node configuration from flags, environment variables and a TOML file."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from edgecache.protocol.errors import InvalidValue
         ("64 kib", 64 * 1024),
     ],
 )
-def test_common_spellings_of_a_size_are_read(text: str, size: int) -> None:
+def test_common_size_formats_are_parsed(text: str, size: int) -> None:
     assert parse_size(text) == size
 
 
@@ -92,7 +92,7 @@ def test_every_setting_has_a_default() -> None:
     assert load([], {}) == Config()
 
 
-def test_flags_override_variables_and_those_the_file(tmp_path: Path) -> None:
+def test_flags_override_variables_which_override_file(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('name = "file"\nreplicas = 3\nseed = ["a:1", "b:2"]\nlog-format = "json"\n')
     config = load(
@@ -110,7 +110,7 @@ def test_a_variable_may_name_the_file_and_several_seeds(tmp_path: Path) -> None:
     assert config == Config(memory_bytes=2 * 1024**2, insecure=True, no_mdns=True, seeds=seeds, config_file=file)
 
 
-def test_host_names_are_flags_a_variable_and_a_setting(tmp_path: Path) -> None:
+def test_host_names_load_from_every_source(tmp_path: Path) -> None:
     names = ("pi.fritz.box", "xn--kche-0ra.lan")
     assert load(["--host-name", "Pi.fritz.box.", "--host-name", "küche.lan"], {}).host_names == names
     assert load([], {"EDGECACHE_HOST_NAME": "pi.fritz.box, küche.lan"}).host_names == names
@@ -124,7 +124,7 @@ def test_an_invalid_host_name_is_refused(name: str) -> None:
         load(["--host-name", name], {})
 
 
-def test_a_cluster_key_is_a_flag_a_variable_and_a_setting(tmp_path: Path) -> None:
+def test_cluster_key_loads_from_every_source(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('cluster-key = "/etc/edgecache.key"\n')
     for config in (
@@ -199,7 +199,7 @@ def test_a_source_of_higher_precedence_decides_about_the_encoder() -> None:
         ("name = ", "--config"),
     ],
 )
-def test_a_wrong_file_is_named_with_the_setting(content: str, complaint: str, tmp_path: Path) -> None:
+def test_file_error_names_file_and_setting(content: str, complaint: str, tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(content)
     with pytest.raises(InvalidValue) as caught:
@@ -220,18 +220,18 @@ def test_a_wrong_file_is_named_with_the_setting(content: str, complaint: str, tm
         (["--config", "/nowhere.toml"], "--config /nowhere.toml: No such file or directory"),
     ],
 )
-def test_a_wrong_flag_is_named_with_its_limit(flags: list[str], complaint: str) -> None:
+def test_flag_error_names_flag_and_limit(flags: list[str], complaint: str) -> None:
     with pytest.raises(InvalidValue) as caught:
         load(flags, {})
     assert str(caught.value).endswith(complaint)
 
 
-def test_an_address_alone_means_the_usual_port() -> None:
+def test_bare_address_uses_default_port() -> None:
     config = load(["--listen", "0.0.0.0", "--insecure", "--seed", "192.168.1.30"], {})
     assert (config.listen, config.seeds) == (("0.0.0.0", 7440), (("192.168.1.30", 7441),))
 
 
-def test_a_wrong_variable_is_named() -> None:
+def test_variable_error_names_variable() -> None:
     with pytest.raises(InvalidValue, match="EDGECACHE_LISTEN: 'here': expected HOST:PORT"):
         load([], {"EDGECACHE_LISTEN": "here"})
 
@@ -242,7 +242,7 @@ def test_the_peer_port_follows_the_http_port_unless_it_is_taken() -> None:
     assert Config(peer_listen=("10.0.0.1", 9)).peer_candidates(7440) == [("10.0.0.1", 9)]
 
 
-def test_an_advertised_address_is_one_that_others_can_call() -> None:
+def test_advertised_address_must_be_reachable() -> None:
     assert load(["--advertise", "nas.lan:17441"], {}).advertise == ("nas.lan", 17441)
     assert load([], {"EDGECACHE_ADVERTISE": "[fd00::2]:7441"}).advertise == ("fd00::2", 7441)
     for nowhere in ("0.0.0.0:7441", "10.0.0.1:0"):
@@ -254,7 +254,7 @@ def test_the_default_memory_has_a_plausible_size() -> None:
     assert 1024**2 <= default_memory_bytes() < 1024**5
 
 
-def test_maps_from_old_features_are_files(tmp_path: Path) -> None:
+def test_convert_accepts_file_paths(tmp_path: Path) -> None:
     assert load(["--convert", "a.safetensors", "--convert", "b.safetensors"], {}).conversions == (
         Path("a.safetensors"), Path("b.safetensors")
     )  # fmt: skip
@@ -267,7 +267,7 @@ def test_maps_from_old_features_are_files(tmp_path: Path) -> None:
         load(["--config", str(file)], {})
 
 
-def test_energy_is_three_prices() -> None:
+def test_energy_parses_three_costs() -> None:
     assert load(["--energy", "0.1,1e-6,2.4"], {}).energy == Prices(0.1, 1e-6, 2.4)
     assert load([], {}).energy == ONLY_TIME
 

@@ -108,15 +108,13 @@ async def _attack(node: Node, *said: bytes) -> bytes:
     ],
     ids=lambda value: value if isinstance(value, str) else "said",
 )
-async def test_a_caller_without_a_valid_hello_gets_a_reason_and_is_cut_off(
-    node: Node, said: bytes, reason: str
-) -> None:
+async def test_invalid_hello_is_refused_with_reason(node: Node, said: bytes, reason: str) -> None:
     assert reason.encode() in await _attack(node, said)
     assert node.stats.refused_handshakes == 1
     assert node.stats.protocol_errors == 0
 
 
-async def test_a_silent_caller_is_cut_off_in_time(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_hello_times_out(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HANDSHAKE_TIMEOUT_S", 0.05)
     for said in (b"", frame(hello())[:-1], struct.pack("<I", 100)):
         assert b"no Hello within" in await _attack(node, said)
@@ -149,14 +147,14 @@ async def test_repeated_tls_handshakes_are_counted_and_do_not_fill_the_log(
     assert caplog.text.count("closed a connection from") == 1
 
 
-async def test_a_node_with_the_same_id_is_cut_off_and_the_newer_one_notices(node: Node) -> None:
+async def test_duplicate_id_is_disconnected_and_newer_node_detects_it(node: Node) -> None:
     for boot, is_newer in (("66" * 16, False), ("44" * 16, True)):
         assert b"this node has the same id" in await _attack(node, frame(hello(id=NODE_ID, boot=boot)))
         assert node.twin.is_set() is is_newer
     assert node.membership.all() == []
 
 
-async def test_requests_of_a_twin_after_its_hello_are_ignored(node: Node) -> None:
+async def test_requests_from_duplicate_id_are_ignored(node: Node) -> None:
     await _attack(node, frame(hello(id=NODE_ID)) + frame(Forget([HELD.key.packed])))
     assert HELD.key.packed in node.store
 
@@ -196,9 +194,7 @@ async def test_requests_of_a_twin_after_its_hello_are_ignored(node: Node) -> Non
     ],
     ids=lambda value: value if isinstance(value, str) else "said",
 )
-async def test_a_peer_that_breaks_the_protocol_gets_a_reason_and_is_cut_off(
-    node: Node, said: bytes, reason: str
-) -> None:
+async def test_protocol_violation_is_refused_with_reason(node: Node, said: bytes, reason: str) -> None:
     assert reason.encode() in await _attack(node, frame(hello()), said)
     assert node.stats.protocol_errors == 1
     assert len(node.store.memory) == 1
@@ -244,7 +240,7 @@ async def test_a_put_with_any_flipped_bit_is_rejected_and_counted(node: Node) ->
     assert len(node.store.memory) == 1
 
 
-async def test_a_put_answers_for_its_own_key_and_for_no_other(node: Node) -> None:
+async def test_put_is_served_only_under_its_own_key(node: Node) -> None:
     link = await linked(node)
     put, other = features(b"another"), features(b"a third")
     done = await link.ask(Put(0), PATIENCE_S, (put.data,), put.nbytes)
@@ -291,7 +287,7 @@ async def test_members_without_an_address_are_not_added(node: Node) -> None:
     link.protocol.close()
 
 
-async def test_a_goodbye_in_the_name_of_a_stranger_changes_nothing(node: Node) -> None:
+async def test_leave_from_non_member_is_ignored(node: Node) -> None:
     link = await linked(node)
     assert await link.ask(Leave(), PATIENCE_S) is not None
     assert node.membership.all() == []
@@ -316,7 +312,7 @@ async def test_connections_are_limited_and_those_within_the_limit_served(
     await until(lambda: node.counters()["peer_connections"] == 0)
 
 
-async def test_a_peer_that_reads_no_answers_does_not_block_others(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_peer_that_reads_no_responses_does_not_block_others(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_protocol, "PENDING_BYTES_MAX", 8 * 1024 * 1024)
     large = features(b"large", 400, 1000)
     node.store.put(large)

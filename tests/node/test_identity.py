@@ -46,7 +46,7 @@ def lived(root: Path, marks: Marks, data_dir: Path | None = None) -> Identity:
         (BOARD, Marks(), Kin.HERE),
     ],
 )
-def test_a_directory_belongs_here_if_all_known_hardware_matches(stored: Marks, mine: Marks, answer: Kin) -> None:
+def test_directory_is_local_if_all_known_hardware_matches(stored: Marks, mine: Marks, answer: Kin) -> None:
     assert kin(stored, mine) is answer
 
 
@@ -75,7 +75,7 @@ def test_nodes_on_one_machine_take_the_next_free_slot_and_get_it_again(tmp_path:
         held.release()
 
 
-def test_a_named_directory_is_held_by_one_node(tmp_path: Path) -> None:
+def test_explicit_directory_is_locked_by_one_node(tmp_path: Path) -> None:
     held = claim(tmp_path / "mine", tmp_path, BOARD)
     with pytest.raises(InvalidValue, match=f"{tmp_path}/mine is in use by process {os.getpid()}$"):
         claim(tmp_path / "mine", tmp_path, BOARD)
@@ -129,7 +129,7 @@ def test_machines_that_share_a_root_each_find_their_own_slot(tmp_path: Path) -> 
     assert {marks: lived(tmp_path, marks).id for marks in reversed(spaces)} == first
 
 
-def test_of_several_own_slots_the_closest_in_marks_is_taken(tmp_path: Path) -> None:
+def test_slot_with_closest_fingerprint_is_claimed(tmp_path: Path) -> None:
     # Network namespaces on one board: the board's serial is seen by all.
     spaces = [Marks(serials=("board",), virtual=(f"veth{number}",)) for number in range(3)]
     running = [claim(None, tmp_path, marks) for marks in spaces]
@@ -158,7 +158,7 @@ def test_a_directory_copied_to_another_container_gets_a_new_id(tmp_path: Path) -
     assert lived(tmp_path, OTHER_SPACE, tmp_path / "copy").id != original.id
 
 
-def test_marks_that_cannot_be_read_today_are_kept(tmp_path: Path) -> None:
+def test_unreadable_hardware_identifiers_are_preserved(tmp_path: Path) -> None:
     original = lived(tmp_path, BOARD)
     assert lived(tmp_path, Marks(cards=("eth",))).id == original.id
     assert lived(tmp_path, Marks(serials=("other board",), cards=("eth",))).id != original.id
@@ -235,7 +235,7 @@ def test_a_new_id_after_a_conflict_is_permanent(tmp_path: Path) -> None:
     assert lived(tmp_path, BOARD).id == after.id
 
 
-def test_marks_are_read_from_the_kernels_files(tmp_path: Path) -> None:
+def test_hardware_fingerprint_is_read_from_sysfs(tmp_path: Path) -> None:
     def put(path: str, text: str) -> None:
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / path).write_text(text)

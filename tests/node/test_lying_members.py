@@ -1,4 +1,4 @@
-"""A real node on loopback sockets, and members of its cluster that send wrong answers."""
+"""A real node on loopback sockets, whose cluster members send invalid responses."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def _asked_first(node: Node, liar: str) -> FeatureKey:
 
 
 @pytest.mark.parametrize("lie", LIES)
-async def test_after_a_wrong_payload_the_next_holder_is_asked_and_the_liar_cut_off(lie: str) -> None:
+async def test_invalid_payload_disconnects_peer_and_tries_next_replica(lie: str) -> None:
     truth: dict[bytes, bytes] = {}
     liar = Neighbour("liar", lambda key: LIES[lie])
     honest = Neighbour("honest", lambda key: (Found(), [truth[key]]))
@@ -127,7 +127,7 @@ async def test_after_a_wrong_payload_the_next_holder_is_asked_and_the_liar_cut_o
         honest.stop()
 
 
-async def test_if_all_holders_lie_features_are_a_miss_and_an_image_is_encoded() -> None:
+async def test_invalid_payloads_from_all_replicas_cause_miss_or_encode() -> None:
     encoder = ModelledEncoder(encode_s=0.0)
     liar = Neighbour("liar", lambda key: LIES["the features of another image"])
     node = await started(seeds=(await liar.start(),), encoder=encoder)
@@ -150,7 +150,7 @@ async def test_if_all_holders_lie_features_are_a_miss_and_an_image_is_encoded() 
         liar.stop()
 
 
-async def test_an_answer_of_the_wrong_kind_does_not_count() -> None:
+async def test_response_of_wrong_kind_is_ignored() -> None:
     answers: list[tuple[Message, Sequence[bytes]]] = [
         (Done(1), []), (Refused("no\r\n"), []), (State([], [], []), []), (Held(b"\1"), []),
     ]  # fmt: skip
@@ -166,7 +166,7 @@ async def test_an_answer_of_the_wrong_kind_does_not_count() -> None:
         odd.stop()
 
 
-async def test_a_large_answer_that_never_ends_costs_no_more_than_its_deadline(
+async def test_endless_response_is_bounded_by_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     head = encode(Found())

@@ -1,4 +1,4 @@
-"""A real node on loopback sockets, and what it takes to attack it."""
+"""A real node on loopback sockets, and helpers for the hostile peer tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What tests of payloads share: they hold with the part in C and without it."""
+"""Fixtures that run payload tests with and without the C extension."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two connections joined in memory, and what a peer may forge."""
+"""An in-memory connection pair, and helpers that forge frames."""
 
 from __future__ import annotations
 

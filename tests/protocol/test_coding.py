@@ -1,4 +1,4 @@
-"""Which frames are coded, and which coded bytes are refused."""
+"""Adaptive compression, bandwidth measurement and decompression limits."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def code(made: Coder, data: bytes = FEATURES) -> bytes | None:
     return made.coded([data], len(data))
 
 
-def test_coding_pays_on_a_slow_link_and_not_on_a_fast_one() -> None:
+def test_compression_is_worthwhile_only_on_slow_links() -> None:
     """1.08 × at 600 MB/s pays below 190 Mbit/s, 1.48 × below 850: what two kinds of features give."""
     for gain, limit in ((1.08, 203), (1.48, 889)):
         assert pays((limit - 2) * MBIT, gain, 1 / 600e6)
@@ -57,7 +57,7 @@ def test_coding_pays_on_a_slow_link_and_not_on_a_fast_one() -> None:
     assert not pays(1, 1.0, 1e-9)
 
 
-def test_coded_bytes_are_unpacked_whatever_parts_they_came_from() -> None:
+def test_multipart_data_round_trips() -> None:
     made = coder(10 * MBIT)
     parts: list[bytes | memoryview] = [FEATURES[:10], FEATURES[10:70_000], memoryview(FEATURES)[70_000:]]
     coded = made.coded(parts, SIZE)
@@ -66,13 +66,13 @@ def test_coded_bytes_are_unpacked_whatever_parts_they_came_from() -> None:
     assert unpack(coded, SIZE) == FEATURES
 
 
-def test_nothing_is_coded_before_the_pace_is_known_or_if_it_is_small() -> None:
+def test_small_frames_and_unmeasured_links_are_not_compressed() -> None:
     assert code(Coder()) is None
     assert code(coder(10 * MBIT), FEATURES[: CODED_BYTES_MIN - 1]) is None
     assert code(coder(10 * MBIT), FEATURES[:CODED_BYTES_MIN]) is not None
 
 
-def test_on_a_link_that_gets_faster_coding_stops() -> None:
+def test_compression_stops_when_link_speeds_up() -> None:
     made = coder(10 * MBIT)
     assert code(made) is not None
     made.set_pace(int(5000 * MBIT))
@@ -81,7 +81,7 @@ def test_on_a_link_that_gets_faster_coding_stops() -> None:
     assert code(made) is not None
 
 
-def test_frames_that_gain_nothing_are_rarely_coded() -> None:
+def test_incompressible_frames_are_rarely_compressed() -> None:
     made = coder(100 * MBIT)
     tried = 0
     for _ in range(10 * TRIED_EACH):
@@ -94,7 +94,7 @@ def test_frames_that_gain_nothing_are_rarely_coded() -> None:
     assert coded is not None
 
 
-def test_a_slow_processor_codes_on_slower_links_only() -> None:
+def test_slow_cpu_compresses_only_on_slower_links() -> None:
     slow = coder(100 * MBIT, took_s=SIZE * 50e-9)
     coded = [code(slow) for _ in range(50)]
     assert coded[0] is not None
@@ -103,14 +103,14 @@ def test_a_slow_processor_codes_on_slower_links_only() -> None:
     assert all(code(slowest) is not None for _ in range(50))
 
 
-def test_blank_features_are_sent_as_they_are() -> None:
+def test_blank_features_are_sent_uncompressed() -> None:
     assert code(coder(10 * MBIT), bytes(SIZE)) is None
 
 
 # -- the receiver ---------------------------------------------------------------------------------------------
 
 
-def test_the_receiver_reports_a_new_pace_and_a_changed_one() -> None:
+def test_meter_reports_initial_and_changed_bandwidth() -> None:
     meter = PaceMeter()
     first = [meter.came(SAMPLE_BYTES // 2, 0.0005) for _ in range(2 * SAMPLES_MIN)]
     assert first == [None] * (2 * SAMPLES_MIN - 1) + [pytest.approx(SAMPLE_BYTES / 0.001, rel=0.01)]
@@ -119,7 +119,7 @@ def test_the_receiver_reports_a_new_pace_and_a_changed_one() -> None:
     assert reported == [pytest.approx(SAMPLE_BYTES / 0.1, rel=0.01)]
 
 
-def test_a_stall_of_the_event_loop_is_not_the_link() -> None:
+def test_meter_ignores_event_loop_stalls() -> None:
     meter = PaceMeter()
     for at in range(100):
         assert meter.came(SAMPLE_BYTES, 0.5 if at % 3 == 2 else 1e-5) is None
@@ -164,7 +164,7 @@ def forged(size: int, body: bytes = b"") -> bytes:
     ],
     ids=range(15),
 )
-def test_bytes_that_are_not_one_frame_within_the_limits_take_no_memory(data: bytes) -> None:
+def test_invalid_or_oversized_data_is_rejected_before_allocation(data: bytes) -> None:
     tracemalloc.start()
     try:
         with pytest.raises(RemoteProtocolError, match=f"{len(data)} coded bytes that"):
@@ -180,7 +180,7 @@ def test_a_window_larger_than_any_frame_is_refused() -> None:
         unpack(head + bytes(SIZE // RATIO_MAX), SIZE)
 
 
-def test_damage_is_refused_or_gives_as_many_bytes() -> None:
+def test_corrupt_data_is_rejected_or_keeps_its_size() -> None:
     coded = bytearray(zstandard.ZstdCompressor(level=1).compress(FEATURES))
     chance = np.random.default_rng(1)
     for _ in range(300):

@@ -1,4 +1,4 @@
-"""Two connections joined in memory, between correct peers."""
+"""The connection state machine between well-behaved peers."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_each_side_learns_the_others_identity() -> None:
     assert pair.dialer.peer == hello_of("dialled")
 
 
-def test_a_request_gets_its_answer() -> None:
+def test_request_receives_its_response() -> None:
     pair = Pair()
     stream = pair.ask(Get(KEY))
     assert pair.up() == [Asked(stream, Get(KEY), memoryview(b""))]
@@ -52,7 +52,7 @@ def test_a_request_gets_its_answer() -> None:
     assert pair.dialer.requests_in_flight == pair.dialled.requests_in_flight == 0
 
 
-def test_answers_may_come_in_any_order() -> None:
+def test_responses_may_arrive_out_of_order() -> None:
     pair = Pair()
     streams = [pair.ask(Get(KEY)) for _ in range(5)]
     pair.up()
@@ -76,7 +76,7 @@ def test_blobs_are_handed_out_read_only_and_outlive_the_buffer() -> None:
     assert all(event.blob.readonly for event in asked)
 
 
-def test_a_request_out_of_time_gets_an_empty_answer_and_its_late_answer_is_dropped() -> None:
+def test_request_times_out_and_late_response_is_dropped() -> None:
     pair = Pair()
     late, later = pair.ask(Get(KEY), 1.0), pair.ask(Get(KEY), 2.0)
     pair.up()
@@ -104,7 +104,7 @@ def test_a_cancelled_request_gets_no_event_and_its_stream_is_free_again() -> Non
     assert pair.dialer._abandoned == set()
 
 
-def test_a_large_put_that_was_not_begun_is_never_sent() -> None:
+def test_canceled_put_is_not_sent_if_still_queued() -> None:
     pair = Pair()
     stream = pair.ask(Put(0), blob=blob_of(0, 500_000))
     pair.dialer.cancel(stream)
@@ -112,7 +112,7 @@ def test_a_large_put_that_was_not_begun_is_never_sent() -> None:
     assert pair.dialer._abandoned == set()
 
 
-def test_a_put_cancelled_halfway_arrives_whole_and_its_answer_is_dropped() -> None:
+def test_partly_sent_put_completes_after_cancel_and_response_is_dropped() -> None:
     pair = Pair()
     stream = pair.ask(Put(0), blob=blob_of(0, 500_000))
     assert feed(pair.dialled, taken(pair.dialer, 1)) == []
@@ -124,7 +124,7 @@ def test_a_put_cancelled_halfway_arrives_whole_and_its_answer_is_dropped() -> No
     assert pair.dialer._abandoned == set()
 
 
-def test_an_answer_cancelled_before_it_was_begun_is_not_sent() -> None:
+def test_canceled_response_is_not_sent_if_still_queued() -> None:
     pair = Pair()
     stream = pair.ask(Get(KEY))
     pair.up()
@@ -136,7 +136,7 @@ def test_an_answer_cancelled_before_it_was_begun_is_not_sent() -> None:
     assert pair.dialer._abandoned == set()
 
 
-def test_an_answer_cancelled_halfway_costs_no_memory_any_more() -> None:
+def test_cancel_frees_partial_response_buffer() -> None:
     pair = Pair()
     stream = pair.ask(Get(KEY))
     pair.up()
@@ -149,7 +149,7 @@ def test_an_answer_cancelled_halfway_costs_no_memory_any_more() -> None:
     assert pair.dialer._abandoned == set()
 
 
-def test_an_answer_cancelled_halfway_is_broken_off_if_both_sides_can() -> None:
+def test_cancel_aborts_partial_response_if_both_sides_support_it() -> None:
     pair = Pair(abilities=CUT)
     stream, other = pair.ask(Get(KEY)), pair.ask(Get(KEY))
     pair.up()
@@ -166,7 +166,7 @@ def test_an_answer_cancelled_halfway_is_broken_off_if_both_sides_can() -> None:
     assert pair.dialled._writer._underway_bytes == pair.dialled.pending_bytes == 0
 
 
-def test_an_answer_that_was_not_cancelled_is_not_broken_off() -> None:
+def test_abort_without_cancel_is_rejected() -> None:
     pair = Pair(abilities=CUT)
     stream = pair.ask(Get(KEY))
     pair.up()
@@ -176,7 +176,7 @@ def test_an_answer_that_was_not_cancelled_is_not_broken_off() -> None:
         feed(pair.dialer, framed(Refused("no"), stream))
 
 
-def test_a_late_answer_is_reported_with_the_part_that_has_come() -> None:
+def test_timeout_reports_partial_response() -> None:
     pair = Pair()
     stream = pair.ask(Get(KEY), deadline=1.0)
     pair.up()
@@ -192,7 +192,7 @@ def test_a_late_answer_is_reported_with_the_part_that_has_come() -> None:
     assert feed(pair.dialer, wire[200_000:]) == []
 
 
-def test_abandoned_streams_are_free_again_after_their_answers() -> None:
+def test_abandoned_streams_are_freed_by_their_responses() -> None:
     pair = Pair()
     for turn in range(5 * STREAMS_MAX):
         stream = pair.ask(Get(KEY), deadline=turn + 0.5)
@@ -212,7 +212,7 @@ def test_abandoned_streams_are_free_again_after_their_answers() -> None:
     assert pair.dialer.requests_in_flight == pair.dialled.requests_in_flight == 0
 
 
-def test_requests_in_flight_are_limited_even_if_the_peer_never_answers() -> None:
+def test_in_flight_limit_applies_to_unresponsive_peer() -> None:
     pair = Pair()
     for _ in range(STREAMS_MAX):
         pair.ask(Get(KEY), 1.0)
@@ -225,7 +225,7 @@ def test_requests_in_flight_are_limited_even_if_the_peer_never_answers() -> None
     assert pair.dialer.ask(Get(KEY), 2.0) is not None
 
 
-def test_the_most_requests_in_flight_can_be_sent_and_answered_at_once() -> None:
+def test_maximum_concurrent_requests_complete() -> None:
     pair = Pair(are_open=False)
     streams = [pair.ask(Get(KEY)) for _ in range(STREAMS_MAX)]
     wire = taken(pair.dialer)
@@ -237,7 +237,7 @@ def test_the_most_requests_in_flight_can_be_sent_and_answered_at_once() -> None:
     assert len(pair.down()) == 1 + STREAMS_MAX
 
 
-def test_stream_numbers_begin_anew_and_pass_over_those_in_flight() -> None:
+def test_stream_ids_wrap_around_and_skip_those_in_use() -> None:
     pair = Pair()
     assert [pair.ask(Get(KEY)) for _ in range(3)] == [1, 2, 3]
     pair.dialer.cancel(2)  # abandoned until its answer has come
@@ -250,7 +250,7 @@ def test_stream_numbers_begin_anew_and_pass_over_those_in_flight() -> None:
     assert answers == {stream: Done(stream % 1000) for stream in (1, 3, 0xFFFFFFFF, 4, 5)}
 
 
-def test_correct_peers_never_send_more_than_may_arrive_at_once(
+def test_sender_respects_receiver_buffer_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 1_000_000)
@@ -389,7 +389,7 @@ class BrokenOff(Conversation):
 
 
 @pytest.mark.parametrize("conversation", [Conversation, BrokenOff])
-def test_between_correct_peers_every_request_ends_once_with_its_own_answer(
+def test_every_request_completes_once_with_its_own_response(
     conversation: type[Conversation], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 1_500_000)

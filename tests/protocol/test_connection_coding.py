@@ -1,4 +1,4 @@
-"""protocol/connection.py: which blobs are sent coded."""
+"""Compression negotiation on a connection."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def _arrive_slowly(connection: Connection, wire: bytes, bytes_per_s: float, bega
 
 
 @pytest.mark.parametrize("abilities", [ZSTD, ZSTD | 64])
-def test_on_a_slow_link_blobs_are_coded_in_both_directions(abilities: int) -> None:
+def test_slow_link_is_compressed_in_both_directions(abilities: int) -> None:
     pair = Pair(are_open=False, abilities=abilities)
     pair.up()
     pair.down()
@@ -42,7 +42,7 @@ def test_on_a_slow_link_blobs_are_coded_in_both_directions(abilities: int) -> No
 
 
 @pytest.mark.parametrize(("mine", "theirs"), [(ZSTD, 0), (0, ZSTD), (ZSTD, 64), (0, 0)])
-def test_a_peer_without_coding_gets_neither_coded_frames_nor_a_pace(mine: int, theirs: int) -> None:
+def test_peer_without_zstd_gets_no_compressed_frames_or_bandwidth_reports(mine: int, theirs: int) -> None:
     pair = Pair(are_open=False)
     pair.dialer = Connection(abled("dialer", mine), 0.0, is_dialer=True)
     pair.dialled = Connection(abled("dialled", theirs), 0.0, is_dialer=False)
@@ -59,7 +59,7 @@ def test_a_peer_without_coding_gets_neither_coded_frames_nor_a_pace(mine: int, t
         pair.down(now + 0.5)
 
 
-def test_a_peer_without_coding_may_not_send_a_pace() -> None:
+def test_bandwidth_report_from_peer_without_zstd_is_rejected() -> None:
     pair = Pair()
     with pytest.raises(RemoteProtocolError, match="Pace from the dialled side"):
         feed(pair.dialer, framed(Pace(1)))

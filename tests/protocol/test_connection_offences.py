@@ -1,4 +1,4 @@
-"""Two connections joined in memory: peers that break the rules are refused."""
+"""A connection rejects peers that violate the protocol."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_a_peer_that_sends_no_hello_in_time_is_refused() -> None:
         connection.tick(100.0 + HANDSHAKE_TIMEOUT_S)
 
 
-def test_a_reason_is_cut_before_it_is_passed_on() -> None:
+def test_refusal_reason_is_truncated() -> None:
     pair = Pair()
     pair.dialled.refuse("because " * 20_000)
     with pytest.raises(RemoteProtocolError) as refused:
@@ -139,7 +139,7 @@ def test_a_dialer_that_breaks_the_rules_is_refused(said: bytes, complaint: str) 
         feed(_a_node_that_was_dialled(), said)
 
 
-def test_too_many_requests_are_refused_whether_they_arrive_or_wait_for_their_answers() -> None:
+def test_request_limit_counts_partial_and_pending_requests() -> None:
     arriving = b"".join(_put(stream, 9, b"1") for stream in range(1, STREAMS_MAX + 3))
     waiting = b"".join(framed(Get(KEY), stream) for stream in range(1, STREAMS_MAX + 3))
     for said in (arriving, waiting):
@@ -147,7 +147,7 @@ def test_too_many_requests_are_refused_whether_they_arrive_or_wait_for_their_ans
             feed(_a_node_that_was_dialled(), said)
 
 
-def test_a_dialer_that_asks_but_reads_no_answers_is_refused() -> None:
+def test_dialer_that_reads_no_responses_is_rejected() -> None:
     dialled = _a_node_that_was_dialled()
     for stream in range(1, STREAMS_MAX + 2):
         feed(dialled, framed(Get(KEY), stream))
@@ -162,7 +162,7 @@ def test_cancelling_an_unknown_request_does_nothing() -> None:
     assert dialled.pending_bytes == 0
 
 
-def test_a_trickle_within_a_frame_is_no_progress() -> None:
+def test_trickled_frame_times_out() -> None:
     dialled = _a_node_that_was_dialled()
     frame = framed(Get(KEY), 1)
     feed(dialled, frame[:1], 50.0)
@@ -174,7 +174,7 @@ def test_a_trickle_within_a_frame_is_no_progress() -> None:
 
 
 @pytest.mark.parametrize("size", [100, 60_000, 151_504, 600_000])
-def test_a_payload_arrives_in_its_receivers_memory_and_a_batch_does_not(size: int) -> None:
+def test_payload_uses_custom_allocator_but_batch_does_not(size: int) -> None:
     given: list[memoryview] = []
 
     def give(size: int) -> memoryview:
@@ -207,7 +207,7 @@ def test_a_blob_that_stops_halfway_ends_the_connection() -> None:
         dialled.tick(50.0 + FRAME_TIMEOUT_S)
 
 
-def test_a_trickling_blob_has_a_minute_whatever_else_arrives() -> None:
+def test_trickled_blob_times_out_despite_other_traffic() -> None:
     dialled = _a_node_that_was_dialled()
     feed(dialled, _put(1, 500, b"123"), 50.0)
     for now in range(55, 110, 5):
@@ -218,7 +218,7 @@ def test_a_trickling_blob_has_a_minute_whatever_else_arrives() -> None:
         dialled.tick(50.0 + MESSAGE_TIMEOUT_S)
 
 
-def test_an_idle_connection_needs_no_waking() -> None:
+def test_idle_connection_has_no_deadline() -> None:
     pair = Pair()
     assert pair.dialer.deadline() == pair.dialled.deadline() == float("inf")
 
@@ -252,12 +252,12 @@ def _asked(*requests: Message) -> Connection:
     ],
     ids=by_complaint,
 )
-def test_an_answer_without_a_request_is_refused(said: bytes, complaint: str) -> None:
+def test_unsolicited_response_is_rejected(said: bytes, complaint: str) -> None:
     with pytest.raises(RemoteProtocolError, match=complaint):
         feed(_asked(Get(KEY), Get(KEY)), said)
 
 
-def test_an_answer_of_another_kind_is_an_answer() -> None:
+def test_response_of_unexpected_kind_is_delivered() -> None:
     """The asker decides what it is worth: the connection does not know which kind of answer a request expects."""
     dialer = _asked(Get(KEY), GetState())
     state = State([Member("a", "b", "c", "d", 1)], [], [])
@@ -265,7 +265,7 @@ def test_an_answer_of_another_kind_is_an_answer() -> None:
     assert feed(dialer, framed(Refused("too busy"), 2)) == [Answered(2, Refused("too busy"), memoryview(b""))]
 
 
-def test_answers_that_are_too_large_together_are_refused_unallocated() -> None:
+def test_oversized_concurrent_responses_are_rejected_before_allocation() -> None:
     dialer = _asked(Get(KEY), Get(KEY), Get(KEY))
     said = [framed(Found(), stream, BLOB_BYTES_MAX) for stream in (1, 2, 3)]
     with pytest.raises(RemoteProtocolError, match="bytes arriving at once"):
@@ -273,7 +273,7 @@ def test_answers_that_are_too_large_together_are_refused_unallocated() -> None:
 
 
 @pytest.mark.parametrize("make", [_a_node_that_was_dialled, lambda: _asked(Get(KEY))])
-def test_garbage_after_the_handshake_raises_nothing_but_an_offence(make: Callable[[], Connection]) -> None:
+def test_garbage_after_handshake_raises_only_protocol_errors(make: Callable[[], Connection]) -> None:
     rng = np.random.default_rng(3)
     kinds = [DATA, 1, 2, 3, 10, 11, 12, 17, 19, 31, 33, 77]
     heads = [b"\x90", b"\x91\xc4\x01a", b"\x91\x05", b"\x91\xa1a", msgspec.msgpack.encode([[], [], []]), b"\xc1", b""]
@@ -293,7 +293,7 @@ def test_garbage_after_the_handshake_raises_nothing_but_an_offence(make: Callabl
             connection.check()
 
 
-def test_a_trickle_within_a_large_frame_is_no_progress_either() -> None:
+def test_trickled_large_frame_times_out() -> None:
     dialled = _a_node_that_was_dialled()
     frame = framed(Put(0), 1, CHUNK_BYTES, bytes(CHUNK_BYTES))
     feed(dialled, frame[:1000], 50.0)
@@ -305,7 +305,7 @@ def test_a_trickle_within_a_large_frame_is_no_progress_either() -> None:
 
 
 @pytest.mark.parametrize("cut", [16, 17, 18, 20, 1000, CHUNK_BYTES // 2, CHUNK_BYTES - 9000, CHUNK_BYTES + 10])
-def test_an_answer_cancelled_within_a_large_frame_is_dropped_alone(cut: int) -> None:
+def test_cancel_within_large_frame_drops_only_that_response(cut: int) -> None:
     pair = Pair()
     large, small = pair.ask(Get(KEY)), pair.ask(Get(KEY))
     pair.up()

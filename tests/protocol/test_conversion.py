@@ -1,4 +1,4 @@
-"""protocol/conversion.py: a map of one encoder's features to another's, and its file."""
+"""Linear conversions between encoders, and their file format."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def _conversion(**changed: object) -> Conversion:
     return Conversion(**{**given, **changed})  # type: ignore[arg-type]
 
 
-def test_each_token_is_mapped_by_itself() -> None:
+def test_tokens_are_converted_independently() -> None:
     converted = _conversion().apply(np.array([[1, 2, 3], [0, 0, 0]], np.float32))
     assert converted.tolist() == [[20, 24], [10, 20]]
     assert converted.dtype == np.float32
 
 
-def test_a_conversion_is_read_as_it_was_written(tmp_path: Path) -> None:
+def test_conversion_file_round_trips(tmp_path: Path) -> None:
     written = _conversion()
     conversion.save(written, tmp_path / "map.safetensors")
     read = conversion.load(tmp_path / "map.safetensors")
@@ -52,7 +52,7 @@ def test_a_conversion_is_read_as_it_was_written(tmp_path: Path) -> None:
         ({"pairs": 7}, "measured on 7 images, at least 8"),
     ],
 )
-def test_an_impossible_conversion_is_refused(changed: dict[str, object], complaint: str) -> None:
+def test_invalid_conversion_is_rejected(changed: dict[str, object], complaint: str) -> None:
     with pytest.raises(InvalidValue, match=complaint):
         _conversion(**changed)
 
@@ -62,7 +62,7 @@ def test_features_of_another_dim_are_refused() -> None:
         _conversion().apply(np.zeros((2, 4), np.float32))
 
 
-def test_a_file_that_is_no_conversion_is_refused_by_name(tmp_path: Path) -> None:
+def test_error_names_invalid_conversion_file(tmp_path: Path) -> None:
     path = tmp_path / "map.safetensors"
     with pytest.raises(InvalidValue, match=r"map.safetensors: No such file"):
         conversion.load(path)

@@ -1,4 +1,4 @@
-"""A payload as its difference from another: restored to the byte, or refused."""
+"""Delta encoding reconstructs a payload exactly or fails."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def frame(number: int, *, moved: float = 0.1, codec: Codec = Codec.INT8, shape: 
 
 @pytest.mark.parametrize("codec", [Codec.INT8, Codec.CHANNELS])
 @pytest.mark.parametrize("moved", [0.0, 1e-4, 0.01, 0.1])
-def test_a_difference_restores_a_payload_to_the_byte(moved: float, codec: Codec) -> None:
+def test_delta_round_trips_exactly(moved: float, codec: Codec) -> None:
     base, now = frame(0, codec=codec), frame(1, moved=moved, codec=codec)
     changes = delta.difference(base, now)
     assert changes is not None
@@ -33,7 +33,7 @@ def test_a_difference_restores_a_payload_to_the_byte(moved: float, codec: Codec)
     assert delta.applied(base, changes) == bytes(now.data)
 
 
-def test_without_movement_a_difference_is_tiny() -> None:
+def test_static_scene_yields_tiny_delta() -> None:
     base, now = frame(0), frame(1, moved=0.0)
     changes = delta.difference(base, now)
     assert changes is not None
@@ -45,11 +45,11 @@ def test_without_movement_a_difference_is_tiny() -> None:
     [frame(0, codec=Codec.FLOAT16), frame(0, shape=(64, 191)), frame(3, moved=50.0)],
     ids=["other codec", "other shape", "other scene"],
 )
-def test_payloads_that_differ_too_much_have_no_difference(base: Payload) -> None:
+def test_dissimilar_payloads_yield_no_delta(base: Payload) -> None:
     assert delta.difference(base, frame(1)) is None
 
 
-def test_compressed_payloads_have_no_difference() -> None:
+def test_compressed_payloads_yield_no_delta() -> None:
     blank = encode(np.ones(SHAPE, np.float32), FeatureKey(b"b" * 32, ENCODER), codec=Codec.INT8)
     assert not delta.may_be_base(blank)
     assert delta.difference(blank, blank) is None
@@ -63,7 +63,7 @@ def test_the_checksum_reveals_a_wrong_base() -> None:
         parse(delta.applied(frame(2), changes), now.key.packed)
 
 
-def test_a_damaged_difference_makes_no_other_payload() -> None:
+def test_corrupt_delta_never_yields_wrong_payload() -> None:
     base, now = frame(0), frame(1, moved=0.01)
     changes = delta.difference(base, now)
     assert changes is not None
@@ -80,7 +80,7 @@ def test_a_damaged_difference_makes_no_other_payload() -> None:
             parse(delta.applied(base, changes[:size]), now.key.packed)
 
 
-def test_a_difference_unpacks_to_no_more_than_its_base() -> None:
+def test_decompressed_delta_is_bounded_by_base_size() -> None:
     small, large = frame(0, shape=(64, 192)), frame(0, shape=(64, 1024))
     changes = delta.difference(large, frame(1, moved=0.0, shape=(64, 1024)))
     assert changes is not None
@@ -88,6 +88,6 @@ def test_a_difference_unpacks_to_no_more_than_its_base() -> None:
         delta.applied(small, changes)
 
 
-def test_nodes_ask_for_differences_on_slow_links() -> None:
+def test_deltas_are_worthwhile_on_slow_links() -> None:
     assert delta.is_worth_it(100e6 / 8)
     assert not delta.is_worth_it(1e9 / 8)

@@ -1,4 +1,4 @@
-"""protocol/features.py: what a user sees of features without decoding them all."""
+"""Partial decoding, array conversion and pickling of `Features`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.parametrize("codec", Codec)
-def test_some_rows_are_those_of_the_array(codec: Codec) -> None:
+def test_rows_match_array_slices(codec: Codec) -> None:
     for start, end in ((0, 9), (3, 4), (-2, 100), (5, 5), (7, 2), (20, 30)):
         seen, whole = features(codec), features(codec).array
         rows = seen.rows(start, end)
@@ -37,7 +37,7 @@ def test_some_rows_are_those_of_the_array(codec: Codec) -> None:
 
 
 @pytest.mark.parametrize("codec", Codec)
-def test_the_array_can_be_made_from_what_is_kept(codec: Codec) -> None:
+def test_stored_form_reconstructs_array(codec: Codec) -> None:
     found = features(codec)
     codes, scales, deviation, centre = found.kept
     assert codes.shape == found.shape
@@ -50,7 +50,7 @@ def test_the_array_can_be_made_from_what_is_kept(codec: Codec) -> None:
     assert np.allclose(made, found.array, atol=1e-6)
 
 
-def test_compressed_features_are_read_as_well() -> None:
+def test_compressed_features_are_decoded() -> None:
     found = features(Codec.INT8, np.tile(VALUES[:1], (500, 1)))
     assert found._values.compression
     assert np.array_equal(found.rows(3, 5), features(Codec.INT8).array[[0, 0]])
@@ -58,7 +58,7 @@ def test_compressed_features_are_read_as_well() -> None:
 
 
 @pytest.mark.parametrize("codec", Codec)
-def test_numpy_and_other_processes_get_the_array(codec: Codec) -> None:
+def test_features_support_numpy_and_pickle(codec: Codec) -> None:
     found = features(codec)
     assert np.asarray(found) is found.array
     assert np.stack([found, found]).shape == (2, 9, 64)
@@ -71,7 +71,7 @@ def test_numpy_and_other_processes_get_the_array(codec: Codec) -> None:
         assert getattr(there, name) == getattr(found, name)
 
 
-def test_features_that_came_as_an_array_have_rows_only() -> None:
+def test_decoded_features_have_rows_but_no_stored_form() -> None:
     found = Features(VALUES, KEY, 1.0, "float32", Source.ENCODER, "")
     assert np.array_equal(found.rows(2, 4), VALUES[2:4])
     assert found.kept is None

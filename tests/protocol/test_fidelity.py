@@ -1,4 +1,4 @@
-"""A fidelity holds for every token, and for small channels as for large ones."""
+"""The reported fidelity holds for every token, in small and large channels alike."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ FEATURES = st.builds(
 
 @settings(max_examples=200)
 @given(FEATURES, st.sampled_from([0.9, FIDELITY_USUAL, 0.999, 0.99999]), st.sampled_from(list(FloatType)))
-def test_each_token_is_as_near_as_the_caller_wants(array: NDArray[np.float32], least: float, kind: FloatType) -> None:
+def test_every_token_meets_requested_fidelity(array: NDArray[np.float32], least: float, kind: FloatType) -> None:
     original = _as(kind, array)
     payload = encode(original, KEY, min_fidelity=least)
     measured = _least_cosine(original.rows(0, len(array)), payload.array())
@@ -64,7 +64,7 @@ def _as(kind: FloatType, array: NDArray[np.float32]) -> Given:
 
 
 @pytest.mark.parametrize("channels", [1, 4])
-def test_a_large_channel_hides_nothing_of_the_others(channels: int) -> None:
+def test_outlier_channel_does_not_mask_errors(channels: int) -> None:
     array = np.random.default_rng(1).standard_normal((257, 1024), np.float32)
     array[:, :channels] *= 300
     payload = encode(array, KEY)
@@ -74,7 +74,7 @@ def test_a_large_channel_hides_nothing_of_the_others(channels: int) -> None:
     assert payload.nbytes < 1.04 * array.size
 
 
-def test_a_pooled_vector_with_a_large_value_keeps_the_others() -> None:
+def test_outlier_in_pooled_vector_preserves_other_values() -> None:
     array = np.random.default_rng(2).standard_normal((1, 768), np.float32)
     assert encode(array, KEY).codec is Codec.INT8
     array[0, 7] = 3000
@@ -83,7 +83,7 @@ def test_a_pooled_vector_with_a_large_value_keeps_the_others() -> None:
     assert np.allclose(np.delete(payload.array(), 7), np.delete(array, 7), rtol=1e-3)
 
 
-def test_features_that_are_nearly_alike_keep_their_differences() -> None:
+def test_similar_features_keep_their_differences() -> None:
     rng = np.random.default_rng(3)
     array = rng.standard_normal((1, 512), np.float32) + 0.001 * rng.standard_normal((100, 512), np.float32)
     decoded = encode(array, KEY).array()
@@ -99,21 +99,21 @@ def test_a_fidelity_holds_after_rounding_to_the_models_type(kind: FloatType) -> 
 
 
 @pytest.mark.parametrize("apart", [1e-6, 1e-4])
-def test_features_that_differ_by_little_more_than_their_rounding_are_measured(apart: float) -> None:
+def test_variation_near_rounding_error_is_measured(apart: float) -> None:
     rng = np.random.default_rng(8)
     array = (100 * rng.standard_normal(64) + apart * 100 * rng.standard_normal((2000, 64))).astype(np.float32)
     payload = encode(array, KEY)
     assert FIDELITY_USUAL <= payload.fidelity <= _least_cosine(array, payload.array()) + 1e-7
 
 
-def test_a_zero_that_has_lost_its_sign_is_not_the_same() -> None:
+def test_losing_sign_of_zero_is_inexact() -> None:
     array = np.full((2, 8), -0.0, np.float32)
     assert encode(array, KEY, min_fidelity=0.999).fidelity == INEXACT_MAX
     payload = encode(array, KEY, min_fidelity=1.0)
     assert np.signbit(payload.array()).all()
 
 
-def test_a_fidelity_of_one_means_the_very_same_values() -> None:
+def test_fidelity_one_means_bit_exact() -> None:
     array = np.ones((2, 1000), np.float32)
     array[0, 0] = np.nextafter(np.float32(1), np.float32(2))
     channels = Channels(Given.of(array))
@@ -125,7 +125,7 @@ def test_a_fidelity_of_one_means_the_very_same_values() -> None:
     assert Channels(Given.of(near)).nearness(0, near, nearer) == INEXACT_MAX
 
 
-def test_equal_tokens_are_kept_exactly() -> None:
+def test_identical_tokens_are_stored_losslessly() -> None:
     array = np.repeat(np.random.default_rng(5).standard_normal((1, 300), np.float32), 40, axis=0)
     payload = encode(array, KEY)
     assert payload.fidelity == 1.0
@@ -134,7 +134,7 @@ def test_equal_tokens_are_kept_exactly() -> None:
 
 @pytest.mark.parametrize("size", [1e-44, 1e-38, 1e-20, 1e-10, 1e10, 1e20, 3e38])
 @pytest.mark.parametrize("tokens", [1, 2, 30])
-def test_features_of_any_size_are_measured(size: float, tokens: int) -> None:
+def test_features_of_any_magnitude_are_measured(size: float, tokens: int) -> None:
     array = np.random.default_rng(6).uniform(-1, 1, (tokens, 64)) * size
     payload = encode(array.astype(np.float32), KEY)
     assert payload.fidelity >= FIDELITY_USUAL

@@ -1,4 +1,4 @@
-"""protocol/fingerprints.py: sets of keys in few bytes."""
+"""Elias-Fano and list encodings of key fingerprints."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ VALUES = st.integers(0, 2**32 - 1)
 
 
 @given(st.sets(VALUES, max_size=300))
-def test_a_set_is_unpacked_as_it_was_packed(values: set[int]) -> None:
+def test_set_round_trips(values: set[int]) -> None:
     held = array("I", sorted(values))
     packed = fingerprints.pack(held)
     assert len(packed) == fingerprints.packed_bytes(len(held))
@@ -22,7 +22,7 @@ def test_a_set_is_unpacked_as_it_was_packed(values: set[int]) -> None:
 
 
 @pytest.mark.parametrize("values", [[], [0], [2**32 - 1], [0, 2**32 - 1], range(1000), range(2**32 - 1000, 2**32)])
-def test_the_ends_of_the_range_are_values_like_others(values: list[int]) -> None:
+def test_boundary_values_round_trip(values: list[int]) -> None:
     held = array("I", values)
     assert fingerprints.unpack(len(held), fingerprints.pack(held)) == held
 
@@ -33,7 +33,7 @@ def test_50000_keys_take_less_than_2_bytes_and_a_half_each() -> None:
 
 
 @given(st.integers(0, 300), st.binary(max_size=700))
-def test_garbage_is_refused_or_is_a_set(count: int, data: bytes) -> None:
+def test_garbage_is_rejected_or_decodes_to_valid_set(count: int, data: bytes) -> None:
     try:
         held = fingerprints.unpack(count, data)
     except RemoteProtocolError:
@@ -43,7 +43,7 @@ def test_garbage_is_refused_or_is_a_set(count: int, data: bytes) -> None:
 
 
 @given(st.sets(VALUES, min_size=1, max_size=50), st.data())
-def test_damage_is_refused_or_is_another_set(values: set[int], data: st.DataObject) -> None:
+def test_corrupt_data_is_rejected_or_decodes_to_valid_set(values: set[int], data: st.DataObject) -> None:
     packed = bytearray(fingerprints.pack(array("I", sorted(values))))
     packed[data.draw(st.integers(0, len(packed) - 1))] ^= data.draw(st.integers(1, 255))
     try:
@@ -54,12 +54,12 @@ def test_damage_is_refused_or_is_another_set(values: set[int], data: st.DataObje
 
 
 @pytest.mark.parametrize(("count", "size"), [(2**31, 8), (-1, 0), (1, 0), (0, 1), (2**40, 1), (50_000, 114_438)])
-def test_a_count_that_does_not_fit_the_bytes_is_refused_unallocated(count: int, size: int) -> None:
+def test_size_mismatch_is_rejected_before_allocation(count: int, size: int) -> None:
     with pytest.raises(RemoteProtocolError, match=f"{count} fingerprints in {size} bytes"):
         fingerprints.unpack(count, bytes(size))
 
 
-def test_a_list_of_half_a_fingerprint_is_refused() -> None:
+def test_truncated_list_is_rejected() -> None:
     assert fingerprints.from_list(fingerprints.listed([7, 2**32 - 1])) == [7, 2**32 - 1]
     with pytest.raises(RemoteProtocolError, match="of 5 bytes"):
         fingerprints.from_list(bytes(5))

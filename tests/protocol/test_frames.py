@@ -1,4 +1,4 @@
-"""Frames: read however the stream is cut, sent in turns, and never above the limits."""
+"""Frame parsing, fair scheduling and size limits."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def _blobs(frames: Iterable[Frame]) -> dict[int, bytes]:
 
 
 @given(FRAMES, st.data())
-def test_a_stream_may_be_cut_anywhere(frames: list[Said], data: st.DataObject) -> None:
+def test_stream_can_be_split_at_any_offset(frames: list[Said], data: st.DataObject) -> None:
     wire = b"".join(_wire(*frame) for frame in frames)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(wire)), max_size=20)))
     reader, got = FrameReader(BLOB_MAX), []
@@ -96,7 +96,7 @@ def test_the_largest_frame_fits_and_the_buffer_is_never_full() -> None:
     assert got == 3 * [largest]
 
 
-def test_many_small_frames_that_come_at_once_are_read_together() -> None:
+def test_small_frames_are_read_in_batches() -> None:
     small: Said = (17, 1, b"h", 3000, b"p" * 3000)
     reader, wire = FrameReader(BLOB_MAX), 40 * _wire(*small)
     reads, got = [], []
@@ -139,7 +139,7 @@ def test_a_header_beyond_a_limit_is_refused_before_allocating(header: tuple[int,
 
 
 @given(st.binary(max_size=300))
-def test_garbage_is_refused_or_is_frames_within_the_limits(garbage: bytes) -> None:
+def test_garbage_is_rejected_or_yields_frames_within_limits(garbage: bytes) -> None:
     try:
         frames = FrameReader(BLOB_MAX).feed(garbage)
     except RemoteProtocolError:
@@ -164,7 +164,7 @@ def _uneven(size: int) -> bytes:
 
 @given(st.integers(1, 3 * CHUNK_BYTES), st.data())
 @settings(max_examples=30)
-def test_a_coded_blob_arrives_as_it_was_wherever_the_stream_is_cut(size: int, data: st.DataObject) -> None:
+def test_compressed_blob_round_trips_at_any_split(size: int, data: st.DataObject) -> None:
     writer, reader, blob = FrameWriter(2 * BLOB_MAX), FrameReader(BLOB_MAX), _uneven(size)
     writer.coder = _slow_link()
     writer.send(11, 7, b"head", [blob[: size // 3], blob[size // 3 :]], size)
@@ -180,7 +180,7 @@ def test_a_coded_blob_arrives_as_it_was_wherever_the_stream_is_cut(size: int, da
     assert reader.is_between_frames
 
 
-def test_a_coded_frame_that_unpacks_to_more_than_a_chunk_is_refused() -> None:
+def test_frame_that_decompresses_beyond_chunk_size_is_rejected() -> None:
     body = zstandard.ZstdCompressor().compress(_uneven(CHUNK_BYTES + 1))
     with pytest.raises(RemoteProtocolError, match=f"unpack to {CHUNK_BYTES + 1}: at most {CHUNK_BYTES}"):
         FrameReader(BLOB_MAX).feed(struct.pack("<IBBHII", len(body), 11, 1, 0, 1, BLOB_MAX) + body)
@@ -194,9 +194,7 @@ def test_a_coded_frame_that_unpacks_to_more_than_a_chunk_is_refused() -> None:
     st.lists(st.tuples(st.binary(max_size=20), st.integers(0, 4 * CHUNK_BYTES)), min_size=1, max_size=8),
     st.lists(st.integers(0, 3 * CHUNK_BYTES), max_size=30),
 )
-def test_whatever_is_sent_and_however_it_is_taken_every_blob_arrives_whole(
-    messages: list[tuple[bytes, int]], takes: list[int]
-) -> None:
+def test_blobs_arrive_intact_under_any_schedule(messages: list[tuple[bytes, int]], takes: list[int]) -> None:
     writer, reader = FrameWriter(2 * BLOB_MAX), FrameReader(BLOB_MAX)
     blobs = {stream: bytes([stream]) * size for stream, (_, size) in enumerate(messages)}
     frames: list[Frame] = []
@@ -215,7 +213,7 @@ def test_whatever_is_sent_and_however_it_is_taken_every_blob_arrives_whole(
     assert all(len(f.piece) <= CHUNK_BYTES for f in frames)
 
 
-def test_a_small_answer_waits_only_for_buffers_that_were_taken() -> None:
+def test_small_response_waits_only_for_dequeued_buffers() -> None:
     writer, reader = FrameWriter(3 * BLOB_MAX), FrameReader(BLOB_MAX)
     for stream in (1, 2, 3):
         writer.send(11, stream, b"", [bytes(BLOB_MAX)], BLOB_MAX)
@@ -225,7 +223,7 @@ def test_a_small_answer_waits_only_for_buffers_that_were_taken() -> None:
     assert [f.stream for f in frames][:5] == [1, 2, 3, 4, 1]
 
 
-def test_short_messages_alternate_with_the_chunks_of_large_ones_however_many_those_are() -> None:
+def test_short_messages_interleave_with_large_ones() -> None:
     writer, reader = FrameWriter(3 * BLOB_MAX), FrameReader(BLOB_MAX)
     for stream in (1, 2, 3):
         writer.send(11, stream, b"", [bytes(BLOB_MAX)], BLOB_MAX)
@@ -235,7 +233,7 @@ def test_short_messages_alternate_with_the_chunks_of_large_ones_however_many_tho
     assert [f.stream for f in frames][:6] == [4, 1, 5, 2, 3, 1]
 
 
-def test_large_answers_take_turns() -> None:
+def test_large_responses_are_sent_round_robin() -> None:
     writer, reader = FrameWriter(2 * BLOB_MAX), FrameReader(BLOB_MAX)
     writer.send(11, 1, b"", [bytes(BLOB_MAX)], BLOB_MAX)
     writer.send(11, 2, b"", [bytes(2 * CHUNK_BYTES)], 2 * CHUNK_BYTES)
@@ -243,7 +241,7 @@ def test_large_answers_take_turns() -> None:
     assert [f.stream for f in frames] == [1, 2, 1, 2] + (BLOB_MAX // CHUNK_BYTES - 2) * [1]
 
 
-def test_blobs_under_way_fit_the_other_sides_room() -> None:
+def test_blobs_in_flight_respect_receiver_limit() -> None:
     writer, reader = FrameWriter(3 * CHUNK_BYTES), FrameReader(BLOB_MAX)
     sizes = {1: 2, 2: 2, 3: 1, 4: 9, 5: 3}  # chunks
     for stream, chunks in sizes.items():
@@ -260,7 +258,7 @@ def test_blobs_under_way_fit_the_other_sides_room() -> None:
     assert _blobs(frames) == {stream: bytes([stream]) * chunks * CHUNK_BYTES for stream, chunks in sizes.items()}
 
 
-def test_only_a_message_that_has_not_begun_can_be_dropped() -> None:
+def test_only_unsent_message_can_be_dropped() -> None:
     writer, reader = FrameWriter(2 * BLOB_MAX), FrameReader(BLOB_MAX)
     for stream in (1, 2):
         writer.send(17, stream, b"", [bytes(3 * CHUNK_BYTES)], 3 * CHUNK_BYTES)
@@ -284,7 +282,7 @@ def test_a_large_blob_is_not_copied() -> None:
     assert all(piece.obj is blob for piece in pieces)
 
 
-def test_small_messages_are_one_buffer() -> None:
+def test_small_messages_are_coalesced() -> None:
     writer = FrameWriter(2 * BLOB_MAX)
     for stream in range(100):
         writer.send(11, stream, b"", [bytes(100), bytes(200)], 300)
@@ -292,7 +290,7 @@ def test_small_messages_are_one_buffer() -> None:
     assert writer.take(1) == []
 
 
-def test_a_head_too_long_is_our_own_mistake() -> None:
+def test_oversized_head_fails_assertion() -> None:
     with pytest.raises(AssertionError, match="head of 65536 bytes, at most 65535"):
         FrameWriter(1).send(10, 1, bytes(HEAD_BYTES_MAX + 1))
 

@@ -1,4 +1,4 @@
-"""Digests, encoder identities and keys, and the texts that are none."""
+"""Parsing and validation of digests, encoder identities and keys."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ IDENTITIES = st.builds(EncoderIdentity, NAMES, VERSIONS, st.binary(min_size=32, 
 
 
 @pytest.mark.parametrize("text", [DIGITS, DIGITS.upper(), f"sha256:{DIGITS}", f"sha256:{DIGITS.upper()}"])
-def test_a_digest_is_64_digits_of_either_case_with_or_without_its_algorithm(text: str) -> None:
+def test_digest_accepts_either_case_and_optional_prefix(text: str) -> None:
     assert parse_digest(text) == bytes.fromhex(DIGITS)
 
 
@@ -53,12 +53,12 @@ def test_a_digest_is_64_digits_of_either_case_with_or_without_its_algorithm(text
         f"sha256: {DIGITS}",
     ],
 )
-def test_anything_else_is_no_digest(text: str) -> None:
+def test_malformed_digest_is_rejected(text: str) -> None:
     with pytest.raises(InvalidValue, match="expected 64 hexadecimal digits"):
         parse_digest(text)
 
 
-def test_a_refused_value_is_shown_short_and_harmless() -> None:
+def test_error_truncates_and_escapes_invalid_value() -> None:
     with pytest.raises(InvalidValue) as refused:
         parse_digest("\x1b[2J\r\n" + "é" * 5000)
     assert str(refused.value).isprintable()
@@ -67,7 +67,7 @@ def test_a_refused_value_is_shown_short_and_harmless() -> None:
 
 
 @given(st.binary(min_size=32, max_size=32))
-def test_a_digest_is_read_as_it_is_written(digest: bytes) -> None:
+def test_digest_round_trips(digest: bytes) -> None:
     assert parse_digest(format_digest(digest)) == digest
 
 
@@ -106,7 +106,7 @@ def test_fingerprints_and_digests_have_32_bytes(size: int) -> None:
         FeatureKey(bytes(size), EncoderIdentity.declared("name", "1"))
 
 
-def test_a_declared_encoder_is_not_one_with_weights() -> None:
+def test_declared_identity_differs_from_fingerprinted_one() -> None:
     assert EncoderIdentity.declared("name", "1") == EncoderIdentity.declared("name", "1")
     weighed = EncoderIdentity("name", "1", sha256(b"weights").digest())
     assert EncoderIdentity.declared("name", "1").digest != weighed.digest
@@ -130,7 +130,7 @@ def test_a_key_shows_eight_digits_of_its_digest() -> None:
 
 
 @given(IDENTITIES, st.integers(8, 64))
-def test_a_version_with_digits_of_the_fingerprint_names_it(encoder: EncoderIdentity, digits: int) -> None:
+def test_fingerprint_suffix_identifies_version(encoder: EncoderIdentity, digits: int) -> None:
     spelled = encoder.version_with(digits)
     assert encoder.is_spelled(spelled)
     assert encoder.is_spelled(f"{encoder.version}~{encoder.fingerprint.hex()[:digits].upper()}")
@@ -142,6 +142,6 @@ def test_a_version_with_digits_of_the_fingerprint_names_it(encoder: EncoderIdent
 
 
 @pytest.mark.parametrize(("name", "version"), [("a b", None), (None, ""), (None, "v" * 65), (None, " ~" + "0" * 8)])
-def test_an_impossible_name_or_version_is_refused(name: str | None, version: str | None) -> None:
+def test_invalid_name_or_version_is_rejected(name: str | None, version: str | None) -> None:
     with pytest.raises(InvalidValue, match="visible ASCII"):
         check_names(name, version)

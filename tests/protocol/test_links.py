@@ -1,4 +1,4 @@
-"""A link leads from one image to an earlier one, and promises something."""
+"""Links from an image to a similar earlier one."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ KEY = FeatureKey(digest_of(b"frame 2"), MINE)
 
 
 @pytest.mark.parametrize("promise", [0.95, 0.99, 0.999, 1.0])
-def test_it_leads_to_the_earlier_image_for_who_wants_no_more_than_it_promises(promise: float) -> None:
+def test_link_resolves_only_if_similarity_suffices(promise: float) -> None:
     kept = payloads.parse(link(KEY, digest_of(b"frame 1"), promise).data)
     assert earlier_of(kept, promise) == digest_of(b"frame 1")
     assert earlier_of(kept, promise - 0.01) == digest_of(b"frame 1")
     assert earlier_of(kept, promise + 0.001) is None
 
 
-def test_it_is_kept_apart_from_the_features() -> None:
+def test_link_key_differs_from_feature_key() -> None:
     kept = link(KEY, digest_of(b"frame 1"), 0.99)
     assert kept.key == FeatureKey(KEY.digest, linker(MINE))
     assert kept.key.encoder not in (MINE, linker(EncoderIdentity.declared("mine", "2")))
     assert kept.nbytes < 600
 
 
-def test_what_is_no_link_leads_nowhere() -> None:
+def test_malformed_link_has_no_target() -> None:
     for values in (np.ones((4, 8)), np.full((1, 33), 0.5), np.full((1, 33), 300.0), np.full((1, 33), -1.0)):
         assert earlier_of(payloads.encode(values.astype(np.float32), KEY, exact=True), 0.1) is None

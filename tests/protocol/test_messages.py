@@ -1,4 +1,4 @@
-"""Every message is decoded as it was encoded, and other bytes are refused."""
+"""Messages round-trip, and malformed ones are rejected."""
 
 from __future__ import annotations
 
@@ -137,19 +137,19 @@ EXAMPLES: list[Message] = [
 
 
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
-def test_a_message_is_decoded_as_it_was_encoded(message: Message) -> None:
+def test_message_round_trips(message: Message) -> None:
     assert decode(message.kind, encode(message)) == message
     assert decode(message.kind, memoryview(encode(message))) == message
 
 
-def test_every_message_has_an_example_and_its_own_number() -> None:
+def test_every_message_has_example_and_unique_kind() -> None:
     assert {type(example) for example in EXAMPLES} == set(MESSAGES.values())
     assert len(EXAMPLES) == len(MESSAGES)
     assert 0 not in MESSAGES  # DATA
     assert max(MESSAGES) < 256
 
 
-def test_a_message_is_a_request_or_an_answer_or_neither() -> None:
+def test_messages_are_classified_as_request_response_or_control() -> None:
     assert {State.kind, RemovedSums.kind, RemovedPart.kind} == REQUESTS & ANSWERS  # sent unasked, or answered in kind
     assert set(MESSAGES) - REQUESTS - ANSWERS == {Hello.kind, Cancel.kind, Pace.kind}
     with_blob = (Found, Difference, Batch, Put, Keys, Encode, Encoded, FindAlike, Tombstones)
@@ -176,7 +176,7 @@ def test_a_message_that_lacks_a_field_is_refused(message: Message) -> None:
 
 
 @given(st.sampled_from(sorted(MESSAGES)), st.binary(max_size=80))
-def test_garbage_is_refused_or_is_a_message(kind: int, head: bytes) -> None:
+def test_garbage_is_rejected_or_decodes_to_valid_message(kind: int, head: bytes) -> None:
     try:
         message = decode(kind, head)
     except RemoteProtocolError:
@@ -185,7 +185,7 @@ def test_garbage_is_refused_or_is_a_message(kind: int, head: bytes) -> None:
 
 
 @given(st.sampled_from(EXAMPLES), st.data())
-def test_damage_is_refused_or_is_a_message(message: Message, data: st.DataObject) -> None:
+def test_corrupt_head_is_rejected_or_decodes_to_valid_message(message: Message, data: st.DataObject) -> None:
     head = bytearray(encode(message))
     head[data.draw(st.integers(0, len(head) - 1))] = data.draw(st.integers(0, 255))
     with contextlib.suppress(RemoteProtocolError):
@@ -208,7 +208,7 @@ def test_damage_is_refused_or_is_a_message(message: Message, data: st.DataObject
     ids=range(9),
 )
 @pytest.mark.parametrize("kind", sorted(MESSAGES))
-def test_hostile_heads_are_refused_at_once(kind: int, head: bytes) -> None:
+def test_hostile_heads_are_rejected_quickly(kind: int, head: bytes) -> None:
     with pytest.raises(RemoteProtocolError, match="that does not decode"):
         decode(kind, head)
 
@@ -236,7 +236,7 @@ def test_hostile_heads_are_refused_at_once(kind: int, head: bytes) -> None:
     ],
     ids=str,
 )
-def test_a_hello_that_could_do_harm_in_a_table_or_a_log_is_refused(changes: dict[str, object]) -> None:
+def test_hello_with_unsafe_fields_is_rejected(changes: dict[str, object]) -> None:
     fields = msgspec.structs.asdict(HELLO) | changes
     with pytest.raises(RemoteProtocolError, match="Hello that does not decode"):
         decode(Hello.kind, msgspec.msgpack.encode(list(fields.values())))
@@ -272,7 +272,7 @@ def test_every_text_in_a_hello_and_a_member_has_a_limit() -> None:
     assert schema.count("maxLength") == len(texts)
 
 
-def test_messages_are_values() -> None:
+def test_messages_have_value_semantics() -> None:
     assert Get(b"a") == Get(b"a") != Get(b"b")
     with pytest.raises(AttributeError):
         Get(b"a").key = b"b"  # type: ignore[misc]

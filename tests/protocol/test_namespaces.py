@@ -17,7 +17,7 @@ def test_a_digest_is_salted_by_hmac_sha_256() -> None:
     assert kept_as(digest_of(b"image"), None) == digest_of(b"image")
 
 
-def test_another_secret_or_image_is_another_key() -> None:
+def test_salted_digest_depends_on_secret_and_image() -> None:
     one, other = Namespace(SECRET), Namespace(SECRET + "2")
     images = [digest_of(b"one"), digest_of(b"other")]
     assert len({kept_as(image, namespace) for image in images for namespace in (None, one, other)}) == 6
@@ -26,7 +26,7 @@ def test_another_secret_or_image_is_another_key() -> None:
 @pytest.mark.parametrize(
     "secret", ["", "fifteen-chars..", "x" * 129, "sixteen chars...", "sixteen-chars..\n", "größer-als-ascii"]
 )
-def test_a_weak_or_unsendable_secret_is_refused_and_not_shown(secret: str) -> None:
+def test_invalid_secret_is_rejected_without_being_echoed(secret: str) -> None:
     with pytest.raises(InvalidValue, match=rf"^namespace of {len(secret)} characters: expected 16 to 128 ") as refusal:
         Namespace(secret)
     assert not secret or secret not in str(refusal.value)

@@ -1,4 +1,4 @@
-"""The part in C gives numpy's results to the last bit, and reads and writes nothing beside its buffers."""
+"""The C extension matches numpy bit for bit and stays within its buffers."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def _same(one: NDArray[np.float32], other: NDArray[np.float32]) -> bool:
 
 
 @given(st.sampled_from(Codec), st.integers(0, 40), st.integers(0, 70), st.integers(0, 9), st.integers(0, 2**32))
-def test_every_codec_is_decoded_as_by_numpy(codec: Codec, tokens: int, dim: int, at: int, seed: int) -> None:
+def test_decode_matches_numpy_for_every_codec(codec: Codec, tokens: int, dim: int, at: int, seed: int) -> None:
     body = _body(codec, tokens, dim, seed)
     out = np.full((tokens + 2, dim), 7, np.float32)
     native.decode(bytes(at) + body, at, codec, tokens, dim, out[1:-1])
@@ -57,14 +57,14 @@ def test_every_codec_is_decoded_as_by_numpy(codec: Codec, tokens: int, dim: int,
 
 
 @given(st.sampled_from(Codec), st.integers(1, 30), st.tuples(*[st.integers(0, 32)] * 2), st.integers(1, 9))
-def test_some_tokens_are_decoded_as_by_numpy(codec: Codec, tokens: int, span: tuple[int, int], step: int) -> None:
+def test_partial_decode_matches_numpy(codec: Codec, tokens: int, span: tuple[int, int], step: int) -> None:
     body = Body(codec, _body(codec, tokens, 5, tokens), tokens, 5)
     with np.errstate(all="ignore"):
         assert _same(body.rows(*span, step), _by_numpy(body.rows, *span, step))
 
 
 @pytest.mark.parametrize("kind", [FloatType.FLOAT16, FloatType.BFLOAT16])
-def test_every_number_of_16_bits_is_converted_as_by_numpy_and_back(kind: FloatType) -> None:
+def test_all_16_bit_values_convert_like_numpy(kind: FloatType) -> None:
     bits = np.arange(1 << 16, dtype=np.uint16).reshape(256, 256)
     given = Given(bits if kind is FloatType.BFLOAT16 else bits.view(np.float16), kind)
     wide = given.rows(0, 256)
@@ -75,7 +75,7 @@ def test_every_number_of_16_bits_is_converted_as_by_numpy_and_back(kind: FloatTy
 
 
 @given(st.integers(0, 2**32))
-def test_numbers_are_rounded_to_16_bits_as_by_numpy(seed: int) -> None:
+def test_rounding_to_16_bits_matches_numpy(seed: int) -> None:
     values = np.random.default_rng(seed).integers(0, 2**32, (3, 999), np.uint32).view(np.float32)
     values = np.where(np.isnan(values), np.float32(1), values)
     halfway = np.arange(0x0800, 0x7000, 7, np.uint32)[None, :] << 13 | 0x1000  # between two of float16
@@ -87,7 +87,7 @@ def test_numbers_are_rounded_to_16_bits_as_by_numpy(seed: int) -> None:
 
 
 @pytest.mark.parametrize("codec", Codec)
-def test_a_body_that_is_cut_or_begins_outside_is_refused(codec: Codec) -> None:
+def test_out_of_bounds_body_is_rejected(codec: Codec) -> None:
     body, out = _body(codec, 3, 5, 0), np.empty((3, 5), np.float32)
     for part, at in ((body[:-1], 0), (body, 1), (body, -1), (body, 1 << 62), (b"", 0)):
         with pytest.raises(ValueError, match=f"a body of {len(body)} bytes at offset {at} of a buffer of {len(part)}"):
@@ -149,7 +149,7 @@ FEATURES = st.builds(
 
 @settings(max_examples=200)
 @given(FEATURES, st.sampled_from([None, None, *Codec]))
-def test_a_payload_has_the_same_values_as_by_numpy(features: Given, codec: Codec | None) -> None:
+def test_encoded_payload_matches_numpy(features: Given, codec: Codec | None) -> None:
     made: list[Payload | str] = []
     for way in (encode, lambda *words, **named: _by_numpy(encode, *words, **named)):
         try:
@@ -165,7 +165,7 @@ def test_a_payload_has_the_same_values_as_by_numpy(features: Given, codec: Codec
     assert here.fidelity == pytest.approx(there.fidelity, abs=1e-6)
 
 
-def test_features_of_several_groups_of_tokens_are_measured_as_by_numpy() -> None:
+def test_chunked_statistics_match_numpy() -> None:
     array = np.random.default_rng(0).standard_normal((97, 8192), np.float32)  # 32 are measured together
     array[:, :9] *= 300
     here, there = encode(array, KEY), _by_numpy(encode, array, KEY)
@@ -176,7 +176,7 @@ def test_features_of_several_groups_of_tokens_are_measured_as_by_numpy() -> None
 @pytest.mark.parametrize("kind", FloatType)
 @pytest.mark.parametrize("codec", [None, *Codec])
 @pytest.mark.parametrize("tokens", [1, 9])
-def test_a_value_that_is_not_finite_is_named(kind: FloatType, codec: Codec | None, tokens: int) -> None:
+def test_error_locates_non_finite_value(kind: FloatType, codec: Codec | None, tokens: int) -> None:
     for bad in (np.nan, np.inf, -np.inf):
         array = np.random.default_rng(1).standard_normal((tokens, 40), np.float32)
         array[-1, 33] = bad
@@ -184,7 +184,7 @@ def test_a_value_that_is_not_finite_is_named(kind: FloatType, codec: Codec | Non
             encode(Given(_by_numpy(in_type, array, kind), kind), KEY, codec=codec)
 
 
-def test_buffers_of_another_size_are_refused_when_writing() -> None:
+def test_encode_rejects_wrong_buffer_sizes() -> None:
     right: list[Any] = [
         np.ones((3, 4), np.float32), FloatType.FLOAT32, 3, 4, Codec.INT8,
         bytearray(24), np.ones(4, np.float32), np.ones(3), 9.0,
@@ -217,7 +217,7 @@ def test_buffers_of_another_size_are_refused_when_writing() -> None:
 # -- shared memory -----------------------------------------------------------------------------------------------------
 
 
-def test_numbers_in_shared_memory_are_written_and_read_whole() -> None:
+def test_atomic_store_and_load_round_trip() -> None:
     with mmap.mmap(-1, 4096) as memory:
         native.store_release(memory, 4088, 2**64 - 1)
         native.fence()
@@ -235,7 +235,7 @@ def test_numbers_in_shared_memory_are_written_and_read_whole() -> None:
 
 
 @given(st.integers(0, 2**32), st.sampled_from([0, 65536 + 64, 70_000, 2**63]))
-def test_a_damaged_index_leads_nowhere_outside_of_the_memory(seed: int, entries_at: int) -> None:
+def test_corrupt_index_causes_no_out_of_bounds_read(seed: int, entries_at: int) -> None:
     rng = np.random.default_rng(seed)
     memory, key = np.zeros(20_000, np.uint64), rng.bytes(64)
     memory[1:3] = rng.choice([1, 2, 7, 2**61]), entries_at
@@ -249,7 +249,7 @@ def test_a_damaged_index_leads_nowhere_outside_of_the_memory(seed: int, entries_
     assert native.read_shared(memory, page, key, -1.0, 2, 3, out, facts) in (0, 1)
 
 
-def test_what_was_written_before_a_number_is_seen_after_it() -> None:
+def test_release_store_publishes_earlier_writes() -> None:
     memory, rounds = np.zeros(2, np.uint64), 2000
 
     def write() -> None:

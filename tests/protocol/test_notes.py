@@ -1,4 +1,4 @@
-"""Notes beside features are kept bit for bit, or refused by name."""
+"""Notes round-trip losslessly, and invalid entries are rejected."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NAMES = st.text(st.characters(categories=["L", "N", "P"]), min_size=1, max_size=
 
 
 @given(st.dictionaries(NAMES, ARRAYS | st.text(max_size=50), max_size=6))
-def test_a_note_comes_back_bit_for_bit(given: dict[str, Any]) -> None:
+def test_note_round_trips_exactly(given: dict[str, Any]) -> None:
     back = shown(unpacked(packed({name: entry(name, value) for name, value in given.items()})))
     assert list(back) == list(given)
     for name, value in given.items():
@@ -35,12 +35,12 @@ def test_a_note_comes_back_bit_for_bit(given: dict[str, Any]) -> None:
             assert array.tobytes() == value.astype(array.dtype).tobytes()
 
 
-def test_numbers_and_lists_are_arrays() -> None:
+def test_numbers_and_lists_become_arrays() -> None:
     assert entry("grid_thw", [[1, 20, 32]]) == NoteArray("I64", [1, 3], np.array([1, 20, 32], "<i8").tobytes())
     assert entry("scale", 0.5) == NoteArray("F64", [], np.array(0.5, "<f8").tobytes())
 
 
-def test_bfloat16_is_shown_as_float32() -> None:
+def test_bfloat16_is_returned_as_float32() -> None:
     bits = np.array([0x3F80, 0xC000], "<u2").tobytes()
     assert shown({"mask": NoteArray("BF16", [2], bits)})["mask"].tolist() == [1.0, -2.0]  # type: ignore[union-attr]
 
@@ -55,7 +55,7 @@ def test_bfloat16_is_shown_as_float32() -> None:
         (np.ma.masked_equal([1, 2], 1), "masked array"),
     ],
 )
-def test_a_value_that_a_note_cannot_hold_is_refused_by_name(value: object, complaint: str) -> None:
+def test_error_names_unsupported_entry(value: object, complaint: str) -> None:
     with pytest.raises(InvalidValue, match=rf"note 'grid': .*{complaint}"):
         entry("grid", value)
 

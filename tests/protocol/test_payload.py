@@ -1,4 +1,4 @@
-"""Features as bytes: they are decoded as they were encoded, within the promised fidelity."""
+"""Payloads round-trip within their reported fidelity."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ def smooth(tokens: int = 16, dim: int = 64) -> NDArray[np.float32]:
 
 
 @given(ARRAYS, KEYS)
-def test_float32_comes_back_bit_for_bit(array: NDArray[np.float32], key: FeatureKey) -> None:
+def test_float32_round_trips_exactly(array: NDArray[np.float32], key: FeatureKey) -> None:
     payload = parse(bytes(encode(array, key, codec=Codec.FLOAT32).data), key.packed)
     assert payload.array().tobytes() == array.tobytes()
     assert (payload.key, payload.fidelity, payload.codec) == (key, 1.0, Codec.FLOAT32)
 
 
 @given(ARRAYS)
-def test_int8_comes_back_within_half_a_scale(array: NDArray[np.float32]) -> None:
+def test_int8_error_is_within_half_a_scale(array: NDArray[np.float32]) -> None:
     payload = parse(bytes(encode(array, KEY, codec=Codec.INT8).data), KEY.packed)
     scales = quantize(array).scales[:, None].astype(np.float64)
     off = np.abs(payload.array().astype(np.float64) - array)
@@ -64,15 +64,13 @@ def test_int8_comes_back_within_half_a_scale(array: NDArray[np.float32]) -> None
 
 
 @given(npst.arrays(np.float16, SHAPES, elements=st.floats(width=16, allow_nan=False, allow_infinity=False)))
-def test_float16_keeps_values_that_it_can_hold(array: NDArray[np.float16]) -> None:
+def test_float16_preserves_representable_values(array: NDArray[np.float16]) -> None:
     payload = parse(bytes(encode(array, KEY, codec=Codec.FLOAT16).data), KEY.packed)
     assert np.array_equal(payload.array(), array.astype(np.float32))
 
 
 @given(ARRAYS, st.sampled_from([None, *Codec]), st.floats(-1, 1))
-def test_maker_and_receiver_agree_on_the_header(
-    array: NDArray[np.float32], codec: Codec | None, min_fidelity: float
-) -> None:
+def test_encode_and_parse_agree_on_header(array: NDArray[np.float32], codec: Codec | None, min_fidelity: float) -> None:
     try:
         made = encode(array, KEY, codec=codec, min_fidelity=min_fidelity)
     except InvalidValue:
@@ -127,7 +125,7 @@ def test_the_body_is_aligned_to_64_bytes_and_read_without_a_copy(name_chars: int
     assert np.array_equal(np.frombuffer(data, "<f4", offset=payload.body_at).reshape(4, 16), array)
 
 
-def test_the_header_is_what_the_format_says() -> None:
+def test_header_matches_documented_layout() -> None:
     payload = encode(usual(), KEY, codec=Codec.INT8)
     data = bytes(payload.data)
     assert data[:16] == b"ECFP" + struct.pack("<IQ", 1, xxhash.xxh3_64_intdigest(data[16:]))
@@ -142,7 +140,7 @@ def test_the_header_is_what_the_format_says() -> None:
 
 
 @given(npst.arrays(np.float32, SHAPES, elements=st.sampled_from([0.0, 1.0, 2.5, -3.0])), CODECS)
-def test_compression_is_kept_only_where_it_saves_a_tenth(array: NDArray[np.float32], codec: Codec) -> None:
+def test_compression_requires_ten_percent_saving(array: NDArray[np.float32], codec: Codec) -> None:
     payload = encode(array, KEY, codec=codec)
     full = codec.body_bytes(*array.shape)
     stored = payload.nbytes - payload.body_at
@@ -153,7 +151,7 @@ def test_compression_is_kept_only_where_it_saves_a_tenth(array: NDArray[np.float
     assert parse(bytes(payload.data)).array().tobytes() == payload.array().tobytes()
 
 
-def test_usual_features_are_not_compressed_and_repetitive_ones_are() -> None:
+def test_only_repetitive_features_are_compressed() -> None:
     assert encode(usual(196, 768), KEY).compression is Compression.NONE
     repetitive = encode(smooth(196, 768), KEY)
     assert repetitive.compression is Compression.LZ4

@@ -1,4 +1,4 @@
-"""protocol/payload.py: refused values of a user, and refused bytes of a peer or a disk."""
+"""Rejection of invalid features and of corrupt or forged payloads."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from .test_payload import CODECS, ENCODER, KEY, OTHER_KEY, smooth, usual
         (np.broadcast_to(np.float32(1), (TOKENS_MAX, 8192)), f"as int8: at most {PAYLOAD_BYTES_MAX}"),
     ],
 )
-def test_features_of_another_form_are_refused_with_the_limit(array: NDArray[Any], complaint: str) -> None:
+def test_invalid_shape_or_dtype_error_states_limit(array: NDArray[Any], complaint: str) -> None:
     with pytest.raises(InvalidValue, match=complaint):
         encode(array, KEY)
 
@@ -48,7 +48,7 @@ def test_features_of_another_form_are_refused_with_the_limit(array: NDArray[Any]
 @pytest.mark.parametrize("codec", [None, *Codec])
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
-def test_a_value_that_is_not_finite_is_refused_with_its_place(codec: Codec | None, bad: float, dtype: type) -> None:
+def test_error_locates_non_finite_value(codec: Codec | None, bad: float, dtype: type) -> None:
     array: NDArray[Any] = np.ones((3, 4), dtype)
     array[1, 3] = bad
     with pytest.raises(InvalidValue, match="at token 1, column 3"):
@@ -68,7 +68,7 @@ def test_the_error_names_the_largest_float16() -> None:
 # -- what is refused of a peer or a disk ---------------------------------------------------------------------------
 
 
-def test_a_flip_of_any_single_bit_is_noticed() -> None:
+def test_any_bit_flip_is_detected() -> None:
     for codec in Codec:
         for array in (usual(2, 4), smooth(8, 16)):
             data = bytearray(encode(array, KEY, codec=codec).data)
@@ -81,7 +81,7 @@ def test_a_flip_of_any_single_bit_is_noticed() -> None:
 
 
 @given(st.data(), CODECS)
-def test_any_other_damage_is_noticed_too(data: st.DataObject, codec: Codec) -> None:
+def test_arbitrary_corruption_is_detected(data: st.DataObject, codec: Codec) -> None:
     whole = bytes(encode(usual(), KEY, codec=codec).data)
     at = data.draw(st.integers(0, len(whole) - 1))
     size = data.draw(st.integers(0, 40))
@@ -91,7 +91,7 @@ def test_any_other_damage_is_noticed_too(data: st.DataObject, codec: Codec) -> N
             parse(damaged)
 
 
-def test_any_truncation_and_any_extension_is_noticed() -> None:
+def test_truncation_and_extension_are_detected() -> None:
     whole = bytes(encode(usual(), KEY).data)
     for size in range(len(whole)):
         with pytest.raises(CorruptPayload):
@@ -106,13 +106,13 @@ def test_any_truncation_and_any_extension_is_noticed() -> None:
 
 
 @given(st.binary(max_size=400))
-def test_garbage_is_no_payload(garbage: bytes) -> None:
+def test_garbage_is_rejected(garbage: bytes) -> None:
     for data in (garbage, b"ECFP" + garbage, b"ECFP\x01\0\0\0" + garbage):
         with pytest.raises(CorruptPayload):
             parse(data)
 
 
-def test_a_payload_answers_for_no_other_key() -> None:
+def test_payload_for_another_key_is_rejected() -> None:
     payload = encode(usual(), KEY)
     for other in (
         OTHER_KEY,
@@ -163,7 +163,7 @@ def _int8_body(scales: list[float], codes: NDArray[np.int8] | None = None) -> by
     return np.array(scales, "<f4").tobytes() + codes.tobytes()
 
 
-def test_a_forgery_without_changes_is_a_payload() -> None:
+def test_unmodified_forgery_parses() -> None:
     for codec in Codec:
         assert np.allclose(parse(_forged(codec), KEY.packed).array(), usual(), atol=0.02)
 
@@ -204,7 +204,7 @@ def test_a_forgery_without_changes_is_a_payload() -> None:
         ({"fidelity": -1.5}, "fidelity -1.5"),
     ],
 )
-def test_a_header_that_lies_is_refused(fields: dict[str, Any], complaint: str) -> None:
+def test_inconsistent_header_is_rejected(fields: dict[str, Any], complaint: str) -> None:
     with pytest.raises(CorruptPayload, match=complaint):
         parse(_forged(body=bytes(encode(usual(), KEY, codec=Codec.INT8).data[192:]), **fields))
 
@@ -270,7 +270,7 @@ def test_a_compressed_body_of_garbage_is_refused_or_decodes_to_finite_features(b
 @pytest.mark.usefixtures("either_way")
 @settings(max_examples=300)
 @given(st.data())
-def test_whatever_a_forger_writes_is_refused_or_decodes_to_finite_features(data: st.DataObject) -> None:
+def test_forged_payload_is_rejected_or_decodes_to_finite_values(data: st.DataObject) -> None:
     forged = bytearray(_forged(data.draw(CODECS)))
     for _ in range(data.draw(st.integers(1, 4))):
         forged[data.draw(st.integers(0, len(forged) - 1))] = data.draw(st.integers(0, 255))
@@ -284,7 +284,7 @@ def test_whatever_a_forger_writes_is_refused_or_decodes_to_finite_features(data:
 
 
 @pytest.mark.parametrize("codec", Codec)
-def test_the_mean_token_is_that_of_some_tokens_evenly_spread(codec: Codec) -> None:
+def test_mean_token_samples_evenly_spaced_tokens(codec: Codec) -> None:
     payload = encode(usual(tokens=10), KEY, codec=codec)
     np.testing.assert_allclose(payload.mean_token(10), payload.array().mean(axis=0), rtol=1e-5)
     np.testing.assert_allclose(payload.mean_token(4), payload.array()[::3].mean(axis=0), rtol=1e-5)

@@ -20,7 +20,7 @@ NOTE = {"grid_thw": entry("grid_thw", [[1, 4, 4]]), "prompt": "what is this?"}
 UNEQUAL = usual(40, 64) * np.geomspace(1, 1e4, 64, dtype=np.float32)
 
 
-def test_a_payload_keeps_the_type_that_its_model_computed_in() -> None:
+def test_payload_preserves_model_dtype() -> None:
     bits = narrowed(usual(40, 64))
     for exact, codec in ((True, Codec.BFLOAT16), (False, Codec.INT8)):
         payload = parse(bytes(encode(Given.of(bits, FloatType.BFLOAT16), KEY, exact=exact).data))
@@ -31,7 +31,7 @@ def test_a_payload_keeps_the_type_that_its_model_computed_in() -> None:
     assert encode(usual().astype(np.float16), KEY, exact=True).type is FloatType.FLOAT16
 
 
-def test_a_note_lies_beside_the_features() -> None:
+def test_note_is_stored_with_features() -> None:
     for array in (usual(), np.ones((64, 64), np.float32), UNEQUAL):  # plain, compressed, by channels
         payload = parse(bytes(encode(array, KEY, note=NOTE).data))
         assert not payload.is_version_1

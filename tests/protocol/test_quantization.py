@@ -27,7 +27,7 @@ def test_zero_tokens_and_constant_tokens_of_either_sign_are_exact() -> None:
 
 
 @given(ARRAYS)
-def test_no_value_is_further_off_than_half_a_scale(array: NDArray[np.float32]) -> None:
+def test_error_is_within_half_a_scale(array: NDArray[np.float32]) -> None:
     quantized = quantize(array)
     decoded = dequantize(quantized.codes, quantized.scales)
     assert np.isfinite(decoded).all()
@@ -45,7 +45,7 @@ def test_the_largest_floats_decode_to_finite_ones() -> None:
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-def test_a_value_that_is_not_finite_is_refused_with_its_place(bad: float) -> None:
+def test_error_locates_non_finite_value(bad: float) -> None:
     array = np.ones((5, 7), np.float32)
     array[3, 2] = bad
     with pytest.raises(InvalidValue, match=rf"{bad} at token 3, column 2"):

@@ -1,4 +1,4 @@
-"""Nodes of the first release get nothing that they would misunderstand."""
+"""Payloads and messages are downgraded for nodes of the first release."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NEW = Hello(1, "cluster", "a" * 32, "b" * 32, "name", "", 1, "", 2, 3, PAYLOAD_2
 OLD = msgspec.structs.replace(NEW, abilities=0)
 
 
-def test_older_nodes_get_no_features_without_a_name() -> None:
+def test_unnamed_features_are_withheld_from_older_nodes() -> None:
     array = np.ones((2, 8), np.float32)
     named, nameless = (
         encode(array, FeatureKey(bytes(32), EncoderIdentity.declared(name, "1"))) for name in ("mine", UNNAMED)

@@ -1,4 +1,4 @@
-"""The part in C takes the payloads that `parse` takes, and gives the same features."""
+"""The C batch decoder agrees with `payload.parse`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def with_checksum(data: bytearray) -> bytearray:
 
 
 @pytest.mark.parametrize("codec", Codec)
-def test_a_batch_is_read_as_each_payload_is_by_parse(codec: Codec) -> None:
+def test_batch_decode_matches_parse(codec: Codec) -> None:
     payloads = [made(digest, codec, 9, 70, seed) for seed, digest in enumerate(DIGESTS)]
     arrays = read(b"".join(one.data for one in payloads), DIGESTS, payloads[0])
     assert [array.tobytes() for array in arrays] == [one.array().tobytes() for one in payloads]
@@ -53,7 +53,7 @@ def test_the_checksum_is_right_for_every_size() -> None:
 
 
 @pytest.mark.parametrize("codec", Codec)
-def test_no_damage_is_taken_that_parse_refuses(codec: Codec) -> None:
+def test_corruption_rejected_by_parse_is_also_rejected(codec: Codec) -> None:
     chance, like = random.Random(codec), made(DIGESTS[0], codec, 5, 33)
     numbers = [0, 1, 0x7F80, 0x7C00, 0x8000, 0x3F80, 0xFFFF]
     taken = 0
@@ -78,7 +78,7 @@ def test_no_damage_is_taken_that_parse_refuses(codec: Codec) -> None:
     assert taken > 250
 
 
-def test_values_that_may_be_infinite_are_left_to_parse() -> None:
+def test_possible_overflow_falls_back_to_parse() -> None:
     for codec, offset in ((Codec.INT8, 0), (Codec.CHANNELS, 8 * 33)):
         like = made(DIGESTS[0], codec, 5, 33)
         for scale in (3e36, 3e38, np.inf, np.nan, 0.0, -1.0):
@@ -87,7 +87,7 @@ def test_values_that_may_be_infinite_are_left_to_parse() -> None:
             assert read(bytes(with_checksum(data)), DIGESTS[:1], like) == [], scale
 
 
-def test_a_batch_is_read_up_to_the_first_that_is_wrong() -> None:
+def test_batch_stops_at_first_invalid_payload() -> None:
     payloads = [made(digest, Codec.INT8, 9, 70) for digest in DIGESTS]
     together = b"".join(one.data for one in payloads)
     assert len(read(together, [DIGESTS[0], DIGESTS[2], DIGESTS[2]], payloads[0])) == 1, "another image's"

@@ -1,4 +1,4 @@
-"""Copies go to the holders that the ring names or to other nodes, and missing ones are owed."""
+"""Replication to the nodes on the hash ring, and handover at shutdown."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _refuse(node: FakeNode, refusing: str) -> None:
     node.peers.put = put_elsewhere  # type: ignore[method-assign]
 
 
-async def test_each_holder_and_no_other_node_gets_a_copy(node: FakeNode) -> None:
+async def test_entry_is_sent_only_to_its_replicas(node: FakeNode) -> None:
     node.peers.held = {"a": {}, "b": {}, "c": {}}
     for made in MADE:
         key = made.key.packed
@@ -45,7 +45,7 @@ async def test_each_holder_and_no_other_node_gets_a_copy(node: FakeNode) -> None
     assert not len(node.copies.owed)
 
 
-async def test_the_next_node_takes_the_copy_of_a_holder_that_refuses_it(node: FakeNode) -> None:
+async def test_next_node_substitutes_for_refusing_replica(node: FakeNode) -> None:
     node.peers.held = {"a": {}, "b": {}, "c": {}}
     _refuse(node, "b")
     for made in MADE:
@@ -58,7 +58,7 @@ async def test_the_next_node_takes_the_copy_of_a_holder_that_refuses_it(node: Fa
             node.copies.owed.settled(name, key)
 
 
-async def test_a_leaving_node_copies_what_the_next_holders_lack(node: FakeNode) -> None:
+async def test_handover_sends_missing_entries(node: FakeNode) -> None:
     node.peers.held = {"a": {}, "b": {}, "c": {}}
     ring = Ring(dict.fromkeys(node.peers.held, 1 << 30), copies=2)
     for made in MADE:
@@ -69,7 +69,7 @@ async def test_a_leaving_node_copies_what_the_next_holders_lack(node: FakeNode) 
         assert all(made.key.packed in node.peers.held[holder] for holder in ring.holders(made.key.packed))
 
 
-async def test_a_leaving_node_without_time_copies_nothing(node: FakeNode) -> None:
+async def test_handover_sends_nothing_after_deadline(node: FakeNode) -> None:
     node.peers.held = {"a": {}, "b": {}}
     ring = Ring(dict.fromkeys(node.peers.held, 1 << 30), copies=2)
     node.store.put(MADE[0])
@@ -95,7 +95,7 @@ def _delay(node: FakeNode, answer_s: float) -> None:
 
 
 @in_virtual_time
-async def test_a_leaving_node_with_many_features_copies_what_it_can(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_handover_makes_progress_before_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handover, "BATCH_KEYS", 1)
     node, now = FakeNode(), asyncio.get_running_loop().time
     node.peers.held = {"a": {}, "b": {}}
@@ -108,7 +108,7 @@ async def test_a_leaving_node_with_many_features_copies_what_it_can(monkeypatch:
 
 
 @in_virtual_time
-async def test_a_leaving_node_gives_the_next_one_what_a_hanging_member_should_have(
+async def test_handover_replaces_unresponsive_member_with_next_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(handover, "BATCH_KEYS", 4)
@@ -124,7 +124,7 @@ async def test_a_leaving_node_gives_the_next_one_what_a_hanging_member_should_ha
 
 
 @in_virtual_time
-async def test_a_member_that_hangs_meanwhile_takes_no_time_from_the_others() -> None:
+async def test_member_that_hangs_during_handover_does_not_delay_others() -> None:
     node, now = FakeNode(), asyncio.get_running_loop().time
     node.peers.held = {"a": {}, "b": {}}
     for made in MADE:

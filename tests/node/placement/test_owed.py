@@ -1,11 +1,11 @@
-"""Copies to be brought later: each a few times, and not too many."""
+"""The replication backlog bounds its size and retries."""
 
 from __future__ import annotations
 
 from edgecache.node.placement.copies import OWED_MAX, TRIES_MAX, Owed
 
 
-def test_an_owed_copy_is_due_until_it_is_settled() -> None:
+def test_hint_is_retried_until_discarded() -> None:
     owed = Owed()
     for node in ("a", "b", "a"):
         owed.add(node, b"key")
@@ -14,13 +14,13 @@ def test_an_owed_copy_is_due_until_it_is_settled() -> None:
     assert owed.take() == [("b", b"key")]
 
 
-def test_an_owed_copy_is_tried_a_limited_number_of_times() -> None:
+def test_hint_retries_are_limited() -> None:
     owed = Owed()
     owed.add("a", b"key")
     assert [len(owed.take()) for _ in range(TRIES_MAX + 1)] == [1] * TRIES_MAX + [0]
 
 
-def test_it_is_bounded() -> None:
+def test_backlog_size_is_bounded() -> None:
     owed = Owed()
     for number in range(OWED_MAX + 10):
         owed.add("a", b"%d" % number)

@@ -1,4 +1,4 @@
-"""node/validity/conversions.py: which old features replace new ones, and their fidelity."""
+"""Selection of conversions, and the fidelity of converted features."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def old_features(dim: int = 2) -> payloads.Payload:
     return payloads.encode(np.arange(1, 1 + 2 * dim, dtype=np.float32).reshape(2, dim), FeatureKey(DIGEST, OLD))
 
 
-def test_old_features_are_kept_if_a_map_leads_to_the_current_version() -> None:
+def test_old_features_are_retained_if_convertible() -> None:
     conversions = Conversions([to_new(OLD)])
     assert conversions.keeps(OLD, lambda identity: identity == NEW)
     assert not conversions.keeps(OLD, lambda identity: identity == OTHER)
@@ -55,7 +55,7 @@ def test_converted_features_state_their_combined_fidelity() -> None:
     assert math.isclose(exact.fidelity, payloads.encode(exact.array(), exact.key).fidelity, abs_tol=1e-3)
 
 
-def test_converted_features_keep_the_stamp_of_known_removals() -> None:
+def test_converted_features_keep_write_stamp() -> None:
     converted = convert(old_features().knowing(7), to_new(OLD))
     assert converted is not None
     assert converted.knows == 7

@@ -1,4 +1,4 @@
-"""RecentlyForgotten: forgotten features stay forgotten."""
+"""`RecentDeletes` keeps transfers in flight from restoring deleted features."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 KEY = FeatureKey(b"i" * 32, EncoderIdentity.declared("mine", "1"))
 
 
-def test_only_features_made_before_a_tombstone_are_forbidden() -> None:
+def test_only_transfers_started_before_delete_are_rejected() -> None:
     for name in (KEY.packed, KEY.digest):
         tombstones = RecentlyForgotten()
         tombstones.add(name, now=10.0)

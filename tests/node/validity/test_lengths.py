@@ -1,4 +1,4 @@
-"""node/validity/lengths.py: all nodes agree on a length, in whatever order they hear the news."""
+"""Nodes agree on feature dimensions regardless of message order."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def node(*said: Length) -> Lengths:
 
 
 @pytest.mark.parametrize("dims", list(itertools.permutations((512, 768, 1024))))
-def test_nodes_agree_on_one_length_after_simultaneous_first_puts(dims: tuple[int, ...]) -> None:
+def test_concurrent_first_puts_converge_on_one_dimension(dims: tuple[int, ...]) -> None:
     nodes = [node() for _ in dims]
     for one, dim in zip(nodes, dims, strict=True):
         one.is_there(MINE, dim)
@@ -38,14 +38,14 @@ def test_one_stray_feature_does_not_outweigh_many() -> None:
     assert stray.of(MINE).dim == 512
 
 
-def test_more_features_add_weight_but_keep_the_length() -> None:
+def test_more_entries_add_weight_but_keep_dimension() -> None:
     one = node()
     assert sum(one.is_there(MINE, 512, number) for number in range(1, 1001)) == 10
     assert not one.is_there(MINE, 768, 1000)
     assert one.of(MINE).dim == 512
 
 
-def test_a_forgotten_encoder_gets_a_new_length_that_old_news_cannot_undo() -> None:
+def test_stale_record_cannot_undo_new_dimension_after_retirement() -> None:
     one = node()
     one.is_there(MINE, 512, 1000)
     before = one.of(MINE)
@@ -57,14 +57,14 @@ def test_a_forgotten_encoder_gets_a_new_length_that_old_news_cannot_undo() -> No
     assert one.of(MINE).dim == 768
 
 
-def test_a_node_that_runs_the_encoder_decides_its_length() -> None:
+def test_running_encoder_determines_dimension() -> None:
     one = node(Length(2, RUN_WEIGHT, 9))  # which nobody who runs it says
     assert one.runs(MINE, 7)
     assert not one.runs(MINE, 7)
     assert one.of(MINE).dim == 7
 
 
-def test_lengths_of_users_and_of_forgotten_encoders_survive_a_restart() -> None:
+def test_put_and_retired_dimensions_survive_restart() -> None:
     one = node()
     one.is_there(MINE, 512)
     one.end(b"over")
@@ -72,7 +72,7 @@ def test_lengths_of_users_and_of_forgotten_encoders_survive_a_restart() -> None:
     assert set(one.settled()) == {MINE, b"over"}
 
 
-def test_the_number_of_remembered_lengths_is_bounded() -> None:
+def test_dimension_table_is_bounded() -> None:
     one = node()
     for number in range(3 * LENGTHS_MAX):
         one.is_there(number.to_bytes(32, "big"), 4)
@@ -84,7 +84,7 @@ _said = st.builds(Length, st.integers(0, 2), st.integers(0, 3), st.sampled_from(
 
 @given(said=st.lists(_said, max_size=6), order=st.randoms(use_true_random=False))
 @settings(derandomize=True)
-def test_nodes_with_the_same_news_agree_on_the_length(said: list[Length], order: object) -> None:
+def test_nodes_with_same_records_converge(said: list[Length], order: object) -> None:
     others = [*said, *said[:2]]  # some of it twice
     order.shuffle(others)  # type: ignore[attr-defined]
     assert node(*said).of(MINE) == node(*others).of(MINE)

@@ -1,4 +1,4 @@
-"""node/validity/remembered_versions.py: invalidations outlive the process."""
+"""Invalidations and feature dimensions survive a restart."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def recalled(path: Path | None) -> dict[str, Current]:
     return versions.table.current()
 
 
-async def test_coming_versions_survive_a_restart(tmp_path: Path) -> None:
+async def test_pending_versions_survive_restart(tmp_path: Path) -> None:
     versions, again = invalidated(), Versions()
     versions.table.announce("other", "8", "a user")
     assert await RememberedVersions(tmp_path / "versions.json").save(versions)
@@ -40,7 +40,7 @@ async def test_current_versions_survive_a_restart(tmp_path: Path) -> None:
     assert recalled(path) == invalidated().table.current()
 
 
-async def test_nothing_is_written_without_news(tmp_path: Path) -> None:
+async def test_unchanged_state_is_not_written(tmp_path: Path) -> None:
     path = tmp_path / "versions.json"
     remembered = RememberedVersions(path)
     assert await remembered.save(Versions())
@@ -51,7 +51,7 @@ async def test_nothing_is_written_without_news(tmp_path: Path) -> None:
     assert not path.exists()
 
 
-async def test_newer_invalidations_of_a_peer_replace_remembered_ones(tmp_path: Path) -> None:
+async def test_newer_peer_invalidation_replaces_restored_one(tmp_path: Path) -> None:
     path = tmp_path / "versions.json"
     await RememberedVersions(path).save(invalidated())
     versions = Versions()
@@ -85,7 +85,7 @@ async def test_a_failing_disk_is_logged_once(tmp_path: Path, caplog: pytest.LogC
     assert caplog.text.count("not remembered") == 1
 
 
-async def test_without_a_file_nothing_is_remembered() -> None:
+async def test_nothing_is_persisted_without_path() -> None:
     assert not await RememberedVersions(None).save(invalidated())
     assert recalled(None) == {}
 
@@ -95,7 +95,7 @@ async def test_without_a_file_nothing_is_remembered() -> None:
 MINE = EncoderIdentity.declared("mine", "1")
 
 
-async def test_lengths_settled_by_users_survive_a_restart(tmp_path: Path) -> None:
+async def test_dimensions_set_by_puts_survive_restart(tmp_path: Path) -> None:
     path = tmp_path / "versions.json"
     before, after = Versions(), Versions()
     before.registry.bring(MINE, 512)
@@ -110,7 +110,7 @@ async def test_lengths_settled_by_users_survive_a_restart(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("content", [b"[]", b'{"mine": [0, 1, 512]}', b'{"%s": [0, 1, -1]}' % (b"0" * 64)])
-async def test_an_unusable_file_of_lengths_leaves_invalidations_intact(tmp_path: Path, content: bytes) -> None:
+async def test_corrupt_dimensions_file_leaves_invalidations_intact(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "versions.json"
     await RememberedVersions(path).save(invalidated())
     (tmp_path / LENGTHS).write_bytes(content)

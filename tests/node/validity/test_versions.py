@@ -1,4 +1,4 @@
-"""node/validity/versions.py: which encoder a request means, and which version is current."""
+"""The encoder registry, name resolution and version invalidation."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ TINY = EncoderIdentity("edgecache/tiny", "1", bytes(32))
 MINE = EncoderIdentity.declared("mine", "1")
 
 
-def test_a_request_without_a_name_means_the_nodes_own_encoder() -> None:
+def test_missing_name_resolves_to_local_encoder() -> None:
     assert Versions(TINY).resolver.resolve(None, None) == TINY
     assert Versions(TINY).resolver.resolve(None, "1") == TINY
 
 
-def test_another_version_of_the_own_encoder_is_not_current() -> None:
+def test_other_version_of_local_encoder_is_stale() -> None:
     with pytest.raises(AnotherVersionIsCurrent, match="requested version 2, but 1 is current"):
         Versions(TINY).resolver.resolve(None, "2")
 
 
-def test_without_an_own_encoder_the_only_known_one_is_meant() -> None:
+def test_only_known_encoder_is_default_without_local_one() -> None:
     versions = Versions()
     with pytest.raises(UnknownEncoder):
         versions.resolver.resolve(None, None)
@@ -55,7 +55,7 @@ def test_users_encoders_do_not_change_the_default_if_a_node_runs_one() -> None:
     assert versions.resolver.resolve(None, None) == TINY
 
 
-def test_of_two_names_the_one_that_nodes_run_now_is_meant() -> None:
+def test_running_encoder_is_default_among_several_names() -> None:
     versions = knowing(MINE, TINY, TUNED)
     with pytest.raises(SeveralEncoders, match="edgecache/tiny, vit"):
         versions.resolver.resolve(None, None)
@@ -79,7 +79,7 @@ def test_an_undeclared_encoder_is_unknown() -> None:
         Versions(TINY).resolver.resolve("mine", "1")
 
 
-def test_a_name_without_a_version_means_the_only_known_version() -> None:
+def test_missing_version_resolves_to_only_known_one() -> None:
     versions = Versions(TINY)
     versions.registry.learn(MINE)
     assert versions.resolver.resolve("mine", None) == MINE
@@ -128,13 +128,13 @@ def test_a_running_encoder_is_preferred_and_others_need_their_fingerprint() -> N
         versions.resolver.resolve("vit", "local")
 
 
-def test_if_none_runs_the_encoder_with_features_is_meant() -> None:
+def test_encoder_with_stored_features_is_preferred_if_none_runs() -> None:
     versions = knowing(TUNED, AGAIN)
     versions.registry.are_in_use(run=[], held=[TUNED.digest])
     assert versions.resolver.resolve("vit", None) == TUNED
 
 
-def test_of_several_encoders_of_a_name_a_node_means_its_own() -> None:
+def test_local_encoder_is_preferred_among_same_name() -> None:
     versions = knowing(AGAIN, own=TUNED)
     assert versions.resolver.resolve("vit", "local") == versions.resolver.resolve("vit", None) == TUNED
     assert versions.resolver.resolve("vit", "local~62626262") == AGAIN
@@ -252,7 +252,7 @@ def test_a_name_alone_is_enough_to_put_features() -> None:
 # -- lengths, and what is over ------------------------------------------------------------------------------------
 
 
-def test_an_encoder_keeps_one_length_until_it_is_forgotten() -> None:
+def test_dimension_is_fixed_until_encoder_is_retired() -> None:
     versions = Versions()
     assert versions.registry.bring(MINE, 512)
     assert not versions.registry.bring(MINE, 512)
@@ -265,13 +265,13 @@ def test_an_encoder_keeps_one_length_until_it_is_forgotten() -> None:
     assert MINE in versions.registry.known()
 
 
-def test_unnamed_features_may_have_any_length() -> None:
+def test_unnamed_features_may_have_any_dimension() -> None:
     versions, unnamed = Versions(), EncoderIdentity.declared(UNNAMED, "1")
     versions.registry.bring(unnamed, 512)
     versions.registry.bring(unnamed, 768)
 
 
-def test_the_length_of_a_running_encoder_counts_on_every_node() -> None:
+def test_dimension_of_running_encoder_applies_on_every_node() -> None:
     runs, other = Versions(), Versions()
     runs.registry.use(TINY, (64, 192))
     other.registry.bring(TINY, 7)  # before it has heard
@@ -282,7 +282,7 @@ def test_the_length_of_a_running_encoder_counts_on_every_node() -> None:
         other.registry.bring(TINY, 7)
 
 
-def test_a_forgotten_encoder_stays_known_where_a_node_has_its_features() -> None:
+def test_retired_encoder_is_revived_by_node_with_its_features() -> None:
     held: Counter[bytes] = Counter()
     over, other, holder = Versions(), Versions(), Versions(held=lambda encoder: held[encoder])
     for versions in (over, other, holder):
@@ -299,14 +299,14 @@ def test_a_forgotten_encoder_stays_known_where_a_node_has_its_features() -> None
         assert versions.registry.length(MINE).dim == 512
 
 
-def test_the_first_features_from_a_peer_settle_an_unknown_length() -> None:
+def test_first_peer_payload_sets_unknown_dimension() -> None:
     versions = Versions()
     for dim in (4, 8):
         versions.registry.saw(payloads.encode(np.ones((1, dim), np.float32), FeatureKey(bytes(32), MINE)))
     assert versions.registry.length(MINE) == Length(0, 1, 4)
 
 
-def test_a_node_says_which_encoder_it_runs_and_of_which_it_has_features() -> None:
+def test_usage_flags_report_running_and_stored_encoders() -> None:
     versions = Versions(TINY, held=lambda encoder: 3 if encoder in (TINY.digest, MINE.digest) else 0)
     assert [versions.registry.uses(digest) for digest in (TINY.digest, MINE.digest, bytes(32))] == [
         RUNS | HOLDS,
@@ -318,7 +318,7 @@ def test_a_node_says_which_encoder_it_runs_and_of_which_it_has_features() -> Non
 # -- versions -----------------------------------------------------------------------------------------------------
 
 
-def test_a_node_still_answers_for_a_known_older_version() -> None:
+def test_known_older_version_still_resolves() -> None:
     old = EncoderIdentity(TINY.name, "0", b"o" * 32)
     assert knowing(old, own=TINY).resolver.resolve(TINY.name, "0") == old
     assert knowing(old, own=TINY).resolver.resolve(TINY.name, None) == TINY
@@ -348,14 +348,14 @@ def test_nodes_agree_on_the_last_invalidation_in_any_order() -> None:
     assert one.table.current() == other.table.current() == {"mine": second}
 
 
-def test_a_new_invalidation_counts_above_all_known_ones() -> None:
+def test_new_invalidation_has_highest_counter() -> None:
     versions = Versions()
     versions.table.hear_current("other", Current(41, "7"))
     versions.table.make_current("mine", "2")
     assert versions.table.current()["mine"] == Current(42, "2")
 
 
-def test_a_coming_version_changes_nothing_until_it_has_come() -> None:
+def test_pending_version_has_no_effect_until_promoted() -> None:
     one, other = Versions(TINY), Versions()
     one.table.announce(TINY.name, "11", "a user")
     ((name, coming),) = one.table.coming().items()
@@ -371,12 +371,12 @@ def test_a_coming_version_changes_nothing_until_it_has_come() -> None:
     assert not other.table.hear_coming(name, coming)  # an old word, replayed
 
 
-def test_a_version_with_an_unknown_fingerprint_is_not_announced() -> None:
+def test_unknown_fingerprint_cannot_become_pending() -> None:
     with pytest.raises(UnknownEncoder, match="has not heard of this encoder"):
         Versions(TINY).table.announce(TINY.name, f"{TINY.version}~ffffffff")
 
 
-def test_a_later_invalidation_cancels_a_coming_version() -> None:
+def test_later_invalidation_cancels_pending_version() -> None:
     one, other = Versions(TINY), Versions()
     one.table.announce(TINY.name, "11")
     other.table.hear_coming(TINY.name, one.table.coming()[TINY.name])
@@ -386,14 +386,14 @@ def test_a_later_invalidation_cancels_a_coming_version() -> None:
     assert one.table.is_current(TINY)
 
 
-def test_only_encoders_with_a_fingerprint_of_their_own_are_made_by_nodes() -> None:
+def test_node_encoders_exclude_declared_ones() -> None:
     versions = knowing(MINE, own=TINY)
     assert (versions.registry.made_by_nodes("mine"), versions.registry.made_by_nodes(TINY.name)) == ([], [TINY])
     assert versions.registry.made_by_nodes(TINY.name, "11") == []
 
 
 @pytest.mark.parametrize("counter", [0, -1, 2**63])
-def test_an_absurd_counter_is_refused(counter: int) -> None:
+def test_out_of_range_counter_is_rejected(counter: int) -> None:
     with pytest.raises(InvalidValue, match="counter"):
         Versions().table.hear_current("mine", Current(counter, "2"))
 
@@ -406,7 +406,7 @@ def test_known_encoders_are_bounded_and_include_the_nodes_own() -> None:
     assert TINY in versions.registry.known()
 
 
-def test_a_cluster_remembers_a_limited_number_of_current_and_coming_versions() -> None:
+def test_current_and_pending_versions_are_bounded() -> None:
     one = Versions()
     for number in range(IDENTITIES_MAX):
         one.table.make_current(f"n{number}", "1")
