@@ -1,0 +1,72 @@
+"""Validates the Host and Origin headers to prevent DNS rebinding and cross-site request forgery.
+
+Any web page can make a visitor's browser send requests to a node on loopback. With DNS rebinding, the page's own domain
+resolves to this machine, so the Host header names a foreign host. Otherwise the Origin header does, because browsers
+add it to every cross-origin request that could modify state. The node rejects both and never sends CORS headers.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Iterable, Sequence
+from ipaddress import ip_address
+
+from aiohttp import hdrs, web
+
+from .problems import Problem
+
+_LOCAL_NAME = re.compile(r"[a-z0-9_-]{1,63}", re.ASCII)
+
+
+def check_host(request: web.Request, hosts: Sequence[str], known: frozenset[str]) -> None:
+    for host in map(str.lower, hosts):
+        if not is_known(host, known):
+            raise Problem(
+                403,
+                f"Host {host[:80]!a} is not a name of this node: use its address or a name of this machine, send the "
+                "token of its cluster key, or start the node with --host-name NAME to accept this name too",
+            )
+    # A TLS proxy in front of the node names the page's scheme here; no page of another site can send this header.
+    scheme = request.headers.get(hdrs.X_FORWARDED_PROTO, request.scheme).lower()
+    for origin in request.headers.getall(hdrs.ORIGIN, []):
+        if not hosts or origin.lower() != f"{scheme}://{hosts[0].lower()}":
+            raise Problem(
+                403, "pages of other sites may not send requests: let their server do so, with the node's token"
+            )
+
+
+def known_hosts(names: Iterable[str]) -> frozenset[str]:
+    """All names of this machine and of a node with these `names`, in lower case."""
+    machine = socket.gethostname()
+    known = {"localhost", machine, machine.partition(".")[0], *names}
+    return frozenset(form for name in known if name for form in (name.lower(), f"{name.lower()}.local"))
+
+
+def is_known(host: str, known: frozenset[str]) -> bool:
+    """Whether `host`, a Host header in lower case, may mean this machine.
+
+    Every address does, since DNS rebinding needs a name. So does every name without a dot: only the local network gives
+    such names, and no web site has one.
+    """
+    if host.startswith("["):
+        name, bracket, port = host[1:].partition("]")
+        if not bracket or (port and not _is_port(port[1:] if port[0] == ":" else "")):
+            return False
+        return _is_address(name)
+    name, colon, port = host.partition(":")
+    if colon and not _is_port(port):
+        return False
+    return _is_address(name) or name.removesuffix(".") in known or (_LOCAL_NAME.fullmatch(name) is not None)
+
+
+def _is_port(text: str) -> bool:
+    return text.isascii() and text.isdigit() and int(text[:6]) < 65536
+
+
+def _is_address(text: str) -> bool:
+    try:
+        ip_address(text)
+    except ValueError:
+        return False
+    return True
