@@ -29,6 +29,7 @@ from .query import GET_PARAMETERS, PARAMETERS, Ask
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..access_log import AccessLog
+    from ..lookup.memory_reader import MemoryReader
     from .face import NodeFace
     from .guards import Guard
     from .load_shedding import Shedding
@@ -48,7 +49,6 @@ _HEADERS = frozenset(
         hdrs.UPGRADE, "HTTP2-Settings",
     )
 )  # fmt: skip
-KNOWN_MAX = 1024
 # A larger batch is sent part by part, as fast as the client reads: what waits to be sent may not be evicted.
 BATCH_BYTES_MAX = 8 * 1024 * 1024
 # Copying so many bytes takes less time than sending them as a buffer of their own.
@@ -97,9 +97,7 @@ class Hits:
         self._guard = guard
         self._shedding = shedding
         self._metrics = metrics
-        self._access_log = access_log
-        self._known: dict[tuple[str, bytes], Known] = {}  # by the other side's host, and the head without the digest
-        self._meanings = 0
+        self._memory: MemoryReader[Known] = node.lookup.memory_reader(access_log)
         self._date = 0, b""
 
     def answer(self, connection: web.RequestHandler, data: bytes) -> Hit | None:
@@ -124,12 +122,10 @@ class Hits:
         if (known := self._meant(connection, data, data[rest_at:])) is None:
             return None
         key = known.ask.kept_as(digest) + known.encoder
-        payload = self._node.lookup.held((key,))[0]
+        payload = self._memory.peek(key)
         if payload is None or not known.takes(payload) or (known.is_decoded and payload.nbytes > INLINE_BYTES_MAX):
             return None
-        self._node.lookup.was_hit(key, known.stream)
-        if self._access_log is not None:
-            self._access_log.asked((key[:DIGEST_BYTES],))
+        self._memory.record_hits((key,), known.stream)
         looked = time.perf_counter()
         parts = cast(list[Buffer], list(answer_parts(payload, known.form)))
         gaps = {
@@ -153,7 +149,7 @@ class Hits:
         except (Problem, EdgeCacheError):
             return None
         keys = [known.ask.kept_as(digest) + known.encoder for digest in digests.values()]
-        payloads = dict(zip(digests, self._node.lookup.held(keys), strict=True))
+        payloads = dict(zip(digests, self._memory.peek_many(keys), strict=True))
         if not all(map(known.takes, payloads.values())):
             return None
         texts = {"encoder": known.shown, "missing": "[]"}
@@ -162,9 +158,7 @@ class Hits:
         size, parts = batch_parts(cast(dict[str, "Payload"], payloads), texts, known.form)
         if size > BATCH_BYTES_MAX:
             return None
-        self._node.lookup.were_hit(list(dict.fromkeys(keys)))
-        if self._access_log is not None:
-            self._access_log.asked([key[:DIGEST_BYTES] for key in keys])
+        self._memory.record_hits(list(dict.fromkeys(keys)))
         hit = self._hit(known, size, list(parts), time.perf_counter() - started, {})
         self._metrics.took("POST", "/v1/features:batchGet", 200, time.perf_counter() - started)
         return hit
@@ -177,14 +171,10 @@ class Hits:
 
     def _meant(self, connection: web.RequestHandler, data: bytes, rest: bytes) -> Known | None:
         """What the head of `data` means, if it may be answered here; `rest` is what follows the digest in it."""
-        if self._meanings != self._node.versions.revision.meanings:
-            self._known, self._meanings = {}, self._node.versions.revision.meanings
         host = connection.peername[0] if isinstance(connection.peername, tuple) else ""
-        known = self._known.get((host, rest))
+        known = self._memory.get_parsed((host, rest))
         if known is None and rest[:1] in (b" ", b"?") and (known := self._learnt(connection, data)) is not None:
-            if len(self._known) >= KNOWN_MAX:
-                self._known.clear()
-            self._known[host, rest] = known
+            self._memory.cache_parsed((host, rest), known)
         return known
 
     def _learnt(self, connection: web.RequestHandler, data: bytes) -> Known | None:

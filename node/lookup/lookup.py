@@ -22,10 +22,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
@@ -41,6 +40,8 @@ from .coordinator import Coordinator, Persistence
 from .everywhere import similar_everywhere
 from .found import Asker, FoundFeatures, Reach
 from .here import Here
+from .memory_reader import MemoryReader
+from .prefetch_feed import PrefetchFeed
 from .search import Question, Search
 from .search_many import SearchMany
 from .similar import Likeness, Similar
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Label, Payload
+    from ..access_log import AccessLog
     from ..peers.lease_coordinator import LeaseDesk
     from ..peers.peer_selector import Neighbourhood
     from ..placement.copies import Copies
@@ -63,13 +65,7 @@ if TYPE_CHECKING:
 
 # The encoder counts as idle when no request has needed it for so long.
 IDLE_S = 2.0
-# Prefetching learns from hits in memory so long after them, and from so many at most, the latest. Learning from one
-# takes nearly as long as answering it, and a program that asks thousands of times a second finds all in memory anyway.
-LEARN_S = 0.05
-LEARNT_MAX = 64
 LOOKS_MAX = 8  # Immediate attempts to find a key that keeps being overwritten.
-THIS_DEVICE = "127.0.0.1"
-"""The stream of all programs on the node's own device that ask its memory."""
 
 
 class Encoder(Protocol):
@@ -135,9 +131,8 @@ class Lookup:
         self._converts = len(validity.conversions) > 0
         self._now = now
         self._stats = stats
-        self._on_asked = on_asked
-        self._to_learn: deque[tuple[str, bytes]] = deque(maxlen=LEARNT_MAX)
-        self._learning: asyncio.TimerHandle | None = None
+        self._feed = PrefetchFeed(streams.asked, on_asked)
+        self.were_used = self.memory_reader().record_shared_hits
         self._encoding = 0
         self._encoding_for_users = 0
         self._served = asyncio.Event()  # set while no image of this node's users is being encoded
@@ -195,7 +190,7 @@ class Lookup:
         """
         self._stats.requests += 1
         if stream is not None:
-            self._asked(stream, key.packed)
+            self._feed.report(stream, (key.packed,))
         if (found := self._here.in_memory(key, min_fidelity)) is not None:
             return self._count(found)
         may_stand_in = may_stand_in and self._converts  # so that equal requests still share
@@ -232,59 +227,9 @@ class Lookup:
                 return found
         raise Overwritten
 
-    def at_once(self, key: bytes, min_fidelity: float = -1.0, stream: str | None = None) -> Payload | None:
-        """The payload of the packed `key` if memory has it; otherwise None, and no counter changes."""
-        payload = self._store.peek(key)
-        if payload is None or payload.fidelity < min_fidelity:
-            return None
-        self.was_hit(key, stream)
-        return payload
-
-    def held(self, keys: Sequence[bytes]) -> list[Payload | None]:
-        """The payload of each packed key that memory has; no counter changes."""
-        return self._store.peek_many(keys)
-
-    def were_hit(self, keys: Sequence[bytes]) -> None:
-        """Count requests that are answered with what `held` gave."""
-        self._count_hits(len(keys))
-        self._store.memory.uses.note_held(keys)
-
-    def was_hit(self, key: bytes, stream: str | None) -> None:
-        """Count a request of `stream` that is answered with what `held` gave."""
-        self.were_hit((key,))
-        if stream is not None:
-            if not self._to_learn:
-                self._learning = asyncio.get_running_loop().call_later(LEARN_S, self._learn)
-            self._to_learn.append((stream, key))
-
-    def many_at_once(self, keys: Sequence[bytes]) -> list[Payload | None]:
-        """As `at_once`, for many keys of no stream."""
-        payloads = self._store.peek_many(keys)
-        found = keys if all(payloads) else [key for key, held in zip(keys, payloads, strict=True) if held is not None]
-        self.were_hit(found)
-        return payloads
-
-    def were_used(self, count: int, keys: Sequence[bytes]) -> None:
-        """Programs on this device have read so many features in this node's memory themselves, `keys` last."""
-        self._count_hits(count)
-        self._store.memory.uses.note(keys)
-        self._to_learn.extend((THIS_DEVICE, key) for key in keys[-LEARNT_MAX:])
-        self._learn()
-
-    def _count_hits(self, count: int) -> None:
-        self._stats.requests += count
-        self._stats.hits[Source.MEMORY] += count
-
-    def _asked(self, stream: str, key: bytes) -> None:
-        self._to_learn.append((stream, key))
-        self._learn()
-
-    def _learn(self) -> None:
-        """Have prefetching learn from the latest requests, in their order."""
-        while self._to_learn:
-            stream, key = self._to_learn.popleft()
-            self._streams.asked(stream, key)
-            self._on_asked(stream, key)
+    def memory_reader(self, access_log: AccessLog | None = None) -> MemoryReader[Any]:
+        """Create a reader through which a fast path serves memory hits without calling `get`."""
+        return MemoryReader(self._store, self._versions, self._stats, self._feed, access_log)
 
     async def _find(
         self,
@@ -524,8 +469,7 @@ class Lookup:
 
     async def close(self) -> None:
         """Cancel what still goes on after answers."""
-        if self._learning is not None:
-            self._learning.cancel()
+        self._feed.close()
         await self.likeness.close()
         await self._coordinator.close()
         await self._copies.close()

@@ -6,6 +6,7 @@ first ask others which encoder a request means.
 
 from __future__ import annotations
 
+from itertools import compress
 from typing import TYPE_CHECKING
 
 from ...common.network.peer_protocol import PeerProtocol
@@ -15,7 +16,7 @@ from ...protocol.errors import EdgeCacheError, RemoteProtocolError
 from ...protocol.frames import CHUNK_BYTES, HEADER, HEADER_BYTES, PLAIN, SHORT_BYTES_MAX
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.readers import readable, reads_all
-from ..lookup.lookup import THIS_DEVICE
+from ..lookup.memory_reader import LOCAL_STREAM, MemoryReader
 from .answer import Answer, batch
 
 if TYPE_CHECKING:
@@ -32,7 +33,6 @@ PROGRAMS_MAX = 256  # connections of programs, so that some stay free for peers
 _MISSING = Answer(messages.Missing())
 _FOUND = messages.Found()
 _FOUND_HEAD = messages.encode(_FOUND)
-KNOWN_MAX = 256
 STREAM_AT, STREAM_END = 8, 12  # in a frame
 DIGEST_AT = HEADER_BYTES + 3  # in that of a Look: the first of its fields
 DIGEST_END = DIGEST_AT + DIGEST_BYTES
@@ -49,13 +49,11 @@ class Programs:
     def __init__(
         self, lookup: Lookup, versions: Versions, hello: Callable[[], Hello], access_log: AccessLog | None = None
     ) -> None:
-        self._lookup = lookup
+        # A parsed request is the encoder digest and the minimum fidelity.
+        self._memory: MemoryReader[tuple[bytes, float]] = lookup.memory_reader(access_log)
         self._versions = versions
         self._hello = hello
-        self._access_log = access_log
         self._protocols: dict[PeerProtocol, None] = {}  # the oldest first
-        self._known: dict[bytes, tuple[bytes, float]] = {}  # encoder and least fidelity, `_without_digest`
-        self._meanings = 0
 
     def answer(self, program: Hello, host: str, request: messages.Look | messages.LookMany) -> Answer:
         """The requested payloads that memory has. All requests of programs on `host` count as one stream."""
@@ -65,38 +63,34 @@ class Programs:
         if encoder is None:
             return _MISSING
         self._learn(request, encoder)
-        held = self._lookup.at_once(request.digest + encoder, request.min_fidelity, host)
-        if held is not None and self._access_log is not None:
-            self._access_log.asked([request.digest])
-        here = None if held is None else readable(held, program)
+        key = request.digest + encoder
+        held = self._memory.peek(key)
+        if held is None or held.fidelity < request.min_fidelity:
+            return _MISSING
+        self._memory.record_hits((key,), host)
+        here = readable(held, program)
         return _MISSING if here is None else Answer(_FOUND, (here.sendable,), here.nbytes)
 
     def at_once(self, protocol: PeerProtocol, asked: bytes) -> Sequence[Buffer]:
         """The frame that answers `asked`, if that is one Look like an earlier one, for features that memory has."""
-        if self._meanings != self._versions.revision.meanings:
-            self._known, self._meanings = {}, self._versions.revision.meanings
-        known, program = self._known.get(_without_digest(asked)), protocol.connection.peer
+        known, program = self._memory.get_parsed(_without_digest(asked)), protocol.connection.peer
         stream = int.from_bytes(asked[STREAM_AT:STREAM_END], "little")
         if known is None or not stream or program is None or not reads_all(program):
             return ()
         encoder, min_fidelity = known
         key = asked[DIGEST_AT:DIGEST_END] + encoder
-        held = self._lookup.held((key,))[0]
+        held = self._memory.peek(key)
         if held is None or held.fidelity < min_fidelity or (size := len(held.held)) > CHUNK_BYTES:
             return ()
-        self._lookup.was_hit(key, protocol.remote_host if protocol.remote[1] else THIS_DEVICE)
-        if self._access_log is not None:
-            self._access_log.asked([key[:DIGEST_BYTES]])
+        self._memory.record_hits((key,), protocol.remote_host if protocol.remote[1] else LOCAL_STREAM)
         head = HEADER.pack(len(_FOUND_HEAD) + size, _FOUND.kind, PLAIN, len(_FOUND_HEAD), stream, size) + _FOUND_HEAD
         return (b"".join((head, held.sendable)),) if size <= SHORT_BYTES_MAX else (head, memoryview(held.sendable))
 
     def _learn(self, request: messages.Look, encoder: bytes) -> None:
         """Know from now on what the frames of such requests mean."""
-        if len(self._known) >= KNOWN_MAX:
-            self._known.clear()
         head = messages.encode(request)
         frame = HEADER.pack(len(head), request.kind, PLAIN, len(head), 0, 0) + head
-        self._known[_without_digest(frame)] = encoder, request.min_fidelity
+        self._memory.cache_parsed(_without_digest(frame), (encoder, request.min_fidelity))
 
     def _encoder(self, name: str, version: str) -> bytes | None:
         """The digest of the encoder that a program means; None if finding that out would take other nodes."""
@@ -112,9 +106,9 @@ class Programs:
             raise RemoteProtocolError(f"{len(digests)} digests at once, at most {messages.KEYS_MAX}")
         if encoder is None:
             return batch(program, [None] * len(digests))
-        held = self._lookup.many_at_once([digest + encoder for digest in digests])
-        if self._access_log is not None:
-            self._access_log.asked([digest for digest, here in zip(digests, held, strict=True) if here is not None])
+        keys = [digest + encoder for digest in digests]
+        held = self._memory.peek_many(keys)
+        self._memory.record_hits(keys if all(held) else list(compress(keys, held)))
         return batch(program, held)
 
     # -- programs on this device ----------------------------------------------------------------------------------
@@ -149,7 +143,7 @@ class Programs:
             raise RemoteProtocolError(f"{type(event.request).__name__}: this socket only answers Look and LookMany")
         assert protocol.connection.peer is not None
         assert isinstance(event.request, messages.Look | messages.LookMany)
-        message, blob, blob_bytes = self.answer(protocol.connection.peer, THIS_DEVICE, event.request)
+        message, blob, blob_bytes = self.answer(protocol.connection.peer, LOCAL_STREAM, event.request)
         protocol.connection.answer(event.stream, message, blob, blob_bytes)
 
     def lost(self, protocol: PeerProtocol) -> None:

@@ -7,7 +7,7 @@ import time
 
 import numpy as np
 import pytest
-from edgecache.node.lookup.lookup import LEARNT_MAX
+from edgecache.node.lookup.prefetch_feed import PENDING_MAX
 from edgecache.node.lookup.prefetching import Prefetching
 from edgecache.node.peers.peers import Reply
 from edgecache.protocol import payload as payloads
@@ -84,8 +84,8 @@ async def test_prefetching_does_not_bring_forgotten_features_back(node: FakeNode
 
 
 async def test_it_learns_from_the_latest_hits_in_their_order_and_before_anything_later(node: FakeNode) -> None:
-    for number in range(LEARNT_MAX + 1):
-        node.lookup.was_hit(NEXT.key.packed, f"camera {number}")
+    for number in range(PENDING_MAX + 1):
+        node.lookup.memory_reader().record_hits([NEXT.key.packed], f"camera {number}")
     assert node.streams == []
     await node.lookup.get(NEXT.key, stream="door")
-    assert node.streams == [*(f"camera {number}" for number in range(2, LEARNT_MAX + 1)), "door"]
+    assert node.streams == [*(f"camera {number}" for number in range(2, PENDING_MAX + 1)), "door"]

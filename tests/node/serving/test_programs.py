@@ -27,19 +27,26 @@ PROGRAM = messages.Hello(1, "c", "id", "boot", "p", "", 0, "", 0, 0, messages.PA
 
 
 class Memory:
-    """Stands in for `Lookup`."""
+    """A fake `Lookup` that is also its own `MemoryReader`."""
 
     def __init__(self, *encoders) -> None:
         keys = [FeatureKey(DIGEST, encoder) for encoder in encoders]
         self.held = {key.packed: payload.encode(np.ones((1, 4), np.float32), key) for key in keys}
         self.streams = []
 
-    def at_once(self, key, min_fidelity=-1.0, stream=None):
-        self.streams.append(stream)
-        held = self.held.get(key)
-        return held if held is not None and held.fidelity >= min_fidelity else None
+    def memory_reader(self, access_log):
+        return self
 
-    def many_at_once(self, keys):
+    def cache_parsed(self, template, parsed):
+        pass
+
+    def record_hits(self, keys, stream=None):
+        self.streams.append(stream)
+
+    def peek(self, key):
+        return self.held.get(key)
+
+    def peek_many(self, keys):
         return [self.held.get(key) for key in keys]
 
 

@@ -1,0 +1,81 @@
+"""Synchronous memory reads and hit accounting for the HTTP, socket and shared-memory fast paths."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from ...protocol.features import Source
+from ...protocol.keys import DIGEST_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable, Sequence
+
+    from ...common.stats import Stats
+    from ..access_log import AccessLog
+    from ..store.tiers import Tiers
+    from ..validity.versions import Versions
+    from .prefetch_feed import PrefetchFeed
+
+PARSED_REQUESTS_MAX = 1024
+LOCAL_STREAM = "127.0.0.1"
+"""The stream shared by all clients that use the local socket or shared memory."""
+
+_ParsedT = TypeVar("_ParsedT")
+
+
+class MemoryReader(Generic[_ParsedT]):
+    """Reads the memory tier for one fast path, records its hits and caches its parsed requests.
+
+    `peek` and `peek_many` have no side effects. A fast path can therefore decline a request after seeing the payload,
+    and the regular lookup will not count that request twice.
+    """
+
+    def __init__(
+        self, store: Tiers, versions: Versions, stats: Stats, feed: PrefetchFeed, access_log: AccessLog | None = None
+    ) -> None:
+        self.peek, self.peek_many = store.peek, store.peek_many
+        self._store = store
+        self._versions = versions
+        self._stats = stats
+        self._feed = feed
+        self._access_log = access_log
+        self._parsed: dict[Hashable, _ParsedT] = {}
+        self._generation = 0
+
+    def get_parsed(self, template: Hashable) -> _ParsedT | None:
+        """Return the cached parse of `template`, a request without its digest, or None if there is none.
+
+        The cache is cleared whenever encoder names may resolve differently.
+        """
+        if self._generation != self._versions.revision.meanings:
+            self._parsed, self._generation = {}, self._versions.revision.meanings
+        return self._parsed.get(template)
+
+    def cache_parsed(self, template: Hashable, parsed: _ParsedT) -> None:
+        """Cache the parse of `template`, clearing the cache first if it is full."""
+        if len(self._parsed) >= PARSED_REQUESTS_MAX:
+            self._parsed.clear()
+        self._parsed[template] = parsed
+
+    def record_hits(self, keys: Sequence[bytes], stream: str | None = None) -> None:
+        """Record hits on keys that were just peeked, in the counters, the eviction policy and the access log.
+
+        If `stream` is given, the hits also train the prefetcher.
+        """
+        self._count_hits(len(keys))
+        self._store.memory.uses.note_held(keys)
+        if stream is not None:
+            for key in keys:
+                self._feed.report_later(stream, key)
+        if self._access_log is not None:
+            self._access_log.asked([key[:DIGEST_BYTES] for key in keys])
+
+    def record_shared_hits(self, count: int, recent_keys: Sequence[bytes]) -> None:
+        """Record `count` reads that clients made through shared memory. `recent_keys` may have been evicted since."""
+        self._count_hits(count)
+        self._store.memory.uses.note(recent_keys)
+        self._feed.report(LOCAL_STREAM, recent_keys)
+
+    def _count_hits(self, count: int) -> None:
+        self._stats.requests += count
+        self._stats.hits[Source.MEMORY] += count

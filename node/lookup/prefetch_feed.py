@@ -1,0 +1,44 @@
+"""Reports requested keys to the prefetcher, in request order."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+
+# Memory hits are reported after a delay, and only the most recent ones. Learning from a hit takes almost as long as
+# serving it, and a client that sends thousands of requests per second finds everything in memory anyway.
+FLUSH_DELAY_S = 0.05
+PENDING_MAX = 64
+
+
+class PrefetchFeed:
+    """A bounded queue that passes each request's stream and key to every observer."""
+
+    def __init__(self, *observers: Callable[[str, bytes], None]) -> None:
+        self._observers = observers
+        self._pending: deque[tuple[str, bytes]] = deque(maxlen=PENDING_MAX)
+        self._timer: asyncio.TimerHandle | None = None
+
+    def report(self, stream: str, keys: Sequence[bytes]) -> None:
+        """Report requests for `keys` immediately, after any pending requests."""
+        for key in keys[-PENDING_MAX:]:
+            self._pending.append((stream, key))
+        self._flush()
+
+    def report_later(self, stream: str, key: bytes) -> None:
+        """Queue a request to be reported within `FLUSH_DELAY_S`. A full queue drops its oldest request."""
+        if not self._pending:
+            self._timer = asyncio.get_running_loop().call_later(FLUSH_DELAY_S, self._flush)
+        self._pending.append((stream, key))
+
+    def _flush(self) -> None:
+        while self._pending:
+            stream, key = self._pending.popleft()
+            for observe in self._observers:
+                observe(stream, key)
+
+    def close(self) -> None:
+        """Cancel the scheduled flush."""
+        if self._timer is not None:
+            self._timer.cancel()
