@@ -7,6 +7,7 @@ import logging
 import resource
 from typing import Any
 
+import aiohttp
 from aiohttp import hdrs, web
 from aiohttp.http import RawRequestMessage
 from aiohttp.http_exceptions import HttpProcessingError
@@ -25,6 +26,12 @@ SHUTDOWN_TIMEOUT_S = 5.0
 # The parser's message about bytes that are no HTTP quotes them; the answer contains this much of it.
 QUOTED_CHARS_MAX = 200
 
+# The private members of aiohttp's RequestHandler that the fast path uses. It is disabled if any of them is missing.
+FAST_PATH_MEMBERS = (
+    "_force_close", "_loop", "_messages", "_next_keepalive_close_time", "_request_count", "_upgraded", "_waiter",
+)  # fmt: skip
+_TESTED_AIOHTTP = "3.14"
+
 _log = logging.getLogger(__name__)
 
 
@@ -36,23 +43,39 @@ def http_runner(app: web.Application, connections_max: int | None = None) -> web
     if connections_max is None:
         descriptors_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         connections_max = min(CONNECTIONS_MAX, descriptors_max // 2)
+    if not hasattr(web.AppRunner, "_make_server"):
+        _warn_disabled("the HTTP fast path, the connection limit and the first-request timeout", ["_make_server"])
+        return web.AppRunner(app, shutdown_timeout=SHUTDOWN_TIMEOUT_S, **_handler_options())
     return _Runner(app, connections_max)
 
 
+def _handler_options() -> dict[str, Any]:
+    """Return the keyword arguments for aiohttp's `RequestHandler`."""
+    return {"access_log": None, "logger": _log, "keepalive_timeout": KEEPALIVE_TIMEOUT_S}
+
+
+def _warn_disabled(feature: str, missing: list[str]) -> None:
+    """Log that `feature` is disabled because aiohttp lacks the private members in `missing`."""
+    _log.warning(
+        "Disabled %s because aiohttp %s has no %s. Upgrade edgecache or install aiohttp %s.",
+        feature, aiohttp.__version__, ", ".join(missing), _TESTED_AIOHTTP,
+    )  # fmt: skip
+
+
 class _Runner(web.AppRunner):
+    """An application runner that uses `_Server`, with the fast path if the installed aiohttp supports it."""
+
     def __init__(self, app: web.Application, connections_max: int) -> None:
-        super().__init__(
-            app,
-            access_log=None,
-            logger=_log,
-            keepalive_timeout=KEEPALIVE_TIMEOUT_S,
-            shutdown_timeout=SHUTDOWN_TIMEOUT_S,
-        )
+        super().__init__(app, shutdown_timeout=SHUTDOWN_TIMEOUT_S, **_handler_options())
         self._connections_max = connections_max
 
     async def _make_server(self) -> web.Server:
-        made = await super()._make_server()
-        return _Server(made, self.app.get(HITS), self._connections_max, **self._kwargs)
+        server = await super()._make_server()
+        fast_path, probe = self.app.get(HITS), server()
+        if missing := [name for name in FAST_PATH_MEMBERS if not hasattr(probe, name)]:
+            _warn_disabled("the HTTP fast path", missing)
+            fast_path = None
+        return _Server(server, fast_path, self._connections_max, **_handler_options())
 
 
 class _Server(web.Server):
@@ -60,18 +83,21 @@ class _Server(web.Server):
 
     def __init__(self, made: web.Server, hits: Hits | None, connections_max: int, **kwargs: Any) -> None:
         super().__init__(self._answer, request_factory=made.request_factory, **kwargs)
+        self._options = {"loop": asyncio.get_running_loop(), **kwargs}
         self._handle = made.request_handler
         self._hits = hits
         self._connections_max = connections_max
         self._silent: dict[web.RequestHandler, asyncio.TimerHandle] = {}
 
     def __call__(self) -> web.RequestHandler:
-        return _Connection(self, self._hits, loop=self._loop, **self._kwargs)
+        if self._hits is None:
+            return _Connection(self, **self._options)
+        return _FastPathConnection(self, self._hits, **self._options)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         super().connection_made(handler, transport)
         loop = asyncio.get_running_loop()
-        if len(self._connections) > self._connections_max:
+        if len(self.connections) > self._connections_max:
             transport.write(_full(self._connections_max))
             # Not at once: aiohttp's handler starts after this, and would log a closed connection as an internal error.
             loop.call_soon(transport.close)
@@ -103,6 +129,27 @@ def _full(connections_max: int) -> bytes:
 
 
 class _Connection(web.RequestHandler):
+    """A connection handler that responds to malformed HTTP with problem details."""
+
+    __slots__ = ()
+
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        super().handle_error(request, status, exc, message)  # which logs it, and raises when an answer has begun
+        why = " ".join((message or "").replace("^", "").split())
+        problem = Problem(status, f"no HTTP request: {why[:QUOTED_CHARS_MAX]}" if why else "internal error")
+        response = problem.response()
+        sign(response)
+        response.force_close()
+        return response
+
+
+class _FastPathConnection(_Connection):
     """aiohttp's handler, which gets only what `Hits` does not answer; bytes that are no HTTP get problem details too.
 
     `Hits` sees a request only where one begins, while none is being answered. Where that is not sure, as after requests
@@ -161,21 +208,6 @@ class _Connection(web.RequestHandler):
         self.transport.writelines(hit.parts)
         if hit.closes:
             self.transport.close()
-
-    def handle_error(
-        self,
-        request: web.BaseRequest,
-        status: int = 500,
-        exc: BaseException | None = None,
-        message: str | None = None,
-    ) -> web.StreamResponse:
-        super().handle_error(request, status, exc, message)  # which logs it, and raises when an answer has begun
-        why = " ".join((message or "").replace("^", "").split())
-        problem = Problem(status, f"no HTTP request: {why[:QUOTED_CHARS_MAX]}" if why else "internal error")
-        response = problem.response()
-        sign(response)
-        response.force_close()
-        return response
 
 
 def _is_ours(record: logging.LogRecord) -> bool:
