@@ -6,7 +6,7 @@ versions 1 to 3): a magic, the header's length, a Python literal with type, orde
 
 from __future__ import annotations
 
-import ast
+import io
 import math
 import re
 import struct
@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 import safetensors
+from numpy.lib import format as npy_format
 from numpy.typing import NDArray
 
 from . import notes
@@ -31,7 +32,9 @@ SAFETENSORS_HEADER_BYTES_MAX = 1024 * 1024
 FEATURES_TENSOR = "features"
 
 _AXES_MAX = 8
-_FLOATS = re.compile(r"[<>=|]?f[248]", re.ASCII)
+# The only string literals in the npy header of a float array.
+_NPY_STRINGS = re.compile(r"""(['"])(?:descr|fortran_order|shape|[<>=|]?f[248])\1""")
+_STRING = re.compile(r"""['"]([^'"]*)""")
 # Metadata that libraries add themselves, and not users.
 _WRITTEN_BY = {("format", library) for library in ("pt", "np", "tf", "flax", "mlx", "paddle")}
 _SAFETENSORS_FLOATS = {"F64": "<f8", "F32": "<f4", "F16": "<f2"}
@@ -65,25 +68,29 @@ def npy_array(data: bytes) -> NDArray[np.floating[Any]]:
     size = int.from_bytes(length, "little")
     if size > min(NPY_HEADER_BYTES_MAX, len(data) - start):
         raise NotATensor(f"npy: header of {size} bytes, at most {NPY_HEADER_BYTES_MAX} and the size of the body")
-    descr, fortran_order, shape = _npy_header(data[start : start + size])
-    if not isinstance(descr, str) or not _FLOATS.fullmatch(descr):
-        named = _shown(descr) if isinstance(descr, str) else "that is structured"
-        raise NotATensor(f"npy: type {named}, expected float16, float32 or float64")
-    if not isinstance(shape, tuple) or len(shape) > _AXES_MAX or not all(map(_is_length, shape)):
+    shape, fortran_order, dtype = _parse_npy_header(data[start : start + size])
+    if len(shape) > _AXES_MAX or not all(map(_is_length, shape)):
         raise NotATensor(f"npy: shape is not a tuple of at most {_AXES_MAX} lengths")
-    dtype = np.dtype(descr)
     _check_shape("npy", shape, dtype.itemsize, len(data) - start - size)
     return np.frombuffer(data, dtype, offset=start + size).reshape(shape, order="F" if fortran_order else "C")
 
 
-def _npy_header(text: bytes) -> tuple[object, bool, object]:
+def _parse_npy_header(header: bytes) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
+    """Return the shape, Fortran-order flag and dtype. Raises `NotATensor` unless `header` describes a float array."""
+    # NumPy must never see an untrusted type string: `np.dtype("m8[s/0]")` kills the process with SIGFPE.
+    if unexpected := _STRING.search(_NPY_STRINGS.sub("", header.decode("latin-1"))):
+        kind = "a structured type" if b"[(" in header else _shown(unexpected[1])
+        raise NotATensor(f"npy: the header contains {kind}; expected float16, float32 or float64")
+    # NumPy has no public reader for version 3. Versions differ only in the length prefix and the text encoding, and
+    # the header of a float array is ASCII, so the version 2 reader handles all three.
+    stream = io.BytesIO(struct.pack("<I", len(header)) + header)
     try:
-        header = ast.literal_eval(text.decode("utf-8").strip())  # only reads literals, and calls nothing
-    except (ValueError, SyntaxError, RecursionError, MemoryError, TypeError):
-        raise NotATensor("npy: the header is no Python literal") from None
-    if not isinstance(header, dict) or set(header) != {"descr", "fortran_order", "shape"}:
-        raise NotATensor("npy: the header lacks descr, fortran_order or shape")
-    return header["descr"], header["fortran_order"] is True, header["shape"]
+        shape, fortran_order, dtype = npy_format.read_array_header_2_0(stream)
+    except Exception:  # Besides ValueError, NumPy lets errors from Python's tokenizer and parser escape.
+        raise NotATensor("npy: the header must be a dictionary with a valid descr, fortran_order and shape") from None
+    if dtype.kind != "f" or dtype.names is not None:
+        raise NotATensor("npy: the header contains a structured type; expected float16, float32 or float64")
+    return shape, fortran_order, dtype
 
 
 def _is_length(value: object) -> bool:
@@ -148,10 +155,9 @@ def is_safetensors(data: bytes) -> bool:
 @lru_cache(256)  # a node sends few shapes
 def npy_head(shape: tuple[int, ...]) -> bytes:
     """The head of an npy file with a float32 array of `shape`, C order, little-endian; its values follow."""
-    text = f"{{'descr': '<f4', 'fortran_order': False, 'shape': {shape}, }}"
-    padding = -(len(NPY_MAGIC) + 4 + len(text) + 1) % 64  # the values start at a multiple of 64
-    header = text + " " * padding + "\n"
-    return NPY_MAGIC + b"\x01\x00" + struct.pack("<H", len(header)) + header.encode("ascii")
+    header = io.BytesIO()
+    npy_format.write_array_header_1_0(header, {"descr": "<f4", "fortran_order": False, "shape": shape})
+    return header.getvalue()
 
 
 class Tensor(NamedTuple):
