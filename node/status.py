@@ -10,6 +10,7 @@ import msgspec
 
 from ..common.network.base import shown
 from ..protocol import messages
+from ..protocol.api import EVICTION_REASONS
 from .members.membership import State
 
 if TYPE_CHECKING:
@@ -20,11 +21,6 @@ if TYPE_CHECKING:
     from .store.tier import DiskTier
     from .store.tiers import Tiers
     from .validity.versions import Versions
-
-
-# Why features leave memory: to make room; the device is short of memory; the user gave the tier less; another version
-# is current; a user removed them.
-EVICTION_REASONS = ("capacity", "pressure", "resized", "version", "forgotten", "expired")
 
 
 def member(

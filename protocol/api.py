@@ -7,7 +7,7 @@ fields that a node may omit.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -20,6 +20,14 @@ from .keys import (
     FINGERPRINT_DIGITS_MIN,
     VERSION_TEXT_CHARS_MAX,
 )
+from .names import NAME_CHARS_MAX, PREFIX
+
+DIGESTS_MAX = 1024
+EMBEDDING_INPUTS_MAX = 2048  # The same limit as OpenAI's API.
+TIERS = ("memory", "disk", "peer", "cloud")
+# In order: the tier is full, the device is low on memory, the user shrank the tier, another encoder version became
+# current, a user deleted the entry, or the entry exceeded its maximum age.
+EVICTION_REASONS = ("capacity", "pressure", "resized", "version", "forgotten", "expired")
 
 
 def documented(**keywords: Any) -> Meta:
@@ -27,8 +35,24 @@ def documented(**keywords: Any) -> Meta:
     return Meta(extra_json_schema=keywords)
 
 
+def _keyed_by(keys: Sequence[str], value_type: Any, description: str) -> Meta:
+    """Return an annotation that documents the known keys of a dictionary."""
+    return documented(description=description, properties={key: msgspec.json.schema(value_type) for key in keys})
+
+
+Ratio = Annotated[float, documented(minimum=0, maximum=1)]
 Count = Annotated[int, documented(minimum=0)]
 Digest = Annotated[str, documented(pattern="^(sha256:)?[0-9a-fA-F]{64}$")]
+ImageName = Annotated[
+    str,
+    documented(
+        pattern=f"^{PREFIX}[^ ]",
+        maxLength=len(PREFIX) + NAME_CHARS_MAX,
+        description="A custom name, such as name:shelf-17/2026-12-17. In a path, write each / as %2F",
+    ),
+]
+DigestOrName = Annotated[str, documented(anyOf=[msgspec.json.schema(Digest), msgspec.json.schema(ImageName)])]
+DigestList = Annotated[list[DigestOrName], Meta(min_length=1, max_length=DIGESTS_MAX)]
 EncoderName = Annotated[
     str, documented(minLength=1, maxLength=ENCODER_NAME_CHARS_MAX, pattern=f"^{ENCODER_NAME_PATTERN}$")
 ]
@@ -123,7 +147,7 @@ class BaseStats(Struct):
     """The fields of GET /v1/stats that every release reports."""
 
     requests: Count
-    hits: Annotated[dict[str, Count], Meta(description="Hits by tier: memory, disk, peer and cloud")]
+    hits: Annotated[dict[str, Count], _keyed_by(TIERS, Count, "Hits by tier")]
     misses: Count
     encodes: Count
     coalesced: Count
@@ -133,6 +157,52 @@ class BaseStats(Struct):
     items: Count
     used_bytes: Count
     capacity_bytes: Count
+
+
+class EvictionStats(Struct):
+    """The state of the eviction policy. The fields depend on the policy."""
+
+    k: Annotated[int, documented(minimum=1)] | UnsetType = UNSET
+    leader: str | UnsetType = UNSET
+    regret: Annotated[float, documented(minimum=0)] | UnsetType = UNSET
+    scene_changes: Count | UnsetType = UNSET
+    importance: Annotated[list[float], Meta(description="The weights of frequency, uniqueness and cost")] = []
+
+
+class Forecast(Struct):
+    """The outcomes of one prefetch predictor."""
+
+    issued: Count
+    used: Count
+    wasted: Count
+    absent: Count
+    skipped: Count
+    precision: Annotated[Ratio | None, Meta(description="The fraction of recent prefetches requested in time")]
+    pays: Annotated[bool, Meta(description="Whether the predictor is enabled")]
+
+
+class Stats(BaseStats):
+    """Counters since the node started, and the current contents of its tiers. Responses may have more fields."""
+
+    puts: Count
+    moved: Count
+    given_bytes: Count
+    resident_bytes: Count
+    pinned_bytes: Count
+    encode_ms: Annotated[float | None, Meta(description="The time to encode one image, or null if unknown")]
+    hit_ratio: Annotated[Ratio | None, Meta(description="The fraction of requests served by any tier")]
+    hit_ratios: Annotated[dict[str, Ratio | None], _keyed_by(TIERS, Ratio | None, "The hit ratio of each tier")]
+    evictions_by_reason: Annotated[dict[str, Count], _keyed_by(EVICTION_REASONS, Count, "Evictions from memory")]
+    utilisation: Annotated[Ratio | None, Meta(description="The fraction of the memory tier's capacity in use")]
+    eviction: EvictionStats
+    prefetch: Annotated[dict[str, Forecast], Meta(description="Prefetch outcomes by predictor: sequence and hour")]
+    tiers: Annotated[dict[str, Any], _keyed_by(("disk", "cloud"), dict, "Contents and counters of the lower tiers")]
+
+
+class Digests(Struct, forbid_unknown_fields=True):
+    """The request body of POST /v1/features:batchGet."""
+
+    digests: DigestList
 
 
 class Stored(Struct, kw_only=True, omit_defaults=True):
@@ -171,6 +241,20 @@ class Similar(Struct, kw_only=True):
     similar: list[SimilarImage]
 
 
+class Invalidation(Struct, forbid_unknown_fields=True):
+    """The request body of POST /v1/invalidations: either an encoder version to make current, or images to delete.
+
+    `version` defaults to the current version. A numeric version is treated as a string of its digits.
+    """
+
+    encoder: EncoderName | None = None
+    version: EncoderVersion | int | None = None
+    digests: DigestList | None = None
+    now: Annotated[bool, Meta(description="Make the version current even if no node runs it yet")] = False
+    known: Annotated[bool, Meta(description="Reject an unknown encoder name that resembles a known one")] = False
+    clear: Annotated[bool, Meta(description="Delete the features of all versions instead")] = False
+
+
 class InvalidationResult(Struct, kw_only=True, omit_defaults=True):
     """The response to POST /v1/invalidations."""
 
@@ -180,3 +264,66 @@ class InvalidationResult(Struct, kw_only=True, omit_defaults=True):
     forgotten: Annotated[int, Meta(description="The number of entries deleted")]
     current: Annotated[bool, Meta(description="False if no node runs the version yet, so nothing was deleted")] = True
     detail: Annotated[str, Meta(description="An explanation if the version is pending or the encoder is unknown")] = ""
+
+
+class Inputs(Struct):
+    """The request body of POST /v1/embeddings. Unknown fields are ignored, because clients send many."""
+
+    input: Annotated[
+        str | Annotated[list[Any], documented(minItems=1, maxItems=EMBEDDING_INPUTS_MAX)] | dict[str, Any] | None,
+        Meta(description="A text, an image as data:image/jpeg;base64,..., or a list of these"),
+    ] = None
+    messages: Annotated[
+        list[Any] | None, Meta(description="Instead of input, a vLLM-style conversation with one image or text")
+    ] = None
+    model: Annotated[str | None, Meta(description="An encoder's NAME or NAME@VERSION (default: the node's own)")] = None
+    encoding_format: Annotated[Literal["float", "base64"] | None, Meta(description="The default is float")] = None
+    dimensions: Annotated[int | None, Meta(description="If given, it must equal the encoder's dimension")] = None
+
+
+class Embedding(Struct):
+    """The embedding of one input."""
+
+    object: Literal["embedding"]
+    index: Count
+    embedding: Annotated[list[float] | str, Meta(description="Numbers, or little-endian float32 in base64")]
+
+
+class Usage(Struct):
+    """Token counts, which are always zero because nothing is billed."""
+
+    prompt_tokens: Count = 0
+    total_tokens: Count = 0
+
+
+class Embeddings(Struct):
+    """The response to POST /v1/embeddings."""
+
+    object: Literal["list"]
+    data: list[Embedding]
+    model: str
+    usage: Usage
+
+
+class OpenAiErrorDetail(Struct):
+    """The message and category of an OpenAI-style error."""
+
+    message: str
+    type: str
+    param: str | None = None
+    code: str | None = None
+
+
+class OpenAiError(Struct):
+    """An error response from an OpenAI-compatible endpoint."""
+
+    error: OpenAiErrorDetail
+
+
+class Problem(Struct):
+    """RFC 9457 problem details."""
+
+    type: Annotated[str, documented(format="uri-reference")]
+    title: str
+    status: int
+    detail: str

@@ -50,6 +50,11 @@ def negotiated(request: web.Request, offered: type[StrEnum]) -> str:
     return best
 
 
+def json_response(body: msgspec.Struct, *, status: int = 200, headers: Mapping[str, str] | None = None) -> web.Response:
+    """Serialize a struct from `protocol/api.py` as a JSON response."""
+    return web.json_response(msgspec.to_builtins(body), status=status, headers=headers)
+
+
 def etag(payload: Payload, form: str) -> str:
     """The strong entity tag, without its quotes, of `payload` in the media type `form`."""
     return f"{payload.checksum:016x}-{form.rpartition('.')[2].rpartition('-')[2]}"

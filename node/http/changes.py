@@ -7,21 +7,19 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
-import msgspec
 from aiohttp import hdrs, web
 
 from ...common.command_line import nearest
-from ...protocol import links
+from ...protocol import api, links
 from ...protocol.errors import InvalidValue
 from ...protocol.http import FILL_HEADER
 from ...protocol.keys import FeatureKey, check_names, format_digest, parse_digest
 from ...protocol.names import is_name
 from ..lookup.unanswered import Unanswered
 from ..validity.errors import SeveralEncoders, UnknownEncoder
-from .answers import key_headers
+from .answers import json_response, key_headers
 from .bodies import content_type, expected, read_json
 from .encoder_selection import Meant
-from .features import Digests
 from .problems import Problem
 from .query import PUT_PARAMETERS, WRITE_PARAMETERS, Ask, deadline, digest_in, named_in, since_ms, stream_of
 from .uploads import uploaded
@@ -30,22 +28,6 @@ if TYPE_CHECKING:
     from ..validity.version_table import Invalidated
     from .face import NodeFace
     from .features import FeaturesApi
-
-
-class Invalidation(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of POST /v1/invalidations: an encoder with the version to make current, or digests of images to forget.
-
-    Without a version, the present one is meant. A number as version means its digits, as in a query. `now`: make the
-    version current even if no node runs it. `known`: refuse a name that nobody knows and that is like a known one.
-    `clear`: delete the features of all versions of the encoder instead.
-    """
-
-    encoder: str | None = None
-    version: str | int | None = None
-    digests: Digests | None = None
-    now: bool = False
-    known: bool = False
-    clear: bool = False
 
 
 class ChangesApi:
@@ -102,18 +84,18 @@ class ChangesApi:
             "EdgeCache-Fidelity": f"{payload.fidelity:.8f}",
             "Server-Timing": f"put;dur={since_ms(started):.3f}",
         }
-        body_of_answer = {
-            "digest": format_digest(digest),
-            "encoder": encoder,
-            "version": version,
-            "tokens": payload.tokens,
-            "dim": payload.dim,
-            "codec": payload.codec.label,
-            "fidelity": payload.fidelity,
-            "copies": stored.copies,
-            **({"warning": warning} if warning else {}),
-        }
-        return web.json_response(body_of_answer, status=201, headers=headers)
+        result = api.Stored(
+            digest=format_digest(digest),
+            encoder=encoder,
+            version=version,
+            tokens=payload.tokens,
+            dim=payload.dim,
+            codec=payload.codec.label,
+            fidelity=payload.fidelity,
+            copies=stored.copies,
+            warning=warning or "",
+        )
+        return json_response(result, status=201, headers=headers)
 
     async def _put_link(self, digest: bytes, ask: Ask, is_fill: bool) -> web.StreamResponse:
         if ask.reused_from is None or ask.reuse is None:
@@ -128,8 +110,10 @@ class ChangesApi:
             stored = await self._node.lookup.put(payload, is_fill=is_fill)
             if ask.durable:
                 await self._features.make_durable(stored.payload)
-        made = {"digest": format_digest(digest), "reused_from": format_digest(ask.reused_from), "copies": stored.copies}
-        return web.json_response(made, status=201, headers=key_headers(digest, encoder))
+        result = api.Stored(
+            digest=format_digest(digest), reused_from=format_digest(ask.reused_from), copies=stored.copies
+        )
+        return json_response(result, status=201, headers=key_headers(digest, encoder))
 
     async def delete(self, request: web.Request) -> web.StreamResponse:
         """DELETE /v1/features/DIGEST: forget them on every node; without an encoder, those of every encoder."""
@@ -151,13 +135,13 @@ class ChangesApi:
         """POST /v1/invalidations: a version becomes the current one, or images are forgotten."""
         ask = Ask.of(request)
         async with deadline(ask):
-            what = await read_json(request, Invalidation)
+            what = await read_json(request, api.Invalidation)
             if what.clear:
                 return await self._clear(request, ask, what)
             if what.digests is not None and what.encoder is None and what.version is None:
                 names = [ask.kept_as(parse_digest(digest)) for digest in what.digests]
                 forgotten = await self._node.lookup.forget(names, self._asker(request)) or 0
-                return web.json_response({"digests": len(what.digests), "forgotten": forgotten})
+                return json_response(api.InvalidationResult(digests=len(what.digests), forgotten=forgotten))
             if what.encoder is None or what.digests is not None:
                 raise InvalidValue('body: expected {"encoder": NAME, "version": V} or {"digests": [...]}')
             version = None if what.version is None else str(what.version)
@@ -168,15 +152,15 @@ class ChangesApi:
             if what.known and what.encoder not in heard_of:
                 await self._refuse_misspelt(what.encoder)
             done = await self._node.invalidate(what.encoder, version, at_once=what.now, by=self._asker(request))
-        more: dict[str, object] = {}
+        result = api.InvalidationResult(encoder=what.encoder, version=version, forgotten=done.forgotten)
         if not done.is_current:
-            more = {"current": False, "detail": _in_words(what.encoder, done)}
+            result.current, result.detail = False, _in_words(what.encoder, done)
         elif what.encoder not in heard_of and (near := nearest(what.encoder, sorted(heard_of))):
             unheard = f"version {version} of {what.encoder} is current, but this node knows no encoder of that name"
-            more = {"detail": unheard + near}
-        return web.json_response({"encoder": what.encoder, "version": version, "forgotten": done.forgotten, **more})
+            result.detail = unheard + near
+        return json_response(result)
 
-    async def _clear(self, request: web.Request, ask: Ask, what: Invalidation) -> web.StreamResponse:
+    async def _clear(self, request: web.Request, ask: Ask, what: api.Invalidation) -> web.StreamResponse:
         if what.encoder is None or what.version is not None or what.digests is not None:
             raise InvalidValue('body: expected {"encoder": NAME, "clear": true}; a clear covers all versions')
         if ask.namespace is not None:
@@ -186,7 +170,7 @@ class ChangesApi:
         if what.known and not self._node.versions.registry.has_name(what.encoder):
             await self._refuse_misspelt(what.encoder)
         dropped = await self._node.clear(what.encoder, by=self._asker(request))
-        return web.json_response({"encoder": what.encoder, "forgotten": dropped})
+        return json_response(api.InvalidationResult(encoder=what.encoder, forgotten=dropped))
 
     async def _refuse_misspelt(self, name: str) -> None:
         """UnknownEncoder if no node and no cloud knows `name`, but another one that the user may have meant."""

@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -20,6 +20,7 @@ import numpy as np
 from aiohttp import web
 
 from ...common.tasks import aside
+from ...protocol import api
 from ...protocol.errors import ImageError, InvalidValue
 from ...protocol.keys import check_names, digest_of
 from ...protocol.texts import file_of
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
     from .face import NodeFace
     from .features import FeaturesApi
 
-INPUTS_MAX = 2048  # as OpenAI has it
 # A picture is in memory three times while it is read: as JSON, as base64, and as it is.
 BYTES_MAX = 64 * 1024 * 1024
 # The encoder's queue is for all programs, so one request has only so many places there.
@@ -51,17 +51,6 @@ _TOKENS = (
     "numbers of a text's tokens, which mean something else to each model: send the text. LangChain does so with "
     "OpenAIEmbeddings(check_embedding_ctx_length=False)"
 )
-
-
-class Question(msgspec.Struct):
-    """The body of POST /v1/embeddings. Members that are not here are ignored, as programs send many."""
-
-    input: str | list[Any] | dict[str, Any] | None = None
-    messages: list[Any] | None = None
-    """vLLM's form: one conversation, here of one picture or one text."""
-    model: str | None = None
-    encoding_format: Literal["float", "base64"] | None = None
-    dimensions: int | None = None
 
 
 class EmbeddingsApi:
@@ -120,16 +109,16 @@ class EmbeddingsApi:
         return unit(await aside(payload.nbytes, payload.mean))
 
 
-def _read(body: bytes) -> tuple[Question, list[bytes]]:
+def _read(body: bytes) -> tuple[api.Inputs, list[bytes]]:
     """The question without what is in it, and the file of each picture or text; Problem 400 and InvalidValue."""
-    question = parsed(body, Question, '; expected {"input": "data:image/jpeg;base64,..."}, or a text there')
+    question = parsed(body, api.Inputs, '; expected {"input": "data:image/jpeg;base64,..."}, or a text there')
     given, messages = question.input, question.messages
     question.input = question.messages = None
     if messages is not None:
         return question, [_of_messages(messages)]
     inputs = given if isinstance(given, list) else [given]
-    if not 1 <= len(inputs) <= INPUTS_MAX:
-        raise InvalidValue(f"input: a list of {len(inputs)}, expected 1 to {INPUTS_MAX}")
+    if not 1 <= len(inputs) <= api.EMBEDDING_INPUTS_MAX:
+        raise InvalidValue(f"input: a list of {len(inputs)}, expected 1 to {api.EMBEDDING_INPUTS_MAX}")
     if isinstance(inputs[0], int):
         raise InvalidValue(f"input: {_TOKENS}")
     return question, [_file(f"input {number}", one) for number, one in enumerate(inputs)]
@@ -181,16 +170,11 @@ def _picture(place: str, url: str) -> bytes:
         raise InvalidValue(f"{place}: its base64 cannot be read: {error}") from None
 
 
-def _written(vectors: Sequence[NDArray[np.float32]], question: Question) -> bytes:
+def _written(vectors: Sequence[NDArray[np.float32]], question: api.Inputs) -> bytes:
     """The answer: numbers, or the bytes of little-endian float32 in base64."""
     is_packed = question.encoding_format == "base64"
-    data = [
-        {
-            "object": "embedding",
-            "index": index,
-            "embedding": base64.b64encode(vector.astype("<f4").data).decode() if is_packed else vector.tolist(),
-        }
-        for index, vector in enumerate(vectors)
-    ]
-    usage = {"prompt_tokens": 0, "total_tokens": 0}  # nobody pays for them
-    return msgspec.json.encode({"object": "list", "data": data, "model": question.model or "", "usage": usage})
+    values = (
+        base64.b64encode(vector.astype("<f4").data).decode() if is_packed else vector.tolist() for vector in vectors
+    )
+    data = [api.Embedding("embedding", index, value) for index, value in enumerate(values)]
+    return msgspec.json.encode(api.Embeddings("list", data, question.model or "", api.Usage()))

@@ -12,13 +12,12 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-import msgspec
 from aiohttp import hdrs, web
 
 from ...common.tasks import aside
-from ...protocol import links
+from ...protocol import api, links
 from ...protocol.errors import InvalidValue
 from ...protocol.http import BODY_BYTES_MAX, PICTURE_BYTES_MAX, BatchForm, Form
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_digest, parse_digest
@@ -50,20 +49,10 @@ if TYPE_CHECKING:
     from ..access_log import AccessLog
     from .face import NodeFace
 
-DIGESTS_MAX = 1024
-
 # Copying a small batch takes less time than writing its parts one by one.
 JOINED_BYTES_MAX = 256 * 1024
 
 _T = TypeVar("_T")
-
-Digests = Annotated[list[str], msgspec.Meta(min_length=1, max_length=DIGESTS_MAX)]
-
-
-class BatchGet(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of POST /v1/features:batchGet."""
-
-    digests: Digests
 
 
 class FeaturesApi:
@@ -197,7 +186,7 @@ class FeaturesApi:
         """POST /v1/features:batchGet: one safetensors file with the features of many images."""
         ask, form = Ask.of(request), negotiated(request, BatchForm)
         async with deadline(ask):
-            asked = dict.fromkeys((await read_json(request, BatchGet)).digests)
+            asked = dict.fromkeys((await read_json(request, api.Digests)).digests)
             digests = {name: parse_digest(name) for name in asked}
             started = time.perf_counter()
             self._log_asked(ask, digests.values())

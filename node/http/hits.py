@@ -16,13 +16,13 @@ from aiohttp.http import HttpRequestParser
 from aiohttp.http_exceptions import HttpProcessingError
 
 from ...common.tasks import INLINE_BYTES_MAX
+from ...protocol import api
 from ...protocol.errors import EdgeCacheError
 from ...protocol.features import Source
 from ...protocol.http import BatchForm, Form
 from ...protocol.keys import DIGEST_BYTES, parse_digest
 from .answers import answer_parts, answer_size, batch_parts, etag, held_headers, negotiated, origins, reads_version_2
 from .bodies import check_json, parsed
-from .features import BatchGet
 from .problems import SIGNATURE, Problem
 from .query import GET_PARAMETERS, PARAMETERS, Ask
 
@@ -145,7 +145,7 @@ class Hits:
         if known is None or len(body) != known.body_bytes:
             return None
         try:
-            digests = {name: parse_digest(name) for name in parsed(body, BatchGet).digests}
+            digests = {name: parse_digest(name) for name in parsed(body, api.Digests).digests}
         except (Problem, EdgeCacheError):
             return None
         keys = [known.ask.kept_as(digest) + known.encoder for digest in digests.values()]

@@ -5,20 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
+from ...protocol import api
 from ...protocol.http import NAMESPACE_HEADER, BatchForm, Form
 from ...protocol.keys import (
-    DIGEST_BYTES,
-    ENCODER_NAME_CHARS_MAX,
-    ENCODER_NAME_PATTERN,
-    ENCODER_VERSION_CHARS_MAX,
-    FINGERPRINT_DIGITS_MIN,
     UNNAMED,
-    VERSION_TEXT_CHARS_MAX,
 )
-from ...protocol.names import NAME_CHARS_MAX, PREFIX
 from ...protocol.namespaces import SECRET_CHARS_MAX, SECRET_CHARS_MIN, SECRET_PATTERN
-from ..status import EVICTION_REASONS
-from .embeddings import INPUTS_MAX
 from .image_checks import IMAGE_TYPES
 from .query import GET_PARAMETERS, PARAMETERS, PUT_PARAMETERS, STREAM_CHARS_MAX, TIMEOUT_MS_MAX, WRITE_PARAMETERS
 from .similar import COUNT_MAX, COUNT_USUAL, SIMILAR_PARAMETERS
@@ -75,7 +69,7 @@ def document() -> _Json:
                 "parameters": [{"$ref": "#/components/parameters/digest"}],
                 "get": _operation(
                     "findSimilar", "The images whose features are nearest to this one's; source=local: on this node",
-                    _json("Digests and cosines, the nearest first", {"$ref": "#/components/schemas/Similar"}),
+                    _json("Digests and cosines, the nearest first", _ref(api.Similar)),
                     (404, 409, 504),
                 ),
             },
@@ -91,7 +85,7 @@ def document() -> _Json:
                     "getManyFeatures", "One safetensors file, a tensor per digest, the missing ones in its metadata",
                     _described("The features", {form.value: _BINARY for form in BatchForm}),
                     (404, 406, 409, 413, 415, 504),
-                    body={"application/json": {"schema": {"$ref": "#/components/schemas/Digests"}}},
+                    body={"application/json": {"schema": _ref(api.Digests)}},
                 )
             },
             "/v1/embeddings": {
@@ -101,9 +95,9 @@ def document() -> _Json:
                     "parameters": [{"$ref": "#/components/parameters/namespace"}],
                     "requestBody": {
                         "required": True,
-                        "content": {"application/json": {"schema": {"$ref": "#/components/schemas/Inputs"}}},
+                        "content": {"application/json": {"schema": _ref(api.Inputs)}},
                     },
-                    "responses": _json("The vectors", {"$ref": "#/components/schemas/Embeddings"})
+                    "responses": _json("The vectors", _ref(api.Embeddings))
                     | _openai_errors((400, 401, 403, 404, 409, 413, 415, 429, 503, 504)),
                 }
             },
@@ -114,9 +108,9 @@ def document() -> _Json:
             "/v1/invalidations": {
                 "post": _operation(
                     "invalidate", "Make a version current, clear an encoder, or forget images",
-                    _json("How many entries were dropped", _FORGOTTEN),
+                    _json("How many entries were dropped", _ref(api.InvalidationResult)),
                     (404, 413, 415, 504),
-                    body={"application/json": {"schema": {"$ref": "#/components/schemas/Invalidation"}}},
+                    body={"application/json": {"schema": _ref(api.Invalidation)}},
                 )
             },
             "/v1/members": _get(
@@ -124,13 +118,15 @@ def document() -> _Json:
                 "Each member with its encoder and counters; null for a member that does not answer within a second",
                 _json("The members", _OBJECT),
             ),
-            "/v1/cluster": _get("getCluster", "This node, the members and the ring", _json("The cluster", _OBJECT)),
+            "/v1/cluster": _get(
+                "getCluster", "Get this node, the members and the ring", _json("The cluster", _ref(api.ClusterInfo))
+            ),
             "/v1/stats": _get(
-                "getStats", "What this node has counted", _json("The counters", {"$ref": "#/components/schemas/Stats"})
+                "getStats", "What this node has counted", _json("The counters", _ref(api.Stats))
             ),
             "/healthz": _get("isAlive", "Whether the node is alive", _json("It is", _OBJECT), ()),
             "/readyz": _get(
-                "isServing", "Whether requests should be sent here", _json("Serving, or degraded", _OBJECT), (401, 503)
+                "isServing", "Check readiness", _json("Serving or degraded", _ref(api.Readiness)), (401, 503)
             ),
             "/metrics": _get("getMetrics", "Prometheus", _described("Metrics", {"text/plain": _TEXT})),
             "/openapi.json": _get("getOpenApi", "This document", _json("OpenAPI 3.1", _OBJECT)),
@@ -139,7 +135,7 @@ def document() -> _Json:
         "security": [{}, {"clusterKey": []}],
         "components": {
             "parameters": _PARAMETERS,
-            "schemas": _SCHEMAS,
+            "schemas": _build_schemas(),
             "responses": _problem_responses(),
             "securitySchemes": {"clusterKey": _TOKEN},
         },
@@ -148,43 +144,8 @@ def document() -> _Json:
 
 _TEXT: _Json = {"schema": {"type": "string"}}
 _OBJECT: _Json = {"type": "object"}
-_FORGOTTEN: _Json = {
-    "type": "object",
-    "properties": {
-        "forgotten": {"type": "integer"},
-        "current": {"type": "boolean", "description": "False if no node runs the version yet; then nothing is dropped"},
-        "detail": {"type": "string", "description": "An explanation if `current` is false"},
-    },
-}
 _BINARY: _Json = {"schema": {"type": "string", "contentMediaType": "application/octet-stream", "minLength": 1}}
-_DIGEST: _Json = {"type": "string", "pattern": "^(sha256:)?[0-9a-fA-F]{64}$"}
-_ASKED: _Json = {
-    "anyOf": [
-        _DIGEST,
-        {
-            "type": "string",
-            "pattern": f"^{PREFIX}[^ ]",
-            "maxLength": len(PREFIX) + NAME_CHARS_MAX,
-            "description": "A name of your own, such as name:shelf-17/2026-12-17; in a path, write each / as %2F",
-        },
-    ]
-}
-_NAME: _Json = {
-    "type": "string",
-    "minLength": 1,
-    "maxLength": ENCODER_NAME_CHARS_MAX,
-    "pattern": f"^{ENCODER_NAME_PATTERN}$",
-}
-_VERSION: _Json = {
-    "type": "string",
-    "minLength": 1,
-    "maxLength": VERSION_TEXT_CHARS_MAX,
-    "pattern": f"^[!-~]{{1,{ENCODER_VERSION_CHARS_MAX}}}"
-    f"(~[0-9a-fA-F]{{{FINGERPRINT_DIGITS_MIN},{2 * DIGEST_BYTES}}})?$",
-    "description": f"At most {ENCODER_VERSION_CHARS_MAX} characters. If two encoders share name and version, append ~ "
-    f"and the first digits of the fingerprint, at least {FINGERPRINT_DIGITS_MIN}",
-}
-_DIGESTS: _Json = {"type": "array", "items": _ASKED, "minItems": 1, "maxItems": 1024}
+_DIGEST_OR_NAME = msgspec.json.schema(api.DigestOrName)
 
 _TOKEN: _Json = {
     "type": "http",
@@ -193,7 +154,7 @@ _TOKEN: _Json = {
 }
 
 _PARAMETERS: _Json = {
-    "digest": {"name": "digest", "in": "path", "required": True, "schema": _ASKED},
+    "digest": {"name": "digest", "in": "path", "required": True, "schema": _DIGEST_OR_NAME},
     "fill": {
         "name": "EdgeCache-Fill",
         "in": "header",
@@ -223,9 +184,9 @@ _PARAMETERS: _Json = {
         "in": "query",
         "description": "The encoder that made the features (default: the node's own). Features put without an encoder "
         f"are stored as {UNNAMED!r}, and answer only requests without an encoder",
-        "schema": _NAME,
+        "schema": msgspec.json.schema(api.EncoderName),
     },
-    "version": {"name": "version", "in": "query", "schema": _VERSION},
+    "version": {"name": "version", "in": "query", "schema": msgspec.json.schema(api.EncoderVersion)},
     "source": {"name": "source", "in": "query", "schema": {"enum": ["any", "local", "cluster"], "default": "any"}},
     "min_fidelity": {"name": "min_fidelity", "in": "query", "schema": {"type": "number", "minimum": 0, "maximum": 1}},
     "exact": {
@@ -262,7 +223,7 @@ _PARAMETERS: _Json = {
         "name": "reused_from",
         "in": "query",
         "description": "Put a link to the features of this earlier image instead of features; the body is empty then",
-        "schema": _ASKED,
+        "schema": _DIGEST_OR_NAME,
     },
     "k": {
         "name": "k",
@@ -278,194 +239,33 @@ _PARAMETERS: _Json = {
     },
 }
 
-_COUNT: _Json = {"type": "integer", "minimum": 0}
-_SHARE: _Json = {"type": ["number", "null"], "minimum": 0, "maximum": 1}
-
-
-def _each(names: tuple[str, ...], schema: _Json, description: str) -> _Json:
-    return {"type": "object", "description": description, "properties": dict.fromkeys(names, schema)}
-
-
-_TIERS = ("memory", "disk", "peer", "cloud")
-_STATS: _Json = {
-    "description": "Counters since the node started, and the contents of its tiers now; answers may have more fields",
-    "type": "object",
-    "properties": {
-        **dict.fromkeys(
-            (
-                "requests", "misses", "encodes", "coalesced", "puts", "moved", "evictions", "bytes_in", "bytes_out",
-                "items", "used_bytes", "capacity_bytes", "given_bytes", "resident_bytes", "pinned_bytes",
-            ),
-            _COUNT,
-        ),
-        "encode_ms": {"type": ["number", "null"], "description": "What an image takes to encode here; null: unknown"},
-        "hits": _each(_TIERS, _COUNT, "Requests that each tier answered"),
-        "hit_ratio": {**_SHARE, "description": "The share of all requests that some tier answered"},
-        "hit_ratios": _each(_TIERS, _SHARE, "The share of all requests that each tier answered"),
-        "evictions_by_reason": _each(EVICTION_REASONS, _COUNT, "Features that left memory, by reason"),
-        "utilisation": {**_SHARE, "description": "The share of memory's capacity that features take"},
-        "eviction": {
-            "description": "The state of the eviction policy",
-            "type": "object",
-            "properties": {
-                "k": {"type": "integer", "minimum": 1},
-                "leader": {"type": "string"},
-                "regret": {"type": "number", "minimum": 0},
-                "scene_changes": _COUNT,
-                "importance": {
-                    "description": "The weights of frequency, uniqueness and cost",
-                    "type": "array",
-                    "items": {"type": "number"},
-                },
-            },
-        },
-        "prefetch": _each(("sequence", "hour"), {"$ref": "#/components/schemas/Forecast"}, "Outcomes of prefetching"),
-        "tiers": _each(("disk", "cloud"), {"type": "object"}, "Contents and counters of the tiers below memory"),
-    },
-}  # fmt: skip
-
-_SCHEMAS: _Json = {
-    "Stats": _STATS,
-    "Forecast": {
-        "type": "object",
-        "properties": {
-            **dict.fromkeys(("issued", "used", "wasted", "absent", "skipped"), _COUNT),
-            "precision": {**_SHARE, "description": "The share of recent prefetches that were requested in time"},
-            "pays": {"type": "boolean", "description": "Whether the node goes on prefetching by this forecast"},
-        },
-    },
-    "Digests": {
-        "type": "object",
-        "properties": {"digests": _DIGESTS},
-        "required": ["digests"],
-        "additionalProperties": False,
-    },
-    "Invalidation": {
-        "oneOf": [
-            {"$ref": "#/components/schemas/Digests"},
-            {
-                "type": "object",
-                "properties": {
-                    "encoder": _NAME,
-                    "version": {**_VERSION, "type": ["string", "integer"]},
-                    "now": {"type": "boolean", "description": "Even if no node runs that version yet"},
-                    "known": {"type": "boolean", "description": "Refuse a name that is unknown but like a known one"},
-                    "clear": {"type": "boolean", "description": "Delete the features of all versions instead"},
-                },
-                "required": ["encoder"],
-                "additionalProperties": False,
-            },
-        ]
-    },
-    "Stored": {
-        "type": "object",
-        "properties": {
-            "digest": _DIGEST,
-            "encoder": _NAME,
-            "version": _VERSION,
-            "tokens": {"type": "integer"},
-            "dim": {"type": "integer"},
-            "codec": {"enum": ["int8", "float16", "bfloat16", "float32"]},
-            "fidelity": {"type": "number"},
-            "copies": {"type": "integer"},
-            "warning": {"type": "string"},
-        },
-    },
-    "Similar": {
-        "type": "object",
-        "properties": {
-            "digest": _DIGEST,
-            "encoder": _NAME,
-            "version": _VERSION,
-            "node": {"type": "string"},
-            "compared": {
-                **_COUNT,
-                "description": "How many images of this encoder were compared, on all nodes",
-            },
-            "unread": {**_COUNT, "description": "How many were not, since their features are still being read"},
-            "asked": {**_COUNT, "description": "How many other members were asked"},
-            "answered": {**_COUNT, "description": "How many of them answered in time"},
-            "similar": {
-                "type": "array",
-                "items": {
-                    "type": "object",
-                    "properties": {"digest": _DIGEST, "cosine": {"type": "number", "minimum": -1, "maximum": 1}},
-                },
-            },
-        },
-    },
-    "Inputs": {
-        "type": "object",
-        "properties": {
-            "input": {
-                "description": "A picture as data:image/jpeg;base64,..., or a text; or a list of them",
-                "anyOf": [{"type": "string"}, {"type": "array", "items": {}, "minItems": 1, "maxItems": INPUTS_MAX}],
-            },
-            "messages": {
-                "type": "array",
-                "items": _OBJECT,
-                "description": "Instead of input: a conversation of one picture or text, as vLLM has it",
-            },
-            "model": {"type": "string", "description": "NAME or NAME@VERSION of an encoder (default: the node's own)"},
-            "encoding_format": {"enum": ["float", "base64", None], "default": "float"},
-            "dimensions": {"type": ["integer", "null"], "description": "If given, those that the encoder makes"},
-        },
-    },
-    "Embeddings": {
-        "type": "object",
-        "properties": {
-            "object": {"const": "list"},
-            "model": {"type": "string"},
-            "data": {
-                "type": "array",
-                "items": {
-                    "type": "object",
-                    "properties": {
-                        "object": {"const": "embedding"},
-                        "index": _COUNT,
-                        "embedding": {
-                            "description": "Numbers, or little-endian float32 in base64",
-                            "anyOf": [{"type": "array", "items": {"type": "number"}}, {"type": "string"}],
-                        },
-                    },
-                },
-            },
-            "usage": {"type": "object", "properties": dict.fromkeys(("prompt_tokens", "total_tokens"), _COUNT)},
-        },
-    },
-    "OpenAiError": {
-        "type": "object",
-        "properties": {
-            "error": {
-                "type": "object",
-                "properties": {
-                    "message": {"type": "string"},
-                    "type": {"type": "string"},
-                    "param": {"type": ["string", "null"]},
-                    "code": {"type": ["string", "null"]},
-                },
-            }
-        },
-    },
-    "Problem": {
-        "description": "RFC 9457 problem details",
-        "type": "object",
-        "properties": {
-            "type": {"type": "string", "format": "uri-reference"},
-            "title": {"type": "string"},
-            "status": {"type": "integer"},
-            "detail": {"type": "string"},
-        },
-        "required": ["type", "title", "status", "detail"],
-    },
-}
-
+_REF_TEMPLATE = "#/components/schemas/{name}"
+_BODIES = (
+    api.ClusterInfo, api.Digests, api.Embeddings, api.Inputs, api.Invalidation, api.InvalidationResult,
+    api.OpenAiError, api.Problem, api.Readiness, api.Similar, api.Stats, api.Stored,
+)  # fmt: skip
 
 _WRITES = ("putFeatures", "encodeImage", "deleteFeatures")
 _READS = ("getFeatures", "hasFeatures", "getManyFeatures", "findSimilar")
 
 
 _QUERIES = {"getFeatures": GET_PARAMETERS, "putFeatures": PUT_PARAMETERS, "findSimilar": SIMILAR_PARAMETERS}
+
+
+def _build_schemas() -> _Json:
+    """Generate the JSON Schema of every request and response body from its struct."""
+    _, schemas = msgspec.json.schema_components(_BODIES, ref_template=_REF_TEMPLATE)
+    for schema in schemas.values():
+        for field in schema["properties"].values():
+            if field.get("default") == "" or "$ref" in field:  # These defaults only mark a field as absent.
+                field.pop("default", None)
+    schemas["Invalidation"]["oneOf"] = [{"required": ["digests"]}, {"required": ["encoder"]}]
+    return schemas
+
+
+def _ref(body: type[msgspec.Struct]) -> _Json:
+    """Return a reference to the schema of `body`."""
+    return {"$ref": _REF_TEMPLATE.format(name=body.__name__)}
 
 
 def _operation(name: str, summary: str, answers: _Json, problems: tuple[int, ...], body: _Json | None = None) -> _Json:
@@ -537,7 +337,7 @@ def _are_held() -> _Json:
 
 
 def _put_answer() -> _Json:
-    schema = {"$ref": "#/components/schemas/Stored"}
+    schema = _ref(api.Stored)
     return {"201": {"description": "Stored", "content": {"application/json": {"schema": schema}}}}
 
 
@@ -557,10 +357,10 @@ def _references(statuses: tuple[int, ...]) -> _Json:
 
 
 def _openai_errors(statuses: tuple[int, ...]) -> _Json:
-    content = {"application/json": {"schema": {"$ref": "#/components/schemas/OpenAiError"}}}
+    content = {"application/json": {"schema": _ref(api.OpenAiError)}}
     return {str(status): {"description": _PROBLEMS[status], "content": content} for status in statuses}
 
 
 def _problem_responses() -> _Json:
-    content = {"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}}
+    content = {"application/problem+json": {"schema": _ref(api.Problem)}}
     return {str(status): {"description": what, "content": content} for status, what in _PROBLEMS.items()}

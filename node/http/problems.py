@@ -11,10 +11,12 @@ from http import HTTPStatus
 from types import MappingProxyType
 from typing import Any
 
+import msgspec
 from aiohttp import ClientPayloadError, hdrs, web
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.typedefs import Handler
 
+from ...protocol import api
 from ...protocol.errors import (
     EncoderUnavailable,
     ImageTooLarge,
@@ -72,13 +74,9 @@ class Problem(Exception):
 
     def response(self) -> web.Response:
         """The problem as `application/problem+json`."""
-        body = {
-            "type": "about:blank",  # RFC 9457, 4.2.1: the status names the kind of problem
-            "title": HTTPStatus(self.status).phrase,
-            "status": self.status,
-            "detail": self.detail,
-            **self.more,
-        }
+        # RFC 9457, 4.2.1: about:blank means that the status code identifies the problem type.
+        problem = api.Problem("about:blank", HTTPStatus(self.status).phrase, self.status, self.detail)
+        body = msgspec.structs.asdict(problem) | self.more
         return web.Response(
             status=self.status, body=json.dumps(body).encode(), content_type=PROBLEM_TYPE, headers=self.headers
         )
@@ -86,7 +84,7 @@ class Problem(Exception):
     def for_openai(self) -> web.Response:
         """The problem as OpenAI's clients expect it."""
         kind = "invalid_request_error" if self.status < 500 else "server_error"
-        body = {"error": {"message": self.detail, "type": kind, "param": None, "code": None}}
+        body = msgspec.to_builtins(api.OpenAiError(api.OpenAiErrorDetail(self.detail, kind)))
         return web.json_response(body, status=self.status, headers=self.headers)
 
 

@@ -6,9 +6,11 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from ...protocol import api
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import format_digest
 from ..lookup.similar import READING_S
+from .answers import json_response
 from .query import PARAMETERS, Ask, deadline, digest_in, whole
 
 if TYPE_CHECKING:
@@ -44,15 +46,15 @@ class SimilarApi:
             patience_s = min(READING_S, ask.timeout_s / 2)
             similar = await self._node.lookup.similar(found.payload, count, reach=ask.reach, patience_s=patience_s)
         encoder = found.payload.key.encoder
-        body = {
-            "digest": format_digest(digest),
-            "encoder": encoder.name,
-            "version": self._node.versions.registry.version_of(encoder),
-            "node": self._node.name,
-            "compared": similar.compared,
-            "unread": similar.unread,
-            "asked": similar.asked,
-            "answered": similar.answered,
-            "similar": [{"digest": format_digest(other), "cosine": cosine} for other, cosine in similar.found],
-        }
-        return web.json_response(body, headers=headers)
+        body = api.Similar(
+            digest=format_digest(digest),
+            encoder=encoder.name,
+            version=self._node.versions.registry.version_of(encoder),
+            node=self._node.name,
+            compared=similar.compared,
+            unread=similar.unread,
+            asked=similar.asked,
+            answered=similar.answered,
+            similar=[api.SimilarImage(format_digest(other), cosine) for other, cosine in similar.found],
+        )
+        return json_response(body, headers=headers)
