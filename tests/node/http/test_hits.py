@@ -186,7 +186,7 @@ async def test_hits_are_answered_between_other_requests(way: Open, node: FakeNod
     assert [hit is not None for hit in here.hits] == [True, True, True]  # nobody looks for a posted picture there
     assert node.stats.requests == requests + 4
     assert node.stats.hits[Source.MEMORY] == hits + 4
-    node.lookup._learn()  # as it does 50 ms after a hit
+    node.lookup._feed._flush()  # as it does 50 ms after a hit
     assert len(node.streams) == 4  # a batch follows nothing
 
 
