@@ -1,4 +1,4 @@
-"""Makes the bodies of GET /v1/cluster, /v1/stats and /readyz."""
+"""Builds the bodies of GET /v1/cluster, /v1/members, /v1/stats and /readyz."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 def member(
     id: str, name: str, http: Address, peer: Address, state: str, capacity_bytes: int, used_bytes: int, boot: str
 ) -> dict[str, Any]:
-    """One member, this node or another; its bytes are those of its memory and disk together."""
+    """Return a member as `api.MemberInfo` JSON. The sizes cover its memory and disk together."""
     return {
         "id": id,
         "name": name,
@@ -50,7 +50,7 @@ def cluster(
     listens: Address,
     has_mdns: bool,
 ) -> dict[str, Any]:
-    """This node and how it was started, the members as it sees them (itself too), the ring, and the encoders."""
+    """Return the body of GET /v1/cluster (`api.ClusterInfo`). `local_member` describes this node."""
     own = versions.registry.own
     return {
         "node": {
@@ -76,20 +76,20 @@ def cluster(
 
 
 def parts(others: Iterable[Member], store: Tiers, *, encoder: str, no_disk: str | None) -> dict[str, str]:
-    """The state of a node's parts, for `/readyz`; `no_disk` says why there is none."""
+    """Return each component's state for `/readyz`. `disk_error` explains why the node has no disk tier."""
     alive = sum(member.state is State.ALIVE for member in others)
-    trouble, is_open = no_disk if store.disk is None else store.disk.tier.trouble, store.is_disk_open
+    error, is_open = no_disk if store.disk is None else store.disk.tier.trouble, store.is_disk_open
     disk = "none" if store.disk is None else "ok" if is_open else "opening"
-    states = {"encoder": encoder, "members": str(alive + 1), "disk": f"degraded: {trouble}" if trouble else disk}
+    states = {"encoder": encoder, "members": str(alive + 1), "disk": f"degraded: {error}" if error else disk}
     if (cloud := store.cloud_state) is not None:
         states["cloud"] = cloud
-        if cloud != "ok" and (trouble := store.cloud_counters.get("trouble")):
-            states["cloud_trouble"] = trouble
+        if cloud != "ok" and (error := store.cloud_counters.get("trouble")):
+            states["cloud_trouble"] = error
     return states
 
 
 def activity(stats: Stats, encoder: str, encode_s: float | None) -> messages.Activity:
-    """The counters that other members see. `encoder`: NAME@VERSION, empty if there is none."""
+    """Return the counters that this node reports to its peers. `encoder` is NAME@VERSION, or empty."""
     hits, encode_ms = sum(stats.hits.values()), 0 if encode_s is None else max(1, round(1000 * encode_s))
     return messages.Activity(
         encoder, stats.requests, hits, stats.misses, stats.encodes, stats.bytes_in, stats.bytes_out, encode_ms
@@ -97,22 +97,22 @@ def activity(stats: Stats, encoder: str, encode_s: float | None) -> messages.Act
 
 
 def active(rows: Iterable[dict[str, Any]], said: Mapping[str, messages.Activity]) -> list[dict[str, Any]]:
-    """The members' `rows` with what each `said` of its activity: None in each field if it did not answer.
+    """Return the member `rows` with their activity counters added. Members that did not respond get None.
 
-    `saved_ms` is what its hits would have taken to encode: there, or for a node that has never encoded, at the median
-    of the others.
+    `saved_ms` estimates how long a member's hits would have taken to encode. A member that has never encoded uses the
+    median encode time of the others.
     """
-    known = sorted(activity.encode_ms for activity in said.values() if activity.encode_ms)
-    made = []
+    encode_times_ms = sorted(activity.encode_ms for activity in said.values() if activity.encode_ms)
+    merged = []
     for row in rows:
         activity = said.get(row["id"])
         fields = dict.fromkeys((*messages.Activity.__struct_fields__, "saved_ms"))
         if activity is not None:
-            encode_ms = activity.encode_ms or (known[len(known) // 2] if known else 0)
+            encode_ms = activity.encode_ms or (encode_times_ms[len(encode_times_ms) // 2] if encode_times_ms else 0)
             fields |= msgspec.structs.asdict(activity) | {"saved_ms": activity.hits * encode_ms if encode_ms else None}
             fields |= {"encoder": activity.encoder or None, "encode_ms": activity.encode_ms or None}
-        made.append(row | fields)
-    return made
+        merged.append(row | fields)
+    return merged
 
 
 def counters(
@@ -124,10 +124,11 @@ def counters(
     given_bytes: int | None = None,
     encode_s: float | None = None,
 ) -> dict[str, Any]:
-    """This node's counters, and what its tiers hold; `items` and the bytes beside it are those in memory.
+    """Return the body of GET /v1/stats (`api.Stats`). The top-level item count and sizes refer to memory.
 
-    `given_bytes` is the size that the user gave the memory tier; while the device is short of memory, it is smaller.
-    `encode_s` is what an image takes to encode here, None if not known yet.
+    Args:
+        given_bytes: The configured size of the memory tier, which shrinks under memory pressure.
+        encode_s: The time to encode one image on this node, or None if it is not known yet.
     """
     memory = store.memory
     return {
@@ -180,7 +181,7 @@ def counters(
 
 
 def _disk(tier: DiskTier) -> dict[str, int]:
-    """Numbers that only the disk has: `used_bytes` of its `file_bytes` hold features, the rest is room for more."""
+    """Return the disk-only counters. `file_bytes` includes free slots in addition to `used_bytes`."""
     return {
         "degraded": int(tier.trouble is not None),
         "evictions": tier.evictions,

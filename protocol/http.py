@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import TYPE_CHECKING
 
 from .keys import (
     DIGEST_BYTES,
@@ -13,33 +12,32 @@ from .keys import (
 )
 from .payload import PAYLOAD_BYTES_MAX
 
-if TYPE_CHECKING:
-    pass
-
-
-# A batch may name 1,024 images. Those of a ViT-B/16 have 196 × 768 float32 each: 588 MiB.
+# A batch can contain 1,024 images. With ViT-B/16 (196 × 768 float32 each), that is 588 MiB.
 BATCH_BYTES_MAX = 640 * 1024 * 1024
 
 
 class Form(StrEnum):
-    """The media types of one image's features. A caller without a preference gets the first."""
+    """The media types for one image's features. The first is the default."""
 
     NPY = "application/x-npy"
     SAFETENSORS = "application/vnd.safetensors"
     PAYLOAD = "application/vnd.edgecache.payload"
 
 
-# A client that reads every stored payload sends `Accept: application/vnd.edgecache.payload;version=2`. Others get
-# payloads of format version 1.
+# Clients that support payload format 2 send `Accept: application/vnd.edgecache.payload;version=2`. All others receive
+# format 1.
 VERSION_2 = ";version=2"
 
 
-# The Python client puts features that it quantised as a payload without a key: the request names the key.
+# The Python client uploads quantized features as a payload with a placeholder key. The request supplies the real key.
 UNBOUND = "application/vnd.edgecache.features"
 UNBOUND_KEY = FeatureKey(bytes(DIGEST_BYTES), EncoderIdentity.declared("unbound", "0"))
-# For what others may find as a similar picture; of a name, the request has only the digest.
-FILL_HEADER = "EdgeCache-Fill"  # Not a query parameter, because older nodes refuse those that they do not know.
+# The placeholder for features that similarity search may return. A request carries only the digest of a custom name,
+# so the node cannot decide this itself.
 UNBOUND_OPEN_KEY = OpenKey(UNBOUND_KEY.digest, UNBOUND_KEY.encoder)
+
+# Marks a put whose key determines its features. It is a header because older nodes reject unknown query parameters.
+FILL_HEADER = "EdgeCache-Fill"
 
 
 class BatchForm(StrEnum):
@@ -49,15 +47,15 @@ class BatchForm(StrEnum):
     PAYLOADS = "application/vnd.edgecache.payloads"
 
 
-# Features of a photograph of 12 megapixels take up to 770 MB as float32, and the plain pixels of a picture of 64
-# megapixels up to 256 MB. A small device accepts less: only what it could keep, but any picture that it could encode.
+# The features of a 12-megapixel image take up to 770 MB as float32, and the raw pixels of a 64-megapixel image up to
+# 256 MB. A small device accepts only features that it could store, but any image that it could encode.
 BODY_BYTES_MAX = 2 * PAYLOAD_BYTES_MAX
 PICTURE_BYTES_MAX = 256 * 1024 * 1024
 
 
-NAMESPACE_HEADER = "EdgeCache-Namespace"  # a header, since queries end up in logs
+NAMESPACE_HEADER = "EdgeCache-Namespace"  # A header, because query strings end up in logs.
 
 
 PROBLEM_TYPE = "application/problem+json"
-# With the value `never` on a 503, it asks the client not to send the image to another node.
+# On a 503, the value `never` instructs the client not to send the image to another node.
 DELEGATE_HEADER = "EdgeCache-Delegate"

@@ -1,7 +1,7 @@
-"""Reads and writes npy and safetensors; checks each header against the received bytes before it allocates anything.
+"""Reads and writes npy (versions 1 to 3) and safetensors files.
 
-`numpy.load` would execute a pickle disguised as an array. So this module reads the npy format itself (numpy.lib.format,
-versions 1 to 3): a magic, the header's length, a Python literal with type, order and shape, then the values.
+Input is untrusted. Every header is checked against the size of the data before anything is allocated, and nothing is
+ever unpickled.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _AXES_MAX = 8
 # The only string literals in the npy header of a float array.
 _NPY_STRINGS = re.compile(r"""(['"])(?:descr|fortran_order|shape|[<>=|]?f[248])\1""")
 _STRING = re.compile(r"""['"]([^'"]*)""")
-# Metadata that libraries add themselves, and not users.
+# Metadata that libraries add automatically.
 _WRITTEN_BY = {("format", library) for library in ("pt", "np", "tf", "flax", "mlx", "paddle")}
 _SAFETENSORS_FLOATS = {"F64": "<f8", "F32": "<f4", "F16": "<f2"}
 _SAFETENSORS_ALIGNMENT = 8
@@ -43,7 +43,7 @@ _SAFETENSORS_ALIGNMENT = 8
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
-    """One tensor of a safetensors file, as its library reads it."""
+    """A tensor as returned by `safetensors.deserialize`."""
 
     dtype: str
     shape: Sequence[int]
@@ -51,13 +51,13 @@ class _Entry:
 
 
 class NotATensor(EdgeCacheError):
-    """The user's bytes cannot be features: the format is wrong, or the tensor's type or shape."""
+    """The data is malformed, or its tensor has an unsupported type or shape."""
 
 
 def npy_array(data: bytes) -> NDArray[np.floating[Any]]:
-    """The array in an npy file, with any float type, byte order and layout, as a view of `data`. NotATensor.
+    """Return the float array in an npy file as a view of `data`, in any byte order and layout.
 
-    Never unpickles.
+    Raises `InvalidTensor` if the file is malformed or contains another type.
     """
     if not data.startswith(NPY_MAGIC) or len(data) < 10:
         raise NotATensor("npy: the body does not start like an npy file")
@@ -98,9 +98,10 @@ def _is_length(value: object) -> bool:
 
 
 def safetensors_features(data: bytes) -> tuple[Given, Note]:
-    """The features in a safetensors file, and everything else in it as their note.
+    """Return the features in a safetensors file, and its remaining contents as metadata.
 
-    The features are the tensor `features`, or the only one. NotATensor names a tensor that cannot be stored.
+    The features are the tensor named `features`, or the only tensor. Raises `InvalidTensor` if the file is malformed or
+    contains a tensor that cannot be stored.
     """
     size = int.from_bytes(data[:8], "little")
     if len(data) < 8 or size > min(SAFETENSORS_HEADER_BYTES_MAX, len(data) - 8):
@@ -117,25 +118,26 @@ def safetensors_features(data: bytes) -> tuple[Given, Note]:
         )
     name = FEATURES_TENSOR if FEATURES_TENSOR in tensors else next(iter(tensors))
     features = _given(tensors.pop(name))
-    note: dict[str, Entry] = {}
-    for text, value in safetensors_metadata(data).items():
-        if (text, value) not in _WRITTEN_BY:
-            note[text] = value
+    metadata: dict[str, Entry] = {}
+    for key, value in safetensors_metadata(data).items():
+        if (key, value) not in _WRITTEN_BY:
+            metadata[key] = value
     for other, tensor in tensors.items():
         if tensor.dtype not in notes.TYPES:
             raise NotATensor(f"safetensors: {_shown(other)} is {_shown(tensor.dtype)}: not supported besides features")
-        if other in note:
+        if other in metadata:
             raise NotATensor(f"safetensors: {_shown(other)} names both a tensor and a text: rename one")
         if len(tensor.data) > notes.NOTE_BYTES_MAX:
             raise NotATensor(
                 f"safetensors: {_shown(other)} of {len(tensor.data)} bytes: "
                 f"at most {notes.NOTE_BYTES_MAX} beside {_shown(name)}"
             )
-        note[other] = NoteArray(tensor.dtype, list(tensor.shape), bytes(tensor.data))
-    return features, note
+        metadata[other] = NoteArray(tensor.dtype, list(tensor.shape), bytes(tensor.data))
+    return features, metadata
 
 
 def _given(tensor: _Entry) -> Given:
+    """Convert a safetensors entry to one image's features. Raises `InvalidTensor` for a wrong type or size."""
     shape = tuple(tensor.shape)
     if tensor.dtype == "BF16":
         _check_shape("safetensors", shape, 2, len(tensor.data))
@@ -148,20 +150,20 @@ def _given(tensor: _Entry) -> Given:
 
 
 def is_safetensors(data: bytes) -> bool:
-    """Whether `data` starts like a safetensors file: with a length, then JSON."""
+    """Return whether `data` starts like a safetensors file, with a length followed by JSON."""
     return data[8:9] == b"{" and int.from_bytes(data[:8], "little") <= len(data) - 8
 
 
-@lru_cache(256)  # a node sends few shapes
+@lru_cache(256)  # A node sends few distinct shapes.
 def npy_head(shape: tuple[int, ...]) -> bytes:
-    """The head of an npy file with a float32 array of `shape`, C order, little-endian; its values follow."""
+    """Return the npy header for a little-endian, C-order float32 array of `shape`."""
     header = io.BytesIO()
     npy_format.write_array_header_1_0(header, {"descr": "<f4", "fortran_order": False, "shape": shape})
     return header.getvalue()
 
 
 class Tensor(NamedTuple):
-    """One entry of a safetensors file's header: `dtype` as that format writes it, `F32` or `U8`."""
+    """An entry in a safetensors header. `dtype` uses that format's names, such as `F32` or `U8`."""
 
     dtype: str
     shape: Sequence[int]
@@ -169,52 +171,57 @@ class Tensor(NamedTuple):
 
 
 def safetensors_head(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> bytes:
-    """The head of a safetensors file; the values of `tensors` follow in their order, without gaps.
+    """Return a safetensors header. The data of `tensors` must follow in order, without gaps.
 
-    So the node can send a file of many tensors while it still decodes them.
+    Writing the header separately lets the node stream a file while it is still decoding tensors.
     """
     header: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
-    at = 0
+    offset = 0
     for name, tensor in tensors.items():
         header[name] = {
             "dtype": tensor.dtype,
             "shape": list(tensor.shape),
-            "data_offsets": [at, at + tensor.nbytes],
+            "data_offsets": [offset, offset + tensor.nbytes],
         }
-        at += tensor.nbytes
+        offset += tensor.nbytes
     text = msgspec.json.encode(header)
     text += b" " * (-len(text) % _SAFETENSORS_ALIGNMENT)
     return struct.pack("<Q", len(text)) + text
 
 
 def safetensors_metadata(data: bytes) -> dict[str, str]:
-    """The texts in a safetensors file whose header is known to be valid."""
+    """Return the string metadata of a safetensors file whose header has already been validated."""
     size = int.from_bytes(data[:8], "little")
     header = msgspec.json.decode(data[8 : 8 + size], type=dict[str, dict[str, Any]])
     return msgspec.convert(header.get("__metadata__", {}), dict[str, str])
 
 
 def safetensors_entries(data: bytes) -> tuple[dict[str, str], dict[str, memoryview]]:
-    """The metadata of a safetensors file, and the bytes of each tensor as views; NotATensor if any are missing."""
+    """Return a safetensors file's metadata and a view of each tensor's bytes.
+
+    Raises `InvalidTensor` if the file is malformed or truncated.
+    """
     size = int.from_bytes(data[:8], "little")
     try:
         header = msgspec.json.decode(data[8 : 8 + size], type=dict[str, dict[str, Any]])
         metadata = msgspec.convert(header.pop("__metadata__", {}), dict[str, str])
-        places = {name: msgspec.convert(entry.get("data_offsets"), tuple[int, int]) for name, entry in header.items()}
+        offsets = {name: msgspec.convert(entry.get("data_offsets"), tuple[int, int]) for name, entry in header.items()}
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise NotATensor(f"safetensors: {error}") from None
     values = memoryview(data)[8 + size :]
-    if not all(0 <= start <= end <= len(values) for start, end in places.values()):
+    if not all(0 <= start <= end <= len(values) for start, end in offsets.values()):
         raise NotATensor("safetensors: a tensor lies outside the file")
-    return metadata, {name: values[start:end] for name, (start, end) in places.items()}
+    return metadata, {name: values[start:end] for name, (start, end) in offsets.items()}
 
 
 def _check_shape(kind: str, shape: tuple[int, ...], itemsize: int, nbytes: int) -> None:
-    expected = math.prod(shape) * itemsize  # Python's integers: a huge shape cannot overflow into a small size
+    """Raise `InvalidTensor` unless `nbytes` is exactly the size that `shape` requires."""
+    expected = math.prod(shape) * itemsize  # Python integers cannot overflow, so a huge shape cannot wrap around.
     if expected != nbytes:
         raise NotATensor(f"{kind}: {nbytes} bytes of values, but shape {_shown(shape)} needs {_shown(expected)}")
 
 
 def _shown(value: object) -> str:
+    """Quote `value` for an error message, truncated to 80 characters."""
     text = ascii(value)
     return text if len(text) <= 80 else text[:77] + "..."

@@ -47,7 +47,7 @@ OWN = EncoderIdentity("edgecache/tiny", "1", sha256(b"weights").digest())
 
 
 class FakePeers:
-    """Members that hold what a test says, at once."""
+    """Peers that respond immediately with the entries that a test gives them."""
 
     def __init__(self) -> None:
         self.held: dict[str, dict[bytes, Payload]] = {}
@@ -113,7 +113,7 @@ class FakePeers:
 
 
 class FakeRings(RingHistory):
-    """The ring of `me` and of the members that `peers` has at the moment; there were no others before."""
+    """A ring of this node and the current fake peers, without history."""
 
     def __init__(self, me: str, peers: FakePeers) -> None:
         super().__init__(Membership(me, "boot", Rumors()), 1 << 30, 2, time.monotonic)
@@ -125,7 +125,7 @@ class FakeRings(RingHistory):
 
 
 class FakeEncoder:
-    """(4, 8) features that only the image decides. `error` is raised instead, after `gate` has opened."""
+    """A deterministic encoder with output shape (4, 8). It waits for `gate` and then raises `error`, if set."""
 
     is_finishing = False
 
@@ -146,13 +146,13 @@ class FakeEncoder:
 
 
 def features_of(image: bytes) -> NDArray[np.float32]:
-    """What the fake encoder makes of `image`: float32 (4, 8)."""
+    """Return the float32 (4, 8) features that `FakeEncoder` computes for `image`."""
     seed = int.from_bytes(sha256(image).digest()[:8], "little")
     return np.random.default_rng(seed).standard_normal((4, 8), dtype=np.float32)
 
 
 class FakeTier:
-    """A tier below memory that does what a test says. Each read waits for `gate`, and is counted."""
+    """A scriptable disk or cloud tier. Each read is recorded and waits for `gate`."""
 
     def __init__(self, capacity_bytes: int = 1 << 30) -> None:
         self.held: dict[bytes, bytes] = {}
@@ -225,11 +225,11 @@ class FakeTier:
         self.removed.append(digest)
         return sum(self.remove(key) for key in self.keys_of_image(digest))
 
-    # As the cloud, which asks its remote for everything and is shared with others:
+    # The cloud tier's interface.
 
     is_degraded = False
     miss_s = 0.0
-    is_available = False  # Keeps background repair away.
+    is_available = False  # Disables background repair.
 
     def mark_missing(self, key):
         pass
@@ -264,7 +264,7 @@ class FakeTier:
     def counters(self) -> Mapping[str, Any]:
         return {"state": "closed"}
 
-    # As the disk, which outlives the process:
+    # The disk tier's interface.
 
     async def flush(self, key: bytes | None = None) -> bool:
         return self.is_durable and (key is None or key in self.held)
@@ -289,7 +289,7 @@ class FakeTier:
 
 
 class FakeNode:
-    """A NodeFace whose parts a test can reach."""
+    """A `NodeApi` that exposes its components to tests."""
 
     def __init__(
         self,
@@ -310,7 +310,7 @@ class FakeNode:
         self.own = own
         self.own_error: EncoderUnavailable | None = None
         self.serving: tuple[bool, dict[str, str]] = (True, {"memory": "ok"})
-        self.http = "http://127.0.0.1:1"  # where nobody listens, whatever else runs on this machine
+        self.http = "http://127.0.0.1:1"  # Nothing listens on this port.
         self.other_members: list[dict[str, Any]] = []
         self.stats = Stats()
         self.store = Tiers(

@@ -34,7 +34,7 @@ Serve = Callable[..., Any]
 
 
 class HttpServer(TestServer):
-    """Serves as a node's process does."""
+    """A test server that uses the node's production runner."""
 
     async def _make_runner(self, **kwargs: Any) -> BaseRunner[Any]:
         return http_runner(self.app)
@@ -42,13 +42,13 @@ class HttpServer(TestServer):
 
 @pytest.fixture
 def is_each_alone() -> bool:
-    """Whether each HTTP request gets a connection of its own. Only so does `Hits` see it: the first one is a POST."""
+    """Whether each request uses a new connection, which ensures that it reaches the fast path."""
     return False
 
 
 @pytest.fixture
 async def serve(is_each_alone: bool) -> AsyncIterator[Serve]:
-    """`await serve(node, **limits)`: a client of that node's HTTP face on a real loopback port."""
+    """Provide `await serve(node, **limits)`, which serves `node` on loopback and returns an HTTP client."""
     clients: list[TestClient[Any, Any]] = []
 
     async def start(node: FakeNode, **limits: Any) -> TestClient[Any, Any]:
@@ -74,7 +74,7 @@ Connect = Callable[..., Awaitable[Client]]
 
 @pytest.fixture
 async def connect(serve: Serve) -> AsyncIterator[Connect]:
-    """`await connect(*nodes, **options)`: a client of the first, whose members are the others."""
+    """Provide `await connect(*nodes, **options)`, which returns a client of the first node. The rest are its peers."""
     clients: list[Client] = []
 
     async def start(*nodes: FakeNode, **options: Any) -> Client:
@@ -95,7 +95,7 @@ Run = Callable[..., Awaitable[tuple[int, str, str]]]
 
 @pytest.fixture
 async def run(node: FakeNode, serve: Serve, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
-    """`await run("get", digest)`: exit status, standard output and standard error of `edgecache get DIGEST`."""
+    """Provide `await run(*arguments)`, which runs the CLI and returns its exit status, stdout and stderr."""
     node.http = str((await serve(node)).make_url("/")).rstrip("/")
     monkeypatch.setenv("EDGECACHE_URL", node.http)
 

@@ -1,1 +1,1 @@
-"""What programs ask over HTTP, and what they get."""
+"""The node's HTTP API."""

@@ -1,4 +1,4 @@
-"""Sends features in the media type that the caller accepts, with headers that describe them and their source."""
+"""Content negotiation, headers and bodies for responses that carry features."""
 
 from __future__ import annotations
 
@@ -31,20 +31,21 @@ _SAFETENSORS_TYPES = {FloatType.FLOAT32: "F32", FloatType.FLOAT16: "F16", FloatT
 
 
 def negotiated(request: web.Request, offered: type[StrEnum]) -> str:
-    """The one of the `offered` media types that the Accept header prefers, the first of equals; Problem 406 if none.
+    """Return the offered media type that the Accept header prefers. Ties go to the first one.
 
-    RFC 9110, 12.5.1: the most specific range that matches a type gives it its quality, and 0 means never.
+    The most specific matching range determines a type's quality, and 0 excludes it (RFC 9110, 12.5.1). Raises `Problem`
+    (406) if no type is acceptable.
     """
     accept = ",".join(request.headers.getall(hdrs.ACCEPT, []))
     if not accept.strip(" ,"):
         return next(iter(offered)).value
     ranges = [_media_range(text) for text in accept.split(",") if text.strip()]
     best, best_quality = None, 0.0
-    for form in offered:
-        patterns = (form.value, f"{form.value.partition('/')[0]}/*", "*/*")
+    for media_type in offered:
+        patterns = (media_type.value, f"{media_type.value.partition('/')[0]}/*", "*/*")
         qualities = [quality for pattern in patterns for media, quality in ranges if media == pattern]
         if qualities and qualities[0] > best_quality:
-            best, best_quality = form.value, qualities[0]
+            best, best_quality = media_type.value, qualities[0]
     if best is None:
         raise Problem(406, f"Accept: expected one of {', '.join(offered)}")
     return best
@@ -56,25 +57,25 @@ def json_response(body: msgspec.Struct, *, status: int = 200, headers: Mapping[s
 
 
 def etag(payload: Payload, form: str) -> str:
-    """The strong entity tag, without its quotes, of `payload` in the media type `form`."""
+    """Return the strong ETag, without quotes, of `payload` serialized as `media_type`."""
     return f"{payload.checksum:016x}-{form.rpartition('.')[2].rpartition('-')[2]}"
 
 
 def is_unchanged(request: web.Request, tag: str) -> bool:
-    """Whether If-None-Match says that the caller has what `tag` names (RFC 9110, 13.1.2: compared weakly)."""
-    known = ",".join(request.headers.getall(hdrs.IF_NONE_MATCH, []))
-    return known.strip() == "*" or f'"{tag}"' in known
+    """Return whether If-None-Match matches the ETag `tag`, using weak comparison (RFC 9110, 13.1.2)."""
+    client_tags = ",".join(request.headers.getall(hdrs.IF_NONE_MATCH, []))
+    return client_tags.strip() == "*" or f'"{tag}"' in client_tags
 
 
 def key_headers(digest: bytes, encoder: EncoderIdentity) -> dict[str, str]:
-    """The headers that name the image and the encoder of features."""
+    """Return the headers that identify the image and the encoder."""
     return {"EdgeCache-Digest": format_digest(digest), "EdgeCache-Encoder": str(encoder)}
 
 
 def found_headers(found: FoundFeatures, digest: bytes, form: str) -> dict[str, str]:
-    """Every header of an answer that has, or would have, the features of `found` in the media type `form`.
+    """Return the headers of a GET or HEAD response for `found`.
 
-    `digest` is the one in the request: within a namespace, the payload has another.
+    `digest` must come from the request, because a payload in a namespace is stored under a different digest.
     """
     payload = found.payload
     return {
@@ -88,17 +89,17 @@ def found_headers(found: FoundFeatures, digest: bytes, form: str) -> dict[str, s
 
 
 def _note_header(payload: Payload) -> dict[str, str]:
-    """A header that announces the note, since an npy file holds only the array."""
+    """Return a header that lists the payload's metadata keys, because an npy body contains only the array."""
     note = payload.note()
     return {"EdgeCache-Note": ", ".join(map(header_text, note))} if note else {}
 
 
 def held_headers(source: Source, node: str, encoder: EncoderIdentity, digest: bytes, form: str) -> dict[str, str]:
-    """The headers of `found_headers` that do not need the features."""
+    """Return the subset of `feature_headers` that is known without fetching the payload."""
     return {
         hdrs.CONTENT_TYPE: form,
         hdrs.VARY: f"{hdrs.ACCEPT}, {NAMESPACE_HEADER}",
-        # Private as the image itself, and stale after an invalidation: keep it, but ask each time (304 costs little).
+        # Features are as private as the image and can be invalidated, so caches must revalidate. A 304 is cheap.
         hdrs.CACHE_CONTROL: "private, no-cache",
         **key_headers(digest, encoder),
         "EdgeCache-Source": source.value,
@@ -107,12 +108,12 @@ def held_headers(source: Source, node: str, encoder: EncoderIdentity, digest: by
 
 
 def header_text(text: str) -> str:
-    """`text` for a header, with everything but visible ASCII percent-encoded, so that no name adds a line."""
+    """Percent-encode everything except printable ASCII, to prevent header injection."""
     return quote(text, safe=" !\"#$&'()*+,/:;<=>?@[\\]^`{|}")
 
 
 def readable(request: web.Request, payload: Payload) -> Payload:
-    """`payload` in a format version that the caller reads (see `VERSION_2`); Problem 406 when it fits none."""
+    """Return `payload` in a format version that the client supports. Raises `Problem` (406) if there is none."""
     if payload.is_version_1 or reads_version_2(request):
         return payload
     older = for_version_1(payload)
@@ -122,21 +123,21 @@ def readable(request: web.Request, payload: Payload) -> Payload:
 
 
 def reads_version_2(request: web.Request) -> bool:
-    """Whether the caller reads every payload (see `VERSION_2`)."""
+    """Return whether the client accepts version 2 of the payload format."""
     return VERSION_2 in ",".join(request.headers.getall(hdrs.ACCEPT, [])).replace(" ", "")
 
 
 def answer_size(payload: Payload, form: str) -> int:
-    """The size in bytes of what `answer_parts` yields."""
+    """Return the total number of bytes that `iter_body` yields."""
     if form == Form.PAYLOAD:
         return payload.nbytes
     return len(_head(payload, form)) + _values_bytes(payload, form) + sum(map(len, _beside(payload, form)))
 
 
 def answer_parts(payload: Payload, form: str) -> Iterator[bytes | memoryview]:
-    """The body with `payload` in the media type `form`, decoded some tokens at a time.
+    """Yield `payload` serialized as `media_type`, decoding a few tokens at a time.
 
-    A stored payload is sent unchanged.
+    The payload media type is sent as stored.
     """
     if form == Form.PAYLOAD:
         yield payload.data
@@ -147,18 +148,16 @@ def answer_parts(payload: Payload, form: str) -> Iterator[bytes | memoryview]:
 
 
 def origins(places: Mapping[str, tuple[Source, str]]) -> dict[str, str]:
-    """What the metadata of a batch of payloads has of the source and the node of each."""
+    """Return the batch metadata that records which tier and node supplied each payload."""
     return {"origin": msgspec.json.encode(places).decode()}
 
 
 def batch_parts(
     payloads: Mapping[str, Payload], texts: Mapping[str, str], form: str
 ) -> tuple[int, Iterator[bytes | memoryview]]:
-    """Size and parts of one safetensors file with an entry for each of `payloads`, each decoded only when sent.
+    """Return the size and the chunks of a safetensors file with one tensor per payload.
 
-    `texts` are its metadata.
-
-    Problem 413 when that has more than BATCH_BYTES_MAX bytes.
+    Payloads are decoded lazily. Raises `Problem` (413) if the tensors exceed `BATCH_BYTES_MAX`.
     """
     if form == BatchForm.PAYLOADS:
         tensors = {name: Tensor("U8", (size := payload.nbytes,), size) for name, payload in payloads.items()}
@@ -184,6 +183,7 @@ def batch_parts(
 
 
 def _head(payload: Payload, form: str) -> bytes:
+    """Return the npy or safetensors header for `payload`."""
     shape = (payload.tokens, payload.dim)
     if form == Form.NPY:
         return npy_head(shape)
@@ -200,31 +200,33 @@ def _head(payload: Payload, form: str) -> bytes:
 
 @lru_cache(256)
 def _head_without_note(kind: FloatType, shape: tuple[int, int]) -> bytes:
+    """Return the safetensors header of a file that contains only the features."""
     tensor = Tensor(_SAFETENSORS_TYPES[kind], shape, kind.itemsize * shape[0] * shape[1])
     return safetensors_head({FEATURES_TENSOR: tensor}, {})
 
 
 def _beside(payload: Payload, form: str) -> list[bytes]:
-    """The bytes after the features in a safetensors file: those of the note."""
+    """Return the data of the metadata tensors that follow the features in a safetensors file."""
     if form == Form.NPY:
         return []
     return [value.data for value in payload.note().values() if not isinstance(value, str)]
 
 
 def _values_bytes(payload: Payload, form: str) -> int:
+    """Return the size in bytes of the feature values when serialized as `media_type`."""
     kind = payload.type if form == Form.SAFETENSORS else FloatType.FLOAT32
     return kind.itemsize * payload.tokens * payload.dim
 
 
 def _values(payload: Payload, kind: FloatType) -> Iterator[memoryview]:
-    """The features as numbers of `kind`, some tokens at a time; bit for bit if they are stored in that type."""
+    """Yield the features as `float_type`, a few tokens at a time. Values stored in that type are bit-exact."""
     if kind is FloatType.FLOAT32 and payload.tokens * payload.dim <= VALUES_TOGETHER:
         yield _little_endian(payload.array())
         return
     body = payload.body()
     for start, end in spans(payload.tokens, payload.dim):
-        is_kept_so = body.codec is EXACT[kind]
-        rows = body.values[start:end] if is_kept_so else in_type(body.rows(start, end), kind)
+        is_stored_type = body.codec is EXACT[kind]
+        rows = body.values[start:end] if is_stored_type else in_type(body.rows(start, end), kind)
         yield _little_endian(rows)
 
 
@@ -233,7 +235,7 @@ def _little_endian(values: NDArray[Any]) -> memoryview:
 
 
 def _media_range(text: str) -> tuple[str, float]:
-    """`Text/plain;q=0.5` as (`text/plain`, 0.5); the quality is 1 if missing, and 0 if it is no number."""
+    """Parse `Text/plain;q=0.5` into `("text/plain", 0.5)`. A missing quality is 1, and an invalid one is 0."""
     media, *parameters = (part.strip().lower() for part in text.split(";"))
     quality = 1.0
     for parameter in parameters:

@@ -1,4 +1,4 @@
-"""Builds a node's HTTP interface: its calls, its guards, and the headers of every answer."""
+"""Assembles the aiohttp application from its routes and middleware."""
 
 from __future__ import annotations
 
@@ -35,17 +35,20 @@ def http_app(
     tokens: Sequence[str] = (),
     access_log: AccessLog | None = None,
 ) -> web.Application:
-    """The application that answers HTTP for `node`: every call of the interface, and problem details for errors.
+    """Create the HTTP application for `node`.
 
-    `body_bytes_max` limits one image or tensor, `bodies_bytes_max` all that the node holds at a time, `in_flight_max`
-    the requests under way. Clients may use `host_names` for this node besides its own name, the machine's names and any
-    address. With `tokens`, requests from other machines must contain one of them.
-    `access_log` is told which images are asked for.
+    Args:
+        body_bytes_max: The size limit of one image or tensor.
+        bodies_bytes_max: The limit on the total size of request bodies in memory.
+        in_flight_max: The maximum number of concurrent requests.
+        host_names: Host headers to accept in addition to the node's name, the machine's names and IP addresses.
+        tokens: If given, requests from other machines must carry one of these bearer tokens.
+        access_log: The log that records which images are requested.
     """
     metrics = Metrics(node.counters, node.cluster)
-    guard, shedding = Guard([node.name, *host_names], tokens), Shedding(in_flight_max)
-    app = web.Application(middlewares=[metrics.middleware(), problems, guard.middleware(), shedding.middleware()])
-    app[HITS] = Hits(node, guard, shedding, metrics, access_log)
+    guard, shedder = Guard([node.name, *host_names], tokens), Shedding(in_flight_max)
+    app = web.Application(middlewares=[metrics.middleware(), problems, guard.middleware(), shedder.middleware()])
+    app[HITS] = Hits(node, guard, shedder, metrics, access_log)
     features = FeaturesApi(node, body_bytes_max, bodies_bytes_max, access_log)
     app.add_routes(SimilarApi(node, features).routes())
     app.add_routes(features.routes())

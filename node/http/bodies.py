@@ -1,4 +1,4 @@
-"""Reads the bodies of requests, within limits; refuses what is no image; turns what is put into a payload."""
+"""Reads request bodies within size, memory and time limits."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ if TYPE_CHECKING:
 BODY_BYTES_SMALL = PICTURE_BYTES_MAX
 # 1,024 digests of 71 characters take 76 kB.
 JSON_BYTES_MAX = 256 * 1024
-# Memory for all bodies together. Beyond, a request waits for room, and the node does not read its body yet.
+# The memory budget for all bodies together. When it is exhausted, requests wait before their bodies are read.
 BODIES_BYTES_MAX = 256 * 1024 * 1024
-# A body of unknown length takes room in steps of this size.
+# A body of unknown length reserves memory in steps of this size.
 ROOM_BYTES = 32 * 1024 * 1024
 ROOM_TIMEOUT_S = 5.0
-# A body must arrive within this time, plus its size at 4.5 Mbit/s. So a client that sends a byte a second ends too.
+# A body must arrive within this time or average 4.5 Mbit/s, which cuts off a client that trickles bytes.
 BODY_TIMEOUT_S = 60.0
 BODY_BYTES_PER_S = 32 * 1024 * 1024 / 60
 
-# These types mean nothing (curl --data-binary and urllib send a form's type), so the bytes decide.
+# These types are uninformative (curl --data-binary and urllib send the form type), so the content is sniffed.
 UNSPECIFIC_TYPES = frozenset({"", "application/octet-stream", "application/x-www-form-urlencoded"})
 
 _JSON_TYPES = UNSPECIFIC_TYPES | {"application/json"}
@@ -36,7 +36,7 @@ _Struct = TypeVar("_Struct", bound=msgspec.Struct)
 
 
 class Bodies:
-    """Reads bodies of up to `bytes_max` bytes each, and holds at most `together_max` bytes at a time."""
+    """Reads request bodies of up to `bytes_max` each, within a shared memory budget of `total_bytes_max`."""
 
     def __init__(self, bytes_max: int = BODY_BYTES_MAX, together_max: int = BODIES_BYTES_MAX) -> None:
         self.bytes_max = bytes_max
@@ -45,81 +45,86 @@ class Bodies:
 
     @asynccontextmanager
     async def read(self, request: web.Request, bytes_max: int = BODY_BYTES_MAX) -> AsyncIterator[bytes]:
-        """The body of `request`, of up to `bytes_max` bytes; it counts as held until the block ends.
+        """Read the request body, which counts against the memory budget until the context exits.
 
-        Problem 413 when it is too large, before reading anything if Content-Length shows that; 429 without room in
-        time; 408 when the body takes too long; 415 for a compressed one.
+        Raises:
+            Problem: 413 if the body exceeds `bytes_max` (before reading, if Content-Length shows it), 429 if no memory
+                becomes available in time, 408 if the body arrives too slowly, or 415 if it is compressed.
         """
         bytes_max = min(self.bytes_max, bytes_max)
         check_length(request, bytes_max)
-        taken = ROOM_BYTES if request.content_length is None else request.content_length
-        taken = min(taken, bytes_max)
-        await self._take(taken)
+        reserved = ROOM_BYTES if request.content_length is None else request.content_length
+        reserved = min(reserved, bytes_max)
+        await self._take(reserved)
 
-        async def grown(size: int) -> None:
-            nonlocal taken
-            while size > taken:
-                more = min(ROOM_BYTES, bytes_max - taken)
-                await self._take(more)
-                taken += more
+        async def reserve_up_to(size: int) -> None:
+            nonlocal reserved
+            while size > reserved:
+                step = min(ROOM_BYTES, bytes_max - reserved)
+                await self._take(step)
+                reserved += step
 
         try:
-            yield await _read(request, bytes_max, grown)
+            yield await _read(request, bytes_max, reserve_up_to)
         finally:
             async with self._freed:
-                self._room += taken
+                self._room += reserved
                 self._freed.notify_all()
 
     async def _take(self, length: int) -> None:
+        """Reserve `size` bytes of the budget, waiting if necessary. Raises `Problem` (429) on timeout."""
         try:
             async with asyncio.timeout(ROOM_TIMEOUT_S), self._freed:
                 await self._freed.wait_for(lambda: self._room >= length)
                 self._room -= length
         except TimeoutError:
-            held = self._room_max - self._room
-            detail = f"no room for a body of {length} bytes besides {held} bytes of others, at most {self._room_max}"
+            reserved = self._room_max - self._room
+            detail = (
+                f"no room for a body of {length} bytes besides {reserved} bytes of others, at most {self._room_max}"
+            )
             raise Problem(429, detail, headers={"Retry-After": "1"}) from None
 
 
 async def read_json(request: web.Request, shape: type[_Struct]) -> _Struct:
-    """The JSON body of `request` as a `shape`; Problem 400 names what does not fit, 415 and 413 as for any body."""
+    """Read the JSON body as a `struct_type`. Raises `Problem` (400, 413 or 415) if the body is unacceptable."""
     check_json(request)
     check_length(request, JSON_BYTES_MAX)
     return parsed(await _read(request, JSON_BYTES_MAX), shape)
 
 
 def parsed(body: bytes, shape: type[_Struct], expected: str = "") -> _Struct:
-    """The JSON in `body` as a `shape`; Problem 400."""
+    """Decode `body` as a `struct_type`. Raises `Problem` (400), with `hint` appended, if it is invalid."""
     try:
-        return msgspec.json.decode(body.removeprefix(BOM_UTF8), type=shape)  # some editors and .NET write that mark
+        # Some editors and .NET write a byte order mark.
+        return msgspec.json.decode(body.removeprefix(BOM_UTF8), type=shape)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Problem(400, f"body: {error}{expected}") from None
 
 
 def check_json(request: web.Request) -> None:
-    """Raise Problem 415 if the body is declared as something else than JSON."""
+    """Raise `Problem` (415) if Content-Type declares something other than JSON."""
     if content_type(request) not in _JSON_TYPES:
         raise Problem(415, f"Content-Type {content_type(request)!a}: expected application/json")
 
 
 def content_type(request: web.Request) -> str:
-    """The declared media type of the body, in lower case without its parameters; empty if there is none."""
+    """Return the declared media type in lowercase and without parameters, or an empty string."""
     return request.headers.get(hdrs.CONTENT_TYPE, "").partition(";")[0].strip().lower()
 
 
 def check_length(request: web.Request, bytes_max: int) -> None:
-    """Raise Problem 413 if Content-Length exceeds `bytes_max`, 415 if the body is compressed."""
+    """Raise `Problem` if Content-Length exceeds `bytes_max` (413) or the body is compressed (415)."""
     if request.content_length is not None and request.content_length > bytes_max:
         raise Problem(413, f"body of {request.content_length} bytes, at most {bytes_max}")
     coding = request.headers.get(hdrs.CONTENT_ENCODING, "identity").strip().lower()
-    if coding != "identity":  # the digest is computed from the bytes as sent
+    if coding != "identity":  # The digest is computed from the bytes as sent.
         raise Problem(415, f"Content-Encoding {coding!a}: send the body uncompressed")
 
 
 async def expected(request: web.Request) -> web.StreamResponse | None:
-    """Accepts `Expect: 100-continue`, which curl sends before a large body; `_read` then asks for the body.
+    """Accept `Expect: 100-continue`, which curl sends before a large body, but leave the reply to `_read_body`.
 
-    So whatever refuses the request does so before the body is sent.
+    This lets a handler reject the request before the client sends the body. Any other expectation gets a 417.
     """
     if request.headers[hdrs.EXPECT].lower() != "100-continue":
         return Problem(417, "Expect: only 100-continue is supported").response()
@@ -127,10 +132,10 @@ async def expected(request: web.Request) -> web.StreamResponse | None:
 
 
 async def _read(request: web.Request, bytes_max: int, grown: Callable[[int], Awaitable[None]] | None = None) -> bytes:
-    """The body; `grown` gets the size so far, and may delay the rest."""
+    """Read the whole body. `on_progress` receives the size so far and may wait in order to apply backpressure."""
     if hdrs.EXPECT in request.headers and request.version >= HttpVersion11:
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        request.writer.output_size = 0  # so that aiohttp does not count this as part of the answer
+        request.writer.output_size = 0  # Keep aiohttp from counting this as part of the final response.
     chunks, size, timeout_s = [], 0, BODY_TIMEOUT_S
     try:
         async with asyncio.timeout(timeout_s) as timeout:

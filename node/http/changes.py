@@ -1,4 +1,4 @@
-"""The calls that change features over HTTP: put, forget and invalidate them."""
+"""Endpoints that store, delete and invalidate features."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ if TYPE_CHECKING:
 
 
 class ChangesApi:
-    """Handlers of PUT and DELETE /v1/features, and of /v1/invalidations."""
+    """Handles PUT and DELETE /v1/features/DIGEST and POST /v1/invalidations."""
 
     def __init__(self, node: NodeFace, features: FeaturesApi) -> None:
         self._node = node
         self._features = features
 
     def routes(self) -> list[web.RouteDef]:
-        """The path of each handler."""
+        """Return the routes to register with the application."""
         return [
             web.put("/v1/features/{digest:(?s:.*)}", self.put, expect_handler=expected),
             web.delete("/v1/features/{digest:(?s:.*)}", self.delete),
@@ -46,33 +46,34 @@ class ChangesApi:
         ]
 
     async def put(self, request: web.Request) -> web.StreamResponse:
-        """PUT /v1/features/DIGEST: store features made elsewhere, or a link to those of an earlier image."""
-        digest, ask = digest_in(request), Ask.of(request, PUT_PARAMETERS)
+        """Store features that the client computed, or a link to the features of an earlier image."""
+        digest, query = digest_in(request), Ask.of(request, PUT_PARAMETERS)
         is_named = is_name(request.match_info["digest"])
         is_fill = request.headers.get(FILL_HEADER) == "true" and not is_named
-        if ask.reused_from is not None or ask.reuse is not None:
-            return await self._put_link(digest, ask, is_fill)
-        ask = replace(ask, is_named=is_named)
-        async with deadline(ask), self._features.bodies.read(request) as body:
+        if query.reused_from is not None or query.reuse is not None:
+            return await self._put_link(digest, query, is_fill)
+        query = replace(query, is_named=is_named)
+        async with deadline(query), self._features.bodies.read(request) as body:
             started = time.perf_counter()
-            await self._features.meaning.own_or_none()  # otherwise its name and version would count as a user's encoder
+            # Load the node's own encoder first, or its name would be registered as a user-declared encoder.
+            await self._features.meaning.own_or_none()
             versions = self._node.versions
-            if ask.encoder is not None and ask.version is None and not versions.registry.has_name(ask.encoder):
-                await self._node.caught_up()  # members and the cloud may know of versions
-                await self._node.ask_cloud_for(ask.encoder, None)
+            if query.encoder is not None and query.version is None and not versions.registry.has_name(query.encoder):
+                await self._node.caught_up()  # Members and the cloud may know its versions.
+                await self._node.ask_cloud_for(query.encoder, None)
             try:
-                payload = await uploaded(content_type(request), body, digest, ask, versions)
+                payload = await uploaded(content_type(request), body, digest, query, versions)
             except SeveralEncoders:
                 await self._node.ask_who_runs()
-                payload = await uploaded(content_type(request), body, digest, ask, versions)
-            del body  # otherwise large features would be in memory twice
+                payload = await uploaded(content_type(request), body, digest, query, versions)
+            del body  # Avoid holding large features in memory twice.
             warning = await self._node.introduce(payload.key.encoder, payload.dim)
-            stored = await self._node.lookup.put(payload, stream=stream_of(request, ask), is_fill=is_fill)
+            stored = await self._node.lookup.put(payload, stream=stream_of(request, query), is_fill=is_fill)
             payload = stored.payload
-            versions.registry.saw(payload)  # in case the encoder was forgotten a moment ago
+            versions.registry.saw(payload)  # The encoder may have just been removed from the registry.
             if stored.copies == 0:
                 raise Problem(507, f"no node has room for these {payload.nbytes} bytes")
-            if ask.durable:
+            if query.durable:
                 await self._features.make_durable(stored.payload)
         encoder, version = payload.key.encoder.name, versions.registry.version_of(payload.key.encoder)
         headers = {
@@ -98,6 +99,7 @@ class ChangesApi:
         return json_response(result, status=201, headers=headers)
 
     async def _put_link(self, digest: bytes, ask: Ask, is_fill: bool) -> web.StreamResponse:
+        """Store a link that lets requests for `digest` reuse the features of `query.reused_from`."""
         if ask.reused_from is None or ask.reuse is None:
             raise InvalidValue("a link: expected reused_from=DIGEST and reuse=COSINE, both")
         if ask.namespace is not None:
@@ -116,51 +118,54 @@ class ChangesApi:
         return json_response(result, status=201, headers=key_headers(digest, encoder))
 
     async def delete(self, request: web.Request) -> web.StreamResponse:
-        """DELETE /v1/features/DIGEST: forget them on every node; without an encoder, those of every encoder."""
-        digest, ask = digest_in(request), Ask.of(request, WRITE_PARAMETERS)
-        async with deadline(ask):
-            names, meant = [ask.kept_as(digest)], Meant([])
-            if ask.encoder is not None or ask.version is not None:
-                meant = await self._features.meaning.of(ask)
-                names = [names[0] + each.digest for encoder in meant.encoders for each in links.with_derived(encoder)]
+        """Delete an image's features on every node. If the query names no encoder, delete those of all encoders."""
+        digest, query = digest_in(request), Ask.of(request, WRITE_PARAMETERS)
+        async with deadline(query):
+            names, candidates = [query.kept_as(digest)], Meant([])
+            if query.encoder is not None or query.version is not None:
+                candidates = await self._features.meaning.of(query)
+                names = [
+                    names[0] + each.digest for encoder in candidates.encoders for each in links.with_derived(encoder)
+                ]
             dropped = await self._node.lookup.forget(names, self._asker(request))
-            is_saved = not ask.durable or await self._node.lookup.flush()
-            if dropped == 0:  # None means that an absent member may have some, and will drop them when it returns.
-                raise meant.trouble or Problem(404, f"nobody held features of {named_in(request, digest)}")
+            is_saved = not query.durable or await self._node.lookup.flush()
+            if dropped == 0:  # None means that an unreachable member may hold some and will delete them on its return.
+                raise candidates.trouble or Problem(404, f"nobody held features of {named_in(request, digest)}")
             if not is_saved:
                 raise Problem(507, "durable: forgotten, but this node's disk could not record it")
         return web.Response(status=204)
 
     async def invalidate(self, request: web.Request) -> web.StreamResponse:
-        """POST /v1/invalidations: a version becomes the current one, or images are forgotten."""
-        ask = Ask.of(request)
-        async with deadline(ask):
-            what = await read_json(request, api.Invalidation)
-            if what.clear:
-                return await self._clear(request, ask, what)
-            if what.digests is not None and what.encoder is None and what.version is None:
-                names = [ask.kept_as(parse_digest(digest)) for digest in what.digests]
-                forgotten = await self._node.lookup.forget(names, self._asker(request)) or 0
-                return json_response(api.InvalidationResult(digests=len(what.digests), forgotten=forgotten))
-            if what.encoder is None or what.digests is not None:
+        """Make an encoder version current, clear an encoder or delete a list of images, depending on the body."""
+        query = Ask.of(request)
+        async with deadline(query):
+            body = await read_json(request, api.Invalidation)
+            if body.clear:
+                return await self._clear(request, query, body)
+            if body.digests is not None and body.encoder is None and body.version is None:
+                names = [query.kept_as(parse_digest(digest)) for digest in body.digests]
+                deleted = await self._node.lookup.forget(names, self._asker(request)) or 0
+                return json_response(api.InvalidationResult(digests=len(body.digests), forgotten=deleted))
+            if body.encoder is None or body.digests is not None:
                 raise InvalidValue('body: expected {"encoder": NAME, "version": V} or {"digests": [...]}')
-            version = None if what.version is None else str(what.version)
+            version = None if body.version is None else str(body.version)
             if version is None:
-                version = (await self._features.meaning.encoder(Ask(encoder=what.encoder))).version
+                version = (await self._features.meaning.encoder(Ask(encoder=body.encoder))).version
             await self._features.meaning.own_or_none()
-            heard_of = {known.name for known in self._node.versions.registry.known()}
-            if what.known and what.encoder not in heard_of:
-                await self._refuse_misspelt(what.encoder)
-            done = await self._node.invalidate(what.encoder, version, at_once=what.now, by=self._asker(request))
-        result = api.InvalidationResult(encoder=what.encoder, version=version, forgotten=done.forgotten)
-        if not done.is_current:
-            result.current, result.detail = False, _in_words(what.encoder, done)
-        elif what.encoder not in heard_of and (near := nearest(what.encoder, sorted(heard_of))):
-            unheard = f"version {version} of {what.encoder} is current, but this node knows no encoder of that name"
-            result.detail = unheard + near
+            known_names = {known.name for known in self._node.versions.registry.known()}
+            if body.known and body.encoder not in known_names:
+                await self._refuse_misspelt(body.encoder)
+            outcome = await self._node.invalidate(body.encoder, version, at_once=body.now, by=self._asker(request))
+        result = api.InvalidationResult(encoder=body.encoder, version=version, forgotten=outcome.forgotten)
+        if not outcome.is_current:
+            result.current, result.detail = False, _in_words(body.encoder, outcome)
+        elif body.encoder not in known_names and (suggestion := nearest(body.encoder, sorted(known_names))):
+            warning = f"version {version} of {body.encoder} is current, but this node knows no encoder of that name"
+            result.detail = warning + suggestion
         return json_response(result)
 
     async def _clear(self, request: web.Request, ask: Ask, what: api.Invalidation) -> web.StreamResponse:
+        """Delete the features of all versions of `body.encoder` across the cluster."""
         if what.encoder is None or what.version is not None or what.digests is not None:
             raise InvalidValue('body: expected {"encoder": NAME, "clear": true}; a clear covers all versions')
         if ask.namespace is not None:
@@ -173,34 +178,34 @@ class ChangesApi:
         return json_response(api.InvalidationResult(encoder=what.encoder, forgotten=dropped))
 
     async def _refuse_misspelt(self, name: str) -> None:
-        """UnknownEncoder if no node and no cloud knows `name`, but another one that the user may have meant."""
+        """Raise `UnknownEncoder` if `name` is unknown to the cluster and the cloud but resembles a known name."""
         try:
             await self._features.meaning.encoder(Ask(encoder=name))
         except UnknownEncoder:
-            if meant := self._node.versions.resolver.like(name):
-                near = " or ".join(meant)
+            if similar_names := self._node.versions.resolver.like(name):
+                suggestion = " or ".join(similar_names)
                 raise UnknownEncoder(
-                    f"{name}: no node knows this encoder; did you mean {near}? If it is a new one, use --new (over "
+                    f"{name}: no node knows this encoder; did you mean {suggestion}? If it is a new one, use --new (over "
                     'HTTP, leave "known" out)'
                 ) from None
-        except (Unanswered, SeveralEncoders):  # some may have features of it, or do
+        except (Unanswered, SeveralEncoders):  # The encoder exists, or an unresponsive node may know it.
             pass
 
     def _asker(self, request: web.Request) -> str:
-        """The name for the requesting program in the logs of all nodes."""
+        """Return the text that identifies the client in the logs of all nodes."""
         return f"{request.remote} at {self._node.name}"
 
 
 def _in_words(name: str, done: Invalidated) -> str:
-    """The explanation for a user whose version no node runs yet."""
-    stay = " and ".join(f"{encoder} ({held} on this node)" for encoder, held in done.of_use.items())
+    """Return a message explaining that the version is pending because no node runs it yet."""
+    still_valid = " and ".join(f"{encoder} ({count} on this node)" for encoder, count in done.of_use.items())
     return (
         f"{name}: no node runs version {done.version} yet; the first node that runs it makes it current. Until then, "
-        f"features of {stay or 'the present version'} still answer requests. To drop them now, use --now (over HTTP, "
+        f"features of {still_valid or 'the present version'} still answer requests. To drop them now, use --now (over HTTP, "
         '"now": true). To undo this, name the version that runs'
     )
 
 
 def _location(digest: bytes, encoder: str, version: str) -> str:
-    """The URL of these features, which stays valid if the node's own encoder changes."""
+    """Return a URL for the features that stays valid if the node's own encoder changes."""
     return f"/v1/features/{format_digest(digest)}?{urlencode({'encoder': encoder, 'version': version})}"

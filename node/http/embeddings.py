@@ -1,6 +1,6 @@
-"""Vectors in the form that OpenAI's clients ask for: POST /v1/embeddings and GET /v1/models, for pictures and texts.
+"""OpenAI-compatible endpoints that embed images and texts: POST /v1/embeddings and GET /v1/models.
 
-Pictures come as data URLs, in any of the places where programs put them. A node opens neither paths nor other URLs.
+Images arrive as data URLs, in any of the fields that common clients use. The node never opens paths or other URLs.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ if TYPE_CHECKING:
     from .face import NodeFace
     from .features import FeaturesApi
 
-# A picture is in memory three times while it is read: as JSON, as base64, and as it is.
+# During parsing, an image is in memory three times: as JSON, as base64 and decoded.
 BYTES_MAX = 64 * 1024 * 1024
-# The encoder's queue is for all programs, so one request has only so many places there.
+# All clients share the encoder's queue, so one request may occupy only this many slots.
 AT_ONCE = 8
 
 _DATA_URL = re.compile(r"data:([^,]{0,200}),", re.IGNORECASE)
-# Another URL, or a picture's name, of which the vector of a text would be of no use.
+# A URL or an image file name. Embedding it as text would be useless.
 _OTHER_PLACE = re.compile(
     r"[a-z][a-z0-9+.-]{1,20}://\S+|\S{1,4096}\.(?:jpe?g|png|webp|gif|bmp|tiff?|hei[cf]|avif)", re.IGNORECASE
 )
-# JPEG, PNG, WebP and GIF in base64, without what makes that a data URL.
+# A base64-encoded JPEG, PNG, WebP or GIF without the data URL prefix.
 _BARE_IMAGE = re.compile(r"/9j/|iVBORw0KGgo|UklGR|R0lGOD")
 _TOKENS = (
     "numbers of a text's tokens, which mean something else to each model: send the text. LangChain does so with "
@@ -54,7 +54,7 @@ _TOKENS = (
 
 
 class EmbeddingsApi:
-    """Handlers of /v1/embeddings and /v1/models on one node."""
+    """Handles /v1/embeddings and /v1/models."""
 
     def __init__(self, node: NodeFace, features: FeaturesApi) -> None:
         self._node = node
@@ -62,14 +62,14 @@ class EmbeddingsApi:
         self._meaning = Meaning(node)
 
     def routes(self) -> list[web.RouteDef]:
-        """The path of each handler."""
+        """Return the routes to register with the application."""
         return [
             web.post("/v1/embeddings", self.embed, expect_handler=expected),
             web.get("/v1/models", self.models),
         ]
 
     async def models(self, request: web.Request) -> web.StreamResponse:
-        """GET /v1/models: the encoders whose vectors `embed` may give, this node's own first."""
+        """List the encoders that `embed` can use, starting with this node's own."""
         own = await self._meaning.own_or_none()
         known = [identity for identity in self._node.versions.registry.known() if not identity.is_declared]
         names = dict.fromkeys([*([own.name] if own is not None else []), *(identity.name for identity in known)])
@@ -77,28 +77,28 @@ class EmbeddingsApi:
         return web.json_response({"object": "list", "data": models})
 
     async def embed(self, request: web.Request) -> web.StreamResponse:
-        """POST /v1/embeddings: a vector of length 1 for each picture or text."""
-        ask = Ask.of(request, ())
+        """Respond with a unit-length embedding for each image or text in the request."""
+        query = Ask.of(request, ())
         check_json(request)
-        async with deadline(ask), self._features.bodies.read(request, BYTES_MAX) as body:
-            question, files = await aside(len(body), _read, body)
+        async with deadline(query), self._features.bodies.read(request, BYTES_MAX) as body:
+            options, files = await aside(len(body), _read, body)
             del body
-            name, _, version = (question.model or "").partition("@")
+            name, _, version = (options.model or "").partition("@")
             check_names(name or None, version or None)
-            ask = replace(ask, encoder=name or None, version=version or None)
+            query = replace(query, encoder=name or None, version=version or None)
             vectors: list[NDArray[np.float32]] = []
             while files:
-                some, files = files[:AT_ONCE], files[AT_ONCE:]
-                embed = partial(self._vector, request, ask, question.dimensions)
-                vectors += await asyncio.gather(*map(embed, range(len(vectors), len(vectors) + len(some)), some))
+                batch, files = files[:AT_ONCE], files[AT_ONCE:]
+                embed = partial(self._vector, request, query, options.dimensions)
+                vectors += await asyncio.gather(*map(embed, range(len(vectors), len(vectors) + len(batch)), batch))
         size = sum(vector.nbytes for vector in vectors)
-        written = await aside(4 * size, _written, vectors, question)
-        return web.Response(body=written, content_type="application/json")
+        serialized = await aside(4 * size, _written, vectors, options)
+        return web.Response(body=serialized, content_type="application/json")
 
     async def _vector(
         self, request: web.Request, ask: Ask, dimensions: int | None, number: int, file: bytes
     ) -> NDArray[np.float32]:
-        """The vector of `file`, the input with that `number`."""
+        """Return the normalized mean token of `file`. `index` identifies the input in error messages."""
         try:
             found = await self._features.made(request, file, await aside(len(file), digest_of, file), ask)
         except ImageError as error:
@@ -110,22 +110,25 @@ class EmbeddingsApi:
 
 
 def _read(body: bytes) -> tuple[api.Inputs, list[bytes]]:
-    """The question without what is in it, and the file of each picture or text; Problem 400 and InvalidValue."""
-    question = parsed(body, api.Inputs, '; expected {"input": "data:image/jpeg;base64,..."}, or a text there')
-    given, messages = question.input, question.messages
-    question.input = question.messages = None
+    """Return the request's options, with the inputs removed, and the file contents of each input.
+
+    Raises `Problem` (400) or `InvalidValue` if the body is invalid.
+    """
+    options = parsed(body, api.Inputs, '; expected {"input": "data:image/jpeg;base64,..."}, or a text there')
+    value, messages = options.input, options.messages
+    options.input = options.messages = None
     if messages is not None:
-        return question, [_of_messages(messages)]
-    inputs = given if isinstance(given, list) else [given]
+        return options, [_of_messages(messages)]
+    inputs = value if isinstance(value, list) else [value]
     if not 1 <= len(inputs) <= api.EMBEDDING_INPUTS_MAX:
         raise InvalidValue(f"input: a list of {len(inputs)}, expected 1 to {api.EMBEDDING_INPUTS_MAX}")
     if isinstance(inputs[0], int):
         raise InvalidValue(f"input: {_TOKENS}")
-    return question, [_file(f"input {number}", one) for number, one in enumerate(inputs)]
+    return options, [_file(f"input {index}", item) for index, item in enumerate(inputs)]
 
 
 def _of_messages(messages: Sequence[Any]) -> bytes:
-    """The one picture or text in a conversation."""
+    """Return the only image or text in a chat conversation. Raises `InvalidValue` unless there is exactly one."""
     parts: list[Any] = []
     for message in messages:
         content = message.get("content") if isinstance(message, Mapping) else None
@@ -136,7 +139,10 @@ def _of_messages(messages: Sequence[Any]) -> bytes:
 
 
 def _file(place: str, given: Any) -> bytes:
-    """The file of what stands at `place`: a text or data URL, plain or in one of the usual objects."""
+    """Convert a text or data URL, optionally wrapped in an object, to file contents for the encoder.
+
+    Raises `InvalidValue`, naming the input as `location`, for any other value.
+    """
     if isinstance(given, Mapping):
         if isinstance(image := given.get("image_url", given.get("image")), Mapping):
             image = image.get("url")
@@ -153,14 +159,14 @@ def _file(place: str, given: Any) -> bytes:
 
 
 def _picture(place: str, url: str) -> bytes:
-    """The bytes in a data URL (RFC 2397)."""
-    if (found := _DATA_URL.match(url)) is None:
-        why = "nodes open no URLs and no files"
+    """Decode a data URL (RFC 2397). Raises `InvalidValue`, naming the input as `location`, if it is malformed."""
+    if (prefix := _DATA_URL.match(url)) is None:
+        reason = "nodes open no URLs and no files"
         if _BARE_IMAGE.match(url):
-            why = "base64 needs that before it"
-        raise InvalidValue(f"{place}: {url[:40]!a}: expected a picture as data:image/jpeg;base64,..., as {why}")
-    data = url[found.end() :].strip()
-    if not found[1].lower().endswith(";base64"):
+            reason = "base64 needs that before it"
+        raise InvalidValue(f"{place}: {url[:40]!a}: expected a picture as data:image/jpeg;base64,..., as {reason}")
+    data = url[prefix.end() :].strip()
+    if not prefix[1].lower().endswith(";base64"):
         return unquote_to_bytes(data)
     try:
         return base64.b64decode(
@@ -171,10 +177,10 @@ def _picture(place: str, url: str) -> bytes:
 
 
 def _written(vectors: Sequence[NDArray[np.float32]], question: api.Inputs) -> bytes:
-    """The answer: numbers, or the bytes of little-endian float32 in base64."""
-    is_packed = question.encoding_format == "base64"
+    """Return the JSON response, with each vector as a list of numbers or as little-endian float32 in base64."""
+    is_base64 = question.encoding_format == "base64"
     values = (
-        base64.b64encode(vector.astype("<f4").data).decode() if is_packed else vector.tolist() for vector in vectors
+        base64.b64encode(vector.astype("<f4").data).decode() if is_base64 else vector.tolist() for vector in vectors
     )
     data = [api.Embedding("embedding", index, value) for index, value in enumerate(values)]
     return msgspec.json.encode(api.Embeddings("list", data, question.model or "", api.Usage()))

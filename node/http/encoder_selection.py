@@ -22,57 +22,58 @@ if TYPE_CHECKING:
 
 
 class Meant(NamedTuple):
-    """The encoders whose features may answer a request, in order of preference."""
+    """The encoders whose features can satisfy a request, in order of preference."""
 
     encoders: list[EncoderIdentity]
     trouble: EdgeCacheError | None = None
-    """Why the encoder in the request is not among them."""
+    """Why the requested encoder could not be resolved, if it could not."""
 
 
 class Meaning:
-    """Finds the encoder that a request means, by the name and version in its query, if any (`docs/identities.md`).
+    """Resolves the optional encoder name and version in a query (see `docs/identities.md`).
 
-    After a start, if there may be members, this node first waits until one has sent the known encoders. Otherwise the
-    same request could mean another encoder a moment later, or on another node.
+    After startup, a node that may have peers first waits for one of them to send its known encoders. Otherwise the same
+    request could resolve differently a moment later or on another node.
     """
 
     def __init__(self, node: NodeFace) -> None:
         self._node = node
 
     async def of(self, ask: Ask) -> Meant:
-        """The encoders whose features may answer a request without an image.
+        """Return the encoders to try for a lookup by digest, or raise the resolution error if there are none.
 
-        A request without an encoder gets features of the one that nodes run, or else unnamed features. For a user's
-        encoder, name and version are enough, even if this node does not know it.
+        A query without an encoder prefers the one that the nodes run and falls back to unnamed features. A name and a
+        version identify a user-declared encoder even if this node has never seen it.
         """
         encoders: list[EncoderIdentity] = []
-        trouble = None
+        failure = None
         try:
             encoders.append(await self.encoder(ask))
         except EdgeCacheError as error:
-            trouble = error
+            failure = error
         name, version = ask.encoder, ask.version
         if name is None:
             encoders += self._node.versions.resolver.unnamed(version)
             name, version = UNNAMED, version or VERSION_USUAL
-        is_unknown = isinstance(trouble, UnknownEncoder | Unanswered)
+        is_unknown = isinstance(failure, UnknownEncoder | Unanswered)
         if is_unknown and not encoders and 0 < len(version or "") <= ENCODER_VERSION_CHARS_MAX:
             encoders.append(EncoderIdentity.declared(name, version or ""))
-        if trouble is not None and not encoders:
-            raise trouble
-        return Meant(encoders, trouble)
+        if failure is not None and not encoders:
+            raise failure
+        return Meant(encoders, failure)
 
     async def encoder(self, ask: Ask) -> EncoderIdentity:
-        """The encoder that `ask` means. Waits for the node's own to load only if it could be that one.
+        """Return the encoder that `query` refers to, waiting for the node's own to load only if it could match.
 
-        Raises what `Versions.resolve` does, and Unanswered if the cloud or members may know it but do not answer.
+        Raises the errors of `EncoderResolver.resolve`, or `InconclusiveMiss` if an unresponsive member or cloud may
+        know the encoder.
         """
-        trouble: EdgeCacheError | None = None
+        failure: EdgeCacheError | None = None
         if ask.encoder is None:
             try:
                 await self._node.own_encoder()
-            except EncoderUnavailable as error:  # other nodes may run one
-                trouble = error
+            except EncoderUnavailable as error:  # Other nodes may run an encoder.
+                failure = error
         else:
             with suppress(UnknownEncoder):
                 return await self._resolved(ask)
@@ -84,16 +85,16 @@ class Meaning:
         except UnknownEncoder:
             is_in_cloud = ask.reach is Reach.ANY and await self._node.ask_cloud_for(ask.encoder, ask.version)
             if not is_in_cloud:
-                trouble = trouble or self._node.lookup.doubt()
-                if trouble is None and is_in_cloud is None:
-                    trouble = Unanswered("the cloud does not answer which encoders it knows", is_lasting=True)
-                if trouble is not None:
-                    raise trouble from None
+                failure = failure or self._node.lookup.doubt()
+                if failure is None and is_in_cloud is None:
+                    failure = Unanswered("the cloud does not answer which encoders it knows", is_lasting=True)
+                if failure is not None:
+                    raise failure from None
                 raise
         return await self._resolved(ask)
 
     async def encoder_for_image(self, ask: Ask) -> EncoderIdentity:
-        """Like `encoder`, for an image to encode; EncoderUnavailable if no node runs an encoder."""
+        """Return the encoder with which to encode an image. Raises `EncoderUnavailable` if no node runs one."""
         if ask.encoder == UNNAMED:
             raise InvalidValue(f"encoder {UNNAMED}: names features put without an encoder, and cannot encode images")
         if ask.encoder is None:
@@ -102,7 +103,7 @@ class Meaning:
             await self.own_or_none()
         with suppress(UnknownEncoder):
             return await self.encoder(ask)
-        await self._node.ask_who_runs()  # just after a start, this waits for a member that runs one
+        await self._node.ask_who_runs()  # Just after startup, this waits for a member that runs an encoder.
         try:
             return await self._resolved(ask)
         except UnknownEncoder as error:
@@ -112,13 +113,13 @@ class Meaning:
             raise EncoderUnavailable(f"{error}: {hint}", retry_after_s=60) from None
 
     async def own_or_none(self) -> EncoderIdentity | None:
-        """The node's own encoder; waits while it loads."""
+        """Wait for the node's own encoder to load and return it, or return None if it is unavailable."""
         with suppress(EncoderUnavailable):
             return await self._node.own_encoder()
         return None
 
     async def _resolved(self, ask: Ask) -> EncoderIdentity:
-        """The encoder that `ask` means, as far as this node knows; if several fit, it asks the members."""
+        """Resolve `query` against the local registry, consulting the members only if it is ambiguous."""
         with suppress(SeveralEncoders):
             return self._node.versions.resolver.resolve(ask.encoder, ask.version)
         await self._node.ask_who_runs()

@@ -1,4 +1,4 @@
-"""The part of a node that its HTTP interface uses; `node.Node` implements it, and so do fakes in tests."""
+"""The interface between the HTTP handlers and the node."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class NodeFace(Protocol):
-    """One node, as its HTTP interface sees it."""
+    """The node operations that HTTP handlers use. `Node` and the test fakes implement it."""
 
     name: str
     id: str
@@ -21,43 +21,47 @@ class NodeFace(Protocol):
     versions: Versions
 
     async def own_encoder(self) -> EncoderIdentity | None:
-        """The identity of the node's encoder, None if it runs none. Afterwards `versions` knows it.
+        """Return the node's encoder and register it in `versions`, or return None if the node runs none.
 
-        Waits while a model that must be read loads; EncoderUnavailable.
+        Waits if the model must be loaded first. Raises `EncoderUnavailable` if loading fails.
         """
 
     async def ask_cloud_for(self, name: str | None, version: str | None) -> bool | None:
-        """Ask the cloud for encoders of that name and version, or for all; whether it knows one. None: no answer."""
+        """Query the cloud for matching encoders, where None matches anything.
+
+        Returns whether the cloud knows one, or None if it does not respond.
+        """
 
     async def caught_up(self) -> None:
-        """Wait after a start until a member has sent the known encoders, or until the time for that is over."""
+        """Wait after startup until a member has sent its known encoders or the wait times out."""
 
     async def ask_who_runs(self) -> None:
-        """Ask members which encoders they run, and of which they have features, since a name may fit several."""
+        """Query which encoders the members run or hold features of, in order to disambiguate a name."""
 
     async def introduce(self, encoder: EncoderIdentity, dim: int = 0) -> str | None:
-        """Announce to every member the `encoder` of features that a user stores, with `dim` numbers a token.
+        """Announce to all members that a user is storing features of `encoder` with dimension `dim`.
 
-        Returns a warning if its other features have a different width, or raises AnotherLength with `--strict-width`.
+        Returns a warning if its existing features have another dimension. With `--strict-width`, raises
+        `DimensionMismatch` instead.
         """
 
     async def invalidate(self, name: str, version: str, *, at_once: bool, by: str) -> Invalidated:
-        """Make `version` of encoder `name` current on every member: `at_once`, or when a node runs it.
+        """Make `version` of encoder `name` current on every member, either immediately or once a node runs it.
 
-        `by` is what the log calls the user.
+        `by` identifies the user in logs.
         """
 
     async def clear(self, name: str, *, by: str) -> int:
-        """Delete all features of the encoder `name` everywhere, and return the number of copies dropped."""
+        """Delete all features of the encoder `name` everywhere, and return the number of replicas deleted."""
 
     def is_serving(self) -> tuple[bool, Mapping[str, str]]:
-        """Whether clients should send requests to this node, and the state of each part by name, for `/readyz`."""
+        """Return whether the node is ready for requests, and the state of each component, for `/readyz`."""
 
     def cluster(self) -> dict[str, Any]:
-        """The body of GET /v1/cluster."""
+        """Return the body of GET /v1/cluster."""
 
     async def members(self) -> list[dict[str, Any]]:
-        """All members as in `cluster`, each with what it has done since its start."""
+        """Return the members listed by `cluster`, each with its activity counters."""
 
     def counters(self) -> dict[str, Any]:
-        """The body of GET /v1/stats."""
+        """Return the body of GET /v1/stats."""

@@ -1,7 +1,7 @@
-"""The calls that get features over HTTP, or have an image encoded; `changes.py` has those that change something.
+"""Endpoints that read features or encode images. `writes.py` has the endpoints that modify the cache.
 
-Each handler takes the same steps: the query (`query.py`), the body (`bodies.py`), the lookup, the answer
-(`answers.py`). Errors are raised, and `problems.py` answers them.
+Each handler parses the query (`query.py`), reads the body (`bodies.py`), performs the lookup and builds the response
+(`responses.py`). The middleware in `problems.py` turns exceptions into error responses.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ _T = TypeVar("_T")
 
 
 class FeaturesApi:
-    """Handlers that read or make features, and what other handlers share with them."""
+    """Handles read and encode requests, and provides the steps that other endpoints share."""
 
     def __init__(
         self,
@@ -71,7 +71,10 @@ class FeaturesApi:
         self.bodies = Bodies(body_bytes_max, bodies_bytes_max)
 
     def routes(self) -> list[web.RouteDef]:
-        """The path of each handler. DIGEST matches any text, even with slashes: `digest_in` checks it."""
+        """Return the routes.
+
+        The digest pattern matches any text, including slashes; `parse_path_digest` validates it.
+        """
         return [
             web.get("/v1/features/{digest:(?s:.*)}", self.get, allow_head=False),
             web.head("/v1/features/{digest:(?s:.*)}", self.head),
@@ -82,87 +85,91 @@ class FeaturesApi:
     # -- reading ------------------------------------------------------------------------------------------------
 
     async def get(self, request: web.Request) -> web.StreamResponse:
-        """GET /v1/features/DIGEST: the features of an image by its digest."""
-        digest, ask = digest_in(request), Ask.of(request, GET_PARAMETERS)
-        form = negotiated(request, Form)
+        """Respond with the features of the image whose digest is in the path."""
+        digest, query = digest_in(request), Ask.of(request, GET_PARAMETERS)
+        media_type = negotiated(request, Form)
         started = time.perf_counter()
-        async with deadline(ask):
-            found, named = await self.find(request, digest, ask)
-        return await _answer(request, found, digest, form, started, named)
+        async with deadline(query):
+            found, headers = await self.find(request, digest, query)
+        return await _answer(request, found, digest, media_type, started, headers)
 
     async def find(self, request: web.Request, digest: bytes, ask: Ask) -> tuple[FoundFeatures, dict[str, str]]:
-        """The features of `digest` that `ask` means, and headers that name their encoder; Problem 404 for none."""
+        """Look up `digest` and return its features with extra response headers. Raises `Problem` (404) on a miss."""
         self._log_asked(ask, [digest])
-        meant = await self.meaning.of(ask)
-        named: dict[str, str] = {}
+        candidates = await self.meaning.of(ask)
+        headers: dict[str, str] = {}
 
-        async def look(encoder: EncoderIdentity, patience_s: float | None) -> FoundFeatures | None:
+        async def look_up(encoder: EncoderIdentity, wait_s: float | None) -> FoundFeatures | None:
             return await self._node.lookup.get(
                 FeatureKey(ask.kept_as(digest), encoder),
                 reach=ask.reach,
                 min_fidelity=ask.min_fidelity,
                 stream=stream_of(request, ask),
-                patience_s=patience_s,
+                patience_s=wait_s,
             )
 
-        encoder, found = await _of_first(meant.encoders, look, ask.patience_s)
+        encoder, found = await _of_first(candidates.encoders, look_up, ask.patience_s)
         if found is None and ask.reuse is not None:
-            found, named = await self._earlier(FeatureKey(ask.kept_as(digest), encoder), ask, ask.reuse)
+            found, headers = await self._earlier(FeatureKey(ask.kept_as(digest), encoder), ask, ask.reuse)
         if found is None:
             self._log_missed(ask, [digest])
-            raise meant.trouble or self._nobody_holds(request, digest, encoder, ask)
-        return found, self.named(encoder) | named
+            raise candidates.trouble or self._nobody_holds(request, digest, encoder, ask)
+        return found, self.named(encoder) | headers
 
     async def head(self, request: web.Request) -> web.StreamResponse:
-        """HEAD /v1/features/DIGEST: whether any node holds the features, without fetching them.
+        """Report whether any node holds the features, without fetching them.
 
-        ETag, size, codec and fidelity need the features themselves, so the answer has them only if this node holds the
-        features (RFC 9110, 9.3.2).
+        The ETag, size, codec and fidelity depend on the payload, so those headers are present only if this node holds
+        it (RFC 9110, 9.3.2).
         """
-        digest, ask = digest_in(request), Ask.of(request)
-        form = negotiated(request, Form)
+        digest, query = digest_in(request), Ask.of(request)
+        media_type = negotiated(request, Form)
         started = time.perf_counter()
         lookup = self._node.lookup
-        async with deadline(ask):
-            meant = await self.meaning.of(ask)
+        async with deadline(query):
+            candidates = await self.meaning.of(query)
 
-            async def look(
-                encoder: EncoderIdentity, patience_s: float | None
+            async def look_up(
+                encoder: EncoderIdentity, wait_s: float | None
             ) -> FoundFeatures | tuple[Source, str] | None:
-                key = FeatureKey(ask.kept_as(digest), encoder)
-                if ask.min_fidelity >= 0:  # only the features themselves contain their fidelity
-                    return await lookup.get(key, reach=ask.reach, min_fidelity=ask.min_fidelity, patience_s=patience_s)
-                return lookup.peek(key) or await lookup.has(key, reach=ask.reach, patience_s=patience_s)
+                key = FeatureKey(query.kept_as(digest), encoder)
+                if query.min_fidelity >= 0:  # Checking the fidelity requires the payload.
+                    return await lookup.get(key, reach=query.reach, min_fidelity=query.min_fidelity, patience_s=wait_s)
+                return lookup.peek(key) or await lookup.has(key, reach=query.reach, patience_s=wait_s)
 
-            encoder, found = await _of_first(meant.encoders, look, ask.patience_s)
+            encoder, found = await _of_first(candidates.encoders, look_up, query.patience_s)
         if found is None:
-            raise meant.trouble or self._nobody_holds(request, digest, encoder, ask)
+            raise candidates.trouble or self._nobody_holds(request, digest, encoder, query)
         if isinstance(found, FoundFeatures):
-            headers = found_headers(found, digest, form) | self.named(encoder) | _lookup_took(found.source, started)
-            if is_unchanged(request, etag(found.payload, form)):
+            headers = (
+                found_headers(found, digest, media_type) | self.named(encoder) | _lookup_took(found.source, started)
+            )
+            if is_unchanged(request, etag(found.payload, media_type)):
                 return web.Response(status=304, headers=headers)
-            size = str(answer_size(found.payload, form))
+            size = str(answer_size(found.payload, media_type))
             return web.Response(headers=headers | {hdrs.CONTENT_LENGTH: size})
-        headers = held_headers(*found, encoder, digest, form) | self.named(encoder) | _lookup_took(found[0], started)
+        headers = (
+            held_headers(*found, encoder, digest, media_type) | self.named(encoder) | _lookup_took(found[0], started)
+        )
         return web.Response(headers=headers)
 
     async def post(self, request: web.Request) -> web.StreamResponse:
-        """POST /v1/features: the features of the image in the body, encoded when no node has them."""
+        """Respond with the features of the image in the body, encoding it on a miss."""
         refuse_other_type(content_type(request), request)
-        ask, form = Ask.of(request, WRITE_PARAMETERS), negotiated(request, Form)
-        async with deadline(ask), self.bodies.read(request, PICTURE_BYTES_MAX) as image:
+        query, media_type = Ask.of(request, WRITE_PARAMETERS), negotiated(request, Form)
+        async with deadline(query), self.bodies.read(request, PICTURE_BYTES_MAX) as image:
             if not image:
                 raise Problem(422, "the body is empty, expected an image")
             refuse_other_body(image, request)
             started = time.perf_counter()
             digest = await aside(len(image), digest_of, image)
-            found = await self.made(request, image, digest, ask)
-            if ask.durable:
+            found = await self.made(request, image, digest, query)
+            if query.durable:
                 await self.make_durable(found.payload)
-        return await _answer(request, found, digest, form, started, self.named(found.payload.key.encoder))
+        return await _answer(request, found, digest, media_type, started, self.named(found.payload.key.encoder))
 
     async def made(self, request: web.Request, image: bytes, digest: bytes, ask: Ask) -> FoundFeatures:
-        """The features of `image`, a picture or a text with that `digest`, encoded when no node has them."""
+        """Return the features of `image`, encoding it on a miss. `image` may also contain a text."""
         if self._access_log is not None:
             self._access_log.sent(ask.kept_as(digest))
         encoder = await self.meaning.encoder_for_image(ask)
@@ -176,38 +183,40 @@ class FeaturesApi:
                 stream=stream_of(request, ask),
                 may_stand_in=not ask.durable,
             )
-        except InvalidValue as error:  # not the caller's fault: its values were checked above
+        except InvalidValue as error:  # The client's input has been validated, so this is a server error.
             raise RuntimeError(f"the encoder made invalid features: {error}") from error
         if found is None:
             raise self._nobody_holds(request, digest, key.encoder, ask)
         return found
 
     async def batch_get(self, request: web.Request) -> web.StreamResponse:
-        """POST /v1/features:batchGet: one safetensors file with the features of many images."""
-        ask, form = Ask.of(request), negotiated(request, BatchForm)
-        async with deadline(ask):
-            asked = dict.fromkeys((await read_json(request, api.Digests)).digests)
-            digests = {name: parse_digest(name) for name in asked}
+        """Respond with one safetensors file that contains the features of all requested images that were found."""
+        query, media_type = Ask.of(request), negotiated(request, BatchForm)
+        async with deadline(query):
+            requested = dict.fromkeys((await read_json(request, api.Digests)).digests)
+            digests = {name: parse_digest(name) for name in requested}
             started = time.perf_counter()
-            self._log_asked(ask, digests.values())
-            meant = await self.meaning.of(ask)
-            found, unanswered = await self._many(meant.encoders, digests, ask, stream_of(request, ask))
-        self._log_missed(ask, [digest for name, digest in digests.items() if name not in found])
-        if not found and meant.trouble is not None:
-            raise meant.trouble
-        payloads = {name: here.payload for name, here in found.items()}
-        whose = {name: self._shown(payload.key.encoder) for name, payload in payloads.items()}
-        encoders = list(dict.fromkeys(whose.values())) or [self._shown(meant.encoders[0])]
-        # The answer may mix features of the node's own encoder with unnamed ones.
-        more = {"encoders": json.dumps(whose)} if len(encoders) > 1 else {}
-        if unanswered:
-            more["unanswered"] = json.dumps(unanswered)
-        if form == BatchForm.PAYLOADS:
+            self._log_asked(query, digests.values())
+            candidates = await self.meaning.of(query)
+            found, inconclusive = await self._many(candidates.encoders, digests, query, stream_of(request, query))
+        self._log_missed(query, [digest for name, digest in digests.items() if name not in found])
+        if not found and candidates.trouble is not None:
+            raise candidates.trouble
+        payloads = {name: entry.payload for name, entry in found.items()}
+        encoder_names = {name: self._shown(payload.key.encoder) for name, payload in payloads.items()}
+        encoders = list(dict.fromkeys(encoder_names.values())) or [self._shown(candidates.encoders[0])]
+        # A response can mix features of the node's own encoder with unnamed features.
+        metadata = {"encoders": json.dumps(encoder_names)} if len(encoders) > 1 else {}
+        if inconclusive:
+            metadata["unanswered"] = json.dumps(inconclusive)
+        if media_type == BatchForm.PAYLOADS:
             payloads = {name: readable(request, payload) for name, payload in payloads.items()}
-            more |= origins({name: (here.source, here.node) for name, here in found.items()})
-        missing = [name for name in digests if name not in found and name not in unanswered]
-        size, parts = batch_parts(payloads, {"encoder": encoders[0], "missing": json.dumps(missing), **more}, form)
-        headers = {hdrs.CONTENT_TYPE: form, "EdgeCache-Encoder": ", ".join(encoders)}
+            metadata |= origins({name: (entry.source, entry.node) for name, entry in found.items()})
+        missing = [name for name in digests if name not in found and name not in inconclusive]
+        size, parts = batch_parts(
+            payloads, {"encoder": encoders[0], "missing": json.dumps(missing), **metadata}, media_type
+        )
+        headers = {hdrs.CONTENT_TYPE: media_type, "EdgeCache-Encoder": ", ".join(encoders)}
         headers["Server-Timing"] = f"lookup;dur={since_ms(started):.3f}"
         if size <= JOINED_BYTES_MAX:
             return web.Response(body=b"".join(parts), headers=headers)
@@ -229,13 +238,16 @@ class FeaturesApi:
             self._access_log.missed(map(ask.kept_as, digests))
 
     async def _earlier(self, key: FeatureKey, ask: Ask, promise: float) -> tuple[FoundFeatures | None, dict[str, str]]:
-        """The earlier image's features to which a link of `key` leads, and the header that names that image."""
-        look = partial(self._node.lookup.get, reach=ask.reach, patience_s=ask.patience_s)
-        if (link := await look(FeatureKey(key.digest, links.linker(key.encoder)))) is None:
+        """Follow the reuse link of `key` if it guarantees `min_cosine`.
+
+        Returns the linked image's features, or None, and a header that identifies that image.
+        """
+        look_up = partial(self._node.lookup.get, reach=ask.reach, patience_s=ask.patience_s)
+        if (link := await look_up(FeatureKey(key.digest, links.linker(key.encoder)))) is None:
             return None, {}
         if (earlier := links.earlier_of(link.payload, promise)) is None:
             return None, {}
-        found = await look(FeatureKey(earlier, key.encoder), min_fidelity=ask.min_fidelity)
+        found = await look_up(FeatureKey(earlier, key.encoder), min_fidelity=ask.min_fidelity)
         if found is not None and not links.is_intact(link.payload, found.payload):
             return None, {}
         return found, {"EdgeCache-Reused-From": format_digest(earlier)}
@@ -243,51 +255,53 @@ class FeaturesApi:
     async def _many(
         self, encoders: Sequence[EncoderIdentity], digests: Mapping[str, bytes], ask: Ask, stream: str
     ) -> tuple[dict[str, FoundFeatures], list[str]]:
-        """The features by the names in `digests`; and the names for which some nodes have not answered yet.
+        """Look up `digests`, and return the features by name and the names whose lookup was inconclusive.
 
-        Like `_of_first`, it waits for silent nodes only after it has looked for features of all `encoders`. Unanswered
-        when nothing was found.
+        Tries all `encoders` before waiting for unresponsive nodes. Raises `InconclusiveMiss` if nothing was found and
+        some lookups were inconclusive.
         """
         found: dict[str, FoundFeatures] = {}
-        wanted, why = list(digests), None
-        for patience_s in (ask.patience_s,) if len(encoders) == 1 else (0.0, ask.patience_s):
-            silent: set[str] = set()
+        pending, last_error = list(digests), None
+        for wait_s in (ask.patience_s,) if len(encoders) == 1 else (0.0, ask.patience_s):
+            inconclusive: set[str] = set()
             for encoder in encoders:
-                keys = {name: FeatureKey(ask.kept_as(digests[name]), encoder) for name in wanted if name not in found}
+                keys = {name: FeatureKey(ask.kept_as(digests[name]), encoder) for name in pending if name not in found}
                 try:
-                    answers = await self._node.lookup.get_many(
+                    results = await self._node.lookup.get_many(
                         list(keys.values()),
                         reach=ask.reach,
                         min_fidelity=ask.min_fidelity,
                         stream=stream,
-                        patience_s=patience_s,
+                        patience_s=wait_s,
                     )
-                except SomeUnanswered as some:
-                    answers, why = some.found, some
-                    silent.update(name for name, key in keys.items() if key in some.unanswered)
-                found |= {name: answers[key] for name, key in keys.items() if key in answers}
-            wanted = [name for name in wanted if name in silent and name not in found]
-            if not wanted:
+                except SomeUnanswered as error:
+                    results, last_error = error.found, error
+                    inconclusive.update(name for name, key in keys.items() if key in error.unanswered)
+                found |= {name: results[key] for name, key in keys.items() if key in results}
+            pending = [name for name in pending if name in inconclusive and name not in found]
+            if not pending:
                 break
-        if wanted and not found and why is not None:
-            raise why
-        return found, wanted
+        if pending and not found and last_error is not None:
+            raise last_error
+        return found, pending
 
     async def make_durable(self, payload: Payload) -> None:
-        """Wait until `payload` would survive a power cut here; Problem 507 if it would not."""
+        """Wait until `payload` is durable on this node's disk. Raises `Problem` (507) on failure."""
         if not await self._node.lookup.make_durable(payload):
             raise Problem(507, f"durable: these {payload.nbytes} bytes are stored, but not on this node's disk")
 
     def _nobody_holds(self, request: web.Request, digest: bytes, encoder: EncoderIdentity, ask: Ask) -> Problem:
+        """Build the 404 error for a cache miss."""
         who = f"{self._node.name} does not hold" if ask.reach is Reach.LOCAL else "nobody holds"
         limit = f" with a fidelity of at least {ask.min_fidelity:g}" if ask.min_fidelity > 0 else ""
         return Problem(404, f"{who} features of {named_in(request, digest)} by {self._shown(encoder)}{limit}")
 
     def _shown(self, encoder: EncoderIdentity) -> str:
+        """Return an unambiguous NAME@VERSION for `encoder`."""
         return self._node.versions.registry.shown(encoder)
 
     def named(self, encoder: EncoderIdentity) -> dict[str, str]:
-        """The header that names `encoder`, with enough of its identity to be unique."""
+        """Return the EdgeCache-Encoder header, with enough of the fingerprint to be unambiguous."""
         return {"EdgeCache-Encoder": self._shown(encoder)}
 
 
@@ -296,19 +310,20 @@ async def _of_first(
     look: Callable[[EncoderIdentity, float | None], Awaitable[_T | None]],
     patience_s: float | None,
 ) -> tuple[EncoderIdentity, _T | None]:
-    """The first of `encoders` for which `look` finds features, and those; otherwise the first encoder, and None.
+    """Return the first encoder for which `look_up` has a result, and that result. A miss is `(encoders[0], None)`.
 
-    Waits for silent nodes only after it has looked for features of all `encoders`. Unanswered.
+    Tries all `encoders` before waiting up to `wait_s` for unresponsive nodes. Raises `InconclusiveMiss` if they still
+    do not respond.
     """
-    is_unanswered = False
+    is_inconclusive = False
     if len(encoders) > 1:
         for encoder in encoders:
             try:
                 if (found := await look(encoder, 0.0)) is not None:
                     return encoder, found
             except Unanswered:
-                is_unanswered = True
-    if len(encoders) == 1 or is_unanswered:
+                is_inconclusive = True
+    if len(encoders) == 1 or is_inconclusive:
         for encoder in encoders:
             if (found := await look(encoder, patience_s)) is not None:
                 return encoder, found
@@ -318,7 +333,7 @@ async def _of_first(
 async def _answer(
     request: web.Request, found: FoundFeatures, digest: bytes, form: str, started: float, named: dict[str, str]
 ) -> web.StreamResponse:
-    """The features of `found`, or 304 for a GET if the caller has them already."""
+    """Stream the features to the client, or respond with 304 to a GET whose ETag matches."""
     if form == Form.PAYLOAD:
         found = replace(found, payload=readable(request, found.payload))
     headers = found_headers(found, digest, form) | named
@@ -327,7 +342,7 @@ async def _answer(
     headers |= _lookup_took(found.source, started)
     decoding = time.perf_counter()
     size, parts = answer_size(found.payload, form), answer_parts(found.payload, form)
-    # Usually that is the whole body. The headers cannot include the time to decode the rest.
+    # The first two chunks are usually the whole body. Server-Timing cannot include the time to decode the rest.
     first = await aside(found.payload.nbytes, lambda: list(islice(parts, 2)))
     headers["Server-Timing"] += f", decode;dur={since_ms(decoding):.3f}"
     response = web.StreamResponse(headers=headers)
@@ -339,4 +354,5 @@ async def _answer(
 
 
 def _lookup_took(source: Source, started: float) -> dict[str, str]:
+    """Return the Server-Timing header for a lookup that began at `started`."""
     return {"Server-Timing": f'lookup;desc="{source}";dur={since_ms(started):.3f}'}

@@ -14,24 +14,24 @@ from .host_check import check_host, known_hosts
 from .problems import Problem
 from .tokens import Tokens
 
-# Kubelets and load balancers send no token, and any host name. Without a token, these paths answer a single word.
+# Kubelets and load balancers send no token and an arbitrary Host. Unauthenticated probes receive only a status.
 PROBES = ("/healthz", "/readyz")
 
 _STRANGER = web.RequestKey("stranger", bool)
 
 
 class Guard:
-    """Refuses requests for a host other than this machine, and those from another site's pages."""
+    """Rejects requests with a foreign Host or Origin, and remote requests without a required token."""
 
     def __init__(self, names: Iterable[str], tokens: Sequence[str] = ()) -> None:
-        """`names`: names of this node besides the machine's own; each also counts with `.local` after it.
+        """Accept the machine's host names and `names`, each with an optional `.local` suffix.
 
-        With `tokens`, requests from other machines must contain one of them.
+        If `tokens` is not empty, requests from other machines must carry one of them.
         """
         self._known, self._tokens = known_hosts(names), Tokens(tokens)
 
     def check(self, request: web.Request) -> None:
-        """Raise a Problem for a request to refuse."""
+        """Raise `Problem` if the request is not allowed. Probes and the login page pass, marked as unauthenticated."""
         hosts = request.headers.getall(hdrs.HOST, [])
         if len(hosts) != 1 and (hosts or request.version != HttpVersion10):  # HTTP/1.0 has no Host header
             raise Problem(400, f"{len(hosts)} Host headers: expected one")
@@ -45,24 +45,24 @@ class Guard:
             request[_STRANGER] = True
 
     def middleware(self) -> Middleware:
-        """Checks every request."""
+        """Return middleware that calls `check` on every request."""
 
         @web.middleware
-        async def checked(request: web.Request, handler: Handler) -> web.StreamResponse:
+        async def check_access(request: web.Request, handler: Handler) -> web.StreamResponse:
             self.check(request)
             return await handler(request)
 
-        return checked
+        return check_access
 
 
 def _is_browser_without_token(request: web.Request, problem: Problem) -> bool:
-    """Whether a person opens the dashboard from another device.
+    """Return whether a browser on another device is opening the dashboard without a token.
 
-    The page itself tells nothing about the node: its script asks for that, and says how to get in when it is refused.
+    The page itself reveals nothing about the node. Its script fetches the data and shows a login form on a 401.
     """
     return problem.status == 401 and request.path == "/" and "text/html" in request.headers.get(hdrs.ACCEPT, "")
 
 
 def is_stranger(request: web.Request) -> bool:
-    """Whether the guard accepted `request` only as a health probe, so that the answer must be a single word."""
+    """Return whether `request` was admitted despite failing the checks, so its response must omit details."""
     return _STRANGER in request

@@ -20,6 +20,7 @@ _LOCAL_NAME = re.compile(r"[a-z0-9_-]{1,63}", re.ASCII)
 
 
 def check_host(request: web.Request, hosts: Sequence[str], known: frozenset[str]) -> None:
+    """Raise `Problem` (403) if a Host header in `hosts` is not allowed or the request is cross-origin."""
     for host in map(str.lower, hosts):
         if not is_known(host, known):
             raise Problem(
@@ -27,7 +28,7 @@ def check_host(request: web.Request, hosts: Sequence[str], known: frozenset[str]
                 f"Host {host[:80]!a} is not a name of this node: use its address or a name of this machine, send the "
                 "token of its cluster key, or start the node with --host-name NAME to accept this name too",
             )
-    # A TLS proxy in front of the node names the page's scheme here; no page of another site can send this header.
+    # A TLS-terminating proxy reports the original scheme here. Cross-origin pages cannot set this header.
     scheme = request.headers.get(hdrs.X_FORWARDED_PROTO, request.scheme).lower()
     for origin in request.headers.getall(hdrs.ORIGIN, []):
         if not hosts or origin.lower() != f"{scheme}://{hosts[0].lower()}":
@@ -37,17 +38,17 @@ def check_host(request: web.Request, hosts: Sequence[str], known: frozenset[str]
 
 
 def known_hosts(names: Iterable[str]) -> frozenset[str]:
-    """All names of this machine and of a node with these `names`, in lower case."""
+    """Return the machine's host names and `names` in lowercase, each with and without `.local`."""
     machine = socket.gethostname()
     known = {"localhost", machine, machine.partition(".")[0], *names}
-    return frozenset(form for name in known if name for form in (name.lower(), f"{name.lower()}.local"))
+    return frozenset(media_type for name in known if name for media_type in (name.lower(), f"{name.lower()}.local"))
 
 
 def is_known(host: str, known: frozenset[str]) -> bool:
-    """Whether `host`, a Host header in lower case, may mean this machine.
+    """Return whether the lowercase Host header `host` can refer to this machine.
 
-    Every address does, since DNS rebinding needs a name. So does every name without a dot: only the local network gives
-    such names, and no web site has one.
+    Any IP address is allowed, because DNS rebinding requires a name. So is any name without a dot, because only the
+    local network assigns such names.
     """
     if host.startswith("["):
         name, bracket, port = host[1:].partition("]")

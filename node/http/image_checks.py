@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     pass
 
 
-# Each encoder decides which formats it reads. The node refuses, before the lookup, formats that none reads and common
-# mistakes, such as a file's name instead of its content, with an answer that shows how to send an image.
+# Each encoder decides which formats it supports. Before the lookup, the node rejects formats that no encoder supports
+# and common mistakes, such as sending a file name instead of the file. The error shows how to send an image.
 IMAGE_TYPES = tuple(f"image/{kind}" for kind in ("jpeg", "png", "webp", "bmp", "gif", "tiff", "heic", "heif", "avif"))
 # Object stores send this for files of unknown type.
 _UNKNOWN_TYPE = "binary/octet-stream"
@@ -25,7 +25,7 @@ _OTHER_FORMATS = {
     (0, b"8BPS"): "Photoshop", (0, b"<svg"): "SVG", (0, b"<?xml"): "XML",
 }  # fmt: skip
 
-# Common mistakes, by the beginning of the body.
+# Common mistakes, keyed by a pattern for the start of the body.
 _INSTEAD = {
     rb"\s{0,99}(\{|\[\s{0,99}[\"{\[\d])": "JSON",
     rb"\s{0,99}--[^\r\n]{1,99}\r?\nContent-": "a form",
@@ -40,7 +40,7 @@ _INSTEAD = {
     rb"(\xef\xbb\xbf)?\s{0,99}<(svg|\?xml|!doctype svg|!--)": "a drawing (SVG) or other XML",
     rb"\x93NUMPY": "an array: to store features made elsewhere, use PUT /v1/features/DIGEST",
     rb"[^\0-\x1f]{1,500}\.(jpe?g|png|webp|bmp|gif|tiff?|hei[cf]|avif)\s?\Z": "a file's name, without the @ before it",
-    # A PNG starts with line ends and zeros, a JPEG has some soon, and every image before long.
+    # A PNG starts with newlines and NUL bytes, and every other image format contains some early on.
     rb"\x89PNG\x1a|\xff\xd8\xff[^\0]{60}|(?=.{0,999}[\x80-\xff])[^\0\r\n]{1000}": (
         "an image without its zeros and line ends, which curl -d removes"
     ),
@@ -52,7 +52,7 @@ _IMAGE_STARTS = re.compile(rb"\xff\xd8\xff|\x89PNG|RIFF....WEBP|BM|GIF8|II\*\0|M
 
 
 def refuse_other_type(declared: str, request: web.Request) -> None:
-    """Raise Problem 415 for a media type that is no image's. Which kind of image it is, the bytes decide."""
+    """Raise `Problem` (415) if the declared media type is not an image type. The content determines the format."""
     if declared in UNSPECIFIC_TYPES or declared == _UNKNOWN_TYPE:
         return
     if declared.startswith("image/") and declared != "image/svg+xml":
@@ -61,7 +61,7 @@ def refuse_other_type(declared: str, request: web.Request) -> None:
 
 
 def refuse_other_body(image: bytes, request: web.Request) -> None:
-    """Raise Problem 415 for a body that no node could read as an image, whatever its media type."""
+    """Raise `Problem` (415) if no encoder could read the body as an image, regardless of its media type."""
     for (start, magic), name in _OTHER_FORMATS.items():
         if image.startswith(magic, start):
             raise Problem(415, f"the image looks like {name}, expected {', '.join(IMAGE_TYPES)}")
@@ -72,18 +72,19 @@ def refuse_other_body(image: bytes, request: web.Request) -> None:
 
 
 def _is_jpeg(image: bytes) -> bool:
-    """Whether the first segment, which may be a comment without any zero, ends where its length says."""
+    """Return whether `image` starts with an intact JPEG segment, which may be a comment without any NUL byte."""
     end = 4 + int.from_bytes(image[4:6], "big")
     return image.startswith(b"\xff\xd8\xff") and image[end : end + 1] == b"\xff"
 
 
 def _how(request: web.Request) -> str:
+    """Return a sentence that shows how to upload an image to this node with curl."""
     url = f"{request.scheme}://{request.host}/v1/features"
     return f"The body must be the image file itself: curl --data-binary @photo.jpg {url}"
 
 
 def how_to_encode(declared: str, body: bytes) -> str:
-    """A hint for a caller that puts an image where features belong; empty for any other body."""
+    """Return a hint to use POST if the body of a PUT is an image, or an empty string otherwise."""
     if declared.startswith("image/") or _IMAGE_STARTS.match(body):
         return "; to encode an image, use POST: curl --data-binary @photo.jpg http://NODE/v1/features"
     return ""

@@ -1,4 +1,8 @@
-"""Rejects requests when too many are in flight."""
+"""Rejects requests when too many are in flight.
+
+An overloaded node that accepted every request would finish none in time. The encoder's queue and request bodies
+(`bodies.py`) have their own limits.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +11,15 @@ from aiohttp.typedefs import Handler, Middleware
 
 from .problems import Problem
 
-# A hit takes 0.4 ms of this process, so the last of so many gets its answer within a fifth of a second.
+# A hit takes 0.4 ms, so the last of this many requests completes within 0.2 s.
 IN_FLIGHT_MAX = 512
 RETRY_AFTER_S = 1
-# These paths work even on an overloaded node, for its operators.
+# Operators can reach these paths even when the node is overloaded.
 _ALWAYS = ("/healthz", "/readyz", "/metrics", "/v1/stats", "/v1/cluster", "/v1/members")
 
 
 class Shedding:
-    """Answers 503 with Retry-After while `in_flight_max` requests are under way."""
+    """Responds with 503 and Retry-After while `in_flight_max` requests are in flight."""
 
     def __init__(self, in_flight_max: int = IN_FLIGHT_MAX) -> None:
         self._in_flight = 0
@@ -23,11 +27,11 @@ class Shedding:
 
     @property
     def is_full(self) -> bool:
-        """Whether a further request would be refused."""
+        """Whether the next request would be rejected."""
         return self._in_flight >= self._in_flight_max
 
     def middleware(self) -> Middleware:
-        """Counts requests, and refuses those beyond the limit."""
+        """Return middleware that counts in-flight requests and rejects those over the limit."""
 
         @web.middleware
         async def shed(request: web.Request, handler: Handler) -> web.StreamResponse:

@@ -1,4 +1,4 @@
-"""Metrics for Prometheus: the node's counters at the moment of the scrape, and how long HTTP requests took."""
+"""Prometheus metrics for the node's counters and HTTP latency."""
 
 from __future__ import annotations
 
@@ -18,120 +18,120 @@ from prometheus_client.registry import Collector
 MEMBER_STATES = ("alive", "suspect", "left", "dead")
 METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE"})
 
-# From a hit in memory to a cold encoder.
+# The buckets range from a memory hit to a cold encoder start.
 _BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 60)
 
-# These rise and fall; every other number of the node's counters only grows.
+# Every other top-level number in /v1/stats is exported as a counter.
 _GAUGES = {
-    "items": "Features held in memory.",
-    "used_bytes": "Bytes used of the memory store.",
-    "capacity_bytes": "Bytes that the memory store may use now.",
-    "given_bytes": "Bytes that the user gave the memory store; it may use less while the device is short of memory.",
-    "resident_bytes": "Bytes of memory that the memory store takes.",
-    "pinned_bytes": "Bytes of evicted features still being sent, and of features arriving.",
-    "utilisation": "Share of the memory store's capacity that features take.",
-    "hit_ratio": "Share of all requests for features that some tier answered.",
+    "items": "Entries in memory.",
+    "used_bytes": "Bytes used in the memory tier.",
+    "capacity_bytes": "Current capacity of the memory tier.",
+    "given_bytes": "Configured capacity of the memory tier. The tier may shrink under memory pressure.",
+    "resident_bytes": "Resident size of the memory tier.",
+    "pinned_bytes": "Bytes of evicted entries still being sent, and of entries being received.",
+    "utilisation": "Fraction of the memory tier's capacity in use.",
+    "hit_ratio": "Fraction of feature requests served by any tier.",
     "peer_connections": "Connections to and from peers.",
 }
 _COUNTERS = {
     "requests": "Requests for features, one for each key.",
-    "misses": "Requests that no tier could answer, encoded afterwards or not.",
+    "misses": "Requests that no tier could serve, whether or not the image was then encoded.",
     "encodes": "Images that the local encoder encoded.",
     "encode_failures": "Images that the local encoder could not encode.",
     "delegated_out": "Images that another member encoded for this node.",
     "delegated_in": "Images that this node encoded for other members.",
-    "converted": "Requests answered by converting old features.",
+    "converted": "Requests served by converting an older encoder's features.",
     "puts": "Features that users stored.",
-    "moved": "Features copied to new holders after a change of members.",
-    "rejected_payloads": "Payloads from peers that failed a check.",
+    "moved": "Entries rebalanced after a membership change.",
+    "rejected_payloads": "Payloads from peers that failed validation.",
     "protocol_errors": "Peer connections closed because the peer broke the protocol.",
     "refused_handshakes": "Peer connections closed at the handshake.",
     "refused_datagrams": "Datagrams not sealed with the cluster key.",
-    "coalesced": "Requests that joined an equal one under way.",
-    "evictions": "Features that left memory, for any reason.",
+    "coalesced": "Requests that joined an identical in-flight request.",
+    "evictions": "Entries evicted from memory, for any reason.",
     "bytes_in": "Payload bytes received from peers.",
     "bytes_out": "Payload bytes sent to peers.",
 }
 
-# From the eviction policy, if it has them.
+# Exported only if the eviction policy reports them.
 _POLICY_GAUGES = {
-    "k": "The K with which LRU-K now ranks entries by their K-th last use.",
-    "regret": "Share of recent requests that only the best of the compared policies would have answered from memory.",
+    "k": "The current K of LRU-K, which ranks entries by their K-th most recent access.",
+    "regret": "Fraction of recent requests that only the best shadow policy would have served from memory.",
 }
 
-# From each tier below memory, if it has them.
+# Exported for each lower tier that reports them.
 _TIER_GAUGES = {
-    "items": "Features held.",
-    "used_bytes": "Bytes that features take.",
-    "file_bytes": "Bytes that files take, free slots included.",
-    "capacity_bytes": "Bytes that the tier may use.",
+    "items": "Entries stored.",
+    "used_bytes": "Bytes used by entries.",
+    "file_bytes": "Size of the tier's files, including free slots.",
+    "capacity_bytes": "Capacity of the tier.",
     "queued_bytes": "Bytes waiting in memory to be written.",
-    "reads": "Reads under way or waiting for their turn.",
-    "queued": "Writes and removals waiting.",
-    "degraded": "1 while the tier does not work, or takes nothing new: /readyz says why.",
+    "reads": "Reads in flight or queued.",
+    "queued": "Queued writes and deletes.",
+    "degraded": "1 while the tier is failing or rejecting writes. /readyz reports the reason.",
 }
 _TIER_COUNTERS = {
-    "hits": "Reads that found good features, which went to memory.",
+    "hits": "Reads that found a valid entry and promoted it to memory.",
     "misses": "Reads that found nothing.",
-    "corrupt": "Reads that found damaged bytes, which the node removed.",
+    "corrupt": "Reads that found a corrupt entry and deleted it.",
     "failures": "Reads that ended in an error.",
-    "late": "Requests that gave up waiting for a read.",
-    "uploads": "Features written to the cloud.",
-    "uploads_skipped": "Features not sent to the cloud because it had them already.",
-    "uploads_dropped": "Features not written to the cloud because too many waited or the cloud failed too often.",
-    "removals": "Features removed from the cloud.",
-    "removals_dropped": "Removals from the cloud given up because too many waited.",
-    "write_failures": "Failed attempts to write or remove.",
-    "breaker_opened": "Times that the node stopped using the cloud because it failed or was too slow.",
-    "shed": "Reads refused because too many waited.",
-    "puts": "Features written to the tier when they came to this node.",
-    "demotions": "Features written to the tier when memory evicted them, or when they were used again.",
-    "evictions": "Features that the tier evicted to make room.",
-    "written_bytes": "Bytes written to the tier's files; an SD card bears a limited number.",
-    "dropped": "Features that the tier refused, or that were not written because too many bytes waited.",
+    "late": "Requests that timed out waiting for a read.",
+    "uploads": "Entries uploaded to the cloud.",
+    "uploads_skipped": "Uploads skipped because the cloud already had the entry.",
+    "uploads_dropped": "Uploads dropped because the queue was full or the cloud kept failing.",
+    "removals": "Entries deleted from the cloud.",
+    "removals_dropped": "Cloud deletes dropped because the queue was full.",
+    "write_failures": "Failed write or delete attempts.",
+    "breaker_opened": "Times the circuit breaker opened because the cloud was failing or too slow.",
+    "shed": "Reads rejected because the queue was full.",
+    "puts": "Entries written to the tier on arrival at this node.",
+    "demotions": "Entries written to the tier on eviction from memory or on a repeated access.",
+    "evictions": "Entries evicted from the tier to free space.",
+    "written_bytes": "Bytes written to the tier's files, which count against an SD card's endurance.",
+    "dropped": "Entries that the tier rejected or that did not fit in the write queue.",
     "bytes_in": "Payload bytes written to the tier.",
     "bytes_out": "Payload bytes read from the tier.",
 }
 
 
-# From each forecast that names features to prefetch.
+# Exported for each prefetch predictor.
 _PREFETCH_COUNTERS = {
     "issued": "Features prefetched into memory.",
-    "used": "Prefetched features requested while memory had them.",
+    "used": "Prefetched features requested while still in memory.",
     "wasted": "Prefetched features not requested in time.",
     "absent": "Features to prefetch that no node and no cloud had.",
 }
 
 
 class NodeCollector(Collector):
-    """Reads the node's counters and members again at each scrape."""
+    """A Prometheus collector that reads the node's counters and membership on each scrape."""
 
     def __init__(self, counters: Callable[[], Mapping[str, Any]], cluster: Callable[[], Mapping[str, Any]]) -> None:
         self._counters = counters
         self._cluster = cluster
 
     def describe(self) -> list[Metric]:
-        """Nothing, so that registering this does not read the counters: the node may not run yet."""
+        """Return no descriptions, so that registration does not read the counters before the node has started."""
         return []
 
     def collect(self) -> Iterator[Metric]:
-        """Every counter of the node, by its own name."""
+        """Yield a metric for each of the node's counters."""
         counters = self._counters()
         hits = CounterMetricFamily(
-            "edgecache_hits", "Requests answered, by the tier that had the features.", labels=["source"]
+            "edgecache_hits", "Requests served, by the tier that had the features.", labels=["source"]
         )
         for source, count in counters.get("hits", {}).items():
             hits.add_metric([str(source)], count)
         yield hits
         ratios = GaugeMetricFamily(
-            "edgecache_hit_ratio_by_source", "Share of all requests that this tier answered.", labels=["source"]
+            "edgecache_hit_ratio_by_source", "Fraction of all requests served by this tier.", labels=["source"]
         )
         for source, ratio in counters.get("hit_ratios", {}).items():
             if ratio is not None:
                 ratios.add_metric([source], ratio)
         yield ratios
         evictions = CounterMetricFamily(
-            "edgecache_evictions_by_reason", "Features that left memory, by reason.", labels=["reason"]
+            "edgecache_evictions_by_reason", "Entries evicted from memory, by reason.", labels=["reason"]
         )
         for reason, count in counters.get("evictions_by_reason", {}).items():
             evictions.add_metric([reason], count)
@@ -158,13 +158,14 @@ class NodeCollector(Collector):
 
 
 def _prefetch(forecasts: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
+    """Yield the prefetch metrics, labeled by predictor."""
     for name, help_text in _PREFETCH_COUNTERS.items():
         counter = CounterMetricFamily(f"edgecache_prefetch_{name}", help_text, labels=["forecast"])
         for forecast, numbers in forecasts.items():
             counter.add_metric([forecast], numbers[name])
         yield counter
     precision = GaugeMetricFamily(
-        "edgecache_prefetch_precision", "Share of recent prefetches that were used.", labels=["forecast"]
+        "edgecache_prefetch_precision", "Fraction of recent prefetches that were used.", labels=["forecast"]
     )
     for forecast, numbers in forecasts.items():
         precision.add_metric([forecast], numbers["precision"])
@@ -172,7 +173,7 @@ def _prefetch(forecasts: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
 
 
 def _tiers(tiers: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
-    """The counters of the tiers below memory: one metric for each number, with the tier as its label."""
+    """Yield the disk and cloud metrics, labeled by tier."""
     for names, family in ((_TIER_GAUGES, GaugeMetricFamily), (_TIER_COUNTERS, CounterMetricFamily)):
         for name, help_text in names.items():
             metric = family(f"edgecache_tier_{name}", help_text, labels=["tier"])
@@ -183,7 +184,7 @@ def _tiers(tiers: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
 
 
 class Metrics:
-    """The metrics registry of one node, and its page."""
+    """A node's Prometheus registry and its /metrics handler."""
 
     def __init__(self, counters: Callable[[], Mapping[str, Any]], cluster: Callable[[], Mapping[str, Any]]) -> None:
         self._registry = CollectorRegistry()
@@ -191,27 +192,27 @@ class Metrics:
         ProcessCollector(registry=self._registry)
         self._seconds = Histogram(
             "edgecache_http_request_seconds",
-            "Time from the head of a request to its answer.",
+            "Time from receiving a request's headers to its response.",
             ["method", "route", "status"],
             buckets=_BUCKETS_S,
             registry=self._registry,
         )
-        self._labelled = cache(self._seconds.labels)  # there are few, and `labels` takes 1 µs to find one
+        self._labelled = cache(self._seconds.labels)  # There are few label sets, and each `labels` call takes 1 µs.
 
     async def page(self, request: web.Request) -> web.StreamResponse:
-        """GET /metrics: Prometheus text, or OpenMetrics if the caller accepts it."""
+        """Respond with the metrics in Prometheus text format, or in OpenMetrics if the client accepts it."""
         encode, content_type = choose_encoder(request.headers.get(hdrs.ACCEPT, ""))
         return web.Response(body=encode(self._registry), headers={hdrs.CONTENT_TYPE: content_type})
 
     def took(self, method: str, route: str, status: int, seconds: float) -> None:
-        """Count a request."""
+        """Record a request's duration in the latency histogram."""
         self._labelled(method, route, status).observe(seconds)
 
     def middleware(self) -> Middleware:
-        """Times every request, by route and not by path, so that there are few labels."""
+        """Return middleware that times requests. It labels them by route rather than path to limit cardinality."""
 
         @web.middleware
-        async def timed(request: web.Request, handler: Handler) -> web.StreamResponse:
+        async def time_request(request: web.Request, handler: Handler) -> web.StreamResponse:
             started = time.perf_counter()
             response = await handler(request)
             resource = request.match_info.route.resource
@@ -220,4 +221,4 @@ class Metrics:
             self.took(method, route, response.status, time.perf_counter() - started)
             return response
 
-        return timed
+        return time_request

@@ -1,4 +1,4 @@
-"""Describes the HTTP calls for programs, as OpenAPI 3.1. A test compares this with the routes."""
+"""The OpenAPI 3.1 document. Schemas are generated from `protocol/api.py`, and a test compares paths with routes."""
 
 from __future__ import annotations
 
@@ -23,67 +23,67 @@ VERSION = "1.0.0"
 
 _PROBLEMS = {
     400: "A digest, query or body is invalid",
-    401: "The request comes from another machine, and lacks the cluster key's token",
+    401: "The request comes from another machine and lacks the cluster key's token",
     403: "The Host or Origin header names another site",
-    404: "No node has it, or the encoder is unknown",
-    406: "Accept names none of the offered media types",
-    409: "Another version of the encoder is current, or its features have another length",
-    413: "The body, the image's pixels or the answer exceed their limit",
+    404: "No node holds the features, or the encoder is unknown",
+    406: "The Accept header matches no supported media type",
+    409: "Another encoder version is current, or the feature dimension does not match",
+    413: "The body, the image's pixel count or the response exceeds its limit",
     415: "The media type is not supported",
     422: "The body cannot be decoded as an image or tensor",
-    429: "Too many large bodies at once",
-    503: "No node can encode now, or too many requests are under way (Retry-After)",
-    504: "No answer within timeout_ms, or some node that may hold the features did not answer (Retry-After)",
-    507: "No node has room for it, or not durably",
+    429: "Too many large uploads are in flight",
+    503: "No encoder is available, or too many requests are in flight (see Retry-After)",
+    504: "The request timed out, or a node that may hold the features did not respond (see Retry-After)",
+    507: "No node has enough free space, or the write could not be made durable",
 }
 
 
 def document() -> _Json:
-    """The OpenAPI document."""
+    """Build the OpenAPI document."""
     return {
         "openapi": "3.1.0",
         "info": {
             "title": "edgecache",
             "version": VERSION,
-            "summary": "The features of an image, by its digest, from the nearest device that has them",
+            "summary": "A distributed cache that serves image features by digest from the nearest device",
         },
         "paths": {
             "/v1/features/{digest}": {
                 "parameters": [{"$ref": "#/components/parameters/digest"}],
                 "get": _operation(
-                    "getFeatures", "The features of an image by its digest", _features(), (404, 406, 409, 504)
+                    "getFeatures", "Get an image's features by digest", _features(), (404, 406, 409, 504)
                 ),
                 "head": _operation(
-                    "hasFeatures", "Whether any node holds the features", _are_held(), (404, 406, 409, 504)
+                    "hasFeatures", "Check for cached features", _are_held(), (404, 406, 409, 504)
                 ),
                 "put": _operation(
-                    "putFeatures", "Store features made elsewhere", _put_answer(), (409, 413, 415, 422, 429, 504, 507),
-                    body={form.value: _BINARY for form in Form},
+                    "putFeatures", "Store features", _put_answer(), (409, 413, 415, 422, 429, 504, 507),
+                    body={media_type.value: _BINARY for media_type in Form},
                 ),
                 "delete": _operation(
-                    "deleteFeatures", "Forget them on every node; without an encoder, those of every encoder",
-                    {"204": {"description": "Forgotten"}}, (404, 409, 504, 507),
+                    "deleteFeatures", "Delete features on every node, for all encoders unless one is given",
+                    {"204": {"description": "Deleted"}}, (404, 409, 504, 507),
                 ),
             },
             "/v1/features/{digest}/similar": {
                 "parameters": [{"$ref": "#/components/parameters/digest"}],
                 "get": _operation(
-                    "findSimilar", "The images whose features are nearest to this one's; source=local: on this node",
-                    _json("Digests and cosines, the nearest first", _ref(api.Similar)),
+                    "findSimilar", "Find similar images in the cluster, or on this node with source=local",
+                    _json("Digests and cosine similarities, most similar first", _ref(api.Similar)),
                     (404, 409, 504),
                 ),
             },
             "/v1/features": {
                 "post": _operation(
-                    "encodeImage", "The features of an image; a node encodes it if no node has them", _features(),
+                    "encodeImage", "Get an image's features, encoding it on a miss", _features(),
                     (404, 406, 409, 413, 415, 422, 429, 504, 507),
                     body=dict.fromkeys(IMAGE_TYPES, _BINARY),
                 )
             },
             "/v1/features:batchGet": {
                 "post": _operation(
-                    "getManyFeatures", "One safetensors file, a tensor per digest, the missing ones in its metadata",
-                    _described("The features", {form.value: _BINARY for form in BatchForm}),
+                    "getManyFeatures", "Get a safetensors file with one tensor per digest; its metadata lists misses",
+                    _described("The features", {media_type.value: _BINARY for media_type in BatchForm}),
                     (404, 406, 409, 413, 415, 504),
                     body={"application/json": {"schema": _ref(api.Digests)}},
                 )
@@ -91,7 +91,7 @@ def document() -> _Json:
             "/v1/embeddings": {
                 "post": {
                     "operationId": "createEmbeddings",
-                    "summary": "A vector for each picture or text, in the form of OpenAI's interface",
+                    "summary": "Embed images or texts (OpenAI-compatible)",
                     "parameters": [{"$ref": "#/components/parameters/namespace"}],
                     "requestBody": {
                         "required": True,
@@ -102,35 +102,35 @@ def document() -> _Json:
                 }
             },
             "/v1/models": _get(
-                "listModels", "The encoders, in the form of OpenAI's interface", _json("The list", _OBJECT),
+                "listModels", "List the encoders (OpenAI-compatible)", _json("The list", _OBJECT),
                 errors=_openai_errors,
             ),
             "/v1/invalidations": {
                 "post": _operation(
-                    "invalidate", "Make a version current, clear an encoder, or forget images",
-                    _json("How many entries were dropped", _ref(api.InvalidationResult)),
+                    "invalidate", "Make a version current, clear an encoder, or delete images",
+                    _json("The number of entries deleted", _ref(api.InvalidationResult)),
                     (404, 413, 415, 504),
                     body={"application/json": {"schema": _ref(api.Invalidation)}},
                 )
             },
             "/v1/members": _get(
                 "getMembers",
-                "Each member with its encoder and counters; null for a member that does not answer within a second",
+                "List the members with their encoders and counters, which are null after a one-second timeout",
                 _json("The members", _OBJECT),
             ),
             "/v1/cluster": _get(
                 "getCluster", "Get this node, the members and the ring", _json("The cluster", _ref(api.ClusterInfo))
             ),
             "/v1/stats": _get(
-                "getStats", "What this node has counted", _json("The counters", _ref(api.Stats))
+                "getStats", "Get the counters", _json("The counters", _ref(api.Stats))
             ),
-            "/healthz": _get("isAlive", "Whether the node is alive", _json("It is", _OBJECT), ()),
+            "/healthz": _get("isAlive", "Check liveness", _json("The node is alive", _OBJECT), ()),
             "/readyz": _get(
                 "isServing", "Check readiness", _json("Serving or degraded", _ref(api.Readiness)), (401, 503)
             ),
-            "/metrics": _get("getMetrics", "Prometheus", _described("Metrics", {"text/plain": _TEXT})),
-            "/openapi.json": _get("getOpenApi", "This document", _json("OpenAPI 3.1", _OBJECT)),
-            "/": _get("getDashboard", "The dashboard", _described("A page", {"text/html": _TEXT})),
+            "/metrics": _get("getMetrics", "Get Prometheus metrics", _described("Metrics", {"text/plain": _TEXT})),
+            "/openapi.json": _get("getOpenApi", "Get this document", _json("OpenAPI 3.1", _OBJECT)),
+            "/": _get("getDashboard", "Get the dashboard", _described("A page", {"text/html": _TEXT})),
         },
         "security": [{}, {"clusterKey": []}],
         "components": {
@@ -164,7 +164,7 @@ _PARAMETERS: _Json = {
     "prefer": {
         "name": "Prefer",
         "in": "header",
-        "description": "wait=SECONDS: how long to wait for silent nodes that may hold the features (RFC 7240)",
+        "description": "wait=SECONDS: how long to wait for unresponsive replicas (RFC 7240)",
         "schema": {"type": "string"},
         "example": "wait=0",
     },
@@ -182,8 +182,8 @@ _PARAMETERS: _Json = {
     "encoder": {
         "name": "encoder",
         "in": "query",
-        "description": "The encoder that made the features (default: the node's own). Features put without an encoder "
-        f"are stored as {UNNAMED!r}, and answer only requests without an encoder",
+        "description": "The encoder that computed the features (default: the node's own). Features put without an encoder "
+        f"are stored as {UNNAMED!r}, and match only requests without an encoder",
         "schema": msgspec.json.schema(api.EncoderName),
     },
     "version": {"name": "version", "in": "query", "schema": msgspec.json.schema(api.EncoderVersion)},
@@ -192,7 +192,7 @@ _PARAMETERS: _Json = {
     "exact": {
         "name": "exact",
         "in": "query",
-        "description": "Only features that equal their encoder's output bit for bit; in a put, store them exactly",
+        "description": "Return only bit-exact encoder output. In a put, store the features losslessly",
         "schema": {"type": "boolean", "default": False},
     },
     "timeout_ms": {
@@ -203,7 +203,7 @@ _PARAMETERS: _Json = {
     "stream": {
         "name": "stream",
         "in": "query",
-        "description": "The camera or program whose requests follow each other, for prefetching and eviction (default: "
+        "description": "The camera or client that this request belongs to, for prefetching and eviction (default: "
         "the client's address). Printable characters",
         "schema": {
             "type": "string",
@@ -215,26 +215,26 @@ _PARAMETERS: _Json = {
     "reuse": {
         "name": "reuse",
         "in": "query",
-        "description": "Accept features of an earlier image to which a link leads, if the link promises at least this "
-        "cosine to the image's own; with reused_from, the promise of the new link",
+        "description": "Accept a linked earlier image's features if the link guarantees at least this cosine "
+        "similarity. With reused_from, the similarity that the new link guarantees",
         "schema": {"type": "number", "minimum": 0, "maximum": 1},
     },
     "reused_from": {
         "name": "reused_from",
         "in": "query",
-        "description": "Put a link to the features of this earlier image instead of features; the body is empty then",
+        "description": "Store a link to this earlier image's features. Send an empty body",
         "schema": _DIGEST_OR_NAME,
     },
     "k": {
         "name": "k",
         "in": "query",
-        "description": "How many similar images to name",
+        "description": "The number of similar images to return",
         "schema": {"type": "integer", "minimum": 1, "maximum": COUNT_MAX, "default": COUNT_USUAL},
     },
     "durable": {
         "name": "durable",
         "in": "query",
-        "description": "Answer only when the change would survive a power cut on this node's disk; 507 if it cannot",
+        "description": "Respond only once the write is durable on this node's disk, or with 507 on failure",
         "schema": {"type": "boolean", "default": False},
     },
 }
@@ -269,7 +269,7 @@ def _ref(body: type[msgspec.Struct]) -> _Json:
 
 
 def _operation(name: str, summary: str, answers: _Json, problems: tuple[int, ...], body: _Json | None = None) -> _Json:
-    """One call about features. All take the same query, and all but one a namespace; writing ones take `durable`."""
+    """Describe a feature endpoint, choosing its parameters by `name`. `problems` lists its extra error statuses."""
     operation: _Json = {
         "operationId": name,
         "summary": summary,
@@ -296,7 +296,7 @@ def _get(
     problems: tuple[int, ...] = (401,),
     errors: Callable[[tuple[int, ...]], _Json] | None = None,
 ) -> _Json:
-    """A path that takes GET and HEAD."""
+    """Describe a path that supports GET and HEAD."""
     responses = answers | (errors or _references)((403, *problems))
     return {
         "get": {"operationId": name, "summary": summary, "responses": responses},
@@ -305,35 +305,37 @@ def _get(
 
 
 def _features() -> _Json:
-    answer = _described("The features", {form.value: _BINARY for form in Form})
-    answer["200"]["headers"] = {
-        name: {"schema": {"type": "string"}, "description": what}
-        for name, what in {
-            "ETag": "The tag of these features in this media type",
+    """Describe the 200 and 304 responses of an endpoint that returns features."""
+    responses = _described("The features", {media_type.value: _BINARY for media_type in Form})
+    responses["200"]["headers"] = {
+        name: {"schema": {"type": "string"}, "description": description}
+        for name, description in {
+            "ETag": "The entity tag of these features in this media type",
             "EdgeCache-Digest": "The digest of the image",
             "EdgeCache-Encoder": "NAME@VERSION",
             "EdgeCache-Source": "memory, disk, peer, cloud or encoder",
-            "EdgeCache-Node": "The node that held or made them, percent-encoded",
-            "EdgeCache-Codec": "The type in which they are stored: int8, float16, bfloat16 or float32",
-            "EdgeCache-Fidelity": "How close they are to the encoder's output: the cosine of the worst token, with "
-            "each channel centred and scaled",
-            "EdgeCache-Note": "The names in their note, percent-encoded; application/vnd.safetensors contains the note",
-            "EdgeCache-Converted-From": "NAME@VERSION of the older features that a fitted map converted, if any",
-            "EdgeCache-Reused-From": "The earlier image whose features these are, if the request allowed that by reuse",
+            "EdgeCache-Node": "The node that stored or computed the features, percent-encoded",
+            "EdgeCache-Codec": "The storage type: int8, float16, bfloat16 or float32",
+            "EdgeCache-Fidelity": "The similarity to the encoder's output: the cosine of the worst token, with "
+            "each channel centered and scaled",
+            "EdgeCache-Note": "The percent-encoded keys of the note. Request safetensors to get its values",
+            "EdgeCache-Converted-From": "NAME@VERSION of the older encoder whose features were converted, if any",
+            "EdgeCache-Reused-From": "The earlier image whose features were returned because of the reuse parameter",
             "Server-Timing": "The time that each step took, in milliseconds",
         }.items()
     }
-    return answer | {"304": {"description": "Unchanged: If-None-Match names their ETag"}}
+    return responses | {"304": {"description": "Not modified: If-None-Match matches the ETag"}}
 
 
 def _are_held() -> _Json:
-    answer = _features()
-    del answer["200"]["content"]
-    answer["200"]["description"] = (
-        "Some node holds them. ETag, Content-Length, EdgeCache-Codec and EdgeCache-Fidelity depend on the features "
-        "themselves: they are present if this node has those in memory, or had to fetch them for min_fidelity"
+    """Describe the responses to HEAD /v1/features/DIGEST."""
+    responses = _features()
+    del responses["200"]["content"]
+    responses["200"]["description"] = (
+        "A node holds the features. ETag, Content-Length, EdgeCache-Codec and EdgeCache-Fidelity are present only if "
+        "this node has the features in memory or fetched them to check min_fidelity"
     )
-    return answer
+    return responses
 
 
 def _put_answer() -> _Json:
@@ -342,25 +344,30 @@ def _put_answer() -> _Json:
 
 
 def _json(description: str, schema: _Json) -> _Json:
+    """Describe a 200 response with a JSON body."""
     return _described(description, {"application/json": {"schema": schema}})
 
 
 def _described(description: str, content: _Json | None = None) -> _Json:
-    answer: _Json = {"description": description}
+    """Describe a 200 response. `content` maps media types to schemas."""
+    response: _Json = {"description": description}
     if content is not None:
-        answer["content"] = content
-    return {"200": answer}
+        response["content"] = content
+    return {"200": response}
 
 
 def _references(statuses: tuple[int, ...]) -> _Json:
+    """Return references to the shared error responses for `statuses`."""
     return {str(status): {"$ref": f"#/components/responses/{status}"} for status in statuses}
 
 
 def _openai_errors(statuses: tuple[int, ...]) -> _Json:
+    """Describe error responses in OpenAI's format for `statuses`."""
     content = {"application/json": {"schema": _ref(api.OpenAiError)}}
     return {str(status): {"description": _PROBLEMS[status], "content": content} for status in statuses}
 
 
 def _problem_responses() -> _Json:
+    """Describe the shared error responses, keyed by status."""
     content = {"application/problem+json": {"schema": _ref(api.Problem)}}
-    return {str(status): {"description": what, "content": content} for status, what in _PROBLEMS.items()}
+    return {str(status): {"description": description, "content": content} for status, description in _PROBLEMS.items()}

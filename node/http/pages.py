@@ -1,4 +1,4 @@
-"""The calls about the node itself: its health, its counters and the members; and the dashboard that shows them."""
+"""Health, statistics and membership endpoints, and the dashboard."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from .face import NodeFace
     from .metrics import Metrics
 
-# The state of a part that does not work begins with this.
+# The prefix of a failing component's state.
 DEGRADED = "degraded"
 
 _DASHBOARD = Path(__file__).with_name("dashboard.html").read_text(encoding="utf-8")
 
 
 class StatusApi:
-    """Handlers of all calls that are not about features, on one node."""
+    """Handles the endpoints that describe the node and its cluster."""
 
     def __init__(self, node: NodeFace, metrics: Metrics) -> None:
         self._node = node
@@ -33,7 +33,7 @@ class StatusApi:
         self._openapi = document()
 
     def routes(self) -> list[web.RouteDef]:
-        """The path of each handler."""
+        """Return the routes to register with the application."""
         return [
             web.get("/v1/cluster", self.cluster),
             web.get("/v1/members", self.members),
@@ -46,39 +46,40 @@ class StatusApi:
         ]
 
     async def cluster(self, request: web.Request) -> web.StreamResponse:
-        """GET /v1/cluster: this node, the members, the ring."""
+        """Respond with this node's configuration, the members and the ring parameters."""
         return _fresh(self._node.cluster())
 
     async def members(self, request: web.Request) -> web.StreamResponse:
-        """GET /v1/members: each member with its counters, as far as it answers within a second."""
+        """Respond with all members, including the counters of those that reply within a second."""
         return _fresh({"members": await self._node.members()})
 
     async def stats(self, request: web.Request) -> web.StreamResponse:
-        """GET /v1/stats: this node's counters since its start."""
+        """Respond with this node's counters since startup."""
         return _fresh(self._node.counters())
 
     async def healthz(self, request: web.Request) -> web.StreamResponse:
-        """GET /healthz: 200 as long as the event loop runs."""
+        """Respond to a liveness probe, which succeeds as long as the event loop is running."""
         return _fresh({"status": "alive"})
 
     async def readyz(self, request: web.Request) -> web.StreamResponse:
-        """GET /readyz: 200 if clients should send requests here, otherwise 503; with the state of each part.
+        """Respond to a readiness probe with 200 or 503.
 
-        Callers without a token get no details. `degraded`: the node serves, but its disk or its cloud does not work.
+        Authenticated clients also receive each component's state. The status `degraded` means that the node is serving
+        although its disk or cloud tier is failing.
         """
         is_serving, parts = self._node.is_serving()
-        more = {} if is_stranger(request) else {"parts": dict(parts)}
+        details = {} if is_stranger(request) else {"parts": dict(parts)}
         if not is_serving:
-            raise Problem(503, "not serving", headers={"Retry-After": "1"}, more=more)
+            raise Problem(503, "not serving", headers={"Retry-After": "1"}, more=details)
         is_degraded = any(state.startswith(DEGRADED) for state in parts.values())
-        return _fresh({"status": DEGRADED if is_degraded else "serving", **more})
+        return _fresh({"status": DEGRADED if is_degraded else "serving", **details})
 
     async def openapi(self, request: web.Request) -> web.StreamResponse:
-        """GET /openapi.json: the description of all calls."""
+        """Respond with the OpenAPI document."""
         return web.json_response(self._openapi)
 
     async def dashboard(self, request: web.Request) -> web.StreamResponse:
-        """GET /: the dashboard, one page that loads only /v1/cluster, /v1/members and /v1/stats."""
+        """Respond with the dashboard, a single page that fetches only /v1/cluster, /v1/members and /v1/stats."""
         headers = {"Content-Security-Policy": _POLICY, "Referrer-Policy": "no-referrer", hdrs.CACHE_CONTROL: "no-cache"}
         return web.Response(text=_DASHBOARD, content_type="text/html", headers=headers)
 
@@ -88,7 +89,7 @@ def _fresh(body: object) -> web.Response:
 
 
 def _content_policy(page: str) -> str:
-    """A policy that lets the page run only its own script and style, by their digests, and query only this node."""
+    """Return a Content-Security-Policy that allows only the page's inline code, by hash, and same-origin requests."""
 
     def digests(tag: str) -> str:
         texts = re.findall(rf"<{tag}>(.*?)</{tag}>", page, re.DOTALL)

@@ -1,4 +1,4 @@
-"""Answers failed requests with RFC 9457 problem details: the fault and the limit, but nothing internal."""
+"""Converts exceptions into RFC 9457 problem details, which state the error and the limit but nothing internal."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from ..validity.errors import AnotherLength, AnotherVersionIsCurrent, UnknownEnc
 
 OPENAI_PATHS = ("/v1/embeddings", "/v1/models")
 
-# The headers of every answer: the server's name, and that browsers must hide it from other sites' pages.
+# Added to every response. They name the server and make browsers hide the response from cross-origin pages.
 SIGNATURE: Mapping[str, str] = MappingProxyType(
     {
         hdrs.SERVER: "edgecache",
@@ -56,7 +56,7 @@ _STATUS_OF: dict[type[Exception], int] = {
 
 
 class Problem(Exception):
-    """Ends a request with `status`; `detail` explains it to people, and `more` has further members of the body."""
+    """An HTTP error. `detail` is the human-readable message, and `extensions` are extra fields of the body."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class Problem(Exception):
         self.more = dict(more or {})
 
     def response(self) -> web.Response:
-        """The problem as `application/problem+json`."""
+        """Return the error as an `application/problem+json` response."""
         # RFC 9457, 4.2.1: about:blank means that the status code identifies the problem type.
         problem = api.Problem("about:blank", HTTPStatus(self.status).phrase, self.status, self.detail)
         body = msgspec.structs.asdict(problem) | self.more
@@ -82,19 +82,19 @@ class Problem(Exception):
         )
 
     def for_openai(self) -> web.Response:
-        """The problem as OpenAI's clients expect it."""
+        """Return the error as a response in OpenAI's format."""
         kind = "invalid_request_error" if self.status < 500 else "server_error"
         body = msgspec.to_builtins(api.OpenAiError(api.OpenAiErrorDetail(self.detail, kind)))
         return web.json_response(body, status=self.status, headers=self.headers)
 
 
 def too_late(detail: str) -> Problem:
-    """The problem for an answer that did not come in time: status 504."""
+    """Build a 504 error with a Retry-After header."""
     return Problem(504, detail, headers={"Retry-After": str(math.ceil(RETRY_S))})
 
 
 def problem_of(error: Exception) -> Problem | None:
-    """The problem to answer when the caller caused `error`; None for an error of ours."""
+    """Map an expected exception to its HTTP error. Return None for an internal error."""
     if isinstance(error, Problem):
         return error
     if isinstance(error, EncoderUnavailable):
@@ -120,33 +120,33 @@ def problem_of(error: Exception) -> Problem | None:
 
 @web.middleware
 async def problems(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Middleware that answers a handler's exceptions as problems; unexpected ones are logged, and answered with 500."""
+    """Convert exceptions from `handler` into error responses. Unexpected ones are logged and become a 500."""
     try:
         return await handler(request)
     except ConnectionError:
-        raise  # the caller has gone
+        raise  # The client has disconnected.
     except Exception as error:
         problem = problem_of(error)
         if problem is None:
             _log.exception("%s %s failed", request.method, without_digests(request.path))
             problem = Problem(500, "internal error; see this node's log")
         response = problem.for_openai() if request.path in OPENAI_PATHS else problem.response()
-        if not request.content.is_eof():  # a client that kept the rest could not reuse the connection
+        if not request.content.is_eof():  # The connection cannot be reused while part of the body is outstanding.
             response.force_close()
         return response
 
 
 def sign(response: web.StreamResponse) -> None:
-    """Add the headers of every answer."""
+    """Add `COMMON_HEADERS` to `response`."""
     for name, value in SIGNATURE.items():
         response.headers[name] = value
 
 
 async def sign_prepared(_request: web.Request, response: web.StreamResponse) -> None:
-    """`sign` for answers that the application is about to send."""
+    """Add `COMMON_HEADERS` just before aiohttp sends a response."""
     sign(response)
 
 
 def without_digests(text: str) -> str:
-    """`text` for a log: digests cut to eight digits, and control characters escaped."""
+    """Truncate digests in `text` to eight digits and escape control characters."""
     return ascii(_DIGEST_DIGITS.sub(r"\1…", text[:500]))[1:-1]

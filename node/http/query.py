@@ -1,7 +1,4 @@
-"""What a request asks for: its checked query (`Ask`), and the encoder that it means (`Meaning`).
-
-Every error names the value and the allowed ones.
-"""
+"""Parses and validates the query, path and headers of a feature request."""
 
 from __future__ import annotations
 
@@ -37,50 +34,50 @@ if TYPE_CHECKING:
 
 TIMEOUT_MS_MAX = 600_000
 STREAM_CHARS_MAX = 64
-# The limit without `timeout_ms`: long enough for a slow device to read a large model and then encode.
+# The default timeout is long enough for a slow device to load a large model and then encode.
 TIMEOUT_S = 120.0
-# Part of `timeout_ms` reserved for the answer itself, which names the silent nodes.
+# The part of `timeout_ms` reserved for sending the response that names the unresponsive nodes.
 ANSWER_S = 0.05
 
 PARAMETERS = ("encoder", "version", "source", "min_fidelity", "exact", "timeout_ms", "stream")
-# Calls that change something take one more parameter.
+# Writes accept one more parameter.
 WRITE_PARAMETERS = (*PARAMETERS, "durable")
-# A get may accept a link to the nearly equal features of an earlier image, and a put may store such a link.
+# A get can follow a link to the nearly identical features of an earlier image, and a put can store such a link.
 GET_PARAMETERS = (*PARAMETERS, "reuse")
 PUT_PARAMETERS = (*WRITE_PARAMETERS, "reuse", "reused_from")
 
 _WAIT = re.compile(r"(?:^|[,;])\s*wait\s*=\s*\"?([0-9]{1,9})\b", re.ASCII | re.IGNORECASE)
-_NUMBER = re.compile(r"[0-9]{0,9}\.?[0-9]{1,18}(?:[eE][+-]?[0-9]{1,3})?", re.ASCII)  # programs write 0.00001 as 1e-05
+_NUMBER = re.compile(r"[0-9]{0,9}\.?[0-9]{1,18}(?:[eE][+-]?[0-9]{1,3})?", re.ASCII)  # Clients write 0.00001 as 1e-05.
 
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """The query of a request for features, and its namespace. Without `encoder` and `version`: the node's own."""
+    """The options of a feature request. `encoder` and `version` default to the node's own encoder."""
 
     encoder: str | None = None
     version: str | None = None
     reach: Reach = Reach.ANY
     min_fidelity: float = -1.0
     exact: bool = False
-    """Whether features must equal the encoder's output bit for bit; `min_fidelity` is 1 then."""
+    """Whether features must equal the encoder's output bit for bit. This implies a `min_fidelity` of 1."""
     timeout_s: float = TIMEOUT_S
     patience_s: float | None = None
-    """How long to wait for silent nodes that may have the features; None for the usual time."""
+    """How long to wait for unresponsive nodes that may hold the features. None selects the default."""
     stream: str | None = None
-    """The camera or program whose requests this one continues."""
+    """The camera or client whose request sequence this request belongs to."""
     durable: bool = False
-    """Answer only when the change would survive a power cut on this node's disk."""
+    """Whether to respond only once the write is durable on this node's disk."""
     namespace: Namespace | None = None
     reuse: float | None = None
-    """The least cosine to the image's own features at which another image's may answer; None: they may not."""
+    """The minimum cosine similarity at which another image's features may be returned. None disables reuse."""
     reused_from: bytes | None = None
-    """In a put of a link: the earlier image whose features answer for this one."""
+    """When storing a link, the digest of the earlier image that it points to."""
     is_named: bool = False
-    """Whether the path has a name of the user's own, and not an image's digest."""
+    """Whether the path contains a custom name rather than a digest."""
 
     @classmethod
     def of(cls, request: web.Request, allowed: Sequence[str] = PARAMETERS) -> Ask:
-        """The checked query; InvalidValue for a parameter that is unknown, repeated or out of range."""
+        """Parse the query. Raises `InvalidValue` if a parameter is unknown, repeated or out of range."""
         query = request.query
         for name in query:
             if name not in allowed:
@@ -108,16 +105,17 @@ class Ask:
         )
 
     def kept_as(self, digest: bytes) -> bytes:
-        """The digest in the keys of the image with `digest`; a namespace changes it."""
+        """Return the digest under which an image is stored, which differs from `digest` inside a namespace."""
         return kept_as(digest, self.namespace)
 
     def key(self, digest: bytes, encoder: EncoderIdentity) -> FeatureKey:
-        """The key under which to make features of the image with `digest`."""
+        """Return the key for new features. Only unnamed images outside a namespace are open to similarity search."""
         is_open = self.namespace is None and not self.is_named
         return (OpenKey if is_open else FeatureKey)(self.kept_as(digest), encoder)
 
 
 def _reach(text: str) -> Reach:
+    """Parse the `source` parameter. Raises `InvalidValue` if it is unknown."""
     try:
         return Reach(text)
     except ValueError:
@@ -125,6 +123,7 @@ def _reach(text: str) -> Reach:
 
 
 def _share(name: str, text: str) -> float:
+    """Parse the parameter `name` as a number from 0 to 1. Raises `InvalidValue` otherwise."""
     value = float(text) if _NUMBER.fullmatch(text) else math.nan
     if not 0.0 <= value <= 1.0:
         raise InvalidValue(f"{name} {_shown(text)}: expected a number from 0 to 1")
@@ -132,7 +131,7 @@ def _share(name: str, text: str) -> float:
 
 
 def whole(name: str, text: str, most: int) -> int:
-    """The number in `text`, from 1 to `most`; InvalidValue for anything else."""
+    """Parse the parameter `name` as an integer from 1 to `maximum`. Raises `InvalidValue` otherwise."""
     number = int(text) if text.isascii() and text.isdigit() and len(text) <= 9 else 0
     if not 1 <= number <= most:
         raise InvalidValue(f"{name} {_shown(text)}: expected a whole number from 1 to {most}")
@@ -140,7 +139,7 @@ def whole(name: str, text: str, most: int) -> int:
 
 
 def _patience_s(request: web.Request, timeout_s: float | None) -> float | None:
-    """How long to wait for silent nodes: as long as the time limit and `Prefer: wait=SECONDS` allow (RFC 7240, 4.3)."""
+    """Return the wait for unresponsive nodes that the timeout and `Prefer: wait` allow (RFC 7240, 4.3), if any."""
     waits = [float(seconds) for seconds in _WAIT.findall(",".join(request.headers.getall("Prefer", [])))]
     if timeout_s is not None:
         waits.append(max(0.0, timeout_s - ANSWER_S))
@@ -148,12 +147,14 @@ def _patience_s(request: web.Request, timeout_s: float | None) -> float | None:
 
 
 def _stream(text: str) -> str:
+    """Return `text` if it is a valid stream name. Raises `InvalidValue` otherwise."""
     if not text or len(text) > STREAM_CHARS_MAX or not text.isprintable():
         raise InvalidValue(f"stream {_shown(text)}: expected 1 to {STREAM_CHARS_MAX} printable characters")
     return text
 
 
 def _namespace(texts: Sequence[str]) -> Namespace | None:
+    """Parse the values of the namespace header. Raises `InvalidValue` if there is more than one."""
     if len(texts) > 1:
         raise InvalidValue(f"{NAMESPACE_HEADER}: given {len(texts)} times, expected once")
     return Namespace(texts[0]) if texts else None
@@ -166,6 +167,7 @@ def _is_true(name: str, text: str) -> bool:
 
 
 def _shown(text: str) -> str:
+    """Quote `text` for an error message, truncated to 80 characters."""
     return ascii(text if len(text) <= 80 else text[:77] + "...")
 
 
@@ -173,7 +175,7 @@ def _shown(text: str) -> str:
 
 
 def digest_in(request: web.Request) -> bytes:
-    """The digest, or that of the name, in the path of `request`."""
+    """Return the digest in the request path, hashing a custom name. Raises `InvalidValue` if it is malformed."""
     text = request.match_info["digest"]
     if is_name(text) and "/" in request.rel_url.raw_path.removeprefix("/v1/features/"):
         raise InvalidValue(f"{text[:80]!a}: in a URL, write each / of a name as %2F")
@@ -181,19 +183,19 @@ def digest_in(request: web.Request) -> bytes:
 
 
 def named_in(request: web.Request, digest: bytes) -> str:
-    """What a message calls the image: by the name in the path, else by its digest."""
+    """Return the image's custom name from the path, or else its digest, for use in a message."""
     text = request.match_info.get("digest", "")
     return ascii(text)[1:-1] if is_name(text) else format_digest(digest)
 
 
 def stream_of(request: web.Request, ask: Ask) -> str:
-    """The stream that the request belongs to: the one in the query, else the caller's address."""
+    """Return the stream named in the query, defaulting to the client's address."""
     return ask.stream if ask.stream is not None else request.remote or ""
 
 
 @asynccontextmanager
 async def deadline(ask: Ask) -> AsyncIterator[None]:
-    """Inside this context, a request has the time that its query allows; Problem 504."""
+    """Enforce the query's timeout on the enclosed block. Raises `Problem` (504) when it expires."""
     try:
         async with asyncio.timeout(ask.timeout_s) as timeout:
             yield
@@ -204,5 +206,5 @@ async def deadline(ask: Ask) -> AsyncIterator[None]:
 
 
 def since_ms(started: float) -> float:
-    """The milliseconds since `started`, a time of `time.perf_counter`."""
+    """Return the milliseconds since `started`, a `time.perf_counter` reading."""
     return (time.perf_counter() - started) * 1000

@@ -1,4 +1,4 @@
-"""Serves HTTP connections: a limited number, and each must soon send its first request."""
+"""Extends aiohttp's server with a connection limit, a first-request timeout and the fast path."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from aiohttp.http_exceptions import HttpProcessingError
 from .hits import HITS, STARTS, Hit, Hits
 from .problems import Problem, sign
 
-# At most half of this process's descriptors: the others are for peers, disk and the encoder. 10,000 idle connections
-# would cost 50 MB.
+# HTTP may use at most half of the file descriptors, leaving the rest for peers, the disk and the encoder. 10,000 idle
+# connections would cost 50 MB.
 CONNECTIONS_MAX = 1024
-# After so long without the head of a request, the node closes a new connection.
+# A new connection is closed unless it sends request headers within this time.
 FIRST_REQUEST_TIMEOUT_S = 10.0
 KEEPALIVE_TIMEOUT_S = 30.0
-# A leaving node waits so long for open requests to end.
+# The grace period for in-flight requests at shutdown.
 SHUTDOWN_TIMEOUT_S = 5.0
-# The parser's message about bytes that are no HTTP quotes them; the answer contains this much of it.
+# Parser errors quote the malformed input, so they are truncated to this length.
 QUOTED_CHARS_MAX = 200
 
 # The private members of aiohttp's RequestHandler that the fast path uses. It is disabled if any of them is missing.
@@ -36,9 +36,9 @@ _log = logging.getLogger(__name__)
 
 
 def http_runner(app: web.Application, connections_max: int | None = None) -> web.AppRunner:
-    """A runner for `app`, to set up and give sites. It writes no access log, since paths contain whole digests.
+    """Create a runner for `app`. aiohttp's access log is disabled, because paths contain full digests.
 
-    Without `connections_max`, CONNECTIONS_MAX or half of the descriptors that this process may open.
+    `connections_max` defaults to `CONNECTIONS_MAX` or half of the file descriptor limit, whichever is lower.
     """
     if connections_max is None:
         descriptors_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -79,27 +79,27 @@ class _Runner(web.AppRunner):
 
 
 class _Server(web.Server):
-    """aiohttp's server as `made` for the application; it also counts and times connections."""
+    """Wraps the application's aiohttp server to limit connections and close those that never send a request."""
 
     def __init__(self, made: web.Server, hits: Hits | None, connections_max: int, **kwargs: Any) -> None:
         super().__init__(self._answer, request_factory=made.request_factory, **kwargs)
         self._options = {"loop": asyncio.get_running_loop(), **kwargs}
         self._handle = made.request_handler
-        self._hits = hits
+        self._fast_path = hits
         self._connections_max = connections_max
         self._silent: dict[web.RequestHandler, asyncio.TimerHandle] = {}
 
     def __call__(self) -> web.RequestHandler:
-        if self._hits is None:
+        if self._fast_path is None:
             return _Connection(self, **self._options)
-        return _FastPathConnection(self, self._hits, **self._options)
+        return _FastPathConnection(self, self._fast_path, **self._options)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         super().connection_made(handler, transport)
         loop = asyncio.get_running_loop()
         if len(self.connections) > self._connections_max:
             transport.write(_full(self._connections_max))
-            # Not at once: aiohttp's handler starts after this, and would log a closed connection as an internal error.
+            # Defer the close. aiohttp's handler starts next and would log a closed connection as an internal error.
             loop.call_soon(transport.close)
             return
         self._silent[handler] = loop.call_later(FIRST_REQUEST_TIMEOUT_S, handler.force_close)
@@ -109,17 +109,18 @@ class _Server(web.Server):
         super().connection_lost(handler, exc)
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Cancel the connection's first-request timeout and pass `request` to the application."""
         self.heard(request.protocol)
         return await self._handle(request)
 
     def heard(self, handler: web.RequestHandler) -> None:
-        """Its first request has come, or it has ended."""
+        """Cancel the first-request timeout of a connection that has sent a request or closed."""
         if (timer := self._silent.pop(handler, None)) is not None:
             timer.cancel()
 
 
 def _full(connections_max: int) -> bytes:
-    """The answer to a connection beyond the limit, sent before any request."""
+    """Return the raw 503 response that a connection over the limit receives before it sends a request."""
     body = Problem(503, f"more than {connections_max} connections").response().body
     assert isinstance(body, bytes)
     return (
@@ -140,9 +141,10 @@ class _Connection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        super().handle_error(request, status, exc, message)  # which logs it, and raises when an answer has begun
-        why = " ".join((message or "").replace("^", "").split())
-        problem = Problem(status, f"no HTTP request: {why[:QUOTED_CHARS_MAX]}" if why else "internal error")
+        """Return problem details for a request that failed outside the application, and close the connection."""
+        super().handle_error(request, status, exc, message)  # This logs, and raises if a response has started.
+        reason = " ".join((message or "").replace("^", "").split())
+        problem = Problem(status, f"no HTTP request: {reason[:QUOTED_CHARS_MAX]}" if reason else "internal error")
         response = problem.response()
         sign(response)
         response.force_close()
@@ -150,38 +152,42 @@ class _Connection(web.RequestHandler):
 
 
 class _FastPathConnection(_Connection):
-    """aiohttp's handler, which gets only what `Hits` does not answer; bytes that are no HTTP get problem details too.
+    """A connection handler that offers each request to the fast path before passing it to aiohttp.
 
-    `Hits` sees a request only where one begins, while none is being answered. Where that is not sure, as after requests
-    that came together, the connection is aiohttp's for good.
+    The fast path is used only at a request boundary while no response is in progress. Once the boundary is uncertain,
+    for example after pipelined requests, aiohttp handles the rest of the connection.
     """
 
-    __slots__ = ("_hits", "_left", "_server")
+    __slots__ = ("_fast_path", "_remaining_bytes", "_server")
 
     def __init__(self, server: _Server, hits: Hits | None, **kwargs: Any) -> None:
         super().__init__(server, **kwargs)
         self._server = server
-        self._hits = hits
-        self._left = 0  # bytes of the last request that are still to come
+        self._fast_path = hits
+        self._remaining_bytes = 0  # Bytes of the current request that have not arrived yet.
 
     def data_received(self, data: bytes) -> None:
-        """Answer a hit, or leave the request to aiohttp."""
-        if self._hits is None or not data:  # without data, aiohttp calls itself
+        """Serve `data` from the fast path if possible, and pass it to aiohttp otherwise."""
+        if self._fast_path is None or not data:  # aiohttp calls this method itself with empty data.
             super().data_received(data)
-        elif not self._left and data.startswith(STARTS) and (hit := self._hit(self._hits, data)) is not None:
-            self._send(hit)
+        elif (
+            not self._remaining_bytes
+            and data.startswith(STARTS)
+            and (response := self._hit(self._fast_path, data)) is not None
+        ):
+            self._send(response)
         else:
             count = self._request_count
             super().data_received(data)
-            if self._left:
-                self._left -= len(data)
+            if self._remaining_bytes:
+                self._remaining_bytes -= len(data)
             else:
-                self._left = self._rest(data) if self._request_count == count + 1 else -1
-            if self._left < 0:
-                self._hits = None
+                self._remaining_bytes = self._rest(data) if self._request_count == count + 1 else -1
+            if self._remaining_bytes < 0:
+                self._fast_path = None
 
     def _rest(self, data: bytes) -> int:
-        """How many bytes are still to come of the one request that `data` begins; less than 0 if that is not sure."""
+        """Return how many bytes of the request starting in `data` are outstanding, or a negative number if unknown."""
         message, _ = self._messages[-1]
         head, end, body = data.partition(b"\r\n\r\n")
         if not isinstance(message, RawRequestMessage) or message.chunked or self._upgraded or not end:
@@ -192,16 +198,18 @@ class _FastPathConnection(_Connection):
         return int(size) - len(body)
 
     def _hit(self, hits: Hits, data: bytes) -> Hit | None:
+        """Return the fast path's response, or None if the connection is busy or the request is not eligible."""
         is_idle = not self._request_count or (self._waiter is not None and not self._waiter.done())
         if not is_idle or self._force_close or self.transport is None or self.transport.get_write_buffer_size():
-            return None  # aiohttp waits for a client that does not read what it was sent
+            return None  # aiohttp applies backpressure to a client that is not reading.
         try:
             return hits.answer(self, data)
         except Exception:
-            _log.exception("a request was left to aiohttp")  # which answers it, or says that this is our fault
+            _log.exception("The HTTP fast path failed; passing the request to aiohttp.")
             return None
 
     def _send(self, hit: Hit) -> None:
+        """Write a fast-path response and extend the keep-alive deadline."""
         assert self.transport is not None
         self._server.heard(self)
         self._next_keepalive_close_time = self._loop.time() + KEEPALIVE_TIMEOUT_S
@@ -211,7 +219,7 @@ class _FastPathConnection(_Connection):
 
 
 def _is_ours(record: logging.LogRecord) -> bool:
-    """False for the tracebacks that aiohttp logs when a client sends no HTTP, or disconnects halfway."""
+    """Return False for tracebacks that aiohttp logs when a client sends malformed HTTP or disconnects."""
     return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError | ConnectionError))
 
 

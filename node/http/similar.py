@@ -1,4 +1,4 @@
-"""The call that finds pictures like another one."""
+"""The similarity search endpoint."""
 
 from __future__ import annotations
 
@@ -22,29 +22,29 @@ SIMILAR_PARAMETERS = (*PARAMETERS, "k")
 
 
 class SimilarApi:
-    """The handler of /v1/features/DIGEST/similar on one node."""
+    """Handles GET /v1/features/DIGEST/similar."""
 
     def __init__(self, node: NodeFace, features: FeaturesApi) -> None:
         self._node = node
         self._features = features
 
     def routes(self) -> list[web.RouteDef]:
-        """Its path, which must stand before that of /v1/features/DIGEST: DIGEST matches anything there."""
+        """Return the route. Register it before /v1/features/DIGEST, whose pattern would also match it."""
         return [web.get("/v1/features/{digest:[^/]*}/similar", self.similar, allow_head=False)]
 
     async def similar(self, request: web.Request) -> web.StreamResponse:
-        """GET /v1/features/DIGEST/similar: the pictures that are most like this one."""
-        digest, ask = digest_in(request), Ask.of(request, SIMILAR_PARAMETERS)
+        """Respond with the `k` images that are most similar to the one in the path."""
+        digest, query = digest_in(request), Ask.of(request, SIMILAR_PARAMETERS)
         count = whole("k", request.query.get("k", str(COUNT_USUAL)), COUNT_MAX)
-        if ask.namespace is not None:
+        if query.namespace is not None:
             raise InvalidValue(
                 "similar pictures are not looked for in a namespace: nodes do not know which are in it; "
                 "compare with those that you know, by edgecache similar --names DIR, or among= in Python"
             )
-        async with deadline(ask):
-            found, headers = await self._features.find(request, digest, ask)
-            patience_s = min(READING_S, ask.timeout_s / 2)
-            similar = await self._node.lookup.similar(found.payload, count, reach=ask.reach, patience_s=patience_s)
+        async with deadline(query):
+            found, headers = await self._features.find(request, digest, query)
+            wait_s = min(READING_S, query.timeout_s / 2)
+            similar = await self._node.lookup.similar(found.payload, count, reach=query.reach, patience_s=wait_s)
         encoder = found.payload.key.encoder
         body = api.Similar(
             digest=format_digest(digest),

@@ -23,27 +23,30 @@ if TYPE_CHECKING:
 
 
 async def uploaded(declared: str, body: bytes, digest: bytes, ask: Ask, versions: Versions) -> Payload:
-    """The features in `body`, for the image `digest` and the encoder that `ask` names.
+    """Convert an uploaded body to a payload for the image `digest` and the encoder in `query`.
 
-    Problem 415 for an unknown media type, 422 for any fault in the bytes; and what `Versions.resolve` raises.
+    Raises `Problem` for an unsupported media type (415) or an invalid body (422), and propagates the errors of
+    `EncoderResolver.resolve`.
     """
-    kind = _kind(declared, body)
-    if kind == Form.PAYLOAD:
+    media_type = _kind(declared, body)
+    if media_type == Form.PAYLOAD:
         return await _payload(body, digest, ask, versions)
     key = ask.key(digest, versions.resolver.resolve(ask.encoder, ask.version, declare=True))
-    least = max(ask.min_fidelity, payloads.FIDELITY_USUAL)
+    min_fidelity = max(ask.min_fidelity, payloads.FIDELITY_USUAL)
 
-    def encoded() -> Payload:
-        if kind == UNBOUND:
+    def build_payload() -> Payload:
+        if media_type == UNBOUND:
             unbound = payloads.parse(body)
             return unbound.under(key if unbound.is_open else FeatureKey(key.digest, key.encoder))
-        given, note = (
-            safetensors_features(body) if kind == Form.SAFETENSORS else (Given.of_one_image(npy_array(body)), NOTHING)
+        tensor, metadata = (
+            safetensors_features(body)
+            if media_type == Form.SAFETENSORS
+            else (Given.of_one_image(npy_array(body)), NOTHING)
         )
-        return payloads.encode(given, key, min_fidelity=least, exact=ask.exact, note=note)
+        return payloads.encode(tensor, key, min_fidelity=min_fidelity, exact=ask.exact, note=metadata)
 
     try:
-        payload = await aside(len(body), encoded)
+        payload = await aside(len(body), build_payload)
     except (NotATensor, InvalidValue, CorruptPayload) as error:
         raise Problem(422, str(error)) from None
     if ask.exact and payload.fidelity < 1:
@@ -52,7 +55,7 @@ async def uploaded(declared: str, body: bytes, digest: bytes, ask: Ask, versions
 
 
 async def _payload(body: bytes, digest: bytes, ask: Ask, versions: Versions) -> Payload:
-    """The payload `body`; Problem 422 if its image or encoder is not the one that the request or this node means."""
+    """Parse a serialized payload. Raises `Problem` (422) if it is corrupt or has the wrong image or encoder."""
     try:
         payload = await aside(len(body), payloads.parse, body)
     except CorruptPayload as error:
@@ -60,22 +63,23 @@ async def _payload(body: bytes, digest: bytes, ask: Ask, versions: Versions) -> 
     if payload.key.digest != ask.kept_as(digest):
         raise Problem(422, "payload: its header has another image's digest")
     encoder = payload.key.encoder
-    is_spelled = ask.version is not None and encoder.is_spelled(ask.version)
-    if ask.encoder not in (None, encoder.name) or not (is_spelled or ask.version in (None, encoder.version)):
+    matches_fingerprint = ask.version is not None and encoder.is_spelled(ask.version)
+    if ask.encoder not in (None, encoder.name) or not (matches_fingerprint or ask.version in (None, encoder.version)):
         raise Problem(422, f"payload: its header names {encoder}")
-    if is_spelled or encoder in versions.registry.known():
+    if matches_fingerprint or encoder in versions.registry.known():
         versions.table.check_current(encoder.name, encoder.version)
     elif (known := versions.resolver.resolve(encoder.name, encoder.version, declare=True)) in versions.registry.known():
-        exactly = f"encoder={encoder.name}&version={encoder.version_with(FINGERPRINT_DIGITS_MIN)}"
+        exact_query = f"encoder={encoder.name}&version={encoder.version_with(FINGERPRINT_DIGITS_MIN)}"
         raise Problem(
             422,
             f"payload: its {encoder} has other weights, preprocessing or shape than the one here, {known.name}@"
-            f"{known.version_with(FINGERPRINT_DIGITS_MIN)}; to store both, use {exactly}",
+            f"{known.version_with(FINGERPRINT_DIGITS_MIN)}; to store both, use {exact_query}",
         )
     return _fitting(payload, versions)
 
 
 def _fitting(payload: Payload, versions: Versions) -> Payload:
+    """Return `payload`, or raise `Problem` (422) if its encoder produces a different shape."""
     if not versions.registry.fits(payload):
         shape = (payload.tokens, payload.dim)
         raise Problem(422, f"features of shape {shape}: {payload.key.encoder} makes {versions.registry.own_shape}")
@@ -83,7 +87,7 @@ def _fitting(payload: Payload, versions: Versions) -> Payload:
 
 
 def _kind(declared: str, body: bytes) -> str:
-    """The media type of the body: as declared, otherwise by its first bytes."""
+    """Return the declared media type, or sniff `body` if it is generic. Raises `Problem` if it is unsupported."""
     if declared == UNBOUND:
         return UNBOUND
     if declared not in UNSPECIFIC_TYPES:

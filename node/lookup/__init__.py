@@ -1,1 +1,1 @@
-"""How one request for features is answered. Start with `lookup.py`."""
+"""The read and write paths of the cache. Start with `lookup.py`."""

@@ -1,7 +1,4 @@
-"""Answers one request for the features of many images: from memory, then disk, other nodes, and the cloud.
-
-Unlike a request for one image, it never encodes.
-"""
+"""Looks up many keys in memory, on disk, on peers and in the cloud, in that order. Batches never encode."""
 
 from __future__ import annotations
 
@@ -26,16 +23,16 @@ if TYPE_CHECKING:
     from .keeping import Keeping
     from .search_many import SearchMany
 
-# A request begins no further reads after so long: a hung disk would take this long for each.
+# No more disk reads start after this time, because a hung disk would take this long for each one.
 DISK_TIMEOUT_S = 2.0
-# Other nodes have at least this time, or healthy ones would seem to hang: a LAN answers in a few milliseconds.
+# The minimum time allowed for peers, so that healthy ones do not appear hung. A LAN responds in a few milliseconds.
 ROUND_S_MIN = 0.04
-# Keys of one request that are read from disk or cloud at a time.
+# The number of concurrent disk or cloud reads per request.
 READS_TOGETHER = 16
 
 
 class SomeUnanswered(Unanswered):
-    """For the keys in `unanswered`, some nodes that may have features have not answered. `found` has all others."""
+    """The lookup of the keys in `inconclusive` could not be completed. `found` has the hits among the others."""
 
     def __init__(
         self, why: Unanswered, found: dict[FeatureKey, FoundFeatures], unanswered: Sequence[FeatureKey]
@@ -46,7 +43,7 @@ class SomeUnanswered(Unanswered):
 
 
 class Batch:
-    """Answers requests for many keys on one node."""
+    """Performs multi-key lookups."""
 
     def __init__(
         self,
@@ -80,64 +77,64 @@ class Batch:
         stream: str | None = None,
         patience_s: float | None = None,
     ) -> dict[FeatureKey, FoundFeatures]:
-        """Those of `keys` that some node holds with at least `min_fidelity`; asks each holder once for all its keys.
+        """Return the features of the `keys` that are cached with at least `min_fidelity`, batching requests per peer.
 
-        SomeUnanswered if, after `patience_s`, some nodes that may have the others have not answered.
+        Raises `InconclusiveBatch` if nodes that may hold the remaining keys have not responded after `wait_s`.
         """
         unique = list(dict.fromkeys(keys))
         self._stats.requests += len(unique)
         found: dict[FeatureKey, FoundFeatures] = {}
-        unanswered: Sequence[FeatureKey] = unique
+        pending: Sequence[FeatureKey] = unique
         facts = self._streams.facts(stream)
-        # The caller can use what is found by then, even if a hanging node would take longer.
-        until = self._now() + patience_s if patience_s else math.inf
+        # Return partial results by the deadline instead of waiting for a hung node.
+        deadline = self._now() + patience_s if patience_s else math.inf
 
-        async def ask() -> None:
-            nonlocal unanswered
+        async def attempt() -> None:
+            nonlocal pending
             try:
-                found.update(await self._look(unanswered, reach, min_fidelity, facts, until))
-            except SomeUnanswered as some:
-                found.update(some.found)
-                unanswered = some.unanswered
+                found.update(await self._look(pending, reach, min_fidelity, facts, deadline))
+            except SomeUnanswered as error:
+                found.update(error.found)
+                pending = error.unanswered
                 raise
 
         try:
-            await patiently(ask, patience_s, self._now)
-        except SomeUnanswered as some:
-            raise SomeUnanswered(some, found, unanswered) from None
+            await patiently(attempt, patience_s, self._now)
+        except SomeUnanswered as error:
+            raise SomeUnanswered(error, found, pending) from None
         finally:
-            for here in found.values():
-                self._stats.hits[here.source] += 1
+            for entry in found.values():
+                self._stats.hits[entry.source] += 1
         self._stats.misses += len(unique) - len(found)
         return {key: found[key] for key in unique if key in found}
 
     async def _look(
         self, keys: Sequence[FeatureKey], reach: Reach, min_fidelity: float, facts: Facts, until: float
     ) -> dict[FeatureKey, FoundFeatures]:
-        """Look everywhere once, on other nodes no longer than `until`. SomeUnanswered."""
-        found = {key: here for key in keys if (here := self._here.in_memory(key, min_fidelity)) is not None}
+        """Search each tier once, waiting for peers until `until`. Raises `InconclusiveBatch` if a miss is uncertain."""
+        found = {key: entry for key in keys if (entry := self._here.in_memory(key, min_fidelity)) is not None}
         stamps = {key: self._order.stamp_of(key) for key in keys if key not in found}
         on_disk = partial(self._here.on_disk, min_fidelity=min_fidelity, facts=facts)
-        is_read = await self._read_together(keys, found, on_disk, DISK_TIMEOUT_S)
+        was_read = await self._read_together(keys, found, on_disk, DISK_TIMEOUT_S)
         missing = [key for key in keys if key not in found]
-        doubts = {key: self._here.disk_doubt(key, is_read=is_read) for key in missing}
+        errors = {key: self._here.disk_doubt(key, is_read=was_read) for key in missing}
         if reach is not Reach.LOCAL:
-            doubt_before, started = self._doubt(), self._now()
+            error_before, started = self._doubt(), self._now()
             deadline = min(started + FETCH_TIMEOUT_S, max(until, started + ROUND_S_MIN))
-            fetched, silent = await self._search.find(missing, deadline, min_fidelity)
+            fetched, peer_errors = await self._search.find(missing, deadline, min_fidelity)
             found |= fetched
-            doubt = doubt_before or self._doubt()  # members may have been lost meanwhile
-            doubts = {key: doubts[key] or silent.get(key, doubt) for key in missing}
-            for here in fetched.values():
-                self._keeping.keep(here.payload, started, cost_s=self._now() - started, facts=facts)
+            error = error_before or self._doubt()  # Members may have become unreachable during the search.
+            errors = {key: errors[key] or peer_errors.get(key, error) for key in missing}
+            for entry in fetched.values():
+                self._keeping.keep(entry.payload, started, cost_s=self._now() - started, facts=facts)
         if reach is Reach.ANY:
             in_cloud = partial(self._here.in_cloud, min_fidelity=min_fidelity, facts=facts)
             await self._read_together(keys, found, in_cloud, CLOUD_TIMEOUT_S)
-            doubts = {key: doubts[key] or self._here.cloud_doubt(key) for key in missing}
-        doubts |= {key: Overwritten() for key in missing if self._order.stamp_of(key) != stamps[key]}
-        unanswered = {key: doubt for key, doubt in doubts.items() if doubt is not None and key not in found}
-        if unanswered:
-            raise SomeUnanswered(next(iter(unanswered.values())), found, list(unanswered))
+            errors = {key: errors[key] or self._here.cloud_doubt(key) for key in missing}
+        errors |= {key: Overwritten() for key in missing if self._order.stamp_of(key) != stamps[key]}
+        inconclusive = {key: error for key, error in errors.items() if error is not None and key not in found}
+        if inconclusive:
+            raise SomeUnanswered(next(iter(inconclusive.values())), found, list(inconclusive))
         return found
 
     async def _read_together(
@@ -147,13 +144,13 @@ class Batch:
         read: Callable[[FeatureKey], Awaitable[FoundFeatures | None]],
         timeout_s: float,
     ) -> bool:
-        """Add those of `keys` that `found` lacks, `READS_TOGETHER` at a time; False when time ran out."""
+        """Call `read` concurrently for keys that are not in `found`, and add the hits. Return False on timeout."""
         missing = [key for key in keys if key not in found]
         deadline = self._now() + timeout_s
-        for at in range(0, len(missing), READS_TOGETHER):
+        for start in range(0, len(missing), READS_TOGETHER):
             if self._now() > deadline:
                 return False
-            batch = missing[at : at + READS_TOGETHER]
-            answers = await asyncio.gather(*(read(key) for key in batch))
-            found.update((key, here) for key, here in zip(batch, answers, strict=True) if here is not None)
+            batch = missing[start : start + READS_TOGETHER]
+            results = await asyncio.gather(*(read(key) for key in batch))
+            found.update((key, entry) for key, entry in zip(batch, results, strict=True) if entry is not None)
         return True

@@ -91,36 +91,39 @@ class Coordinator:
             return await self._run(self._put(payload, facts))
         started = self._now()
         payload = await aside(payload.nbytes, payload.labelled, self._keeping.label_for_fill(payload.key))
-        is_kept = self._keeping.keep(payload, started, is_new=True, facts=facts)
-        return self._stored(payload, is_kept, (await self._copies.leave(payload, started)).values())
+        is_stored = self._keeping.keep(payload, started, is_new=True, facts=facts)
+        return self._stored(payload, is_stored, (await self._copies.leave(payload, started)).values())
 
     async def _put(self, payload: Payload, facts: Facts) -> Stored:
+        """Stamp and replicate a put, retrying once if a member reports a higher write stamp."""
         await self._persistence.wait_until_writable()
         key = payload.key.packed
         for _ in range(ATTEMPTS):
             write = self._order.issue([key], self._retention.wall())
             label = Label(write.stamp, self._retention.creation_time())
             payload = await aside(payload.nbytes, payload.labelled, label)
-            told: list[NodeId] = []
-            early = None
+            notified: list[NodeId] = []
+            early_responses = None
             if not self._may_exist(key):  # With no value to protect, one round trip is enough.
                 holders = self._neighbourhood.holders(key)
-                told = [node for node in self._neighbourhood.peers.others() if node not in holders]
-                early = self._send(write, told)
+                notified = [node for node in self._neighbourhood.peers.others() if node not in holders]
+                early_responses = self._send(write, notified)
             # An overwrite reaches the replicas first. A node that drops the old value can then fetch the new one.
             replicas = await self._copies.leave(payload, self._now(), write.previous)
             self._order.add_to_outbox([(key, write.stamp)])
             local = self._keeping.apply_put(payload, write.previous, is_new=True, facts=facts)
-            told += [node for node, response in replicas.items() if response.stamp]
-            responses = [local, *replicas.values(), *await self._broadcast(write, set(told))]
-            if self._settle(write, responses + (await early if early is not None else [])):
+            notified += [node for node, response in replicas.items() if response.stamp]
+            responses = [local, *replicas.values(), *await self._broadcast(write, set(notified))]
+            if self._settle(write, responses + (await early_responses if early_responses is not None else [])):
                 return self._stored(payload, bool(local.count), replicas.values())
         return Stored(max(1, local.count + sum(response.count for response in replicas.values())), payload)
 
     def _may_exist(self, key: bytes) -> bool:
+        """Return whether `key` has a tombstone, is stored locally or is listed by a peer."""
         return bool(self._order.tombstones.get(key) or key in self._store or self._neighbourhood.peers.believed(key))
 
     def _stored(self, payload: Payload, is_kept: bool, replicas: Iterable[Applied]) -> Stored:
+        """Count the replicas of a put. A put that has already been superseded counts as stored once."""
         copies = is_kept + sum(response.count for response in replicas)
         return Stored(copies or int(not self._order.allows(payload)), payload)
 
@@ -132,14 +135,18 @@ class Coordinator:
         return await self._run(self._forget(names, by))
 
     async def _forget(self, names: Sequence[bytes], by: str) -> int | None:
+        """Delete `names` in concurrent message-sized batches. The result is the same as for `delete`."""
         await self._persistence.wait_until_writable()
-        is_unsure = self._doubt() is not None or not self._store.is_disk_open or self._store.cloud_state == "degraded"
-        batches = [names[at : at + KEYS_MAX] for at in range(0, len(names), KEYS_MAX)]
+        is_inconclusive = (
+            self._doubt() is not None or not self._store.is_disk_open or self._store.cloud_state == "degraded"
+        )
+        batches = [names[start : start + KEYS_MAX] for start in range(0, len(names), KEYS_MAX)]
         results = await asyncio.gather(*(self._forget_batch(batch, by) for batch in batches))
         dropped = sum(count or 0 for count in results)
-        return None if not dropped and (is_unsure or None in results) else dropped
+        return None if not dropped and (is_inconclusive or None in results) else dropped
 
     async def _forget_batch(self, names: Sequence[bytes], by: str) -> int | None:
+        """Stamp and broadcast one delete, retrying once if a member reports a higher write stamp."""
         dropped, objects = 0, [name for name in names if not is_clear(name)]
         for _ in range(ATTEMPTS):
             write = self._order.issue(names, self._retention.wall(), by)
@@ -168,6 +175,7 @@ class Coordinator:
         return await self._persistence.save_writes() and await self._store.flush()
 
     async def close(self) -> None:
+        """Cancel in-flight writes."""
         await self._writes.close()
 
     async def _run(self, write: Coroutine[Any, Any, _T]) -> _T:
@@ -176,9 +184,11 @@ class Coordinator:
         return result
 
     def _broadcast(self, write: Write, told: Container[NodeId] = ()) -> Awaitable[list[Applied | None]]:
+        """Send `write` to all other members except those in `exclude`."""
         return self._send(write, [node for node in self._neighbourhood.peers.others() if node not in told])
 
     def _send(self, write: Write, nodes: Sequence[NodeId]) -> Awaitable[list[Applied | None]]:
+        """Send `write` to `nodes` concurrently. The result has None for each node that does not respond."""
         return asyncio.gather(*(self._neighbourhood.peers.apply(node, write) for node in nodes))
 
     def _settle(self, write: Write, responses: Sequence[Applied | None]) -> bool:

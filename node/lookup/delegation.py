@@ -1,10 +1,10 @@
-"""Has other members encode images: those that this node cannot encode, and those that another encodes much sooner.
+"""Delegates encoding to another member when this node cannot encode an image or would be much slower.
 
-The member that should finish first gets the image (`peers/offers.py`). If it refuses, fails or is late, the next one
-gets the image too, and the first answer counts. While all are busy, this node asks again. A member looks for the
-features as it does for its own users, so the leases still allow only one encode in the cluster (`peers/leases.py`).
+The image goes to the member that is expected to finish first (`peers/offers.py`). If that member refuses, fails or is
+late, a hedged request goes to the next one, and the first result wins. While all members are busy, this node retries.
+The member performs a normal lookup, so leases still allow only one encode per cluster (`peers/leases.py`).
 
-A node that could encode the image itself begins when the other one is late.
+A node that can encode the image itself starts doing so when the member is late.
 """
 
 from __future__ import annotations
@@ -30,27 +30,27 @@ if TYPE_CHECKING:
     from ..peers.peer_selector import Neighbourhood
 
 ASK_TIMEOUT_S = 0.5
-# After the first offer, the others have this time: a busy device's event loop is 15 to 33 ms late.
+# How long to wait for more offers after the first. A busy device's event loop lags by 15 to 33 ms.
 ASK_GRACE_S = 0.035
-# Offers of the last second are good enough where this node can encode itself.
+# A node that can encode locally reuses offers up to this age.
 FRESH_S = 1.0
-# While no member takes an image, its request waits for so long; with the rest of a lookup, less than a client's 30 s.
+# How long to retry while no member accepts the image. The whole lookup stays below the client's 30 s timeout.
 PATIENCE_S = 20.0
-# How long a member may take for an image: as long as an HTTP request (`http/query.py`).
+# The timeout for a delegated encode, which equals that of an HTTP request (`http/query.py`).
 HAND_TIMEOUT_S = 120.0
 BUSY_PAUSE_S = 0.1
 FAILED_PAUSE_S = 2.0
-# A member is late after twice the expected time and a little more. If its speed is unknown, it may be reading a model;
-# while it answers questions, this node then gives the image only to further members of known speed.
+# A member is late after twice its expected time plus a margin. A member of unknown speed may be loading its model, so
+# as long as it is responsive, hedged requests go only to members of known speed.
 LATE_FACTOR, LATE_S, LATE_UNKNOWN_S = 2.0, 0.25, 1.0
-# If no member can encode, there is no point in asking again soon.
+# If no member can encode, retrying soon is pointless.
 NOBODY_RETRY_S = 60.0
 
-# This node hands over an image that it can encode itself only if that saves half of the time. It begins to encode when
-# the other one is late by a quarter: so the worst case, a member that dies, takes 1.75 encodes.
+# A node that can encode delegates only if that halves the time. It starts encoding once the member is late by a quarter
+# of a local encode, so the worst case (the member dies) takes 1.75 encodes.
 SOONER_SHARE = 0.5
 OWN_LATE_SHARE = 0.25
-# Shorter encodes are never worth the network.
+# Faster encodes are never worth a network round trip.
 OWN_ENCODE_S_MIN = 0.02
 
 
@@ -66,7 +66,7 @@ class _Errand:
 
 
 class Delegation:
-    """Hands one node's images to other members."""
+    """Selects a member to encode an image and sends the image to it."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Delegation:
         now: Callable[[], float],
         stats: Stats,
     ) -> None:
-        """`wants(payload, min_fidelity=...)`: whether a payload may be an answer."""
+        """Use `accepts(payload, min_fidelity=...)` to validate the payloads that members return."""
         self._neighbourhood = neighbourhood
         self._may_leave = policy is not Delegate.NEVER
         self._may_be_sooner = policy is Delegate.ALWAYS or (policy is Delegate.AUTO and is_secured)
@@ -90,7 +90,7 @@ class Delegation:
         self._asking: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
-        """Cancel the questions under way."""
+        """Cancel in-flight offer requests."""
         if self._asking is not None:
             self._asking.cancel()
             await asyncio.wait({self._asking})
@@ -98,33 +98,40 @@ class Delegation:
     # -- images that this node cannot encode --------------------------------------------------------------------
 
     async def encode(self, key: FeatureKey, image: bytes, min_fidelity: float) -> FoundFeatures:
-        """The features that another member makes of `image`. ImageError; EncoderUnavailable when none does in time."""
+        """Encode `image` on another member and return the features.
+
+        Raises:
+            ImageError: If the image is invalid.
+            EncoderUnavailable: If delegation is disabled or no member encodes the image in time.
+        """
         if not self._may_leave:
             raise StaysHere("--delegate never keeps images on this node", retry_after_s=NOBODY_RETRY_S)
-        errand = _Errand(key, image, await aside(len(image), digest_of, image), min_fidelity)
-        patient_until = self._now() + PATIENCE_S
-        not_before: dict[NodeId, float] = {}  # of members that have the image, or have not taken it
-        unknown: list[NodeId] = []  # members that have the image, and may have to read their model first
-        trouble: EncoderUnavailable | None = None
-        handing: Tasks[tuple[NodeId, FoundFeatures | Exception | None]] = Tasks()
+        job = _Errand(key, image, await aside(len(image), digest_of, image), min_fidelity)
+        deadline = self._now() + PATIENCE_S
+        not_before: dict[NodeId, float] = {}  # Earliest retry times of members that have or refused the image.
+        unmeasured: list[NodeId] = []  # Members that have the image but may need to load their model first.
+        last_error: EncoderUnavailable | None = None
+        in_flight: Tasks[tuple[NodeId, FoundFeatures | Exception | None]] = Tasks()
         try:
             while True:
-                is_reading = bool(unknown) and await self._answers(unknown, key.encoder.digest)
-                choice = await self._choose(errand, not_before, is_known=is_reading)
+                is_loading = bool(unmeasured) and await self._answers(unmeasured, key.encoder.digest)
+                choice = await self._choose(job, not_before, is_known=is_loading)
                 if choice is not None:
                     not_before[choice.node] = math.inf
-                    unknown += [choice.node] if choice.expected_s is None else []
-                    handing.start(self._hand(errand, choice.node))
-                elif not handing:
-                    again_at = min(not_before.values(), default=math.inf)
-                    if again_at > patient_until:
-                        raise trouble or _nobody(is_busy=bool(not_before))
-                    await asyncio.sleep(max(0.0, again_at - self._now()))
+                    unmeasured += [choice.node] if choice.expected_s is None else []
+                    in_flight.start(self._hand(job, choice.node))
+                elif not in_flight:
+                    retry_at = min(not_before.values(), default=math.inf)
+                    if retry_at > deadline:
+                        raise last_error or _nobody(is_busy=bool(not_before))
+                    await asyncio.sleep(max(0.0, retry_at - self._now()))
                     continue
-                patience_s = LATE_UNKNOWN_S
+                hedge_after_s = LATE_UNKNOWN_S
                 if choice is not None and choice.expected_s is not None:
-                    patience_s = LATE_FACTOR * choice.expected_s + LATE_S
-                done, _ = await asyncio.wait(tuple(handing), timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
+                    hedge_after_s = LATE_FACTOR * choice.expected_s + LATE_S
+                done, _ = await asyncio.wait(
+                    tuple(in_flight), timeout=hedge_after_s, return_when=asyncio.FIRST_COMPLETED
+                )
                 for task in done:
                     node, outcome = task.result()
                     if isinstance(outcome, FoundFeatures):
@@ -134,21 +141,25 @@ class Delegation:
                     pause_s, name = FAILED_PAUSE_S, self._neighbourhood.peers.name(node)
                     if isinstance(outcome, EncoderUnavailable):
                         pause_s = max(BUSY_PAUSE_S, outcome.retry_after_s)
-                    why = "does not answer" if outcome is None else f"says: {outcome}"
-                    trouble = EncoderUnavailable(f"{name} {why}", retry_after_s=pause_s)
+                    reason = "does not answer" if outcome is None else f"says: {outcome}"
+                    last_error = EncoderUnavailable(f"{name} {reason}", retry_after_s=pause_s)
                     not_before[node] = self._now() + pause_s
-                    unknown = [other for other in unknown if other != node]
+                    unmeasured = [other for other in unmeasured if other != node]
         finally:
-            handing.cancel()
+            in_flight.cancel()
 
     async def _answers(self, nodes: Sequence[NodeId], encoder: bytes) -> bool:
-        """Whether any of `nodes` answers."""
+        """Request new offers from `nodes` and return whether any of them responded."""
         began = self._now()
         await self._ask(nodes, encoder)
         return any(self._offers.latest(node, encoder, began) is not None for node in nodes)
 
     async def _choose(self, errand: _Errand, not_before: dict[NodeId, float], *, is_known: bool) -> Choice | None:
-        """The quickest member that takes the image now; notes in `not_before` those that are busy or silent."""
+        """Return the fastest member that can accept the job now, or None.
+
+        Records retry times for busy or unresponsive members in `not_before`. `measured_only` excludes members whose
+        speed is unknown.
+        """
         began, encoder = self._now(), errand.key.encoder.digest
         for node in [node for node, at in not_before.items() if at <= began]:
             del not_before[node]
@@ -165,36 +176,41 @@ class Delegation:
         return None
 
     def _members(self) -> Sequence[NodeId]:
-        near = self._neighbourhood
-        return [node for node in near.peers.others() if near.may_ask(node)]
+        """Return the other members that may currently be sent requests."""
+        selector = self._neighbourhood
+        return [node for node in selector.peers.others() if selector.may_ask(node)]
 
     async def _ask(self, nodes: Iterable[NodeId], encoder: bytes) -> None:
-        """Ask `nodes` how soon they could encode an image; returns soon after the first offer."""
+        """Request encode time estimates from `nodes`, and return shortly after the first usable offer."""
 
-        async def ask(node: NodeId) -> bool:
-            # Not timed like other questions: a member that is slow to make an offer may send features quickly.
+        async def request_offer(node: NodeId) -> bool:
+            # This is excluded from latency estimates, because a member that is slow to offer may still serve hits
+            # quickly.
             offer = await self._neighbourhood.peers.how_soon(node, encoder, ASK_TIMEOUT_S)
             if offer is not None:
                 self._offers.offered(self._now(), node, encoder, offer)
             return offer is not None and offer.room_bytes > 0
 
-        until = self._now() + ASK_TIMEOUT_S
-        asking: Tasks[bool] = Tasks()
+        deadline = self._now() + ASK_TIMEOUT_S
+        in_flight: Tasks[bool] = Tasks()
         for node in nodes:
-            asking.start(ask(node))
+            in_flight.start(request_offer(node))
         try:
-            while asking and (left_s := until - self._now()) > 0:
-                done, _ = await asyncio.wait(tuple(asking), timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+            while in_flight and (remaining_s := deadline - self._now()) > 0:
+                done, _ = await asyncio.wait(tuple(in_flight), timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
                 if any(task.result() for task in done):
-                    until = min(until, self._now() + ASK_GRACE_S)
+                    deadline = min(deadline, self._now() + ASK_GRACE_S)
         finally:
-            asking.cancel()
+            in_flight.cancel()
 
     async def _hand(self, errand: _Errand, node: NodeId) -> tuple[NodeId, FoundFeatures | Exception | None]:
-        """Have `node` encode the image; the node, and the features or why there are none."""
+        """Send `job` to `node`.
+
+        Return the node with its features, its error, or None if there is no usable response.
+        """
         self._offers.began(node)
         try:
-            made = await self._neighbourhood.peers.encode(
+            result = await self._neighbourhood.peers.encode(
                 node,
                 errand.key.packed,
                 errand.image,
@@ -205,18 +221,18 @@ class Delegation:
             )
         finally:
             self._offers.ended(node)
-        if not isinstance(made, Made):
-            return node, made
-        if not self._wants(made.payload, min_fidelity=errand.min_fidelity):
+        if not isinstance(result, Made):
+            return node, result
+        if not self._wants(result.payload, min_fidelity=errand.min_fidelity):
             return node, None
         self._stats.delegated_out += 1
-        source = Source.ENCODER if made.is_new else Source.PEER
-        return node, FoundFeatures(made.payload, source, made.node, was_delegated=True)
+        source = Source.ENCODER if result.is_new else Source.PEER
+        return node, FoundFeatures(result.payload, source, result.node, was_delegated=True)
 
     # -- images that this node could encode ---------------------------------------------------------------------
 
     def ask_ahead(self, encoder: bytes, own_s: float | None) -> None:
-        """Ask quicker members how soon they could encode an image, while the lookup searches for its features."""
+        """Request offers in the background from members that may beat `local_encode_s`, while the lookup proceeds."""
         now = self._now()
         if not self._may_be_sooner or own_s is None or own_s < OWN_ENCODE_S_MIN or now - self._asked_at < FRESH_S / 2:
             return
@@ -235,9 +251,9 @@ class Delegation:
         is_leased: bool,
         here: Callable[[], Coroutine[Any, Any, FoundFeatures]],
     ) -> FoundFeatures:
-        """The features from a quicker member if there is one, else from `here`, which would take `own_s`.
+        """Encode `image` on a member that is much faster than `local_encode_s`, or else with `encode_locally`.
 
-        Waits for the members' offers until `offers_until`.
+        Waits for offers until `offers_until`. If the member is late, both encodes race.
         """
         choice = None
         if self._may_be_sooner and own_s is not None and own_s >= OWN_ENCODE_S_MIN:
@@ -248,27 +264,28 @@ class Delegation:
         if choice is None or own_s is None or (choice.expected_s or 0.0) > SOONER_SHARE * own_s:
             return await here()
         digest = await aside(len(image), digest_of, image)
-        handing = asyncio.ensure_future(self._hand(_Errand(key, image, digest, min_fidelity, is_leased), choice.node))
-        making: asyncio.Task[FoundFeatures] | None = None
+        remote = asyncio.ensure_future(self._hand(_Errand(key, image, digest, min_fidelity, is_leased), choice.node))
+        local: asyncio.Task[FoundFeatures] | None = None
         try:
-            if choice.expected_s is not None:  # otherwise this measures its speed, and no request waits for it
-                await asyncio.wait({handing}, timeout=choice.expected_s + OWN_LATE_SHARE * own_s)
-            if not handing.done():
-                making = asyncio.ensure_future(here())
-                await asyncio.wait({handing, making}, return_when=asyncio.FIRST_COMPLETED)
-            if handing.done() and (making is None or not making.done()):
-                if isinstance(found := handing.result()[1], FoundFeatures):
+            if choice.expected_s is not None:  # Otherwise the job only measures the member's speed.
+                await asyncio.wait({remote}, timeout=choice.expected_s + OWN_LATE_SHARE * own_s)
+            if not remote.done():
+                local = asyncio.ensure_future(here())
+                await asyncio.wait({remote, local}, return_when=asyncio.FIRST_COMPLETED)
+            if remote.done() and (local is None or not local.done()):
+                if isinstance(found := remote.result()[1], FoundFeatures):
                     return found
-                # Otherwise each image would go there first.
+                # Exclude the member, or every image would be sent to it first.
                 self._offers.offered(self._now(), choice.node, key.encoder.digest, CANNOT)
-            return await (making or here())
+            return await (local or here())
         finally:
-            for task in (handing, making):
+            for task in (remote, local):
                 if task is not None:
                     task.cancel()
 
 
 def _nobody(*, is_busy: bool) -> EncoderUnavailable:
+    """Build the error for an image that no member accepted."""
     if is_busy:
         return EncoderUnavailable("the members that do have no room for the image", retry_after_s=1.0)
     return EncoderUnavailable("nor does any member that answers", retry_after_s=NOBODY_RETRY_S)

@@ -1,4 +1,4 @@
-"""Finds pictures like another one on this node and on the other members, each of which looks through its own."""
+"""Scatter-gather similarity search, in which each member searches its own entries."""
 
 from __future__ import annotations
 
@@ -17,45 +17,46 @@ if TYPE_CHECKING:
     from ..peers.peer_selector import Neighbourhood
     from .similar import Likeness
 
-# What a member may take. It answers then from what it has read, so one that hangs costs a user no more than this.
+# The timeout per member, which bounds the delay from a hung one. Members respond with what they have indexed by then.
 MEMBER_S = 2.0
-# Each question may take a new connection.
+# Each request may need a new connection.
 ASKED_MAX = 64
 
 
 async def similar_everywhere(
     likeness: Likeness, neighbourhood: Neighbourhood, payload: Payload, count: int, patience_s: float = READING_S
 ) -> Similar:
-    """The `count` pictures whose features are nearest to `payload`, among those on this node and on other members.
+    """Return the `count` images in the cluster that are most similar to `payload`.
 
-    Members of older releases do not answer. A picture that several nodes hold counts on each in `compared`.
+    Members on older releases do not respond. `compared` counts an image once per node that holds it.
     """
     key, mean = payload.key.packed, await aside(payload.nbytes, payload.mean)
     nodes = [node for node in neighbourhood.peers.others() if neighbourhood.may_ask(node)][:ASKED_MAX]
     member_s = min(MEMBER_S, patience_s)
 
-    async def ask(node: NodeId) -> Similar | None:
+    async def query_member(node: NodeId) -> Similar | None:
         with suppress(TimeoutError):
             async with asyncio.timeout(member_s):
                 return _read(await neighbourhood.peers.alike(node, key, mean, count, member_s))
         return None
 
-    answered = await asyncio.gather(likeness.to(key, mean, count, patience_s), *map(ask, nodes))
-    answers = [answer for answer in answered if answer is not None]
+    responses = await asyncio.gather(likeness.to(key, mean, count, patience_s), *map(query_member, nodes))
+    results = [result for result in responses if result is not None]
     found: dict[bytes, float] = {}
-    for answer in answers:
-        for digest, cosine in answer.found:
+    for result in results:
+        for digest, cosine in result.found:
             found[digest] = max(cosine, found.get(digest, cosine))
     return Similar(
-        sorted(found.items(), key=lambda one: (-one[1], one[0]))[:count],
-        sum(answer.compared for answer in answers),
-        sum(answer.unread for answer in answers),
+        sorted(found.items(), key=lambda item: (-item[1], item[0]))[:count],
+        sum(result.compared for result in results),
+        sum(result.unread for result in results),
         len(nodes),
-        len(answers) - 1,
+        len(results) - 1,
     )
 
 
 def _read(answer: Alike | None) -> Similar | None:
+    """Convert a member's response to a result, passing None through."""
     if answer is None:
         return None
     digests = (answer.digests[at : at + DIGEST_BYTES] for at in range(0, len(answer.digests), DIGEST_BYTES))

@@ -1,18 +1,19 @@
-"""Predicts which keys to fetch before they are requested, and learns from the outcomes. Pure.
+"""Predicts which keys to prefetch and learns from the outcomes. This module does no I/O.
 
-Eviction cannot keep features from one visit of a scene to the next if more than fits comes between. But the next
-requests are often predictable: a camera on its tour, a line of parts, a shop that opens.
+No eviction policy can retain a scene's features if the reuse distance exceeds the cache size. However, requests are
+often predictable, as with a camera on patrol, parts on a production line or a shop that opens every morning. There are
+two predictors:
 
-by sequence     what followed this key before, in this stream or any other (`Successors`): a Markov table of first
-                order whose edges reach over the next `REACH` keys, since other views come between two of a tour
-by time of day  what was requested in this hour on other days, or in hours that resemble the present one (`Hours`)
+- `SequencePredictor` is a first-order Markov table shared by all streams. Its edges span the next `LOOKAHEAD` keys,
+  because unrelated views can occur between two stops of a patrol.
+- `HourlyPredictor` predicts the keys requested in this hour on earlier days, or in hours similar to the current one.
 
-A forecast must pay. Each counts what it fetched and how much of that was requested. When that share falls below
-`PRECISION_MIN`, the forecast is switched off; then one in `TRICKLE` of its candidates tests whether it pays again.
-Fetching is bounded by the link (`LINK_BYTES_PER_S`), by the entries under way, and by its share of memory.
+Each predictor tracks the fraction of its prefetches that were requested. Below `PRECISION_MIN` it is disabled, and one
+in `PROBE_INTERVAL` candidates is fetched to detect recovery. Prefetching is limited by bandwidth (`LINK_BYTES_PER_S`),
+by the fetches in flight and by a share of memory.
 
-Palmer and Zdonik, "Fido: A Cache That Learns to Fetch", VLDB 1991; Kroeger and Long, "Predicting File System Actions
-from Prior Events", USENIX 1996. Neither uses the time of day, nor measures whether it pays.
+See Palmer and Zdonik, "Fido: A Cache That Learns to Fetch", VLDB 1991, and Kroeger and Long, "Predicting File System
+Actions from Prior Events", USENIX 1996. Neither uses the time of day or measures whether prefetching pays off.
 """
 
 from __future__ import annotations
@@ -28,54 +29,55 @@ Key = TypeVar("Key", bound=Hashable)
 
 # -- by sequence
 SUCCESSOR_KEYS_MIN, SUCCESSOR_KEYS_MAX = 256, 16_384
-SUCCESSOR_KEY_BYTES = 600  # a key with its successors
-SUCCESSORS_MAX = 4  # of each key
+SUCCESSOR_KEY_BYTES = 600  # The size of one key with its successors.
+SUCCESSORS_MAX = 4  # Per key.
 REACH = 3
 STREAMS_MAX = 256
 PROBABILITY_MIN = 0.4
-TIMES_MIN = 2  # once is no pattern
-HALVED_AT = 32  # uses; halving the counts then makes old observations weigh less
+TIMES_MIN = 2  # A single occurrence is not a pattern.
+HALVED_AT = 32  # Counts are halved after this many accesses, so that old observations decay.
 
 # -- by time of day
-HOUR_KEYS_MIN, HOUR_KEYS_MAX = 64, 2048  # of each hour
+HOUR_KEYS_MIN, HOUR_KEYS_MAX = 64, 2048  # Per hour.
 HOUR_KEY_BYTES = 200
-LOOKED_AT = 48  # keys of the present hour that are compared with other hours
-LIKE_MIN = 0.25  # another hour resembles the present one if it knows this share of them,
-LIKE_BEST = 0.6  # and this share of what the most similar hour knows
-BURST_KEYS = 32  # a key repeated within so many keys is one event
-COUNT_MIN = 1.0  # a key is expected if such an hour had it this often on average
-COMPARED_EVERY = 8  # requests
-TOGETHER = 4  # keys named at a request
+LOOKED_AT = 48  # The number of recent keys that are compared with other hours.
+LIKE_MIN = 0.25  # A similar hour must contain this fraction of those keys.
+LIKE_BEST = 0.6  # It must also reach this fraction of the best hour's overlap.
+BURST_KEYS = 32  # Repeats within this many keys count as one event.
+COUNT_MIN = 1.0  # A key is predicted if its mean count in similar hours reaches this value.
+COMPARED_EVERY = 8  # In requests.
+TOGETHER = 4
 
-# -- whether it pays
-# One of seven: reading 151 KB from an idle disk or a peer takes about 1 ms, and encoding takes 8.7 on a fast machine.
+# -- precision
+# About one in seven: reading 151 KB from an idle disk or a peer takes about 1 ms, and encoding takes 8.7 ms on a fast
+# machine.
 PRECISION_MIN = 0.15
-OUTCOMES = 512  # the latest ones make the precision; those of an hour end together, so fewer would make it swing
-FEW = 32  # fewer outcomes do not switch a forecast off
+OUTCOMES = 512  # An hour's prefetches expire together, so a shorter window would oscillate.
+FEW = 32  # Fewer outcomes than this cannot disable a predictor.
 TRICKLE = 16
 
-# -- how much
-LINK_BYTES_PER_S = 2_000_000  # a sixth of 100 Mbit/s
+# -- limits
+LINK_BYTES_PER_S = 2_000_000  # One sixth of 100 Mbit/s.
 BURST_BYTES = 8_000_000
 UNDER_WAY_MAX = 16
 WAITING_MAX = 4096
-MEMORY_SHARE = 0.5  # of memory may hold prefetched features that nobody has requested yet
-TABLE_SHARE = 1 / 16  # of memory for each of the two tables, by sequence and by hour
+MEMORY_SHARE = 0.5  # The fraction of memory that prefetched but unused entries may occupy.
+TABLE_SHARE = 1 / 16  # The fraction of memory for each predictor's table.
 
 
 class Forecast(StrEnum):
-    """Which forecast named a key."""
+    """Identifies the predictor that proposed a key."""
 
     SEQUENCE = "sequence"
     HOUR = "hour"
 
 
-# Features that nobody has requested by then were fetched in vain.
+# A prefetch counts as wasted unless it is requested within this time.
 GIVEN_UP_AFTER_S = {Forecast.SEQUENCE: 120.0, Forecast.HOUR: 3600.0}
 
 
 class _Seen(Generic[Key]):
-    """A key, how often it was seen, and what came soon after it."""
+    """A key, its access count and the counts of its successors."""
 
     __slots__ = ("after", "key", "uses")
 
@@ -86,9 +88,9 @@ class _Seen(Generic[Key]):
 
 
 class Successors(Generic[Key]):
-    """Which keys came soon after which, over all streams; bounded, the least recently seen goes.
+    """Counts which keys follow each other, across all streams, in a table with LRU eviction.
 
-    Equal keys arrive as separate objects; the table stores only the first of them.
+    Keys are interned, because equal keys arrive as separate objects.
     """
 
     def __init__(self, keys_max: int = SUCCESSOR_KEYS_MAX) -> None:
@@ -100,49 +102,49 @@ class Successors(Generic[Key]):
         return len(self._table)
 
     def seen(self, stream: Hashable, key: Key) -> None:
-        """`stream` requests `key`. A repetition within `REACH` keys is ignored."""
-        lately = self._streams.pop(stream, None)
-        if lately is None:
-            lately = deque(maxlen=REACH)
+        """Record that `stream` requested `key`. Repeats within `LOOKAHEAD` keys are ignored."""
+        recent = self._streams.pop(stream, None)
+        if recent is None:
+            recent = deque(maxlen=REACH)
             if len(self._streams) >= STREAMS_MAX:
                 self._streams.popitem(last=False)
-        self._streams[stream] = lately
-        if any(before.key == key for before in lately):
+        self._streams[stream] = recent
+        if any(predecessor.key == key for predecessor in recent):
             return
-        known = self._table.get(key)
-        if known is None:
+        entry = self._table.get(key)
+        if entry is None:
             if len(self._table) >= self._keys_max:
                 self._table.popitem(last=False)
-            known = self._table[key] = _Seen(key)
+            entry = self._table[key] = _Seen(key)
         else:
             self._table.move_to_end(key)
-        for before in lately:
-            _count(before.after, known.key, SUCCESSORS_MAX)
-        lately.append(known)
-        known.uses += 1
-        if known.uses >= HALVED_AT:
-            known.uses //= 2
-            for successor in known.after:
-                known.after[successor] //= 2
+        for predecessor in recent:
+            _count(predecessor.after, entry.key, SUCCESSORS_MAX)
+        recent.append(entry)
+        entry.uses += 1
+        if entry.uses >= HALVED_AT:
+            entry.uses //= 2
+            for successor in entry.after:
+                entry.after[successor] //= 2
 
     def after(self, key: Key) -> list[Key]:
-        """The keys that will probably follow `key`, which was just seen; the likeliest first."""
-        known = self._table.get(key)
-        if known is None:
+        """Return the likely successors of `key`, most likely first. Call this just after observing `key`."""
+        entry = self._table.get(key)
+        if entry is None:
             return []
-        least = max(PROBABILITY_MIN * (known.uses - 1), TIMES_MIN)  # what follows this time is not known yet
-        likely = [successor for successor, count in known.after.items() if count >= least]
-        return sorted(likely, key=lambda successor: -known.after[successor])
+        threshold = max(PROBABILITY_MIN * (entry.uses - 1), TIMES_MIN)  # The latest access has no successors yet.
+        likely = [successor for successor, count in entry.after.items() if count >= threshold]
+        return sorted(likely, key=lambda successor: -entry.after[successor])
 
 
 class Hours(Generic[Key]):
-    """Which keys were requested in which hour of the day, and which other hours the present one resembles."""
+    """Counts requests by hour of day, and predicts keys from the hours that resemble the current one."""
 
     def __init__(self, keys_max: int = HOUR_KEYS_MAX) -> None:
-        self._keys_max = keys_max  # of each hour
+        self._keys_max = keys_max  # Per hour.
         self._counts: list[dict[Key, int]] = [{} for _ in range(24)]
         self._hour: int | None = None
-        self._now: dict[Key, int] = {}  # the present hour's own
+        self._now: dict[Key, int] = {}
         self._lately: deque[Key] = deque(maxlen=LOOKED_AT)
         self._burst: deque[Key] = deque(maxlen=BURST_KEYS)
         self._requests = 0
@@ -150,10 +152,10 @@ class Hours(Generic[Key]):
         self._coming: Iterator[Key] = iter(())
 
     def seen(self, hour: int, key: Key) -> None:
-        """`key` is requested in that hour of the day."""
+        """Record a request for `key` in the given hour of day."""
         if hour != self._hour:
             self._turn(hour)
-        if key in self._burst:  # one event, seen twice
+        if key in self._burst:  # Repeats within a burst count once.
             return
         self._burst.append(key)
         if key not in self._now:
@@ -166,10 +168,14 @@ class Hours(Generic[Key]):
             self._compare()
 
     def coming(self, is_held: Callable[[Key], bool]) -> list[Key]:
-        """Some keys expected in this hour and not requested yet, the likeliest first; each is named once."""
+        """Return the next few uncached keys that are expected this hour but not requested yet.
+
+        The most likely keys come first, and each is returned once.
+        """
         return list(islice((key for key in self._coming if key not in self._now and not is_held(key)), TOGETHER))
 
     def _turn(self, hour: int) -> None:
+        """Merge the finished hour's counts into the history and start counting `hour`."""
         if self._hour is not None:
             # Halve the old counts and add today's: yesterday counts twice as much as the day before.
             old = self._counts[self._hour]
@@ -182,53 +188,55 @@ class Hours(Generic[Key]):
             self._counts[self._hour] = _most_counted(old, self._keys_max)
         self._hour, self._now, self._requests = hour, {}, 0
         self._lately.clear()
-        self._expect([hour])  # until the requests resemble another hour
+        self._expect([hour])  # Use this hour's history until the requests resemble another hour.
 
     def _compare(self) -> None:
-        likeness = [sum(map(counts.__contains__, self._lately)) if counts else 0 for counts in self._counts]
-        least = max(LIKE_MIN * len(self._lately), LIKE_BEST * max(likeness))
-        like = [hour for hour in range(24) if likeness[hour] >= least]
-        if like != self._like:
-            self._expect(like)
+        """Find the hours that overlap most with recent requests, and rebuild the predictions if they changed."""
+        overlaps = [sum(map(counts.__contains__, self._lately)) if counts else 0 for counts in self._counts]
+        threshold = max(LIKE_MIN * len(self._lately), LIKE_BEST * max(overlaps))
+        similar = [hour for hour in range(24) if overlaps[hour] >= threshold]
+        if similar != self._like:
+            self._expect(similar)
 
     def _expect(self, hours: list[int]) -> None:
+        """Rank keys by their mean count over `hours` and use them as the new predictions."""
         self._like = hours
-        together: dict[Key, float] = {}
+        mean_counts: dict[Key, float] = {}
         for hour in hours:
             for key, count in self._counts[hour].items():
-                together[key] = together.get(key, 0.0) + count / len(hours)
-        likely = [key for key, count in together.items() if count >= COUNT_MIN]
-        self._coming = iter(sorted(likely, key=lambda key: -together[key]))
+                mean_counts[key] = mean_counts.get(key, 0.0) + count / len(hours)
+        likely = [key for key, count in mean_counts.items() if count >= COUNT_MIN]
+        self._coming = iter(sorted(likely, key=lambda key: -mean_counts[key]))
 
 
 @dataclass(slots=True)
 class Record:
-    """The outcomes of one forecast."""
+    """The prefetch outcomes of one predictor."""
 
     issued: int = 0
     used: int = 0
     wasted: int = 0
     absent: int = 0
-    """Keys that no node and no cloud had: in vain as well."""
+    """Keys that were not found on any node or in the cloud. They also lower the precision."""
     precision: float = 1.0
-    """The share of the latest fetches that was requested; 1 until the first outcomes are known."""
+    """The fraction of recent prefetches that were requested. It starts at 1."""
     skipped: int = 0
 
     @property
     def pays(self) -> bool:
-        """Whether the forecast stays switched on."""
+        """Whether the predictor is precise enough to stay enabled."""
         return self.precision >= PRECISION_MIN
 
     def outcome(self, *, was_used: bool) -> None:
-        """Count one fetched entry; `was_used`: it was requested while memory still had it."""
+        """Count a prefetched entry as used or wasted. It was used if it was requested while still in memory."""
         self.used += was_used
         self.wasted += not was_used
         self.judge(was_used=was_used)
 
     def judge(self, *, was_used: bool) -> None:
-        """Update the precision with one outcome."""
-        known = min(self.used + self.wasted + self.absent, OUTCOMES)
-        self.precision += (was_used - self.precision) / max(known, FEW)
+        """Add one outcome to the moving average of the precision."""
+        samples = min(self.used + self.wasted + self.absent, OUTCOMES)
+        self.precision += (was_used - self.precision) / max(samples, FEW)
 
 
 class _Fetched(NamedTuple):
@@ -244,54 +252,55 @@ class _Budget:
     at: float = field(default=0.0)
 
     def has(self, now: float) -> bool:
+        """Add the tokens accrued up to `now`, and return whether any are available."""
         self.left = min(BURST_BYTES, self.left + (now - self.at) * LINK_BYTES_PER_S)
         self.at = now
         return self.left > 0
 
 
 class Prefetcher(Generic[Key]):
-    """Names the keys to fetch into a memory of `memory_bytes`, and counts whether that paid."""
+    """Chooses keys to prefetch into a cache of `memory_bytes`, and tracks each predictor's precision."""
 
     def __init__(self, memory_bytes: int) -> None:
         self.records = {forecast: Record() for forecast in Forecast}
         self.memory_bytes = memory_bytes
-        """The whole memory tier, which other entries share."""
+        """The capacity of the whole memory tier, which is shared with regular entries."""
         self._successors: Successors[Key] = Successors(
             _keys_max(memory_bytes, SUCCESSOR_KEY_BYTES, SUCCESSOR_KEYS_MIN, SUCCESSOR_KEYS_MAX)
         )
         self._hours: Hours[Key] = Hours(_keys_max(memory_bytes, 24 * HOUR_KEY_BYTES, HOUR_KEYS_MIN, HOUR_KEYS_MAX))
         self._budget = _Budget()
         self._under_way: dict[Key, Forecast] = {}
-        # Fetched and not requested yet. A dict for each forecast, so that its oldest entry is the first to expire.
+        # Entries that were prefetched but not requested yet. Each predictor has its own dict, so they expire in order.
         self._fetched: dict[Forecast, OrderedDict[Key, _Fetched]] = {forecast: OrderedDict() for forecast in Forecast}
         self._fetched_bytes = 0
 
     def seen(
         self, stream: Hashable, key: Key, now: float, hour: int, is_held: Callable[[Key], bool]
     ) -> list[tuple[Key, Forecast]]:
-        """`stream` requests `key`; returns the keys to fetch now, each with the forecast that named it.
+        """Record a request and return the keys to prefetch, each with its predictor.
 
-        `hour`: of the day. `is_held`: whether memory has a key. Call `seen` before `key` is answered.
+        Call this before serving `key`. `hour` is the hour of day, and `is_cached` tests whether a key is in memory.
         """
         self._settle(key, now, is_held(key))
         self._successors.seen(stream, key)
         self._hours.seen(hour, key)
         if not self._has_room(now):
             return []
-        named = [(likely, Forecast.SEQUENCE) for likely in self._successors.after(key) if not is_held(likely)]
-        named += [(coming, Forecast.HOUR) for coming in self._hours.coming(is_held)]
-        wanted: dict[Key, Forecast] = {}
-        for one, forecast in named:  # both may name one
-            if one not in wanted and self._is_wanted(one, forecast):
-                wanted[one] = forecast
-        return list(wanted.items())
+        candidates = [(likely, Forecast.SEQUENCE) for likely in self._successors.after(key) if not is_held(likely)]
+        candidates += [(expected, Forecast.HOUR) for expected in self._hours.coming(is_held)]
+        selected: dict[Key, Forecast] = {}
+        for candidate, forecast in candidates:  # Both predictors may propose the same key.
+            if candidate not in selected and self._is_wanted(candidate, forecast):
+                selected[candidate] = forecast
+        return list(selected.items())
 
     def begun(self, key: Key, forecast: Forecast) -> None:
-        """The fetch of `key` has begun."""
+        """Mark the prefetch of `key` as in flight."""
         self._under_way[key] = forecast
 
     def came(self, key: Key, nbytes: int, now: float) -> None:
-        """The fetch of `key` is over: memory has it, or nobody had it and `nbytes` is 0."""
+        """Record a completed prefetch. `nbytes` is 0 if the key was not found."""
         forecast = self._under_way.pop(key)
         record = self.records[forecast]
         if not nbytes:
@@ -307,7 +316,7 @@ class Prefetcher(Generic[Key]):
             self._conclude(forecast, next(iter(waiting)), was_used=False)
 
     def _settle(self, key: Key, now: float, was_in_memory: bool) -> None:
-        """Record whether `key` was prefetched and still in memory, and which entries have waited too long."""
+        """Record the outcome of `key` if it was prefetched, and count expired prefetches as wasted."""
         for forecast, waiting in self._fetched.items():
             if key in waiting:
                 self._conclude(forecast, key, was_used=was_in_memory)
@@ -315,10 +324,12 @@ class Prefetcher(Generic[Key]):
                 self._conclude(forecast, oldest[0], was_used=False)
 
     def _conclude(self, forecast: Forecast, key: Key, *, was_used: bool) -> None:
+        """Stop tracking a prefetched key and credit its outcome to the predictor."""
         self._fetched_bytes -= self._fetched[forecast].pop(key).nbytes
         self.records[forecast].outcome(was_used=was_used)
 
     def _has_room(self, now: float) -> bool:
+        """Refill the bandwidth budget, and return whether all limits allow another prefetch."""
         return (
             len(self._under_way) < UNDER_WAY_MAX
             and self._fetched_bytes < MEMORY_SHARE * self.memory_bytes
@@ -326,6 +337,7 @@ class Prefetcher(Generic[Key]):
         )
 
     def _is_wanted(self, key: Key, forecast: Forecast) -> bool:
+        """Decide whether to prefetch `key`, skipping duplicates and most candidates of a disabled predictor."""
         if key in self._under_way or any(key in waiting for waiting in self._fetched.values()):
             return False
         record = self.records[forecast]
@@ -336,23 +348,23 @@ class Prefetcher(Generic[Key]):
 
 
 def _count(counts: dict[Key, int], key: Key, keys_max: int) -> None:
-    """Count `key` once more; without room, lower the smallest count until that makes room (Misra-Gries)."""
+    """Increment the count of `key`. If the table is full, decrement or replace the smallest count (Misra-Gries)."""
     if key in counts or len(counts) < keys_max:
         counts[key] = counts.get(key, 0) + 1
         return
-    least = min(counts, key=counts.__getitem__)
-    if counts[least] > 1:
-        counts[least] -= 1
+    rarest = min(counts, key=counts.__getitem__)
+    if counts[rarest] > 1:
+        counts[rarest] -= 1
     else:
-        del counts[least]
+        del counts[rarest]
         counts[key] = 1
 
 
 def _most_counted(counts: dict[Key, int], keys_max: int) -> dict[Key, int]:
-    """The `keys_max` keys with the highest counts, highest first."""
+    """Return the `keys_max` entries with the highest counts, in descending order."""
     return dict(sorted(counts.items(), key=lambda item: -item[1])[:keys_max])
 
 
 def _keys_max(memory_bytes: int, key_bytes: int, least: int, most: int) -> int:
-    """How many keys a table may have on a node with `memory_bytes` for features."""
+    """Return how many keys fit in a predictor's share of `memory_bytes`, clamped to the given range."""
     return min(most, max(least, int(TABLE_SHARE * memory_bytes / key_bytes)))

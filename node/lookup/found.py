@@ -1,8 +1,4 @@
-"""What a lookup answers: features, nothing, or `Unanswered`; and how far it may look.
-
-Only an answer from every node that may have features proves that there are none. So a lookup that has found nothing,
-while one of those nodes is silent, raises `Unanswered` instead of answering "not here".
-"""
+"""The options and results of lookups and puts."""
 
 from __future__ import annotations
 
@@ -19,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Reach(StrEnum):
-    """How far a request may look."""
+    """Where a lookup may search: on this node, also on peers, or also in the cloud."""
 
     LOCAL = "local"
     CLUSTER = "cluster"
@@ -27,29 +23,29 @@ class Reach(StrEnum):
 
 
 class Asker(Enum):
-    """On whose behalf this node looks for an image's features."""
+    """The party on whose behalf a lookup runs."""
 
     USER = "user"
     MEMBER = "member"
     """Another member, which delegated the image to this node."""
     LESSEE = "lessee"
-    """A member that delegated the image and passed on its lease to make the features."""
+    """A member that delegated the image together with its encode lease."""
 
 
 @dataclass(frozen=True, slots=True)
 class FoundFeatures:
-    """The payload, where it came from, and the name of the node that held or made it."""
+    """A payload, the tier that it came from, and the name of the node that stored or computed it."""
 
     payload: Payload
     source: Source
     node: str
     converted_from: EncoderIdentity | None = None
-    """The older encoder whose features a fitted map converted; None: these are the requested encoder's own."""
+    """The older encoder whose features were converted, or None if there was no conversion."""
     was_delegated: bool = False
-    """Whether this node had another member encode the image."""
+    """Whether another member encoded the image for this node."""
 
     def features(self) -> Features:
-        """The payload as a user gets it: decoded."""
+        """Return the result as a public `Features` object."""
         payload = self.payload
         old = None if self.converted_from is None else str(self.converted_from)
         return Features(payload, payload.key, payload.fidelity, payload.codec.label, self.source, self.node, old)
@@ -57,7 +53,7 @@ class FoundFeatures:
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """The result of a put: how many nodes now hold the payload, and the payload as they hold it."""
+    """The result of a put: the number of replicas, and the payload as it was stored."""
 
     copies: int
     payload: Payload

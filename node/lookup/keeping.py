@@ -42,7 +42,7 @@ class Keeping:
         *,
         is_cloud: bool = False,
     ) -> None:
-        """On a cloud node the last upload wins, because the stamps of different sites are not comparable."""
+        """Set `is_cloud` to let the last upload win, because write stamps from different sites are not comparable."""
         self._store = store
         self._validity = validity
         self._order = validity.order
@@ -54,7 +54,7 @@ class Keeping:
         self._forgotten = RecentlyForgotten()
 
     def label_for_fill(self, key: FeatureKey) -> Label:
-        """Return the label for features of `key` whose computation starts now."""
+        """Return the write stamp and creation time for features of `key` whose computation starts now."""
         stamp = max(self._order.stamp_of(key), self._sweep.highest_stamp(key.packed))
         return Label(stamp, self._validity.retention.creation_time())
 
@@ -70,7 +70,7 @@ class Keeping:
         """Store `payload`, and return False if it is invalid or does not fit.
 
         Args:
-            began: When its encode or transfer started.
+            started: When its encode or transfer started.
             is_new: Whether it originates on this node, which then uploads it to the cloud.
             cost_s: How long it took to encode or fetch.
         """
@@ -78,17 +78,17 @@ class Keeping:
         if self._forgotten.forbids(key, began) or not validity.versions.table.is_current(key.encoder):
             return False
         validity.observe(payload)
-        if not self._is_cloud and (held := self._store.label_of(key.packed)) and held.stamp > payload.knows:
+        if not self._is_cloud and (existing := self._store.label_of(key.packed)) and existing.stamp > payload.knows:
             return False
         if cost_s is not None:
             facts = facts._replace(cost_ms=1000 * cost_s)
-        is_kept = validity.is_sound(payload) and self._store.put(payload, is_new=is_new, facts=facts)
-        if is_kept:
+        is_stored = validity.is_sound(payload) and self._store.put(payload, is_new=is_new, facts=facts)
+        if is_stored:
             self._desk.made(key.packed)
-        return is_kept
+        return is_stored
 
     def accept(self, payload: Payload, age_s: float, *, may_be_put: bool = True) -> bool:
-        """Store a peer's copy, whose encode started `age_s` ago, and return whether this node holds the key.
+        """Store a peer's replica, whose encode started `age_s` ago, and return whether this node holds the key.
 
         A fill shares its stamp with the last put and must not replace it. A put through an older release looks the
         same and must replace it, which `may_be_put` allows.
@@ -96,22 +96,22 @@ class Keeping:
         key = payload.key.packed
         if not may_be_put and 0 < payload.knows == self._order.tombstones.get(key) and key in self._store:
             return True
-        is_kept = self.keep(payload, self._now() - age_s)
-        if is_kept:
+        is_stored = self.keep(payload, self._now() - age_s)
+        if is_stored:
             self._copies.took_in(payload)
-        return is_kept
+        return is_stored
 
     def apply_put(self, payload: Payload, previous: int, *, is_new: bool = False, facts: Facts = NO_FACTS) -> Applied:
         """Record a put's tombstone and store its payload. The response's count is 1 if the payload was stored."""
         key = payload.key.packed
         if self._order.apply(Write([key], payload.knows, previous)):
             self._store.withdraw(key)
-        is_kept = payload.knows >= self._order.horizon and self.keep(payload, math.inf, is_new=is_new, facts=facts)
-        if not is_kept:
+        is_stored = payload.knows >= self._order.horizon and self.keep(payload, math.inf, is_new=is_new, facts=facts)
+        if not is_stored:
             self._sweep.superseded(key)
         elif not is_new:
             self._copies.took_in(payload)
-        return Applied(int(is_kept), self._stamp_to_beat([key]))
+        return Applied(int(is_stored), self._stamp_to_beat([key]))
 
     def apply(self, write: Write) -> Applied:
         """Record a write's tombstones. The response's count is the number of entries dropped."""
@@ -134,6 +134,7 @@ class Keeping:
         return dropped
 
     def _drop(self, names: Sequence[bytes], deleted_by: str | None) -> int:
+        """Delete the entries superseded by the tombstones of `names`, and return their number."""
         if names and deleted_by is not None:
             _log.info("removed the features of %s, requested by %s", _describe(names), deleted_by or "an unknown user")
         for name in names:
@@ -141,13 +142,15 @@ class Keeping:
         return sum(map(self._sweep.superseded, names))
 
     def _stamp_to_beat(self, names: Sequence[bytes]) -> int:
+        """Return the highest write stamp known for `names`, which a new write must exceed."""
         stored = (self._sweep.highest_stamp(name) for name in names if not is_clear(name))
         return max([0, *map(self._order.stamp_to_beat, names), *stored])
 
 
 def _describe(names: Sequence[bytes]) -> str:
+    """Summarize deleted keys for the log, using truncated digests."""
     if is_clear(names[0]):
         return "a cleared encoder"
     images = list(dict.fromkeys(name[:DIGEST_BYTES] for name in names))
-    shown = ", ".join(f"{image.hex()[:8]}…" for image in images[:LOGGED_NAMES_MAX])
-    return shown + (f" and {len(images) - LOGGED_NAMES_MAX} more" if len(images) > LOGGED_NAMES_MAX else "")
+    listed = ", ".join(f"{image.hex()[:8]}…" for image in images[:LOGGED_NAMES_MAX])
+    return listed + (f" and {len(images) - LOGGED_NAMES_MAX} more" if len(images) > LOGGED_NAMES_MAX else "")

@@ -1,21 +1,19 @@
-"""THE STORY: how one request for features is answered. The file to read first.
+"""The path of a feature request through the node. Read this file first.
 
-    get   1. look in memory
-          2. if an equal request is under way, share its answer
-          3. look on disk
-          4. ask elsewhere (`search.py`): the holders that the ring names, then other nodes that have the key, then the
-             cloud
-          5. if none of them answers soon enough, encode the image, unless another node is encoding it; the first time
-             after an upgrade, convert old features instead, where a map was given for that (`stand_ins.py`). Where this
-             node cannot encode, or would take much longer than another, that one gets the image (`delegation.py`)
-          6. copy the features to their owner and its replica, and answer
+1. Check memory.
+2. If an identical request is in flight, share its result (single-flight).
+3. Check the disk.
+4. Query the key's replicas on the hash ring, then other nodes that have the key, then the cloud (`search.py`).
+5. If none responds soon enough, encode the image, unless another node is already encoding it. After an upgrade, the
+   first request converts old features instead if a conversion is configured (`conversion_fallback.py`). If this node
+   cannot encode or is much slower than another, it delegates the image (`delegation.py`).
+6. Replicate the features and respond.
 
-A step that fails leads to the next one. With an image, steps 4 and 6 may take only a small share of the time that step
-5 takes (`peers/cost.py`, `docs/waiting.md`). Without one, the last answer is None: nobody has the features. That needs
-an answer from every node that may have them, so steps 3 and 4 are repeated while one of them is silent
-(`found.py`).
+A failed step falls through to the next. With an image, steps 4 and 6 may take only a fraction of the encode time
+(`peers/cost.py`, `docs/waiting.md`). Without an image, the lookup can end in a miss. That requires a response from
+every node that may hold the key, so steps 3 and 4 are retried while one is unresponsive (`inconclusive.py`).
 
-`batch.py` answers for many images at once, and `coordinator.py` puts and forgets features.
+`batch.py` handles multi-key lookups, and `coordinator.py` handles puts and deletes.
 """
 
 from __future__ import annotations
@@ -63,27 +61,27 @@ if TYPE_CHECKING:
     from .delegation import Delegation
     from .keeping import Keeping
 
-# The encoder counts as idle when no request has needed it for so long.
+# The encoder is considered idle after this long without a request.
 IDLE_S = 2.0
 LOOKS_MAX = 8  # Immediate attempts to find a key that keeps being overwritten.
 
 
 class Encoder(Protocol):
-    """The local encoder. Runs outside the event loop."""
+    """The local encoder, which runs outside the event loop."""
 
     async def encode(self, image: bytes) -> NDArray[np.float32]:
-        """Features (tokens, dim); ImageError for a bad image, EncoderUnavailable when it cannot run now.
+        """Return the features of `image` with shape (tokens, dim). Cancellation stops the encoder if possible.
 
-        When it is cancelled, the encoder stops if it can.
+        Raises `ImageError` for an invalid image, or `EncoderUnavailable` if the encoder cannot run now.
         """
 
     @property
     def is_finishing(self) -> bool:
-        """Whether it is still encoding a cancelled image, for which the next one must wait."""
+        """Whether a canceled encode is still running and would delay the next one."""
 
 
 class Lookup:
-    """Answers requests for features on one node."""
+    """Serves a node's feature requests from its tiers, its peers or its encoder."""
 
     def __init__(
         self,
@@ -105,10 +103,12 @@ class Lookup:
         on_asked: Callable[[str, bytes], None] = lambda stream, key: None,
         doubt: Callable[[], Unanswered | None] = lambda: None,
     ) -> None:
-        """`pack` quantises the encoder's output; simulations replace it.
+        """Assemble the read and write paths.
 
-        `on_asked` is called with each stream's requests before they are answered: prefetching learns from them.
-        `doubt` says why there may be members that this node does not know of, or cannot reach.
+        Args:
+            pack: Quantizes the encoder's output. Simulations replace it.
+            on_request: Called with the stream and key of each request, to train the prefetcher.
+            isolation_error: Returns an error if there may be members that this node does not know or cannot reach.
         """
         self._pack = pack
         self._name = name
@@ -135,9 +135,9 @@ class Lookup:
         self.were_used = self.memory_reader().record_shared_hits
         self._encoding = 0
         self._encoding_for_users = 0
-        self._served = asyncio.Event()  # set while no image of this node's users is being encoded
+        self._served = asyncio.Event()  # Set while no image from a local client is being encoded.
         self._served.set()
-        self._image_at = 0.0  # when the last request came that might need the encoder
+        self._image_at = 0.0  # The time of the last request that might need the encoder.
         self._flights: dict[object, asyncio.Task[FoundFeatures | None]] = {}
         self._streams = streams
         batch = Batch(
@@ -181,21 +181,26 @@ class Lookup:
         patience_s: float | None = None,
         asker: Asker = Asker.USER,
     ) -> FoundFeatures | None:
-        """The features of `key`, or None when nobody holds them and there is no `image` to encode.
+        """Return the features of `key`. On a miss, encode `image`, or return None if there is no image.
 
-        Where a map was given for that, they may be converted from old features (`FoundFeatures.converted_from`). Raises
-        ImageError or EncoderUnavailable when `image` had to be encoded and could not be. `stream` names the camera or
-        program that makes the request. Without an image, Unanswered if, after `patience_s`, some nodes that may have
-        the features have not answered; None is the usual patience.
+        Args:
+            stream: The camera or client that sent the request.
+            allow_conversion: Whether an older encoder's features may be converted (`FoundFeatures.converted_from`).
+            wait_s: How long to wait for unresponsive nodes. None selects the default.
+
+        Raises:
+            ImageError: If `image` is needed but invalid.
+            EncoderUnavailable: If `image` is needed but no node can encode it.
+            InconclusiveMiss: If there is no image and a node that may hold the key has not responded after `wait_s`.
         """
         self._stats.requests += 1
         if stream is not None:
             self._feed.report(stream, (key.packed,))
         if (found := self._here.in_memory(key, min_fidelity)) is not None:
             return self._count(found)
-        may_stand_in = may_stand_in and self._converts  # so that equal requests still share
-        look = partial(self._look, key, image, reach, min_fidelity, stream, may_stand_in, asker)
-        return self._count(await patiently(look, patience_s, self._now))
+        may_stand_in = may_stand_in and self._converts  # Normalize the flag so that equivalent requests coalesce.
+        attempt = partial(self._look, key, image, reach, min_fidelity, stream, may_stand_in, asker)
+        return self._count(await patiently(attempt, patience_s, self._now))
 
     async def _look(
         self,
@@ -207,7 +212,7 @@ class Lookup:
         may_stand_in: bool,
         asker: Asker,
     ) -> FoundFeatures | None:
-        """Look in memory, and then everywhere, together with equal requests."""
+        """Check memory, and then start or join a single-flight lookup. Retry a miss that raced with a write."""
         for _ in range(LOOKS_MAX):
             if (found := self._here.in_memory(key, min_fidelity)) is not None:
                 return found
@@ -221,7 +226,7 @@ class Lookup:
                 task = asyncio.ensure_future(self._find(key, image, reach, min_fidelity, may_stand_in, facts, asker))
                 self._flights[flight] = task
                 task.add_done_callback(partial(self._landed, flight))
-            # Shielded: when one caller gives up, the others and the cache still get the answer.
+            # Shield the task, so that the other callers and the cache still get the result if one caller cancels.
             found = await asyncio.shield(task)
             if found is not None or self._order.stamp_of(key) == stamp:
                 return found
@@ -241,51 +246,52 @@ class Lookup:
         facts: Facts = NO_FACTS,
         asker: Asker = Asker.USER,
     ) -> FoundFeatures | None:
+        """Resolve a memory miss from disk, peers or the cloud, or by conversion or encoding (steps 3 to 6)."""
         started, label = self._now(), self._keeping.label_for_fill(key)
         if (found := await self._here.on_disk(key, min_fidelity, facts)) is not None:
             return found
-        if (waiting := self._stand_ins.renewals.pop(key)) is not None:
-            image, may_stand_in = image or waiting, False  # the second request: encode now
-        wants = partial(self._validity.may_answer, min_fidelity=min_fidelity)
-        question = Question(key, wants, reach, started, self.ahead, facts=facts)
-        delegation = self._delegation if asker is Asker.USER and reach is not Reach.LOCAL else None
+        if (queued_image := self._stand_ins.renewals.pop(key)) is not None:
+            image, may_stand_in = image or queued_image, False  # This is the second request, so encode now.
+        accepts = partial(self._validity.may_answer, min_fidelity=min_fidelity)
+        state = Question(key, accepts, reach, started, self.ahead, facts=facts)
+        delegator = self._delegation if asker is Asker.USER and reach is not Reach.LOCAL else None
 
-        async def make() -> FoundFeatures:
+        async def compute() -> FoundFeatures:
             assert image is not None
-            if may_stand_in and (old := await self._stand_in(key, min_fidelity)) is not None:
+            if may_stand_in and (converted := await self._stand_in(key, min_fidelity)) is not None:
                 self._stand_ins.renewals.add(key, image)
-                return old
-            encode = partial(self._encode, key, image, min_fidelity, question, asker, label)
-            if delegation is None:
+                return converted
+            encode = partial(self._encode, key, image, min_fidelity, state, asker, label)
+            if delegator is None:
                 return await encode()
-            return await delegation.encode_soonest(
+            return await delegator.encode_soonest(
                 key,
                 image,
                 min_fidelity,
-                own_s=self._costs.encode_s(question.ahead),
-                offers_until=started + self._costs.patience_s(question.ahead),
-                is_leased=question.granted_by is not None,
+                own_s=self._costs.encode_s(state.ahead),
+                offers_until=started + self._costs.patience_s(state.ahead),
+                is_leased=state.granted_by is not None,
                 here=encode,
             )
 
         if image is None or not self._can_encode(key):
-            found, doubt = await self._search_all(question)
+            found, miss_error = await self._search_all(state)
             if found is None and may_stand_in:
                 found = await self._stand_in(key, min_fidelity)
             if found is None and image is not None:
-                making = self._delegated(key, image, min_fidelity, delegation, self._cannot_encode(key, doubt))
-                found = await self._here.sooner_on_disk(making, key, min_fidelity, facts)
-            if found is None and doubt is not None:
-                raise doubt
+                delegated = self._delegated(key, image, min_fidelity, delegator, self._cannot_encode(key, miss_error))
+                found = await self._here.sooner_on_disk(delegated, key, min_fidelity, facts)
+            if found is None and miss_error is not None:
+                raise miss_error
         elif reach is Reach.LOCAL or asker is Asker.LESSEE:
-            found = await make()
+            found = await compute()
         else:
-            if delegation is not None:
-                delegation.ask_ahead(key.encoder.digest, self._costs.encode_s(question.ahead))
+            if delegator is not None:
+                delegator.ask_ahead(key.encoder.digest, self._costs.encode_s(state.ahead))
             try:
-                found = await self._search.find_or_make(question, make)
+                found = await self._search.find_or_make(state, compute)
             except EncoderUnavailable as error:
-                found = await self._delegated(key, image, min_fidelity, delegation, error)
+                found = await self._delegated(key, image, min_fidelity, delegator, error)
         if found is not None and (found.source is Source.PEER or found.was_delegated):
             self._keeping.keep(found.payload, started, cost_s=self._now() - started, facts=facts)
         return found
@@ -293,7 +299,7 @@ class Lookup:
     async def _delegated(
         self, key: FeatureKey, image: bytes, min_fidelity: float, delegation: Delegation | None, why: EncoderUnavailable
     ) -> FoundFeatures:
-        """The features that another member makes, since this node cannot; EncoderUnavailable also says `why`."""
+        """Encode `image` on another member. On failure, raise `EncoderUnavailable` that includes `local_error`."""
         if delegation is None:
             raise why
         try:
@@ -302,39 +308,39 @@ class Lookup:
             raise type(error)(f"{why}; {error}", min(why.retry_after_s, error.retry_after_s)) from error
 
     async def _search_all(self, question: Question) -> tuple[FoundFeatures | None, Unanswered | None]:
-        """The features from another node or the cloud; without any, why some node may have them nevertheless."""
-        doubt = self._here.disk_doubt(question.key)
+        """Search peers and the cloud. Return the features, if any, and the error to raise if a miss is inconclusive."""
+        miss_error = self._here.disk_doubt(question.key)
         if question.reach is Reach.LOCAL:
-            return None, doubt
-        doubt = doubt or self.doubt()
+            return None, miss_error
+        miss_error = miss_error or self.doubt()
         try:
             found = await self._search.find(question)
-        except Unanswered as unanswered:
-            return None, unanswered
+        except Unanswered as error:
+            return None, error
         if found is None and question.reach is Reach.ANY:
-            doubt = doubt or self._here.cloud_doubt(question.key)
-        return found, doubt or self.doubt()  # again: members may have been lost meanwhile
+            miss_error = miss_error or self._here.cloud_doubt(question.key)
+        return found, miss_error or self.doubt()  # Members may have become unreachable during the search.
 
     def _cannot_encode(self, key: FeatureKey, doubt: Unanswered | None) -> EncoderUnavailable:
-        """The error for an image whose features were not found, and whose encoder runs elsewhere, if anywhere."""
-        here = f"this node does not run {self._versions.registry.shown(key.encoder)}"
-        away = self._neighbourhood.peers.away()
-        if doubt is None and not away:
-            return EncoderUnavailable(f"nobody holds these features, and {here}", retry_after_s=60)
+        """Build the error for a miss on a key whose encoder this node does not run."""
+        local_reason = f"this node does not run {self._versions.registry.shown(key.encoder)}"
+        unreachable = self._neighbourhood.peers.away()
+        if doubt is None and not unreachable:
+            return EncoderUnavailable(f"nobody holds these features, and {local_reason}", retry_after_s=60)
         reasons = [str(doubt)] if doubt is not None else []
-        reasons += [f"away: {', '.join(away[:NAMED_MAX])}"] if away else []
+        reasons += [f"away: {', '.join(unreachable[:NAMED_MAX])}"] if unreachable else []
         return EncoderUnavailable(
-            f"no node that answers holds these features, and {here}; {'; '.join(reasons)}",
+            f"no node that answers holds these features, and {local_reason}; {'; '.join(reasons)}",
             retry_after_s=60 if doubt is None or doubt.is_lasting else RETRY_S,
         )
 
     def _can_encode(self, key: FeatureKey) -> bool:
-        """Whether this node runs the encoder that `key` names."""
+        """Return whether this node runs the encoder of `key`."""
         return self._encoder is not None and key.encoder == self._versions.registry.own
 
     @property
     def ahead(self) -> int:
-        """How many images the encoder must finish before a new one, a cancelled one included."""
+        """The number of images that the encoder must finish before a new one, including a canceled one."""
         if self._encoder is None:
             return 0
         return self._encoding or int(self._encoder.is_finishing)
@@ -342,31 +348,33 @@ class Lookup:
     async def _encode(
         self, key: FeatureKey, image: bytes, min_fidelity: float, question: Question, asker: Asker, label: Label
     ) -> FoundFeatures:
+        """Encode `image` locally, and then quantize, store and replicate its features."""
         assert self._encoder is not None
         began = self._now()
-        ahead = self.ahead
-        is_users = asker is Asker.USER
-        self._count_encoding(1, is_users)
+        queue_depth = self.ahead
+        is_local = asker is Asker.USER
+        self._count_encoding(1, is_local)
         try:
             array = await self._encoder.encode(image)
         except Exception:
             self._stats.encode_failures += 1
             raise
         finally:
-            self._count_encoding(-1, is_users)
-        took_s = self._now() - began
-        if not is_text(image):  # which takes much less time, and would pass for what a picture takes
-            self._costs.encoded(took_s, ahead)
+            self._count_encoding(-1, is_local)
+        elapsed_s = self._now() - began
+        if not is_text(image):  # Texts encode much faster and would skew the estimate for images.
+            self._costs.encoded(elapsed_s, queue_depth)
         self._stats.encodes += 1
-        usual = payloads.FIDELITY_OF_VECTOR if len(array) == 1 else payloads.FIDELITY_USUAL
-        payload = self._pack(array, key, min_fidelity=max(min_fidelity, usual)).labelled(label)
-        self._keeping.keep(payload, question.started, is_new=True, cost_s=took_s, facts=question.facts)
+        default_fidelity = payloads.FIDELITY_OF_VECTOR if len(array) == 1 else payloads.FIDELITY_USUAL
+        payload = self._pack(array, key, min_fidelity=max(min_fidelity, default_fidelity)).labelled(label)
+        self._keeping.keep(payload, question.started, is_new=True, cost_s=elapsed_s, facts=question.facts)
         question.made()
         if question.reach is not Reach.LOCAL:
-            await self._copies.leave_soon(payload, question.started, self._costs.copy_wait_s(ahead))
+            await self._copies.leave_soon(payload, question.started, self._costs.copy_wait_s(queue_depth))
         return FoundFeatures(payload, Source.ENCODER, self._name)
 
     def _count_encoding(self, more: int, is_users: bool) -> None:
+        """Add `delta` to the number of in-flight encodes, and signal when none is for a local client."""
         self._encoding += more
         self._encoding_for_users += more * is_users
         if self._encoding_for_users:
@@ -375,10 +383,11 @@ class Lookup:
             self._served.set()
 
     async def users_are_served(self) -> None:
-        """Wait until no image of this node's users is being encoded."""
+        """Wait until no image from a local client is being encoded."""
         await self._served.wait()
 
     async def _stand_in(self, key: FeatureKey, min_fidelity: float) -> FoundFeatures | None:
+        """Return valid features converted from an older encoder's, or None if there are none."""
         found = await self._stand_ins.find(key, min_fidelity)
         if found is None or not self._validity.is_sound(found.payload):
             return None
@@ -387,11 +396,11 @@ class Lookup:
 
     @property
     def has_stand_ins(self) -> bool:
-        """Whether images that were answered with old features wait for the encoder."""
+        """Whether any images that were served by conversion are waiting to be encoded."""
         return len(self._stand_ins.renewals) > 0
 
     async def renew(self) -> None:
-        """Encode the images that were answered with old features, one by one, while no request needs the encoder."""
+        """Encode the images that were served by conversion, one at a time, while the encoder is idle."""
         while not self._encoding and self._now() - self._image_at >= IDLE_S:
             if (waiting := self._stand_ins.renewals.take()) is None:
                 return
@@ -399,11 +408,13 @@ class Lookup:
                 await self._find(*waiting, Reach.ANY, -1.0, may_stand_in=False)
 
     def _landed(self, flight: object, task: asyncio.Task[FoundFeatures | None]) -> None:
+        """Remove a completed lookup from the single-flight table."""
         del self._flights[flight]
         if not task.cancelled():
-            task.exception()  # retrieved, or asyncio would log it when every caller has gone
+            task.exception()  # Retrieve the exception, or asyncio would log it if all callers have canceled.
 
     def _count(self, found: FoundFeatures | None) -> FoundFeatures | None:
+        """Count `found` as a hit or a miss and return it. Newly encoded features count as a miss."""
         if found is None or found.source is Source.ENCODER:
             self._stats.misses += 1
         else:
@@ -415,41 +426,42 @@ class Lookup:
     async def has(
         self, key: FeatureKey, *, reach: Reach = Reach.ANY, patience_s: float | None = None
     ) -> tuple[Source, str] | None:
-        """Where `key` is, and the name of a node that holds it; None when nobody does. Moves no features.
+        """Return the tier and the name of a node that holds `key`, or None, without transferring the features.
 
-        Unanswered as for `get`.
+        Raises `InconclusiveMiss` if a node that may hold the key has not responded after `wait_s`.
         """
         return await patiently(partial(self._has, key, reach), patience_s, self._now)
 
     async def _has(self, key: FeatureKey, reach: Reach) -> tuple[Source, str] | None:
+        """Check each tier in `scope` for `key` once. See `locate`."""
         packed = key.packed
         if self._store.peek(packed) is not None:
             return Source.MEMORY, self._name
         if self._store.is_on_disk(packed):
             return Source.DISK, self._name
-        doubt = self._here.disk_doubt(key)
+        miss_error = self._here.disk_doubt(key)
         if reach is not Reach.LOCAL:
-            doubt = doubt or self.doubt()
+            miss_error = miss_error or self.doubt()
             try:
                 if (node := await self._search.who_has(packed)) is not None:
                     return Source.PEER, self._neighbourhood.peers.name(node)
-            except Unanswered as unanswered:
-                doubt = unanswered
+            except Unanswered as error:
+                miss_error = error
         if reach is Reach.ANY:
-            is_there = await self._store.is_in_cloud(packed)
-            if is_there and self._validity.may_reject_cloud(key):
-                is_there = True if await self._store.get_from_cloud(packed) is not None else None
-            if is_there:
+            exists = await self._store.is_in_cloud(packed)
+            if exists and self._validity.may_reject_cloud(key):
+                exists = True if await self._store.get_from_cloud(packed) is not None else None
+            if exists:
                 return Source.CLOUD, self._name
-            doubt = doubt or (self._here.cloud_doubt(key) if is_there is None else None)
+            miss_error = miss_error or (self._here.cloud_doubt(key) if exists is None else None)
         if reach is not Reach.LOCAL:
-            doubt = doubt or self.doubt()  # again: members may have been lost meanwhile
-        if doubt is not None:
-            raise doubt
+            miss_error = miss_error or self.doubt()  # Members may have become unreachable during the search.
+        if miss_error is not None:
+            raise miss_error
         return None
 
     async def similar(self, payload: Payload, count: int, *, reach: Reach, patience_s: float) -> Similar:
-        """The `count` pictures whose features are nearest to `payload`, on this node or also on other members."""
+        """Return the `count` images most similar to `payload`, on this node or in the cluster depending on `scope`."""
         if reach is Reach.LOCAL:
             mean = await aside(payload.nbytes, payload.mean)
             return await self.likeness.to(payload.key.packed, mean, count, patience_s)
@@ -463,12 +475,12 @@ class Lookup:
         return self._keeping.label_for_fill(key).stamp
 
     def peek(self, key: FeatureKey) -> FoundFeatures | None:
-        """The features of `key` if this node has them in memory; counts neither as a request nor as a use."""
+        """Return the features of `key` if they are in memory, without recording a request or an access."""
         payload = self._store.peek(key.packed)
         return None if payload is None else FoundFeatures(payload, Source.MEMORY, self._name)
 
     async def close(self) -> None:
-        """Cancel what still goes on after answers."""
+        """Cancel background work."""
         self._feed.close()
         await self.likeness.close()
         await self._coordinator.close()

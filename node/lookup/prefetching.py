@@ -1,4 +1,4 @@
-"""Fetches in the background the keys that the forecasts name. No request waits for it."""
+"""Fetches predicted keys in the background, without delaying requests."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
     from ..store.tiers import Tiers
     from .keeping import Keeping
 
-# At a time: half of the disk's parallel reads, so that requests find room.
+# Prefetching uses half of the disk's parallel reads and leaves the rest for requests.
 FETCHES_MAX = 2
 
 
 class Prefetching:
-    """The fetches under way, from the first request to `close`."""
+    """Runs the fetches that `PrefetchPlanner` proposes."""
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class Prefetching:
         now: Callable[[], float],
         hour: Callable[[], int],
     ) -> None:
-        """`hour`: the present hour of the day."""
+        """Use `hour` to read the current hour of day."""
         self._prefetcher: Prefetcher[bytes] = Prefetcher(store.memory.capacity_bytes)
         self._store = store
         self._neighbourhood = neighbourhood
@@ -43,14 +43,15 @@ class Prefetching:
         self._tasks: Tasks[None] = Tasks()
 
     def asked(self, stream: str, key: bytes) -> None:
-        """`stream` requests `key`: start fetching what should follow. Call this before `key` is answered."""
-        for named, forecast in self._prefetcher.seen(
+        """Record a request and start prefetching the keys likely to follow. Call this before serving `key`."""
+        for predicted, forecast in self._prefetcher.seen(
             stream, key, self._now(), self._hour(), self._store.memory.__contains__
         ):
-            self._prefetcher.begun(named, forecast)
-            self._tasks.start(self._bring(named))
+            self._prefetcher.begun(predicted, forecast)
+            self._tasks.start(self._bring(predicted))
 
     async def _bring(self, key: bytes) -> None:
+        """Fetch `key` within the concurrency limit, and report the outcome to the planner."""
         nbytes = 0
         try:
             async with self._places:
@@ -59,15 +60,17 @@ class Prefetching:
             self._prefetcher.came(key, nbytes, self._now())
 
     async def _fetch(self, key: bytes) -> int:
-        """Bring `key` into memory from disk, a peer or the cloud; returns its size in bytes, 0 when nobody has it.
+        """Load `key` into memory from disk, a peer or the cloud. Return its size in bytes, or 0 if it is not found.
 
-        Counts neither as a request nor as a hit. Asks only peers that should hold `key` or have said so.
+        This does not count as a request or a hit. Only the key's replicas and peers that list it are queried.
         """
         started = self._now()
         payload = await self._store.get_from_disk(key)
-        near = self._neighbourhood
-        for node in filter(near.may_ask, [*near.holders(key), *near.believed(key)] if payload is None else ()):
-            reply = await near.get(node, key, FETCH_TIMEOUT_S)
+        selector = self._neighbourhood
+        for node in filter(
+            selector.may_ask, [*selector.holders(key), *selector.believed(key)] if payload is None else ()
+        ):
+            reply = await selector.get(node, key, FETCH_TIMEOUT_S)
             payload = reply.payload if reply is not None else None
             if payload is not None and self._keeping.keep(payload, started, cost_s=self._now() - started):
                 break
@@ -77,16 +80,16 @@ class Prefetching:
         return payload.nbytes if payload is not None else 0
 
     def resized(self, memory_bytes: int) -> None:
-        """The memory tier now has `memory_bytes`."""
+        """Update the planner after the memory tier has been resized."""
         self._prefetcher.memory_bytes = memory_bytes
 
     def counters(self) -> dict[str, Any]:
-        """The outcomes of each forecast, for GET /v1/stats."""
+        """Return each predictor's outcomes for GET /v1/stats."""
         return {
             str(forecast): {**asdict(record), "pays": record.pays}
             for forecast, record in self._prefetcher.records.items()
         }
 
     async def close(self) -> None:
-        """Cancel the fetches under way."""
+        """Cancel in-flight fetches."""
         await self._tasks.close()

@@ -1,13 +1,13 @@
-"""Finds the features of one key on other nodes or in the cloud, and decides when to encode the image here instead.
+"""Searches peers and the cloud for one key, and decides when to encode locally instead.
 
-Without an image, this node can only ask: the holders one after the other, the cheapest first, and the next one as soon
-as one is late (hedged requests: Dean and Barroso, "The Tail at Scale", CACM 2013); then other nodes that have the key;
-then the cloud. It says that nobody has the features only when all that may have them have answered (`found.py`).
+Without an image, the node queries the replicas, cheapest first, and adds the next one as soon as one is late (hedged
+requests: Dean and Barroso, "The Tail at Scale", CACM 2013). It then tries other nodes that have the key, and finally
+the cloud. It reports a miss only once every node that may hold the key has responded (`inconclusive.py`).
 
-With an image, this node asks only peers that are likely to answer sooner than its encoder (`peers/cost.py`). After a
-tenth of an encode's time, it begins to encode as well; the first result is the answer, and the other is cancelled. It
-delays the encode a little longer for a steady peer, and much longer only while another node encodes the same image and
-should be done in time (`peers/leases.py`). It does not delay it for a cloud that would answer "not here" too late.
+With an image, the node queries only peers that are likely to beat its encoder (`peers/cost.py`). After a tenth of the
+encode time it also starts encoding. The first result wins, and the other task is canceled. The encode is delayed
+slightly longer for a peer with stable latency, and much longer only while another node is encoding the same image and
+should finish in time (`peers/leases.py`). It is not delayed for a cloud that would report a miss too late.
 """
 
 from __future__ import annotations
@@ -36,64 +36,65 @@ if TYPE_CHECKING:
     from ..peers.peer_selector import Neighbourhood
     from ..store.tiers import Tiers
 
-# How long all peers together may take when this node cannot encode: a LAN answers in milliseconds, a busy Wi-Fi in some
+# The total timeout for peers when this node cannot encode. A LAN responds in milliseconds, and busy Wi-Fi in a few
 # hundred.
 FETCH_TIMEOUT_S = 2.0
 CLOUD_TIMEOUT_S = 5.0
-# Lease length to request before our first encode: half of what other nodes would wait for it (`ENCODE_UNKNOWN_S`).
+# The lease duration to request before the first encode has been timed: half of what other nodes would wait.
 FIRST_ENCODE_S = ENCODE_UNKNOWN_S / 2
 
 
 def _signal() -> asyncio.Future[None]:
-    """An event that happens once; unlike asyncio.Event, `asyncio.wait` takes it without a task."""
+    """Create a one-shot event. Unlike `asyncio.Event`, it can be passed to `asyncio.wait` without a task."""
     return asyncio.get_running_loop().create_future()
 
 
 def _give(signal: asyncio.Future[None]) -> None:
+    """Set a one-shot event unless it is already set."""
     if not signal.done():
         signal.set_result(None)
 
 
 @dataclass(slots=True, eq=False)
 class Question:
-    """One request, and how far its search and its encode have come."""
+    """The state that the search and the local encode of one request share."""
 
     key: FeatureKey
     wants: Callable[[Payload], bool]
-    """Whether a payload may be the answer: its version is current, its shape right, its fidelity enough."""
+    """Tests whether a payload has a current version, the right shape and enough fidelity."""
     reach: Reach
     started: float
     ahead: int = 0
     """How many images the encoder must finish first."""
     can_encode: bool = False
     hold_until: float = 0.0
-    """When to begin the encode at the latest."""
+    """The latest time at which to start encoding."""
     begun: asyncio.Future[None] = field(default_factory=_signal)
-    """Done when the encode should begin at once."""
+    """Set when the encode should start immediately."""
     facts: Facts = NO_FACTS
-    """What the eviction policy learns about the features."""
+    """Hints for the eviction policy."""
     encoded: asyncio.Future[None] = field(default_factory=_signal)
-    """Done when this node has made the features; a peer that sends some now has them from here."""
+    """Set when the local encode has finished. Any features that a peer sends afterwards originated here."""
     granted_by: NodeId | None = None
     """The owner that granted this node the lease to encode."""
     answered: set[NodeId] = field(default_factory=set)
-    """The nodes that have answered, if only that they lack the key."""
+    """The nodes that have responded, including those that reported a miss."""
 
     def begin(self) -> None:
-        """Begin the encode without further delay."""
+        """Signal that the local encode should start immediately."""
         _give(self.begun)
 
     def made(self) -> None:
-        """Note that this node has encoded the image."""
+        """Signal that the local encode has finished."""
         _give(self.encoded)
 
 
 class _EncodeNow(Exception):
-    """Encode now: the lease holder will be too late."""
+    """Aborts the search because the lease holder will not finish in time."""
 
 
 class Search:
-    """Looks for one key beyond this device."""
+    """Searches peers and the cloud for a single key."""
 
     def __init__(
         self,
@@ -112,9 +113,9 @@ class Search:
         self._now = now
 
     async def find(self, question: Question) -> FoundFeatures | None:
-        """The features from a peer or the cloud, when this node cannot encode them; None if nobody has them.
+        """Return the features from a peer or the cloud, or None on a miss. Use this when encoding is not an option.
 
-        Unanswered when some that may have them do not answer.
+        Raises `InconclusiveMiss` if a node that may hold the key does not respond.
         """
         packed = question.key.packed
         deadline = question.started + FETCH_TIMEOUT_S
@@ -127,56 +128,66 @@ class Search:
     async def find_or_make(
         self, question: Question, make: Callable[[], Coroutine[Any, Any, FoundFeatures]]
     ) -> FoundFeatures:
-        """The features from a peer, the cloud or `make`, which begins when none of the others answers soon enough."""
+        """Return the features from a peer, the cloud or `compute`, which starts if the search misses or is slow."""
         question.can_encode = True
         question.hold_until = question.started + self._costs.patience_s(question.ahead)
-        looking = asyncio.ensure_future(self._look_around(question))
-        making: asyncio.Task[FoundFeatures] | None = None
+        searching = asyncio.ensure_future(self._look_around(question))
+        computing: asyncio.Task[FoundFeatures] | None = None
         try:
-            while not (looking.done() or question.begun.done()) and (left_s := question.hold_until - self._now()) > 0:
-                waited: set[asyncio.Future[Any]] = {looking, question.begun}
-                await asyncio.wait(waited, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
-            if looking.done() and (found := looking.result()) is not None:
+            while (
+                not (searching.done() or question.begun.done())
+                and (remaining_s := question.hold_until - self._now()) > 0
+            ):
+                events: set[asyncio.Future[Any]] = {searching, question.begun}
+                await asyncio.wait(events, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
+            if searching.done() and (found := searching.result()) is not None:
                 return found
-            making = asyncio.ensure_future(make())
-            if not looking.done():
-                await asyncio.wait({looking, making}, return_when=asyncio.FIRST_COMPLETED)
-                if not making.done() and (found := looking.result()) is not None:
+            computing = asyncio.ensure_future(make())
+            if not searching.done():
+                await asyncio.wait({searching, computing}, return_when=asyncio.FIRST_COMPLETED)
+                if not computing.done() and (found := searching.result()) is not None:
                     return found
             try:
-                made = await making
-            except (DeadlyImage, EncoderUnavailable):  # another node may still have the features
-                if (found := await looking) is None:
+                computed = await computing
+            except (DeadlyImage, EncoderUnavailable):  # Another node may still have the features.
+                if (found := await searching) is None:
                     raise
                 return found
-            if made.source is Source.ENCODER:
-                question.granted_by = None  # the lease ends when the owner has its copy
-            return made
+            if computed.source is Source.ENCODER:
+                question.granted_by = None  # The lease ends when the owner receives its replica.
+            return computed
         finally:
-            for task in (looking, making):
+            for task in (searching, computing):
                 if task is not None:
                     task.cancel()
             if question.granted_by is not None:
                 self._desk.give_back(question.granted_by, question.key.packed)
 
     async def who_has(self, key: bytes) -> NodeId | None:
-        """A node that confirms that it has `key`, or None if all deny it; moves no features. Unanswered."""
-        answered: set[NodeId] = set()
+        """Return a peer that holds `key`, or None, without transferring the features.
+
+        Raises `InconclusiveMiss` if a node that may hold the key does not respond.
+        """
+        responded: set[NodeId] = set()
         nodes = [node for node in self._neighbourhood.may_have(key) if self._neighbourhood.may_ask(node)]
-        havers = await self._havers(key, nodes, self._now() + FETCH_TIMEOUT_S, answered)
-        if not havers:
-            self._check_all_answered(key, answered)
-        return next(iter(havers), None)
+        confirmed = await self._havers(key, nodes, self._now() + FETCH_TIMEOUT_S, responded)
+        if not confirmed:
+            self._check_all_answered(key, responded)
+        return next(iter(confirmed), None)
 
     def _check_all_answered(self, key: bytes, answered: Collection[NodeId]) -> None:
-        near = self._neighbourhood
-        if missing := [node for node in near.may_have(key) if node not in answered]:
-            raise silent([near.peers.name(node) for node in missing])
+        """Raise `InconclusiveMiss` if a node that may hold `key` is not in `responded`."""
+        selector = self._neighbourhood
+        if missing := [node for node in selector.may_have(key) if node not in answered]:
+            raise silent([selector.peers.name(node) for node in missing])
 
-    # -- where it may be ----------------------------------------------------------------------------------------
+    # -- search order -------------------------------------------------------------------------------------------
 
     async def _look_around(self, question: Question) -> FoundFeatures | None:
-        """Like `find`, but asks only nodes that are likely to answer sooner than the encoder."""
+        """Search only the sources that are likely to beat the local encoder.
+
+        Return None if the caller should encode.
+        """
         packed = question.key.packed
         owner = self._neighbourhood.owner(packed)
         try:
@@ -189,33 +200,33 @@ class Search:
             return None
 
     async def _further(self, question: Question, deadline: float) -> FoundFeatures | None:
-        """Ask members that said that they hold the key, then those whose key lists are unknown, then the cloud."""
+        """Try members that list the key, then members whose key lists are unknown, and then the cloud."""
         packed = question.key.packed
-        believed = self._neighbourhood.believed(packed)
-        asked = self._neighbourhood.holders(packed)
-        others = self._neighbourhood.unlisted(without=asked)
+        listed = self._neighbourhood.believed(packed)
+        queried = self._neighbourhood.holders(packed)
+        others = self._neighbourhood.unlisted(without=queried)
         if question.can_encode:
-            believed = self._neighbourhood.worth_asking(believed, question.ahead)
+            listed = self._neighbourhood.worth_asking(listed, question.ahead)
             others = self._neighbourhood.worth_asking(others, question.ahead)
         else:
-            believed = self._neighbourhood.by_cost(believed)
-        if believed and (found := await self._in_turn(question, believed, deadline)) is not None:
+            listed = self._neighbourhood.by_cost(listed)
+        if listed and (found := await self._in_turn(question, listed, deadline)) is not None:
             return found
         while others and self._now() < deadline:
-            havers = await self._havers(packed, others, deadline, question.answered)
-            if (found := await self._in_turn(question, havers, deadline)) is not None:
+            confirmed = await self._havers(packed, others, deadline, question.answered)
+            if (found := await self._in_turn(question, confirmed, deadline)) is not None:
                 return found
-            asked += others
-            others = [] if question.can_encode else self._neighbourhood.unlisted(without=asked)
+            queried += others
+            others = [] if question.can_encode else self._neighbourhood.unlisted(without=queried)
         if question.reach is not Reach.ANY:
             return None
         if not question.can_encode:
             payload = await self._store.get_from_cloud(packed, CLOUD_TIMEOUT_S, facts=question.facts)
-        elif (left_s := deadline - self._now()) > 0:
+        elif (remaining_s := deadline - self._now()) > 0:
             if self._now() + self._store.cloud_miss_s > question.hold_until:
-                question.begin()  # the cloud's "not here" would come too late to wait for it
-            instead_s = self._costs.encode_s(question.ahead)
-            payload = await self._store.get_from_cloud(packed, left_s, instead_s=instead_s, facts=question.facts)
+                question.begin()  # A cloud miss would arrive too late to wait for.
+            encode_s = self._costs.encode_s(question.ahead)
+            payload = await self._store.get_from_cloud(packed, remaining_s, instead_s=encode_s, facts=question.facts)
         else:
             return None
         return self._checked(question, payload, Source.CLOUD, self._name)
@@ -223,64 +234,66 @@ class Search:
     async def _havers(
         self, key: bytes, nodes: Sequence[NodeId], deadline: float, answered: set[NodeId]
     ) -> list[NodeId]:
-        """Those of `nodes` that have `key`; returns as soon as one confirms it, without waiting for the others.
+        """Query `nodes` concurrently, and return the confirmed holders of `key` as soon as there is one.
 
-        Adds to `answered` those that deny it.
+        Nodes that report a miss are added to `responded`.
         """
-        left_s = deadline - self._now()
+        remaining_s = deadline - self._now()
 
-        async def has(node: NodeId) -> NodeId | None:
-            held = await self._neighbourhood.has(node, [key], left_s)
-            if held is not None and not held:
+        async def probe(node: NodeId) -> NodeId | None:
+            present = await self._neighbourhood.has(node, [key], remaining_s)
+            if present is not None and not present:
                 answered.add(node)
-            return node if held else None
+            return node if present else None
 
-        asking = [asyncio.ensure_future(has(node)) for node in nodes]
+        probes = [asyncio.ensure_future(probe(node)) for node in nodes]
         try:
-            for answer in asyncio.as_completed(asking):
-                if (node := await answer) is not None:
-                    return [node, *(other for other in self._said_yes(asking) if other != node)]
+            for completed in asyncio.as_completed(probes):
+                if (node := await completed) is not None:
+                    return [node, *(other for other in self._said_yes(probes) if other != node)]
             return []
         finally:
-            for task in asking:
+            for task in probes:
                 task.cancel()
 
     @staticmethod
     def _said_yes(asking: Sequence[asyncio.Task[NodeId | None]]) -> list[NodeId]:
-        answers = (task.result() for task in asking if task.done())
-        return [node for node in answers if node is not None]
+        """Return the nodes whose completed probes found the key."""
+        results = (task.result() for task in asking if task.done())
+        return [node for node in results if node is not None]
 
     async def _in_turn(self, question: Question, nodes: Sequence[NodeId], deadline: float) -> FoundFeatures | None:
-        """Ask the first node, and the next when one lacks the key or is late; the first good answer wins."""
+        """Query `nodes` in order, adding the next after a miss or a delay. Return the first valid result, or None."""
         waiting = deque(nodes)
-        asked_nodes: list[NodeId] = []
-        asking: Tasks[FoundFeatures | None] = Tasks()
+        queried: list[NodeId] = []
+        in_flight: Tasks[FoundFeatures | None] = Tasks()
         try:
-            while waiting or asking:
+            while waiting or in_flight:
                 until = max(deadline, self._useless_at(question)) if question.can_encode else deadline
-                if (patience_s := until - self._now()) <= 0:
-                    if question.can_encode or not any(map(self._neighbourhood.peers.is_sending, asked_nodes)):
+                if (wait_s := until - self._now()) <= 0:
+                    if question.can_encode or not any(map(self._neighbourhood.peers.is_sending, queried)):
                         return None
                     waiting.clear()
-                    patience_s = COMING_S
+                    wait_s = COMING_S
                 if waiting:
                     node = waiting.popleft()
-                    asked_nodes.append(node)
-                    asking.start(self._ask(question, node, patience_s))
+                    queried.append(node)
+                    in_flight.start(self._ask(question, node, wait_s))
                     if waiting:
-                        patience_s = min(patience_s, self._costs.hedge_after_s(node))
-                asked = tuple(asking)
-                await asyncio.wait(asked, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
-                for task in asked:
+                        wait_s = min(wait_s, self._costs.hedge_after_s(node))
+                tasks = tuple(in_flight)
+                await asyncio.wait(tasks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+                for task in tasks:
                     if task.done() and (found := task.result()) is not None:
                         return found
             return None
         finally:
-            asking.cancel()
+            in_flight.cancel()
 
-    # -- one of them --------------------------------------------------------------------------------------------
+    # -- requests to one peer -----------------------------------------------------------------------------------
 
     async def _ask(self, question: Question, node: NodeId, timeout_s: float) -> FoundFeatures | None:
+        """Request the features from `node`. If this node can encode and `node` owns the key, also claim the lease."""
         if question.can_encode:
             hold_s = self._costs.hold_s(self._now(), node, question.ahead)
             question.hold_until = max(question.hold_until, question.started + hold_s)
@@ -292,7 +305,10 @@ class Search:
         return self._from_peer(question, node, reply.payload if reply is not None else None)
 
     async def _claim(self, question: Question, owner: NodeId, timeout_s: float = 0.0) -> FoundFeatures | None:
-        """Ask the owner for the features; if another node is encoding them, wait for it if it should be in time."""
+        """Request the features or the encode lease from `owner`, waiting if another node holds the lease.
+
+        Raises `_EncodeNow` if the lease holder will not finish in time.
+        """
         packed = question.key.packed
         encode_s = self._costs.encode_s(question.ahead)
         encode_s = FIRST_ENCODE_S if encode_s is None else encode_s
@@ -310,11 +326,11 @@ class Search:
                 raise _EncodeNow
             has_waited = True
             question.hold_until = max(question.hold_until, self._now() + timeout_s)
-            # When the other node is late, this one encodes too, and either may be first.
+            # If the lease holder is late, this node also encodes, and the first result wins.
             payload = await self._desk.wait_at(owner, packed, timeout_s + encode_s, question.begin)
-            if (made := self._from_peer(question, owner, payload)) is not None:
-                return made
-            # The other node died or gave up. If there is time left, ask which node encodes now.
+            if (result := self._from_peer(question, owner, payload)) is not None:
+                return result
+            # The lease holder died or gave up. If there is time left, claim the lease again.
             if (timeout_s := question.hold_until - self._now()) <= 0 or question.begun.done():
                 return await self._late(question, owner, encode_s)
         found = self._from_peer(question, owner, reply.payload if reply is not None else None)
@@ -323,21 +339,23 @@ class Search:
         return found
 
     async def _late(self, question: Question, owner: NodeId, encode_s: float) -> FoundFeatures | None:
-        """Begin to encode here, and take the owner's features if they come before that is done.
+        """Start the local encode, and return the owner's features if they arrive first.
 
-        The node that was encoding may only seem lost and be done soon: on a lossy link, more often than not.
+        Raises `_EncodeNow` otherwise.
+
+        On a lossy link, a lease holder that appears lost is more often than not about to finish.
         """
         question.begin()
         packed = question.key.packed
-        left_s = self._useless_at(question) - self._now()
-        if question.granted_by is None:  # without any lease, the owner would answer at once and not wait
-            reply = await self._desk.ask(owner, packed, encode_s, left_s)
+        remaining_s = self._useless_at(question) - self._now()
+        if question.granted_by is None:  # Without an active lease, the owner would respond without waiting.
+            reply = await self._desk.ask(owner, packed, encode_s, remaining_s)
             if reply is not None and isinstance(reply.lease, Grant):
                 question.granted_by = owner
             if reply is not None and (found := self._from_peer(question, owner, reply.payload)) is not None:
                 return found
-            left_s = self._useless_at(question) - self._now()
-        waiting = asyncio.ensure_future(self._desk.wait_at(owner, packed, max(0.0, left_s), lambda: None))
+            remaining_s = self._useless_at(question) - self._now()
+        waiting = asyncio.ensure_future(self._desk.wait_at(owner, packed, max(0.0, remaining_s), lambda: None))
         waited: set[asyncio.Future[Any]] = {waiting, question.encoded}
         try:
             await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
@@ -349,16 +367,18 @@ class Search:
         return found
 
     def _from_peer(self, question: Question, node: NodeId, payload: Payload | None) -> FoundFeatures | None:
+        """Wrap a payload from `node`, which may be this node, as a result. Return None if it is missing or invalid."""
         if node == self._neighbourhood.me:
             return self._checked(question, payload, Source.MEMORY, self._name)
         return self._checked(question, payload, Source.PEER, self._neighbourhood.peers.name(node))
 
     def _checked(self, question: Question, payload: Payload | None, source: Source, node: str) -> FoundFeatures | None:
+        """Wrap `payload` as a result, or return None if it is missing or the request does not accept it."""
         if payload is None or not question.wants(payload):
             return None
         return FoundFeatures(payload, source, node)
 
     def _useless_at(self, question: Question) -> float:
-        """When this node's own encode should be done, so that a later answer is of no use."""
+        """Return when the local encode is expected to finish, after which a peer's response is useless."""
         begins_at = max(question.started + self._costs.patience_s(question.ahead), question.hold_until)
         return begins_at + (self._costs.encode_s(question.ahead) or FETCH_TIMEOUT_S)

@@ -1,7 +1,7 @@
-"""Fetches many keys from other nodes: asks every holder once for all that it should have, all at the same time.
+"""Fetches many keys from peers concurrently, with one request per peer.
 
-When a holder is late, the next one is asked for the same keys too. A key counts as missing only when all nodes that may
-have it have answered (`found.py`).
+If a replica is late, a hedged request goes to the next one. A key is a miss only once every node that may hold it has
+responded (`inconclusive.py`).
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 
 
 class SearchMany:
-    """Looks for many keys on other nodes."""
+    """Searches peers for many keys."""
 
     def __init__(self, neighbourhood: Neighbourhood, *, wants: Callable[..., bool], now: Callable[[], float]) -> None:
-        """`wants(payload, min_fidelity=…)`: whether a payload may be the answer."""
+        """Use `accepts(payload, min_fidelity=...)` to validate the payloads that peers return."""
         self._neighbourhood = neighbourhood
         self._wants = wants
         self._now = now
@@ -35,9 +35,9 @@ class SearchMany:
     async def find(
         self, keys: Sequence[FeatureKey], deadline: float, min_fidelity: float = -1.0
     ) -> tuple[dict[FeatureKey, FoundFeatures], dict[FeatureKey, Unanswered]]:
-        """Those of `keys` that another node has with at least `min_fidelity`; of the others, why some may exist."""
-        wants = partial(self._wants, min_fidelity=min_fidelity)
-        search = _Search(self._neighbourhood, keys, wants, deadline, self._now)
+        """Return the features found on peers by `deadline`, and an error for each key whose miss is inconclusive."""
+        accepts = partial(self._wants, min_fidelity=min_fidelity)
+        search = _Search(self._neighbourhood, keys, accepts, deadline, self._now)
         try:
             await search.ask_holders()
             await search.ask_believed()
@@ -69,24 +69,25 @@ class _Search:
         self._denied: set[tuple[NodeId, bytes]] = set()
 
     def unanswered(self) -> dict[FeatureKey, Unanswered]:
-        """The missing keys that some nodes may have that have not answered."""
-        near, unanswered = self._neighbourhood, {}
+        """Return an error for each missing key that an unresponsive node may hold."""
+        selector, errors = self._neighbourhood, {}
         for key in self._missing():
-            if nodes := [node for node in near.may_have(key) if (node, key) not in self._denied]:
-                unanswered[self._keys[key]] = silent(list(map(near.peers.name, nodes)))
-        return unanswered
+            if nodes := [node for node in selector.may_have(key) if (node, key) not in self._denied]:
+                errors[self._keys[key]] = silent(list(map(selector.peers.name, nodes)))
+        return errors
 
     async def ask_holders(self) -> None:
-        """Ask the cheapest holder of each key, then the next holder of each key that is still missing, and so on."""
-        near = self._neighbourhood
-        await self._ask_by_rank({key: near.by_cost(near.holders(key)) for key in self._keys})
+        """Request each key from its cheapest replica, and then from the next ones while it is still missing."""
+        selector = self._neighbourhood
+        await self._ask_by_rank({key: selector.by_cost(selector.holders(key)) for key in self._keys})
 
     async def ask_believed(self) -> None:
-        """Ask the other members that say that they hold a missing key, the cheapest first."""
-        near = self._neighbourhood
-        await self._ask_by_rank({key: near.by_cost(near.believed(key)) for key in self._missing()})
+        """Request the missing keys from other members that list them, cheapest first."""
+        selector = self._neighbourhood
+        await self._ask_by_rank({key: selector.by_cost(selector.believed(key)) for key in self._missing()})
 
     async def _ask_by_rank(self, nodes: dict[bytes, list[NodeId]]) -> None:
+        """Fetch in rounds. Round n requests each missing key from the n-th of its `nodes`."""
         for rank in range(max(map(len, nodes.values()), default=0)):
             plan: dict[NodeId, list[bytes]] = {}
             for key in self._missing():
@@ -95,52 +96,54 @@ class _Search:
             await self._fetch(plan)
 
     async def ask_unlisted(self) -> None:
-        """Ask the members whose key lists are unknown which missing keys they have, and fetch those."""
+        """Start probing members whose key lists are unknown, and fetch the missing keys that they hold."""
         missing = self._missing()
         others: list[NodeId] = []
-        while missing and (some := self._neighbourhood.unlisted(without=others)):
-            others += some
-        unasked = set(missing)
+        while missing and (batch := self._neighbourhood.unlisted(without=others)):
+            others += batch
+        unclaimed = set(missing)
 
-        async def has(node: NodeId) -> None:
-            held = await self._neighbourhood.has(node, missing, self._deadline - self._now())
-            if held is None:
+        async def probe(node: NodeId) -> None:
+            present = await self._neighbourhood.has(node, missing, self._deadline - self._now())
+            if present is None:
                 return
-            self._denied.update((node, key) for key in missing if key not in held)
-            wanted = [key for key in missing if key in held and key in unasked]
-            unasked.difference_update(wanted)  # fetch each key from the first node that confirms it
+            self._denied.update((node, key) for key in missing if key not in present)
+            wanted = [key for key in missing if key in present and key in unclaimed]
+            unclaimed.difference_update(wanted)  # Fetch each key from the first node that confirms it.
             if wanted:
                 await self._get(node, wanted)
 
         for node in others:
-            self._asking.start(has(node))
+            self._asking.start(probe(node))
 
     async def arrive(self, until: float) -> None:
-        """Wait for answers until all have come, nothing is missing, or it is `until`."""
-        while self._asking and len(self.found) < len(self._keys) and (left_s := until - self._now()) > 0:
-            done, _ = await asyncio.wait(tuple(self._asking), timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+        """Wait until all requests have completed, all keys are found or `deadline` has passed."""
+        while self._asking and len(self.found) < len(self._keys) and (remaining_s := until - self._now()) > 0:
+            done, _ = await asyncio.wait(tuple(self._asking), timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
 
     def cancel(self) -> None:
-        """Cancel the questions under way."""
+        """Cancel in-flight requests."""
         self._asking.cancel()
 
     def _missing(self) -> list[bytes]:
+        """Return the packed keys that have not been found yet."""
         return [packed for packed, key in self._keys.items() if key not in self.found]
 
     async def _fetch(self, plan: dict[NodeId, list[bytes]]) -> None:
-        """Ask every node of `plan` for its keys, and wait as long as all of them should take."""
+        """Request each node's keys in `plan`, and wait until they arrive or it is time to hedge."""
         for node, keys in plan.items():
             self._asking.start(self._get(node, keys))
         if plan:
             costs = self._neighbourhood.costs
-            usual_s = max(costs.hedge_after_s(node, len(keys)) for node, keys in plan.items())
-            await self.arrive(min(self._deadline, self._now() + usual_s))
+            hedge_after_s = max(costs.hedge_after_s(node, len(keys)) for node, keys in plan.items())
+            await self.arrive(min(self._deadline, self._now() + hedge_after_s))
 
     async def _get(self, node: NodeId, keys: Iterable[bytes]) -> None:
-        answer = await self._neighbourhood.get_many(node, list(keys), self._deadline - self._now())
-        for packed, payload in answer.items():
+        """Fetch `keys` from `node`, and record each as found or as a miss on that node."""
+        response = await self._neighbourhood.get_many(node, list(keys), self._deadline - self._now())
+        for packed, payload in response.items():
             if payload is None or not self._wants(payload):
                 self._denied.add((node, packed))
             else:

@@ -1,9 +1,10 @@
-"""Finds pictures like another one, among those whose features this node holds in memory and on disk.
+"""Similarity search over the features in this node's memory and on its disk.
 
-Pictures are compared by the cosine of the means of their tokens. The first question about an encoder reads its features
-one after another, and keeps the mean of each. Later questions read only what has come since.
+Images are compared by the cosine similarity of their mean tokens. The first query for an encoder builds its index, and
+later queries update it incrementally.
 
-A picture in a namespace is never found. Its key does not tell, but payloads do that may be found (`OpenKey`).
+Images in a namespace are never returned. A key does not reveal its namespace, so only payloads that are marked as
+searchable (`OpenKey`) are indexed.
 """
 
 from __future__ import annotations
@@ -23,110 +24,114 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..store.tiers import Tiers
 
-# The means of each encoder take at most this share of the memory tier's capacity, beside it; the rest is left out.
+# Each index may use this fraction of the memory tier's capacity, in addition to the tier. Further entries are skipped.
 VECTORS_SHARE = 1 / 16
-# Encoders whose means are kept; one more takes the place of the one that was asked about the longest ago.
+# The number of indexed encoders. The least recently queried one is evicted.
 ENCODERS_MAX = 2
-# Without a question for so long, all means are dropped.
+# All indexes are dropped after this long without a query.
 IDLE_S = 600.0
-# A question waits so long for features that must still be read, and is answered from the others.
+# A query waits this long for indexing and then searches the partial index.
 READING_S = 10.0
-# After computing means for so long, requests have their turn. A thread would delay them twice as much: it holds the
-# interpreter's lock, and longest when the device is busy.
+# Indexing yields to the event loop at this interval. A thread would delay requests twice as much, because it holds the
+# GIL, especially on a busy device.
 SLICE_S = 0.001
-# Keys to look up in memory together, and features to read from the disk together: users' requests read there too.
+# Batch sizes for memory lookups and for disk reads, which compete with client requests.
 LOOKED_TOGETHER, READS_TOGETHER = 64, 4
-# Keys that may have come or gone between two questions; beyond, the next one reads everything again.
+# If more keys than this change between two queries, the index is rebuilt.
 CHANGED_MAX = 65_536
 _SETTLED_TOGETHER = 4096
 
 
 @dataclass(frozen=True, slots=True)
 class Similar:
-    """Digests with their cosines, the nearest first; how many pictures were compared, and how many not read yet."""
+    """Digests and cosine similarities, best first, with the numbers of images compared and not yet indexed."""
 
     found: list[tuple[bytes, float]]
     compared: int
     unread: int
     asked: int = 0
-    """How many other members were asked."""
+    """The number of other members queried."""
     answered: int = 0
 
 
 @dataclass(slots=True)
 class _Known:
-    """The means of one encoder's features, and the keys that are not read yet."""
+    """The mean tokens of one encoder's entries, and the keys that are waiting to be indexed."""
 
     vectors: Vectors
     unread: dict[bytes, None] = field(default_factory=dict)
     is_listed: bool = False
-    """Whether what was here at the first question has been read or is in `unread`."""
+    """Whether the initial scan of the store's keys has completed."""
     changed: dict[bytes, bool] = field(default_factory=dict)
-    """Keys that came or went, and whether memory has had them since: then their features may be new."""
+    """Keys that were added or removed. True means that the key has been in memory since, so its value may be new."""
     reading: asyncio.Task[None] | None = None
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while the vectors change, and while a thread compares them."""
 
 
 class Likeness:
-    """Answers which pictures are like one, on one node."""
+    """A lazily built nearest-neighbor index of this node's entries."""
 
     def __init__(self, store: Tiers) -> None:
         self._store = store
-        self._known: dict[bytes, _Known] = {}  # by the encoder's digest, the last one asked about at the end
+        self._known: dict[bytes, _Known] = {}  # Keyed by encoder digest, in LRU order.
         self._is_told = False
         self._tasks: Tasks[None] = Tasks()
         self._idle: asyncio.TimerHandle | None = None
 
     async def to(self, key: bytes, mean: NDArray[np.float32], count: int, patience_s: float = READING_S) -> Similar:
-        """The `count` pictures on this node that are most like that of `key`, whose tokens have this `mean`."""
+        """Return the `count` local images most similar to `mean`, the mean token of `key`, excluding `key` itself.
+
+        Waits up to `wait_s` for indexing to finish.
+        """
         encoder = key[DIGEST_BYTES:]
         if not self._store.count_of(encoder):
             return Similar([], 0, 0)
-        known = self._of(encoder, len(mean))
-        async with known.lock:
-            await self._settle(known)
-        if known.reading is None or known.reading.done():
-            known.reading = self._tasks.start(self._read(encoder, known))
-        await asyncio.wait({known.reading}, timeout=patience_s)
-        async with known.lock:
-            vectors = known.vectors
+        index = self._of(encoder, len(mean))
+        async with index.lock:
+            await self._settle(index)
+        if index.reading is None or index.reading.done():
+            index.reading = self._tasks.start(self._read(encoder, index))
+        await asyncio.wait({index.reading}, timeout=patience_s)
+        async with index.lock:
+            vectors = index.vectors
             found = await aside(vectors.nbytes, vectors.nearest, mean, count + 1)
         others = [(other[:DIGEST_BYTES], cosine) for other, cosine in found if other != key and other in self._store]
-        return Similar(others[:count], len(vectors), len(known.unread))
+        return Similar(others[:count], len(vectors), len(index.unread))
 
     def _of(self, encoder: bytes, dim: int) -> _Known:
-        """What is known of `encoder`."""
+        """Return the index of `encoder`, creating it if necessary, and reset the idle timer."""
         if not self._is_told:
             self._store.report_changes(self._touch)
             self._is_told = True
         if self._idle is not None:
             self._idle.cancel()
         self._idle = asyncio.get_running_loop().call_later(IDLE_S, self._forget)
-        known = self._known.get(encoder)
-        if known is not None and known.vectors.dim != dim:
+        index = self._known.get(encoder)
+        if index is not None and index.vectors.dim != dim:
             self._drop(encoder)
-            known = None
+            index = None
         self._known.pop(encoder, None)
-        self._known[encoder] = known = known or _Known(Vectors(dim))
+        self._known[encoder] = index = index or _Known(Vectors(dim))
         while len(self._known) > ENCODERS_MAX:
             self._drop(next(iter(self._known)))
-        return known
+        return index
 
     def _keys_of(self, encoder: bytes) -> dict[bytes, None]:
-        held = self._store.keys()
-        return {key: None for key in held if key.endswith(encoder) and key in self._store}
+        """Return the stored keys of `encoder` as an ordered set."""
+        keys = self._store.keys()
+        return {key: None for key in keys if key.endswith(encoder) and key in self._store}
 
     def _touch(self, key: bytes) -> None:
-        """`key` may have come, gone, or moved to another tier."""
-        if (known := self._known.get(key[DIGEST_BYTES:])) is None:
+        """Record that `key` may have been added, removed or moved to another tier."""
+        if (index := self._known.get(key[DIGEST_BYTES:])) is None:
             return
-        known.changed[key] = known.changed.get(key, False) or self._store.peek(key) is not None
-        if len(known.changed) > CHANGED_MAX:
+        index.changed[key] = index.changed.get(key, False) or self._store.peek(key) is not None
+        if len(index.changed) > CHANGED_MAX:
             self._drop(key[DIGEST_BYTES:])
 
     async def _settle(self, known: _Known) -> None:
-        """Forget what has gone, and note what must be read."""
+        """Remove deleted or overwritten keys from the index, and queue new ones for indexing."""
         changed, known.changed = known.changed, {}
         for number, (key, may_be_new) in enumerate(changed.items(), start=1):
             known.unread.pop(key, None)
@@ -138,49 +143,52 @@ class Likeness:
                 await asyncio.sleep(0)
 
     async def _read(self, encoder: bytes, known: _Known) -> None:
-        """Read the features of which no mean is known."""
+        """Read the pending entries and add their mean tokens to the index, until it is full."""
         if not known.is_listed:
             known.unread |= await asyncio.to_thread(self._keys_of, encoder)
             known.is_listed = True
         vectors_max = int(self._store.memory.capacity_bytes * VECTORS_SHARE / 4 / known.vectors.dim)
-        late: list[bytes] = []
+        timed_out: list[bytes] = []
         now = asyncio.get_running_loop().time
         began = now()
-        while known.unread and (room := vectors_max - len(known.vectors)) > 0:
-            held = await self._some(known.unread, min(room, LOOKED_TOGETHER))
-            for key, payload in held.items():
+        while known.unread and (free_rows := vectors_max - len(known.vectors)) > 0:
+            payloads = await self._some(known.unread, min(free_rows, LOOKED_TOGETHER))
+            for key, payload in payloads.items():
                 mean = await aside(payload.nbytes, payload.mean) if payload is not None and payload.is_open else None
                 async with known.lock:
                     known.unread.pop(key, None)
                     if mean is not None and len(mean) == known.vectors.dim:
                         known.vectors.put(key, mean)
                 if payload is None and key in self._store:
-                    late.append(key)
+                    timed_out.append(key)
                 if now() - began > SLICE_S:
                     await asyncio.sleep(0)
                     began = now()
-        known.unread |= dict.fromkeys(late)  # the disk was slow: the next question reads them
+        known.unread |= dict.fromkeys(timed_out)  # The disk was slow, so the next query retries these.
 
     async def _some(self, unread: dict[bytes, None], count: int) -> dict[bytes, Payload | None]:
-        """Some of the `unread` features: up to `count` that memory has, or else a few from the disk."""
+        """Read up to `count` pending entries from memory, or a few from disk if none of them is in memory."""
         keys = [key for key, _ in zip(unread, range(count), strict=False)]
-        here: dict[bytes, Payload | None] = {key: held for key in keys if (held := self._store.peek(key)) is not None}
-        if here:
-            return here
-        few = keys[:READS_TOGETHER]
-        return dict(zip(few, await asyncio.gather(*map(self._store.read, few)), strict=True))
+        in_memory: dict[bytes, Payload | None] = {
+            key: payload for key in keys if (payload := self._store.peek(key)) is not None
+        }
+        if in_memory:
+            return in_memory
+        disk_keys = keys[:READS_TOGETHER]
+        return dict(zip(disk_keys, await asyncio.gather(*map(self._store.read, disk_keys)), strict=True))
 
     def _drop(self, encoder: bytes) -> None:
-        known = self._known.pop(encoder)
-        if known.reading is not None:
-            known.reading.cancel()
+        """Discard the index of `encoder` and cancel its indexing task."""
+        index = self._known.pop(encoder)
+        if index.reading is not None:
+            index.reading.cancel()
 
     def _forget(self) -> None:
         for encoder in tuple(self._known):
             self._drop(encoder)
 
     async def close(self) -> None:
-        """End what is being read."""
+        """Cancel indexing and the idle timer."""
         if self._idle is not None:
             self._idle.cancel()
         await self._tasks.close()

@@ -1,4 +1,4 @@
-"""Answers with an older encoder's features, converted by a fitted map, until the new encoder has made its own."""
+"""Serves features converted from an older encoder's until the new encoder has processed the image."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ BYTES_MAX = 64 * 1024 * 1024
 
 
 class StandIns:
-    """Converts old features that this node holds, and remembers which images to encode later."""
+    """Converts locally stored features of older encoders, and queues their images for re-encoding."""
 
     def __init__(self, conversions: Conversions, store: Tiers, name: str) -> None:
         self._conversions = conversions
@@ -28,7 +28,7 @@ class StandIns:
         self.renewals = Renewals()
 
     async def find(self, key: FeatureKey, min_fidelity: float) -> FoundFeatures | None:
-        """Features for `key`, converted from old ones in memory or on disk; None without any that are true enough."""
+        """Return features for `key` converted from an entry in memory or on disk, or None if none has `min_fidelity`."""
         for old_key, conversion in self._conversions.sources(key, min_fidelity):
             source = Source.MEMORY
             old = self._store.get(old_key.packed)
@@ -37,19 +37,19 @@ class StandIns:
                 old = await self._store.get_from_disk(old_key.packed)
             if old is None:
                 continue
-            # Converting takes some 8 operations a byte, so it counts as a payload 8 times as large.
-            made = await aside(old.nbytes * 8, convert, old, conversion)
-            if made is not None and made.fidelity >= min_fidelity:
-                return FoundFeatures(made, source, self._name, conversion.source)
+            # Conversion takes about 8 operations per byte, so it counts as a payload 8 times as large.
+            converted = await aside(old.nbytes * 8, convert, old, conversion)
+            if converted is not None and converted.fidelity >= min_fidelity:
+                return FoundFeatures(converted, source, self._name, conversion.source)
         return None
 
 
 class Renewals:
-    """Images that were answered with converted old features and wait for the encoder; the oldest go first. Pure.
+    """A bounded queue of images that were served by conversion. When it is full, the oldest is dropped.
 
-    After an encoder upgrade, every image would have to be encoded again at once. Instead, the first request for an
-    image gets converted features, and the image waits here until the encoder is idle. A second request has it encoded
-    at once. So the encoder works on images that are used, and an image used only once delays nobody.
+    This avoids re-encoding everything immediately after an encoder upgrade. The first request for an image gets
+    converted features, and the image waits here until the encoder is idle. A second request encodes it immediately. The
+    encoder therefore prioritizes images that are reused, and one-off images cause no delay.
     """
 
     def __init__(self) -> None:
@@ -63,7 +63,7 @@ class Renewals:
         return key in self._images
 
     def add(self, key: FeatureKey, image: bytes) -> None:
-        """Keep `image`, whose `key` was answered by conversion."""
+        """Queue `image` for re-encoding, unless it alone exceeds the size limit."""
         self.pop(key)
         if len(image) > BYTES_MAX:
             return
@@ -73,13 +73,13 @@ class Renewals:
             self.pop(next(iter(self._images)))
 
     def pop(self, key: FeatureKey) -> bytes | None:
-        """Remove the image of `key` and return it; None when there is none."""
+        """Remove and return the image of `key`, or return None if it is not queued."""
         image = self._images.pop(key, None)
         self._bytes -= len(image) if image is not None else 0
         return image
 
     def take(self) -> tuple[FeatureKey, bytes] | None:
-        """Remove and return the key and image to encode next: the latest, as the likeliest to be requested again."""
+        """Remove and return the newest key and image, which are the most likely to be requested again, or None."""
         if not self._images:
             return None
         key, image = self._images.popitem()
@@ -87,6 +87,6 @@ class Renewals:
         return key, image
 
     def check(self) -> None:
-        """Assert that the bookkeeping agrees with itself."""
+        """Assert the queue's invariants."""
         assert self._bytes == sum(map(len, self._images.values())) <= BYTES_MAX
         assert len(self._images) <= IMAGES_MAX

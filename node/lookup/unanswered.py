@@ -1,4 +1,8 @@
-"""Errors and retries for lookups that end without a conclusive result."""
+"""Errors and retries for lookups that end without a conclusive result.
+
+A miss is certain only if every node that may hold the key has responded. Otherwise the lookup raises `InconclusiveMiss`
+instead of returning None.
+"""
 
 from __future__ import annotations
 
@@ -14,21 +18,21 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 
-# How long a request without a time limit waits for silent members. A device that hung for a moment has answered by
-# then. The members declare a lost one dead after some 10 s, and no request waits for it from then on.
+# The default wait for unresponsive members, which covers a brief stall. A lost member is declared dead after about 10
+# s, and requests then stop waiting for it.
 PATIENCE_S = 5.0
-# It asks again after 0.1 s, then after half as long again each time, up to half a second.
+# Retries use exponential backoff with a factor of 1.5.
 AGAIN_FIRST_S, AGAIN_MAX_S = 0.1, 0.5
-# When a caller should ask again: a silent member has then answered, or will soon be declared dead.
+# The Retry-After for clients. By then, an unresponsive member has recovered or will soon be declared dead.
 RETRY_S = 5.0
-NAMED_MAX = 8  # in one message
+NAMED_MAX = 8  # The number of node names in one error message.
 
 
 class Unanswered(EdgeCacheError):
-    """No node that answers has the features, and some that may have them do not answer."""
+    """The features were not found, but a node or tier that may hold them did not respond."""
 
     def __init__(self, why: str, *, is_lasting: bool = False) -> None:
-        """`is_lasting`: this is unlikely to change within seconds."""
+        """Set `is_persistent` if a retry within seconds is unlikely to succeed."""
         super().__init__(why)
         self.is_lasting = is_lasting
 
@@ -41,23 +45,23 @@ class Overwritten(Unanswered):
 
 
 def silent(names: Sequence[str]) -> Unanswered:
-    """The error for nodes that do not answer, by their names."""
-    shown = ", ".join(names[:NAMED_MAX]) + (f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else "")
-    return Unanswered(f"{shown} {'does' if len(names) == 1 else 'do'} not answer")
+    """Build an error that lists the unresponsive nodes in `names`."""
+    listed = ", ".join(names[:NAMED_MAX]) + (f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else "")
+    return Unanswered(f"{listed} {'does' if len(names) == 1 else 'do'} not answer")
 
 
 async def patiently(ask: Callable[[], Awaitable[_T]], patience_s: float | None, now: Callable[[], float]) -> _T:
-    """The result of `ask`, which is repeated while it raises `Unanswered`: for `patience_s`, or the usual time.
+    """Return the result of `attempt`, retrying with backoff for up to `wait_s` while it raises `InconclusiveMiss`.
 
-    Without `patience_s`, it gives up at once if the trouble is lasting.
+    If `wait_s` is None, the default applies and persistent errors are raised immediately.
     """
-    until = now() + (PATIENCE_S if patience_s is None else patience_s)
-    again_s = AGAIN_FIRST_S
+    deadline = now() + (PATIENCE_S if patience_s is None else patience_s)
+    backoff_s = AGAIN_FIRST_S
     while True:
         try:
             return await ask()
-        except Unanswered as unanswered:
-            if now() >= until or (unanswered.is_lasting and patience_s is None):
+        except Unanswered as error:
+            if now() >= deadline or (error.is_lasting and patience_s is None):
                 raise
-        await asyncio.sleep(min(again_s, max(0.0, until - now())))
-        again_s = min(1.5 * again_s, AGAIN_MAX_S)
+        await asyncio.sleep(min(backoff_s, max(0.0, deadline - now())))
+        backoff_s = min(1.5 * backoff_s, AGAIN_MAX_S)

@@ -1,4 +1,4 @@
-"""Keeps one vector for each key, and finds those nearest to another by their cosine. Exact: it compares all. Pure."""
+"""Exact, brute-force nearest-neighbor search by cosine similarity."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-# Vectors lie in blocks of so many, so that more of them never move the others, nor need twice their memory for that.
-# The system gives a block its memory as it fills.
+# Vectors are stored in fixed-size blocks, so growth never copies them or doubles their memory. The OS commits a block's
+# pages as it fills.
 BLOCK_ROWS = 16_384
 
 
 class Vectors:
-    """Unit vectors of one length, by packed key."""
+    """Maps packed keys to unit vectors of dimension `dim`."""
 
     def __init__(self, dim: int) -> None:
         self.dim = dim
@@ -33,11 +33,11 @@ class Vectors:
 
     @property
     def nbytes(self) -> int:
-        """Memory of the vectors, without their keys."""
+        """The size of the vectors in bytes, excluding their keys."""
         return 4 * self.dim * len(self._keys)
 
     def put(self, key: bytes, vector: NDArray[np.float32]) -> None:
-        """Keep `vector`, of any size above 0, for `key`."""
+        """Normalize `vector` and store it under `key`, replacing any previous value."""
         if (row := self._rows.get(key)) is None:
             row = self._rows[key] = len(self._keys)
             self._keys.append(key)
@@ -46,7 +46,7 @@ class Vectors:
         self._at(row)[:] = unit(vector)
 
     def discard(self, key: bytes) -> None:
-        """Forget `key`, if it is here; the last one takes its row."""
+        """Remove `key` if it is present, moving the last vector into its row."""
         if (row := self._rows.pop(key, None)) is None:
             return
         last = self._keys.pop()
@@ -57,31 +57,33 @@ class Vectors:
         del self._blocks[-(-len(self._keys) // BLOCK_ROWS) :]
 
     def nearest(self, vector: NDArray[np.float32], count: int) -> list[tuple[bytes, float]]:
-        """The `count` keys nearest to `vector` with their cosines, the nearest first."""
+        """Return the `count` keys nearest to `vector` with their cosine similarities, best first."""
         if not self._keys:
             return []
-        wanted = unit(vector)
-        cosines = np.concatenate([block @ wanted for block in self._filled()])
+        query = unit(vector)
+        cosines = np.concatenate([block @ query for block in self._filled()])
         rows = np.arange(len(cosines)) if count >= len(cosines) else np.argpartition(-cosines, count)[:count]
         found = [(self._keys[row], min(1.0, float(cosines[row]))) for row in rows]
-        return sorted(found, key=lambda one: (-one[1], one[0]))
+        return sorted(found, key=lambda item: (-item[1], item[0]))
 
     def _filled(self) -> Iterator[NDArray[np.float32]]:
+        """Yield the occupied rows of each block."""
         for number, block in enumerate(self._blocks):
             yield block[: len(self._keys) - number * BLOCK_ROWS]
 
     def _at(self, row: int) -> NDArray[np.float32]:
+        """Return a writable view of the vector in `row`."""
         vector: NDArray[np.float32] = self._blocks[row // BLOCK_ROWS][row % BLOCK_ROWS]
         return vector
 
     def check(self) -> None:
-        """Assert that the bookkeeping agrees with the contents."""
+        """Assert that the row map and the blocks are consistent with the keys."""
         assert self._rows == {key: row for row, key in enumerate(self._keys)}
         assert len(self._blocks) == -(-len(self._keys) // BLOCK_ROWS)
 
 
 def unit(vector: NDArray[np.float32]) -> NDArray[np.float32]:
-    """`vector` with the length 1; zeros stay zeros, whose cosine to everything is 0."""
+    """Scale `vector` to unit length. A zero vector stays zero, so its similarity to everything is 0."""
     length = float(np.linalg.norm(vector.astype(np.float64)))
     scaled: NDArray[np.float32] = (vector / length if length else vector).astype(np.float32)
     return scaled

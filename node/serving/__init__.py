@@ -1,1 +1,1 @@
-"""Answers the questions of other nodes."""
+"""Serves peers and clients over the binary protocol and shared memory."""

@@ -1,4 +1,4 @@
-"""The answer to a peer's or program's request: a message, and payloads sent from where they lie."""
+"""Responses in the binary protocol, which reference stored payloads without copying them."""
 
 from __future__ import annotations
 
@@ -24,23 +24,27 @@ class Answer(NamedTuple):
 
 
 def batch(asker: Hello, held: Sequence[Payload | None], unread: Collection[int] = ()) -> Answer:
-    """The payloads that fit in one answer. Those at the indexes `unread` exist, but there was no time to read them."""
-    is_new = reads_all(asker)
-    if is_new and all(held):
-        blob: list[Any] = [here.held for here in held if here is not None]  # as `sendable`, in half the time
+    """Build a batch response with as many of `payloads` as fit, in a format that `requester` supports.
+
+    `unread` has the indexes of payloads that exist but could not be read in time.
+    """
+    supports_all_formats = reads_all(asker)
+    if supports_all_formats and all(held):
+        # This is equivalent to `sendable` and twice as fast.
+        blob: list[Any] = [payload.held for payload in held if payload is not None]
         sizes = [*map(len, blob)]
-        if sum(sizes) <= BATCH_BYTES_MAX:  # nearly always
+        if sum(sizes) <= BATCH_BYTES_MAX:  # The common case.
             return Answer(messages.Batch(sizes), blob, sum(sizes))
-    sizes, blob, total = [], [], 0  # in parts: some are missing, or all of them are too much
-    for at, stored in enumerate(held):
-        here = stored if stored is None or is_new else readable(stored, asker)
-        size = here.nbytes if here is not None else 0
-        if here is None:
-            sizes.append(messages.DID_NOT_FIT if at in unread else messages.NOT_HERE)
-        elif total and total + size > BATCH_BYTES_MAX:  # the first payload goes even if it is larger than a batch
+    sizes, blob, total = [], [], 0  # Some payloads are missing or need conversion, or not all of them fit.
+    for index, stored in enumerate(held):
+        payload = stored if stored is None or supports_all_formats else readable(stored, asker)
+        size = payload.nbytes if payload is not None else 0
+        if payload is None:
+            sizes.append(messages.DID_NOT_FIT if index in unread else messages.NOT_HERE)
+        elif total and total + size > BATCH_BYTES_MAX:  # The first payload is sent even if it exceeds the limit.
             sizes.append(messages.DID_NOT_FIT)
         else:
             sizes.append(size)
-            blob.append(here.sendable)
+            blob.append(payload.sendable)
             total += size
     return Answer(messages.Batch(sizes), blob, total)

@@ -1,4 +1,4 @@
-"""Encodes images that other members delegate to this node: a few at a time, and only after those of its own users."""
+"""Encodes images on behalf of other members, with limited concurrency and lower priority than local requests."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ if TYPE_CHECKING:
     from ..peers.cost import Costs
     from ..validity.versions import Versions
 
-# Limits on other members' images held at a time, waiting ones included, and on their bytes. One image may be as large
-# as over HTTP.
+# Limits on the number and total size of delegated images, including queued ones. A single image may be as large as over
+# HTTP.
 IMAGES_MAX = 16
 IMAGES_BYTES_MAX = 256 * 1024 * 1024
-# How many of these the encoder may have at a time: one more than it works on, so that it does not wait for the next. So
-# an image of this node's users waits for two others at most.
+# One delegated image is encoded while a second is queued, which keeps the encoder busy. A local request therefore waits
+# for at most two delegated images.
 ENCODING_MAX = 2
 BUSY_RETRY_S = 0.1
 
 
 class DelegatedImages:
-    """The images that other members have handed to one node."""
+    """Admits and encodes the images that other members delegate to this node."""
 
     def __init__(
         self,
@@ -55,19 +55,22 @@ class DelegatedImages:
         self._turns = asyncio.Semaphore(ENCODING_MAX)
 
     def how_soon(self, encoder: bytes) -> messages.Soon | messages.Missing:
-        """How soon this node could encode an image with the encoder of that digest."""
+        """Return the expected queue time, encode time and free space, or `Missing` if this node cannot run `encoder`."""
         own = self._versions.registry.own
         if own is None or own.digest != encoder or not self._versions.table.is_current(own):
             return messages.Missing()
-        alone_s = self._costs.encode_s(0)
+        encode_s = self._costs.encode_s(0)
         waiting = max(self._lookup.ahead, self.count)
-        all_s = self._costs.encode_s(waiting) if waiting else alone_s
-        wait_s = all_s - alone_s if all_s is not None and alone_s is not None else 0.0
-        room_bytes = self._bytes_left if self.count < IMAGES_MAX else 0
-        return messages.Soon(_ms(max(0.0, wait_s)), max(1, _ms(alone_s)) if alone_s is not None else 0, room_bytes)
+        total_s = self._costs.encode_s(waiting) if waiting else encode_s
+        wait_s = total_s - encode_s if total_s is not None and encode_s is not None else 0.0
+        free_bytes = self._bytes_left if self.count < IMAGES_MAX else 0
+        return messages.Soon(_ms(max(0.0, wait_s)), max(1, _ms(encode_s)) if encode_s is not None else 0, free_bytes)
 
     async def encode(self, request: messages.Encode, image: memoryview) -> FoundFeatures | messages.NotEncoded:
-        """The features of `image`, as this node's own users would get them, or why there are none."""
+        """Look up or encode `image`, and return its features or the reason for failure.
+
+        Raises `RemoteProtocolError` if the image does not match the digest in `request`.
+        """
         own = self._versions.registry.own
         if own is None or own.digest != request.key[DIGEST_BYTES:] or not self._versions.table.is_current(own):
             return refusal(EncoderUnavailable("this node does not run that encoder", retry_after_s=60))
@@ -77,23 +80,23 @@ class DelegatedImages:
                     f"no room for {len(image)} bytes beside {self.count} image(s) of other members", BUSY_RETRY_S
                 )
             )
-        until = self._now() + request.left_ms / 1000
+        deadline = self._now() + request.left_ms / 1000
         self.count += 1
         self._bytes_left -= len(image)
         try:
-            picture = await aside(len(image), bytes, image)
-            if await aside(len(image), digest_of, picture) != request.digest:
+            data = await aside(len(image), bytes, image)
+            if await aside(len(image), digest_of, data) != request.digest:
                 raise RemoteProtocolError(f"an image of {len(image)} bytes whose digest is not the announced one")
-            async with asyncio.timeout_at(until):
+            async with asyncio.timeout_at(deadline):
                 await self._turns.acquire()
             try:
-                async with asyncio.timeout_at(until):
+                async with asyncio.timeout_at(deadline):
                     await self._lookup.users_are_served()
-                kept_as = request.key[:DIGEST_BYTES]
-                is_open = kept_as == request.digest and not is_text(picture)
+                storage_digest = request.key[:DIGEST_BYTES]
+                is_open = storage_digest == request.digest and not is_text(data)
                 found = await self._lookup.get(
-                    (OpenKey if is_open else FeatureKey)(kept_as, own),
-                    picture,
+                    (OpenKey if is_open else FeatureKey)(storage_digest, own),
+                    data,
                     min_fidelity=request.min_fidelity,
                     may_stand_in=False,
                     asker=Asker.LESSEE if request.is_leased else Asker.MEMBER,
@@ -111,15 +114,16 @@ class DelegatedImages:
         finally:
             self.count -= 1
             self._bytes_left += len(image)
-        assert found is not None  # there was an image
+        assert found is not None  # A lookup with an image never returns None.
         self._stats.delegated_in += 1
         return found
 
 
 def is_new(found: FoundFeatures) -> bool:
-    """Whether the features were made for this request."""
+    """Return whether the features were computed for this request rather than found in a cache."""
     return found.source is Source.ENCODER
 
 
 def _ms(seconds: float) -> int:
+    """Convert seconds to milliseconds, capped at the protocol's maximum."""
     return min(round(seconds * 1000), messages.MS_MAX)

@@ -1,4 +1,4 @@
-"""Greets the peers that connect to this node, sends them the responder's answers, and closes silent connections."""
+"""Accepts connections on the peer port, dispatches their requests and closes idle connections."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from .programs import Programs
     from .responder import Responder
 
-INBOUND_MAX = 512  # one for each peer, and room for those about to close
-INBOUND_IDLE_S = 2 * LINK_IDLE_S  # a peer that is still there closes its idle connection earlier
+INBOUND_MAX = 512  # One per peer, with headroom for connections that are about to close.
+INBOUND_IDLE_S = 2 * LINK_IDLE_S  # A live peer closes its idle connection before this.
 TIDY_S = INBOUND_IDLE_S / 20
 
 _log = logging.getLogger(__name__)
@@ -47,8 +47,11 @@ class Inbound:
         on_leave: Callable[[Hello], None],
         on_lost: Callable[[NodeId], None],
     ) -> None:
-        """`on_greeted` is called after each handshake and may close the connection; `on_lost`, when such a one ends."""
-        self.protocols: dict[PeerProtocol, None] = {}  # the oldest first
+        """Call `on_handshake` after each handshake, and `on_lost` when such a connection ends.
+
+        `on_handshake` may close the connection.
+        """
+        self.protocols: dict[PeerProtocol, None] = {}  # Oldest first.
         self._introduction = introduction
         self._responder = responder
         self._programs = programs
@@ -62,7 +65,7 @@ class Inbound:
         self._tidy_at = 0.0
 
     def protocol(self) -> PeerProtocol:
-        """The protocol for a new connection."""
+        """Create the asyncio protocol for a new connection."""
         return PeerProtocol(
             self._introduction.hello(),
             is_dialer=False,
@@ -74,7 +77,7 @@ class Inbound:
         )
 
     def tidy(self, now: float) -> None:
-        """Close connections that were silent for `INBOUND_IDLE_S`; checks once in `TIDY_S`, however often called."""
+        """Close connections that have been idle for `INBOUND_IDLE_S`. This checks at most once per `IDLE_CHECK_S`."""
         if now < self._tidy_at:
             return
         self._tidy_at = now + TIDY_S
@@ -82,7 +85,7 @@ class Inbound:
             protocol.close("silent for too long")
 
     async def stop(self) -> None:
-        """Cancel the answers under way; the connections stay until `close`."""
+        """Cancel in-flight responses. Connections stay open until `close`."""
         await self._answering.close()
 
     def close(self) -> None:
@@ -90,14 +93,16 @@ class Inbound:
         for protocol in tuple(self.protocols):
             protocol.close()
 
-    # -- the life of one ----------------------------------------------------------------------------------------
+    # -- connection lifecycle -----------------------------------------------------------------------------------
 
     def _on_made(self, protocol: PeerProtocol) -> None:
+        """Track a new connection, and close it if the limit is exceeded."""
         self.protocols[protocol] = None
         if len(self.protocols) > INBOUND_MAX:
             protocol.close(f"more than {INBOUND_MAX} connections")
 
     def _on_event(self, protocol: PeerProtocol, event: Event) -> None:
+        """Handle a completed handshake or an incoming request."""
         peer = protocol.connection.peer
         assert peer is not None
         if isinstance(event, Opened):
@@ -105,26 +110,27 @@ class Inbound:
                 self._programs.connected(protocol)
             self._on_greeted(protocol, peer)
         elif isinstance(event, Asked):
-            answer = self._answer(protocol, peer, event)
-            if not isinstance(answer, Answer):
-                self._answer_later(protocol, event.stream, answer)
+            response = self._answer(protocol, peer, event)
+            if not isinstance(response, Answer):
+                self._answer_later(protocol, event.stream, response)
                 return
-            protocol.connection.answer(event.stream, answer.message, answer.blob, answer.blob_bytes)
+            protocol.connection.answer(event.stream, response.message, response.blob, response.blob_bytes)
             if isinstance(event.request, messages.Leave):
                 self._on_leave(peer)
 
     def _answer(self, protocol: PeerProtocol, peer: Hello, asked: Asked) -> Answer | Coroutine[Any, Any, Answer]:
+        """Route a request to the client handler or the peer responder, and return its response or coroutine."""
         if isinstance(asked.request, messages.Look | messages.LookMany):
             return self._programs.answer(peer, protocol.remote_host, asked.request)
         return self._responder.answer(peer, asked.request, asked.blob)
 
     def _answer_later(self, protocol: PeerProtocol, stream: int, answer: Coroutine[Any, Any, Answer]) -> None:
-        """Answer when the disk has been read; a peer that does not take its earlier answers is refused at once."""
+        """Await `response` in the background and send it. Reject the request if the peer's send buffer is full."""
 
-        async def later() -> None:
+        async def send_when_ready() -> None:
             try:
                 message, blob, blob_bytes = await answer
-            except RemoteProtocolError as error:  # a corrupt large payload, for example
+            except RemoteProtocolError as error:  # For example, a large payload was corrupt.
                 protocol.offended(error)
                 return
             protocol.connection.answer(stream, message, blob, blob_bytes)
@@ -134,9 +140,10 @@ class Inbound:
             answer.close()
             protocol.connection.answer(stream, messages.Refused("too many answers wait to be read"))
             return
-        self._answering.start(later())
+        self._answering.start(send_when_ready())
 
     def _on_lost(self, protocol: PeerProtocol, reason: str) -> None:
+        """Clean up a closed connection. If it violated the protocol, count and log that."""
         self.protocols.pop(protocol, None)
         self._programs.lost(protocol)
         if (peer := protocol.connection.peer) is not None:

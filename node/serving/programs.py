@@ -1,7 +1,7 @@
-"""Answers programs on this LAN from this node's memory, in one round trip.
+"""Serves memory hits to clients on the LAN in one round trip over the binary protocol.
 
-For everything else, programs use HTTP: for features that lie elsewhere, for images to encode, and when the node must
-first ask others which encoder a request means.
+Clients use HTTP for everything else: features stored elsewhere, images to encode, and encoder names that this node
+cannot resolve alone.
 """
 
 from __future__ import annotations
@@ -29,21 +29,20 @@ if TYPE_CHECKING:
     from ..lookup.lookup import Lookup
     from ..validity.versions import Versions
 
-PROGRAMS_MAX = 256  # connections of programs, so that some stay free for peers
+PROGRAMS_MAX = 256  # Leaves some connections free for peers.
 _MISSING = Answer(messages.Missing())
 _FOUND = messages.Found()
 _FOUND_HEAD = messages.encode(_FOUND)
-STREAM_AT, STREAM_END = 8, 12  # in a frame
-DIGEST_AT = HEADER_BYTES + 3  # in that of a Look: the first of its fields
+STREAM_AT, STREAM_END = 8, 12  # The position of the stream ID in a frame.
+DIGEST_AT = HEADER_BYTES + 3  # The digest is the first field of a lookup request.
 DIGEST_END = DIGEST_AT + DIGEST_BYTES
 
 
 class Programs:
-    """Finds features in memory for programs, and keeps their connections.
+    """Handles client lookups in the memory tier and tracks client connections.
 
-    Programs ask for the rest over HTTP: the access log hears of those requests there.
-
-    Any user of this device may connect to its socket, so it accepts no other requests.
+    Misses reach the access log when the client retries them over HTTP. Any user on this device can connect to the local
+    socket, so it accepts only lookups.
     """
 
     def __init__(
@@ -53,10 +52,10 @@ class Programs:
         self._memory: MemoryReader[tuple[bytes, float]] = lookup.memory_reader(access_log)
         self._versions = versions
         self._hello = hello
-        self._protocols: dict[PeerProtocol, None] = {}  # the oldest first
+        self._protocols: dict[PeerProtocol, None] = {}  # Oldest first.
 
     def answer(self, program: Hello, host: str, request: messages.Look | messages.LookMany) -> Answer:
-        """The requested payloads that memory has. All requests of programs on `host` count as one stream."""
+        """Return a response with the requested payloads that are in memory. All clients on `host` share one stream."""
         encoder = self._encoder(request.encoder, request.version)
         if isinstance(request, messages.LookMany):
             return self._batch(program, request.digests, encoder)
@@ -64,36 +63,41 @@ class Programs:
             return _MISSING
         self._learn(request, encoder)
         key = request.digest + encoder
-        held = self._memory.peek(key)
-        if held is None or held.fidelity < request.min_fidelity:
+        payload = self._memory.peek(key)
+        if payload is None or payload.fidelity < request.min_fidelity:
             return _MISSING
         self._memory.record_hits((key,), host)
-        here = readable(held, program)
-        return _MISSING if here is None else Answer(_FOUND, (here.sendable,), here.nbytes)
+        converted = readable(payload, program)
+        return _MISSING if converted is None else Answer(_FOUND, (converted.sendable,), converted.nbytes)
 
     def at_once(self, protocol: PeerProtocol, asked: bytes) -> Sequence[Buffer]:
-        """The frame that answers `asked`, if that is one Look like an earlier one, for features that memory has."""
-        known, program = self._memory.get_parsed(_without_digest(asked)), protocol.connection.peer
+        """Return the raw response to `frame`, or an empty sequence to fall back to regular parsing.
+
+        This fast path applies to a memory hit for a single lookup whose options match an earlier request.
+        """
+        parsed, client = self._memory.get_parsed(_without_digest(asked)), protocol.connection.peer
         stream = int.from_bytes(asked[STREAM_AT:STREAM_END], "little")
-        if known is None or not stream or program is None or not reads_all(program):
+        if parsed is None or not stream or client is None or not reads_all(client):
             return ()
-        encoder, min_fidelity = known
+        encoder, min_fidelity = parsed
         key = asked[DIGEST_AT:DIGEST_END] + encoder
-        held = self._memory.peek(key)
-        if held is None or held.fidelity < min_fidelity or (size := len(held.held)) > CHUNK_BYTES:
+        payload = self._memory.peek(key)
+        if payload is None or payload.fidelity < min_fidelity or (size := len(payload.held)) > CHUNK_BYTES:
             return ()
         self._memory.record_hits((key,), protocol.remote_host if protocol.remote[1] else LOCAL_STREAM)
         head = HEADER.pack(len(_FOUND_HEAD) + size, _FOUND.kind, PLAIN, len(_FOUND_HEAD), stream, size) + _FOUND_HEAD
-        return (b"".join((head, held.sendable)),) if size <= SHORT_BYTES_MAX else (head, memoryview(held.sendable))
+        return (
+            (b"".join((head, payload.sendable)),) if size <= SHORT_BYTES_MAX else (head, memoryview(payload.sendable))
+        )
 
     def _learn(self, request: messages.Look, encoder: bytes) -> None:
-        """Know from now on what the frames of such requests mean."""
+        """Cache the resolved encoder, so that later requests with the same options take the fast path."""
         head = messages.encode(request)
         frame = HEADER.pack(len(head), request.kind, PLAIN, len(head), 0, 0) + head
         self._memory.cache_parsed(_without_digest(frame), (encoder, request.min_fidelity))
 
     def _encoder(self, name: str, version: str) -> bytes | None:
-        """The digest of the encoder that a program means; None if finding that out would take other nodes."""
+        """Return the digest of the named encoder, or None if this node cannot resolve it alone."""
         if not name and self._versions.registry.own is None:
             return None
         try:
@@ -102,19 +106,20 @@ class Programs:
             return None
 
     def _batch(self, program: Hello, digests: Sequence[bytes], encoder: bytes | None) -> Answer:
+        """Return the response to a batch lookup. Raises `RemoteProtocolError` if it has too many digests."""
         if len(digests) > messages.KEYS_MAX:
             raise RemoteProtocolError(f"{len(digests)} digests at once, at most {messages.KEYS_MAX}")
         if encoder is None:
             return batch(program, [None] * len(digests))
         keys = [digest + encoder for digest in digests]
-        held = self._memory.peek_many(keys)
-        self._memory.record_hits(keys if all(held) else list(compress(keys, held)))
-        return batch(program, held)
+        payloads = self._memory.peek_many(keys)
+        self._memory.record_hits(keys if all(payloads) else list(compress(keys, payloads)))
+        return batch(program, payloads)
 
-    # -- programs on this device ----------------------------------------------------------------------------------
+    # -- clients on this device -----------------------------------------------------------------------------------
 
     def protocol(self) -> PeerProtocol:
-        """The protocol for a new connection from this device."""
+        """Create the asyncio protocol for a new connection on the local socket."""
         return PeerProtocol(
             self._hello(),
             is_dialer=False,
@@ -130,12 +135,13 @@ class Programs:
             protocol.close()
 
     def connected(self, protocol: PeerProtocol) -> None:
-        """Keep a new program's connection; beyond `PROGRAMS_MAX`, close the oldest, whose program can dial again."""
+        """Track a client connection. Above `CLIENTS_MAX`, close the oldest one, whose client can reconnect."""
         self._protocols[protocol] = None
         if len(self._protocols) > PROGRAMS_MAX:
             next(iter(self._protocols)).close()
 
     def _on_event(self, protocol: PeerProtocol, event: Event) -> None:
+        """Respond to a lookup on the local socket. Raises `RemoteProtocolError` for any other request."""
         if isinstance(event, Opened):
             return
         assert isinstance(event, Asked)
@@ -147,7 +153,7 @@ class Programs:
         protocol.connection.answer(event.stream, message, blob, blob_bytes)
 
     def lost(self, protocol: PeerProtocol) -> None:
-        """Forget a connection that has ended, if it was a program's."""
+        """Stop tracking a closed connection. Unknown connections are ignored."""
         self._protocols.pop(protocol, None)
 
     def _on_lost(self, protocol: PeerProtocol, _reason: str) -> None:
@@ -155,10 +161,10 @@ class Programs:
 
 
 def _without_digest(frame: bytes) -> bytes:
-    """The frame of a Look without what differs in each: its stream and the digest."""
+    """Return a lookup frame without its stream ID and digest, for use as a cache key."""
     return frame[:STREAM_AT] + frame[STREAM_END:DIGEST_AT] + frame[DIGEST_END:]
 
 
 def is_program(hello: Hello) -> bool:
-    """Whether `hello` is a program's, and not a node's."""
+    """Return whether the handshake comes from a client rather than a node."""
     return not hello.peer_port and bool(hello.abilities & messages.LOOKS)

@@ -1,7 +1,7 @@
-"""Hands this node's memory to programs of its own user, and hears from them which features they use there.
+"""Shares the memory tier with clients that run as the node's user, and collects their access records.
 
-Such a program sees the features of all namespaces. All others ask over a socket (`programs.py`), where they find only
-what they can name.
+These clients can see the features of all namespaces. Other clients use a socket (`client_handler.py`), where they can
+read only keys that they know.
 """
 
 from __future__ import annotations
@@ -23,39 +23,39 @@ if TYPE_CHECKING:
     from ..store.memory.shared import SharedMemory
 
 PROGRAMS_MAX = 256
-# How often the node hears of uses, and says that it lives; less often while nobody uses anything, to spare a battery.
+# The interval for collecting accesses and updating the heartbeat. It is longer while idle, to save battery.
 TICK_S, IDLE_TICK_S = 0.2, 1.0
-# Keys that are told to the eviction policy at a time, of all programs together: about a millisecond of its work.
+# The number of keys reported to the eviction policy per tick, across all clients. This takes about 1 ms.
 TOLD_MAX = 512
-_USES_MAX = 10_000_000  # a program that says it used more in a tick is wrong
-# fcntl(2): no shorter, no longer, and so for good. Not every Python has the names.
+_USES_MAX = 10_000_000  # A higher count in one tick is implausible.
+# F_SEAL_SHRINK, F_SEAL_GROW and F_SEAL_SEAL from fcntl(2). Some Python builds lack these names.
 _F_ADD_SEALS, _SEALS = 1033, 2 | 4 | 1
 _OVERFLOW_USER = Path("/proc/sys/fs/overflowuid")
 
 
 class _Page:
-    """The page that one program writes."""
+    """A shared page in which one client records its accesses in a ring buffer."""
 
     def __init__(self) -> None:
-        import fcntl  # not on every system
+        import fcntl  # Not available on every platform.
 
         self._descriptor = os.memfd_create("edgecache-uses", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
         os.ftruncate(self._descriptor, PAGE_BYTES)
-        # The node reads it, and would be killed where a program had cut it off.
+        # Seal the size. If a client truncated the page, reading it would kill the node.
         fcntl.fcntl(self._descriptor, _F_ADD_SEALS, _SEALS)
         self.words = memoryview(mmap.mmap(self._descriptor, PAGE_BYTES)).cast("Q")
         self._heard = 0
 
     @contextlib.contextmanager
     def descriptor(self) -> Iterator[int]:
-        """For the program; closed afterwards."""
+        """Yield the page's file descriptor for sending to the client, and close it afterwards."""
         try:
             yield self._descriptor
         finally:
             os.close(self._descriptor)
 
     def uses(self, told_max: int) -> tuple[int, list[int]]:
-        """How many uses are new, and the last of them, the latest last."""
+        """Return the number of accesses since the last call, and up to `limit` of the most recent, oldest first."""
         count = self.words[USES_WORD]
         new, self._heard = min(max(count - self._heard, 0), _USES_MAX), count
         first = count - min(new, RING, told_max)
@@ -63,7 +63,7 @@ class _Page:
 
 
 class Sharing:
-    """The programs that read this node's memory."""
+    """Passes the shared-memory file descriptor to authorized clients and tracks them."""
 
     def __init__(
         self,
@@ -73,9 +73,12 @@ class Sharing:
         on_uses: Callable[[int, Sequence[bytes]], None],
         tidy: Callable[[], None],
     ) -> None:
-        """`group`: its programs may read as well. `on_uses` hears how many features programs used, and the last keys.
+        """Create a server for `memory`.
 
-        `tidy` is called now and then while there are programs.
+        Args:
+            group: A group whose members may also read the memory.
+            on_accesses: Called with the number of client reads and the most recent keys.
+            reclaim: Called periodically while clients are connected, to reclaim unpinned memory.
         """
         self.memory = memory
         self._group = group
@@ -89,36 +92,38 @@ class Sharing:
         return len(self._programs)
 
     def listen(self, at: socket.socket) -> None:
-        """Hand the memory to programs that connect there."""
+        """Start accepting clients on `listener`."""
         self._listening = at
         asyncio.get_running_loop().add_reader(at, self._accept, at)
 
     def close(self) -> None:
-        """Accept no more programs, and end with the others."""
+        """Stop listening and disconnect all clients."""
         if self._listening is not None:
             asyncio.get_running_loop().remove_reader(self._listening)
             self._listening.close()
             self._listening = None
-        for program in tuple(self._programs):
-            self._end(program)  # what it looks at stays where it is until this node has ended
+        for client in tuple(self._programs):
+            self._end(client)  # Its pinned entries stay in place until the node exits.
         if self._tick is not None:
             self._tick.cancel()
 
     def _accept(self, at: socket.socket) -> None:
+        """Accept a connection and share the memory with it, unless it is unauthorized or over the limit."""
         try:
-            program, _ = at.accept()
-        except OSError:  # it has gone again
+            client, _ = at.accept()
+        except OSError:  # The client has already disconnected.
             return
         try:
-            program.setblocking(False)
-            if len(self._programs) < PROGRAMS_MAX and self._may_read(program):
-                self._hand_over(program)
+            client.setblocking(False)
+            if len(self._programs) < PROGRAMS_MAX and self._may_read(client):
+                self._hand_over(client)
                 return
         except OSError:
             pass
-        program.close()
+        client.close()
 
     def _hand_over(self, program: socket.socket) -> None:
+        """Send `client` the descriptors of the memory and a new access page, and start polling that page."""
         page, loop = _Page(), asyncio.get_running_loop()
         self.memory.beat()
         with page.descriptor() as descriptor:
@@ -129,20 +134,21 @@ class Sharing:
             self._tick = loop.call_later(TICK_S, self._keep_time)
 
     def _may_read(self, program: socket.socket) -> bool:
+        """Return whether the client process runs as the node's user or belongs to the configured group."""
         user, groups = user_of(program)
-        # In a container, all users whom it does not know have one number.
+        # In a container, all unmapped users share the overflow UID.
         is_own = user == os.geteuid() and str(user) != _OVERFLOW_USER.read_text(encoding="ascii").strip()
         return is_own or self._group in groups
 
     def _hear_from(self, program: socket.socket) -> None:
-        """A program wants to look at features where they lie, or it has ended."""
+        """Handle socket activity. Data is a request to pin entries for zero-copy reads, and EOF is a disconnect."""
         try:
-            is_there = bool(program.recv(PAGE_BYTES))
+            is_connected = bool(program.recv(PAGE_BYTES))
         except BlockingIOError:
             return
         except OSError:
-            is_there = False
-        if is_there:
+            is_connected = False
+        if is_connected:
             self.memory.pins.allow(program, self._programs[program].words)
         else:
             self._end(program)
@@ -150,22 +156,25 @@ class Sharing:
             self._tidy()
 
     def _end(self, program: socket.socket) -> None:
+        """Collect the client's remaining accesses and close its socket."""
         self._hear(self._programs.pop(program), TOLD_MAX)
         asyncio.get_running_loop().remove_reader(program)
         program.close()
 
     def _keep_time(self) -> None:
+        """Update the heartbeat, collect accesses and reclaim memory. Repeat while clients are connected."""
         self.memory.beat()
-        told_max = TOLD_MAX // max(len(self._programs), 1)
-        uses = sum([self._hear(page, told_max) for page in self._programs.values()])
+        limit = TOLD_MAX // max(len(self._programs), 1)
+        accesses = sum([self._hear(page, limit) for page in self._programs.values()])
         self._tidy()
         self._tick = None
         if self._programs:
-            tick_s = TICK_S if uses else IDLE_TICK_S
+            tick_s = TICK_S if accesses else IDLE_TICK_S
             self._tick = asyncio.get_running_loop().call_later(tick_s, self._keep_time)
 
     def _hear(self, page: _Page, told_max: int) -> int:
-        count, uses = page.uses(told_max)
+        """Report the new accesses in `page`, with at most `limit` keys, and return their number."""
+        count, accesses = page.uses(told_max)
         if count:
-            self._on_uses(count, [key for use in uses if (key := self.memory.key_of(use)) is not None])
+            self._on_uses(count, [key for access in accesses if (key := self.memory.key_of(access)) is not None])
         return count
