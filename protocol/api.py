@@ -97,7 +97,7 @@ class RingInfo(Struct, frozen=True):
     """The parameters of the consistent hash ring. `copies` is the replication factor."""
 
     copies: Count = 0
-    virtual_nodes: Count = 0
+    virtual_nodes: Annotated[dict[str, Count], Meta(description="The number of ring positions, by member ID")] = {}
 
 
 class ClusterInfo(Struct, frozen=True):

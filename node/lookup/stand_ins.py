@@ -28,7 +28,7 @@ class StandIns:
         self.renewals = Renewals()
 
     async def find(self, key: FeatureKey, min_fidelity: float) -> FoundFeatures | None:
-        """Return features for `key` converted from an entry in memory or on disk, or None if none has `min_fidelity`."""
+        """Return features for `key` converted from a local entry, or None if none has `min_fidelity`."""
         for old_key, conversion in self._conversions.sources(key, min_fidelity):
             source = Source.MEMORY
             old = self._store.get(old_key.packed)

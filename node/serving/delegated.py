@@ -55,7 +55,7 @@ class DelegatedImages:
         self._turns = asyncio.Semaphore(ENCODING_MAX)
 
     def how_soon(self, encoder: bytes) -> messages.Soon | messages.Missing:
-        """Return the expected queue time, encode time and free space, or `Missing` if this node cannot run `encoder`."""
+        """Return the queue time, encode time and free space, or `Missing` if this node cannot run `encoder`."""
         own = self._versions.registry.own
         if own is None or own.digest != encoder or not self._versions.table.is_current(own):
             return messages.Missing()
