@@ -9,41 +9,21 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from ...protocol.keys import DIGEST_BYTES
-from ..eviction.policy import NO_FACTS, Facts
-from ..eviction.use_forecast import STREAM_BINS
+from .stream_ids import StreamIds
 
-# As many numbers as the eviction policy's forecast distinguishes.
-NUMBERS_MAX = STREAM_BINS - 1
 # Streams whose latest key is kept.
 STREAMS_MAX = 1024
 # Latest keys whose predecessors are kept: a question may be under way for seconds.
 ASKED_MAX = 1024
 
 
-class Streams:
+class Streams(StreamIds):
     """The latest streams by name, and the predecessor of each recently requested key; the oldest go first."""
 
     def __init__(self) -> None:
-        self._numbers: OrderedDict[str, int] = OrderedDict()
+        super().__init__()
         self._last: OrderedDict[str, bytes] = OrderedDict()
         self._before: OrderedDict[bytes, bytes] = OrderedDict()
-
-    def facts(self, stream: str | None) -> Facts:
-        """The facts that the eviction policy gets with features for a request of `stream`."""
-        return Facts(stream=self.number(stream)) if stream is not None else NO_FACTS
-
-    def number(self, stream: str) -> int:
-        """The number of `stream`, which has just made a request: from 0 to `NUMBERS_MAX` - 1.
-
-        Beyond `NUMBERS_MAX` streams, a new one takes the number of the longest silent.
-        """
-        number = self._numbers.pop(stream, None)
-        if number is None:
-            number = len(self._numbers)
-            if number == NUMBERS_MAX:
-                _, number = self._numbers.popitem(last=False)
-        self._numbers[stream] = number
-        return number
 
     def asked(self, stream: str, key: bytes) -> None:
         """`stream` requests `key`."""
