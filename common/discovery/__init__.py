@@ -1,1 +1,1 @@
-"""How nodes first meet: mDNS, seeds, the address book."""
+"""Peer discovery through mDNS, seeds and the address book."""

@@ -1,6 +1,6 @@
-"""Former members, remembered on disk: nodes to dial after a restart where mDNS is blocked.
+"""Persists peer addresses so that a restarted node can rejoin its cluster where mDNS is blocked.
 
-The book lists only peers that passed the handshake. An entry is still just a hint: the peer must pass it again.
+Only peers that completed a handshake are recorded. An entry is just a hint, and the peer must authenticate again.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ import msgspec
 
 from ..files import SmallFiles, decoded_small_file
 
-# A start dials each of them, so more would only be slower; one peer that answers names the others.
+# Every entry is dialed at startup, so more would only be slower. One reachable peer provides the full member list.
 PEERS_MAX = 256
 FILE_BYTES_MAX = 512 * 1024
 TEXT_CHARS_MAX = 255
 
 
 class RememberedPeer(msgspec.Struct, frozen=True):
-    """Where a peer was last reached: `address` is host and port for peers, `boot` the boot it had then."""
+    """A peer's identity, with the peer address and boot ID that it had when it was last reached."""
 
     id: str
     name: str
@@ -29,39 +29,39 @@ class RememberedPeer(msgspec.Struct, frozen=True):
         host, port = self.address
         for text in (self.id, self.name, self.boot, host):
             if len(text) > TEXT_CHARS_MAX or not text.isprintable():
-                raise ValueError(f"{text[:80]!a}: expected at most {TEXT_CHARS_MAX} characters that print")
+                raise ValueError(f"{text[:80]!a}: expected at most {TEXT_CHARS_MAX} printable characters")
         if not self.id or not host or not 0 < port < 65536:
-            raise ValueError(f"no peer can be dialled with id {self.id!a} at {host!a}, port {port}")
+            raise ValueError(f"peer {self.id!a} at {host!a}, port {port}: expected an ID, a host and a port of 1-65535")
 
 
 class _File(msgspec.Struct, frozen=True):
-    """The content of `peers.json`, the peer met longest ago first."""
+    """The contents of `peers.json`, with the least recently seen peer first."""
 
     peers: list[RememberedPeer]
 
 
 class AddressBook:
-    """The last `PEERS_MAX` peers met. With `path` None it does not outlive the process."""
+    """The `PEERS_MAX` most recently seen peers. If `path` is None, they are kept only in memory."""
 
     def __init__(self, path: Path | None) -> None:
-        """Read `path`, a blocking call. An unusable file is set aside, and the book starts empty."""
+        """Load `path` with blocking I/O. An invalid file is moved aside, and the address book starts empty."""
         self._path = path
         self._peers: dict[str, RememberedPeer] = {}
         self._changed = False
         self._files = SmallFiles("peers")
         if path is None:
             return
-        if (found := decoded_small_file(path, FILE_BYTES_MAX, msgspec.json.Decoder(_File).decode)) is not None:
-            for peer in found.peers:
+        if (stored := decoded_small_file(path, FILE_BYTES_MAX, msgspec.json.Decoder(_File).decode)) is not None:
+            for peer in stored.peers:
                 self.remember(peer)
             self._changed = False
 
     def peers(self) -> list[RememberedPeer]:
-        """All remembered peers, the last met first."""
+        """Return all peers, most recently seen first."""
         return list(reversed(self._peers.values()))
 
     def remember(self, peer: RememberedPeer) -> None:
-        """Put the peer first, and drop the one met longest ago if there are more than `PEERS_MAX`."""
+        """Record `peer` as the most recently seen, and evict the oldest entry if there are more than `PEERS_MAX`."""
         self._changed |= self._peers.pop(peer.id, None) != peer
         self._peers[peer.id] = peer
         if len(self._peers) > PEERS_MAX:
@@ -69,13 +69,13 @@ class AddressBook:
 
     @property
     def has_news(self) -> bool:
-        """Whether there are changes to write now."""
+        """Whether there are unsaved changes and a write may be attempted now."""
         return self._changed and self._path is not None and self._files.are_due
 
     async def save(self) -> bool:
-        """Write the book off the event loop if it changed; whether the disk holds it now. Never raises.
+        """Write any changes without blocking the event loop, and return whether the file is up to date.
 
-        A change of order alone is not worth the wear of an SD card.
+        This method never raises. To limit wear on SD cards, a change of order alone is not written.
         """
         if self._path is None:
             return False

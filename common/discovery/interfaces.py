@@ -1,8 +1,8 @@
-"""Finds the addresses of this machine, and picks those on which a node announces itself.
+"""Lists this machine's addresses and selects those on which a node announces itself.
 
-Others must find a node wherever it listens, and it must announce itself nowhere else: not on a container bridge, whose
-addresses no other device can dial; not in a tunnel, which leads to other people's networks; and only on loopback if it
-listens only there. mDNS here uses IPv4 only.
+A node must be discoverable wherever it listens and nowhere else. Container bridges are excluded because other devices
+cannot reach them, and tunnels because they lead to other people's networks. A node that listens on loopback is
+announced only there. Announcements use IPv4 only.
 """
 
 from __future__ import annotations
@@ -18,28 +18,28 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network, ip_address
 
 import ifaddr
 
-# Bridges and pairs made by container engines and hypervisors. Every host that runs one has the same few private
-# addresses on them (172.17.0.1, 192.168.122.1), so an address announced there leads each other device to itself.
-# Docker's own networks are `br-` and 12 hexadecimal digits; `br-lan` is the LAN of every OpenWrt box, and stays.
+# Bridges and veth pairs of container engines and hypervisors. They have the same few private addresses on every host
+# (172.17.0.1, 192.168.122.1), so a device that dialed such an address would reach itself. Docker networks are named
+# `br-` plus 12 hexadecimal digits. The pattern must not match `br-lan`, which is the LAN on OpenWrt.
 _VIRTUAL = re.compile(
     r"docker.*|br-[0-9a-f]{12}|veth.*|podman.*|cni.*|nerdctl.*|lxc.*|lxd.*|incusbr.*|virbr.*|vnet\d+"
     r"|vmnet.*|vboxnet.*|flannel.*|cali.*|cilium.*|weave.*|kube-.*|nodelocaldns|ifb\d+|dummy\d+",
     re.ASCII,
 )
 
-# VPNs. Linux marks an interface as a tunnel, whatever its name; only ZeroTier's look like Ethernet to it.
+# VPN interfaces. Linux also flags tunnels regardless of their name, except for ZeroTier's, which look like Ethernet.
 _TUNNEL = re.compile(r"u?tun\d*|tap\d*|wg.*|tailscale.*|zt.*|feth\d+|ppp\d*|ipsec.*|gif\d+", re.ASCII)
-_NO_TUNNEL = re.compile(r"venet\d+", re.ASCII)  # an OpenVZ container's only network, though it looks like one
+_NO_TUNNEL = re.compile(r"venet\d+", re.ASCII)  # This looks like a tunnel but is an OpenVZ container's only network.
 _SIOCGIFFLAGS, _IFF_POINTOPOINT = 0x8913, 0x10  # linux/sockios.h, linux/if.h
 _IFREQ = struct.Struct("16sH22x")
 
 EVERYWHERE = frozenset({"", "0.0.0.0", "::"})
-"""The hosts that mean every address of a machine."""
+"""The listen hosts that stand for all local addresses."""
 
 
 @dataclass(frozen=True, slots=True)
 class InterfaceAddress:
-    """One IPv4 address of this machine. `index` is the kernel's number: plugging the device in again changes it."""
+    """A local IPv4 address. `index` is the kernel's interface index, which changes when an adapter is reattached."""
 
     interface: str
     index: int
@@ -53,17 +53,17 @@ class InterfaceAddress:
 
     @property
     def network(self) -> IPv4Network:
-        """The addresses that this interface reaches without a router."""
+        """The subnet that this interface reaches without a router."""
         return IPv4Interface(f"{self.address}/{self.prefix_bits}").network
 
 
 def is_virtual(interface: str) -> bool:
-    """Whether the interface belongs to a container engine or a hypervisor, and leads to no other device."""
+    """Return whether `interface` is a host-only interface of a container engine or hypervisor."""
     return _VIRTUAL.fullmatch(interface) is not None
 
 
 def is_tunnel(interface: str) -> bool:
-    """Whether the interface is a VPN's or another tunnel, and so no LAN."""
+    """Return whether `interface` is a VPN or another tunnel rather than a LAN."""
     if _TUNNEL.fullmatch(interface):
         return True
     if not sys.platform.startswith("linux") or _NO_TUNNEL.fullmatch(interface):
@@ -71,19 +71,19 @@ def is_tunnel(interface: str) -> bool:
     import fcntl
 
     try:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
-            answer = fcntl.ioctl(any_socket, _SIOCGIFFLAGS, _IFREQ.pack(interface.encode(), 0))
-    except OSError:  # it has just gone
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            ifreq = fcntl.ioctl(sock, _SIOCGIFFLAGS, _IFREQ.pack(interface.encode(), 0))
+    except OSError:  # The interface was just removed.
         return False
-    return bool(_IFREQ.unpack(answer)[1] & _IFF_POINTOPOINT)
+    return bool(_IFREQ.unpack(ifreq)[1] & _IFF_POINTOPOINT)
 
 
 def announced(listen_host: str, present: Iterable[InterfaceAddress]) -> list[InterfaceAddress]:
-    """The addresses of `present` on which a node listening on `listen_host` announces itself, in the same order.
+    """Return the addresses in `available` on which a node that listens on `listen_host` should announce itself.
 
-    A node on 0.0.0.0 also announces itself on loopback: nodes and clients that keep to loopback look for it there.
-    Virtual interfaces are skipped unless there are no others: inside a container the virtual one is the LAN. Tunnels
-    are skipped unless `listen_host` is their address. Empty if no interface has the address (yet), or if it is IPv6.
+    The order is preserved. A wildcard host includes loopback, so that loopback-only nodes and clients can find the
+    node. Virtual interfaces are skipped unless there are no others, as inside a container. Tunnels are skipped unless
+    `listen_host` is their address. The result is empty for a specific IPv6 address or one that no interface has yet.
     """
     present = list(present)
     if listen_host in EVERYWHERE:
@@ -99,57 +99,58 @@ def announced(listen_host: str, present: Iterable[InterfaceAddress]) -> list[Int
 
 
 def present_addresses() -> list[InterfaceAddress]:
-    """Every IPv4 address of this machine now, in the kernel's order. Takes 0.3 ms."""
+    """Return this machine's current IPv4 addresses in the kernel's order. This takes 0.3 ms."""
     return _ipv4(ifaddr.get_adapters())
 
 
 def _ipv4(adapters: Iterable[ifaddr.Adapter]) -> list[InterfaceAddress]:
-    found = []
+    result = []
     for adapter in adapters:
-        interface = adapter.nice_name.partition(":")[0]  # an address may have a label of its own: eth0:1 is on eth0
-        addresses = [ip for ip in adapter.ips if isinstance(ip.ip, str)]  # IPv6 comes as a tuple
-        is_one = bool(addresses) and is_tunnel(interface)
-        found += [
-            InterfaceAddress(interface, adapter.index or 0, str(ip.ip), ip.network_prefix, is_one) for ip in addresses
+        interface = adapter.nice_name.partition(":")[0]  # Strip the alias label: eth0:1 belongs to eth0.
+        addresses = [ip for ip in adapter.ips if isinstance(ip.ip, str)]  # IPv6 addresses are tuples.
+        tunnel = bool(addresses) and is_tunnel(interface)
+        result += [
+            InterfaceAddress(interface, adapter.index or 0, str(ip.ip), ip.network_prefix, tunnel) for ip in addresses
         ]
-    return found
+    return result
 
 
 @dataclass(frozen=True, slots=True)
 class OwnAddresses:
-    """A device's addresses at one moment."""
+    """A snapshot of this device's IP addresses."""
 
     lan: tuple[str, ...] = ()
-    """The addresses at which other devices may reach a node that listens everywhere, the best first."""
+    """The addresses at which other devices can reach a node on a wildcard host, in order of preference."""
     all: frozenset[str] = frozenset()
 
     @property
     def first(self) -> str:
-        """The best address; "" without a network."""
+        """The preferred LAN address, or an empty string if there is no network."""
         return self.lan[0] if self.lan else ""
 
 
 def own_addresses(listen_host: str) -> OwnAddresses:
-    """The addresses of this machine now, for a node that listens on `listen_host`. Takes 0.3 ms."""
+    """Return a snapshot of the local addresses for a node that listens on `listen_host`. This takes 0.3 ms."""
     adapters = list(ifaddr.get_adapters())
     lan = [a.address for a in announced(listen_host, _ipv4(adapters)) if not a.is_loopback]
-    # A device gives itself a link-local address until a DHCP server gives it a proper one.
+    # Avoid link-local addresses, which a device uses only until it gets a DHCP lease.
     lan = [address for address in lan if not IPv4Address(address).is_link_local] or lan
-    every = [(adapter, ip.ip if isinstance(ip.ip, str) else ip.ip[0]) for adapter in adapters for ip in adapter.ips]
+    all_hosts = [(adapter, ip.ip if isinstance(ip.ip, str) else ip.ip[0]) for adapter in adapters for ip in adapter.ips]
     if not lan and listen_host == "::":
-        ipv6 = [(adapter.nice_name, host) for adapter, host in every if ":" in host and _is_routed(host)]
+        ipv6 = [(adapter.nice_name, host) for adapter, host in all_hosts if ":" in host and _is_routed(host)]
         lan = [host for interface, host in ipv6 if not is_virtual(interface) and not is_tunnel(interface)]
-    return OwnAddresses(tuple(lan), frozenset(host for _, host in every))
+    return OwnAddresses(tuple(lan), frozenset(host for _, host in all_hosts))
 
 
 def _is_routed(host: str) -> bool:
+    """Return whether the IP address `host` is neither loopback nor link-local."""
     address = ip_address(host)
     return not (address.is_loopback or address.is_link_local)
 
 
-@lru_cache(maxsize=1024)  # called for every member in each list of members, and parsing takes 8 µs
+@lru_cache(maxsize=1024)  # This runs for every entry of every member list, and parsing takes 8 µs.
 def is_loopback(host: str) -> bool:
-    """Whether `host`, an address or a name, can be reached from this machine only."""
+    """Return whether `host` is a loopback address or "localhost"."""
     try:
         return ip_address(host).is_loopback
     except ValueError:
@@ -158,5 +159,5 @@ def is_loopback(host: str) -> bool:
 
 @lru_cache(maxsize=1024)
 def is_only_here(host: str) -> bool:
-    """Whether other devices cannot use the address `host`: loopback, or one that is valid on one interface."""
+    """Return whether `host` is unusable on other devices because it is loopback or scoped to an interface."""
     return "%" in host or is_loopback(host)

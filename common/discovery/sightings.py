@@ -1,4 +1,4 @@
-"""Judges the claims in announcements: a plausible one leads to a handshake, never more. Pure."""
+"""Parses and filters untrusted mDNS announcements. A valid one yields only a candidate for a handshake."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Protocol
 from ...protocol.errors import InvalidValue
 from .interfaces import InterfaceAddress
 
-# A flood of announcements costs at most this many handshakes a round. A LAN of 200 nodes on two interfaces fits.
+# Limits the handshakes per round during an announcement flood. It allows for 200 nodes on two interfaces.
 SIGHTINGS_MAX = 512
 # One string of a TXT record holds 255 bytes, of which the longest key and its `=` take 8.
 TXT_VALUE_BYTES_MAX = 240
@@ -26,9 +26,10 @@ _PRIVATE = [IPv4Network(network) for network in ("10.0.0.0/8", "172.16.0.0/12", 
 
 @dataclass(frozen=True, slots=True)
 class Announcement:
-    """A node's announcement. `id` and `boot` are 32 hexadecimal digits; `http_port` 0: no HTTP for other machines.
+    """The information that a node publishes over mDNS.
 
-    InvalidValue for a name or cluster over 240 bytes of UTF-8, or with unprintable characters.
+    `id` and `boot` are 32 hexadecimal digits. `http_port` is 0 if the node serves no HTTP to other machines. Raises
+    `InvalidValue` if `name` or `cluster` exceeds 240 bytes of UTF-8 or contains unprintable characters.
     """
 
     id: str
@@ -42,40 +43,40 @@ class Announcement:
     def __post_init__(self) -> None:
         assert _ID.fullmatch(self.id), self.id
         assert _ID.fullmatch(self.boot), self.boot
-        for what, value in (("node name", self.name), ("cluster name", self.cluster)):
+        for label, value in (("node name", self.name), ("cluster name", self.cluster)):
             if not _is_name(value):
-                raise InvalidValue(f"{what} {value[:80]!a}: at most {TXT_VALUE_BYTES_MAX} printable bytes")
+                raise InvalidValue(f"{label} {value[:80]!a}: expected at most {TXT_VALUE_BYTES_MAX} printable bytes")
 
 
 @dataclass(frozen=True, slots=True)
 class Sighting:
-    """A claim that a node can be dialled at an address."""
+    """An unverified address at which a peer may be listening."""
 
     id: str
-    """As claimed; "" for a seed, of which only the address is known."""
+    """The claimed node ID. It is empty for a seed, for which only the address is known."""
     boot: str
     name: str
     address: tuple[str, int]
-    """Host and port for peers. A loopback address is valid on this machine only: never pass it on to other nodes."""
+    """The peer host and port. Never forward a loopback address to other nodes."""
 
 
 class Discovery(Protocol):
     """Finds other nodes."""
 
     async def start(self, me: Announcement, found: Callable[[Sighting], None]) -> None:
-        """Begin, and return without waiting. Calls `found` in this event loop.
+        """Start announcing `me` in the background, and call `on_discovered` on this event loop for each peer found.
 
-        `found` gets a node that is still announced again and again, at each of its addresses: a sighting of a healthy
-        member must cost nothing.
+        A node is reported repeatedly, at each of its addresses, for as long as it is announced. The callback must
+        therefore be cheap for healthy members.
         """
 
     async def stop(self) -> None:
-        """Say goodbye, within a second. Never raises; harmless when repeated or before `start`."""
+        """Withdraw the announcement within a second. This never raises, and is safe to call twice or before `start`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """One node's announcement as heard on one interface: well-formed, but not proven."""
+    """A well-formed but unauthenticated announcement, as received on one interface."""
 
     id: str
     boot: str
@@ -97,10 +98,11 @@ class Ignored(StrEnum):
 
 
 def read_claim(txt: bytes, port: int | None, addresses: Iterable[str], heard_on: InterfaceAddress) -> Claim | Ignored:
-    """The claim in a service's records, or why there is none. `addresses` are IPv4 and in the sender's order.
+    """Parse a service's DNS records into a `ServiceRecord`, or return the reason to ignore them.
 
-    The address must be a neighbour's: on the interface's own network or a private one, so that no announcement makes us
-    dial the internet, and loopback only if heard on loopback.
+    `addresses` are IPv4 addresses in the sender's order, and the first acceptable one is used. It must be on the
+    interface's subnet or a private network, so that an announcement cannot make this node dial the internet. A loopback
+    address is accepted only on the loopback interface.
     """
     values = _txt_values(txt)
     if values is None or port is None or not 0 < port < 65536:
@@ -118,18 +120,19 @@ def read_claim(txt: bytes, port: int | None, addresses: Iterable[str], heard_on:
 
 
 class Sightings:
-    """Picks the claims worth a handshake: each of our cluster once a round, at most `SIGHTINGS_MAX`."""
+    """Selects the records to dial: each one of this cluster once per round, up to `CANDIDATES_MAX`."""
 
     def __init__(self, me: Announcement) -> None:
         self.ignored: Counter[Ignored] = Counter()
         self._me = me
-        self._reported: set[Sighting] = set()  # only looked up, never walked: its order decides nothing
+        self._reported: set[Sighting] = set()  # Never iterated, so set order cannot affect determinism.
         self._overflowed = False
 
     def judge(self, claim: Claim | Ignored) -> Sighting | None:
-        """The sighting to report; None if the claim is our own, was reported in this round, or is ignored and counted.
+        """Return a candidate to dial, or None if `record` is this node's own, a duplicate in this round, or ignored.
 
-        Our id with another boot id is reported: that reveals a cloned disk.
+        Ignored records are counted. A record with this node's ID but another boot ID is returned, because it reveals a
+        cloned disk.
         """
         if isinstance(claim, Ignored):
             self.ignored[claim] += 1
@@ -139,25 +142,28 @@ class Sightings:
         if claim.cluster != self._me.cluster:
             self.ignored[Ignored.OTHER_CLUSTER] += 1
             return None
-        sighting = Sighting(claim.id, claim.boot, claim.name, claim.address)
-        if sighting in self._reported:
+        candidate = Sighting(claim.id, claim.boot, claim.name, claim.address)
+        if candidate in self._reported:
             return None
         if len(self._reported) >= SIGHTINGS_MAX:
             self.ignored[Ignored.TOO_MANY] += 1
             self._overflowed = True
             return None
-        self._reported.add(sighting)
-        return sighting
+        self._reported.add(candidate)
+        return candidate
 
     def new_round(self) -> bool:
-        """Begin a round in which all claims count again; whether the last one had too little room."""
+        """Start a round in which every record may be reported again, and return whether the last round overflowed."""
         overflowed, self._overflowed = self._overflowed, False
         self._reported.clear()
         return overflowed
 
 
 def _txt_values(txt: bytes) -> dict[str, str] | None:
-    """The `key=value` strings of a TXT record (RFC 6763, 6.4: the first of a key counts); None if it is not one."""
+    """Parse the `key=value` strings of a TXT record, or return None if it is malformed.
+
+    The first occurrence of a key wins (RFC 6763, section 6.4).
+    """
     if len(txt) > TXT_BYTES_MAX:
         return None
     values: dict[str, str] = {}
@@ -172,11 +178,13 @@ def _txt_values(txt: bytes) -> dict[str, str] | None:
 
 
 def _is_name(value: str) -> bool:
-    # What does not print could write lines of its own into logs and terminals.
+    """Return whether `value` is printable and fits in a TXT record."""
+    # Unprintable characters could inject lines into logs and terminals.
     return len(value.encode("utf-8", "replace")) <= TXT_VALUE_BYTES_MAX and value.isprintable()
 
 
 def _is_neighbour(address: IPv4Address, heard_on: InterfaceAddress) -> bool:
+    """Return whether `address` is a unicast address on the receiving interface's subnet or on a private network."""
     network = heard_on.network
     if heard_on.is_loopback or address.is_loopback:
         return heard_on.is_loopback and address.is_loopback

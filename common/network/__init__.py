@@ -1,1 +1,1 @@
-"""One connection to one node: TCP, TLS, deadlines, broken transfers."""
+"""Connections to nodes: TCP, TLS, request deadlines and resumable transfers."""

@@ -14,7 +14,7 @@ Address = tuple[str, int]
 
 
 def shown(address: Address) -> str:
-    """HOST:PORT, with an IPv6 address in brackets, as in a url."""
+    """Format `address` as HOST:PORT, with an IPv6 host in brackets as in a URL."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
@@ -28,31 +28,34 @@ class Server(Protocol):
     address: Address
 
     def close(self) -> None:
-        """Accept no more connections."""
+        """Stop accepting connections."""
 
 
 class Datagrams(Protocol):
     """A socket that sends and receives datagrams."""
 
     def send(self, data: bytes, address: Address) -> None:
-        """Send one if possible; it may be lost."""
+        """Send a datagram on a best-effort basis."""
 
     def close(self) -> None:
-        """Neither send nor receive any more."""
+        """Stop sending and receiving."""
 
 
 class Dialer(Protocol):
-    """Whatever makes connections."""
+    """Opens outbound connections."""
 
     async def connect(self, protocol_factory: Callable[[], _P], address: Address) -> _P:
-        """A connection to `address`; OSError or TimeoutError."""
+        """Connect to `address` and return the protocol instance. Raises `OSError` or `TimeoutError` on failure."""
 
 
 class Network(Dialer, Protocol):
-    """TCP, or a simulation of it."""
+    """A real or simulated network with TCP connections and UDP datagrams."""
 
     async def listen(self, protocol_factory: Callable[[], asyncio.BaseProtocol], address: Address) -> Server:
-        """Accept connections at `address`, port 0 for a free one; OSError."""
+        """Listen on `address`. Port 0 selects a free port. Raises `OSError` if binding fails."""
 
     async def datagrams(self, receive: Callable[[bytes, Address], None], address: Address) -> Datagrams:
-        """Receive datagrams at `address`, and send from there; OSError. Drops and counts those of strangers."""
+        """Bind a datagram socket to `address` and pass each incoming datagram to `receive`.
+
+        Datagrams that fail authentication are counted and dropped. Raises `OSError` if binding fails.
+        """

@@ -1,8 +1,8 @@
-"""Decides whether to ask a peer or store that failed lately. Pure.
+"""A circuit breaker for calls to a peer or an object store (Nygard, "Release It!", 2007).
 
-A store or peer that is down costs each caller a timeout, and all retries hit it the moment it is back. After
-FAILURES_MAX failures in a row the breaker opens: nobody asks. After a pause one caller may try: if that succeeds, all
-may ask again; if not, the next pause is twice as long. (Nygard, "Release It!", 2007.)
+A service that is down costs every caller a timeout, and all retries hit it as soon as it recovers. The breaker
+therefore opens after `FAILURES_MAX` consecutive failures and rejects all calls. After a cooldown it admits one trial
+call. Success closes the breaker, and failure doubles the cooldown.
 """
 
 from __future__ import annotations
@@ -10,27 +10,29 @@ from __future__ import annotations
 import random
 from enum import StrEnum
 
-# One lost packet is the weather; three answers missing in a row are not.
+# A single lost packet is normal. Three consecutive failures indicate an outage.
 FAILURES_MAX = 3
 PAUSE_FIRST_S = 1.0
 PAUSE_MAX_S = 60.0
-# Each pause varies by this share, so that a fleet does not come back in one instant.
+# Cooldowns vary by this fraction so that the nodes of a fleet do not all retry at the same moment.
 JITTER = 0.2
 
 
 class BreakerState(StrEnum):
-    """What callers may do."""
-
     CLOSED = "closed"
-    """Everybody may ask."""
+    """All calls are allowed."""
     OPEN = "open"
-    """Nobody may ask."""
+    """All calls are rejected."""
     HALF_OPEN = "half-open"
-    """One caller is trying."""
+    """One trial call is in flight."""
 
 
 class Breaker:
-    """Call `allows` before each call, and end each allowed call by one `succeeded`, `failed` or `gave_up`."""
+    """Rejects calls to a service that keeps failing.
+
+    Call `try_acquire` before each call. Report every admitted call exactly once with `record_success`, `record_failure`
+    or `record_cancellation`.
+    """
 
     def __init__(self, rng: random.Random) -> None:
         self.state = BreakerState.CLOSED
@@ -41,39 +43,39 @@ class Breaker:
         self._open_until = 0.0
 
     def allows(self, now: float) -> bool:
-        """Whether to make a call now. True once when a pause ends: that caller tries for all."""
+        """Return whether a call may proceed. The first caller after a cooldown is admitted as the only trial call."""
         if self.state is BreakerState.OPEN and now >= self._open_until:
             self.state = BreakerState.HALF_OPEN
             return True
         return self.state is BreakerState.CLOSED
 
     def would_allow(self, now: float) -> bool:
-        """Whether `allows` would say yes; changes nothing, and no call has to follow."""
+        """Return whether `try_acquire` would succeed, without changing any state."""
         return self.state is BreakerState.CLOSED or (self.state is BreakerState.OPEN and now >= self._open_until)
 
     def deadline(self) -> float:
-        """When an open breaker lets the next caller try."""
+        """Return the time at which an open breaker admits the next trial call."""
         return self._open_until
 
     def succeeded(self) -> None:
-        """A call was answered. "Not here" is an answer too."""
+        """Record a successful call and close the breaker. A "not found" response counts as a success."""
         self.state = BreakerState.CLOSED
         self._failures = 0
         self._pause_s = PAUSE_FIRST_S
 
     def failed(self, now: float) -> None:
-        """A call failed, or took too long."""
+        """Record a call that failed or timed out, and open the breaker if it was a trial or reached the threshold."""
         self._failures += 1
         if self.state is BreakerState.HALF_OPEN:
             self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
         elif self.state is BreakerState.OPEN or self._failures < FAILURES_MAX:
-            return  # the call began before the breaker opened: no reason for a longer pause
+            return  # A call that started before the breaker opened does not extend the cooldown.
         self.state = BreakerState.OPEN
         self.times_opened += 1
         self._open_until = now + self._pause_s * self._rng.uniform(1 - JITTER, 1 + JITTER)
 
     def gave_up(self, now: float) -> None:
-        """A call ended without a result, as when its caller went away. A trial is left to the next caller."""
+        """Record a call that ended without a result. If it was the trial call, admit the next caller instead."""
         if self.state is BreakerState.HALF_OPEN:
             self.state = BreakerState.OPEN
             self._open_until = now

@@ -1,8 +1,8 @@
-"""Proof of membership: certificates that only holders of the cluster key can make, and TLS contexts that demand them.
+"""Certificates and mutual TLS contexts derived from the cluster key.
 
-The cluster key yields the private key of a certificate authority, the same on every device, so no server has to sign.
-Each process makes a key pair and signs a certificate for it that names its node. A certificate proves only that its
-maker has the cluster key: host names are not checked, since devices change their addresses.
+Every device derives the same certificate authority (CA) from the cluster key, so no signing server is needed. Each
+process generates a key pair and issues itself a certificate for its node ID. A certificate proves only that its issuer
+has the cluster key. Host names are not verified because device addresses change.
 """
 
 from __future__ import annotations
@@ -23,40 +23,43 @@ if TYPE_CHECKING:
     from .cluster_key import ClusterKey
 
 _CA_NAME = "edgecache cluster"
-# A device without a battery wakes up in 1970. RFC 5280, 4.1.2.5 gives the end for "never expires".
+# A device without a clock battery boots in 1970. The end date means "never expires" (RFC 5280, section 4.1.2.5).
 _VALID_FROM, _VALID_TO = datetime(1950, 1, 1), datetime(9999, 12, 31, 23, 59, 59)
 
 
 @dataclass(frozen=True, slots=True)
 class TlsContexts:
-    """TLS 1.3 with certificates on both sides, for dialled and accepted connections."""
+    """Mutual TLS 1.3 contexts for outbound and inbound connections."""
 
     clients: Sequence[tuple[str, ssl.SSLContext]]
-    """The name of each key, sent as the server name, and its context; the key to try first comes first."""
+    """A (key name, context) pair for each cluster key, in order of preference. The name is sent as the SNI."""
     server: ssl.SSLContext
-    """Answers with the key that the dialer names, or with the first key if it is not known here."""
+    """Selects the cluster key by SNI, and falls back to the first key if the name is unknown."""
 
 
 def contexts(keys: Sequence[ClusterKey], node: str) -> TlsContexts:
-    """Contexts that prove to be `node`, and accept only holders of one of `keys`."""
+    """Create TLS contexts that authenticate as `node` and accept only peers that have one of `keys`."""
     clients, servers = [], {}
     for key in keys:
         ca_key, own_key = Ed25519PrivateKey.from_private_bytes(key.ca_seed), Ed25519PrivateKey.generate()
         ca = _signed(_CA_NAME, ca_key.public_key(), ca_key, is_ca=True).public_bytes(Encoding.DER)
-        own = _signed(node, own_key.public_key(), ca_key, is_ca=False).public_bytes(Encoding.PEM)
-        chain = own_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()) + own
+        certificate = _signed(node, own_key.public_key(), ca_key, is_ca=False).public_bytes(Encoding.PEM)
+        chain = own_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()) + certificate
         clients.append((key.name, _context(ssl.PROTOCOL_TLS_CLIENT, ca, chain)))
         servers[key.name] = _context(ssl.PROTOCOL_TLS_SERVER, ca, chain)
 
-    def choose(connection: ssl.SSLSocket | ssl.SSLObject, named: str | None, first: ssl.SSLContext) -> None:
-        connection.context = servers.get(named or "", first)
+    def select_context(
+        connection: ssl.SSLSocket | ssl.SSLObject, server_name: str | None, default: ssl.SSLContext
+    ) -> None:
+        connection.context = servers.get(server_name or "", default)
 
     server = servers[keys[0].name]
-    server.sni_callback = choose
+    server.sni_callback = select_context
     return TlsContexts(clients, server)
 
 
 def _signed(name: str, public_key: Ed25519PublicKey, ca_key: Ed25519PrivateKey, *, is_ca: bool) -> x509.Certificate:
+    """Return a certificate for `name` and `public_key`, signed with `ca_key`."""
     usage = dict.fromkeys(
         ("content_commitment", "key_encipherment", "data_encipherment", "key_agreement", "crl_sign", "encipher_only",
          "decipher_only"), False,
@@ -73,8 +76,8 @@ def _signed(name: str, public_key: Ed25519PublicKey, ca_key: Ed25519PrivateKey, 
         .add_extension(x509.KeyUsage(digital_signature=not is_ca, key_cert_sign=is_ca, **usage), critical=True)
     )
     if not is_ca:
-        both = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
-        builder = builder.add_extension(x509.ExtendedKeyUsage(both), critical=False)
+        purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
+        builder = builder.add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
     return builder.sign(ca_key, None)
 
 
@@ -83,14 +86,15 @@ def _named(name: str) -> x509.Name:
 
 
 def _context(side: int, ca: bytes, chain: bytes) -> ssl.SSLContext:
+    """Create a mutual TLS context that trusts `ca` (DER) and uses the private key and certificate in `chain` (PEM)."""
     context = ssl.SSLContext(side)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(cadata=ca)
     if side == ssl.PROTOCOL_TLS_SERVER:
-        context.num_tickets = 0  # connections are kept, not resumed
-    # The standard library loads certificates from files only. This file is in memory, so that no disk sees the key.
+        context.num_tickets = 0  # Connections are long-lived, so session resumption is not needed.
+    # The ssl module loads certificates only from files. A memfd keeps the private key off the disk.
     with os.fdopen(os.memfd_create("edgecache certificate", os.MFD_CLOEXEC), "wb") as file:
         file.write(chain)
         file.flush()

@@ -1,10 +1,10 @@
-"""The cluster key: one secret line in a file, and the secrets derived from it.
+"""Reads, writes and rotates the cluster key file, and derives secrets from the key.
 
-Every holder of the key is a member. Its owner copies it to each device (`scp -p`), so no server decides who may join.
-Each use gets a secret of its own by HKDF-SHA256 (RFC 5869): a bearer token read on the wire reveals nothing about the
-certificates.
+Any device with the key is a member. The operator copies the file to each device (`scp -p`), so no server controls
+admission. Each purpose has its own secret, derived with HKDF-SHA256 (RFC 5869), so an intercepted bearer token reveals
+nothing about the certificates.
 
-While a key is being changed, its file has two lines: the new key and, below it, the former one.
+The file has one line, except during a rotation, when the previous key follows the new one.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from ...protocol.errors import EdgeCacheError, InvalidValue
 
 FORMAT = 1
 SECRET_BYTES = 32
-KEYS_MAX = 2  # in one file: the new one and the former one
+KEYS_MAX = 2  # During a rotation, the file holds the new key and the previous key.
 FILE_BYTES_MAX = 4096
 
 _LINE = re.compile(rf"edgecache-key-([0-9]{{1,4}}):([0-9a-f]{{{2 * SECRET_BYTES}}})", re.ASCII)
@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 
 
 class KeyExists(EdgeCacheError):
-    """A new key would overwrite a file, or the file still holds a former key."""
+    """Raised when a new key would overwrite a file, or when the last rotation has not been completed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,15 +46,15 @@ class ClusterKey:
     ca_seed: bytes = field(repr=False)
     """The private key of the certificate authority (Ed25519, 32 bytes)."""
     token: str = field(repr=False)
-    """The bearer token of HTTP requests from other machines: 43 characters."""
+    """The 43-character bearer token for HTTP requests from other machines."""
     name: str = field(repr=False)
-    """Identifies the key without revealing it: 32 hexadecimal digits, sent in clear (SNI)."""
+    """32 hexadecimal digits that identify the key without revealing it. They are sent unencrypted as the SNI."""
     datagrams: bytes = field(repr=False)
-    """Seals datagrams between nodes (`sealing.py`, 32 bytes)."""
+    """The 32-byte key that encrypts datagrams between nodes (`encryption.py`)."""
 
     @classmethod
     def derived(cls, secret: bytes) -> ClusterKey:
-        """Derive all from the secret in a key file."""
+        """Derive the per-purpose secrets from the master secret of a key file."""
         token = base64.urlsafe_b64encode(_hkdf(secret, _TOKEN_INFO)).rstrip(b"=")
         return cls(
             _hkdf(secret, _CA_INFO),
@@ -65,11 +65,18 @@ class ClusterKey:
 
 
 def new_key(path: Path) -> None:
-    """Write a new key, readable by its owner only. KeyExists if there is a file; OSError."""
+    """Write a new key to `path`, readable only by its owner.
+
+    Raises:
+        KeyExists: If `path` already exists.
+        OSError: If the file cannot be written.
+    """
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     except FileExistsError:
-        raise KeyExists(f"{path}: exists; a key is never overwritten") from None
+        raise KeyExists(
+            f"{path}: the file already exists, and a key is never overwritten. Choose another path."
+        ) from None
     try:
         _write(descriptor, [_new_line()])
     except OSError:
@@ -78,56 +85,71 @@ def new_key(path: Path) -> None:
 
 
 def rotate(path: Path) -> None:
-    """Put a new key above the one in the file, which stays valid. InvalidValue, KeyExists, OSError."""
+    """Add a new key to the top of the key file. The previous key stays valid until it is retired.
+
+    Raises:
+        InvalidValue: If the file is unreadable or malformed.
+        KeyExists: If the file already holds two keys.
+        OSError: If the file cannot be written.
+    """
     lines = _read_lines(path)
     if len(lines) == KEYS_MAX:
-        raise KeyExists(f"{path}: already holds a new and a former key; run edgecache key retire first")
+        raise KeyExists(f"{path}: a key rotation is already in progress; run edgecache key retire first")
     _replace(path, [_new_line(), *lines])
 
 
 def retire(path: Path) -> None:
-    """Remove the former key from the file. InvalidValue if there is none; OSError."""
+    """Complete a rotation by removing the previous key from the key file.
+
+    Raises `InvalidValue` if there is no previous key, and `OSError` if the file cannot be written.
+    """
     lines = _read_lines(path)
     if len(lines) < KEYS_MAX:
-        raise InvalidValue(f"{path}: holds one key, so there is no former one to retire")
+        raise InvalidValue(f"{path}: the file holds only one key, so there is no previous key to retire")
     _replace(path, lines[:1])
 
 
 def read_keys(path: Path) -> tuple[ClusterKey, ...]:
-    """The keys in a file, the new one first; InvalidValue if it has none. Warns if other users can read the file.
+    """Return the keys in a key file, newest first, and log a warning if other users can read the file.
 
-    Follows a symlink: that is how container engines hand out secrets.
+    Symlinks are followed because container engines use them to provide secrets. Raises `InvalidValue` if the file is
+    unreadable or malformed.
     """
     return tuple(ClusterKey.derived(bytes.fromhex(line.partition(":")[2])) for line in _read_lines(path))
 
 
 def _read_lines(path: Path) -> list[str]:
+    """Return the validated lines of a key file. Raises `InvalidValue` if it is unreadable or malformed."""
     if _LINE.search(str(path)):
-        raise InvalidValue("cluster key: expected the name of a file, and got a key itself")
+        raise InvalidValue("cluster key: expected a file path but got the key itself. Save the key to a file.")
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # a fifo would hold the start for ever
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # Opening a FIFO would block forever.
         with os.fdopen(descriptor, "rb") as file:
             mode = os.fstat(file.fileno()).st_mode
             if not stat.S_ISREG(mode):
-                raise InvalidValue(f"cluster key {path}: not a file")
+                raise InvalidValue(f"cluster key {path}: not a regular file")
             content = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
-        hint = "; edgecache key new FILE makes one" if isinstance(error, FileNotFoundError) else ""
+        hint = "; create one with edgecache key new FILE" if isinstance(error, FileNotFoundError) else ""
         raise InvalidValue(f"cluster key {path}: {error.strerror}{hint}") from None
     if len(content) > FILE_BYTES_MAX:
-        raise InvalidValue(f"cluster key {path}: more than {FILE_BYTES_MAX} bytes")
+        raise InvalidValue(
+            f"cluster key {path}: the file has more than {FILE_BYTES_MAX} bytes, so it is not a key file"
+        )
     lines = content.decode("ascii", "replace").split()
     matches = [_LINE.fullmatch(line) for line in lines]
     if not 1 <= len(lines) <= KEYS_MAX or None in matches or len(set(lines)) < len(lines):
         raise InvalidValue(
             f"cluster key {path}: expected one line, edgecache-key-{FORMAT}: and {2 * SECRET_BYTES} hexadecimal digits,"
-            " or two such lines while a key is being changed"
+            " or two such lines during a key rotation"
         )
     for match in matches:
         if match is not None and int(match[1]) != FORMAT:
-            raise InvalidValue(f"cluster key {path}: a key of format {int(match[1])}; format {FORMAT} is read here")
+            raise InvalidValue(
+                f"cluster key {path}: the key has format {int(match[1])}; this release supports format {FORMAT}"
+            )
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
-        _log.warning("cluster key %s can be read by others on this machine: chmod 600 it", path)
+        _log.warning("cluster key %s is readable by other users; restrict it with chmod 600", path)
     return lines
 
 
@@ -136,18 +158,19 @@ def _new_line() -> str:
 
 
 def _replace(path: Path, lines: list[str]) -> None:
-    """All of the new content or all of the old is there, whatever happens."""
+    """Atomically replace the contents of `path` with `lines`."""
     path = path.resolve()
-    descriptor, beside = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")  # mode 600
+    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")  # mode 600
     try:
         _write(descriptor, lines)
-        os.replace(beside, path)
+        os.replace(temporary, path)
     except OSError:
-        Path(beside).unlink(missing_ok=True)
+        Path(temporary).unlink(missing_ok=True)
         raise
 
 
 def _write(descriptor: int, lines: list[str]) -> None:
+    """Write `lines` to `descriptor`, then fsync and close it."""
     with os.fdopen(descriptor, "w") as file:
         file.writelines(f"{line}\n" for line in lines)
         file.flush()
@@ -155,7 +178,8 @@ def _write(descriptor: int, lines: list[str]) -> None:
 
 
 def _hkdf(secret: bytes, info: bytes) -> bytes:
-    # Here, because without a key nothing needs it: 24 ms of a client's start.
+    """Derive a 32-byte secret for the purpose `info` with HKDF-SHA256."""
+    # Imported lazily, which saves a client without a key 24 ms at startup.
     from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 

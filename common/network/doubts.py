@@ -1,8 +1,8 @@
-"""Distinguishes strangers from members whose key is being changed, so that the log names only strangers. Pure.
+"""Keeps the authentication failures that a key rotation causes out of the log.
 
-The owner copies a changed key to one device after another (`edgecache key rotate`). Meanwhile, a node with two keys
-tries both on a node that has only one: a handshake fails and a second one follows at once, and one of two datagrams
-does not open. So the node delays the log line of a refusal until it knows what followed.
+After `edgecache key rotate`, the operator updates one device at a time. A node with two keys tries both on a node that
+has only one, so a failed handshake is immediately followed by a successful one, and one of every two datagrams cannot
+be decrypted. Failures are therefore logged only if the same sender does not authenticate within a grace period.
 """
 
 from __future__ import annotations
@@ -14,47 +14,47 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from .base import Address
 
-# The second handshake follows after a round trip and the time that a slow device takes to sign: well below a second.
+# The second handshake follows after a round trip and a signature, which take well under a second even on a slow device.
 DOUBT_S = 2.0
-DOUBTS_MAX = 64  # beyond, the oldest are counted but not logged
+DOUBTS_MAX = 64  # Beyond this limit, the oldest failures are counted but not logged.
 MEMBERS_MAX = 512
 
 
 class Doubts:
-    """Refusals that may come from members, for `DOUBT_S` each."""
+    """Holds back each authentication failure for `GRACE_PERIOD_S` in case its sender turns out to be a member."""
 
     def __init__(self) -> None:
-        self._doubts: deque[tuple[float, Address, str]] = deque(maxlen=DOUBTS_MAX)  # port 0: a handshake
+        self._doubts: deque[tuple[float, Address, str]] = deque(maxlen=DOUBTS_MAX)  # Port 0 marks a handshake.
         self._heard_at: OrderedDict[Address, float] = OrderedDict()
 
     @property
     def are_left(self) -> bool:
-        """Whether to call `strangers` again."""
+        """Whether any failures remain for a later call to `pop_unexplained`."""
         return bool(self._doubts)
 
     def hung_up(self, now: float, host: str, reason: str) -> None:
-        """Note that a handshake with `host` failed, perhaps only with the first of its keys."""
+        """Record a failed handshake with `host`, which may still retry with its other key."""
         self._doubts.append((now, (host, 0), reason))
 
     def shook_hands(self, host: str) -> None:
-        """Note that a handshake with `host` succeeded: this explains one that failed before."""
-        explained = next((doubt for doubt in reversed(self._doubts) if doubt[1] == (host, 0)), None)
+        """Record a successful handshake with `host`, which cancels its most recent failed one."""
+        explained = next((failure for failure in reversed(self._doubts) if failure[1] == (host, 0)), None)
         if explained is not None:
             self._doubts.remove(explained)
 
     def did_not_open(self, now: float, sender: Address, reason: str) -> None:
-        """Note that a datagram of `sender` did not open."""
+        """Record that a datagram from `sender` could not be decrypted."""
         self._doubts.append((now, sender, reason))
 
     def opened(self, now: float, sender: Address) -> None:
-        """Note that a datagram of `sender` opened: this explains all others of that time."""
+        """Record an authentic datagram from `sender`, which cancels its failures within the grace period."""
         self._heard_at[sender] = now
         self._heard_at.move_to_end(sender)
         if len(self._heard_at) > MEMBERS_MAX:
             self._heard_at.popitem(last=False)
 
     def strangers(self, now: float) -> list[tuple[str, str]]:
-        """The host and reason of each refusal that nothing has explained in time."""
+        """Remove the failures whose grace period has ended, and return (host, reason) for those to be logged."""
         unexplained = []
         while self._doubts and self._doubts[0][0] <= now - DOUBT_S:
             refused_at, sender, reason = self._doubts.popleft()

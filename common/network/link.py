@@ -1,6 +1,6 @@
-"""One connection to one boot of one member: `Link` asks over it, and `PeerProtocol` joins it to asyncio.
+"""The requesting side of a peer connection.
 
-Under it is a `Network`: TCP, TLS, or a simulation of them.
+`Link` provides awaitable requests on top of `PeerProtocol`. It runs over any `Network`: TCP, TLS or a simulation.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 
 
 class Link:
-    """One open connection to one boot of one member."""
+    """An open outbound connection to one boot of a node, which multiplexes concurrent requests."""
 
     def __init__(self, protocol: PeerProtocol, hello: Hello) -> None:
         self.protocol = protocol
         self.hello = hello
         self.address = protocol.remote
-        """Where the node was dialled, and answered."""
-        self.is_slow = False  # a request ran out of time, and no ping has been answered since
+        """The address at which the node was reached."""
+        self.is_slow = False  # True from a request timeout until the next successful ping.
         self.was_closed_here = False
         self.lost: asyncio.Event = asyncio.Event()
         self.changed: asyncio.Event = asyncio.Event()
@@ -43,9 +43,9 @@ class Link:
         blob_bytes: int = 0,
         on_broken: Callable[[Message, memoryview], None] | None = None,
     ) -> Answered | None:
-        """The answer; None if the time ran out, the peer refused, or the connection is gone.
+        """Send `request` and return the response, or None on a timeout, a refusal or a lost connection.
 
-        `on_broken` gets an answer that broke off: its message, and the part of its blob that came.
+        If the response is interrupted, `on_partial` receives its message and the part of its blob that arrived.
         """
         loop = asyncio.get_running_loop()
         connection = self.protocol.connection
@@ -58,40 +58,40 @@ class Link:
         self._waiting[stream] = future
         self.protocol.flush()
         try:
-            answered = await future
+            response = await future
         except asyncio.CancelledError:
             connection.cancel(stream)
             self.protocol.flush()
             raise
         finally:
             self._waiting.pop(stream, None)
-        if answered.answer is None:
+        if response.answer is None:
             self.is_slow = True
             self.changed.set()
-            if on_broken is not None and answered.begun is not None:
-                on_broken(answered.begun, answered.blob)
-        if answered.answer is None or isinstance(answered.answer, messages.Refused):
+            if on_broken is not None and response.begun is not None:
+                on_broken(response.begun, response.blob)
+        if response.answer is None or isinstance(response.answer, messages.Refused):
             return None
-        return answered
+        return response
 
     @property
     def is_sending(self) -> bool:
-        """Whether the peer is sending a large answer, which takes longer than others."""
+        """Whether the peer is in the middle of sending a large response, which needs extra time."""
         return not self.lost.is_set() and self.protocol.connection.is_sending(asyncio.get_running_loop().time())
 
     @property
     def is_busy(self) -> bool:
-        """Whether a request waits for an answer."""
+        """Whether any request is in flight."""
         return bool(self._waiting)
 
     def answered(self, answered: Answered) -> None:
-        """Hand an answer to the request that waits for it."""
+        """Deliver `response` to the request that is waiting for it, if any."""
         future = self._waiting.get(answered.stream)
         if future is not None and not future.done():
             future.set_result(answered)
 
     def is_gone(self) -> None:
-        """End all waiting requests: the connection is lost."""
+        """Mark the connection as lost and fail all requests in flight."""
         self.lost.set()
         self.changed.set()
         for stream, future in self._waiting.items():
@@ -102,7 +102,10 @@ class Link:
 async def dial(
     network: Dialer, me: Hello, address: Address, receive_into: Callable[[int], memoryview] = uninitialized
 ) -> Link:
-    """A connection to the node at `address`, after both sides said Hello. OSError or ValueError if there is none."""
+    """Connect to the node at `address` and return the link once both sides have exchanged `Hello` messages.
+
+    Raises `OSError` if the connection or handshake fails, and `ValueError` if the host name is invalid.
+    """
     opened: asyncio.Future[Link] = asyncio.get_running_loop().create_future()
     links: list[Link] = []
 
@@ -118,7 +121,7 @@ async def dial(
             link.is_gone()
         if not opened.done():
             opened.set_exception(ConnectionError(reason))
-            opened.exception()  # marks it as seen, in case the caller has gone
+            opened.exception()  # Mark the exception as retrieved in case the caller was canceled.
 
     protocol = await network.connect(
         lambda: PeerProtocol(me, is_dialer=True, on_event=on_event, on_lost=on_lost, receive_into=receive_into), address
@@ -126,5 +129,5 @@ async def dial(
     try:
         return await opened
     except asyncio.CancelledError:
-        protocol.abort("not wanted any more")
+        protocol.abort("the connection attempt was canceled")
         raise

@@ -1,7 +1,7 @@
-"""The socket through which programs on a device reach its node. It is an abstract one of Linux, and leaves no file.
+"""Client connections to a node, including the Unix socket for clients on the same device.
 
-Its name contains the node's boot id, which no other program knows before the node has taken the name. So no other
-program can pretend to be the node.
+The Unix socket is in Linux's abstract namespace, so it leaves no file behind. Its name contains the node's boot ID,
+which no other process knows until the node has bound the name. This prevents impersonation of the node.
 """
 
 from __future__ import annotations
@@ -26,89 +26,90 @@ if TYPE_CHECKING:
 _P = TypeVar("_P", bound=asyncio.BaseProtocol)
 
 CAN_BE = sys.platform == "linux"
-BACKLOG = 512  # a data loader starts many programs at a time
+BACKLOG = 512  # A data loader starts many client processes at the same time.
 MEMORY = "/memory"
-"""Added to a node's boot id in the address where it hands out its memory (`serving/sharing.py`)."""
+"""Appended to the boot ID to form the address of the node's `SharedMemoryServer`."""
 
-_CREDENTIALS = struct.Struct("iII")  # struct ucred of unix(7): process, user, group
+_CREDENTIALS = struct.Struct("iII")  # struct ucred in unix(7): PID, UID, GID.
 _SO_PEERGROUPS = 59
-_GROUPS_BYTES_MAX = 1024  # the most that Python asks for: 256 groups
+_GROUPS_BYTES_MAX = 1024  # The largest buffer that Python's getsockopt accepts, enough for 256 groups.
 
 
 def address_of(node: str, boot: str) -> Address:
-    """The address at which programs on its device reach the node with that id and boot."""
+    """Return the abstract Unix socket address for a node ID and boot ID."""
     return f"\0edgecache/{node}/{boot}", 0
 
 
 def user_of(program: socket.socket) -> tuple[int, set[int]]:
-    """The user and the groups of the process that made this connection; OSError."""
-    given = program.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    _, user, group = _CREDENTIALS.unpack(given)
+    """Return the UID and GIDs of the process at the other end of a Unix socket. Raises `OSError` on failure."""
+    credentials = program.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    _, user, group = _CREDENTIALS.unpack(credentials)
     try:
-        others = program.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
-    except OSError:  # a kernel before 4.13, or more groups
-        others = b""
-    return user, {group, *memoryview(others).cast("I")}
+        supplementary = program.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
+    except OSError:  # The kernel is older than 4.13, or the groups do not fit in the buffer.
+        supplementary = b""
+    return user, {group, *memoryview(supplementary).cast("I")}
 
 
 def listening(node: str, boot: str) -> socket.socket:
-    """A socket that listens at that address; OSError."""
-    made = socket.socket(socket.AF_UNIX)
+    """Return a non-blocking socket that listens on the node's Unix address. Raises `OSError` if binding fails."""
+    sock = socket.socket(socket.AF_UNIX)
     try:
-        made.bind(address_of(node, boot)[0])
-        made.listen(BACKLOG)
-        made.setblocking(False)
+        sock.bind(address_of(node, boot)[0])
+        sock.listen(BACKLOG)
+        sock.setblocking(False)
     except OSError:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
 class Sockets:
-    """A program's connections to nodes on this device and elsewhere (`Dialer`).
+    """A `Dialer` that connects a client to local nodes over Unix sockets and to remote nodes over TCP.
 
-    With `keys`, to nodes that have one of them: elsewhere over TLS.
+    If `keys` is given, TCP connections use TLS and the node must have one of the keys.
     """
 
     def __init__(self, keys: Sequence[ClusterKey] = ()) -> None:
         self.id = secrets.token_hex(16)
-        """The program's name, for its Hello: its certificates have it."""
+        """The client ID, which appears in its `Hello` and its certificates."""
         self._keys = keys
         self._secured: TlsNetwork | None = None
 
     async def connect(self, protocol_factory: Callable[[], _P], address: Address) -> _P:
-        """A connection to `address`; OSError."""
+        """Connect to `address` and return the protocol instance. Raises `OSError` on failure."""
         if not address[0].startswith("\0"):
             network = await asyncio.to_thread(self._over_tls) if self._keys else TcpNetwork()
             return await network.connect(protocol_factory, address)
-        made = socket.socket(socket.AF_UNIX)
+        sock = socket.socket(socket.AF_UNIX)
         try:
-            made.setblocking(False)
-            made.connect(address[0])  # never waits: the node's backlog accepts it, or the kernel refuses it
-            _, protocol = await asyncio.get_running_loop().create_unix_connection(protocol_factory, sock=made)
+            sock.setblocking(False)
+            sock.connect(address[0])  # This never blocks: the kernel either queues or refuses the connection.
+            _, protocol = await asyncio.get_running_loop().create_unix_connection(protocol_factory, sock=sock)
         except OSError:
-            made.close()
+            sock.close()
             raise
         return protocol
 
     def connected(self, address: Address, timeout_s: float) -> socket.socket:
-        """A blocking socket to a node, on this device or elsewhere; OSError."""
+        """Return a blocking socket connected to a local or remote node. Raises `OSError` on failure."""
         if not address[0].startswith("\0"):
             if self._keys:
                 return self._over_tls().connected(address, timeout_s)
             return _timed(dialled(address, timeout_s), timeout_s)
-        made = socket.socket(socket.AF_UNIX)
+        sock = socket.socket(socket.AF_UNIX)
         try:
-            made.settimeout(timeout_s)
-            made.connect(address[0])
+            sock.settimeout(timeout_s)
+            sock.connect(address[0])
         except OSError:
-            made.close()
+            sock.close()
             raise
-        return _timed(made, timeout_s)
+        return _timed(sock, timeout_s)
 
     def _over_tls(self) -> TlsNetwork:
+        """Return the TLS network, creating it on first use."""
         if self._secured is None:
-            from .certificates import contexts  # loads a library for 0.1 s, which few programs need
+            from .certificates import contexts  # This import takes 0.1 s, and few clients need it.
             from .tls import TlsNetwork
 
             self._secured = TlsNetwork(contexts(self._keys, self.id), (), Stats())
@@ -116,11 +117,14 @@ class Sockets:
 
 
 def _timed(made: socket.socket, timeout_s: float) -> socket.socket:
-    """`made`, whose timeout the kernel keeps if it can: Python's own costs another system call at each use."""
+    """Let the kernel enforce the timeout of `sock` where possible, and return `sock`.
+
+    Python's own socket timeout costs an extra system call per operation.
+    """
     if sys.platform == "linux":
-        given = struct.pack("ll", int(timeout_s), int(timeout_s % 1 * 1_000_000))  # struct timeval
-        with contextlib.suppress(OSError):  # where C libraries disagree on its size
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, given)
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, given)
+        timeval = struct.pack("ll", int(timeout_s), int(timeout_s % 1 * 1_000_000))  # struct timeval
+        with contextlib.suppress(OSError):  # C libraries disagree on the size of the struct.
+            made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeval)
+            made.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeval)
             made.settimeout(None)
     return made

@@ -1,8 +1,8 @@
-"""Beginnings of payloads whose transfer broke, so that any holder can send just the rest. Pure.
+"""Stores the prefixes of interrupted payload transfers so that they can be resumed from any replica.
 
-A payload begins with the checksum of all of it (`protocol/payload.py`). A node that asks again sends that checksum and
-the length it has. A holder of the same payload sends the rest; one with another payload, or of an older release, sends
-all of its own.
+A payload starts with a checksum of its entire contents (`protocol/payload.py`). A retry includes that checksum and the
+number of bytes already received. A peer with the same payload sends only the remainder. A peer with a different
+payload, or one that runs an older release, sends its payload in full.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from ...protocol.frames import Buffer
 from ...protocol.messages import Begun
 from ...protocol.payload import SAME_BYTES
 
-# A shorter part is fetched again at once: 5 ms at 100 Mbit/s.
+# A shorter prefix is cheap to fetch again: 5 ms at 100 Mbit/s.
 PARTIAL_BYTES_MIN = 64 * 1024
 PARTIALS_BYTES_MAX = 64 * 1024 * 1024
 PARTIALS_MEMORY_SHARE = 1 / 8
-# Callers that still want the payload ask again sooner.
+# A caller that still wants the payload retries within this time.
 PARTIAL_S = 60.0
 
 
@@ -30,7 +30,7 @@ class _Partial:
 
 
 class Partials:
-    """The beginnings of payloads, by key; bounded, the oldest go first."""
+    """A size-bounded table of payload prefixes by key, which evicts the oldest first."""
 
     def __init__(self, bytes_max: int = PARTIALS_BYTES_MAX) -> None:
         self.nbytes = 0
@@ -39,56 +39,58 @@ class Partials:
 
     @classmethod
     def beside(cls, memory_bytes: int) -> Partials:
-        """Partials with the bound that suits a node with `memory_bytes` of features."""
+        """Create a table sized for a node whose memory tier holds `memory_bytes`."""
         return cls(min(PARTIALS_BYTES_MAX, int(memory_bytes * PARTIALS_MEMORY_SHARE)))
 
     def __len__(self) -> int:
         return len(self._partials)
 
     def keep(self, now: float, key: bytes, start: int, came: Buffer) -> None:
-        """Keep a copy of `came`: a transfer of `key` that started at byte `start` broke after it."""
-        held = self._partials.get(key)
-        before = held.data[:start] if held is not None else b""
+        """Store a copy of the bytes `received` by an interrupted transfer of `key` that began at offset `start`."""
+        existing = self._partials.get(key)
+        prefix = existing.data[:start] if existing is not None else b""
         size = start + len(came)
-        if len(before) < start or not PARTIAL_BYTES_MIN <= size <= self._bytes_max:
+        if len(prefix) < start or not PARTIAL_BYTES_MIN <= size <= self._bytes_max:
             return
-        if held is not None and start and size <= len(held.data):
+        if existing is not None and start and size <= len(existing.data):
             return
         self.forget(key)
-        self._partials[key] = _Partial(b"".join((before, came)), now)
+        self._partials[key] = _Partial(b"".join((prefix, came)), now)
         self.nbytes += size
         self._bound(now)
 
     def begun(self, now: float, key: bytes) -> Begun | None:
-        """The description of this node's part of `key`, to send to a holder."""
+        """Return the size and checksum of the stored prefix of `key` for use in a request, or None if there is none."""
         self._bound(now)
-        held = self._partials.get(key)
-        return Begun(len(held.data), held.data[:SAME_BYTES]) if held is not None else None
+        prefix = self._partials.get(key)
+        return Begun(len(prefix.data), prefix.data[:SAME_BYTES]) if prefix is not None else None
 
     def whole(self, key: bytes, start: int, rest: Buffer) -> Buffer | None:
-        """The payload of `key`, of which a holder sent the part from `start`; None if that part does not fit ours.
+        """Join the first `start` stored bytes of `key` with `rest` and return the complete payload.
 
-        Not checked: the beginning may be another payload's.
+        Returns None if the prefix is missing or too short, or if the result would be too large. The caller must verify
+        the checksum, because the prefix may belong to a different payload.
         """
         if not start:
             return rest
-        held = self._partials.get(key)
-        if held is None or len(held.data) < start or start + len(rest) > BLOB_BYTES_MAX:
+        prefix = self._partials.get(key)
+        if prefix is None or len(prefix.data) < start or start + len(rest) > BLOB_BYTES_MAX:
             return None
-        return b"".join((memoryview(held.data)[:start], rest))
+        return b"".join((memoryview(prefix.data)[:start], rest))
 
     def forget(self, key: bytes) -> None:
-        """Drop the part: the payload is here whole, or the part belonged to no payload."""
-        if (held := self._partials.pop(key, None)) is not None:
-            self.nbytes -= len(held.data)
+        """Discard the stored prefix of `key`, if any."""
+        if (prefix := self._partials.pop(key, None)) is not None:
+            self.nbytes -= len(prefix.data)
 
     def _bound(self, now: float) -> None:
+        """Evict expired prefixes, and the oldest ones while the table is over its size limit."""
         while self._partials:
-            oldest, held = next(iter(self._partials.items()))
-            if self.nbytes <= self._bytes_max and now - held.since <= PARTIAL_S:
+            oldest, prefix = next(iter(self._partials.items()))
+            if self.nbytes <= self._bytes_max and now - prefix.since <= PARTIAL_S:
                 return
             self.forget(oldest)
 
     def check(self) -> None:
-        """Assert that the bookkeeping agrees with the contents."""
-        assert self.nbytes == sum(len(held.data) for held in self._partials.values()) <= self._bytes_max
+        """Assert that the byte count matches the contents and is within the limit."""
+        assert self.nbytes == sum(len(prefix.data) for prefix in self._partials.values()) <= self._bytes_max

@@ -1,4 +1,4 @@
-"""Drives a peer connection from an asyncio transport."""
+"""Adapts the sans-I/O peer `Connection` to an asyncio transport."""
 
 from __future__ import annotations
 
@@ -20,30 +20,31 @@ if TYPE_CHECKING:
     from ...protocol.messages import Hello
 
 
-# What the transport may hold: enough to keep a fast link busy. A small answer never waits behind more than that.
+# The transport's high-water mark. It keeps a fast link busy and bounds the data queued ahead of a small response.
 WRITE_BYTES = 512 * 1024
-# While this much waits for a peer that asks faster than it reads, nothing is read from it. Its pings wait too then, so
-# there is room for a few answers of the largest kind; they are the store's own bytes, not copies.
+# Backpressure: stop reading from a peer while this much output is queued for it. That also delays its pings, so the
+# limit allows for multiple responses of the maximum size. Queued responses reference the store's memory without
+# copying.
 PENDING_BYTES_MAX = 2 * BLOB_BYTES_MAX
-AT_ONCE_BYTES_MAX = 256  # longer questions are about many features
-# Time for a closed connection to send its last words; a peer that reads nothing would keep it open for ever.
+AT_ONCE_BYTES_MAX = 256  # Longer messages are batch requests.
+# How long a closing connection may take to flush. A peer that never reads would otherwise keep it open forever.
 CLOSE_TIMEOUT_S = 1.0
 
 
 def seen_from(me: Hello, local_host: str, remote: Address) -> Hello:
-    """A dialer's Hello on a connection from `local_host` to `remote`."""
-    if not me.peer_port:  # a program, or an edge node at its cloud node: nobody dials it
+    """Return the dialer's `Hello` with the addresses of the connection from `local_host` to `remote` filled in."""
+    if not me.peer_port:  # Clients, and edge nodes connecting to a cloud node, are never dialed back.
         return me
-    # Its address on this connection, unless it listens only on the other family of addresses.
+    # Advertise the connection's local address, unless the node listens only on the other address family.
     is_served = me.own_host != "" and (":" in local_host) == (":" in me.own_host)
     return replace(me, own_host=local_host if is_served else me.own_host, your_host=remote[0], your_port=remote[1])
 
 
 class PeerProtocol(asyncio.BufferedProtocol):
-    """Feeds one Connection from a transport and empties it into the transport; events go to `on_event`.
+    """Moves bytes between an asyncio transport and a `Connection`, and passes the resulting events to `on_event`.
 
-    `on_made` is called once connected, over TLS after the certificates are checked. The other side must be the node
-    that its certificate names.
+    `on_connected` is called once the connection is established. With TLS, that is after certificate verification, and
+    the ID in the peer's `Hello` must match its certificate.
     """
 
     def __init__(
@@ -57,7 +58,11 @@ class PeerProtocol(asyncio.BufferedProtocol):
         receive_into: Callable[[int], memoryview] = uninitialized,
         at_once: Callable[[PeerProtocol, bytes], Sequence[Buffer]] | None = None,
     ) -> None:
-        """`at_once` is given a short message that came while nothing else was under way; it may return the answer."""
+        """Create the protocol for one connection.
+
+        `fast_path` receives each short message that arrives on an otherwise idle connection. It returns the encoded
+        response, or an empty sequence to fall back to normal dispatch.
+        """
         self._at_once = at_once
         self._loop = asyncio.get_running_loop()
         self.connection: Connection
@@ -76,17 +81,16 @@ class PeerProtocol(asyncio.BufferedProtocol):
         self._is_dispatching = False
         self._end = ""
         self.remote: Address = ("?", 0)
-        """The address of the other side."""
+        """The peer's address."""
         self.local_host = "?"
-        """The address of this device that the connection uses."""
+        """The local IP address of the connection."""
         self.was_opened = False
-        """Whether the other side said Hello, under an id that its certificate allows."""
+        """Whether the peer has sent a `Hello` with an ID that matches its certificate."""
         self.was_offended = False
-        """Whether the connection ended because the other side broke the rules."""
+        """Whether the connection was closed because the peer violated the protocol."""
 
     @property
     def remote_host(self) -> str:
-        """The host of the other side."""
         return self.remote[0]
 
     @property
@@ -95,7 +99,7 @@ class PeerProtocol(asyncio.BufferedProtocol):
         return self._transport is not None and not self._transport.is_closing()
 
     def close(self, reason: str = "") -> None:
-        """Send what the transport still takes, and `reason` if there is one; then end the connection."""
+        """Close gracefully, after sending `reason` (if given) and as much pending output as the transport accepts."""
         if self._transport is None or self._transport.is_closing():
             return
         self._end = self._end or reason
@@ -108,18 +112,18 @@ class PeerProtocol(asyncio.BufferedProtocol):
         self._timer = self._loop.call_later(CLOSE_TIMEOUT_S, self._transport.abort)
 
     def abort(self, reason: str) -> None:
-        """End the connection at once."""
+        """Close the connection immediately and discard pending output."""
         self._end = self._end or reason
         if self._transport is not None:
             self._transport.abort()
 
     def flush(self) -> None:
-        """Hand waiting bytes to the transport, as far as it takes them. Call this after each use of `connection`."""
+        """Write pending output, apply backpressure and update the timer. Call this after each use of `connection`."""
         if self._is_dispatching or self._transport is None or self._transport.is_closing():
             return
         pending_bytes = self._write(self._transport)
         if pending_bytes > PENDING_BYTES_MAX and self._may_read and not self._is_dialer:
-            # Only the accepting side stops reading: two sides that wait for each other to read would wait for ever.
+            # Only the accepting side pauses. If both sides stopped reading, they would deadlock.
             self._may_read = False
             self._transport.pause_reading()
         elif not self._may_read and pending_bytes <= PENDING_BYTES_MAX // 2:
@@ -127,15 +131,15 @@ class PeerProtocol(asyncio.BufferedProtocol):
             self._transport.resume_reading()
         self._schedule()
 
-    # -- what asyncio calls -------------------------------------------------------------------------------------
+    # asyncio callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Send our Hello: the socket is connected."""
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport offers the same methods
+        """Initialize the connection state and send this side's `Hello`."""
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport has the same methods.
         self._transport.set_write_buffer_limits(high=WRITE_BYTES)
-        here, there = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
-        if isinstance(here, tuple) and isinstance(there, tuple):  # otherwise it is a local socket of a program
-            self.local_host, self.remote = host_in(here), (host_in(there), there[1])
+        sockname, peername = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
+        if isinstance(sockname, tuple) and isinstance(peername, tuple):  # Unix socket addresses are not tuples.
+            self.local_host, self.remote = host_in(sockname), (host_in(peername), peername[1])
         me = seen_from(self._me, self.local_host, self.remote) if self._is_dialer else self._me
         self.connection = Connection(me, self._loop.time(), is_dialer=self._is_dialer, receive_into=self._receive_into)
         if self._on_made is not None:
@@ -143,18 +147,18 @@ class PeerProtocol(asyncio.BufferedProtocol):
         self.flush()
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """The buffer that asyncio receives into."""
+        """Return the buffer that asyncio should receive into."""
         return self.connection.buffer()
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Handle `nbytes` received bytes."""
+        """Process `nbytes` newly received bytes, trying the fast path first."""
         now = self._loop.time()
-        at_once = self._at_once if nbytes <= AT_ONCE_BYTES_MAX and self._may_write else None
-        if at_once is not None and (asked := self.connection.alone(now, nbytes)) is not None:
-            answer = at_once(self, asked)
-            for part in answer:
+        fast_path = self._at_once if nbytes <= AT_ONCE_BYTES_MAX and self._may_write else None
+        if fast_path is not None and (request := self.connection.alone(now, nbytes)) is not None:
+            response = fast_path(self, request)
+            for part in response:
                 cast(asyncio.Transport, self._transport).write(part)
-            if answer:
+            if response:
                 return
         try:
             self._dispatch(self.connection.received(now, nbytes))
@@ -162,38 +166,39 @@ class PeerProtocol(asyncio.BufferedProtocol):
             self.offended(error)
 
     def eof_received(self) -> bool:
-        """The other side has stopped sending: close."""
+        """Return False so that asyncio closes the transport when the peer stops sending."""
         return False
 
     def pause_writing(self) -> None:
-        """Stop writing: the transport is full."""
+        """Stop writing until the transport's buffer drains."""
         self._may_write = False
 
     def resume_writing(self) -> None:
-        """Write on: the transport has room."""
+        """Resume writing now that the transport's buffer has drained."""
         self._may_write = True
         self.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Report the end of the connection, whichever side ended it."""
+        """Cancel the timer and call `on_lost` with the reason, regardless of which side closed the connection."""
         if self._timer is not None:
             self._timer.cancel()
         self._on_lost(self, self._end or (str(exc) if exc else "closed by the peer"))
 
-    # -- inside -------------------------------------------------------------------------------------------------
+    # Internals
 
     def _write(self, transport: asyncio.Transport) -> int:
-        """Write what the transport takes; the number of bytes that still wait."""
+        """Write until the transport's buffer is full, and return the number of bytes still pending."""
         connection = self.connection
         while (pending_bytes := connection.pending_bytes) and self._may_write:
             *buffers, last = connection.take(WRITE_BYTES)
             if buffers:
                 transport.writelines(buffers)
-            transport.write(last)  # from Python 3.12 on asyncio's writelines never calls pause_writing; write does
+            transport.write(last)  # Since Python 3.12, writelines() never calls pause_writing(), but write() does.
         return pending_bytes
 
     def _dispatch(self, events: Sequence[Event]) -> None:
-        self._is_dispatching = True  # all answers to one read go out together
+        """Pass `events` to `on_event`, then flush the output."""
+        self._is_dispatching = True  # Coalesce all responses to one read.
         try:
             for event in events:
                 if self.is_open:
@@ -205,13 +210,15 @@ class PeerProtocol(asyncio.BufferedProtocol):
         self.flush()
 
     def _check_id(self, claimed: str) -> None:
+        """Raise `RemoteProtocolError` if the peer's TLS certificate was not issued for the node ID `claimed`."""
         assert self._transport is not None
-        certificate = self._transport.get_extra_info("peercert")  # None where there is no TLS
+        certificate = self._transport.get_extra_info("peercert")  # None without TLS.
         if certificate is not None and (("commonName", claimed),) not in certificate.get("subject", ()):
-            raise RemoteProtocolError(f"node {claimed!r}: its certificate is another node's")
+            raise RemoteProtocolError(f"node {claimed!r}: its certificate belongs to another node")
         self.was_opened = True
 
     def _schedule(self) -> None:
+        """Arm the timer for the connection's next deadline, unless it is already set to fire earlier."""
         # An early timer is harmless: it only checks again. The time is stored here because uvloop returns no
         # TimerHandle for a timer that is already due.
         if (deadline := self.connection.deadline()) >= self._timer_at:
@@ -221,6 +228,7 @@ class PeerProtocol(asyncio.BufferedProtocol):
         self._timer, self._timer_at = self._loop.call_at(deadline, self._tick), deadline
 
     def _tick(self) -> None:
+        """Process the deadlines that have expired."""
         self._timer, self._timer_at = None, math.inf
         try:
             self._dispatch(self.connection.tick(self._loop.time()))
@@ -228,6 +236,6 @@ class PeerProtocol(asyncio.BufferedProtocol):
             self.offended(error)
 
     def offended(self, error: RemoteProtocolError) -> None:
-        """Tell the other side which rule it broke, and end the connection."""
+        """Report a protocol violation to the peer and close the connection."""
         self.was_offended = True
         self.close(str(error))

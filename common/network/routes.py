@@ -14,15 +14,15 @@ _NO_ROUTE = frozenset({errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL})
 
 
 def has_route(address: Address) -> bool:
-    """Whether there is a route to `address`; always True for a host name, which is not looked up.
+    """Return whether the kernel has a route to `address`. Host names are not resolved and always return True.
 
-    Connecting a datagram socket sends nothing, but asks the kernel for the route (connect(2): ENETUNREACH).
+    Connecting a datagram socket performs a route lookup without sending anything (see ENETUNREACH in connect(2)).
     """
     host, port = address
     try:
         family = socket.AF_INET6 if ip_address(host).version == 6 else socket.AF_INET
-        with socket.socket(family, socket.SOCK_DGRAM) as asking:
-            asking.connect((host, port))
+        with socket.socket(family, socket.SOCK_DGRAM) as sock:
+            sock.connect((host, port))
     except OSError as error:
         return error.errno not in _NO_ROUTE
     except ValueError:

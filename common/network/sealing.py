@@ -1,12 +1,14 @@
-"""Datagrams that only holders of the cluster key can read or make.
+"""Authenticated encryption of datagrams with ChaCha20-Poly1305 (RFC 8439).
 
-ChaCha20-Poly1305 (RFC 8439). Each process derives its own key from the cluster's and 16 random bytes that it sends
-along, so a counter is enough as nonce: no two processes ever use one nonce with one key.
+Each process derives its own key from the cluster key and a random salt that it includes in every datagram. No two
+processes share a key, so a counter is a safe nonce.
 
-    0  salt, 16     16  counter u64, little-endian     24  ciphertext, and its tag of 16
+    offset 0    salt (16 bytes)
+    offset 16   counter (u64, little-endian)
+    offset 24   ciphertext, followed by a 16-byte tag
 
-A datagram that is recorded and sent again still opens. All messages in datagrams allow for that: a probe's answer
-counts once, and of two claims the later one counts, in whatever order they come.
+There is no replay protection, and every datagram message tolerates replays: an ack counts only once, and the newer of
+two membership updates wins regardless of arrival order.
 """
 
 from __future__ import annotations
@@ -26,13 +28,13 @@ if TYPE_CHECKING:
     from .base import Address, Datagrams
 
 SALT_BYTES = 16
-SEALED_BYTES = SALT_BYTES + 8 + 16  # added to each datagram
-SENDERS_MAX = 512  # senders whose keys are kept: deriving one takes as long as opening five datagrams
+SEALED_BYTES = SALT_BYTES + 8 + 16  # Salt, counter and tag.
+SENDERS_MAX = 512  # Derived keys are cached because one derivation costs as much as decrypting five datagrams.
 _HEAD = struct.Struct(f"<{SALT_BYTES}sQ")
 
 
 class Sealing:
-    """Seals and opens datagrams for one process."""
+    """Encrypts and decrypts one process's datagrams under a single cluster key."""
 
     def __init__(self, key: bytes) -> None:
         self._key = key
@@ -42,13 +44,13 @@ class Sealing:
         self._others: OrderedDict[bytes, ChaCha20Poly1305] = OrderedDict()
 
     def seal(self, data: bytes) -> bytes:
-        """`data`, sealed for the other members."""
+        """Encrypt `data` and return it with the header and authentication tag."""
         self._counter += 1
         head = _HEAD.pack(self._salt, self._counter)
         return head + self._own.encrypt(_nonce(self._counter), data, head)
 
     def open(self, sealed: bytes) -> bytes | None:
-        """The sealed data; None if it is damaged, or sealed without the cluster key."""
+        """Return the plaintext, or None if the datagram is corrupt or was not encrypted with this cluster key."""
         if len(sealed) < SEALED_BYTES:
             return None
         head = sealed[: _HEAD.size]
@@ -70,27 +72,31 @@ class Sealing:
         return data
 
     def _derived(self, salt: bytes) -> ChaCha20Poly1305:
+        """Derive the cipher of the sender that uses `salt`."""
         return ChaCha20Poly1305(HKDF(SHA256(), length=32, salt=salt, info=b"sender").derive(self._key))
 
 
 class Seals:
-    """Seals and opens with every accepted key: two, while one replaces the other."""
+    """Encrypts and decrypts datagrams with all accepted cluster keys. There are two during a key rotation."""
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         self._sealings = [Sealing(key) for key in keys]
-        self._heard: OrderedDict[Address, Sealing] = OrderedDict()  # the key that the node at an address uses
+        self._heard: OrderedDict[Address, Sealing] = OrderedDict()  # The key that each peer last used.
 
     def seal(self, data: bytes, address: Address) -> list[bytes]:
-        """`data` sealed for the node at `address`: with the key it uses, or with each key until that is known."""
-        heard = self._heard.get(address)
-        return [sealing.seal(data) for sealing in ([heard] if heard is not None else self._sealings)]
+        """Encrypt `data` with the key that the peer at `address` uses.
+
+        If that is unknown, return one datagram per key.
+        """
+        known = self._heard.get(address)
+        return [cipher.seal(data) for cipher in ([known] if known is not None else self._sealings)]
 
     def open(self, sealed: bytes, address: Address) -> bytes | None:
-        """The sealed data; None if no key opens it."""
-        for sealing in self._sealings:
-            if (data := sealing.open(sealed)) is not None:
+        """Return the plaintext and record which key `address` uses, or return None if no key decrypts the datagram."""
+        for cipher in self._sealings:
+            if (data := cipher.open(sealed)) is not None:
                 if len(self._sealings) > 1:
-                    self._heard[address] = sealing
+                    self._heard[address] = cipher
                     if len(self._heard) > SENDERS_MAX:
                         self._heard.popitem(last=False)
                 return data
@@ -98,19 +104,18 @@ class Seals:
 
 
 class SealedDatagrams:
-    """Seals datagrams before it sends them (`Datagrams`)."""
+    """A `DatagramSocket` wrapper that encrypts outgoing datagrams."""
 
     def __init__(self, datagrams: Datagrams, seals: Seals) -> None:
         self._datagrams = datagrams
         self._seals = seals
 
     def send(self, data: bytes, address: Address) -> None:
-        """Send one datagram, sealed."""
-        for sealed in self._seals.seal(data, address):
-            self._datagrams.send(sealed, address)
+        """Encrypt `data` and send it to `address`."""
+        for ciphertext in self._seals.seal(data, address):
+            self._datagrams.send(ciphertext, address)
 
     def close(self) -> None:
-        """Neither send nor receive any more."""
         self._datagrams.close()
 
 

@@ -1,4 +1,4 @@
-"""The real network without a cluster key: TCP and UDP (`Network`)."""
+"""The `Network` for clusters without a key: unencrypted TCP and UDP."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ from .sockets import host_in, opened
 
 _P = TypeVar("_P", bound=asyncio.BaseProtocol)
 
-# A large backlog only hides that descriptors ran out, and then asyncio logs thousands of tracebacks a second.
+# A large backlog only hides file descriptor exhaustion, during which asyncio logs thousands of tracebacks per second.
 BACKLOG = 64
 
 
 def dialled(address: Address, timeout_s: float) -> socket.socket:
-    """A blocking socket to `address`; OSError."""
-    made = socket.create_connection(address, timeout_s)
-    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return made
+    """Return a blocking socket connected to `address`, with TCP_NODELAY set. Raises `OSError` on failure."""
+    sock = socket.create_connection(address, timeout_s)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return sock
 
 
 class TcpNetwork:
-    """TCP connections and UDP sockets of the running loop."""
+    """Opens TCP connections and UDP sockets on the running event loop."""
 
     async def connect(self, protocol_factory: Callable[[], _P], address: Address) -> _P:
-        """A connection to `address`; OSError."""
+        """Connect to `address` and return the protocol instance. Raises `OSError` on failure."""
         _, protocol = await asyncio.get_running_loop().create_connection(protocol_factory, *address)
         return protocol
 
     async def listen(self, protocol_factory: Callable[[], asyncio.BaseProtocol], address: Address) -> _Listener:
-        """Accept connections at `address`, port 0 for a free one; OSError."""
+        """Listen on `address`. Port 0 selects a free port. Raises `OSError` if binding fails."""
         loop = asyncio.get_running_loop()
         listening = await opened(address, socket.SOCK_STREAM, BACKLOG)
-        return _Listener([await loop.create_server(protocol_factory, sock=one, backlog=BACKLOG) for one in listening])
+        return _Listener([await loop.create_server(protocol_factory, sock=sock, backlog=BACKLOG) for sock in listening])
 
     async def datagrams(self, receive: Callable[[bytes, Address], None], address: Address) -> UdpSockets:
-        """See `Network.datagrams`; without a cluster key it receives from everybody."""
+        """Bind UDP sockets to `address` and pass every incoming datagram to `receive`, without authentication."""
         return await UdpSockets.opened(receive, address)
 
 
@@ -56,24 +56,27 @@ class _Listener:
 
 
 class UdpSockets:
-    """Sends and receives datagrams (`Datagrams`), with a socket for each family of addresses."""
+    """A `DatagramSocket` backed by one UDP socket per address family."""
 
     def __init__(self, transports: dict[int, asyncio.DatagramTransport]) -> None:
-        """`transports`: by the version of IP."""
+        """Wrap `transports`, which is keyed by IP version (4 or 6)."""
         self._transports = transports
 
     @classmethod
     async def opened(cls, receive: Callable[[bytes, Address], None], address: Address) -> UdpSockets:
-        """Sockets at `address`; OSError."""
+        """Bind to `address` and pass incoming datagrams to `receive`. Raises `OSError` if binding fails."""
         loop = asyncio.get_running_loop()
         transports = {}
-        for one in await opened(address, socket.SOCK_DGRAM):
-            version = 6 if one.family == socket.AF_INET6 else 4
-            transports[version], _ = await loop.create_datagram_endpoint(lambda: _Receiver(receive), sock=one)
+        for sock in await opened(address, socket.SOCK_DGRAM):
+            version = 6 if sock.family == socket.AF_INET6 else 4
+            transports[version], _ = await loop.create_datagram_endpoint(lambda: _Receiver(receive), sock=sock)
         return cls(transports)
 
     def send(self, data: bytes, address: Address) -> None:
-        """Send one. It is lost if `address` is unreachable, or a name, since that would take time to look up."""
+        """Send a datagram.
+
+        It is dropped if `address` is unreachable or is a host name, which would be slow to resolve.
+        """
         transport = self._transports.get(_ip_version(address[0]))
         if transport is not None and not transport.is_closing():
             # uvloop raises ValueError for an address that it cannot use, where asyncio calls `error_received`.
@@ -81,7 +84,6 @@ class UdpSockets:
                 transport.sendto(data, address)
 
     def close(self) -> None:
-        """Neither send nor receive any more."""
         for transport in self._transports.values():
             transport.close()
 
@@ -94,12 +96,12 @@ class _Receiver(asyncio.DatagramProtocol):
         self._receive(data, (host_in(addr), addr[1]))
 
     def error_received(self, exc: Exception) -> None:
-        """Ignore it (nobody there, no route, a full queue): datagrams may be lost."""
+        """Ignore errors such as a closed port, a missing route or a full queue, because delivery is best-effort."""
 
 
 @lru_cache(1024)
 def _ip_version(host: str) -> int:
-    """4 or 6; 0 for a name."""
+    """Return 4 or 6 for an IP address, and 0 for a host name."""
     try:
         return ip_address(host).version
     except ValueError:

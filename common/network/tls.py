@@ -1,4 +1,4 @@
-"""The real network with a cluster key, for members only: TCP with TLS 1.3, and sealed datagrams."""
+"""The `Network` for clusters with a key: mutual TLS 1.3 and encrypted datagrams."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ if TYPE_CHECKING:
 
 _P = TypeVar("_P", bound=asyncio.BaseProtocol)
 
-# A handshake takes 3 ms on two idle cores, and our own dialer gives up after 2 s (`links.DIAL_TIMEOUT_S`).
+# A handshake takes 3 ms on two idle cores, and a dialing node times out after 2 s (`link_pool.DIAL_TIMEOUT_S`).
 HANDSHAKE_TIMEOUT_S = 3.0
-# Anybody can start a handshake. When this many are under way the oldest ends: honest ones are quick.
+# Anyone can start a handshake. At this limit the oldest is aborted, since legitimate handshakes finish quickly.
 HANDSHAKES_MAX = 64
-ACCEPT_AGAIN_S = 1.0  # after the process ran out of descriptors
+ACCEPT_AGAIN_S = 1.0  # The delay after the process runs out of file descriptors.
 
 _UNSEALED = "it sends datagrams that were not sealed with this cluster key"
-_SILENT = "it took too long over the TLS handshake"
+_SILENT = "the TLS handshake timed out"
 _HUNG_UP = "it ended the TLS handshake: another cluster key, a port scan or edgecache doctor"
-_NOT_TLS = "it does not speak TLS: is its node run without --cluster-key?"
+_NOT_TLS = "it does not speak TLS: was that node started without --cluster-key?"
 _OTHER_KEY = "CERTIFICATE_VERIFY_FAILED"
 _REASONS = {
     _OTHER_KEY: "its certificate was not made with this cluster key",
@@ -49,14 +49,14 @@ _REASONS = {
     "TLSV1_ALERT_UNKNOWN_CA": "it has another cluster key, or none",
     "TLSV1_ALERT_DECRYPT_ERROR": "it has another cluster key",
 }
-# The reasons by which a dialer without our key ends a handshake.
+# The ways in which a handshake fails when the dialer tries a key that this node does not have.
 _DOUBTFUL = {_HUNG_UP, _REASONS["TLSV1_ALERT_UNKNOWN_CA"], _REASONS["TLSV1_ALERT_DECRYPT_ERROR"]}
 
 _log = logging.getLogger(__name__)
 
 
 class TlsNetwork:
-    """Connections between holders of one cluster key. Counts and logs each refusal."""
+    """Connects peers that share a cluster key, and counts and logs authentication failures."""
 
     def __init__(self, contexts: TlsContexts, datagrams_keys: Sequence[bytes], stats: Stats) -> None:
         self._contexts = contexts
@@ -67,7 +67,12 @@ class TlsNetwork:
         self._doubting: asyncio.TimerHandle | None = None
 
     async def connect(self, protocol_factory: Callable[[], _P], address: Address) -> _P:
-        """A connection to `address`; OSError, ConnectionRefusedError if that node has none of our keys."""
+        """Connect to `address`, trying each cluster key in turn, and return the protocol instance.
+
+        Raises:
+            ConnectionRefusedError: If the handshake fails, for example because the peer has none of the keys.
+            OSError: If the connection fails.
+        """
         loop = asyncio.get_running_loop()
         for key_name, context in self._contexts.clients:
             try:
@@ -84,9 +89,9 @@ class TlsNetwork:
         raise ConnectionRefusedError(_reason(refusal))
 
     def connected(self, address: Address, timeout_s: float) -> ssl.SSLSocket:
-        """As `connect`, but a blocking socket."""
+        """Return a blocking TLS socket connected to `address`. Raises the same errors as `connect`."""
         for key_name, context in self._contexts.clients:
-            try:  # a socket whose handshake fails is closed
+            try:  # wrap_socket() closes the socket if the handshake fails.
                 return context.wrap_socket(dialled(address, timeout_s), server_hostname=key_name)
             except ssl.SSLError as error:
                 refusal = error
@@ -95,27 +100,28 @@ class TlsNetwork:
         raise ConnectionRefusedError(_reason(refusal))
 
     async def listen(self, protocol_factory: Callable[[], asyncio.BaseProtocol], address: Address) -> _Listener:
-        """Accept connections at `address`, port 0 for a free one; OSError."""
+        """Listen on `address`. Port 0 selects a free port. Raises `OSError` if binding fails."""
         listening = await opened(address, socket.SOCK_STREAM, BACKLOG)
         return _Listener(listening, protocol_factory, self._contexts.server, self._doubts.shook_hands, self._refused)
 
     async def datagrams(self, receive: Callable[[bytes, Address], None], address: Address) -> SealedDatagrams:
-        """See `Network.datagrams`."""
-        seals = Seals(self._datagrams_keys)
+        """Bind an encrypted datagram socket to `address` and pass each authentic datagram's plaintext to `receive`."""
+        keyring = Seals(self._datagrams_keys)
 
-        def open_and_receive(data: bytes, source: Address) -> None:
-            opened, now = seals.open(data, source), asyncio.get_running_loop().time()
-            if opened is None:
+        def decrypt_and_receive(data: bytes, source: Address) -> None:
+            plaintext, now = keyring.open(data, source), asyncio.get_running_loop().time()
+            if plaintext is None:
                 self._stats.refused_datagrams += 1
                 self._doubts.did_not_open(now, source, _UNSEALED)
                 self._resolve_doubts_later()
                 return
             self._doubts.opened(now, source)
-            receive(opened, source)
+            receive(plaintext, source)
 
-        return SealedDatagrams(await UdpSockets.opened(open_and_receive, address), seals)
+        return SealedDatagrams(await UdpSockets.opened(decrypt_and_receive, address), keyring)
 
     def _refused(self, host: str, error: OSError) -> None:
+        """Count and log a failed handshake. Logging is deferred if a key rotation could explain the failure."""
         self._stats.refused_handshakes += 1
         reason = _reason(error)
         if reason in _DOUBTFUL:
@@ -125,14 +131,17 @@ class TlsNetwork:
             self._log_refusal(host, reason)
 
     def _log_refusal(self, host: str, reason: str) -> None:
+        """Log a rate-limited warning that `host` failed to authenticate."""
         if (line := self._refusals.line(asyncio.get_running_loop().time(), host, reason)) is not None:
             _log.warning("%s", line)
 
     def _resolve_doubts_later(self) -> None:
+        """Schedule `_log_deferred_failures`, unless it is already scheduled."""
         if self._doubting is None:
             self._doubting = asyncio.get_running_loop().call_later(DOUBT_S, self._resolve_doubts)
 
     def _resolve_doubts(self) -> None:
+        """Log the authentication failures that are still unexplained after their grace period."""
         self._doubting = None
         for host, reason in self._doubts.strangers(asyncio.get_running_loop().time()):
             self._log_refusal(host, reason)
@@ -141,9 +150,9 @@ class TlsNetwork:
 
 
 class _Listener:
-    """Accepts connections, with many TLS handshakes at once.
+    """Accepts connections and runs a bounded number of concurrent TLS handshakes.
 
-    asyncio's `create_server` neither reports failed handshakes nor bounds how many are under way.
+    asyncio's `create_server` neither reports failed handshakes nor limits how many are in progress.
     """
 
     def __init__(
@@ -159,23 +168,25 @@ class _Listener:
         self._context = context
         self._on_greeted = on_greeted
         self._on_refused = on_refused
-        self._handshakes: dict[socket.socket, str] = {}  # with the other side's address, the oldest first
+        self._handshakes: dict[socket.socket, str] = {}  # The remote host of each socket, oldest first.
         self._tasks: Tasks[None] = Tasks()
-        self._accepting = [self._accept_at(one) for one in listening]
+        self._accepting = [self._accept_at(sock) for sock in listening]
 
     def close(self) -> None:
-        """Accept no more connections."""
+        """Stop accepting connections and abort the handshakes in progress."""
         for accepting in self._accepting:
             accepting.cancel()
         while self._handshakes:
             self._end_oldest()
 
     def _accept_at(self, listening: socket.socket) -> asyncio.Task[None]:
+        """Start and return a task that accepts connections on `listening` and closes the socket when it ends."""
         accepting = asyncio.ensure_future(self._accept(listening))
         accepting.add_done_callback(lambda _: listening.close())
         return accepting
 
     async def _accept(self, listening: socket.socket) -> None:
+        """Accept connections and start a TLS handshake for each, until canceled."""
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -185,37 +196,39 @@ class _Listener:
                 await asyncio.sleep(ACCEPT_AGAIN_S)
                 continue
             if len(self._handshakes) >= HANDSHAKES_MAX:
-                self._on_refused(self._end_oldest(), ConnectionAbortedError("others wait"))
+                self._on_refused(self._end_oldest(), ConnectionAbortedError("too many concurrent handshakes"))
             self._handshakes[accepted] = host_in(peername)
             self._tasks.start(self._shake_hands(accepted, host_in(peername)))
-            await asyncio.sleep(0)  # sock_accept returns without waiting while connections are pending
+            await asyncio.sleep(0)  # Yield, because sock_accept() does not while connections are pending.
 
     def _end_oldest(self) -> str:
-        """End the oldest handshake, and return the address of its dialer."""
+        """Abort the oldest handshake and return its remote host."""
         accepted = next(iter(self._handshakes))
         with contextlib.suppress(OSError):
-            # Both loops treat this as the other side's end; when a task is cancelled they may keep the socket.
+            # asyncio and uvloop both treat this as EOF. Canceling the task instead could leave the socket open.
             accepted.shutdown(socket.SHUT_RDWR)
         return self._handshakes.pop(accepted)
 
     async def _shake_hands(self, accepted: socket.socket, host: str) -> None:
+        """Run the server side of the TLS handshake and report the outcome to `on_authenticated` or `on_refused`."""
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
                 self._protocol_factory, accepted, ssl=self._context, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
             )
             self._on_greeted(host)
         except OSError as error:
-            if accepted in self._handshakes:  # else it was ended here
+            if accepted in self._handshakes:  # Otherwise this listener aborted the handshake.
                 self._on_refused(host, error)
         finally:
             self._handshakes.pop(accepted, None)
 
 
 def _reason(error: OSError) -> str:
+    """Return a human-readable explanation of a failed accept or handshake."""
     if error.errno in (errno.EMFILE, errno.ENFILE):
         return "no more files and connections may be opened (ulimit -n)"
     if isinstance(error, ConnectionAbortedError):
-        return _SILENT  # both loops report a handshake timeout like this
+        return _SILENT  # This is how asyncio and uvloop report a handshake timeout.
     if not isinstance(error, ssl.SSLError):
-        return _HUNG_UP  # also a dialer that rejects our certificate: asyncio sends no alert
+        return _HUNG_UP  # This includes a dialer that rejects the certificate, because asyncio sends no alert.
     return _REASONS.get(error.reason or "", (error.reason or "the TLS handshake failed").lower().replace("_", " "))

@@ -1,1 +1,1 @@
-"""Knows the cluster's members: which are alive, and which keys each one holds and should hold."""
+"""Cluster membership: which nodes are alive, which keys they store, and which keys they own on the hash ring."""

@@ -1,9 +1,9 @@
-"""Decides whether this node itself is cut off from the others, rather than they from it. Pure.
+"""Distinguishes this node being isolated from its peers having failed.
 
-For a node that is offline, all others fall silent at the same time, and soon count as dead. Their features are still
-there, and only this node cannot ask for them. So when several members fell silent together and this node hears nobody
-any more, it concludes that it is cut off itself. It takes a single silent member for dead: most devices are switched
-off one by one. The same goes for a member whose machine refused a connection, since that machine did answer.
+When a node loses its network, all peers become unresponsive together and are soon declared dead, although their entries
+still exist. A node therefore considers itself isolated if it receives nothing and several members stopped responding at
+the same time. A single unresponsive member is assumed dead, because devices are usually switched off one at a time. So
+is a member that refused a connection, because the refusal proves that its machine is reachable.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ if TYPE_CHECKING:
     from .ring import NodeId
 
 TOGETHER_MIN = 2
-# Each node probes a member each second, and is probed as often.
+# Each node probes one member per second and is probed equally often.
 SILENCE_S = 3.0
-# So long after a start, or after the network is back, this node has met the others again, if they are there.
+# The time that a node needs to find its peers after startup or after the network returns.
 BACK_S = 10.0
-# After so long with a network, this node takes the others for switched off: a shop's devices at night, all at once.
+# After this long with a working network, assume that the peers were switched off together, as in a shop at night.
 AWAY_S = 300.0
 
 
 class Contact:
-    """When this node last heard from any member, and which members' machines refused a connection."""
+    """Detects isolation from the time of the last received message and the members that refused connections."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
@@ -36,33 +36,33 @@ class Contact:
         self._offline_at = -math.inf
 
     def heard(self, now: float) -> None:
-        """Note that a member has sent something."""
+        """Record that a message arrived from any member."""
         self._heard_at = now
 
     def refused(self, node: NodeId) -> None:
-        """Note that nothing listens any more where `node` did."""
+        """Record that the current boot of `node` refused a connection."""
         if (member := self._membership.get(node)) is not None:
             self._refused[node] = member.boot
 
     def looked(self, now: float, *, has_network: bool) -> None:
-        """Note whether this machine has a network that could lead to other nodes."""
+        """Record whether this machine currently has a network that could reach other nodes."""
         if not has_network:
             self._offline_at = now
 
     def is_offline(self, now: float) -> bool:
-        """Whether this node is alone, and has no network or had none a moment ago."""
+        """Return whether this node has no peers and was without a network within the last `REJOIN_GRACE_S`."""
         return not self._membership.in_ring_ids and now - self._offline_at < BACK_S
 
     def is_cut_off(self, now: float) -> bool:
-        """Whether this node hears no member any more, and several fell silent together."""
+        """Return whether no member is reachable and several became unresponsive at the same time."""
         if now - self._heard_at <= SILENCE_S:
             return False
         members = self._membership.all()
-        self._refused = {it.id: it.boot for it in members if self._refused.get(it.id) == it.boot}
+        self._refused = {peer.id: peer.boot for peer in members if self._refused.get(peer.id) == peer.boot}
         return sum(self._is_silent(now, member) for member in members) >= TOGETHER_MIN
 
     def _is_silent(self, now: float, member: Member) -> bool:
-        """Whether `member` was there when this node last heard from any, and has not refused a connection."""
+        """Return whether `member` was live when the last message arrived and has not refused a connection."""
         if member.id in self._refused:
             return False
         if member.is_in_ring:

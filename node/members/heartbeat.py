@@ -1,4 +1,4 @@
-"""Runs probing and gossip on one datagram socket and one timer; `probing.py` and `gossip.py` make the decisions."""
+"""Runs SWIM probing and gossip on one datagram socket and one timer. `prober.py` and `gossip.py` hold the logic."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from .rumors import Rumors
     from .write_sync import WriteSync
 
-# Rumors do not wait for a probe: while there are any, they go to a few random members (memberlist's numbers).
+# While rumors are queued, they are also sent to a few random members between probes. These are memberlist's defaults.
 NEWS_S = 0.2
 NEWS_TO = 3
 CALLS_MAX = 16
@@ -44,7 +44,7 @@ _log = logging.getLogger(__name__)
 
 
 class Heartbeat:
-    """Sends and receives datagrams for one node's membership."""
+    """Performs the I/O of the membership protocol: probes, gossip, TCP fallback pings and push/pull."""
 
     def __init__(
         self,
@@ -90,17 +90,17 @@ class Heartbeat:
 
     @property
     def health(self) -> int:
-        """Lifeguard's local health: 0 is well."""
+        """Lifeguard's local health multiplier, where 0 is healthy."""
         return self._prober.health
 
     async def start(self, network: Network, address: Address) -> None:
-        """Begin to send and receive at `address`; OSError when the port is taken."""
+        """Bind the datagram socket to `address` and start probing. Raises `OSError` if the port is in use."""
         assert self._datagrams is None
         self._datagrams = await network.datagrams(self._receive, address)
         self._schedule()
 
     def close(self) -> None:
-        """Stop sending and receiving."""
+        """Close the socket and cancel the timer and all background tasks."""
         if self._timer is not None:
             self._timer.cancel()
         if self._datagrams is not None:
@@ -108,15 +108,16 @@ class Heartbeat:
             self._datagrams = None
         self._tasks.cancel()
 
-    # -- time ---------------------------------------------------------------------------------------------------
+    # Timer
 
     def spread(self) -> None:
-        """Send rumors now, without waiting for the next probe."""
+        """Start gossiping the queued rumors without waiting for the next probe."""
         if self._news_at == math.inf:
             self._news_at = self._loop.time()
             self._schedule()
 
     def _schedule(self, not_before: float = 0.0) -> None:
+        """Arm the timer for the next probe or gossip deadline, but no earlier than `not_before`."""
         if self._datagrams is None:
             return
         self._probe_at = self._prober.deadline()
@@ -128,6 +129,7 @@ class Heartbeat:
         self._timer, self._timer_at = self._loop.call_at(deadline, self._tick), deadline
 
     def _tick(self) -> None:
+        """Run one protocol round and rearm the timer, even if the round raises."""
         now = self._loop.time()
         self._timer, self._timer_at = None, math.inf
         try:
@@ -135,13 +137,13 @@ class Heartbeat:
         except Exception:
             if now >= self._complain_at:
                 self._complain_at = now + COMPLAIN_EVERY_S
-                _log.exception("a round of probes and news failed; the next follows")
+                _log.exception("a probe and gossip round failed; retrying in the next round")
             self._schedule(not_before=now + PERIOD_S)
         else:
             self._schedule()
 
     def _round(self, now: float) -> None:
-        """Do what is due: probes, and what their silence means; news."""
+        """Send the probes and gossip that are due, and process expired timeouts."""
         if now >= self._probe_at:
             actions, changed = self._prober.tick(now, self._gossip.digest())
             try:
@@ -159,6 +161,7 @@ class Heartbeat:
             self._news_at = now + NEWS_S
 
     def _send_news(self) -> None:
+        """Send the queued rumors to up to `GOSSIP_FANOUT` random members."""
         ids = self._membership.in_ring_ids
         for node in self._rng.sample(ids, min(NEWS_TO, len(ids))):
             member = self._membership.get(node)
@@ -166,52 +169,55 @@ class Heartbeat:
                 self._send(Send(member.peer, datagrams.News(), node))
 
     def goodbye(self) -> None:
-        """Send goodbye to all members: the only message that goes to all at once."""
+        """Notify every member that this node is leaving. No other datagram is sent to all members."""
         rumor = self._membership.leave()
         for node in self._membership.in_ring_ids:
             member = self._membership.get(node)
             if member is not None and self._datagrams is not None:
                 self._datagrams.send(datagrams.encode_datagram(datagrams.News(), [rumor]), member.peer)
 
-    # -- in and out ---------------------------------------------------------------------------------------------
+    # Datagrams
 
     def _receive(self, data: bytes, address: Address) -> None:
+        """Decode a datagram, merge its piggybacked updates and pass its message to the prober."""
         now = self._loop.time()
         try:
-            said, rumors, news = datagrams.decode_datagram(data)
-            if rumors and (heard := self._gossip.hear_encoded(now, rumors)) is not None:
-                self._on_heard(heard)
-            if news is not None:
-                self._heard_news(said, news)
+            message, rumors, update = datagrams.decode_datagram(data)
+            if rumors and (result := self._gossip.hear_encoded(now, rumors)) is not None:
+                self._on_heard(result)
+            if update is not None:
+                self._heard_news(message, update)
         except RemoteProtocolError as error:
             self._stats.protocol_errors += 1
-            _log.debug("a datagram from %s:%d: %s", *address, error)
+            _log.debug("invalid datagram from %s:%d: %s", *address, error)
             return
         self._contact.heard(now)
-        is_probe = isinstance(said, Probe)
+        is_probe = isinstance(message, Probe)
         used_bytes = self._store.used_bytes if is_probe else 0
-        self._do(self._prober.received(now, address, said, self._gossip.digest(), used_bytes))
+        self._do(self._prober.received(now, address, message, self._gossip.digest(), used_bytes))
         if len(self._rumors):
             self.spread()
-        if rumors or not is_probe:  # answering a probe changes no deadline
+        if rumors or not is_probe:  # Acknowledging a probe changes no deadline.
             self._schedule()
 
     def _send(self, send: Send) -> None:
+        """Send a datagram with piggybacked rumors. Probes and acks also carry a key list update."""
         if self._datagrams is not None:
-            said, news = send.said, None
-            if send.to is not None and isinstance(said, _WITH_NEWS):
-                news = self._following.news_for(send.to)
-            rumors = self._gossip.beside(said, send.to, news)
-            self._datagrams.send(datagrams.encode_datagram(said, rumors, news), send.address)
+            message, update = send.said, None
+            if send.to is not None and isinstance(message, _WITH_NEWS):
+                update = self._following.news_for(send.to)
+            rumors = self._gossip.beside(message, send.to, update)
+            self._datagrams.send(datagrams.encode_datagram(message, rumors, update), send.address)
 
     def _heard_news(self, said: datagrams.Said, news: datagrams.ListNews) -> None:
-        """Pass on the news of key lists that came with a probe or an answer."""
+        """Pass the key list update on a probe or ack to `DirectorySync`, if its sender can be identified."""
         if isinstance(said, Probe) and said.target == self._membership.me:
             self._following.heard(said.sender, news, is_answer=False)
         elif isinstance(said, Here) and (node := self._prober.asked(said.number)) is not None:
             self._following.heard(node, news, is_answer=True)
 
     def _do(self, actions: Iterable[Action]) -> None:
+        """Perform the I/O actions that the prober returned."""
         for action in actions:
             match action:
                 case Send():
@@ -225,22 +231,24 @@ class Heartbeat:
                     self._compare(action)
 
     def _changed(self, changed: list[Member]) -> None:
+        """Call `on_change` if any members changed."""
         if changed:
             self._on_change(changed)
 
-    # -- over TCP -----------------------------------------------------------------------------------------------
+    # TCP
 
     def lost(self, node: NodeId) -> None:
-        """Probe `node` now: its connection broke, so it may be dead."""
+        """Probe `node` immediately, because a lost connection suggests that it has failed."""
         self._do(self._prober.hurry(self._loop.time(), node, self._gossip.digest()))
         self._schedule()
 
     def seek(self) -> None:
-        """Look for the dead members: this device has come back to a network."""
+        """Probe dead members immediately. Call this when the device rejoins a network."""
         self._do(self._prober.seek(self._loop.time(), self._gossip.digest()))
         self._schedule()
 
     async def _call(self, call: Call) -> None:
+        """Ping a member over TCP and report the outcome to the prober and the isolation detector."""
         try:
             digest = await self._links.call(call.node, PERIOD_S)
         finally:
@@ -262,6 +270,7 @@ class Heartbeat:
         self._schedule()
 
     def _compare(self, compare: Compare) -> None:
+        """Handle a digest mismatch by starting a tombstone sync or a push/pull, if one is due."""
         if self._gossip.may_differ_in_writes(compare.their_digest):
             self._sync.mark_differing(compare.node)
         is_differing = compare.their_digest != b""
@@ -274,6 +283,7 @@ class Heartbeat:
         self._tasks.start(self._exchange_with(compare))
 
     async def _exchange_with(self, compare: Compare) -> None:
+        """Connect to the peer named in `action`, run a push/pull and record its completion."""
         try:
             link = await self._links.at(compare.node, compare.address, EXCHANGE_TIMEOUT_S)
             if link is not None and await self.exchange(link):
@@ -282,16 +292,17 @@ class Heartbeat:
             self._exchanges.discard(compare.node)
 
     async def exchange(self, link: Link) -> bool:
-        """Exchange all knowledge with the other side; False when it did not answer everything."""
-        if not await self._sync.pull(link):  # first: after the full state, a node may answer from its disk
+        """Exchange the full cluster state over `link`, and return whether every step succeeded."""
+        # Pull tombstones first, because a node may start serving from disk once it has the full state.
+        if not await self._sync.pull(link):
             return False
-        state = await link.ask(messages.GetState(), EXCHANGE_TIMEOUT_S)
-        if state is None or not isinstance(state.answer, messages.State):
+        response = await link.ask(messages.GetState(), EXCHANGE_TIMEOUT_S)
+        if response is None or not isinstance(response.answer, messages.State):
             return False
         try:
-            self._on_heard(self._gossip.merge(self._loop.time(), state.answer))
+            self._on_heard(self._gossip.merge(self._loop.time(), response.answer))
         except RemoteProtocolError as error:
             self._links.offended(link, error)
             return False
-        said = understandable(self._gossip.state(state.answer), link.hello)
-        return await link.ask(said, EXCHANGE_TIMEOUT_S) is not None
+        local_state = understandable(self._gossip.state(response.answer), link.hello)
+        return await link.ask(local_state, EXCHANGE_TIMEOUT_S) is not None

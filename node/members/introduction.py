@@ -1,9 +1,9 @@
-"""Describes this node to the others: its name, and where they reach it. Pure.
+"""Builds this node's `Hello` and chooses the addresses that it advertises.
 
-A node that listens on every address does not know at which of them others can reach it. So its hello leaves the host
-open, and each peer uses the address through which the two met. Nodes that have not met it get one address from the
-members: the one at which a peer has reached it. That is an address of this device or, behind a published port, one of
-the device in front. When the node's address changes, it announces the new one, so that nobody has to search for it.
+A node that listens on a wildcard host does not know which of its addresses peers can reach. Its `Hello` therefore
+leaves the host empty, and each peer uses the address of their connection. For all other nodes, it gossips an address at
+which some peer has reached it. That is either a local address or, with port forwarding, the gateway's. When the address
+changes, the node advertises the new one so that peers do not have to search for it.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Whereabouts:
-    """Where others reach a node: its ports for peers and for HTTP. An empty host: the one through which they met it."""
+    """A node's peer and HTTP addresses. An empty host means the host at which the recipient reached the node."""
 
     peer: Address
     http: Address
 
 
 class Introduction:
-    """One node's hello. It is complete only when the node listens, since the port may be any free one."""
+    """Tracks how this node describes itself to peers. Call `set_listen_address` first, once the port is known."""
 
     def __init__(
         self,
@@ -44,9 +44,12 @@ class Introduction:
         abilities: int,
         advertise: Address | None = None,
     ) -> None:
-        """`capacity_bytes`: this node's capacity for the ring. `abilities`: see `messages.Hello`.
+        """Store the fields of the `Hello`.
 
-        `advertise`: where peers reach it, if the user says so.
+        Args:
+            capacity_bytes: The capacity that determines this node's weight on the hash ring.
+            abilities: The capability flags of `messages.Hello`.
+            advertise: A user-configured peer address that overrides automatic detection.
         """
         self.node = node
         self.boot = boot
@@ -59,14 +62,14 @@ class Introduction:
         self._listens = ("", 0)
         self._own = OwnAddresses()
         self._host = ""
-        """The address of this device that this node announces, for as long as the device has it."""
+        """The local IP address to advertise for as long as the device has it."""
         self._is_reached_there = False
         self._published: Address | None = None
-        """Where peers have reached this node at another device's address."""
+        """The non-local address, such as a forwarded port, at which peers have reached this node."""
         self._hello: messages.Hello | None = None
 
     def listens_at(self, address: Address) -> None:
-        """The node answers peers at `address` from now on."""
+        """Record the address that the peer port is bound to, and build the `Hello`."""
         self._listens = address
         peer_host, peer_port = self._advertise or (_announced(address[0]), address[1])
         http_host, http_port = self._http
@@ -85,32 +88,32 @@ class Introduction:
         )
 
     def hello(self) -> messages.Hello:
-        """The first message on a connection, from either side; only after `listens_at`."""
+        """Return the handshake message for inbound and outbound connections. Requires `set_listen_address`."""
         assert self._hello is not None
         if not self._hello.peer_host and self._hello.own_host != self._host:
             self._hello = replace(self._hello, own_host=self._host)
         return self._hello
 
-    # -- where it is ----------------------------------------------------------------------------------------------
+    # Address selection
 
     def has_addresses(self, own: OwnAddresses) -> bool:
-        """Note the device's present addresses; whether the node has moved, so that all members must hear of it."""
+        """Record the device's current addresses, and return whether the advertised address has changed."""
         self._own = own
         if self._hello is None or self._hello.peer_host:
             return False
         if self._published is not None and self._published[0] in own.all:
-            self._published = None  # a peer reached it at its new address before this node noticed the change
-        if self._host in own.lan or not own.first:  # the address is still valid, or there is no network for now
+            self._published = None  # A peer reached the new local address before this node noticed the change.
+        if self._host in own.lan or not own.first:  # The address is still valid, or the network is down.
             return False
         before, self._host = self._host, own.first
         self._is_reached_there |= before != ""
         return before != "" and self._published is None
 
     def was_reached_at(self, address: Address) -> bool:
-        """Note that a peer has reached this node at `address`; whether an earlier peer named another one."""
+        """Record that a peer reached this node at `address`, and return whether the external address changed."""
         host, port = address
         if not port or is_loopback(host) or host in self._own.all - set(self._own.lan):
-            return False  # on this device, or through a tunnel: other nodes could not use it
+            return False  # Other nodes could not use a host-local or tunnel address.
         if host in self._own.all:
             if not self._is_reached_there:
                 self._host, self._is_reached_there = host, True
@@ -119,7 +122,7 @@ class Introduction:
         return before not in (None, address)
 
     def whereabouts(self) -> Whereabouts:
-        """Where nodes that have not met this one can reach it, as far as it knows."""
+        """Return the addresses to gossip. The hosts are empty until a reachable one is known."""
         hello = self.hello()
         peer = hello.peer_host, hello.peer_port
         if not hello.peer_host:
@@ -127,7 +130,7 @@ class Introduction:
         return Whereabouts(peer, (hello.http_host or peer[0], hello.http_port))
 
     def shown(self) -> Whereabouts:
-        """Like `whereabouts`, for people: with the device's own address if no peer has reached the node yet."""
+        """Return the advertised addresses for display, substituting a local address for an unknown host."""
         known = self.whereabouts()
         return Whereabouts(
             (known.peer[0] or self._host or self._listens[0], known.peer[1]),
@@ -136,5 +139,5 @@ class Introduction:
 
 
 def _announced(host: str) -> str:
-    """The `host` to announce: "" for every interface, since peers then use the address through which they came."""
+    """Return `host`, or an empty string for a wildcard so that peers use the address that they connected to."""
     return "" if host in EVERYWHERE else host

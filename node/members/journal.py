@@ -1,10 +1,8 @@
-"""Lists the keys that this node holds, with a numbered log of changes for the other members. Pure.
+"""Maintains this node's key list and a versioned change log from which peers replicate it (`directory.py`).
 
-The others keep copies of the list (`directory.py`), each as of some version. A member that is not far behind gets the
-changes since its version, without keys that came and went again. One that is far behind, or has no copy, gets the whole
-list.
-
-A version names the boot in its upper bits, so that no member confuses the 100th change of two boots.
+A peer that is slightly behind receives a delta with the net change of each key. A peer that is far behind, or has no
+replica, receives a snapshot. The upper bits of a version identify the boot, so versions from different boots cannot be
+confused.
 """
 
 from __future__ import annotations
@@ -20,57 +18,57 @@ from ...protocol.messages import Keys
 from .holdings import Holdings
 
 _COUNT_BITS = 40
-# Changes in the log, 5 bytes each. A member that missed more gets the whole list.
+# Each log entry takes 5 bytes. A peer that has missed more changes receives a snapshot.
 LOG_MAX = messages.CHANGES_MAX
-# Touched keys are checked together, at the latest when there are so many: a key that is put repeatedly, or moves from
-# memory to disk, has not changed.
+# Dirty keys are checked in batches of up to this size. A key that is put repeatedly, or moves from memory to disk,
+# produces no log entry.
 TOUCHED_MAX = 1024
-SENT_MAX = messages.CHANGES_BYTES_MAX // fingerprints.FINGERPRINT_BYTES  # in one datagram
-# The packed whole list is reused until this share of it has changed: sending a few changes later costs less than
-# packing 0.1 MB again for each of 32 nodes after a start.
+SENT_MAX = messages.CHANGES_BYTES_MAX // fingerprints.FINGERPRINT_BYTES
+# The packed snapshot is reused until 1/16 of the list has changed. Sending a small delta afterward is cheaper than
+# repacking 0.1 MB for each of 32 peers at startup.
 _WHOLE_AGE_SHARE = 16
 
 
 def boot_of(version: int) -> int:
-    """The part of `version` that names the boot."""
+    """Return the bits of `version` that identify the boot."""
     return version >> _COUNT_BITS
 
 
 class Journal:
-    """The list of this node's keys, and its latest changes."""
+    """The fingerprints of the locally stored keys, with a log of recent changes."""
 
     def __init__(self, boot: str, is_held: Callable[[bytes], bool]) -> None:
-        """`is_held(key)`: whether this node holds a packed key now."""
+        """Create an empty journal. `is_stored(key)` must return whether this node currently stores a packed key."""
         self._is_held = is_held
         self._touched: dict[bytes, None] = {}
         self._holdings = Holdings()
         self._boot = ((xxhash.xxh32_intdigest(boot.encode()) & 0x7FFFFE) | 1) << _COUNT_BITS
-        self._count = 1  # version 0 means no list
+        self._count = 1  # Version 0 means that the list is unknown.
         self._log = array("I")
-        self._added = bytearray()  # for each entry of the log: 1 added, 0 removed
-        self._whole: tuple[int, int, bytes] | None = None  # count, number of keys, code
+        self._added = bytearray()  # One flag per log entry: 1 if added, 0 if removed.
+        self._whole: tuple[int, int, bytes] | None = None  # (change count, key count, packed fingerprints)
 
     def __len__(self) -> int:
         return len(self._holdings)
 
     def touch(self, key: bytes) -> None:
-        """`key` may have come or gone: check it at the next `settle`."""
+        """Mark `key` as possibly added or removed, so that the next `flush` checks it."""
         self._touched[key] = None
         if len(self._touched) >= TOUCHED_MAX:
             self.settle()
 
     def missed(self, key: bytes) -> None:
-        """A peer asked for `key` in vain. If this node's list still has it, note that it is gone."""
+        """Recheck `key` if it is still listed although a peer's request for it missed."""
         if fingerprints.fingerprint(key) in self._holdings:
             self.touch(key)
-            self.settle()  # at once: the peer has crossed it off, and must hear if it comes back
+            self.settle()  # The peer has dropped the key. Log the removal now so that a later put is logged too.
 
     def settle(self) -> int:
-        """Log the changes of touched keys; returns the list's version now."""
+        """Log the additions and removals among the dirty keys, and return the current version."""
         if not self._touched:
             return self._boot + self._count
-        touched, self._touched = self._touched, {}
-        for key in touched:
+        dirty, self._touched = self._touched, {}
+        for key in dirty:
             fingerprint = fingerprints.fingerprint(key)
             if not self._is_held(key):
                 if self._holdings.discard(fingerprint):
@@ -80,9 +78,9 @@ class Journal:
         return self._boot + self._count
 
     def changes(self, since: int) -> Changes | None:
-        """The changes since that version, or the whole list if the version is unknown, for a datagram.
+        """Return the delta after version `since` for a datagram, or a snapshot if that version is unknown.
 
-        None if nothing has changed or they do not fit.
+        Returns None if nothing has changed or the result does not fit in a datagram.
         """
         behind = self._behind(since)
         if behind == 0:
@@ -95,7 +93,7 @@ class Journal:
         return Changes(since, fingerprints.listed(added), fingerprints.listed(removed))
 
     def answer(self, has: int) -> tuple[Keys, bytes]:
-        """The answer to a member with version `has`: the changes since, or the whole list, whichever is shorter."""
+        """Return the response and blob for a peer at `peer_version`: the smaller of a delta and a snapshot."""
         version = self.settle()
         behind = self._behind(has)
         if behind >= 0 and behind * fingerprints.FINGERPRINT_BYTES <= fingerprints.packed_bytes(len(self)):
@@ -103,31 +101,33 @@ class Journal:
             blob = fingerprints.listed(added) + fingerprints.listed(removed)
             return Keys(has, version, len(added), len(removed)), blob
         if self._whole is None or (self._count - self._whole[0]) * _WHOLE_AGE_SHARE > len(self):
-            held = self._holdings.fingerprints()
-            self._whole = self._count, len(held), fingerprints.pack(held)
+            stored = self._holdings.fingerprints()
+            self._whole = self._count, len(stored), fingerprints.pack(stored)
         count, keys, blob = self._whole
         return Keys(0, self._boot + count, keys, 0), blob
 
     def check(self) -> None:
-        """Assert that the log agrees with the list."""
+        """Assert that the log is consistent with the key list."""
         self._holdings.check()
         assert len(self._log) == len(self._added) <= min(LOG_MAX, self._count - 1)
         for fingerprint, added in dict(zip(self._log, self._added, strict=True)).items():
             assert (fingerprint in self._holdings) is bool(added)
 
     def _behind(self, version: int) -> int:
-        """How many changes ago the list had `version`; -1 if unknown."""
+        """Return the number of changes since `version`, or -1 if the log does not cover that version."""
         behind = self._boot + self._count - version
         return behind if 0 <= behind <= len(self._log) else -1
 
     def _net(self, behind: int) -> tuple[Sequence[int], Sequence[int]]:
+        """Return the (added, removed) fingerprints of the last `count` log entries. Each key's last change wins."""
         start = len(self._log) - behind
-        if self._added.find(0, start) < 0:  # nothing was removed, so nothing was added twice
+        if self._added.find(0, start) < 0:  # Without removals there can be no duplicates.
             return self._log[start:], ()
         last = dict(zip(self._log[start:], self._added[start:], strict=True))
         return [fp for fp, added in last.items() if added], [fp for fp, added in last.items() if not added]
 
     def _note(self, fingerprint: int, added: int) -> None:
+        """Append a change to the log, first dropping the older half if the log is full."""
         if len(self._log) >= LOG_MAX:
             del self._log[: LOG_MAX // 2], self._added[: LOG_MAX // 2]
         self._log.append(fingerprint)

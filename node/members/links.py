@@ -1,7 +1,7 @@
-"""Opens connections to members when this node has a question, keeps them while there is room, closes idle ones.
+"""A pool of outbound connections to members, which are opened on demand and closed when idle.
 
-Each node asks through the connections that it dialled and answers on those that others dialled. `meeting.py` dials the
-strangers among them.
+A node sends requests on the connections that it dialed and serves requests on those that it accepted. `bootstrapper.py`
+dials the nodes that are not members yet.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ if TYPE_CHECKING:
     from .ring import NodeId
 
 DIAL_TIMEOUT_S = 2.0
-# Where a member may be at several addresses, each is dialled so long after the one before it.
+# The delay between connection attempts to a member that has several candidate addresses.
 DIAL_GAP_S = 0.1
-# Open connections to keep; beyond, the longest unused closes first. 5 KB each; a new one costs a round trip or two, and
-# with TLS 2 ms of processor time on each side.
+# Beyond this limit, the least recently used connections are closed. Each takes 5 KB. Reconnecting costs one or two
+# round trips, plus 2 ms of CPU time on each side with TLS.
 LINKS_MAX = 64
 LINK_IDLE_S = 300.0
-# A member that could not be dialled counts as unhealthy for so long, unless a connection succeeds earlier.
+# After a failed dial, a member counts as unhealthy for this long or until a connection succeeds.
 SHUN_S = 1.0
-TOLD_AT_ONCE_MAX = 32  # members to which `tell` sends a message at the same time
-# With `patience_s`, `tell` waits at least this long for an answer, and so long if it has to dial first.
+TOLD_AT_ONCE_MAX = 32
+# When `broadcast` is given `wait_s`: the minimum wait for a response, and the wait if it must dial first.
 TOLD_S_MIN, TOLD_S_DIALLED = 0.05, 0.5
 PING_S = 1.0
 NO_ANSWER_S = 5.0
@@ -47,7 +47,7 @@ _log = logging.getLogger(__name__)
 
 
 class Links:
-    """Every connection that this node dialled."""
+    """Owns this node's outbound connections, at most one per member."""
 
     def __init__(
         self,
@@ -61,9 +61,12 @@ class Links:
         on_twin: Callable[[Hello], None],
         receive_into: Callable[[int], memoryview],
     ) -> None:
-        """`on_met` is called after every handshake.
+        """Create an empty pool.
 
-        `on_lost` is called when a member's connection breaks, `on_twin` when another node has this node's id.
+        Args:
+            on_connected: Called for each new connection after its handshake.
+            on_lost: Called when the connection to a member breaks.
+            on_id_conflict: Called when another node has this node's ID.
         """
         self._introduction = introduction
         self._network = network
@@ -74,29 +77,36 @@ class Links:
         self._on_twin = on_twin
         self._receive_into = receive_into
         self._links: dict[NodeId, Link] = {}
-        self._used_at: dict[NodeId, float] = {}  # when each open one was last used, the longest unused first
-        self._tidied_version = -1  # of the membership; -1 if a connection that leads to no member has opened since
+        self._used_at: dict[NodeId, float] = {}  # The last use of each connection, in LRU order.
+        # The membership version at the last `prune`, or -1 if a connection to a non-member has opened since.
+        self._tidied_version = -1
         self._dialling: dict[NodeId, asyncio.Task[Link]] = {}
         self._shunned: dict[NodeId, float] = {}
         self._tasks: Tasks[None] = Tasks()
         self._is_closed = False
 
-    # -- dialling -----------------------------------------------------------------------------------------------
+    # Dialing
 
     async def dial(self, address: Address) -> tuple[Link, bool]:
-        """A connection to the node at `address`, and whether it is new and stays open. OSError, ValueError."""
+        """Connect to `address`, and return the link and whether it was added to the pool. Otherwise it is closed.
+
+        Raises `OSError` if the connection fails, and `ValueError` if the host name is invalid.
+        """
         async with asyncio.timeout(DIAL_TIMEOUT_S):
             link = await dial(self._network, self._introduction.hello(), address, self._receive_into)
         return link, self._welcome(link)
 
     async def to(self, node: NodeId, timeout_s: float) -> Link | None:
-        """The connection to `node`, dialled if necessary; None if that takes longer than `timeout_s` or fails."""
+        """Return the connection to `node`, dialing it if necessary. Returns None on failure or after `timeout_s`."""
         with contextlib.suppress(OSError, TimeoutError, ValueError):
             return await self._connected(node, timeout_s)
         return None
 
     async def at(self, node: NodeId, address: Address, timeout_s: float) -> Link | None:
-        """The connection to `node`, member or not, which should be at `address`."""
+        """Return the connection to `node`, which need not be a member, dialing `address` if necessary.
+
+        Returns None on failure or after `timeout_s`.
+        """
         member = self._membership.get(node)
         if node in self._links or (member is not None and member.peer == address):
             return await self.to(node, timeout_s)
@@ -106,6 +116,10 @@ class Links:
         return self._links.get(node)
 
     async def _connected(self, node: NodeId, timeout_s: float) -> Link | None:
+        """Return the connection to `node`, sharing one dial among concurrent callers (single-flight).
+
+        Returns None on a timeout or if `node` is unknown. Errors from `dial` propagate.
+        """
         if (link := self.link(node)) is not None:
             return link
         addresses = self._addresses(node)
@@ -113,45 +127,49 @@ class Links:
             return None
         task = self._dialling.get(node)
         if task is None:
-            ways = [partial(self._dial_member, node, at) for at in addresses]
-            task = self._dialling[node] = asyncio.ensure_future(first_of(ways, DIAL_GAP_S))
+            attempts = [partial(self._dial_member, node, address) for address in addresses]
+            task = self._dialling[node] = asyncio.ensure_future(first_of(attempts, DIAL_GAP_S))
             task.add_done_callback(lambda done: self._dialled(node, done))
-        done, _ = await asyncio.wait([task], timeout=timeout_s)  # not cancelled, since others may wait for it too
+        done, _ = await asyncio.wait([task], timeout=timeout_s)  # The dial continues for other callers.
         return task.result() if done and not task.cancelled() else None
 
     def _addresses(self, node: NodeId) -> list[Address]:
-        """Where `node` was reached last, and then wherever else it may be; empty if it is no member."""
+        """Return the last working address of `node` followed by its alternates, or an empty list for a non-member."""
         member = self._membership.get(node)
         return [member.peer, *member.elsewhere] if member is not None else []
 
     async def _dial_member(self, node: NodeId, address: Address) -> Link:
+        """Dial `address` and return the pooled link to `node`. Raises `ConnectionError` if another node responds."""
         link, is_new = await self.dial(address)
         if link.hello.id != node:
-            raise ConnectionError(f"{link.hello.name!r} answers there now")
+            raise ConnectionError(f"the address now belongs to node {link.hello.name!r}")
         return link if is_new else self._links[node]
 
     def _dialled(self, node: NodeId, task: asyncio.Task[Link]) -> None:
+        """Clear the finished dial, and mark `node` as temporarily unhealthy if it failed."""
         del self._dialling[node]
         if not task.cancelled() and (error := task.exception()) is not None:
-            _log.debug("no connection to %s: %s", node[:8], str(error) or type(error).__name__)
+            _log.debug("could not connect to %s: %s", node[:8], str(error) or type(error).__name__)
             self._shunned[node] = asyncio.get_running_loop().time() + SHUN_S
             while len(self._shunned) > LINKS_MAX:
                 del self._shunned[next(iter(self._shunned))]
 
     def _welcome(self, link: Link) -> bool:
-        """Keep a new connection, unless it leads to this node, to its clone, or where another one leads already."""
-        me, hello = self._membership, link.hello
-        if hello.id == me.me:
-            if hello.boot != me.boot:
+        """Add `link` to the pool and return True. Close a duplicate or a link to this node's ID and return False."""
+        membership, hello = self._membership, link.hello
+        if hello.id == membership.me:
+            if hello.boot != membership.boot:
                 self._on_twin(hello)
             link.protocol.close()
             return False
-        held = self._links.get(hello.id)
-        if held is not None and held.hello.boot == hello.boot and held.address == link.address:
+        existing = self._links.get(hello.id)
+        if existing is not None and existing.hello.boot == hello.boot and existing.address == link.address:
             link.protocol.close()
             return False
-        if held is not None:
-            held.protocol.abort("the node has moved" if held.hello.boot == hello.boot else "the node has restarted")
+        if existing is not None:
+            existing.protocol.abort(
+                "the node has moved" if existing.hello.boot == hello.boot else "the node has restarted"
+            )
         self._links[hello.id] = link
         self._shunned.pop(hello.id, None)
         self._touch(hello.id)
@@ -161,10 +179,13 @@ class Links:
             self._tidied_version = -1
         return True
 
-    # -- the life of one ------------------------------------------------------------------------------------------
+    # Connection lifecycle
 
     async def _watch(self, link: Link) -> None:
-        """Watch `link` until it ends; after a request has timed out, ping it each second until it answers again."""
+        """Monitor `link` until it closes.
+
+        After a request timeout, ping it every second until it responds or is aborted.
+        """
         loop = asyncio.get_running_loop()
         node = link.hello.id
         try:
@@ -173,14 +194,14 @@ class Links:
                 link.changed.clear()
                 slow_since = loop.time()
                 while link.is_slow and not link.lost.is_set():
-                    asked_at = loop.time()
+                    sent_at = loop.time()
                     if await link.ask(messages.Ping(b"", 0), PING_S) is not None:
                         link.is_slow = False
-                    elif asked_at - slow_since > NO_ANSWER_S:
-                        # TCP retries less and less often: after a minute's cut, it would take another minute.
-                        link.protocol.abort("no answer")
+                    elif sent_at - slow_since > NO_ANSWER_S:
+                        # TCP backs off exponentially, so recovering from a one-minute outage would take another minute.
+                        link.protocol.abort("no response")
                     with contextlib.suppress(TimeoutError):
-                        await asyncio.wait_for(link.lost.wait(), max(0.0, asked_at + PING_S - loop.time()))
+                        await asyncio.wait_for(link.lost.wait(), max(0.0, sent_at + PING_S - loop.time()))
         finally:
             link.protocol.close()
             if self._links.get(node) is link:
@@ -190,17 +211,18 @@ class Links:
                     self._on_lost(node)
 
     def _touch(self, node: NodeId) -> None:
+        """Mark the connection to `node` as the most recently used."""
         self._used_at.pop(node, None)
         self._used_at[node] = asyncio.get_running_loop().time()
 
     def tidy(self, now: float) -> None:
-        """Close connections to nodes outside the ring, idle ones, and the longest unused beyond `LINKS_MAX`."""
+        """Close idle connections, those to nodes outside the ring, and the least recently used beyond `LINKS_MAX`."""
         surplus = len(self._links) - LINKS_MAX
-        is_as_before, self._tidied_version = self._tidied_version == self._membership.version, self._membership.version
+        is_unchanged, self._tidied_version = self._tidied_version == self._membership.version, self._membership.version
         closing = []
         for node, used_at in self._used_at.items():
-            if is_as_before and surplus <= 0 and now - used_at < LINK_IDLE_S:
-                break  # all others were used later
+            if is_unchanged and surplus <= 0 and now - used_at < LINK_IDLE_S:
+                break  # The remaining connections were used more recently.
             link = self._links[node]
             if self._is_of_use(link) and (link.is_busy or (now - used_at < LINK_IDLE_S and surplus <= 0)):
                 continue
@@ -211,31 +233,31 @@ class Links:
             link.protocol.close()
 
     def follow(self, member: Member) -> None:
-        """Drop the connection to where `member` was: it has moved."""
+        """Abort the connection to `member` if its address has changed."""
         link = self._links.get(member.id)
         if link is not None and link.address != member.peer:
             link.was_closed_here = True
             link.protocol.abort("the node has moved")
 
     def keep_to(self, hosts: Collection[str]) -> None:
-        """Drop connections from addresses that this device has lost; it has `hosts`. The kernel would go on waiting."""
+        """Abort connections whose local address is no longer in `hosts`, which the kernel would leave hanging."""
         for link in tuple(self._links.values()):
             if link.protocol.local_host.partition("%")[0] not in hosts:
-                link.protocol.abort("this device has moved")
+                link.protocol.abort("the local address was removed")
 
     def _is_of_use(self, link: Link) -> bool:
-        """Whether `link` leads to the present boot of a member in the ring."""
+        """Return whether `link` is connected to the current boot of a member in the ring."""
         member = self._membership.get(link.hello.id)
         return member is not None and member.is_in_ring and member.boot == link.hello.boot
 
-    # -- questions to members -----------------------------------------------------------------------------------
+    # Requests
 
     def nodes(self) -> Sequence[NodeId]:
-        """The members in the ring, the healthy first."""
+        """Return the IDs of the peers in the ring, healthy ones first."""
         return sorted(self._membership.in_ring_ids, key=lambda node: (not self.is_healthy(node), node))
 
     def link(self, node: NodeId) -> Link | None:
-        """The open connection to `node`, if there is one; this counts as a use."""
+        """Return the open connection to `node` and mark it as used, or return None if there is none."""
         link = self._links.get(node)
         if link is not None:
             self._touch(node)
@@ -247,7 +269,7 @@ class Links:
         return len(self._links)
 
     def is_healthy(self, node: NodeId) -> bool:
-        """Whether `node` is worth waiting for, as far as this node knows."""
+        """Return whether `node` is alive and has no unresolved request timeout or recent dial failure."""
         link = self._links.get(node)
         if link is not None:
             return not link.is_slow and self._membership.is_alive(node)
@@ -255,31 +277,38 @@ class Links:
         return self._membership.is_alive(node) and (until is None or until <= asyncio.get_running_loop().time())
 
     async def call(self, node: NodeId, timeout_s: float) -> bytes | bool | None:
-        """Ping `node` over TCP: its digest if it answers, False if nothing listens there, None if it is silent.
+        """Ping `node` over TCP.
 
-        An open connection may lead to where the node no longer is: then it is called wherever else it may be, too.
+        Return its state digest, False if the connection is refused, or None on other failures.
+
+        An open connection may point to a stale address, so the member's alternate addresses are tried as well.
         """
         link = self.link(node)
         if link is None:
-            ways = [partial(self._ping, partial(self._connected, node, timeout_s), timeout_s)]
+            attempts = [partial(self._ping, partial(self._connected, node, timeout_s), timeout_s)]
         else:
-            others = [at for at in self._addresses(node) if at != link.address]
-            ways = [partial(self._ping, partial(self.to, node, timeout_s), timeout_s)]
-            ways += [partial(self._ping, partial(self._dial_member, node, at), timeout_s) for at in others]
+            alternates = [address for address in self._addresses(node) if address != link.address]
+            attempts = [partial(self._ping, partial(self.to, node, timeout_s), timeout_s)]
+            attempts += [
+                partial(self._ping, partial(self._dial_member, node, address), timeout_s) for address in alternates
+            ]
         try:
             async with asyncio.timeout(timeout_s):
-                return await first_of(ways, DIAL_GAP_S)
+                return await first_of(attempts, DIAL_GAP_S)
         except ConnectionRefusedError:
             return False
-        except (OSError, ValueError):  # a TimeoutError is an OSError
+        except (OSError, ValueError):  # This includes TimeoutError.
             return None
 
     async def _ping(self, dialled: Callable[[], Awaitable[Link | None]], timeout_s: float) -> bytes:
-        """The digest of the node to which `dialled` leads; TimeoutError if it does not answer."""
+        """Ping over the link that `connect` returns, and return the peer's digest.
+
+        Raises `TimeoutError` if there is none.
+        """
         link = await dialled()
-        if link is None or (said := await link.ask(messages.Ping(b"", 0), timeout_s)) is None:
+        if link is None or (response := await link.ask(messages.Ping(b"", 0), timeout_s)) is None:
             raise TimeoutError
-        return said.answer.digest if isinstance(said.answer, messages.Ack) else b""
+        return response.answer.digest if isinstance(response.answer, messages.Ack) else b""
 
     async def tell(
         self,
@@ -289,40 +318,43 @@ class Links:
         open_only: bool = False,
         patience_s: Callable[[NodeId], float] | None = None,
     ) -> None:
-        """Send `message` to all members, the healthy first, and wait up to `timeout_s` for each answer.
+        """Send `message` to all members, healthy ones first, and wait up to `timeout_s` for each response.
 
-        With `patience_s`, wait only so long for a healthy member and not at all for others; sending continues.
+        Args:
+            open_only: Use only the connections that are already open.
+            wait_s: Returns how long to wait for a healthy member. If given, unhealthy members are not awaited, and
+                unfinished requests continue in the background.
         """
         nodes = list(self._links) if open_only else self.nodes()
-        room = asyncio.Semaphore(TOLD_AT_ONCE_MAX)
+        semaphore = asyncio.Semaphore(TOLD_AT_ONCE_MAX)
 
-        async def tell(node: NodeId) -> None:
+        async def send(node: NodeId) -> None:
             link = await self.to(node, timeout_s)
             if link is not None:
                 await link.ask(understandable(message, link.hello), timeout_s)
 
-        async def tell_in_turn(node: NodeId) -> None:
-            async with room:
+        async def send_bounded(node: NodeId) -> None:
+            async with semaphore:
                 if patience_s is None:
-                    await tell(node)
+                    await send(node)
                 elif not self.is_healthy(node):
-                    self._tasks.start(tell(node))
+                    self._tasks.start(send(node))
                 else:
-                    usual_s = max(patience_s(node), TOLD_S_MIN) if node in self._links else TOLD_S_DIALLED
-                    await asyncio.wait({self._tasks.start(tell(node))}, timeout=usual_s)
+                    limit_s = max(patience_s(node), TOLD_S_MIN) if node in self._links else TOLD_S_DIALLED
+                    await asyncio.wait({self._tasks.start(send(node))}, timeout=limit_s)
 
-        await asyncio.gather(*(tell_in_turn(node) for node in nodes))
+        await asyncio.gather(*(send_bounded(node) for node in nodes))
 
     def offended(self, link: Link, error: RemoteProtocolError) -> None:
-        """Count a member's protocol error, and end its connection."""
+        """Count and log a peer's protocol violation, and abort its connection."""
         self._stats.protocol_errors += 1
         _log.warning("closing the connection to %r: %s", link.hello.name, error)
         link.protocol.abort(str(error))
 
-    # -- the end ------------------------------------------------------------------------------------------------
+    # Shutdown
 
     async def close(self) -> None:
-        """Close every connection and stop dialling."""
+        """Close all connections and cancel pending dials."""
         self._is_closed = True
         tasks: list[asyncio.Task[None] | asyncio.Task[Link]] = [*self._dialling.values(), *self._tasks]
         for task in tasks:

@@ -1,6 +1,6 @@
-"""Dials strangers once: seeds, remembered peers, nodes announced by mDNS, and those that dialled this one.
+"""Makes first contact with seeds, saved peers, nodes discovered by mDNS and nodes that dialed this one.
 
-After that, the members spread news of them, and find out without connections which are alive (`probing.py`).
+After the first handshake, gossip spreads the new member and datagram probes track its liveness (`prober.py`).
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ if TYPE_CHECKING:
     from .membership import Membership
     from .ring import NodeId
 
-# Redial after 0.1, 0.2, 0.4 … s: a node that is about to start is met within a second; one that is off costs little.
+# With exponential backoff, a node that is just starting is reached within a second, and one that is off costs little.
 REDIAL_FIRST_S = 0.1
 REDIAL_MAX_S = 30.0
 GIVE_UP_AFTER_S = 3600.0
 STRANGERS_MAX = 256
 STRANGERS_AT_ONCE = 8
-REMEMBERED_AT_ONCE = 4  # a limit of their own: a device that was moved remembers many that are not here
-# A newcomer hears the announcements of all members. It calls a few at once, and the others in turn until one of them
-# has sent it the list of members.
+REMEMBERED_AT_ONCE = 4  # A separate limit, because a relocated device has many unreachable saved peers.
+# A new node discovers all members at the same time. It dials a few immediately and staggers the rest until one of them
+# has sent the member list.
 MEET_AT_ONCE = 2
 MEET_GAP_S = 0.02
-# All members hear the newcomer's announcement too. Each waits a random time before it calls: once one has met the
-# newcomer, its rumor reaches 300 members in a second, so few call.
-MEET_SPREAD_S = 0.1  # for each member
+# All members also discover the new node, so each waits a random time before dialing. Few end up dialing, because the
+# rumor from the first handshake reaches 300 members in a second.
+MEET_SPREAD_S = 0.1
 MEET_SPREAD_MAX_S = 30.0
 SEED_CHECKED_S = 30.0
 
@@ -47,7 +47,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _Stranger:
-    """An address where there may be a node that this one has not met."""
+    """The dialing state of one candidate address."""
 
     sighting: Sighting
     is_seed: bool
@@ -55,13 +55,13 @@ class _Stranger:
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     met: NodeId = ""
     silence: str = ""
-    """Why the last call failed, as the log has it; empty after a success."""
+    """The reason for the last failed dial, or an empty string after a success."""
     timer: asyncio.TimerHandle | None = None
-    """Runs until the first call is due; by then, other members have often spread news of the stranger."""
+    """Delays the first dial, which gossip often makes unnecessary in the meantime."""
     task: asyncio.Task[None] | None = None
 
     def give_up(self) -> None:
-        """Stop calling."""
+        """Cancel the scheduled or running dial."""
         if self.timer is not None:
             self.timer.cancel()
         if self.task is not None:
@@ -69,7 +69,7 @@ class _Stranger:
 
 
 class Meeting:
-    """Every address where this node looks for others."""
+    """Dials candidate addresses, with backoff, until the nodes behind them are members."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Meeting:
         rng: random.Random,
         on_met: Callable[[Link], Awaitable[object]],
     ) -> None:
-        """`on_met` is called after the first handshake with a stranger."""
+        """Create a bootstrapper that awaits `on_connected` after the first handshake with each candidate."""
         self._membership = membership
         self._links = links
         self._rng = rng
@@ -88,30 +88,31 @@ class Meeting:
         self._is_closed = False
 
     def sighted(self, sighting: Sighting, *, is_seed: bool = False, is_remembered: bool = False) -> None:
-        """Dial the node at `sighting`, unless it is a known member or there is no room for more strangers."""
+        """Schedule a dial to `candidate`, unless it is a known member or the target table is full of seeds."""
         if self._is_closed or (not is_seed and self._is_known(sighting)):
             return
-        stranger = self._strangers.get(sighting.address)
-        if stranger is not None:
-            stranger.wake.set()
+        target = self._strangers.get(sighting.address)
+        if target is not None:
+            target.wake.set()
             return
         if len(self._strangers) >= STRANGERS_MAX and not self._make_room():
             return
-        stranger = _Stranger(sighting, is_seed, is_remembered)
-        self._strangers[sighting.address] = stranger
-        spread_s = 0.0 if is_seed else self._spread_s()
-        if spread_s:
+        target = _Stranger(sighting, is_seed, is_remembered)
+        self._strangers[sighting.address] = target
+        jitter_s = 0.0 if is_seed else self._spread_s()
+        if jitter_s:
             loop = asyncio.get_running_loop()
-            stranger.timer = loop.call_later(self._rng.uniform(0.0, spread_s), self._start, stranger)
+            target.timer = loop.call_later(self._rng.uniform(0.0, jitter_s), self._start, target)
         else:
-            self._start(stranger)
+            self._start(target)
 
     def look_again(self) -> None:
-        """Call all strangers now: this device has come to another network."""
-        for stranger in self._strangers.values():
-            stranger.wake.set()
+        """Redial all targets without waiting for their backoff. Call this after a network change."""
+        for target in self._strangers.values():
+            target.wake.set()
 
     def _start(self, stranger: _Stranger) -> None:
+        """Start dialing `target`, or drop it if it has joined in the meantime."""
         stranger.timer = None
         if self._is_met(stranger):
             del self._strangers[stranger.sighting.address]
@@ -119,7 +120,7 @@ class Meeting:
             stranger.task = asyncio.ensure_future(self._meet(stranger))
 
     def _is_known(self, sighting: Sighting) -> bool:
-        """Whether `sighting` is of this node, or of a member in the ring."""
+        """Return whether `candidate` is this node or a member in the ring, and record a member's alternate address."""
         if sighting.id == self._membership.me:
             return sighting.boot == self._membership.boot
         member = self._membership.get(sighting.id)
@@ -129,33 +130,36 @@ class Meeting:
             return member.peer == sighting.address
         if member.boot != sighting.boot:
             return False
-        self._membership.may_be_at(member, sighting.address)  # tried when it no longer answers where it was
+        self._membership.may_be_at(member, sighting.address)  # This is tried if the current address fails.
         return True
 
     def _make_room(self) -> bool:
-        """Give up the oldest stranger that is no seed; False if there is none."""
-        given_up = next((stranger for stranger in self._strangers.values() if not stranger.is_seed), None)
-        if given_up is None:
+        """Evict the oldest target that is not a seed, and return whether there was one."""
+        oldest = next((target for target in self._strangers.values() if not target.is_seed), None)
+        if oldest is None:
             return False
-        given_up.give_up()
-        del self._strangers[given_up.sighting.address]
+        oldest.give_up()
+        del self._strangers[oldest.sighting.address]
         return True
 
     async def _meet(self, stranger: _Stranger) -> None:
-        """Dial until a node answers; a seed's address is checked again for as long as this node runs."""
+        """Dial `target` with backoff until it responds or `GIVE_UP_AFTER_S` passes.
+
+        Seeds are rechecked indefinitely.
+        """
         loop = asyncio.get_running_loop()
-        redial_s, began_at = REDIAL_FIRST_S, loop.time()
+        redial_s, started_at = REDIAL_FIRST_S, loop.time()
         try:
-            while not self._is_closed and (stranger.is_seed or loop.time() - began_at < GIVE_UP_AFTER_S):
+            while not self._is_closed and (stranger.is_seed or loop.time() - started_at < GIVE_UP_AFTER_S):
                 async with self._at_once[stranger.is_remembered]:
-                    is_met = self._is_met(stranger) or await self._dial(stranger)
-                if is_met and not stranger.is_seed:
+                    has_joined = self._is_met(stranger) or await self._dial(stranger)
+                if has_joined and not stranger.is_seed:
                     return
-                if is_met:
+                if has_joined:
                     redial_s = REDIAL_FIRST_S
                     await asyncio.sleep(SEED_CHECKED_S)
                     continue
-                # A new sighting ends the wait, but not this first part, since anybody can fake sightings.
+                # Rediscovery cuts the backoff short, but not this minimum delay, because announcements can be forged.
                 await asyncio.sleep(REDIAL_FIRST_S)
                 stranger.wake.clear()
                 with contextlib.suppress(TimeoutError):
@@ -166,26 +170,28 @@ class Meeting:
                 del self._strangers[stranger.sighting.address]
 
     def _spread_s(self) -> float:
-        """How long to delay the call to a stranger at most: another member may spread news of it meanwhile."""
+        """Return the maximum random delay before a first dial, during which gossip may make the dial unnecessary."""
         if self._membership.in_ring_ids:
             return min(MEET_SPREAD_MAX_S, MEET_SPREAD_S * self._membership.size)
         return max(0, len(self._strangers) - MEET_AT_ONCE) * MEET_GAP_S
 
     def _is_met(self, stranger: _Stranger) -> bool:
+        """Return whether the node at `target` is already in the cluster, so that it need not be dialed."""
         if stranger.met == self._membership.me:
-            return self._membership.size > 1  # otherwise others may have the same name by now
+            return self._membership.size > 1  # While alone, retry: the name may now resolve to other nodes too.
         if stranger.met:
             member = self._membership.get(stranger.met)
             return member is not None and member.is_in_ring
         return not stranger.is_seed and self._is_known(stranger.sighting)
 
     async def _dial(self, stranger: _Stranger) -> bool:
+        """Dial `target` once and return whether the handshake succeeded."""
         address = stranger.sighting.address
         try:
             link, is_new = await self._links.dial(address)
-        except (OSError, TimeoutError, ValueError) as error:  # ValueError: an invalid host name
+        except (OSError, TimeoutError, ValueError) as error:  # An invalid host name raises ValueError.
             reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-            if stranger.is_seed and reason != stranger.silence:  # once, not at each attempt
+            if stranger.is_seed and reason != stranger.silence:  # Log only when the reason changes.
                 _log.info("no node at %s: %s", shown(address), reason)
             stranger.silence = reason
             return False
@@ -197,16 +203,16 @@ class Meeting:
         return True
 
     async def _look_beside(self, seed: Address, own_host: str) -> None:
-        """Dial the other addresses of a name that leads to this node, such as a service's of several containers."""
+        """Dial the other addresses of a seed name that resolved to this node, such as a multi-container service."""
         with contextlib.suppress(OSError):
-            for *_, at in await asyncio.get_running_loop().getaddrinfo(*seed, type=socket.SOCK_STREAM):
-                if host_in(at) != own_host:
-                    self.sighted(Sighting("", "", "", (host_in(at), seed[1])))
+            for *_, sockaddr in await asyncio.get_running_loop().getaddrinfo(*seed, type=socket.SOCK_STREAM):
+                if host_in(sockaddr) != own_host:
+                    self.sighted(Sighting("", "", "", (host_in(sockaddr), seed[1])))
 
     async def close(self) -> None:
-        """Stop dialling."""
+        """Cancel all dials and wait for them to finish."""
         self._is_closed = True
-        for stranger in self._strangers.values():
-            stranger.give_up()
-        tasks = [stranger.task for stranger in self._strangers.values() if stranger.task is not None]
+        for target in self._strangers.values():
+            target.give_up()
+        tasks = [target.task for target in self._strangers.values() if target.task is not None]
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,14 +1,14 @@
-"""Finds out which members have died: probes one each second, whatever the size of the cluster. Pure.
+"""The SWIM failure detector (Das, Gupta, Motivala, DSN 2002). This module does no I/O.
 
-SWIM's failure detector (Das, Gupta, Motivala, DSN 2002). In each period, this node probes one member, in a random order
-in which each has its turn (sections 3.1 and 4.3). If the member does not answer within `DIRECT_S`, this node asks three
-others to probe it (section 3.1), in case only the direct link is bad, and calls it over TCP, in case a firewall drops
-datagrams. If all of this fails within the period, it suspects the member (`membership.py`).
+A node probes one member per second regardless of cluster size, in randomized round-robin order (sections 3.1 and 4.3).
+If no ack arrives within `PROBE_TIMEOUT_S`, it requests indirect probes from three relays (section 3.1) in case only the
+direct path is broken. It also pings the member over TCP in case a firewall drops datagrams. If nothing succeeds within
+the probe interval, the member becomes a suspect (`membership.py`).
 
-Lifeguard's local health (Dadgar, Phillips, Currey, DSN-W 2018, section IV.A): when a node itself is too slow, its
-failed probes say little about the others. So it counts its own bad signs: probes that fail while the helpers are silent
-too, rumors that it has to refute, and its own stalls. Each answered probe lowers the count, and a higher count makes
-the periods longer. A helper that gets no answer reports that, so that the asker knows that its own link works.
+Failed probes say little about other members if the prober itself is slow. Lifeguard's local health multiplier (Dadgar,
+Phillips, Currey, DSN-W 2018, section IV.A) therefore lengthens the intervals and timeouts. It rises with missed nacks,
+refuted accusations and local stalls, and falls with each successful probe. A relay sends a nack when its target does
+not respond, which shows the requester that its own network works.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ if TYPE_CHECKING:
 Address = tuple[str, int]
 
 PERIOD_S = 1.0
-DIRECT_S = 0.4  # a LAN answers in a millisecond, a busy Wi-Fi or a small device in some hundreds
-RELAY_S = 0.4  # how long a helper waits before it reports that it got no answer
+DIRECT_S = 0.4  # A LAN takes a millisecond, but busy Wi-Fi or a small device can take hundreds.
+RELAY_S = 0.4  # How long a relay waits for an ack before it sends a nack.
 HELPERS = 3
 HEALTH_MAX = 8
-# How often to probe a dead member again, one at a time: that is how the halves of a split find each other.
+# One dead member is probed at this interval so that the sides of a healed partition find each other.
 REVIVE_S = 3.0
-REVIVE_TCP_EVERY = 10  # one in so many of these probes also goes over TCP, in case datagrams do not pass
-# If a timer is later than this, this node itself was stalled (a busy event loop, a suspended machine), and does not
-# blame others for their silence.
+REVIVE_TCP_EVERY = 10  # Every nth reconnect probe also uses TCP, in case datagrams are blocked.
+# A timer that fires later than this indicates a local stall, such as a busy event loop or a suspended machine. Missing
+# acks are then not held against other members.
 STALL_S = 0.5
 RELAYS_MAX = 64
 HURRIED_MAX = 16
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send this in a datagram."""
+    """An action that sends `message` to `address` in a datagram."""
 
     address: Address
     said: Said
@@ -52,23 +52,23 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class Call(msgspec.Struct, frozen=True):
-    """Ask `node` over TCP whether it is there, and report the result by `answered` or `refused`."""
+    """An action that pings `node` over TCP. Report the result with `handle_tcp_ack` or `handle_tcp_refusal`."""
 
     node: NodeId
     number: int
 
 
 class Compare(msgspec.Struct, frozen=True):
-    """Exchange all knowledge with `node` at `address`, which knows something else than this node."""
+    """An action that exchanges the full state with `node`, whose state differs from this node's."""
 
     address: Address
     node: NodeId
     their_digest: bytes
-    """Empty: exchange in any case, since `node` was unknown or believed dead."""
+    """Empty to force the exchange, because `node` was unknown or considered dead."""
 
 
 class Timed(msgspec.Struct, frozen=True):
-    """`node` has answered a probe itself, after `round_trip_s`."""
+    """An action that records the round-trip time of a direct probe."""
 
     node: NodeId
     round_trip_s: float
@@ -78,7 +78,7 @@ Action = Send | Call | Compare | Timed
 
 
 class _Probing(msgspec.Struct):
-    """A question that has not been answered yet."""
+    """A probe that has not been acknowledged yet."""
 
     node: NodeId
     began_at: float
@@ -92,7 +92,7 @@ class _Probing(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class _Relay:
-    """A node for which this one probes another."""
+    """The requester of an indirect probe that this node is performing."""
 
     address: Address
     number: int
@@ -100,14 +100,14 @@ class _Relay:
 
 
 class Prober:
-    """Probes members, answers probes, and probes on behalf of others. Methods return the actions to carry out."""
+    """Sends, acknowledges and relays probes. Methods return actions for the caller to perform."""
 
     def __init__(self, membership: Membership, now: float, rng: random.Random) -> None:
         self.health = 0
         """Lifeguard's local health multiplier: 0 is healthy, 8 is the worst."""
         self._membership = membership
         self._rng = rng
-        self._number = rng.getrandbits(32)  # random, so that a stranger cannot fake a member's answer
+        self._number = rng.getrandbits(32)  # A random start keeps outsiders from forging acks.
         self._probing: dict[int, _Probing] = {}
         self._relays: dict[int, _Relay] = {}
         self._turns: list[NodeId] = []
@@ -118,26 +118,26 @@ class Prober:
         self._revivals = 0
         self._refutations = 0
 
-    # -- time ---------------------------------------------------------------------------------------------------
+    # Timeouts
 
     def deadline(self) -> float:
-        """When `tick` is next needed."""
-        first = self._expected_at()
-        return self._revive_at if self._revive_at < first and self._membership.gone_ids else first
+        """Return the time at which `tick` must next be called."""
+        earliest = self._expected_at()
+        return self._revive_at if self._revive_at < earliest and self._membership.gone_ids else earliest
 
     def _expected_at(self) -> float:
-        """Like `deadline`, without the probes of dead members: their time may be long past when the first one dies."""
-        first = min(self._next_at, self._membership.deadline())
-        for probing in self._probing.values():  # a plain loop, since this runs after every answer
-            ends_at = probing.ends_at if probing.helpers else probing.direct_ends_at
-            if ends_at < first:
-                first = ends_at
+        """Return the next deadline, ignoring the reconnect timer, which may be overdue when a member first dies."""
+        earliest = min(self._next_at, self._membership.deadline())
+        for probe in self._probing.values():  # A plain loop is used for speed, since this runs after every ack.
+            deadline = probe.ends_at if probe.helpers else probe.direct_ends_at
+            if deadline < earliest:
+                earliest = deadline
         for relay in self._relays.values():
-            first = min(first, relay.ends_at)
-        return first
+            earliest = min(earliest, relay.ends_at)
+        return earliest
 
     def tick(self, now: float, digest: bytes) -> tuple[list[Action], list[Member]]:
-        """The actions that are due, and the members whose state has changed."""
+        """Process expired timers, and return the resulting actions and the members whose state changed."""
         if (late_s := now - self._expected_at()) > STALL_S:
             self._stalled(late_s)
         actions: list[Action] = []
@@ -158,31 +158,33 @@ class Prober:
         return actions, changed
 
     def _tell_askers(self, now: float) -> list[Action]:
-        """Report to the askers whose targets have not answered this node in time."""
-        over = [number for number, relay in self._relays.items() if now >= relay.ends_at]
-        relays = [self._relays.pop(number) for number in over]
+        """Remove the relayed probes that timed out, and return a nack for each requester."""
+        expired = [number for number, relay in self._relays.items() if now >= relay.ends_at]
+        relays = [self._relays.pop(number) for number in expired]
         return [Send(relay.address, NotHere(relay.number)) for relay in relays]
 
     def _look_at_silence(self, now: float, actions: list[Action], changed: list[Member]) -> None:
-        for number, probing in list(self._probing.items()):
-            if now >= probing.ends_at:
+        """Retry overdue probes indirectly and fail expired ones, appending to `actions` and `changed`."""
+        for number, probe in list(self._probing.items()):
+            if now >= probe.ends_at:
                 del self._probing[number]
-                changed += self._failed(now, probing)
-            elif now >= probing.direct_ends_at and not probing.helpers and not probing.is_revival:
-                actions += self._seek_help(number, probing)
+                changed += self._failed(now, probe)
+            elif now >= probe.direct_ends_at and not probe.helpers and not probe.is_revival:
+                actions += self._seek_help(number, probe)
 
     def _stalled(self, late_s: float) -> None:
+        """Degrade local health and extend all probe and suspicion deadlines by the length of a local stall."""
         self._worse(1)
         self._membership.stalled(late_s)
-        for probing in self._probing.values():
-            probing.direct_ends_at += late_s
-            probing.ends_at += late_s
+        for probe in self._probing.values():
+            probe.direct_ends_at += late_s
+            probe.ends_at += late_s
 
     def hurry(self, now: float, node: NodeId, digest: bytes) -> list[Action]:
-        """Probe `node` now, by datagram and over TCP: its connection broke."""
+        """Return actions that probe `node` immediately by both datagram and TCP, after its connection was lost."""
         member = self._membership.get(node)
-        is_asked = any(probing.node == node and not probing.is_revival for probing in self._probing.values())
-        if member is None or not member.is_in_ring or is_asked or len(self._probing) >= HURRIED_MAX:
+        is_pending = any(probe.node == node and not probe.is_revival for probe in self._probing.values())
+        if member is None or not member.is_in_ring or is_pending or len(self._probing) >= HURRIED_MAX:
             return []
         send = self._probe(now, member, digest)
         number = self._number
@@ -190,28 +192,28 @@ class Prober:
         return [send, Call(node, number)]
 
     def ask(self, now: float, node: NodeId, digest: bytes) -> list[Action]:
-        """Probe `node` out of its turn, to get the news that its answer brings."""
+        """Return an action that probes `node` out of turn, to obtain the updates piggybacked on its ack."""
         member = self._membership.get(node)
-        is_asked = any(probing.node == node for probing in self._probing.values())
-        if member is None or not member.is_in_ring or is_asked or len(self._probing) >= HURRIED_MAX:
+        is_pending = any(probe.node == node for probe in self._probing.values())
+        if member is None or not member.is_in_ring or is_pending or len(self._probing) >= HURRIED_MAX:
             return []
         return [self._probe(now, member, digest)]
 
     def seek(self, now: float, digest: bytes) -> list[Action]:
-        """Probe the dead members now: this device was away, and not they."""
-        gone = self._membership.gone_ids
-        members = [self._membership.get(node) for node in self._rng.sample(gone, min(HURRIED_MAX, len(gone)))]
+        """Return probes for a random sample of dead members, in case it was this node that was offline."""
+        dead = self._membership.gone_ids
+        members = [self._membership.get(node) for node in self._rng.sample(dead, min(HURRIED_MAX, len(dead)))]
         return [self._probe(now, member, digest, is_revival=True) for member in members if member is not None]
 
     def asked(self, number: int) -> NodeId | None:
-        """The node that the probe `number` went to; None if it has answered already."""
-        probing = self._probing.get(number)
-        return probing.node if probing is not None else None
+        """Return the target of the probe with sequence number `number`, or None if it is no longer pending."""
+        probe = self._probing.get(number)
+        return probe.node if probe is not None else None
 
-    # -- received -----------------------------------------------------------------------------------------------
+    # Incoming messages
 
     def received(self, now: float, address: Address, said: Said, digest: bytes, used_bytes: int) -> list[Action]:
-        """Handle the datagram `said`, which came from `address`."""
+        """Handle a probe, ack, indirect probe request or nack from `address`, and return the resulting actions."""
         match said:
             case Probe():
                 return self._asked(now, address, said, digest, used_bytes)
@@ -220,28 +222,30 @@ class Prober:
             case ProbeFor():
                 return self._asked_for(now, address, said, digest)
             case NotHere():
-                if (probing := self._probing.get(said.number)) is not None:
-                    probing.heard_helpers += 1
+                if (probe := self._probing.get(said.number)) is not None:
+                    probe.heard_helpers += 1
         return []
 
     def _asked(self, now: float, address: Address, said: Probe, digest: bytes, used_bytes: int) -> list[Action]:
-        if said.target != self._membership.me:  # meant for a node that had this address before
+        """Return an ack for `probe`, plus a push/pull if its sender is unknown, departed or has a different digest."""
+        if said.target != self._membership.me:  # The probe is for a previous owner of this address.
             return []
         actions: list[Action] = [Send(address, Here(said.number, digest, used_bytes), said.sender)]
         member = self._membership.get(said.sender)
         if member is None:
             return [*actions, Compare(address, said.sender, b"")]
-        # Only the host is of use: a gateway changes the port from which a node sends.
+        # Use only the host, because NAT rewrites the source port.
         has_moved = address[0] != member.peer[0] and self._membership.may_be_at(member, (address[0], member.peer[1]))
         if not member.is_in_ring:
             return [*actions, Compare(member.peer, said.sender, b"")]
         if said.digest and said.digest != digest:
             actions.append(Compare(member.peer, said.sender, said.digest))
-        if has_moved:  # perhaps: if it does not answer at its old address, this node calls both
+        if has_moved:  # If the old address does not respond, the TCP fallback tries both.
             actions += self.ask(now, member.id, digest)
         return actions
 
     def _asked_for(self, now: float, address: Address, said: ProbeFor, digest: bytes) -> list[Action]:
+        """Return a probe on behalf of the requester at `address`, unless too many are already being relayed."""
         if len(self._relays) >= RELAYS_MAX or not said.peer_host or not said.peer_port:
             return []
         self._relays[self._take_number()] = _Relay(address, said.number, now + RELAY_S)
@@ -249,41 +253,47 @@ class Prober:
         return [Send((said.peer_host, said.peer_port), probe, said.target)]
 
     def _heard(self, now: float, number: int, digest: bytes, said: Here | None = None) -> list[Action]:
-        """The probe `number` is answered; `said` is None if that was over TCP."""
+        """Complete or relay the acknowledged probe `number`, and return the resulting actions.
+
+        `ack` is None for TCP.
+        """
         if (relay := self._relays.pop(number, None)) is not None:
             return [Send(relay.address, Here(relay.number, b"", 0))]
-        if (probing := self._probing.pop(number, None)) is None:
+        if (probe := self._probing.pop(number, None)) is None:
             return []
-        member = self._membership.get(probing.node)
+        member = self._membership.get(probe.node)
         self.health = max(0, self.health - 1)
         if member is None:
             return []
         if not member.is_in_ring:
             return [Compare(member.peer, member.id, b"")]
-        if said is None or not said.digest:  # over TCP, or through a helper
+        if said is None or not said.digest:  # The ack came over TCP or through a relay.
             return []
         member.used_bytes = said.used_bytes
-        timed: list[Action] = [Timed(member.id, now - probing.began_at)]
+        actions: list[Action] = [Timed(member.id, now - probe.began_at)]
         if said.digest != digest:
-            timed.append(Compare(member.peer, member.id, said.digest))
-        return timed
+            actions.append(Compare(member.peer, member.id, said.digest))
+        return actions
 
     def answered(self, now: float, number: int, digest: bytes) -> list[Action]:
-        """The target has answered the Call `number`."""
+        """Complete the probe `number` after a successful `TcpPing`, and return the resulting actions."""
         return self._heard(now, number, digest)
 
     def refused(self, now: float, number: int) -> list[Member]:
-        """Nothing listens at the target of the Call `number`: after a broken connection, suspect it at once."""
-        probing = self._probing.get(number)
-        if probing is None or probing.helpers or probing.is_revival:
+        """Handle a refused `TcpPing` and return the changed members.
+
+        If the probe was triggered by a lost connection, the target becomes a suspect immediately.
+        """
+        probe = self._probing.get(number)
+        if probe is None or probe.helpers or probe.is_revival:
             return []
         del self._probing[number]
-        return self._suspect(now, probing.node)
+        return self._suspect(now, probe.node)
 
-    # -- inside -------------------------------------------------------------------------------------------------
+    # Internals
 
     def _next(self) -> Member | None:
-        """The member to probe next."""
+        """Return the next member in round-robin order, reshuffling after each round, or None if there are no peers."""
         if self._version != self._membership.version:
             self._version = self._membership.version
             self._give_turns()
@@ -297,7 +307,7 @@ class Prober:
         return None
 
     def _give_turns(self) -> None:
-        """Insert newcomers at random places (SWIM, section 4.3), since they may die before the round is over."""
+        """Insert new members at random positions in the probe order (SWIM, section 4.3), as they may fail mid-round."""
         ids = self._membership.in_ring_ids
         for node in ids:
             if node not in self._had_turns:
@@ -305,42 +315,47 @@ class Prober:
         self._had_turns = set(ids)
 
     def _probe(self, now: float, member: Member, digest: bytes, *, is_revival: bool = False) -> Send:
-        slower = 1 + self.health
-        direct_s = PERIOD_S if is_revival else DIRECT_S  # a revival gets no helpers
-        probing = _Probing(member.id, now, now + direct_s * slower, now + PERIOD_S * slower, is_revival)
-        self._probing[self._take_number()] = probing
+        """Register a pending probe of `member`, with timeouts scaled by local health, and return its datagram."""
+        multiplier = 1 + self.health
+        direct_s = PERIOD_S if is_revival else DIRECT_S  # Dead members are not probed indirectly.
+        probe = _Probing(member.id, now, now + direct_s * multiplier, now + PERIOD_S * multiplier, is_revival)
+        self._probing[self._take_number()] = probe
         return Send(member.peer, Probe(self._number, member.id, self._membership.me, digest), member.id)
 
     def _seek_help(self, number: int, probing: _Probing) -> list[Action]:
+        """Return indirect probe requests to random relays and a TCP fallback ping for an overdue `probe`."""
         member = self._membership.get(probing.node)
         ids = self._membership.in_ring_ids
-        drawn = self._rng.sample(ids, min(HELPERS + 1, len(ids)))
-        helpers = [self._membership.get(node) for node in drawn if node != probing.node][:HELPERS]
+        sample = self._rng.sample(ids, min(HELPERS + 1, len(ids)))
+        relays = [self._membership.get(node) for node in sample if node != probing.node][:HELPERS]
         actions: list[Action] = []
         if member is not None:
-            ask = ProbeFor(number, member.id, *member.peer)
-            actions += [Send(helper.peer, ask, helper.id) for helper in helpers if helper is not None]
+            request = ProbeFor(number, member.id, *member.peer)
+            actions += [Send(relay.peer, request, relay.id) for relay in relays if relay is not None]
         probing.helpers = max(1, len(actions))
-        probing.heard_helpers += not actions  # without helpers, their silence must not count
+        probing.heard_helpers += not actions  # Without relays, no nack should count as missed.
         if not probing.has_called:
             actions.append(Call(probing.node, number))
         return actions
 
     def _failed(self, now: float, probing: _Probing) -> list[Member]:
+        """Suspect the target of an expired probe, degrade local health per missed nack, and return the changes."""
         if probing.is_revival:
             return []
         self._worse(max(0, probing.helpers - probing.heard_helpers))
         return self._suspect(now, probing.node)
 
     def _suspect(self, now: float, node: NodeId) -> list[Member]:
+        """Raise a suspicion against `node` if it is in the ring, and return the changed members."""
         member = self._membership.get(node)
         if member is None or not member.is_in_ring:
             return []
         return self._membership.heard_suspected(now, Suspected(node, member.incarnation, self._membership.me))
 
     def _revive(self, now: float, digest: bytes) -> list[Action]:
-        gone = self._membership.gone_ids
-        member = self._membership.get(self._rng.choice(gone)) if gone else None
+        """Return the actions that probe one random dead member, to detect a healed partition."""
+        dead = self._membership.gone_ids
+        member = self._membership.get(self._rng.choice(dead)) if dead else None
         if member is None:
             return []
         self._revivals += 1
@@ -350,11 +365,13 @@ class Prober:
         return [send]
 
     def _notice_refutations(self) -> None:
+        """Degrade local health if this node has refuted an accusation since the last call."""
         if self._membership.refutations != self._refutations:
             self._refutations = self._membership.refutations
             self._worse(1)
 
     def _worse(self, by: int) -> None:
+        """Raise the local health multiplier by `amount`, up to `HEALTH_MAX`."""
         self.health = min(HEALTH_MAX, self.health + by)
 
     def _take_number(self) -> int:

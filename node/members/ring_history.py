@@ -1,4 +1,8 @@
-"""Tracks recent hash rings so that keys can be found during rebalancing."""
+"""Tracks recent hash rings so that keys can be found during rebalancing.
+
+Rebalancing starts only once the membership has been stable for a while, so that a restart or a brief partition moves no
+keys. Lookups also query a key's previous holders until this node has rebalanced, and somewhat longer for slower nodes.
+"""
 
 from __future__ import annotations
 
@@ -12,51 +16,49 @@ if TYPE_CHECKING:
     from .membership import Membership
 
 
-# By then, a restarted process is back in the ring, and all members know of a death.
+# This is long enough for a restarted process to rejoin and for all members to learn of a failure.
 SETTLED_S = 10.0
-# Slower nodes may still be moving keys after that, but then the directories show which node holds what.
+# Slower nodes may still be rebalancing after this time, but by then the directory shows where the keys are.
 FORMER_S = 120.0
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """Keys are where the ring `before` puts them, and must move to where the ring `after` does."""
+    """A ring transition that requires moving keys from their holders in `before` to their holders in `after`."""
 
     before: Ring
-    """Without the members that have restarted since, which have lost their memory."""
+    """The previous ring, excluding members that have since restarted and lost their memory tier."""
     after: Ring
     boots: Mapping[NodeId, str]
-    """The boot of each other member in `after`."""
+    """The boot ID of each peer in `after`."""
     version: int
-    """The membership's version."""
+    """The membership version for which the change was computed."""
 
 
 class RingHistory:
-    """Names the holders of a key on the ring of the present members, and on former rings while keys may still be there.
-
-    A new ring counts only when it has stayed the same for some time, so that a device that restarts, or a split that
-    heals at once, moves no keys. Until this node has moved its keys, and a little longer for slower nodes, it also asks
-    the former holders of a key.
-    """
+    """Provides the current and previous hash rings, and decides when rebalancing is due."""
 
     def __init__(self, membership: Membership, capacity_bytes: int, copies: int, now: Callable[[], float]) -> None:
-        """`capacity_bytes`: as this node announces it, since all members must compute the same ring."""
+        """Create the history.
+
+        `capacity_bytes` must be the advertised value so that all members compute the same ring.
+        """
         self._membership = membership
         self._capacity_bytes = capacity_bytes
         self._now = now
         self._ring = Ring({}, copies)
         self._ring_version = -1
         self._seen_version = -1
-        self._changed_at: float | None = now()  # None: this node has moved its keys for the present ring
-        self._placed: Ring | None = None  # the last ring for which this node has moved its keys
+        self._changed_at: float | None = now()  # None once this node has rebalanced for the current ring.
+        self._placed: Ring | None = None  # The ring of the last completed rebalance.
         self._placed_boots: Mapping[NodeId, str] = {}
-        self._former: Ring | None = None  # the one before it
+        self._former: Ring | None = None  # The ring before that one.
         self._former_until = 0.0
 
-    # -- holders of a key -----------------------------------------------------------------------------------------
+    # Key placement
 
     def ring(self) -> Ring:
-        """The ring of the present members, computed when they have changed."""
+        """Return the current ring, rebuilding it if the membership has changed."""
         if self._ring_version != self._membership.version:
             self._ring_version = self._membership.version
             capacities = {member.id: member.capacity_bytes for member in self._membership.in_ring()}
@@ -67,32 +69,35 @@ class RingHistory:
         return self._ring
 
     def placed_holders(self, key: bytes) -> tuple[NodeId, ...]:
-        """The holders of `key` on the last ring for which this node has moved its keys; none before the first."""
+        """Return the holders of `key` as of the last completed rebalance, or an empty tuple before the first one."""
         return self._placed.holders(key) if self._placed is not None else ()
 
     def unsettled_holders(self, key: bytes) -> tuple[NodeId, ...]:
-        """The holders of `key` before the members changed; none once this node has moved its keys."""
+        """Return the holders of `key` before the pending membership change, or an empty tuple if none is pending."""
         return () if self.is_settled else self.placed_holders(key)
 
     def former_holders(self, key: bytes) -> list[NodeId]:
-        """The nodes that may still have `key` from before the members changed."""
-        former = self._former.holders(key) if self._former is not None and self._now() < self._former_until else ()
-        return list(dict.fromkeys((*self.unsettled_holders(key), *former)))
+        """Return the nodes that may still store `key` because they held it on a recent ring."""
+        previous = self._former.holders(key) if self._former is not None and self._now() < self._former_until else ()
+        return list(dict.fromkeys((*self.unsettled_holders(key), *previous)))
 
-    # -- moving keys ----------------------------------------------------------------------------------------------
+    # Rebalancing
 
     @property
     def is_settled(self) -> bool:
-        """Whether this node has moved its keys for the latest ring that `look` noticed."""
+        """Whether this node has rebalanced for the latest membership change that `tick` observed."""
         return self._changed_at is None
 
     def look(self) -> None:
-        """Notice whether the members have changed; called each second."""
+        """Restart the rebalance delay if the membership has changed. Call this every second."""
         if self._membership.version != self._seen_version:
             self._seen_version, self._changed_at = self._membership.version, self._now()
 
     def due(self) -> Change | None:
-        """The change for which keys must move now; None while members still change, or when no key moves."""
+        """Return the ring change to rebalance for, or None if none is due.
+
+        A change that moves no keys is finished here.
+        """
         if self._changed_at is None or self._now() - self._changed_at < SETTLED_S:
             return None
         ring = self.ring()
@@ -109,15 +114,15 @@ class RingHistory:
         return None
 
     def is_current(self, change: Change) -> bool:
-        """Whether the members are still those of `change`."""
+        """Return whether no membership change has been observed since `change` was computed."""
         return change.version == self._seen_version
 
     def finish(self, change: Change) -> None:
-        """This node has moved its keys for `change`."""
+        """Record that this node has finished rebalancing for `change`."""
         if self._placed is not None and self._placed.virtual_nodes != change.after.virtual_nodes:
             self._former, self._former_until = self._placed, self._now() + FORMER_S
         self._placed, self._placed_boots, self._changed_at = change.after, change.boots, None
 
     def retry(self) -> None:
-        """Make the same change due again in `SETTLED_S`, since some node did not answer."""
+        """Make the pending change due again after `REBALANCE_DELAY_S`, for example because a peer did not respond."""
         self._changed_at = self._now()

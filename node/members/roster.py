@@ -1,8 +1,10 @@
-"""Connects a node with the other members of its cluster: start here to read about members.
+"""Wires the membership components together. Start here when reading this subpackage.
 
-The parts know little of each other: `membership.py` and `probing.py` find out which members are alive, `gossip.py` what
-they know, `directory.py` which keys they hold; `meeting.py` dials strangers and `links.py` members, `heartbeat.py` has
-the datagrams. The roster passes news from one part to the others, and to one listener for the rest of the node.
+- `membership.py` and `prober.py` track which members are alive.
+- `gossip.py` replicates the cluster state, and `directory.py` tracks which keys each peer stores.
+- `bootstrapper.py` dials new peers, `link_pool.py` connects to members, and `swim_driver.py` handles datagrams.
+
+The components are loosely coupled. `Roster` routes events among them and to one listener for the rest of the node.
 """
 
 from __future__ import annotations
@@ -47,23 +49,23 @@ _log = logging.getLogger(__name__)
 
 
 class RosterListener(Protocol):
-    """What the rest of a node does when something changes among the members."""
+    """Receives membership events on behalf of the rest of the node."""
 
     def member_is_there(self, member: Member) -> None:
-        """`member` is alive: it is new, has returned, or has changed its address, name or capacity."""
+        """Handle a live member that has joined, recovered, or changed its address, name or capacity."""
 
     def member_is_away(self, member: Member) -> None:
-        """`member` is suspected, dead, or has left."""
+        """Handle a member that is suspected, has died or has left."""
 
     def probe_answered(self, node: NodeId, round_trip_s: float) -> None:
-        """`node` answered a small question after `round_trip_s`."""
+        """Handle a round-trip time measured by a probe of `node`."""
 
     def has_caught_up(self) -> None:
-        """This node has taken in all that a member knows."""
+        """Handle this node having merged a peer's full state and tombstones."""
 
 
 class Roster:
-    """Knows the other members, and exchanges news with them."""
+    """Owns a node's membership components and routes events among them."""
 
     def __init__(
         self,
@@ -79,13 +81,15 @@ class Roster:
         tells_loopback: bool,
         is_cloud: bool,
     ) -> None:
-        """`tells_loopback`: this node listens only on this device, so its members may do so too.
+        """Create the components without starting any I/O.
 
-        `is_cloud`: this is a cloud node, which has no members.
+        Args:
+            gossip_loopback: Whether to share loopback addresses, because this node listens only on loopback.
+            is_cloud: Whether this is a cloud node, which accepts no members.
         """
         me, boot = introduction.node, introduction.boot
         self.twin = asyncio.Event()
-        """Set when another live node has this node's id and was started earlier."""
+        """Set when another live node that started earlier has this node's ID."""
         self._introduction = introduction
         self._network = network
         self._versions = validity.versions
@@ -114,7 +118,7 @@ class Roster:
             self.membership, self.links, random.Random(f"{seed}:{me}:links"), on_met=self._met_stranger
         )
         self.sighted = self._meeting.sighted
-        """Dials a node that may be at an address."""
+        """Schedules a dial to a discovered address."""
         self.journal = Journal(boot, store.__contains__)
         store.report_changes(self.journal.touch)
         self.directory = Directory(me, self.journal)
@@ -136,71 +140,79 @@ class Roster:
             on_timed=listener.probe_answered,
         )
 
-    # -- from start to end ----------------------------------------------------------------------------------------
+    # Lifecycle
 
     async def listen(self, address: Address) -> None:
-        """Send and receive datagrams at `address`; OSError when the port is taken."""
+        """Start the membership protocol on `address`. Raises `OSError` if the port is in use."""
         await self._heartbeat.start(self._network, address)
 
     def introduce(self) -> None:
-        """Begin to announce this node, which listens now."""
+        """Start gossiping that this node is alive. Call this once it is listening."""
         self.membership.introduce(self._introduction.hello())
 
     def has_addresses(self, own: OwnAddresses) -> None:
-        """React to the device's new addresses."""
+        """Advertise the device's new addresses, drop stale connections and look for peers on a new LAN."""
         has_moved = self._introduction.has_addresses(own)
         self._say_where(has_moved=has_moved)
         self.links.keep_to(own.all)
-        if own.lan != self._lan:  # otherwise only a container or a VPN came or went
+        if own.lan != self._lan:  # Ignore changes that affect only container or VPN interfaces.
             self._lan = own.lan
             self._meeting.look_again()
             self._heartbeat.seek()
 
     def _say_where(self, *, has_moved: bool) -> None:
+        """Copy the advertised addresses to the membership table, and gossip them immediately if `has_moved`."""
         self.membership.is_at(self._introduction.whereabouts(), has_moved=has_moved)
         if has_moved:
-            _log.info("this node is at %s now", shown(self._introduction.whereabouts().peer))
+            _log.info("this node's address changed to %s", shown(self._introduction.whereabouts().peer))
             self.spread()
 
     def spread(self) -> None:
-        """Send news to the members now, without waiting for the next probe."""
+        """Start gossiping the queued rumors without waiting for the next probe."""
         self._heartbeat.spread()
 
     async def leave(self) -> None:
-        """Say goodbye to all members."""
+        """Notify all members that this node is leaving, by datagram and over the open connections."""
         self._heartbeat.goodbye()
         await self.links.tell(messages.Leave(), GOODBYE_TIMEOUT_S, open_only=True)
 
     async def close(self) -> None:
-        """End all datagrams and connections."""
+        """Stop the membership protocol and close all outbound connections."""
         self._heartbeat.close()
         await self.sync.close()
         await self.following.close()
         await self._meeting.close()
         await self.links.close()
 
-    # -- meeting nodes --------------------------------------------------------------------------------------------
+    # Connection events
 
     def _met(self, link: Link) -> None:
-        """A node has answered this node's call."""
+        """Record a successful outbound handshake in the membership table."""
         hello, peer = link.hello, link.address
         http = (hello.http_host or peer[0], hello.http_port)
         self._changed(self.membership.met(asyncio.get_running_loop().time(), hello, peer, http))
 
     async def _met_stranger(self, link: Link) -> None:
+        """Exchange the full cluster state with a newly discovered peer."""
         await self._heartbeat.exchange(link)
 
     def _lost(self, node: NodeId) -> None:
+        """Probe `node` after its connection was lost."""
         self._heartbeat.lost(node)
 
     def greeted(self, protocol: PeerProtocol, hello: messages.Hello) -> None:
-        """A peer has connected to this node: call it back, unless it is this node itself or a clone of it."""
+        """Handle the `Hello` of an inbound connection by scheduling a dial back to the peer.
+
+        The connection is closed if the peer has this node's ID or is trying to join a cloud node.
+        """
         if hello.id == self._introduction.node:
             if hello.boot != self._introduction.boot:
                 self._met_twin(hello)
             protocol.close("this node has the same id")
         elif self._is_cloud and hello.peer_port:
-            protocol.close("this is a cloud node, which has no members: use it by --cloud edgecache://HOST:PORT")
+            protocol.close(
+                "this is a cloud node, which has no members: connect to it with --cloud edgecache://HOST:PORT"
+            )
         elif 0 < hello.peer_port < 65536:
             if hello.your_host:
                 self._say_where(has_moved=self._introduction.was_reached_at((hello.your_host, hello.your_port)))
@@ -209,35 +221,36 @@ class Roster:
                     self.sighted(Sighting(hello.id, hello.boot, hello.name, (host, hello.peer_port)))
 
     def _met_twin(self, hello: messages.Hello) -> None:
-        """Another node has this node's id."""
+        """Log that another node has this node's ID, and set `id_conflict` if this node started later."""
         me = self._introduction
-        _log.error("node %r has this node's id %s: a cloned disk image?", hello.name, me.node)
+        _log.error("node %r has this node's id %s; was its disk image cloned?", hello.name, me.node)
         if me.boot > hello.boot:
             self.twin.set()
 
-    # -- news from members ----------------------------------------------------------------------------------------
+    # Gossip events
 
     def left(self, member: messages.Hello) -> None:
-        """A member has said goodbye."""
+        """Mark the sender of a leave message as having left."""
         self._changed(self.membership.left(asyncio.get_running_loop().time(), member.id, member.boot))
 
     def heard_state(self, state: messages.State) -> None:
-        """A peer has sent all that it knows."""
+        """Merge the cluster state that a peer pushed. Raises `RemoteProtocolError` if it is invalid."""
         self._heard(self.gossip.merge(asyncio.get_running_loop().time(), state))
 
     def _heard(self, heard: Heard) -> None:
-        for sighting in heard.to_call:
-            self.sighted(sighting)
+        """Act on merged gossip: drop outdated entries, apply tombstones and propagate membership changes."""
+        for candidate in heard.to_call:
+            self.sighted(candidate)
         if heard.outdated:
-            gone = self._sweep.outdated()
+            dropped = self._sweep.outdated()
             for name in heard.outdated:
                 current = self._versions.table.current()[name]
-                said = f"{name}@{current.version}", current.by or "an unknown user", gone
-                _log.info("%s is current now, requested by %s: dropped %d features of other versions", *said)
+                args = f"{name}@{current.version}", current.by or "an unknown user", dropped
+                _log.info("%s is current now, requested by %s: dropped %d features of other versions", *args)
         for name in heard.coming:
-            coming = self._versions.table.coming()[name]
-            version = f"{name}@{coming.version}"
-            _log.info("%s will be current when a node runs it, requested by %s", version, coming.by)
+            pending = self._versions.table.coming()[name]
+            version = f"{name}@{pending.version}"
+            _log.info("%s will be current when a node runs it, requested by %s", version, pending.by)
         self._changed(heard.changed)
         if heard.changed or heard.outdated:
             self.spread()
@@ -248,6 +261,7 @@ class Roster:
             self._check_caught_up()
 
     def _check_caught_up(self) -> None:
+        """Log the entries that a sync dropped, and notify the listener once both state and tombstones have arrived."""
         if self.sync.dropped:
             _log.info("dropped %d features that were deleted or replaced through other members", self.sync.dropped)
             self.sync.dropped = 0
@@ -255,17 +269,17 @@ class Roster:
             self._listener.has_caught_up()
 
     def _changed(self, members: list[Member]) -> None:
-        """React to members that joined, left, died or returned."""
+        """Log changed members and propagate their state to the listener, the connection pool and the directory."""
         for member in members:
             if member.state is State.ALIVE:
                 self.sync.mark_responsive(member.id)
                 self._listener.member_is_there(member)
             else:
                 self._listener.member_is_away(member)
-            said = f"member {member.name!r} at {shown(member.peer)} is {member.state}"
-            if said != member.logged:  # often only its incarnation has changed, or its capacity
-                _log.info("%s (%d in the ring)", said, self.membership.size)
-                member.logged = said
+            status = f"member {member.name!r} at {shown(member.peer)} is {member.state}"
+            if status != member.logged:  # Often only the incarnation or capacity has changed.
+                _log.info("%s (%d in the ring)", status, self.membership.size)
+                member.logged = status
             if member.is_in_ring:
                 self.links.follow(member)
             else:

@@ -1,78 +1,86 @@
-"""Spreads news through the cluster: each node passes a rumor on a few times, until very likely all have it. Pure.
+"""A transmit-limited queue of rumors, the updates that spread through the cluster by gossip.
 
-SWIM's dissemination (Das, Gupta, Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process Group Membership
-Protocol", DSN 2002, section 4.1): rumors ride on messages that nodes send anyway. Each node that hears a rumor sends it
-λ·log n times, the least sent first, so that news spreads even when there is much of it.
+This is SWIM's dissemination component (Das, Gupta, Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process
+Group Membership Protocol", DSN 2002, section 4.1). Rumors are piggybacked on existing messages, and each node
+retransmits a rumor λ·log n times, which reaches all nodes with high probability. The least transmitted rumors go first,
+so that new ones spread even when the queue is long.
 """
 
 from __future__ import annotations
 
 import math
 
-# A node sends each rumor this many times · ⌈log10(n + 1)⌉: 4 at 5 nodes, 12 at 200. With a tenth of the datagrams
-# lost, a rumor missed a node in none of 1,000 runs of 200 nodes; if it does, the digests show it.
+# Each rumor is sent RETRANSMIT_MULTIPLIER · ⌈log10(n + 1)⌉ times: 4 times with 5 nodes and 12 times with 200. With 10%
+# packet loss, no rumor missed a node in 1,000 runs of 200 nodes. The state digests would reveal a miss.
 TOLD_FACTOR = 4
 RUMORS_MAX = 1024
 RUMOR_BYTES_MAX = 1200
-# Most rumors have about the same size: after so many that do not fit, the message counts as full.
+# Most rumors are similar in size, so a message counts as full once this many have not fit.
 MISFITS_MAX = 4
 
 
 class Rumors:
-    """The rumors that one node passes on. A later rumor about a subject replaces the earlier one."""
+    """The rumors that a node has yet to retransmit. A new rumor replaces any queued one with the same subject."""
 
     def __init__(self) -> None:
         self._rumors: dict[str, bytes] = {}
-        self._by_times: list[dict[str, None]] = []  # subjects by how often they were sent, the oldest first
+        self._by_times: list[dict[str, None]] = []  # Subjects indexed by transmit count, oldest first.
 
     def __len__(self) -> int:
         return len(self._rumors)
 
     def add(self, subject: str, rumor: bytes) -> None:
-        """Send `rumor` from now on. One that is too large for a datagram spreads by full exchanges only."""
+        """Queue `rumor` under `subject`. A rumor that is too large for a datagram is left to spread by push/pull."""
         self.drop(subject)
         if len(rumor) > RUMOR_BYTES_MAX:
             return
         if len(self._rumors) >= RUMORS_MAX:
-            self.drop(next(subject for sent in reversed(self._by_times) for subject in sent))  # the most often sent
+            # Evict the most transmitted rumor.
+            self.drop(next(subject for sent in reversed(self._by_times) for subject in sent))
         self._rumors[subject] = rumor
         self._bucket(0)[subject] = None
 
     def drop(self, subject: str) -> None:
-        """Stop sending the rumor about `subject`, if there is one."""
+        """Remove the queued rumor about `subject`, if any."""
         if self._rumors.pop(subject, None) is not None:
             for sent in self._by_times:
                 sent.pop(subject, None)
 
     def take(self, room_bytes: int, members: int) -> list[bytes]:
-        """The rumors for one message in a cluster of `members`, at most `room_bytes` together; counts each as sent."""
-        times_max = TOLD_FACTOR * math.ceil(math.log10(members + 1))
+        """Return the least transmitted rumors that fit in `free_bytes`, and count a transmission for each.
+
+        A rumor leaves the queue when it reaches the retransmit limit for `cluster_size`.
+        """
+        retransmit_limit = TOLD_FACTOR * math.ceil(math.log10(members + 1))
         taken: list[tuple[str, int]] = []
-        misfits = 0
-        for subject, times in ((subject, times) for times, sent in enumerate(self._by_times) for subject in sent):
+        skipped = 0
+        for subject, transmits in (
+            (subject, transmits) for transmits, bucket in enumerate(self._by_times) for subject in bucket
+        ):
             if (size := len(self._rumors[subject])) <= room_bytes:
                 room_bytes -= size
-                taken.append((subject, times))
+                taken.append((subject, transmits))
             else:
-                misfits += 1
-                if misfits >= MISFITS_MAX:
+                skipped += 1
+                if skipped >= MISFITS_MAX:
                     break
         rumors = [self._rumors[subject] for subject, _ in taken]
-        for subject, times in taken:
-            del self._by_times[times][subject]
-            if times + 1 < times_max:
-                self._bucket(times + 1)[subject] = None
+        for subject, transmits in taken:
+            del self._by_times[transmits][subject]
+            if transmits + 1 < retransmit_limit:
+                self._bucket(transmits + 1)[subject] = None
             else:
                 del self._rumors[subject]
         return rumors
 
     def check(self) -> None:
-        """Assert that the bookkeeping agrees with itself."""
+        """Assert the internal invariants."""
         subjects = [subject for sent in self._by_times for subject in sent]
         assert sorted(subjects) == sorted(self._rumors)
         assert len(subjects) <= RUMORS_MAX
 
     def _bucket(self, times: int) -> dict[str, None]:
+        """Return the bucket of subjects that have been sent `transmits` times, creating it if necessary."""
         while len(self._by_times) <= times:
             self._by_times.append({})
         return self._by_times[times]

@@ -1,7 +1,7 @@
 """Anti-entropy for tombstones: pulls the writes that this node missed from its peers.
 
 A pull sends this node's version vectors and receives, page by page, the tombstones that they do not cover. It runs
-when two nodes meet, when their digests differ, and after a write could not be delivered.
+when two nodes first connect, when their digests differ, and after a write could not be delivered.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ _decode_rows = msgspec.msgpack.Decoder(list[Row]).decode
 @dataclass(slots=True)
 class _Peer:
     progress: bytes = b""
-    """Its version vectors when it was last heard from, encoded to save memory."""
+    """The version vectors in the peer's last summary, encoded to save memory."""
     verdict: tuple[int, bool] = -1, False
-    """The cached result of `trusts`, with the number of discards that it applies to."""
+    """The cached result of `check_trusted`, with the number of discards that it applies to."""
     recorded: int = 0
-    """The value of `WriteOrder.recorded` when it was last heard from."""
+    """The value of `WriteOrder.recorded` when the peer's last summary arrived."""
     expected: int = 0
-    """The last stamp received from it."""
+    """The last write stamp received from the peer."""
     difference: int = 0
     """The XOR of both table checksums, if the version vectors do not explain it."""
     writer: int | None = None
@@ -64,7 +64,7 @@ class _Peer:
 
 
 class WriteSync:
-    """Keeps one node's tombstones in step with those of the other members."""
+    """Keeps this node's tombstones in sync with those of the other members."""
 
     def __init__(
         self,
@@ -119,6 +119,7 @@ class WriteSync:
         return (peer := self._peers.get(node)) is not None and peer.is_lagging
 
     def mark_responsive(self, node: NodeId) -> None:
+        """Clear the lagging flag of `node`, so that writes wait for it again."""
         if (peer := self._peers.get(node)) is not None:
             peer.is_lagging = False
 
@@ -139,6 +140,7 @@ class WriteSync:
             self._start(node)
 
     def _peer(self, node: NodeId) -> _Peer:
+        """Return the sync state for `node`, creating it if necessary."""
         if node not in self._peers:
             self._peers[node] = _Peer()
         return self._peers[node]
@@ -150,13 +152,14 @@ class WriteSync:
         order, members = self._order, self._membership.in_ring_ids
         if len(self._peers) > len(members):
             self._peers = {node: self._peers[node] for node in members if node in self._peers}
-        if order.horizon or len(order.tombstones) > order.capacity // 2:  # Refresh what `trusts` relies on in time.
+        # Refresh the summaries that `check_trusted` relies on before they become outdated.
+        if order.horizon or len(order.tombstones) > order.capacity // 2:
             for peer in map(self._peer, members):
                 is_stale = not peer.progress or order.recorded - peer.recorded > order.capacity // 4
                 peer.is_due |= is_stale and not peer.is_legacy
-        has_news = self._retention.max_age_s is not None or self._uploads_shared != order.progress.uploaded.changes
+        has_updates = self._retention.max_age_s is not None or self._uploads_shared != order.progress.uploaded.changes
         is_waiting = self._store.cloud is not None and order.is_cloud_behind
-        if members and (has_news or is_waiting) and self._now() >= self._compare_at:
+        if members and (has_updates or is_waiting) and self._now() >= self._compare_at:
             self._compare_at, self._uploads_shared = self._now() + GOSSIP_S, order.progress.uploaded.changes
             min(map(self._peer, members), key=lambda peer: peer.pulled_at).is_due = True
         covers = order.progress.applied.covers
@@ -167,6 +170,7 @@ class WriteSync:
             self._start(node)
 
     def _start(self, node: NodeId) -> None:
+        """Start a background pull from `node`, or schedule another if one is already running."""
         peer = self._peer(node)
         peer.is_due = peer.is_pulling
         if not peer.is_pulling:
@@ -174,6 +178,7 @@ class WriteSync:
             self._tasks.start(self._connect_and_pull(node, peer))
 
     async def _connect_and_pull(self, node: NodeId, peer: _Peer) -> None:
+        """Connect to `node` and pull its tombstones, scheduling a retry on failure."""
         try:
             link = await self._links.to(node, TIMEOUT_S)
             if link is None or not await self.pull(link):
@@ -209,6 +214,10 @@ class WriteSync:
         return is_complete
 
     async def _pull(self, link: Link, peer: _Peer) -> bool:
+        """Fetch and apply all pages of missing tombstones, and return whether the transfer completed.
+
+        The whole table is requested if the checksums differ in a way that the version vectors do not explain.
+        """
         order, difference = self._order, peer.difference
         wants_all = difference not in (0, peer.repaired) and self._now() >= self._repair_at
         request = messages.GetTombstones(self._summary(), 0, wants_all)
@@ -237,6 +246,10 @@ class WriteSync:
         return True
 
     async def _fetch_page(self, link: Link, request: messages.GetTombstones) -> messages.Tombstones | None:
+        """Fetch, apply and return one page of tombstones, or return None if the peer does not respond.
+
+        Raises `RemoteProtocolError` if the page is invalid.
+        """
         response = await link.ask(request, TIMEOUT_S)
         if response is None or not isinstance(page := response.answer, messages.Tombstones):
             return None
@@ -272,7 +285,10 @@ class WriteSync:
         return messages.Tombstones(self._summary(), cursor), msgspec.msgpack.encode(rows)
 
     def merge(self, rows: list[Row]) -> None:
-        """Apply tombstones that did not come straight from their coordinator. Raises RemoteProtocolError."""
+        """Apply tombstones that a peer relayed, and drop the entries that they supersede.
+
+        Raises `RemoteProtocolError` if a tombstone is invalid.
+        """
         for name, stamp in rows:
             if len(name) not in (DIGEST_BYTES, PACKED_KEY_BYTES) or not 0 < stamp <= STAMP_MAX:
                 raise RemoteProtocolError(f"invalid tombstone: a name of {len(name)} bytes with the stamp {stamp}")
@@ -286,11 +302,16 @@ class WriteSync:
                 order.add_to_outbox([(name, stamp)])
 
     def _summary(self) -> messages.WriteSummary:
+        """Return this node's version vectors, tombstone checksum, retention clock and writer ID."""
         order = self._order
         checksum = None if order.needs_trim else order.tombstones.checksum
         return messages.WriteSummary(order.progress.pack(), checksum, self._retention.reading(), order.writer)
 
     def _receive_summary(self, node: NodeId, summary: messages.WriteSummary) -> Progress:
+        """Record a peer's summary and return its version vectors.
+
+        If the peer has discarded tombstones that this node never applied, the affected local entries are distrusted.
+        """
         peer, theirs = self._peer(node), Progress.unpack(summary.progress)
         peer.progress, peer.verdict = msgspec.msgpack.encode(summary.progress), (-1, False)
         peer.recorded, peer.is_legacy, self.was_away = self._order.recorded, False, False
@@ -301,12 +322,14 @@ class WriteSync:
         return theirs
 
     def _mark_synced(self) -> None:
+        """Record that this node has all tombstones of some peer, and call `on_synced`."""
         self.has_synced = True
         self._on_synced()
 
     # Older releases
 
     async def _exchange_legacy(self, link: Link) -> bool:
+        """Exchange the differing tombstone partitions with an older release, and return whether that completed."""
         response = await link.ask(self._legacy.sums(), TIMEOUT_S)
         if response is None or not isinstance(response.answer, messages.RemovedSums):
             return False
@@ -319,6 +342,7 @@ class WriteSync:
         return True
 
     def respond_to_legacy(self, request: messages.RemovedSums | messages.RemovedPart) -> messages.Message:
+        """Apply the checksums or tombstone partition sent by an older release, and return the local counterpart."""
         if isinstance(request, messages.RemovedPart):
             self._receive_part(request)
             return self._legacy.part(request.part)
@@ -327,9 +351,10 @@ class WriteSync:
         return self._legacy.sums()
 
     def _receive_sums(self, sums: messages.RemovedSums) -> None:
-        was_away, self.was_away = self.was_away, False
+        """Distrust local entries if a peer on an older release may have discarded tombstones that this node missed."""
+        was_long_offline, self.was_away = self.was_away, False
         if sums.forgotten is None:
-            if was_away:
+            if was_long_offline:
                 self._sweep.distrust(STAMP_MAX)
         elif not self._order.progress.latest.covers(sums.forgotten) and not self.is_catching_up:
             theirs = Progress()
@@ -337,6 +362,9 @@ class WriteSync:
             self._sweep.distrust(self._order.compare(theirs))
 
     def _receive_part(self, part: messages.RemovedPart) -> None:
+        """Apply one tombstone partition from an older release. Raises `RemoteProtocolError` if it is malformed."""
         if not len(part.names) == len(part.stamps) == len(part.ages) <= messages.KEYS_MAX:
-            raise RemoteProtocolError(f"{len(part.names)} removals at once, at most {messages.KEYS_MAX}, each with all")
+            raise RemoteProtocolError(
+                f"got {len(part.names)} tombstones; expected at most {messages.KEYS_MAX}, each with a stamp and an age"
+            )
         self.merge(list(zip(part.names, part.stamps, strict=True)))

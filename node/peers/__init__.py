@@ -1,1 +1,1 @@
-"""Asks other nodes for features: which nodes, for how long, and which one encodes."""
+"""Requests to other nodes: which peers to query, how long to wait, and which node encodes an image."""

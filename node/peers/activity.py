@@ -1,4 +1,4 @@
-"""Asks the members what they have done since their start, for the dashboard."""
+"""Collects the members' activity counters for the dashboard."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ if TYPE_CHECKING:
     from .calls import PeerCalls
 
 ANSWER_S = 1.0
-FRESH_S = 0.9  # several open dashboards, which ask once a second, cost the cluster no more than one
-ASKED_MAX = 64  # more rows than anybody reads; the rest are shown without their activity
+FRESH_S = 0.9  # Dashboards poll every second. With this cache, several cost the cluster no more than one.
+ASKED_MAX = 64  # Nobody reads more rows than this. Further members are listed without their activity.
 
 
 class Activities:
-    """What the members have done, as they said within the last second."""
+    """Fetches the members' activity counters and caches them for just under a second."""
 
     def __init__(self, peers: PeerCalls, now: Callable[[], float]) -> None:
         self._peers = peers
@@ -26,7 +26,7 @@ class Activities:
         self._answers: asyncio.Future[dict[NodeId, Activity]] | None = None
 
     async def of(self, nodes: Sequence[NodeId]) -> dict[NodeId, Activity]:
-        """The activity of each of `nodes` that answers in time; a node of an older release never does."""
+        """Return the activity of each of `nodes` that responds in time. Older releases do not report activity."""
         now = self._now()
         if self._answers is None or self._answers.cancelled() or now - self._asked_at >= FRESH_S:
             self._asked_at = now
@@ -34,5 +34,6 @@ class Activities:
         return await asyncio.shield(self._answers)
 
     async def _ask(self, nodes: Sequence[NodeId]) -> dict[NodeId, Activity]:
-        answers = await asyncio.gather(*(self._peers.activity(node, ANSWER_S) for node in nodes))
-        return {node: answer for node, answer in zip(nodes, answers, strict=True) if answer is not None}
+        """Query `nodes` concurrently and return the responses that arrive in time."""
+        responses = await asyncio.gather(*(self._peers.activity(node, ANSWER_S) for node in nodes))
+        return {node: response for node, response in zip(nodes, responses, strict=True) if response is not None}

@@ -1,22 +1,22 @@
-"""Estimates what is cheaper now: to fetch features from a peer, or to encode the image here. Pure.
+"""Estimates whether it is cheaper to fetch features from a peer or to encode the image locally.
 
-The promise: a request with an image never waits longer than 1.2 × the time to encode it here, whatever the network
-does. So all waiting for peers is measured in encode times. Those 1.2 are spent like this:
+A request that includes an image has a latency budget of 1.2 × the local encode time, regardless of network conditions.
+All waits for peers are therefore expressed as fractions of the encode time:
 
     1      the encode itself, if it is needed
-    0.1    at most, waiting for peers before the encode begins; 0.15 for a steady peer
-    0.05   at most, delaying the answer for its copies
+    0.1    the longest wait for peers before the encode starts (0.15 for a stable peer)
+    0.05   the longest wait for replication before responding
 
-When that wait is over, the encode begins while the peer may still answer, and the first result wins. So arithmetic
-bounds what a slow, lossy or stopped peer can cost; good estimates only save encodes.
+After the wait, the encode races the fetch and the first result wins. The cost of a slow, lossy or stalled peer is thus
+bounded by construction, and good estimates only save encodes.
 
-When a peer answers first, an encode that has begun was in vain, and if the encoder cannot stop, the next image waits
-for it. So this node asks a peer only if its features will probably come before the encode would begin. A peer is steady
-if it has not failed recently; the encode is then delayed by the peer's slowest recent fetch, if that is less than 0.15.
-A peer that has sent nothing recently is simply tried.
+If the peer wins the race, the encode is wasted, and it delays the next image unless the encoder can cancel it. A peer
+is therefore queried only if it is likely to respond before the encode would start. A peer without recent failures is
+*stable*, and the encode is delayed by its slowest recent fetch time if that is below 0.15. A peer without recent
+fetches is tried optimistically.
 
-The estimates use a peer's round trips (each membership probe brings one, which shows that a peer has recovered without
-trying it on a request), the bandwidth of its answers, and how often it failed recently.
+The estimates use each peer's round-trip times, bandwidth and recent failure rate. Every membership probe provides a
+round-trip sample, so a recovery is detected without risking a request.
 """
 
 from __future__ import annotations
@@ -30,62 +30,62 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from ..members.ring import NodeId
 
-# Shares of the time that an encode is expected to take.
+# Fractions of the expected encode time.
 ASK_SHARE = 0.10
 COPY_SHARE = 0.05
-HOLD_SHARE = 0.15  # for a steady peer
-LEASE_SHARE = 1.2  # wait for another node's encode if its features should be here so long after the request
-LEASE_LATE_SHARE = 0.25  # how late they may be before this node encodes too
+HOLD_SHARE = 0.15
+LEASE_SHARE = 1.2  # Wait for another node's encode if it should arrive within this time of the request.
+LEASE_LATE_SHARE = 0.25  # How late that result may be before this node also encodes.
 
-# The limit for slow encoders: a peer on a LAN that has not answered by then will not answer.
+# Caps the wait for slow encoders. A LAN peer that has not responded by then is not going to.
 PATIENCE_MAX_S = 0.25
-# Before this device's first encode. 25 ms are a tenth of what a slow camera takes.
+# Used until an encode has been measured. This is a tenth of the encode time of a slow camera.
 PATIENCE_UNKNOWN_S = 0.025
-# How long to wait for another node's encode then: our first one must read the model, which takes seconds.
+# The wait for another node's encode until then. The first local encode must load the model, which takes seconds.
 ENCODE_UNKNOWN_S = 2.0
 
-# A round trip before the first measurement: a LAN's, doubled.
+# Twice the round-trip time of a LAN, used until the first measurement.
 ROUND_TRIP_UNKNOWN_S = 0.001
-# 1 Gbit/s. With a high guess, this node asks once and then knows; with a low one, it would never ask.
+# 1 Gbit/s. The first fetch corrects an optimistic default, whereas a pessimistic one would prevent that fetch.
 BYTES_PER_S_UNKNOWN = 117e6
 PAYLOAD_BYTES_UNKNOWN = 151_504  # 196 × 768 as INT8
-# The time of a smaller answer depends more on the round trip than on the bandwidth.
+# The latency of smaller responses depends more on the round-trip time than on the bandwidth.
 BANDWIDTH_BYTES_MIN = 16 * 1024
-# Without an image, this node asks the next holder when one has not answered by then. A LAN round trip is under a
-# millisecond and 150 KB at 100 Mbit/s take 12; a peer known to be slower gets its usual time.
+# A request without an image is hedged to the next holder after this delay. A LAN round trip takes under 1 ms, and 150
+# KB take 12 ms at 100 Mbit/s. A peer with measurements gets its typical latency instead.
 HEDGE_UNKNOWN_S = 0.05
-HEDGE_MIN_S = 0.01  # with less, a busy event loop would ask twice for everything
+HEDGE_MIN_S = 0.01  # With a shorter delay, a busy event loop would send every request twice.
 HEDGE_MAX_S = 0.5
 
-# The latest fetches from a peer: the slowest shows whether it is steady, their median how fast it is now.
+# The fetch times kept per peer. Their maximum shows whether it is stable, and their median shows its current speed.
 FETCHES = 8
-STEADY_FAILURES_MAX = 0.05  # what is left of one failure after six good answers, or a minute and a half
-FETCHES_MIN = 3  # fewer are too few to judge a peer
-FETCHES_KEPT_S = 120.0  # then the peer is tried again
+STEADY_FAILURES_MAX = 0.05  # One failure decays to this rate after six successes or 90 seconds.
+FETCHES_MIN = 3  # The number of samples needed to assess a peer.
+FETCHES_KEPT_S = 120.0  # Once its samples expire, a slow peer is tried again.
 
 RECENT = 64
-PEERS_MAX = 512  # beyond, the peer met first is forgotten
-_WEIGHT = 0.25  # of the newest value in a moving average
-# A failure half a minute ago counts half, so that a peer on bad Wi-Fi is tried again.
+PEERS_MAX = 512  # Beyond this limit, the oldest peer is evicted.
+_WEIGHT = 0.25  # The weight of the newest sample in a moving average.
+# Failures decay so that a peer on bad Wi-Fi is eventually retried.
 _FORGIVEN_AFTER_S = 30.0
 
 
 class Recent:
-    """The last `size` observations, for quantiles."""
+    """A ring buffer of the last `size` samples that supports quantile queries."""
 
     __slots__ = ("_oldest", "_size", "_sorted", "_values")
 
     def __init__(self, size: int = RECENT) -> None:
         self._size = size
-        self._values = array("d")  # 8 bytes each: every other member has some
-        self._oldest = 0  # its index, once there are `size` values
-        self._sorted: list[float] | None = None  # sorted on demand: values come more often than questions
+        self._values = array("d")  # 8 bytes per sample, which matters because every peer has a window.
+        self._oldest = 0  # The index to overwrite once the window is full.
+        self._sorted: list[float] | None = None  # Sorted lazily, because writes are more frequent than reads.
 
     def __len__(self) -> int:
         return len(self._values)
 
     def add(self, value: float) -> None:
-        """Add a value; beyond `size`, it replaces the oldest."""
+        """Add a sample, replacing the oldest one if the window is full."""
         self._sorted = None
         if len(self._values) < self._size:
             self._values.append(value)
@@ -94,7 +94,7 @@ class Recent:
             self._oldest = (self._oldest + 1) % self._size
 
     def quantile(self, share: float) -> float | None:
-        """The value that `share` of the observations stay below; None without any."""
+        """Return the `q` quantile (0 to 1) of the samples, or None if there are none."""
         ordered = self._sorted
         if ordered is None:
             ordered = self._sorted = sorted(self._values)
@@ -105,19 +105,19 @@ class Recent:
 
 @dataclass(frozen=True, slots=True)
 class Prices:
-    """The price of energy on a battery-powered device. All zero: only time counts."""
+    """The energy costs of a battery-powered device. If all are zero, only latency counts."""
 
     seconds_per_joule: float = 0.0
     """How much longer a request may take for each joule that it saves."""
     joules_per_byte: float = 0.0
-    """What the radio takes to receive: some 0.1 µJ on Wi-Fi, a µJ and more on LTE."""
+    """The radio's energy per received byte: about 0.1 µJ on Wi-Fi, and 1 µJ or more on LTE."""
     joules_per_encode: float = 0.0
 
 
 ONLY_TIME = Prices()
 
 
-_NOTHING_YET = Recent(FETCHES)  # never written to: most members are never asked for features
+_NOTHING_YET = Recent(FETCHES)  # Shared and never modified. Most peers are never fetched from.
 
 
 @dataclass(slots=True)
@@ -129,25 +129,25 @@ class _Peer:
     fetches_since: float = 0.0
     seconds_per_byte: float = 1 / BYTES_PER_S_UNKNOWN
     has_sent: bool = False
-    failures: float = 0.0  # the share of questions that it did not answer, as of `failures_at`
+    failures: float = 0.0  # The fraction of requests that failed, as of `failure_rate_at`.
     failures_at: float = 0.0
 
 
 class Costs:
-    """One node's estimates, in seconds. `ahead`: how many images the encoder must finish first."""
+    """Estimates fetch and encode times in seconds. `queued` is the number of images ahead in the local encoder."""
 
     def __init__(self, prices: Prices = ONLY_TIME) -> None:
         self._prices = prices
         self._peers: dict[NodeId, _Peer] = {}
-        self._alone = Recent()  # encodes that began on an idle encoder
-        self._each = Recent()  # time per image when others were ahead
+        self._alone = Recent()  # Encode times on an idle encoder.
+        self._each = Recent()  # Per-image encode times behind a queue.
         self._payload_bytes = float(PAYLOAD_BYTES_UNKNOWN)
         self._has_encoded = False
 
-    # -- facts --------------------------------------------------------------------------------------------------
+    # Measurements
 
     def answered(self, now: float, node: NodeId, seconds: float, nbytes: int = 0, payloads: int = 1) -> None:
-        """`node` has answered after `seconds`, with `payloads` payloads of `nbytes` together."""
+        """Record that `node` responded after `seconds` with `payloads` payloads totaling `nbytes`."""
         peer = self._seen(node)
         peer.failures = (1 - _WEIGHT) * self._failures(now, peer)
         peer.failures_at = now
@@ -156,16 +156,16 @@ class Costs:
             return
         if payloads == 1:
             self._fetched(now, peer, seconds)
-        took = max(seconds - self.round_trip_s(node), seconds / 10) / nbytes
-        # The mean of seconds a byte, not of bytes a second: so one fast answer does not hide a slow one.
-        peer.seconds_per_byte += (_WEIGHT if peer.has_sent else 1.0) * (took - peer.seconds_per_byte)
+        sample = max(seconds - self.round_trip_s(node), seconds / 10) / nbytes
+        # Average seconds per byte rather than bytes per second, so that a fast response cannot hide a slow one.
+        peer.seconds_per_byte += (_WEIGHT if peer.has_sent else 1.0) * (sample - peer.seconds_per_byte)
         peer.has_sent = True
         self._payload_bytes += _WEIGHT * (nbytes / max(1, payloads) - self._payload_bytes)
 
     def failed(self, now: float, node: NodeId, waited_s: float, *, is_fetch: bool = True) -> None:
-        """`node` has not answered within `waited_s`.
+        """Record that `node` did not respond within `waited_s`.
 
-        `is_fetch`: the question was for features, so a fetch from `node` takes at least `waited_s`.
+        If `is_fetch` is set, the request was for features, and `waited_s` is also recorded as a fetch time.
         """
         peer = self._seen(node)
         if is_fetch:
@@ -174,133 +174,142 @@ class Costs:
         peer.failures_at = now
 
     def is_back(self, node: NodeId) -> None:
-        """`node` was away and has returned: forget its earlier failures and fetches."""
+        """Clear the failure rate and fetch times of `node` after it has recovered."""
         peer = self._peers.get(node)
         if peer is not None:
             peer.fetches, peer.failures = _NOTHING_YET, 0.0
 
     def encoded(self, seconds: float, ahead: int) -> None:
-        """An image took `seconds` from request to features, with `ahead` others before it."""
-        if not self._has_encoded:  # the first encode also reads the model, so its time is no guide
+        """Record a local encode that took `seconds`, including its wait behind `queued` other images."""
+        if not self._has_encoded:  # Skip the first encode, which includes loading the model.
             self._has_encoded = True
         elif ahead:
             self._each.add(seconds / (ahead + 1))
         else:
             self._alone.add(seconds)
 
-    # -- estimates ----------------------------------------------------------------------------------------------
+    # Estimates
 
     def round_trip_s(self, node: NodeId) -> float:
-        """The median time of the last small answers from `node`."""
+        """Return the median latency of recent small responses from `node`, or a default if there are none."""
         median = self._peer(node).round_trips.quantile(0.5)
         return median if median is not None else ROUND_TRIP_UNKNOWN_S
 
     def bytes_per_s(self, node: NodeId) -> float:
-        """The bandwidth from `node` to here."""
+        """Return the estimated bandwidth from `node` to this node."""
         return 1 / self._peer(node).seconds_per_byte
 
     def failure_share(self, now: float, node: NodeId) -> float:
-        """How likely `node` is not to answer in time."""
+        """Return the estimated probability that a request to `node` times out."""
         return self._failures(now, self._peer(node))
 
     def fetch_s(self, node: NodeId) -> float:
-        """How long it takes to fetch features of the usual size from `node`."""
+        """Return the expected time to fetch a payload of average size from `node`."""
         return self.round_trip_s(node) + self._payload_bytes * self._peer(node).seconds_per_byte
 
     def encode_s(self, ahead: int) -> float | None:
-        """How long an encode that begins now is expected to take; None before the first."""
+        """Return the median time to encode an image behind `queued` others, or None without measurements."""
         return self._encode_quantile(0.5, ahead)
 
-    # -- choices ------------------------------------------------------------------------------------------------
+    # Decisions
 
     def patience_s(self, ahead: int) -> float:
-        """How long to delay our encode while a peer's answer is due.
+        """Return how long to delay the local encode while waiting for a peer.
 
-        Based on this node's quicker encodes, since the promise holds for small images too.
+        This uses the 25th percentile of encode times, because the latency budget also applies to small images.
         """
         quick_s = self._encode_quantile(0.25, ahead)
         return min(ASK_SHARE * quick_s, PATIENCE_MAX_S) if quick_s is not None else PATIENCE_UNKNOWN_S
 
     def hold_s(self, now: float, node: NodeId, ahead: int) -> float:
-        """How long to delay our encode for `node`: longer than `patience_s` if it is steady and should be in time."""
-        patience_s = self.patience_s(ahead)
+        """Return how long to delay the local encode while waiting for `node`.
+
+        The result exceeds `fetch_wait_s` if the peer is stable and its slowest recent fetch fits the latency budget.
+        """
+        wait_s = self.patience_s(ahead)
         peer = self._peer(node)
         if not self._is_known(now, peer) or self._failures(now, peer) > STEADY_FAILURES_MAX:
-            return patience_s
-        slow_s = peer.fetches.quantile(1.0) or 0.0
-        return max(patience_s, slow_s) if slow_s <= self._hold_max_s(ahead) else patience_s
+            return wait_s
+        slowest_s = peer.fetches.quantile(1.0) or 0.0
+        return max(wait_s, slowest_s) if slowest_s <= self._hold_max_s(ahead) else wait_s
 
     def copy_wait_s(self, ahead: int) -> float:
-        """How long to delay a finished answer for its copies."""
+        """Return how long a finished response may wait for replication."""
         quick_s = self._encode_quantile(0.25, ahead)
         return min(COPY_SHARE * quick_s, PATIENCE_MAX_S) if quick_s is not None else PATIENCE_UNKNOWN_S
 
     def lease_wait_s(self, elapsed_s: float, expected_s: float, node: NodeId, ahead: int) -> float:
-        """How long to wait for another node's encode, expected in `expected_s`, put on `node` and then fetched there.
+        """Return how long to wait for another node's encode, due in `expected_s` and relayed by the owner `node`.
 
-        0 if it would come later than 1.2 × our own encode time: then ours begins at once. Otherwise the wait includes
-        some spare time, since our own encode would be later still.
+        Returns 0 if the result would arrive after 1.2 × the local encode time. Otherwise the wait includes a grace
+        period, because a local encode started at that point would finish even later.
         """
-        own_s = self._encode_quantile(0.25, ahead)
-        if own_s is None:
-            left_s = late_s = ENCODE_UNKNOWN_S - elapsed_s
+        local_s = self._encode_quantile(0.25, ahead)
+        if local_s is None:
+            budget_s = wait_s = ENCODE_UNKNOWN_S - elapsed_s
         else:
-            left_s = LEASE_SHARE * own_s - elapsed_s
-            late_s = expected_s + 2 * self._slow_fetch_s(node) + LEASE_LATE_SHARE * own_s
-        return late_s if expected_s + 2 * self._slow_fetch_s(node) <= left_s else 0.0
+            budget_s = LEASE_SHARE * local_s - elapsed_s
+            wait_s = expected_s + 2 * self._slow_fetch_s(node) + LEASE_LATE_SHARE * local_s
+        return wait_s if expected_s + 2 * self._slow_fetch_s(node) <= budget_s else 0.0
 
     def worth_asking(self, now: float, nodes: Iterable[NodeId], ahead: int) -> list[NodeId]:
-        """Those of `nodes` from which to fetch is cheaper than to encode here, the cheapest first.
+        """Return the `nodes` from which fetching is cheaper than encoding locally, cheapest first.
 
-        A peer that fails costs the patience and then the encode as well: with a share f of failures,
-        (1 - f) · fetch + f · (patience + encode) < encode, solved for fetch.
+        A failed fetch costs the wait plus the encode. With a failure rate f, fetching is cheaper if (1 - f) · fetch + f
+        · (wait + encode) < encode.
         """
         encode_s = self.encode_s(ahead)
         encode = math.inf if encode_s is None else encode_s + self._price(self._prices.joules_per_encode)
-        patience_s = self.patience_s(ahead)
+        wait_s = self.patience_s(ahead)
         costs: list[tuple[float, int, NodeId]] = []
-        for place, node in enumerate(nodes):
+        for index, node in enumerate(nodes):
             odds = self._odds(now, node)
             fetch = self.fetch_s(node) + self._price(self._prices.joules_per_byte * self._payload_bytes)
             is_in_time = self._is_in_time(now, node, ahead)
-            if (cost := fetch + odds * patience_s) < encode and is_in_time:
-                costs.append((cost, place, node))
+            if (cost := fetch + odds * wait_s) < encode and is_in_time:
+                costs.append((cost, index, node))
         return [node for _, _, node in sorted(costs)]
 
     def cheapest_first(self, now: float, nodes: Iterable[NodeId]) -> list[NodeId]:
-        """`nodes` by expected fetch time, recent failures included: the order when this node cannot encode."""
+        """Return `nodes` sorted by expected fetch time, allowing for failures.
+
+        Use this if encoding is not an option.
+        """
         costs: list[tuple[float, int, NodeId]] = []
-        for place, node in enumerate(nodes):
+        for index, node in enumerate(nodes):
             odds = self._odds(now, node)
-            costs.append((self.fetch_s(node) + odds * self.hedge_after_s(node), place, node))
+            costs.append((self.fetch_s(node) + odds * self.hedge_after_s(node), index, node))
         return [node for _, _, node in sorted(costs)]
 
     def hedge_after_s(self, node: NodeId, payloads: int = 1) -> float:
-        """When to ask the next holder too: after what 95 of 100 answers of `node` take, for so many payloads."""
+        """Return the delay before hedging a request to `node`: its estimated p95 latency for `payloads` payloads."""
         peer = self._peer(node)
-        usual_s = peer.round_trips.quantile(0.95)
-        usual_s = HEDGE_UNKNOWN_S if usual_s is None else usual_s + self._payload_bytes * peer.seconds_per_byte
-        more_s = (payloads - 1) * self._payload_bytes * peer.seconds_per_byte
-        return min(max(usual_s, HEDGE_MIN_S), HEDGE_MAX_S) + more_s
+        p95_s = peer.round_trips.quantile(0.95)
+        p95_s = HEDGE_UNKNOWN_S if p95_s is None else p95_s + self._payload_bytes * peer.seconds_per_byte
+        extra_s = (payloads - 1) * self._payload_bytes * peer.seconds_per_byte
+        return min(max(p95_s, HEDGE_MIN_S), HEDGE_MAX_S) + extra_s
 
-    # -- inside -------------------------------------------------------------------------------------------------
+    # Internals
 
     def _encode_quantile(self, share: float, ahead: int) -> float | None:
-        alone_s = self._alone.quantile(share)
+        """Return the `q` quantile of the encode time behind `queued` images, or None without measurements."""
+        idle_s = self._alone.quantile(share)
         if not ahead:
-            return alone_s
-        if (each_s := self._each.quantile(share)) is None:
-            each_s = alone_s
-        if each_s is None:
+            return idle_s
+        if (per_image_s := self._each.quantile(share)) is None:
+            per_image_s = idle_s
+        if per_image_s is None:
             return None
-        return max(alone_s or 0.0, each_s * (ahead + 1))
+        return max(idle_s or 0.0, per_image_s * (ahead + 1))
 
     def _failures(self, now: float, peer: _Peer) -> float:
+        """Return the failure rate of `peer` after exponential decay up to `now`."""
         if not peer.failures:
             return 0.0
         return peer.failures * math.exp2(-max(0.0, now - peer.failures_at) / _FORGIVEN_AFTER_S)
 
     def _fetched(self, now: float, peer: _Peer, seconds: float) -> None:
+        """Add a fetch time to the samples of `peer`, first discarding them if they have expired."""
         if now - peer.fetches_since > FETCHES_KEPT_S:
             peer.fetches, peer.fetches_since = Recent(FETCHES), now
         elif peer.fetches is _NOTHING_YET:
@@ -308,15 +317,15 @@ class Costs:
         peer.fetches.add(seconds)
 
     def _slow_fetch_s(self, node: NodeId) -> float:
-        """The time of the slowest recent fetch from `node`; without any, the expected time."""
+        """Return the slowest recent fetch time of `node`, or the expected time if there are no samples."""
         return self._peer(node).fetches.quantile(1.0) or self.fetch_s(node)
 
     def _is_known(self, now: float, peer: _Peer) -> bool:
-        """Whether `peer` has sent enough recently to be judged."""
+        """Return whether `peer` has enough recent fetch times to be assessed."""
         return len(peer.fetches) >= FETCHES_MIN and now - peer.fetches_since <= FETCHES_KEPT_S
 
     def _hold_max_s(self, ahead: int) -> float:
-        """How long to delay our encode at most for a steady peer: longer if that saves energy that has a price."""
+        """Return the longest delay of a local encode for a stable peer, which grows with the energy saved."""
         encode_s = self._encode_quantile(0.25, ahead)
         if encode_s is None:
             return math.inf
@@ -325,24 +334,28 @@ class Costs:
         return HOLD_SHARE * (encode_s + max(0.0, self._price(saved)))
 
     def _is_in_time(self, now: float, node: NodeId, ahead: int) -> bool:
-        """Whether features from `node` will probably come before our encode would begin."""
+        """Return whether a fetch from `node` is likely to finish before the local encode would start."""
         peer = self._peer(node)
         if self._hold_max_s(ahead) == math.inf or not self._is_known(now, peer):
             return self.round_trip_s(node) <= self._hold_max_s(ahead)
-        usual_s = peer.fetches.quantile(0.5)
-        return usual_s is not None and usual_s <= self.hold_s(now, node, ahead)
+        median_s = peer.fetches.quantile(0.5)
+        return median_s is not None and median_s <= self.hold_s(now, node, ahead)
 
     def _odds(self, now: float, node: NodeId) -> float:
-        failing = self._failures(now, self._peer(node))
-        return failing / (1 - failing) if failing < 1 else math.inf
+        """Return f / (1 - f), where f is the failure rate of `node`."""
+        rate = self._failures(now, self._peer(node))
+        return rate / (1 - rate) if rate < 1 else math.inf
 
     def _price(self, joules: float) -> float:
+        """Convert `joules` to the equivalent latency in seconds."""
         return self._prices.seconds_per_joule * joules
 
     def _peer(self, node: NodeId) -> _Peer:
+        """Return the measurements of `node` for reading, or the shared defaults if there are none."""
         return self._peers.get(node, _UNKNOWN)
 
     def _seen(self, node: NodeId) -> _Peer:
+        """Return the measurements of `node` for updating. Adding a peer to a full table evicts the oldest one."""
         peer = self._peers.get(node)
         if peer is None:
             if len(self._peers) >= PEERS_MAX:
@@ -351,4 +364,4 @@ class Costs:
         return peer
 
 
-_UNKNOWN = _Peer()  # never written to
+_UNKNOWN = _Peer()  # Shared and never modified.

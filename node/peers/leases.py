@@ -1,13 +1,9 @@
-"""One encode per cluster: `Leases` decides which node may encode a missing key, and `LeaseDesk` has the others wait.
+"""Tracks which node may encode each missing key (Gray and Cheriton, "Leases", SOSP 1989).
 
-The owner of a key grants one node a lease to encode it (Gray and Cheriton, "Leases", SOSP 1989). It tells other nodes
-that want the same features when to expect them; these wait, or encode themselves where waiting costs more. A lease
-saves work, and no answer depends on it. So it needs no agreement: if two nodes both believe that they own a key, they
-grant two leases, and the key is encoded twice.
+Leases only avoid duplicate work and never affect correctness, so they need no consensus. If two nodes both consider
+themselves a key's owner, each grants a lease and the key is encoded twice.
 
-A lease ends when the features come, when its holder gives it back, when the holder's connection is lost or it stops
-answering (`lease_watch.py`), and when its time is up. No timer runs: the next node that claims the key after that gets
-a new lease.
+Leases expire lazily, without a timer. The first claim after expiry gets a new lease.
 """
 
 from __future__ import annotations
@@ -19,7 +15,7 @@ if TYPE_CHECKING:
     from ..members.ring import NodeId
 
 
-# A lease lasts this many times the encode time that its holder expects; after that, the holder is taken for lost.
+# A lease lasts this multiple of the holder's expected encode time. After that, the holder is presumed to have failed.
 LEASE_FACTOR = 2.0
 LEASE_S_MIN = 0.05
 LEASE_S_MAX = 30.0
@@ -28,7 +24,7 @@ LEASES_MAX = 4096
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """The asking node may encode the key; no other node gets the lease for `lease_s`."""
+    """The claimant may encode the key and holds the lease exclusively for `lease_s`."""
 
     lease_s: float
 
@@ -48,7 +44,7 @@ class _Lease:
 
 
 class Leases:
-    """The leases that this node has granted, as the owner of keys. Pure."""
+    """The leases that this node has granted for the keys that it owns."""
 
     def __init__(self) -> None:
         self._leases: dict[bytes, _Lease] = {}
@@ -57,20 +53,20 @@ class Leases:
         return len(self._leases)
 
     def claim(self, now: float, key: bytes, claimant: NodeId, encode_s: float) -> Grant | Busy:
-        """Grant `claimant`, which would take `encode_s`, the lease to make `key`, unless another node has it."""
+        """Grant the lease for `key` to `claimant`, which expects to take `encode_s`, or return `LeaseBusy`."""
         if (leased := self.held(now, key)) is not None and self._leases[key].holder != claimant:
             return leased
         lease_s = min(max(LEASE_FACTOR * encode_s, LEASE_S_MIN), LEASE_S_MAX)
         self._leases.pop(key, None)
         if len(self._leases) >= LEASES_MAX and not self._make_room(now):
-            return Grant(0.0)  # not recorded: at worst the key is encoded twice
+            return Grant(0.0)  # The lease is not recorded. At worst, the key is encoded twice.
         self._leases[key] = _Lease(claimant, now + min(encode_s, lease_s), now + lease_s)
         return Grant(lease_s)
 
     def held(self, now: float, key: bytes) -> Busy | None:
-        """When the encode of `key` should be done; None when no node has the lease.
+        """Return the expected remaining encode time for `key`, or None if it has no unexpired lease.
 
-        A holder that is late by x is expected to take x more.
+        A holder that is overdue by some time is expected to need that much time again.
         """
         lease = self._leases.get(key)
         if lease is None or now >= lease.until:
@@ -78,30 +74,30 @@ class Leases:
         return Busy(min(abs(lease.expected_at - now), lease.until - now))
 
     def holder(self, key: bytes) -> NodeId | None:
-        """The node that has the lease to make `key`."""
+        """Return the holder of the recorded lease for `key`, even if it has expired, or None."""
         lease = self._leases.get(key)
         return None if lease is None else lease.holder
 
     def made(self, key: bytes) -> bool:
-        """End the lease of `key`, whose features have come; whether there was one."""
+        """End the lease for `key` because its features have arrived, and return whether there was one."""
         return self._leases.pop(key, None) is not None
 
     def release(self, key: bytes, holder: NodeId) -> bool:
-        """End the lease of `holder`, which will not make `key` after all; whether it had the lease."""
+        """End the lease for `key` if `holder` has it, and return whether it did."""
         if (lease := self._leases.get(key)) is None or lease.holder != holder:
             return False
         del self._leases[key]
         return True
 
     def gone(self, holder: NodeId) -> list[bytes]:
-        """End all leases of `holder`, which cannot be reached any more; returns their keys."""
+        """Revoke all leases of `holder` and return their keys."""
         freed = [key for key, lease in self._leases.items() if lease.holder == holder]
         for key in freed:
             del self._leases[key]
         return freed
 
     def _make_room(self, now: float) -> bool:
-        """Drop the leases that have run out; whether there is room now."""
+        """Evict expired leases and return whether the table has space for another."""
         for key in [key for key, lease in self._leases.items() if now >= lease.until]:
             del self._leases[key]
         return len(self._leases) < LEASES_MAX

@@ -1,12 +1,12 @@
-"""Picks the member that could encode an image soonest. Pure.
+"""Selects the peer that can encode an image soonest.
 
-Before a node hands over an image, it asks some members how soon each could encode one: an answer takes a round trip,
-and contains the present length of the queue. What counts is when the features would arrive here: the time to send the
-image, to wait for the encoder, to encode, and to send the features back.
+Before delegating an image, a node requests offers from some peers. An offer costs one round trip and reflects the
+peer's current queue. Peers are ranked by the total time to send the image, wait in the queue, encode it and return the
+features.
 
-A member whose encoder has hardly run does not know its speed. Nodes try such members first, since a quick device would
-otherwise stay unknown. If one is late, the next quickest gets the image too (`lookup/delegation.py`). Of several such
-members, each node picks the same one for the same image, so that only one encodes it.
+A peer whose encoder has barely run does not know its speed. Such peers are tried first, because a fast device would
+otherwise never be discovered. If one is late, the request is hedged to the next fastest (`lookup/delegation.py`). Ties
+are broken by a hash of the image, so that all nodes choose the same peer and the image is encoded only once.
 """
 
 from __future__ import annotations
@@ -24,44 +24,44 @@ if TYPE_CHECKING:
     from ..members.ring import NodeId
     from .cost import Costs
 
-# Members to ask at once. In a larger cluster a node asks the quickest, and those that it has not asked yet.
+# Limits the peers queried per image. In a larger cluster, a node queries the fastest and those without an offer.
 ASKED_MAX = 16
-# A member that does not run an encoder may load it later.
+# A peer that does not run an encoder may load it later.
 LACKS_S = 30.0
-# A member's answer about its speed is valid for so long. Its queue changes with each image.
+# How long a peer's reported speed stays valid. Its queue length changes with every image.
 KNOWN_S = 300.0
 KNOWN_MAX = 4096
 
 
 class Delegate(StrEnum):
-    """When a node lets another member encode an image."""
+    """The policy for delegating encodes to other members."""
 
     AUTO = "auto"
-    """If this node cannot encode it; in a cluster with a key, also if the other one finishes sooner."""
+    """Delegate if this node cannot encode the image. With a cluster key, also delegate if a peer is faster."""
     NEVER = "never"
-    """Never: no image leaves this node."""
+    """Never send an image to another node."""
     ALWAYS = "always"
-    """If the other one finishes sooner, even in a cluster without a key."""
+    """Delegate whenever a peer is faster, even without a cluster key."""
 
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """How soon a member could encode an image."""
+    """A peer's estimate of its queueing delay and encode time."""
 
     wait_s: float
     encode_s: float | None
-    """None if its encoder has hardly run yet."""
+    """None if the peer's encoder has too few measurements."""
     room_bytes: int
-    """The largest image that it accepts now; 0 if none."""
+    """The size of the largest image that the peer currently accepts, or 0 if it accepts none."""
 
 
-# The offer of a member that does not run the encoder, or whose release never encodes for others.
+# Stands for a peer that does not run the encoder or whose release does not support delegation.
 CANNOT = Offer(math.inf, math.inf, 0)
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """A member that accepts an image, and the expected time until its features arrive here; None if unknown."""
+    """The selected peer and the expected time until its features arrive, which is None if its speed is unknown."""
 
     node: NodeId
     expected_s: float | None
@@ -74,75 +74,78 @@ class _Dated:
 
 
 class Offers:
-    """The latest offers of all members."""
+    """Stores the latest offer per peer and encoder, and ranks peers by expected completion time."""
 
     def __init__(self, costs: Costs) -> None:
         self._costs = costs
         self._offers: dict[tuple[NodeId, bytes], _Dated] = {}
         self._under_way: Counter[NodeId] = Counter()
 
-    # -- facts --------------------------------------------------------------------------------------------------
+    # Updates
 
     def offered(self, now: float, node: NodeId, encoder: bytes, offer: Offer) -> None:
-        """Note the `offer` of `node` to encode images with the encoder of that digest."""
+        """Record the `offer` of `node` for the encoder whose digest is `encoder`."""
         self._offers.pop((node, encoder), None)
         self._offers[node, encoder] = _Dated(offer, now)
         while len(self._offers) > KNOWN_MAX:
             del self._offers[next(iter(self._offers))]
 
     def began(self, node: NodeId) -> None:
-        """Note that an image is on its way to `node`."""
+        """Count a delegated encode as in flight to `node`."""
         self._under_way[node] += 1
 
     def ended(self, node: NodeId) -> None:
-        """Note that `node` has answered, or that no request waits for it any more."""
+        """Stop counting a delegated encode on `node` that has finished or been abandoned."""
         self._under_way[node] -= 1
         if not self._under_way[node]:
             del self._under_way[node]
 
-    # -- choices ------------------------------------------------------------------------------------------------
+    # Selection
 
     def to_ask(
         self, now: float, members: Iterable[NodeId], encoder: bytes, quicker_than_s: float = math.inf
     ) -> list[NodeId]:
-        """Those of `members` to ask now: first those never asked, then the quickest."""
+        """Return the `members` to request offers from: those without a recent offer, followed by the fastest.
+
+        Peers whose known encode time is not below `faster_than_s` are omitted.
+        """
         speeds: list[tuple[float, int, NodeId]] = []
-        for place, node in enumerate(members):
-            dated = self._offers.get((node, encoder))
-            if dated is None or now - dated.at > (LACKS_S if dated.offer is CANNOT else KNOWN_S):
-                speeds.append((-1.0, place, node))
-            elif (encode_s := dated.offer.encode_s or 0.0) < quicker_than_s:  # CANNOT takes for ever
-                speeds.append((encode_s, place, node))
+        for index, node in enumerate(members):
+            entry = self._offers.get((node, encoder))
+            if entry is None or now - entry.at > (LACKS_S if entry.offer is CANNOT else KNOWN_S):
+                speeds.append((-1.0, index, node))
+            elif (encode_s := entry.offer.encode_s or 0.0) < quicker_than_s:  # `NO_OFFER` has an infinite encode time.
+                speeds.append((encode_s, index, node))
         return [node for _, _, node in sorted(speeds)[:ASKED_MAX]]
 
     def quickest(
         self, members: Iterable[NodeId], key: FeatureKey, nbytes: int, since: float, *, is_known: bool = False
     ) -> Choice | None:
-        """The one of `members` that should finish an image of `nbytes` first, judged by their offers `since` then.
+        """Return the member expected to finish an image of `nbytes` first, or None if no member accepts it.
 
-        `is_known`: only members whose speed is known.
+        Offers received before `since` are ignored. With `measured_only`, so are members whose speed is unknown.
         """
         encoder, choices = key.encoder.digest, list[tuple[float, int, Choice]]()
         for node in members:
-            place = crc32(node.encode(), crc32(key.digest))
-            dated = self._offers.get((node, encoder))
-            if dated is None or dated.at < since or not max(1, nbytes) <= dated.offer.room_bytes:
+            tiebreak = crc32(node.encode(), crc32(key.digest))
+            entry = self._offers.get((node, encoder))
+            if entry is None or entry.at < since or not max(1, nbytes) <= entry.offer.room_bytes:
                 continue
-            offer, ahead = dated.offer, self._under_way[node]
+            offer, in_flight = entry.offer, self._under_way[node]
             if offer.encode_s is None:
                 if is_known:
                     continue
-                # One image at a time, until its speed is known.
-                choices.append((math.inf if ahead else 0.0, place, Choice(node, None)))
+                # Send one image at a time until the peer's speed is known.
+                choices.append((math.inf if in_flight else 0.0, tiebreak, Choice(node, None)))
                 continue
-            ways_s = self._costs.fetch_s(node) + nbytes / self._costs.bytes_per_s(node)
-            # Images that this node has sent since the offer are not in its queue yet; counting older ones twice errs
-            # towards spreading them.
-            expected_s = ways_s + offer.wait_s + (1 + ahead) * offer.encode_s
-            choices.append((expected_s, place, Choice(node, expected_s)))
-        return min(choices, key=lambda it: it[:2])[2] if choices else None
+            transfer_s = self._costs.fetch_s(node) + nbytes / self._costs.bytes_per_s(node)
+            # The offer does not include images sent after it. Earlier images are counted twice, which errs toward
+            # spreading the load.
+            expected_s = transfer_s + offer.wait_s + (1 + in_flight) * offer.encode_s
+            choices.append((expected_s, tiebreak, Choice(node, expected_s)))
+        return min(choices, key=lambda choice: choice[:2])[2] if choices else None
 
     def latest(self, node: NodeId, encoder: bytes, since: float) -> Offer | None:
-        """The last offer of `node`; None if it has made none `since` then."""
-        dated = self._offers.get((node, encoder))
-        return dated.offer if dated is not None and dated.at >= since else None
+        """Return the latest offer of `node` for `encoder`, or None if there is none as recent as `since`."""
+        entry = self._offers.get((node, encoder))
+        return entry.offer if entry is not None and entry.at >= since else None

@@ -1,4 +1,9 @@
-"""Chooses which peers to query and measures their responses."""
+"""Selects the peers that may store a key and are worth querying, and measures their responses.
+
+Every request for features passes through this module so that it is timed and counted exactly once. Responses and
+timeouts update the peer's cost estimate (`cost_model.py`) and circuit breaker. `lookup/search.py` decides which of the
+selected peers to query and how long to wait.
+"""
 
 from __future__ import annotations
 
@@ -20,16 +25,16 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-# How many members to ask whose key lists are unknown (`members/directory.py`): after a start, or where datagrams do not
-# pass.
+# Limits queries to peers whose key lists are unknown (`members/directory.py`), as after startup or where datagrams are
+# blocked.
 OTHERS_ASKED_MAX = 32
-# A cancelled question counts as a failure after this many times the expected answer time. Before that it does not
-# count: another peer was quicker.
+# A canceled request counts as a failure after this multiple of its expected latency. An earlier cancellation only means
+# that another peer was faster.
 LATE_FACTOR = 2.0
 
 
 class Neighbourhood:
-    """Chooses among the other members, and times every question to them."""
+    """Selects peers for requests and records the latency and outcome of each request."""
 
     def __init__(
         self,
@@ -49,28 +54,25 @@ class Neighbourhood:
         self._now = now
         self._breakers: dict[NodeId, Breaker] = {}
 
-    # -- choosing nodes -----------------------------------------------------------------------------------------
+    # Peer selection
 
     def holders(self, key: bytes) -> list[NodeId]:
-        """The nodes that should have `key`: its owner and replicas on the ring, without this node."""
+        """Return the owner and replicas of `key` on the hash ring, excluding this node."""
         return [node for node in self.rings.ring().holders(key) if node != self.me]
 
     def believed(self, key: bytes) -> list[NodeId]:
-        """Other nodes that say that they hold `key`, or that should have it from before the members changed."""
+        """Return the available peers, other than its ring holders, that list `key` or held it on a recent ring."""
         holders = self.rings.ring().holders(key)
         nodes = dict.fromkeys((*self.peers.believed(key), *self.rings.former_holders(key)))
         return [node for node in nodes if node not in holders and node != self.me and self.may_ask(node)]
 
     def unlisted(self, without: Sequence[NodeId] = ()) -> list[NodeId]:
-        """Members whose key lists are unknown, to ask when holders and believed holders lack a key."""
-        worth_it = (node for node in self.peers.unlisted() if node not in without and self.may_ask(node))
-        return list(islice(worth_it, OTHERS_ASKED_MAX))
+        """Return available peers whose key lists are unknown, as a last resort after all known holders have missed."""
+        available = (node for node in self.peers.unlisted() if node not in without and self.may_ask(node))
+        return list(islice(available, OTHERS_ASKED_MAX))
 
     def may_have(self, key: bytes) -> list[NodeId]:
-        """Every other member that may have `key`, whether or not it is expected to answer.
-
-        Members that are dead or have left are not among them.
-        """
+        """Return every peer in the ring that may store `key`, including unresponsive ones."""
         ring = self.rings.ring()
         nodes = (
             *ring.holders(key), *self.peers.believed(key), *self.rings.former_holders(key), *self.peers.unlisted()
@@ -78,65 +80,71 @@ class Neighbourhood:
         return [node for node in dict.fromkeys(nodes) if node != self.me and node in ring.virtual_nodes]
 
     def may_ask(self, node: NodeId) -> bool:
-        """Whether `node` is expected to answer at all."""
+        """Return whether `node` is healthy and its circuit breaker would admit a request."""
         breaker = self._breakers.get(node)
         return self.peers.is_healthy(node) and (breaker is None or breaker.would_allow(self._now()))
 
     def worth_asking(self, nodes: Sequence[NodeId], ahead: int) -> list[NodeId]:
-        """Those of `nodes` from which to fetch is cheaper than to encode here behind `ahead` others; cheapest first."""
+        """Return the available `nodes` from which fetching beats encoding behind `queued` images, cheapest first."""
         return self.costs.worth_asking(self._now(), [node for node in nodes if self.may_ask(node)], ahead)
 
     def by_cost(self, nodes: Sequence[NodeId]) -> list[NodeId]:
-        """`nodes`, the cheapest first, without those that are not expected to answer; all of them if none is."""
-        expected = [node for node in nodes if self.may_ask(node)]
-        return self.costs.cheapest_first(self._now(), expected or nodes)
+        """Return the available `nodes` sorted by fetch cost, or all of them if none is available."""
+        available = [node for node in nodes if self.may_ask(node)]
+        return self.costs.cheapest_first(self._now(), available or nodes)
 
     def owner(self, key: bytes) -> NodeId | None:
-        """The node that grants the lease to encode `key`: the first holder that may be asked, perhaps this node."""
+        """Return the node that grants the lease for `key`: its first available holder (possibly this node), or None."""
         return next((node for node in self.rings.ring().holders(key) if node == self.me or self.may_ask(node)), None)
 
     def is_owner(self, key: bytes) -> bool:
-        """Whether the ring names this node first for `key`."""
+        """Return whether this node is the first holder of `key` on the ring."""
         return self.rings.ring().holders(key)[0] == self.me
 
     def late_after_s(self, node: NodeId) -> float:
-        """The time after which a small answer from `node` is late."""
+        """Return the time after which a small response from `node` counts as overdue."""
         return LATE_FACTOR * self.costs.hedge_after_s(node)
 
     def is_back(self, node: NodeId) -> None:
-        """`node` was away and has returned: forget its earlier failures."""
+        """Reset the circuit breaker and failure history of `node` after it has recovered."""
         self._breakers.pop(node, None)
         self.costs.is_back(node)
 
-    # -- questions ----------------------------------------------------------------------------------------------
+    # Requests
 
     async def get(self, node: NodeId, key: bytes, timeout_s: float) -> Reply | None:
-        """Ask `node` for `key`."""
+        """Fetch `key` from `node`. Returns None if the request fails."""
         return await self._watched(node, self.peers.get(node, key, timeout_s), _bytes_of_reply, is_fetch=True)
 
     async def claim(self, node: NodeId, key: bytes, encode_s: float, timeout_s: float) -> Reply | None:
-        """Ask the owner `node` for `key`, or for the lease to make it."""
+        """Request `key` from its owner `node`, or on a miss the lease to encode it.
+
+        Returns None if the request fails.
+        """
         return await self._watched(
             node, self.peers.claim(node, key, encode_s, timeout_s), _bytes_of_reply, is_fetch=True
         )
 
     async def get_many(self, node: NodeId, keys: Sequence[bytes], timeout_s: float) -> dict[bytes, Payload | None]:
-        """Ask `node` for `keys`: the payload of each, or None for "not here", as far as it has answered."""
+        """Fetch `keys` from `node`, mapping each to its payload or to None for a miss.
+
+        Keys that time out are omitted.
+        """
         return await self._watched(node, self.peers.get_many(node, keys, timeout_s), _bytes_of_batch) or {}
 
     async def has(self, node: NodeId, keys: Sequence[bytes], timeout_s: float) -> set[bytes] | None:
-        """Ask `node` which of `keys` it has; None if it does not answer."""
+        """Return the subset of `keys` that `node` stores, or None if it does not respond."""
         return await self._watched(node, self.peers.has(node, keys, timeout_s), _no_bytes)
 
     async def put(self, node: NodeId, payload: Payload, age_s: float, timeout_s: float) -> bool:
-        """Store `payload` on `node`; whether it kept it."""
+        """Send `payload` to `node` and return whether it was stored."""
         response = await self.replicate(node, payload, age_s, timeout_s)
         return response is not None and response.count > 0
 
     async def replicate(
         self, node: NodeId, payload: Payload, age_s: float, timeout_s: float, previous: int | None = None
     ) -> messages.Applied | None:
-        """Like `put`, but return the node's response."""
+        """Send `payload` to `node` and return its response, or None if the request fails."""
         return await self._watched(node, self.peers.put(node, payload, age_s, timeout_s, previous), _unknown)
 
     async def _watched(
@@ -147,13 +155,16 @@ class Neighbourhood:
         *,
         is_fetch: bool = False,
     ) -> _T | None:
-        """Await `question` and record how `node` did; `size` gives the bytes and the payloads of an answer."""
+        """Await `request`, record the outcome in the cost model and circuit breaker of `node`, and return the response.
+
+        `size` returns the (bytes, payload count) of a response, or None to leave it out of the cost model.
+        """
         started = self._now()
         breaker = self._breaker(node)
-        breaker.allows(started)  # the caller has decided to ask; if the breaker was open, this is its trial
+        breaker.allows(started)  # The request is sent regardless. If the breaker was open, this is its trial call.
         try:
-            answer = await question
-        except BaseException:  # usually cancelled; whatever it is, a trial that never ends would be the last one
+            response = await question
+        except BaseException:  # Usually a cancellation. An unreported trial would leave the breaker half-open forever.
             now = self._now()
             if now - started > LATE_FACTOR * self.costs.fetch_s(node):
                 self.costs.failed(now, node, now - started, is_fetch=is_fetch)
@@ -162,17 +173,18 @@ class Neighbourhood:
                 breaker.gave_up(now)
             raise
         now = self._now()
-        if answer is None or (isinstance(answer, Reply) and answer.is_wrong):
+        if response is None or (isinstance(response, Reply) and response.is_wrong):
             self.costs.failed(now, node, now - started, is_fetch=is_fetch)
             breaker.failed(now)
-            return answer
+            return response
         breaker.succeeded()
-        if (came := size(answer)) is not None:
-            nbytes, payloads = came
+        if (received := size(response)) is not None:
+            nbytes, payloads = received
             self.costs.answered(now, node, now - started, nbytes, payloads)
-        return answer
+        return response
 
     def _breaker(self, node: NodeId) -> Breaker:
+        """Return the circuit breaker of `node`, creating it if necessary."""
         breaker = self._breakers.get(node)
         if breaker is None:
             if len(self._breakers) >= PEERS_MAX:
@@ -182,17 +194,20 @@ class Neighbourhood:
 
 
 def _bytes_of_reply(reply: Reply) -> tuple[int, int]:
+    """Return the (bytes, payload count) of a single-key reply."""
     return (reply.payload.nbytes, 1) if reply.payload is not None else (0, 0)
 
 
 def _bytes_of_batch(batch: dict[bytes, Payload | None]) -> tuple[int, int]:
+    """Return the (bytes, payload count) of a batch response."""
     payloads = [payload for payload in batch.values() if payload is not None]
     return sum(payload.nbytes for payload in payloads), len(payloads)
 
 
 def _no_bytes(answer: object) -> tuple[int, int]:
+    """Return a size of zero, so that the response counts as a round-trip sample."""
     return 0, 0
 
 
 def _unknown(answer: object) -> None:
-    """No size: the time of such an answer says nothing about small questions or fetches."""
+    """Return None, for a response whose latency reflects neither the round-trip time nor the fetch time."""

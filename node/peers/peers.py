@@ -1,9 +1,4 @@
-"""Knows which peers may hold a key, which are worth asking, and how each has answered recently.
-
-Every question for features goes through here, so that each is timed and counted once. Any answer improves a peer's
-record (`cost.py`, `network/breaker.py`); silence worsens it. `lookup/search.py` decides which peers to ask and for how
-long.
-"""
+"""The interface for requests to other members, and its result types. `peer_client.py` implements it."""
 
 from __future__ import annotations
 
@@ -26,70 +21,73 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """A peer's answer to a question for one key: the checked payload, or None for "not here".
+    """A peer's response for one key. `payload` has been verified, and is None for a miss.
 
-    `lease` is the owner's answer to a claim: whether the asking node may encode, or another node does so.
+    In response to a claim, `lease` states whether the requester may encode the key or another node is already doing so.
     """
 
     payload: Payload | None
     lease: Grant | Busy | None = None
     is_wrong: bool = False
-    """Whether the peer sent a damaged or a wrong payload: its answer then counts as a failure."""
+    """Whether the peer sent a corrupt or mismatched payload, which counts as a failed request."""
 
 
 @dataclass(frozen=True, slots=True)
 class Made:
-    """Features that a member has encoded for this node, or found before it encoded them."""
+    """The result of a delegated encode. `is_new` is False if the peer found the features in the cache."""
 
     payload: Payload
     node: str
-    """The name of the node that held or made them."""
+    """The name of the node that stored or encoded the features."""
     is_new: bool
 
 
 class Peers(Protocol):
-    """Questions to other members. None means no answer in time: a slow, dead or wrong peer raises nothing."""
+    """Sends requests to other members. Requests to a slow, dead or misbehaving peer return None instead of raising."""
 
     def others(self) -> Sequence[NodeId]:
-        """The members that may be asked, healthiest first; never this node itself."""
+        """Return the IDs of the peers in the ring, healthy ones first. This node is not included."""
 
     def believed(self, key: bytes) -> Sequence[NodeId]:
-        """The members that say that they hold `key`. They may be wrong; asking them corrects that."""
+        """Return the peers that store `key` according to the directory. A miss corrects a stale entry."""
 
     def unlisted(self) -> Sequence[NodeId]:
-        """The members whose key lists are unknown, so that they may hold anything."""
+        """Return the peers whose key lists are unknown and which may therefore store any key."""
 
     def is_healthy(self, node: NodeId) -> bool:
-        """Whether `node` is worth waiting for, judged by its connection and by other members."""
+        """Return whether `node` is alive and its connection is responsive."""
 
     def is_sending(self, node: NodeId) -> bool:
-        """Whether a large answer from `node` is arriving, which takes longer than others."""
+        """Return whether `node` is in the middle of sending a large response, which needs extra time."""
 
     def name(self, node: NodeId) -> str:
-        """The node's name, for people."""
+        """Return the display name of `node`."""
 
     def away(self) -> Sequence[str]:
-        """The names and addresses, for people, of members that do not answer, or have died or left within the hour."""
+        """Return "NAME at ADDRESS" for each member that is unresponsive, or died or left within the last hour."""
 
     async def get(self, node: NodeId, key: bytes, timeout_s: float) -> Reply | None:
-        """The payload of `key`."""
+        """Fetch and verify the payload of `key` from `node`."""
 
     async def claim(self, node: NodeId, key: bytes, encode_s: float, timeout_s: float) -> Reply | None:
-        """The payload of `key`, or its owner's answer: the lease to make it in `encode_s`, or that another has it."""
+        """Request the payload of `key` from its owner, or on a miss the lease to encode it in about `encode_s`."""
 
     async def wait_for(self, node: NodeId, key: bytes, timeout_s: float) -> Reply | None:
-        """The payload of `key` as soon as a node has made it; "not here" when no node is making it any more."""
+        """Wait for the owner `node` to send the payload of `key`. The reply is a miss if the encode is abandoned."""
 
     async def release(self, node: NodeId, key: bytes, timeout_s: float) -> None:
-        """Give the lease to make `key` back to its owner."""
+        """Release the encode lease for `key` at its owner `node`."""
 
     async def get_many(
         self, node: NodeId, keys: Sequence[bytes], timeout_s: float
     ) -> dict[bytes, Payload | None] | None:
-        """The payload of each of `keys`, or None for "not here"; keys that the node had no time for are left out."""
+        """Fetch `keys` from `node`, mapping each to its payload or to None for a miss.
+
+        Keys that time out are omitted.
+        """
 
     async def has(self, node: NodeId, keys: Sequence[bytes], timeout_s: float) -> set[bytes] | None:
-        """Which of `keys` the node has; None unless it has answered for all of them."""
+        """Return the subset of `keys` that `node` stores, or None unless it responded for all of them."""
 
     async def put(
         self, node: NodeId, payload: Payload, age_s: float, timeout_s: float, previous: int | None = None
@@ -97,15 +95,15 @@ class Peers(Protocol):
         """Send a payload, as in `messages.Put`. The response's stamp is 0 unless the node recorded a tombstone."""
 
     async def apply(self, node: NodeId, write: Write) -> messages.Applied | None:
-        """Send the tombstones of a write."""
+        """Send the tombstones of `write` to `node` and return its response."""
 
     async def how_soon(self, node: NodeId, encoder: bytes, timeout_s: float) -> Offer | None:
-        """How soon the node could encode an image with the encoder of that digest."""
+        """Request an estimate of how soon `node` could encode an image with the encoder whose digest is `encoder`."""
 
     async def alike(
         self, node: NodeId, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float
     ) -> messages.Alike | None:
-        """The images on the node that are most like that of `key`, whose tokens have this `mean`."""
+        """Return up to `count` images on `node` that are most similar to `key`, whose mean token is `mean`."""
 
     async def encode(
         self,
@@ -118,7 +116,7 @@ class Peers(Protocol):
         min_fidelity: float = -1.0,
         is_leased: bool = False,
     ) -> Made | ImageError | EncoderUnavailable | None:
-        """The features of `image`, to keep under `key`, or why there are none.
+        """Have `node` encode `image` for storage under `key`, and return the features or the error that it reported.
 
-        `is_leased`: this node has the lease to make them, and passes it on.
+        Set `is_leased` if this node holds the encode lease and is passing it on.
         """

@@ -1,7 +1,7 @@
-"""What each stream (a camera or a program) has asked for: which features belong together. Pure.
+"""Tracks the previous key that each stream (a camera or a client) requested.
 
-Successive frames of one camera are alike. When this node names the features that it already has, a holder may send only
-the difference (`protocol/delta.py`).
+Consecutive frames from one camera are similar. If a request names features that this node already has, the peer can
+respond with a delta against them (`protocol/delta.py`).
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from collections import OrderedDict
 from ...protocol.keys import DIGEST_BYTES
 from .stream_ids import StreamIds
 
-# Streams whose latest key is kept.
+# The number of streams whose latest key is tracked.
 STREAMS_MAX = 1024
-# Latest keys whose predecessors are kept: a question may be under way for seconds.
+# The number of keys whose predecessor is tracked. A request can be in flight for seconds.
 ASKED_MAX = 1024
 
 
 class Streams(StreamIds):
-    """The latest streams by name, and the predecessor of each recently requested key; the oldest go first."""
+    """A bounded LRU table that maps each recently requested key to its predecessor in the same stream."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -26,18 +26,18 @@ class Streams(StreamIds):
         self._before: OrderedDict[bytes, bytes] = OrderedDict()
 
     def asked(self, stream: str, key: bytes) -> None:
-        """`stream` requests `key`."""
-        before = self._last.pop(stream, None)
+        """Record that `stream` requested `key`."""
+        previous = self._last.pop(stream, None)
         self._last[stream] = key
         if len(self._last) > STREAMS_MAX:
             self._last.popitem(last=False)
-        if before is None or before == key or before[DIGEST_BYTES:] != key[DIGEST_BYTES:]:  # another encoder's
+        if previous is None or previous == key or previous[DIGEST_BYTES:] != key[DIGEST_BYTES:]:  # The encoders differ.
             return
         self._before.pop(key, None)
-        self._before[key] = before
+        self._before[key] = previous
         if len(self._before) > ASKED_MAX:
             self._before.popitem(last=False)
 
     def before(self, key: bytes) -> bytes | None:
-        """The key that the same stream requested before `key`, whose features probably resemble those of `key`."""
+        """Return the key that the same stream requested before `key`, or None. Their features are probably similar."""
         return self._before.get(key)

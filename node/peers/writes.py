@@ -50,6 +50,7 @@ class WriteSender:
         await self._background.close()
 
     async def _deliver(self, node: NodeId, write: Write) -> Applied | None:
+        """Send `write` to `node` and return the response. On failure, schedule an anti-entropy sync and return None."""
         now = asyncio.get_running_loop().time
         started = now()
         link = self._links.link(node) or await self._links.to(node, TIMEOUT_S)
@@ -66,6 +67,7 @@ class WriteSender:
         return response
 
     async def _deliver_legacy(self, link: Link, write: Write) -> Applied | None:
+        """Send `write` in the message format of an older release, and return the response or None on failure."""
         name = write.names[0]
         if write.deleted_by is not None and not is_clear(name):
             return await _ask(link, messages.Remove(list(write.names), write.stamp, write.deleted_by))
@@ -78,5 +80,6 @@ class WriteSender:
 
 
 async def _ask(link: Link, request: messages.Message) -> Applied | None:
+    """Send `request` and return its `Applied` response, or None for any other outcome."""
     response = await link.ask(request, TIMEOUT_S)
     return response.answer if response is not None and isinstance(response.answer, Applied) else None

@@ -1,3 +1,5 @@
+"""Tests for persisting peer addresses."""
+
 from __future__ import annotations
 
 import asyncio
@@ -14,7 +16,7 @@ def peer(number: int, host: str = "10.0.0.1") -> RememberedPeer:
     return RememberedPeer(f"{number:032x}", f"camera-{number}", (host, 7441), f"{number:032x}")
 
 
-async def test_peers_survive_a_restart_the_last_met_first(tmp_path: Path) -> None:
+async def test_peers_survive_restart_most_recent_first(tmp_path: Path) -> None:
     book = AddressBook(tmp_path / "peers.json")
     for number in (1, 2, 1):
         book.remember(peer(number))
@@ -22,14 +24,14 @@ async def test_peers_survive_a_restart_the_last_met_first(tmp_path: Path) -> Non
     assert AddressBook(tmp_path / "peers.json").peers() == [peer(1), peer(2)]
 
 
-def test_a_moved_peer_is_remembered_at_its_new_address(tmp_path: Path) -> None:
+def test_moved_peer_is_saved_with_new_address(tmp_path: Path) -> None:
     book = AddressBook(None)
     book.remember(peer(1))
     book.remember(peer(1, "10.0.0.2"))
     assert book.peers() == [peer(1, "10.0.0.2")]
 
 
-def test_the_number_of_remembered_peers_is_bounded() -> None:
+def test_saved_peers_are_bounded() -> None:
     book = AddressBook(None)
     for number in range(PEERS_MAX + 5):
         book.remember(peer(number))
@@ -72,7 +74,7 @@ async def test_concurrent_saves_do_not_conflict(tmp_path: Path) -> None:
         b" " * (address_book.FILE_BYTES_MAX + 1),
     ],
 )
-async def test_an_unusable_address_book_is_set_aside(tmp_path: Path, content: bytes) -> None:
+async def test_invalid_file_is_moved_aside(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "peers.json"
     path.write_bytes(content)
     book = AddressBook(path)
@@ -96,7 +98,7 @@ async def test_a_symlink_is_not_followed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EROFS, errno.EIO])
-async def test_a_failing_disk_is_logged_once_and_tried_again(
+async def test_write_failure_is_logged_once_and_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, code: int
 ) -> None:
     book = AddressBook(tmp_path / "peers.json")
@@ -113,7 +115,7 @@ async def test_a_failing_disk_is_logged_once_and_tried_again(
     assert await book.save()
 
 
-async def test_a_full_disk_is_left_alone_for_a_while(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_writes_back_off_when_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files, "RETRY_S", 0.02)
     (tmp_path / "peers.json.tmp").mkdir()  # no file can be written there
     book = AddressBook(tmp_path / "peers.json")

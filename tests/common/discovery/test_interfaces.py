@@ -1,3 +1,5 @@
+"""Tests for classifying interfaces and selecting the addresses to announce."""
+
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -47,7 +49,7 @@ def test_only_ipv4_addresses_are_announced(host: str) -> None:
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", ""])
-def test_a_node_on_all_addresses_is_announced_on_real_interfaces(host: str) -> None:
+def test_wildcard_host_is_announced_on_physical_interfaces(host: str) -> None:
     assert announced(host, HOST) == [LO, ETH, WIFI]
 
 
@@ -55,24 +57,24 @@ def test_a_device_with_only_a_virtual_interface_uses_it() -> None:
     assert announced("0.0.0.0", [LO, DOCKER]) == [LO, DOCKER]
 
 
-def test_a_tunnel_is_no_lan_unless_its_address_is_named() -> None:
+def test_tunnel_is_skipped_unless_listened_on_explicitly() -> None:
     assert announced("0.0.0.0", [LO, VPN, ETH]) == [LO, ETH]
     assert announced("0.0.0.0", [LO, VPN]) == [LO]
     assert announced("10.8.0.2", [LO, VPN, ETH]) == [VPN]
 
 
 @pytest.mark.parametrize("name", ["tun0", "wg0", "wg-home", "tailscale0", "ztabcdefgh", "utun3", "tap0", "ppp0"])
-def test_vpns_make_tunnels(name: str) -> None:
+def test_vpn_interfaces_are_tunnels(name: str) -> None:
     assert is_tunnel(name)
 
 
 @pytest.mark.parametrize("name", ["lo", "eth0", "wlan0", "br-lan", "venet0", "it has just gone"])
-def test_other_interfaces_are_no_tunnels(name: str) -> None:
+def test_other_interfaces_are_not_tunnels(name: str) -> None:
     assert not is_tunnel(name)
 
 
 def device(monkeypatch: pytest.MonkeyPatch, *found: tuple[str, str]) -> None:
-    """This machine has these interfaces, each with an address."""
+    """Patch the machine's adapters to the given (interface, address) pairs."""
     adapters = []
     for number, (name, host) in enumerate(found):
         ip = ifaddr.IP((host, 0, 0) if ":" in host else host, 64 if ":" in host else 24, name)
@@ -93,7 +95,7 @@ def device(monkeypatch: pytest.MonkeyPatch, *found: tuple[str, str]) -> None:
         ([("eth0", "fd00::2"), ("eth0", "10.0.0.2")], ["10.0.0.2"]),
     ],
 )
-def test_own_addresses_are_sorted_by_use_for_other_devices(
+def test_local_addresses_are_ordered_by_reachability(
     monkeypatch: pytest.MonkeyPatch, found: Sequence[tuple[str, str]], lan: Sequence[str]
 ) -> None:
     device(monkeypatch, *found)
@@ -102,7 +104,7 @@ def test_own_addresses_are_sorted_by_use_for_other_devices(
     assert own.first == (lan[0] if lan else "")
 
 
-def test_addresses_that_only_this_device_can_use_are_recognised() -> None:
+def test_host_local_addresses_are_recognized() -> None:
     assert is_only_here("127.0.0.1")
     assert is_only_here("fe80::2%3")
     assert not is_only_here("10.0.0.2")

@@ -1,4 +1,4 @@
-"""common/discovery/link_changes.py: what Linux counts of a link."""
+"""Tests for detecting reconnects and resumes from suspend."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from edgecache.common.discovery import link_changes
 from edgecache.common.discovery.link_changes import LinkChanges
 
 
-def test_a_link_that_came_back_is_reported_once(tmp_path: Path) -> None:
+def test_reconnect_is_reported_once(tmp_path: Path) -> None:
     links = LinkChanges(tmp_path)
     (tmp_path / "eth0").mkdir()
 
@@ -26,7 +26,7 @@ def test_a_link_that_came_back_is_reported_once(tmp_path: Path) -> None:
     assert not links.since("wlan0")
 
 
-def test_a_sleep_of_the_device_is_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_from_suspend_is_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
     slept_s = 100.0
     monkeypatch.setattr(link_changes, "_slept_s", lambda: slept_s)
     links = LinkChanges()

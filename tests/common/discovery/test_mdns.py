@@ -1,3 +1,5 @@
+"""Tests for mDNS discovery on loopback."""
+
 from __future__ import annotations
 
 import asyncio
@@ -31,7 +33,7 @@ def me(cluster: str = "home", name: str = "camera", **changed: int) -> Announcem
 
 
 class Seen:
-    """The sightings that one node got."""
+    """Records the candidates that one node discovers."""
 
     def __init__(self) -> None:
         self.seen: list[Sighting] = []
@@ -53,7 +55,7 @@ class Seen:
 
 async def eventually(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110 - what is waited for tells nobody when it is there
+        while not condition():  # noqa: ASYNC110  # There is no event to wait for.
             await asyncio.sleep(0.005)
 
 
@@ -75,7 +77,7 @@ async def node(
         assert asyncio.get_running_loop().time() - begin < 1.0
 
 
-async def test_three_nodes_on_loopback_see_each_other() -> None:
+async def test_three_nodes_discover_each_other() -> None:
     cluster = secrets.token_hex(4)
     a, b, c = (me(cluster, name) for name in "abc")
     async with node(a) as (_, at_a), node(b) as (_, at_b), node(c) as (_, at_c):
@@ -84,13 +86,13 @@ async def test_three_nodes_on_loopback_see_each_other() -> None:
         assert Sighting(b.id, b.boot, "b", ("127.0.0.1", 7441)) in at_a.seen
 
 
-async def test_a_living_node_is_reported_again_each_round() -> None:
+async def test_live_node_is_reported_every_round() -> None:
     cluster = secrets.token_hex(4)
     async with node(me(cluster), round_s=0.1) as (_, seen), node(me(cluster)):
         await seen.until(lambda seen: len(seen) >= 3)
 
 
-async def test_a_node_with_a_new_boot_is_seen_at_once() -> None:
+async def test_restarted_node_is_discovered_immediately() -> None:
     cluster = secrets.token_hex(4)
     first = me(cluster)
     second = replace(first, boot="c" * 32)
@@ -101,7 +103,7 @@ async def test_a_node_with_a_new_boot_is_seen_at_once() -> None:
             await seen.until(lambda seen: [sighting.boot for sighting in seen] == [first.boot, second.boot])
 
 
-async def test_an_interface_is_followed_as_it_comes_and_goes() -> None:
+async def test_added_and_removed_interfaces_are_tracked() -> None:
     cluster = secrets.token_hex(4)
     present: list[InterfaceAddress] = []
     async with node(me(cluster), lambda: list(present)) as (mdns, seen), node(me(cluster)):
@@ -113,11 +115,11 @@ async def test_an_interface_is_followed_as_it_comes_and_goes() -> None:
         await eventually(lambda: mdns.interfaces == [])
         present.append(LO)
         await eventually(lambda: mdns.interfaces == [LO])
-        present[:] = [replace(LO, index=2)]  # unplugged and plugged in again between two looks
+        present[:] = [replace(LO, index=2)]  # Reattached between two polls.
         await eventually(lambda: mdns.interfaces == present)
 
 
-async def test_refused_mdns_is_logged_once_and_tried_again(
+async def test_mdns_failure_is_logged_once_and_retried(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     refusals = 3
@@ -141,7 +143,7 @@ async def test_refused_mdns_is_logged_once_and_tried_again(
     assert "Operation not permitted" in warnings[0].getMessage()
 
 
-async def test_a_node_may_stop_early_and_twice() -> None:
+async def test_stop_is_idempotent_and_safe_early() -> None:
     mdns = MdnsDiscovery("127.0.0.1", random.Random(1))
     await mdns.stop()
     await mdns.start(me(secrets.token_hex(4)), Seen())
@@ -186,7 +188,7 @@ async def test_a_client_finds_the_nodes_that_serve_it(monkeypatch: pytest.Monkey
     a, b = me(cluster, f"a-{cluster}"), me(cluster, f"b-{cluster}", http_port=0)
     async with node(a) as (_, at_a), node(b):
         await at_a.until(lambda seen: len(seen) == 1)
-        # Each call ends soon after its first answer, which may come from another user's node on this machine.
+        # Each call returns soon after the first response, which may come from another user's node on this machine.
         async with asyncio.timeout(DEADLINE_S):
             while (a.name, "http://127.0.0.1:7440") not in (found := await find_nodes(DEADLINE_S)):
                 pass
@@ -198,7 +200,7 @@ async def test_a_client_finds_the_nodes_that_serve_it(monkeypatch: pytest.Monkey
 
 
 class QuietPresence:
-    """Counts what would be sent, with the time."""
+    """Records what would be sent, and when."""
 
     def __init__(self, where: InterfaceAddress, hear: object) -> None:
         self.where = where
@@ -250,5 +252,5 @@ async def test_a_node_is_quiet_while_nothing_changes(monkeypatch: pytest.MonkeyP
     await mdns.stop()
 
 
-async def test_without_an_interface_no_node_is_heard() -> None:
+async def test_browse_without_interfaces_finds_nothing() -> None:
     assert await hear_nodes(0.01, present=[]) == []

@@ -1,3 +1,5 @@
+"""Tests for the multicast self-test."""
+
 from __future__ import annotations
 
 from dataclasses import replace
@@ -8,7 +10,7 @@ from edgecache.common.discovery.multicast import echo
 LO = InterfaceAddress("lo", 1, "127.0.0.1", 8)
 
 
-async def test_a_question_is_heard_on_loopback() -> None:
+async def test_multicast_check_passes_on_loopback() -> None:
     assert await echo(LO) is None
 
 

@@ -1,4 +1,4 @@
-"""common/discovery/questions.py: when a node asks for others."""
+"""Tests for the mDNS query schedule."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def asked(questions: Questions, seconds: range) -> list[int]:
     return [second for second in seconds if questions.are_due(second)]
 
 
-def test_questions_become_rare_and_never_end() -> None:
+def test_queries_back_off_but_never_stop() -> None:
     questions = Questions(random.Random(1))
     questions.begin(0.0)
     times = asked(questions, range(DAY_S))
@@ -26,7 +26,7 @@ def test_questions_become_rare_and_never_end() -> None:
     assert len(times) < 32
 
 
-def test_a_change_of_the_network_restarts_the_questions() -> None:
+def test_network_change_resets_backoff() -> None:
     questions = Questions(random.Random(1))
     questions.begin(0.0)
     asked(questions, range(DAY_S))

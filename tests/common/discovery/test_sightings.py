@@ -1,4 +1,4 @@
-"""common/discovery/sightings.py: how claims are read and judged."""
+"""Tests for parsing and filtering mDNS announcements."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ DEADLINE_S = 8.0
 
 
 def txt(**changed: str | bytes) -> bytes:
-    """A TXT record as a node announces it, with some values changed."""
+    """Return a valid TXT record with the given values overridden."""
     values: dict[str, str | bytes] = {"id": ID, "boot": BOOT, "cluster": "home", "version": "1", "http": "7440"}
     values |= {"name": "camera"} | changed
     strings = [k.encode() + b"=" + (v.encode() if isinstance(v, str) else v) for k, v in values.items()]
@@ -40,7 +40,7 @@ def me(cluster: str = "home", name: str = "camera", **changed: int) -> Announcem
     )
 
 
-def test_an_announcement_is_read_as_a_claim() -> None:
+def test_announcement_parses_to_service_record() -> None:
     claim = read_claim(txt(), 7441, ["192.0.2.30"], ETH)
     assert claim == Claim(ID, BOOT, "camera", "home", 1, ("192.0.2.30", 7441), 7440, ETH)
 
@@ -69,18 +69,18 @@ def test_an_announcement_is_read_as_a_claim() -> None:
         txt() + b"\xff" + b"x" * 255 + b"\xff" + b"x" * 255 + b"\xff" + b"x" * 255 + b"\xff" + b"x" * 255,
     ],
 )
-def test_a_malformed_announcement_is_no_claim(record: bytes) -> None:
+def test_malformed_announcement_is_ignored(record: bytes) -> None:
     assert read_claim(record, 7441, ["192.0.2.30"], ETH) is Ignored.MALFORMED
 
 
 @pytest.mark.parametrize("cut", range(len(txt())))
-def test_a_truncated_announcement_is_no_claim_or_only_lacks_the_name(cut: int) -> None:
+def test_truncated_announcement_is_ignored_or_lacks_only_name(cut: int) -> None:
     claim = read_claim(txt()[:cut], 7441, ["192.0.2.30"], ETH)
     assert claim is Ignored.MALFORMED or (isinstance(claim, Claim) and "camera".startswith(claim.name))
 
 
 @pytest.mark.parametrize("port", [None, 0, -1, 65536])
-def test_an_invalid_port_is_no_claim(port: int | None) -> None:
+def test_invalid_port_is_ignored(port: int | None) -> None:
     assert read_claim(txt(), port, ["192.0.2.30"], ETH) is Ignored.MALFORMED
 
 
@@ -104,19 +104,19 @@ def test_repeated_and_unknown_keys_in_an_announcement_are_ignored() -> None:
         "169.254.169.254",
     ],
 )
-def test_an_address_that_no_neighbour_can_have_is_not_dialled(address: str) -> None:
+def test_non_neighbor_address_is_not_dialed(address: str) -> None:
     assert read_claim(txt(), 7441, [address], ETH) is Ignored.BAD_ADDRESS
     assert read_claim(txt(), 7441, [], ETH) is Ignored.BAD_ADDRESS
 
 
 @pytest.mark.parametrize("address", ["192.0.2.30", "10.1.2.3", "172.16.0.9", "192.168.7.7"])
-def test_neighbours_are_on_the_same_or_on_a_private_network(address: str) -> None:
+def test_same_subnet_and_private_addresses_are_accepted(address: str) -> None:
     claim = read_claim(txt(), 7441, ["8.8.8.8", address], ETH)
     assert isinstance(claim, Claim)
     assert claim.address == (address, 7441)
 
 
-def test_on_loopback_only_loopback_is_dialled() -> None:
+def test_loopback_interface_accepts_only_loopback_addresses() -> None:
     assert isinstance(read_claim(txt(), 7441, ["127.0.0.1"], LO), Claim)
     assert read_claim(txt(), 7441, ["192.168.1.20"], LO) is Ignored.BAD_ADDRESS
 
@@ -125,7 +125,7 @@ def claim_of(node: Announcement, address: str = "192.0.2.30") -> Claim:
     return Claim(node.id, node.boot, node.name, node.cluster, 1, (address, node.peer_port), node.http_port, ETH)
 
 
-def test_each_claim_is_reported_once_a_round() -> None:
+def test_each_record_is_reported_once_per_round() -> None:
     sightings, other = Sightings(me()), me()
     sighting = Sighting(other.id, other.boot, other.name, ("192.0.2.30", 7441))
     assert sightings.judge(claim_of(other)) == sighting
@@ -135,7 +135,7 @@ def test_each_claim_is_reported_once_a_round() -> None:
     assert sightings.judge(claim_of(other)) == sighting
 
 
-def test_a_node_does_not_see_itself_but_sees_its_clone() -> None:
+def test_own_record_is_skipped_but_clone_is_reported() -> None:
     mine = me()
     sightings = Sightings(mine)
     assert sightings.judge(claim_of(mine)) is None
@@ -143,13 +143,13 @@ def test_a_node_does_not_see_itself_but_sees_its_clone() -> None:
     assert not sightings.ignored
 
 
-def test_other_clusters_are_counted_and_not_dialled() -> None:
+def test_other_clusters_are_counted_and_not_dialed() -> None:
     sightings = Sightings(me("home"))
     assert sightings.judge(claim_of(me("office"))) is None
     assert sightings.ignored == {Ignored.OTHER_CLUSTER: 1}
 
 
-def test_ten_thousand_announcements_cause_a_bounded_number_of_sightings() -> None:
+def test_announcement_flood_yields_bounded_candidates() -> None:
     sightings = Sightings(me())
     judged = [sightings.judge(claim_of(me())) for _ in range(10_000)]
     assert sum(sighting is not None for sighting in judged) == SIGHTINGS_MAX
@@ -165,6 +165,3 @@ def test_a_name_too_long_to_announce_is_refused(name: str) -> None:
         me(name=name)
     with pytest.raises(InvalidValue, match="cluster name"):
         me(cluster=name)
-
-
-# From here on: real mDNS, on loopback. Clusters have random names, since other nodes may run on this machine.

@@ -1,4 +1,4 @@
-"""common/network/breaker.py, on invented time."""
+"""Tests for the circuit breaker, using a fake clock."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def opened(at: float, seed: int = 1) -> Breaker:
     return made
 
 
-def test_a_breaker_opens_after_three_failures_in_a_row() -> None:
+def test_opens_after_three_consecutive_failures() -> None:
     made = breaker()
     for outcome in (made.failed, made.failed):
         outcome(0.0)
@@ -29,7 +29,7 @@ def test_a_breaker_opens_after_three_failures_in_a_row() -> None:
     assert (made.state, made.times_opened) == (BreakerState.OPEN, 1)
 
 
-def test_a_success_forgets_the_failures_before_it() -> None:
+def test_success_resets_failure_count() -> None:
     made = breaker()
     for _ in range(10):
         made.failed(0.0)
@@ -38,7 +38,7 @@ def test_a_success_forgets_the_failures_before_it() -> None:
     assert made.allows(0.0)
 
 
-def test_one_caller_tries_when_the_pause_is_over() -> None:
+def test_admits_one_trial_after_cooldown() -> None:
     made = opened(at=10.0)
     assert not made.allows(10.7)
     assert made.would_allow(11.3)
@@ -50,7 +50,7 @@ def test_one_caller_tries_when_the_pause_is_over() -> None:
     assert made.allows(11.3)
 
 
-def test_pauses_double_up_to_their_limit_while_trials_fail() -> None:
+def test_failed_trials_double_cooldown_up_to_limit() -> None:
     made, now, pauses = opened(at=0.0), 0.0, []
     for _ in range(8):
         pauses.append(made.deadline() - now)
@@ -61,7 +61,7 @@ def test_pauses_double_up_to_their_limit_while_trials_fail() -> None:
         assert 0.8 * nominal <= pause <= 1.2 * nominal
 
 
-def test_after_a_success_the_next_pause_is_the_first_again() -> None:
+def test_success_resets_cooldown() -> None:
     made = opened(at=0.0)
     now = made.deadline()
     assert made.allows(now)
@@ -73,7 +73,7 @@ def test_after_a_success_the_next_pause_is_the_first_again() -> None:
     assert 0.8 <= made.deadline() - 100.0 <= 1.2
 
 
-def test_late_failures_of_earlier_calls_do_not_lengthen_the_pause() -> None:
+def test_late_failures_do_not_extend_cooldown() -> None:
     made = opened(at=0.0)
     deadline = made.deadline()
     made.failed(0.5)
@@ -81,7 +81,7 @@ def test_late_failures_of_earlier_calls_do_not_lengthen_the_pause() -> None:
     assert (made.deadline(), made.times_opened) == (deadline, 1)
 
 
-def test_a_trial_whose_caller_went_away_is_left_to_the_next() -> None:
+def test_canceled_trial_admits_next_caller() -> None:
     made = opened(at=0.0)
     assert made.allows(2.0)
     made.gave_up(2.1)
@@ -90,7 +90,7 @@ def test_a_trial_whose_caller_went_away_is_left_to_the_next() -> None:
     assert not made.allows(2.3)
 
 
-def test_a_caller_that_gives_up_leaves_a_closed_breaker_closed() -> None:
+def test_cancellation_leaves_breaker_closed() -> None:
     made = breaker()
     made.failed(0.0)
     made.failed(0.0)
@@ -106,5 +106,5 @@ def test_a_late_success_closes_an_open_breaker() -> None:
     assert made.allows(0.0)
 
 
-def test_breakers_with_different_seeds_try_at_different_times() -> None:
+def test_cooldown_is_jittered() -> None:
     assert len({opened(0.0, seed).deadline() for seed in range(5)}) == 5

@@ -1,4 +1,4 @@
-"""common/network/cluster_key.py: the key file, and the secrets derived from it."""
+"""Tests for the cluster key file and the secrets derived from it."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_a_new_key_is_one_line_that_only_its_owner_can_read(tmp_path: Path) -> N
     assert read_keys(path) != read_keys(tmp_path / "other")
 
 
-def test_a_key_is_never_overwritten_nor_written_through_a_link(tmp_path: Path) -> None:
+def test_new_key_never_overwrites_file_or_follows_symlink(tmp_path: Path) -> None:
     path, link = tmp_path / "key", tmp_path / "link"
     path.write_text(LINE)
     link.symlink_to(tmp_path / "elsewhere")
@@ -54,11 +54,11 @@ def test_a_key_is_never_overwritten_nor_written_through_a_link(tmp_path: Path) -
     assert not (tmp_path / "elsewhere").exists()
 
 
-def test_a_rotated_file_keeps_the_former_key_until_it_is_retired(tmp_path: Path) -> None:
+def test_rotation_keeps_previous_key_until_retired(tmp_path: Path) -> None:
     path, link = tmp_path / "key", tmp_path / "link"
     path.write_text(LINE)
     link.symlink_to(path)
-    with pytest.raises(InvalidValue, match="there is no former one to retire"):
+    with pytest.raises(InvalidValue, match="there is no previous key to retire"):
         retire(path)
     rotate(link)
     new, former = read_keys(path)
@@ -73,7 +73,7 @@ def test_a_rotated_file_keeps_the_former_key_until_it_is_retired(tmp_path: Path)
     assert sorted(tmp_path.iterdir()) == [path, link]
 
 
-def test_a_key_that_cannot_be_written_stays_as_it_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_write_leaves_key_file_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "key"
     path.write_text(LINE)
 
@@ -98,7 +98,7 @@ def test_derived_secrets_follow_hkdf_sha256_and_never_change() -> None:
     assert key.token == "RhWqNq8wV13AcJc_Il_YvFROhELXgjTYNKtCCosh9fU"
 
 
-def test_a_key_is_read_without_a_line_end_and_through_a_link(tmp_path: Path) -> None:
+def test_reads_key_without_newline_and_through_symlink(tmp_path: Path) -> None:
     for name, content in {"unix": LINE, "dos": LINE.replace("\n", "\r\n"), "bare": LINE.strip()}.items():
         (tmp_path / name).write_bytes(content.encode())
         (tmp_path / f"link-{name}").symlink_to(tmp_path / name)
@@ -114,11 +114,11 @@ def test_a_key_is_read_without_a_line_end_and_through_a_link(tmp_path: Path) -> 
         (LINE.encode() + OTHER_LINE.encode() + OTHER_LINE.replace("11", "22").encode(), "expected one line"),
         (LINE.upper().encode(), "expected one line"),
         (b"\xff\x00" * 40, "expected one line"),
-        (LINE.replace("-1:", "-2:").encode(), "a key of format 2; format 1 is read here"),
+        (LINE.replace("-1:", "-2:").encode(), "the key has format 2; this release supports format 1"),
         (bytes(FILE_BYTES_MAX + 1), f"more than {FILE_BYTES_MAX} bytes"),
     ],
 )
-def test_an_invalid_key_is_refused_and_not_shown(content: bytes, complaint: str, tmp_path: Path) -> None:
+def test_invalid_key_is_rejected_without_leaking_it(content: bytes, complaint: str, tmp_path: Path) -> None:
     path = tmp_path / "key"
     path.write_bytes(content)
     with pytest.raises(InvalidValue, match=complaint) as refused:
@@ -128,23 +128,23 @@ def test_an_invalid_key_is_refused_and_not_shown(content: bytes, complaint: str,
 
 
 def test_a_missing_or_special_key_file_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(InvalidValue, match="No such file or directory; edgecache key new FILE makes one"):
+    with pytest.raises(InvalidValue, match="No such file or directory; create one with edgecache key new FILE"):
         read_keys(tmp_path / "key")
     with pytest.raises(InvalidValue, match="Is a directory"):
         read_keys(tmp_path)
     os.mkfifo(tmp_path / "fifo")
-    with pytest.raises(InvalidValue, match="not a file"):
+    with pytest.raises(InvalidValue, match="not a regular file"):
         read_keys(tmp_path / "fifo")
 
 
-def test_a_key_given_in_place_of_its_file_is_not_shown() -> None:
-    with pytest.raises(InvalidValue, match="expected the name of a file") as refused:
+def test_key_passed_as_path_is_not_leaked() -> None:
+    with pytest.raises(InvalidValue, match="expected a file path") as refused:
         read_keys(Path(LINE.strip()))
     assert SECRET.hex() not in str(refused.value)
 
 
 @pytest.mark.parametrize(("mode", "warned"), [(0o600, False), (0o400, False), (0o640, True), (0o644, True)])
-def test_a_key_that_others_can_read_is_reported(
+def test_warns_if_other_users_can_read_key(
     mode: int, warned: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "key"

@@ -1,4 +1,4 @@
-"""common/network/doubts.py: a member whose key is being changed is no stranger."""
+"""Tests that authentication failures caused by a key rotation are not reported."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from edgecache.common.network.doubts import DOUBT_S, DOUBTS_MAX, Doubts
 HOST, OTHER = "10.0.0.1", "10.0.0.2"
 
 
-def test_a_handshake_repeated_with_the_other_key_is_no_strangers() -> None:
+def test_handshake_retried_with_other_key_is_not_reported() -> None:
     doubts = Doubts()
     doubts.hung_up(0.0, HOST, "it hung up")
     doubts.hung_up(0.1, OTHER, "it hung up")
@@ -17,7 +17,7 @@ def test_a_handshake_repeated_with_the_other_key_is_no_strangers() -> None:
     assert not doubts.are_left
 
 
-def test_a_stranger_on_a_members_machine_is_still_reported() -> None:
+def test_unauthorized_process_on_member_host_is_reported() -> None:
     doubts = Doubts()
     doubts.hung_up(0.0, HOST, "a stranger")
     doubts.hung_up(0.1, HOST, "a member")
@@ -27,17 +27,17 @@ def test_a_stranger_on_a_members_machine_is_still_reported() -> None:
     assert doubts.strangers(10.0) == [(HOST, "a stranger"), (HOST, "unsealed")]
 
 
-def test_a_sender_that_seals_with_both_keys_is_a_member() -> None:
+def test_sender_using_both_keys_is_not_reported() -> None:
     for times in ((0.0, 0.1), (0.1, 0.0)):
         doubts = Doubts()
         doubts.did_not_open(times[0], (HOST, 7441), "unsealed")
         doubts.opened(times[1], (HOST, 7441))
         assert doubts.strangers(10.0) == []
-        doubts.did_not_open(20.0, (HOST, 7441), "unsealed")  # another process has its address now
+        doubts.did_not_open(20.0, (HOST, 7441), "unsealed")  # Another process now has the address.
         assert doubts.strangers(30.0) == [(HOST, "unsealed")]
 
 
-def test_a_flood_leaves_a_bounded_number_of_doubts() -> None:
+def test_pending_failures_are_bounded() -> None:
     doubts = Doubts()
     for number in range(10 * DOUBTS_MAX):
         doubts.did_not_open(0.0, (HOST, number), "unsealed")

@@ -1,4 +1,4 @@
-"""common/network/partials.py: which parts of broken transfers are kept, and for how long."""
+"""Tests for saving, resuming and expiring interrupted transfers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ WHOLE = random.Random(0).randbytes(5 * PARTIAL_BYTES_MIN)
 MIN = PARTIAL_BYTES_MIN
 
 
-def test_a_beginning_and_the_rest_make_a_whole_payload() -> None:
+def test_prefix_and_remainder_assemble_payload() -> None:
     partials = Partials()
     assert partials.begun(0, KEY) is None
     partials.keep(0, KEY, 0, memoryview(WHOLE)[: 2 * MIN])
@@ -25,18 +25,18 @@ def test_a_beginning_and_the_rest_make_a_whole_payload() -> None:
     assert partials.begun(1, KEY) is None
 
 
-def test_a_transfer_that_breaks_again_extends_the_kept_part() -> None:
+def test_second_interruption_extends_prefix() -> None:
     partials = Partials()
     partials.keep(0, KEY, 0, WHOLE[:MIN])
     partials.keep(0, KEY, MIN, WHOLE[MIN : 3 * MIN])
     assert partials.begun(0, KEY) == Begun(3 * MIN, WHOLE[:16])
-    partials.keep(0, KEY, MIN, WHOLE[MIN : 2 * MIN])  # another was slower
+    partials.keep(0, KEY, MIN, WHOLE[MIN : 2 * MIN])  # A concurrent transfer received less.
     assert partials.begun(0, KEY) == Begun(3 * MIN, WHOLE[:16])
     assert partials.whole(KEY, 3 * MIN, WHOLE[3 * MIN :]) == WHOLE
     partials.check()
 
 
-def test_a_part_of_another_payload_replaces_the_kept_one() -> None:
+def test_prefix_of_different_payload_replaces_saved_one() -> None:
     partials, newer = Partials(), WHOLE[::-1]
     partials.keep(0, KEY, 0, WHOLE[: 3 * MIN])
     partials.keep(0, KEY, 0, newer[:MIN])
@@ -44,12 +44,12 @@ def test_a_part_of_another_payload_replaces_the_kept_one() -> None:
     partials.check()
 
 
-def test_a_whole_answer_is_returned_unchanged() -> None:
+def test_complete_response_is_returned_unchanged() -> None:
     assert Partials().whole(KEY, 0, WHOLE) is WHOLE
 
 
 @pytest.mark.parametrize("start", [1, MIN + 1, 2**32 - 1])
-def test_a_rest_that_does_not_fit_the_beginning_is_refused(start: int) -> None:
+def test_mismatched_remainder_is_rejected(start: int) -> None:
     partials = Partials()
     assert partials.whole(KEY, start, b"rest") is None
     partials.keep(0, KEY, 0, WHOLE[:MIN])
@@ -59,32 +59,32 @@ def test_a_rest_that_does_not_fit_the_beginning_is_refused(start: int) -> None:
     partials.check()
 
 
-def test_joined_parts_never_exceed_the_largest_payload() -> None:
+def test_assembled_payload_respects_size_limit() -> None:
     partials = Partials()
     partials.keep(0, KEY, 0, WHOLE[:MIN])
     assert partials.whole(KEY, MIN, memoryview(bytes(BLOB_BYTES_MAX - MIN + 1))) is None
 
 
-def test_a_short_part_is_not_kept() -> None:
+def test_short_prefix_is_not_saved() -> None:
     partials = Partials()
     partials.keep(0, KEY, 0, WHOLE[: MIN - 1])
     assert len(partials) == 0
 
 
-def test_kept_parts_are_bounded_and_the_oldest_go_first() -> None:
+def test_oldest_prefix_is_evicted_at_size_limit() -> None:
     partials = Partials(bytes_max=3 * MIN)
     for at, key in enumerate((b"a" * 64, b"b" * 64, b"c" * 64)):
         partials.keep(at, key, 0, WHOLE[: MIN + at])
     partials.check()
     assert partials.begun(3, b"a" * 64) is None
     assert partials.begun(3, b"c" * 64) is not None
-    partials.keep(4, KEY, 0, WHOLE)  # larger than all that may be
+    partials.keep(4, KEY, 0, WHOLE)  # Larger than the whole table.
     assert len(partials) == 2
     assert len(Partials.beside(memory_bytes=8 * MIN)._partials) == 0
     assert Partials.beside(memory_bytes=8 * MIN)._bytes_max == MIN
 
 
-def test_a_part_that_is_not_requested_again_expires() -> None:
+def test_unused_prefix_expires() -> None:
     partials = Partials()
     partials.keep(0, KEY, 0, WHOLE[:MIN])
     partials.keep(1, OTHER, 0, WHOLE[:MIN])

@@ -1,4 +1,4 @@
-"""asyncio <-> Connection, on the loops that a node runs on and on virtual time."""
+"""Tests for `PeerProtocol` on asyncio, uvloop and virtual time."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _hello(name: str) -> Hello:
 
 
 class Answering:
-    """The dialled side. A Get of a key that starts with "big" is answered with 10 MB, any other with `bytes_each`."""
+    """A stub server that responds with 10 MB for keys that start with "big", and with `bytes_each` otherwise."""
 
     def __init__(self, bytes_each: int = 100, *, is_silent: bool = False) -> None:
         self.protocols: list[PeerProtocol] = []
@@ -73,22 +73,22 @@ async def _dial(network: Network, address: Address) -> Link:
     return await dial(network, _hello("a"), address)
 
 
-# -- on virtual time -----------------------------------------------------------------------------------------------
+# On virtual time
 
 
 @in_virtual_time
-async def test_a_small_answer_is_not_stuck_behind_large_ones() -> None:
+async def test_small_response_is_not_blocked_by_large_ones() -> None:
     network, answering = InMemoryNetwork(), Answering()
     link = await _dial(network.host("a"), await answering.start(network.host("b"), ("b", 1)))
     loop = asyncio.get_running_loop()
-    large = [asyncio.ensure_future(link.ask(Get(b"big"), 60)) for _ in range(8)]  # 0.7 s of a gigabit
+    large = [asyncio.ensure_future(link.ask(Get(b"big"), 60)) for _ in range(8)]  # This takes 0.7 s at 1 Gbit/s.
     await asyncio.sleep(0.1)
     for _ in range(5):
         asked_at = loop.time()
         answered = await link.ask(Get(b"small"), 60)
         assert answered is not None
         assert len(answered.blob) == 100
-        # Behind it are what the transport holds and a chunk of whose turn it is, and no 80 MB.
+        # The response waits only for the transport's buffer and the current chunk, not for all 80 MB.
         assert loop.time() - asked_at < 3 * (WRITE_BYTES + CHUNK_BYTES) / LINKS["lan"].up_bytes_per_s
     assert not any(task.done() for task in large)
     for task in large:
@@ -98,7 +98,7 @@ async def test_a_small_answer_is_not_stuck_behind_large_ones() -> None:
 
 
 @in_virtual_time
-async def test_two_sides_that_send_large_answers_do_not_block_each_other(
+async def test_large_responses_in_both_directions_do_not_deadlock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(peer_protocol, "PENDING_BYTES_MAX", 8 * MB)
@@ -149,7 +149,7 @@ async def test_a_closed_connection_ends_even_if_the_peer_reads_nothing() -> None
 
 
 @in_virtual_time
-async def test_a_peer_learns_which_rule_it_broke() -> None:
+async def test_protocol_error_is_reported_to_peer() -> None:
     network, answering = InMemoryNetwork(), Answering()
     link = await _dial(network.host("a"), await answering.start(network.host("b"), ("b", 1)))
     assert await link.ask(Get(b"wrong"), 60) is None
@@ -171,7 +171,7 @@ async def test_requests_after_a_protocol_error_are_ignored() -> None:
 
 
 @in_virtual_time
-async def test_a_caller_that_gives_up_leaves_nothing_behind() -> None:
+async def test_canceled_request_leaks_no_state() -> None:
     network, answering = InMemoryNetwork(), Answering(is_silent=True)
     link = await _dial(network.host("a"), await answering.start(network.host("b"), ("b", 1)))
     asking = [asyncio.ensure_future(link.ask(Get(b"key"), 60)) for _ in range(100)]
@@ -185,7 +185,7 @@ async def test_a_caller_that_gives_up_leaves_nothing_behind() -> None:
 
 
 @in_virtual_time
-async def test_a_peer_that_stops_during_an_answer_costs_only_the_deadline() -> None:
+async def test_response_that_stalls_midway_times_out() -> None:
     network, answering = InMemoryNetwork(), Answering()
     link = await _dial(network.host("a"), await answering.start(network.host("b"), ("b", 1)))
     asking = asyncio.ensure_future(link.ask(Get(b"big"), 0.5))
@@ -195,30 +195,30 @@ async def test_a_peer_that_stops_during_an_answer_costs_only_the_deadline() -> N
     assert await asking is None
     assert asyncio.get_running_loop().time() - asked_at == pytest.approx(0.48, abs=0.01)
     assert link.protocol.connection._arriving_bytes == 0
-    await link.lost.wait()  # and a connection on which nothing comes any more, halfway through, is given up
+    await link.lost.wait()  # A connection that stalls in the middle of a response is closed.
 
 
-# -- on real sockets -----------------------------------------------------------------------------------------------
+# On real sockets
 
 
 @LOOPS
-def test_unanswered_requests_end_at_their_deadline(new_loop: NewLoop) -> None:
-    async def story() -> None:
+def test_requests_time_out_at_their_deadline(new_loop: NewLoop) -> None:
+    async def scenario() -> None:
         answering = Answering(is_silent=True)
         link = await _dial(TcpNetwork(), await answering.start(TcpNetwork(), ("127.0.0.1", 0)))
-        # uvloop's call_at gives another kind of handle for what is due already
+        # uvloop's call_at() returns a different handle type for a time in the past.
         async with asyncio.timeout(5):
             answers = await asyncio.gather(*(link.ask(Get(bytes(64)), wait_s) for wait_s in (0.05, -1.0, 0.0)))
         assert answers == [None, None, None]
         link.protocol.abort("the test is over")
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        runner.run(story())
+        runner.run(scenario())
 
 
 @LOOPS
-def test_large_transfers_both_ways_let_small_answers_pass(new_loop: NewLoop) -> None:
-    async def story() -> None:
+def test_small_responses_interleave_with_large_transfers(new_loop: NewLoop) -> None:
+    async def scenario() -> None:
         answering = Answering()
         link = await _dial(TcpNetwork(), await answering.start(TcpNetwork(), ("127.0.0.1", 0)))
         given = bytes(3 * MB)
@@ -231,7 +231,7 @@ def test_large_transfers_both_ways_let_small_answers_pass(new_loop: NewLoop) -> 
         await link.lost.wait()
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        runner.run(story())
+        runner.run(scenario())
 
 
 @LOOPS
@@ -239,7 +239,7 @@ def test_a_peer_that_reads_nothing_costs_bounded_memory(new_loop: NewLoop, monke
     monkeypatch.setattr(peer_protocol, "CLOSE_TIMEOUT_S", 0.05)
     monkeypatch.setattr(peer_protocol, "PENDING_BYTES_MAX", 8 * MB)
 
-    async def story() -> None:
+    async def scenario() -> None:
         answering = Answering(bytes_each=1 * MB)
         address = await answering.start(TcpNetwork(), ("127.0.0.1", 0))
         deaf, honest = await _dial(TcpNetwork(), address), await _dial(TcpNetwork(), address)
@@ -263,4 +263,4 @@ def test_a_peer_that_reads_nothing_costs_bounded_memory(new_loop: NewLoop, monke
         honest.protocol.abort("the test is over")
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        runner.run(story())
+        runner.run(scenario())

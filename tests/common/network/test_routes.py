@@ -1,4 +1,4 @@
-"""common/network/routes.py: whether this machine's network leads somewhere."""
+"""Tests for route lookups."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from edgecache.common.network.routes import has_route
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "kitchen.lan"])
-def test_loopback_has_a_route_and_names_are_not_looked_up(host: str) -> None:
+def test_loopback_has_route_and_names_are_not_resolved(host: str) -> None:
     assert has_route((host, 7441))
 
 
 @pytest.mark.parametrize(("number", "is_there"), [(errno.ENETUNREACH, False), (errno.EACCES, True)])
-def test_an_unreachable_network_is_noticed(monkeypatch: pytest.MonkeyPatch, number: int, is_there: bool) -> None:
+def test_unreachable_network_has_no_route(monkeypatch: pytest.MonkeyPatch, number: int, is_there: bool) -> None:
     class Unconnected(socket.socket):
         def connect(self, address: Any) -> None:
             raise OSError(number, "no")

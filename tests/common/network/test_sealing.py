@@ -1,4 +1,4 @@
-"""common/network/sealing.py: only holders of the key read datagrams."""
+"""Tests for datagram encryption."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from edgecache.common.network.sealing import SEALED_BYTES, SENDERS_MAX, Sealing,
 KEY, OTHER_KEY = b"k" * 32, b"o" * 32
 
 
-def test_holders_of_the_key_read_each_other() -> None:
+def test_peers_with_same_key_decrypt_each_other() -> None:
     one, other = Sealing(KEY), Sealing(KEY)
     sealed = one.seal(b"x is dead")
     assert len(sealed) == len(b"x is dead") + SEALED_BYTES
     assert other.open(sealed) == b"x is dead"
-    assert other.open(sealed) == b"x is dead"  # what is said in datagrams may come twice
+    assert other.open(sealed) == b"x is dead"  # Replays are accepted.
 
 
-def test_equal_datagrams_are_sealed_differently() -> None:
+def test_equal_plaintexts_give_different_ciphertexts() -> None:
     one = Sealing(KEY)
     assert one.seal(b"x") != one.seal(b"x")
     assert Sealing(KEY).seal(b"x")[:16] != Sealing(KEY).seal(b"x")[:16]
@@ -27,11 +27,11 @@ def test_equal_datagrams_are_sealed_differently() -> None:
     [b"", b"x is dead", bytes(SEALED_BYTES - 1), bytes(1400), Sealing(OTHER_KEY).seal(b"x")],
     ids=["empty", "bare", "short", "zeros", "of another key"],
 )
-def test_datagrams_sealed_without_the_key_do_not_open(sealed: bytes) -> None:
+def test_datagram_with_wrong_key_is_rejected(sealed: bytes) -> None:
     assert Sealing(KEY).open(sealed) is None
 
 
-def test_a_datagram_with_a_flipped_bit_does_not_open() -> None:
+def test_datagram_with_flipped_bit_is_rejected() -> None:
     sealed, other = Sealing(KEY).seal(b"x is dead"), Sealing(KEY)
     for bit in range(8 * len(sealed)):
         damaged = bytearray(sealed)
@@ -39,7 +39,7 @@ def test_a_datagram_with_a_flipped_bit_does_not_open() -> None:
         assert other.open(bytes(damaged)) is None
 
 
-def test_strangers_displace_no_known_sender() -> None:
+def test_unauthenticated_senders_do_not_evict_cached_ciphers() -> None:
     other = Sealing(KEY)
     first = Sealing(KEY)
     assert other.open(first.seal(b"x")) == b"x"
@@ -52,7 +52,7 @@ def test_strangers_displace_no_known_sender() -> None:
     assert other.open(first.seal(b"y")) == b"y"
 
 
-def test_during_a_key_change_each_peer_gets_its_own_key() -> None:
+def test_keyring_uses_each_peers_key_during_rotation() -> None:
     changing, old, new = Seals([OTHER_KEY, KEY]), Seals([KEY]), Seals([OTHER_KEY])
     at_old, at_new, here = ("old", 1), ("new", 1), ("here", 1)
     for peer, address in ((old, at_old), (new, at_new)):

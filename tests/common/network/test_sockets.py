@@ -1,4 +1,4 @@
-"""On loopback alone, and on the loops that a node runs on."""
+"""Tests for binding sockets, using loopback on asyncio and uvloop."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ needs_ipv6 = pytest.mark.skipif(not _has_ipv6(), reason="this machine has no IPv
 
 @needs_ipv6
 @LOOPS
-def test_a_node_on_all_addresses_uses_one_port_for_ipv4_and_ipv6(new_loop: NewLoop) -> None:
+def test_wildcard_host_uses_one_port_for_ipv4_and_ipv6(new_loop: NewLoop) -> None:
     async def run() -> None:
         heard: asyncio.Queue[tuple[bytes, Address]] = asyncio.Queue()
         network = TcpNetwork()
@@ -61,7 +61,7 @@ def test_a_datagram_that_cannot_be_sent_raises_nothing(new_loop: NewLoop) -> Non
         runner.run(run())
 
 
-async def test_without_ipv6_all_addresses_means_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wildcard_host_falls_back_to_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
     class NoIpv6(socket.socket):
         def __init__(self, family: int = socket.AF_INET, *more: int) -> None:
             if family == socket.AF_INET6:
@@ -84,7 +84,7 @@ async def test_a_port_in_use_is_an_error_and_leaves_no_socket_open() -> None:
     held.close()
 
 
-def test_an_address_valid_on_one_interface_includes_it() -> None:
+def test_scoped_address_includes_scope_id() -> None:
     assert host_in(("10.0.0.2", 1)) == "10.0.0.2"
     assert host_in(("fd00::2", 1, 0, 0)) == "fd00::2"
     assert host_in(("fe80::2", 1, 0, 3)) == "fe80::2%3"

@@ -1,4 +1,4 @@
-"""Real nodes on loopback sockets, with a cluster key and without, on the loops that a node runs on."""
+"""Tests for mutual TLS between real nodes on loopback, on asyncio and uvloop."""
 
 from __future__ import annotations
 
@@ -57,19 +57,19 @@ async def _started(name: str, network: Network, stats: Stats, *seeds: Address) -
 async def _with_key(
     name: str, *seeds: Address, keys: Sequence[ClusterKey] = (KEY,), certified: str | None = None
 ) -> Node:
-    """A node called `name` whose certificate says `certified`."""
+    """Start a node called `name` with a certificate issued for `certified`."""
     stats = Stats()
     return await _started(name, _tls(certified or name, *keys, stats=stats), stats, *seeds)
 
 
-def _run(new_loop: NewLoop, story: Story) -> None:
-    """`story` with a node, which meets an honest peer after it whatever came before."""
+def _run(new_loop: NewLoop, scenario: Story) -> None:
+    """Run `scenario` against a node, then check that a legitimate peer can still join it."""
 
     async def whole() -> None:
         node = await _with_key("node")
         honest = None
         try:
-            await story(node)
+            await scenario(node)
             honest = await _with_key("honest", node.peer_address)
             await until(lambda: "honest" in node.roster.links.nodes() and "node" in honest.roster.links.nodes())
         finally:
@@ -83,7 +83,7 @@ def _run(new_loop: NewLoop, story: Story) -> None:
 
 
 async def _raw(address: Address, said: bytes = b"", context: ssl.SSLContext | None = None) -> bytes:
-    """The node's answer to a stranger that says that, until it ends the connection."""
+    """Send `data` as an unauthenticated client and return everything received until the node disconnects."""
     writer = None
     try:
         reader, writer = await asyncio.open_connection(*address, ssl=context)
@@ -99,27 +99,27 @@ async def _raw(address: Address, said: bytes = b"", context: ssl.SSLContext | No
 
 
 def _stranger(version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3) -> ssl.SSLContext:
-    """A client that takes any server, and has no certificate."""
+    """Return a client context that has no certificate and accepts any server."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.minimum_version = context.maximum_version = version
     return context
 
 
-# -- accepted peers ------------------------------------------------------------------------------------------------
+# Accepted peers
 
 
 @LOOPS
 def test_nodes_with_the_same_key_connect(new_loop: NewLoop) -> None:
-    async def story(node: Node) -> None:
+    async def scenario(node: Node) -> None:
         assert node.stats.refused_handshakes == 0
 
-    _run(new_loop, story)
+    _run(new_loop, scenario)
 
 
 @LOOPS
-def test_large_transfers_both_ways_arrive_whole_over_tls(new_loop: NewLoop) -> None:
-    async def story() -> None:
+def test_large_bidirectional_transfers_arrive_intact(new_loop: NewLoop) -> None:
+    async def scenario() -> None:
         answering = Answering()
         address = await answering.start(_tls("b"), ("127.0.0.1", 0))
         link = await _dial(_tls("a"), address)
@@ -133,7 +133,7 @@ def test_large_transfers_both_ways_arrive_whole_over_tls(new_loop: NewLoop) -> N
         await link.lost.wait()
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        runner.run(story())
+        runner.run(scenario())
 
 
 @LOOPS
@@ -142,7 +142,7 @@ def test_a_peer_that_reads_nothing_costs_bounded_memory_over_tls(
 ) -> None:
     monkeypatch.setattr(peer_protocol, "CLOSE_TIMEOUT_S", 0.05)
 
-    async def story() -> None:
+    async def scenario() -> None:
         answering = Answering(bytes_each=1 * MB)
         address = await answering.start(_tls("b"), ("127.0.0.1", 0))
         deaf, honest = await _dial(_tls("a"), address), await _dial(_tls("a"), address)
@@ -161,16 +161,16 @@ def test_a_peer_that_reads_nothing_costs_bounded_memory_over_tls(
         assert await asyncio.gather(*asking) == [None] * 100
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        runner.run(story())
+        runner.run(scenario())
 
 
 @LOOPS
 @pytest.mark.parametrize("dialer", [(OTHER_KEY,), (OTHER_KEY, KEY), (KEY, OTHER_KEY), (KEY,)])
 @pytest.mark.parametrize("answerer", [(OTHER_KEY,), (OTHER_KEY, KEY), (KEY,)])
-def test_during_a_key_change_nodes_with_a_common_key_meet(
+def test_nodes_sharing_one_key_connect_during_rotation(
     dialer: Sequence[ClusterKey], answerer: Sequence[ClusterKey], new_loop: NewLoop
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         stats = Stats()
         address = await Answering().start(_tls("b", *answerer), ("127.0.0.1", 0))
         if any(key in answerer for key in dialer):
@@ -184,10 +184,10 @@ def test_during_a_key_change_nodes_with_a_common_key_meet(
             assert stats.refused_handshakes == 1
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        runner.run(story())
+        runner.run(scenario())
 
 
-# -- refused strangers ---------------------------------------------------------------------------------------------
+# Rejected peers
 
 
 @LOOPS
@@ -200,17 +200,17 @@ def test_during_a_key_change_nodes_with_a_common_key_meet(
         (b"", _stranger(ssl.TLSVersion.TLSv1_2), "it speaks TLS, but not 1.3"),
     ],
 )
-def test_a_stranger_without_a_certificate_is_logged_and_refused(
+def test_client_without_certificate_is_logged_and_refused(
     said: bytes, context: ssl.SSLContext | None, reason: str, new_loop: NewLoop, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def story(node: Node) -> None:
+    async def scenario(node: Node) -> None:
         for attempt in range(1, 6):
             assert await _raw(node.peer_address, said, context) == b""
             await until(lambda attempt=attempt: node.stats.refused_handshakes == attempt)  # type: ignore[misc]
         assert not node.inbound.protocols
 
     with caplog.at_level(logging.INFO):
-        _run(new_loop, story)
+        _run(new_loop, scenario)
     (line,) = [record.getMessage() for record in caplog.records if "no connection" in record.getMessage()]
     assert f"no connection with 127.0.0.1: {reason}" in line
     assert not any(record.exc_info for record in caplog.records)
@@ -218,7 +218,7 @@ def test_a_stranger_without_a_certificate_is_logged_and_refused(
 
 @pytest.fixture
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Doubtful refusals are logged at once."""
+    """Shorten the grace period so that authentication failures are logged promptly."""
     monkeypatch.setattr(tls, "DOUBT_S", 0.01)
     monkeypatch.setattr(doubts, "DOUBT_S", 0.01)
 
@@ -228,10 +228,10 @@ def soon(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_certificate_of_another_key_is_refused_by_both_sides(
     new_loop: NewLoop, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def story(node: Node) -> None:
+    async def scenario(node: Node) -> None:
         other = await _with_key("other", node.peer_address, keys=[OTHER_KEY])
         await until(lambda: bool(node.stats.refused_handshakes and other.stats.refused_handshakes))
-        # A dialer that is sure of us, and shows us its own.
+        # This dialer accepts the node's certificate and presents its own.
         credulous = contexts([OTHER_KEY], "other").clients[0][1]
         credulous.verify_mode = ssl.CERT_NONE
         before = node.stats.refused_handshakes
@@ -242,14 +242,14 @@ def test_a_certificate_of_another_key_is_refused_by_both_sides(
         assert node.roster.links.nodes() == other.roster.links.nodes() == []
 
     with caplog.at_level(logging.INFO):
-        _run(new_loop, story)
+        _run(new_loop, scenario)
     assert "its certificate was not made with this cluster key" in caplog.text
     assert not any(record.exc_info for record in caplog.records)
 
 
 @LOOPS
-def test_a_node_without_a_key_cannot_meet_one_with_a_key(new_loop: NewLoop) -> None:
-    async def story(node: Node) -> None:
+def test_node_without_key_cannot_join_node_with_key(new_loop: NewLoop) -> None:
+    async def scenario(node: Node) -> None:
         plain = await _started("plain", TcpNetwork(), Stats(), node.peer_address)
         await until(lambda: node.stats.refused_handshakes > 0)
         keyed = await _with_key("keyed", plain.peer_address)
@@ -258,49 +258,51 @@ def test_a_node_without_a_key_cannot_meet_one_with_a_key(new_loop: NewLoop) -> N
         await keyed.stop()
         await plain.stop()
 
-    _run(new_loop, story)
+    _run(new_loop, scenario)
 
 
 @LOOPS
 def test_a_node_cannot_use_another_nodes_certificate(new_loop: NewLoop, caplog: pytest.LogCaptureFixture) -> None:
-    async def story(node: Node) -> None:
+    async def scenario(node: Node) -> None:
         liar = await _with_key("victim", node.peer_address, certified="liar")
         await until(lambda: node.stats.refused_handshakes > 0)
         assert (node.roster.links.open, node.stats.protocol_errors) == (0, 0)
         await liar.stop()
-        with pytest.raises(ConnectionError, match="node 'b': its certificate is another node's"):
+        with pytest.raises(ConnectionError, match="node 'b': its certificate belongs to another node"):
             await _dial(_tls("a"), await Answering().start(_tls("liar"), ("127.0.0.1", 0)))
 
     with caplog.at_level(logging.INFO):
-        _run(new_loop, story)
-    assert "node 'victim': its certificate is another node's" in caplog.text
+        _run(new_loop, scenario)
+    assert "node 'victim': its certificate belongs to another node" in caplog.text
 
 
 @LOOPS
-def test_a_silent_stranger_is_dropped_and_blocks_no_member(new_loop: NewLoop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_handshake_times_out_without_blocking_members(
+    new_loop: NewLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tls, "HANDSHAKE_TIMEOUT_S", 0.3)
     monkeypatch.setattr(tls, "HANDSHAKES_MAX", 4)
 
-    async def story(node: Node) -> None:
+    async def scenario(node: Node) -> None:
         silent = [asyncio.ensure_future(_raw(node.peer_address)) for _ in range(20)]
         async with asyncio.timeout(PATIENCE_S / 2):
             assert await asyncio.gather(*silent) == 20 * [b""]
         assert node.stats.refused_handshakes == 20
 
-    _run(new_loop, story)
+    _run(new_loop, scenario)
 
 
-# -- certificates --------------------------------------------------------------------------------------------------
+# Certificates
 
 
-def test_certificates_are_valid_whatever_the_clock_says() -> None:
+def test_certificates_are_valid_regardless_of_clock() -> None:
     (ca,) = contexts([KEY], "node").clients[0][1].get_ca_certs()
     assert (ca["notBefore"], ca["notAfter"]) == ("Jan  1 00:00:00 1950 GMT", "Dec 31 23:59:59 9999 GMT")
 
 
 @LOOPS
 def test_a_members_certificate_cannot_sign_others(new_loop: NewLoop) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         address = await Answering().start(_tls("b"), ("127.0.0.1", 0))
         _, writer = await asyncio.open_connection(*address, ssl=contexts([KEY], "a").clients[0][1], server_hostname="")
         peer = x509.load_der_x509_certificate(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
@@ -310,16 +312,16 @@ def test_a_members_certificate_cannot_sign_others(new_loop: NewLoop) -> None:
         writer.close()
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        runner.run(story())
+        runner.run(scenario())
 
 
-# -- datagrams ------------------------------------------------------------------------------------------------------
+# Datagrams
 
 
 @LOOPS
 @pytest.mark.usefixtures("soon")
-def test_datagrams_without_our_key_are_counted_and_dropped(new_loop: NewLoop, caplog: pytest.LogCaptureFixture) -> None:
-    async def story(node: Node) -> None:
+def test_unauthenticated_datagrams_are_counted_and_dropped(new_loop: NewLoop, caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(node: Node) -> None:
         rumor = encode_rumor(Alive("ghost", 0, "1", "ghost", "127.0.0.1", 1, "", 0, 1))
         for network in (TcpNetwork(), _tls("other", OTHER_KEY)):
             before = node.stats.refused_datagrams
@@ -332,7 +334,7 @@ def test_datagrams_without_our_key_are_counted_and_dropped(new_loop: NewLoop, ca
         await until(lambda: "it sends datagrams that were not sealed with this cluster key" in caplog.text)
 
     with caplog.at_level(logging.WARNING):
-        _run(new_loop, story)
+        _run(new_loop, scenario)
 
 
 @LOOPS

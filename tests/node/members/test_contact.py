@@ -1,4 +1,4 @@
-"""node/members/contact.py: whether a node or all others are offline."""
+"""Tests for distinguishing local isolation from peer failures."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ def die(membership: Membership, name: str, now: float) -> None:
     membership.tick(now + SUSPICION_MAX_S)
 
 
-def test_a_node_that_hears_any_member_is_not_cut_off() -> None:
+def test_not_isolated_while_any_member_responds() -> None:
     contact = Contact(members("a", "b"))
     contact.heard(100.0)
     assert not contact.is_cut_off(100.0 + SILENCE_S)
     assert contact.is_cut_off(100.1 + SILENCE_S)
 
 
-def test_a_node_is_cut_off_when_several_members_fell_silent_or_died_together() -> None:
+def test_isolated_when_several_members_fail_together() -> None:
     membership = members("a", "b", "c")
     contact = Contact(membership)
     contact.heard(100.0)
@@ -40,7 +40,7 @@ def test_a_node_is_cut_off_when_several_members_fell_silent_or_died_together() -
     assert not contact.is_cut_off(201.0)
 
 
-def test_devices_that_stay_away_together_are_switched_off() -> None:
+def test_long_unreachable_members_are_assumed_switched_off() -> None:
     membership = members("a", "b")
     contact = Contact(membership)
     contact.heard(100.0)
@@ -51,7 +51,7 @@ def test_devices_that_stay_away_together_are_switched_off() -> None:
 
 
 @pytest.mark.parametrize("refuses", [True, False])
-def test_the_last_node_is_not_cut_off_if_the_others_left_one_by_one(refuses: bool) -> None:
+def test_not_isolated_when_members_leave_one_by_one(refuses: bool) -> None:
     membership = members("a", "b")
     contact = Contact(membership)
     contact.heard(100.0)
@@ -64,13 +64,13 @@ def test_the_last_node_is_not_cut_off_if_the_others_left_one_by_one(refuses: boo
     assert not contact.is_cut_off(300.0)
 
 
-def test_one_silent_member_does_not_mean_that_this_node_is_cut_off() -> None:
+def test_not_isolated_by_one_unresponsive_member() -> None:
     contact = Contact(members("a"))
     contact.heard(100.0)
     assert not contact.is_cut_off(200.0)
 
 
-def test_a_node_stays_offline_until_it_had_time_to_meet_others() -> None:
+def test_stays_offline_during_rejoin_grace_period() -> None:
     membership = members()
     contact = Contact(membership)
     assert not contact.is_offline(0.0)

@@ -1,4 +1,4 @@
-"""node/members/directory.py: copies of the other nodes' key lists."""
+"""Tests for replicating the peers' key lists."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NAMES = ("a", "b", "c")
 
 
 class Node:
-    """A directory, and what its node really holds."""
+    """A directory together with the keys that its node actually stores."""
 
     def __init__(self, name: str, boot: int = 0) -> None:
         self.name = name
@@ -38,7 +38,7 @@ class Node:
             self.directory.journal.touch(key(number))
 
     def probes(self, other: Node, *, is_answer_lost: bool = False, members: int = len(NAMES)) -> None:
-        """A probe of `other`, its answer, and what has to be fetched then."""
+        """Simulate a probe of `other`, its ack and any resulting fetch."""
         other.directory.heard(self.name, self.directory.news_for(other.name, members), members)
         answer = other.directory.news_for(self.name, members)
         if not is_answer_lost and self.directory.heard(other.name, answer, members):
@@ -56,7 +56,7 @@ def test_one_probe_exchanges_the_key_lists_of_both_nodes() -> None:
     one, other = Node("a"), Node("b")
     one.put(1)
     other.put(2)
-    one.probes(other)  # which knows from now on that it is followed
+    one.probes(other)  # The peer now knows that it is tracked.
     one.probes(other)
     assert (one.finds(2), other.finds(1)) == (["b"], ["a"])
     one.put(3)
@@ -65,17 +65,17 @@ def test_one_probe_exchanges_the_key_lists_of_both_nodes() -> None:
     assert (one.finds(2), other.finds(3)) == ([], ["a"])
 
 
-def test_news_in_a_lost_datagram_is_sent_again() -> None:
+def test_update_in_lost_datagram_is_resent() -> None:
     one, other = Node("a"), Node("b")
     one.probes(other)
     one.put(1)
-    one.directory.news_for("b", 2)  # nobody hears it
+    one.directory.news_for("b", 2)  # This datagram is lost.
     one.probes(other)
     other.probes(one)
     assert other.finds(1) == ["a"]
 
 
-def test_news_too_long_for_a_datagram_is_fetched() -> None:
+def test_update_too_large_for_datagram_is_fetched() -> None:
     one, other = Node("a"), Node("b")
     other.put(*range(SENT_MAX + 1))
     other.directory.heard("a", one.directory.news_for("b", 2), 2)
@@ -89,7 +89,7 @@ def test_news_too_long_for_a_datagram_is_fetched() -> None:
     assert one.finds(1000) == ["b"]
 
 
-def test_a_restarted_node_sends_its_whole_list_again() -> None:
+def test_restarted_node_sends_snapshot() -> None:
     one, other = Node("a"), Node("b")
     other.put(*range(5))
     one.probes(other)
@@ -100,7 +100,7 @@ def test_a_restarted_node_sends_its_whole_list_again() -> None:
     assert [number for number in range(12) if one.finds(number)] == list(range(3, 10))
 
 
-def test_a_node_that_lacks_a_listed_key_is_not_asked_for_it_again() -> None:
+def test_miss_removes_key_from_directory() -> None:
     one, other = Node("a"), Node("b")
     other.put(1)
     one.probes(other)
@@ -115,7 +115,7 @@ def test_a_node_that_lacks_a_listed_key_is_not_asked_for_it_again() -> None:
     assert one.finds(1) == ["b"]
 
 
-def test_a_node_that_left_is_no_holder() -> None:
+def test_departed_node_is_not_a_holder() -> None:
     one, other = Node("a"), Node("b")
     other.put(1)
     one.probes(other)
@@ -125,7 +125,7 @@ def test_a_node_that_left_is_no_holder() -> None:
     assert one.finds(1) == ["b"]
 
 
-def test_in_a_large_cluster_each_node_follows_some_and_is_followed() -> None:
+def test_large_cluster_tracks_a_sample_of_peers() -> None:
     members = [f"{number:032x}" for number in range(1000)]
     followed = [sum(Directory(me, _journal()).is_followed(other, 1000) for other in members) for me in members[:50]]
     assert FOLLOWED_MAX / 2 < min(followed) <= max(followed) < FOLLOWED_MAX * 2
@@ -149,7 +149,7 @@ def test_the_directory_never_exceeds_its_limits(monkeypatch: pytest.MonkeyPatch)
     one.probes(other)
     one.probes(third)
     assert (one.directory.entries, one.directory.has("c")) == (90, 0)
-    assert one.directory.news_for("c", 3).has is None  # and it is not told again and again
+    assert one.directory.news_for("c", 3).has is None  # The list is not sent repeatedly.
     one.directory.forget("b")
     one.probes(third)
     one.probes(third)
@@ -160,7 +160,7 @@ def _journal() -> Journal:
     return Journal("boot", lambda key: False)
 
 
-# -- what no correct node says ---------------------------------------------------------------------------------------
+# Malformed updates
 
 VERSION = 5 << 40
 
@@ -173,7 +173,7 @@ VERSION = 5 << 40
         ListNews(2 * VERSION, 0, Changes(VERSION + 1, bytes(4), b"")),
     ],
 )
-def test_nonsense_in_a_datagram_is_refused(news: ListNews) -> None:
+def test_malformed_datagram_update_is_rejected(news: ListNews) -> None:
     with pytest.raises(RemoteProtocolError):
         Directory("a", _journal()).heard("b", news, 2)
 
@@ -189,7 +189,7 @@ def test_nonsense_in_a_datagram_is_refused(news: ListNews) -> None:
         (Keys(VERSION + 1, 2 * VERSION, 1, 0), bytes(4)),
     ],
 )
-def test_nonsense_over_tcp_is_refused_and_changes_nothing(keys: Keys, blob: bytes) -> None:
+def test_malformed_tcp_update_is_rejected_without_effect(keys: Keys, blob: bytes) -> None:
     directory = Directory("a", _journal())
     directory.heard("b", ListNews(VERSION + 1, 0, Changes(0, fingerprints.listed([7]), b"")), 2)
     with pytest.raises(RemoteProtocolError):
@@ -204,16 +204,16 @@ def test_changes_from_an_unknown_version_are_ignored() -> None:
     more = fingerprints.listed([8])
     assert directory.heard("b", ListNews(VERSION + 9, 0, Changes(VERSION + 7, more, b"")), 2)  # a gap
     assert directory.heard("b", ListNews(VERSION + 4, 0, Changes(VERSION + 2, more, b"")), 2)  # late
-    directory.take("c", Keys(0, VERSION, 0, 0), b"")  # has gone meanwhile
+    directory.take("c", Keys(0, VERSION, 0, 0), b"")  # The peer has since left.
     assert directory.entries == 1
     assert not directory.heard(
         "b", ListNews(VERSION + 6, 0, Changes(VERSION + 3, more, b"")), 2
-    )  # from before to after
+    )  # The delta spans the known version.
     assert directory.entries == 2
 
 
 @given(st.binary(max_size=datagrams.DATAGRAM_BYTES_MAX))
-def test_random_bytes_as_news_are_refused_or_decoded(data: bytes) -> None:
+def test_random_update_bytes_are_rejected_or_decoded(data: bytes) -> None:
     directory = Directory("a", _journal())
     try:
         _, _, news = datagrams.decode_datagram(data)
@@ -224,7 +224,7 @@ def test_random_bytes_as_news_are_refused_or_decoded(data: bytes) -> None:
     directory.check()
 
 
-def test_a_datagram_with_news_stays_within_its_size_limit() -> None:
+def test_datagram_with_update_fits_size_limit() -> None:
     news = ListNews(2**62, 2**62, Changes(2**62, bytes(messages.CHANGES_BYTES_MAX), b""))
     probe = datagrams.Probe(2**32 - 1, "x" * 64, "y" * 64, bytes(16))
     room = datagrams.rumors_room(probe, news)
@@ -239,11 +239,11 @@ def test_a_datagram_with_news_stays_within_its_size_limit() -> None:
         datagrams.decode_datagram(datagrams.encode_datagram(probe, [], too_long))
 
 
-# -- whatever happens, all agree in the end --------------------------------------------------------------------------
+# Convergence
 
 
 class AnyOrder(RuleBasedStateMachine):
-    """Three nodes that hold, lose, restart, probe and miss each other's answers, in any order."""
+    """Three nodes that store, evict, restart, probe and lose acks in any order."""
 
     def __init__(self) -> None:
         super().__init__()

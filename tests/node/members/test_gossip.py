@@ -1,4 +1,4 @@
-"""node/members/gossip.py: exchanging knowledge between nodes."""
+"""Tests for merging cluster state by rumors and push/pull."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def hello(node: str) -> messages.Hello:
     )
 
 
-def test_two_nodes_know_the_same_after_an_exchange() -> None:
+def test_nodes_converge_after_push_pull() -> None:
     one, other = Room("a", "b", "c"), Room("b")
     one.versions.registry.learn(MINE)
     one.versions.table.make_current("mine", "2")
@@ -60,7 +60,7 @@ def test_two_nodes_know_the_same_after_an_exchange() -> None:
     assert one.gossip.digest() == other.gossip.digest()
 
 
-def test_two_nodes_know_the_same_after_rumors() -> None:
+def test_nodes_converge_after_rumors() -> None:
     one, other = Room("a", "c"), Room("b", "a")
     one.versions.registry.learn(MINE)
     one.versions.table.make_current("mine", "2")
@@ -70,10 +70,10 @@ def test_two_nodes_know_the_same_after_rumors() -> None:
     assert [member.id for member in heard.changed] == ["c"]
     assert heard.outdated == ["mine"]
     assert other.versions.registry.known() == [MINE]
-    assert NowCurrent("mine", "2", 1) in other.says()  # and tells it on
+    assert NowCurrent("mine", "2", 1) in other.says()  # The rumors are forwarded.
 
 
-def test_a_repeated_rumor_is_skipped_unless_its_member_was_forgotten() -> None:
+def test_duplicate_rumor_is_skipped_unless_member_was_reaped() -> None:
     one, other = Room("a", "c"), Room("b")
     alive = one.encoded()
     gone = [datagrams.encode_rumor(Gone("c", 0, False))]
@@ -101,7 +101,7 @@ def test_rumors_are_ignored_if_one_does_not_decode() -> None:
     assert other.membership.all() == []
 
 
-def test_the_answer_to_a_state_leaves_out_what_its_sender_knows() -> None:
+def test_state_response_omits_members_known_to_peer() -> None:
     one, other = Room("a", "b", "c", "d"), Room("b", "a", "c")
     one.membership.heard_suspected(1.0, Suspected("c", 0, "d"))
     one.versions.table.make_current("mine", "2")
@@ -118,7 +118,7 @@ def test_the_answer_to_a_state_leaves_out_what_its_sender_knows() -> None:
     assert one.gossip.digest() == other.gossip.digest()
 
 
-def test_known_facts_are_no_news() -> None:
+def test_merging_known_state_reports_no_changes() -> None:
     one, other = Room("a"), Room("b")
     one.versions.table.make_current("mine", "2")
     assert other.gossip.merge(0.0, one.gossip.state()).outdated == ["mine"]
@@ -144,7 +144,7 @@ def test_a_datagram_with_rumors_stays_within_its_size_limit() -> None:
         assert len(datagrams.encode_datagram(said, rumors)) <= datagrams.DATAGRAM_BYTES_MAX
 
 
-def test_if_members_exceed_one_message_the_next_one_has_others() -> None:
+def test_oversized_member_list_rotates_across_messages() -> None:
     room = Room("a", *(f"{number:064}" for number in range(600)))
     said = [room.gossip.state() for _ in range(4)]
     assert all(len(messages.encode(state)) <= HEAD_BYTES_MAX for state in said)
@@ -152,12 +152,12 @@ def test_if_members_exceed_one_message_the_next_one_has_others() -> None:
     assert len({member.id for state in said for member in state.members}) == 601
 
 
-def test_a_node_with_the_same_id_is_called() -> None:
+def test_id_conflict_yields_candidate_to_dial() -> None:
     heard = Room("a").gossip.hear(0.0, [Alive("a", 3, "another", "twin", "10.0.0.9", 7441, "", 0, 1)])
     assert heard.to_call == [Sighting("a", "another", "twin", ("10.0.0.9", 7441))]
 
 
-def test_a_full_exchange_happens_once_and_only_if_rumors_did_not_help() -> None:
+def test_push_pull_runs_once_and_only_if_rumors_do_not_converge() -> None:
     room = Room("a", "b")
     assert not room.gossip.is_worth_an_exchange(10.0, "b", b"else")
     assert not room.gossip.is_worth_an_exchange(10.0 + SETTLED_S / 2, "b", b"else")
@@ -181,7 +181,7 @@ def test_a_full_exchange_happens_once_and_only_if_rumors_did_not_help() -> None:
         messages.State([], [], [messages.CurrentVersion("mine", "\n", 1)]),
     ],
 )
-def test_messages_that_no_correct_peer_sends_are_refused(state: messages.State) -> None:
+def test_invalid_messages_are_rejected(state: messages.State) -> None:
     with pytest.raises(RemoteProtocolError):
         Room("a").gossip.merge(0.0, state)
 
@@ -191,11 +191,11 @@ def test_a_member_with_an_invalid_port_is_not_added() -> None:
     assert Room("a").gossip.merge(0.0, state).changed == []
 
 
-def test_members_that_only_the_other_side_of_a_split_lost_stay() -> None:
+def test_members_declared_dead_across_partition_are_kept() -> None:
     ours, theirs = Room("a", "b"), Room("c", "a", "b")
     for node in ("a", "b"):
         theirs.membership.heard_gone(1.0, datagrams.Gone(node, 0, False))
     ours.gossip.merge(2.0, theirs.gossip.state())
     assert {member.id: member.state for member in ours.membership.all()} == {"b": State.SUSPECT, "c": State.ALIVE}
     theirs.gossip.merge(3.0, ours.gossip.state())
-    assert theirs.membership.is_alive("a")  # which has denied it meanwhile
+    assert theirs.membership.is_alive("a")  # The member has since refuted the suspicion.

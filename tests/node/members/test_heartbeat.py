@@ -1,4 +1,4 @@
-"""The rounds go on, whatever a datagram or a part of the node does."""
+"""Tests for the probe and gossip loop, including recovery from errors."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .test_roster import Room
 
 
 class Ear:
-    """Another host's socket: the probes that came, and their answers."""
+    """A stub peer that records probes and acknowledges them."""
 
     def __init__(self, *, is_silent: bool = False) -> None:
         self.probes: list[float] = []
@@ -34,7 +34,7 @@ class Ear:
 
 
 async def with_member(*, is_silent: bool = False) -> tuple[Room, Ear]:
-    """A node whose only member is `a`."""
+    """Start a node whose only peer is `a`."""
     room, ear = Room(), Ear(is_silent=is_silent)
     ear.socket = await room.network.host("a").datagrams(ear.hear, ("a", 7441))
     await room.roster.listen(("me", 7441))
@@ -43,7 +43,7 @@ async def with_member(*, is_silent: bool = False) -> tuple[Room, Ear]:
 
 
 @in_virtual_time
-async def test_a_member_is_probed_each_second_and_its_answer_timed() -> None:
+async def test_member_is_probed_every_second_and_round_trip_recorded() -> None:
     room, ear = await with_member()
     await asyncio.sleep(10.5 * PERIOD_S)
     assert len(ear.probes) >= 10
@@ -52,7 +52,7 @@ async def test_a_member_is_probed_each_second_and_its_answer_timed() -> None:
 
 
 @in_virtual_time
-async def test_a_silent_member_is_suspected_and_informed_first() -> None:
+async def test_unresponsive_member_is_suspected_and_notified_first() -> None:
     room, ear = await with_member(is_silent=True)
     await asyncio.sleep(5 * PERIOD_S)
     assert "a is away" in room.follows.heard
@@ -61,7 +61,7 @@ async def test_a_silent_member_is_suspected_and_informed_first() -> None:
 
 
 @in_virtual_time
-async def test_a_round_that_fails_is_followed_by_the_next(
+async def test_loop_continues_after_failed_round(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     room, ear = await with_member()
@@ -75,8 +75,8 @@ async def test_a_round_that_fails_is_followed_by_the_next(
 
     monkeypatch.setattr(Heartbeat, "_send", fail)
     await asyncio.sleep(10 * PERIOD_S)
-    assert len([record for record in caplog.records if "the next follows" in record.message]) == 1
+    assert len([record for record in caplog.records if "retrying in the next round" in record.message]) == 1
     is_broken, heard = False, len(ear.probes)
-    await asyncio.sleep(30 * PERIOD_S)  # it counts its own failures, and takes more time for a while
+    await asyncio.sleep(30 * PERIOD_S)  # The failures degrade local health, which temporarily slows probing.
     assert len(ear.probes) > heard + 9
     await room.roster.close()

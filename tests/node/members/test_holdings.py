@@ -1,4 +1,4 @@
-"""`Holdings`: a set of fingerprints, and a set it is."""
+"""Tests that `FingerprintSet` behaves like a built-in set."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ STEPS = st.lists(st.tuples(st.booleans(), st.integers(0, 400)), max_size=600)
 
 
 @given(st.sets(st.integers(0, 400), max_size=300), STEPS)
-def test_it_answers_as_a_set_does(first: set[int], steps: list[tuple[bool, int]]) -> None:
+def test_matches_builtin_set(first: set[int], steps: list[tuple[bool, int]]) -> None:
     held, expected = Holdings(), set(first)
     held.replace(array("I", sorted(first)))
     for is_added, fingerprint in steps:
@@ -26,7 +26,7 @@ def test_it_answers_as_a_set_does(first: set[int], steps: list[tuple[bool, int]]
     held.check()
 
 
-def test_a_long_list_answers_as_a_short_one_does() -> None:
+def test_buffered_changes_match_in_place_changes() -> None:
     held, expected = Holdings(), set(range(0, 60_000, 3))
     held.replace(array("I", sorted(expected)))
     for fingerprint in range(0, 3_000):
@@ -39,7 +39,7 @@ def test_a_long_list_answers_as_a_short_one_does() -> None:
 
 
 @given(st.sets(st.integers(0, 400), max_size=300), st.lists(st.tuples(*2 * [st.lists(st.integers(0, 400))])))
-def test_an_update_changes_it_like_a_set(first: set[int], steps: list[tuple[list[int], list[int]]]) -> None:
+def test_update_matches_builtin_set(first: set[int], steps: list[tuple[list[int], list[int]]]) -> None:
     held, expected = Holdings(), set(first)
     held.replace(array("I", sorted(first)))
     for added, removed in steps:
@@ -50,7 +50,7 @@ def test_an_update_changes_it_like_a_set(first: set[int], steps: list[tuple[list
     assert list(held.fingerprints()) == sorted(expected)
 
 
-def test_many_changes_at_once_equal_single_changes() -> None:
+def test_bulk_update_equals_individual_changes() -> None:
     held = Holdings()
     held.update(range(0, 10_000, 2), ())
     held.update(range(1, 100, 2), range(0, 100, 2))

@@ -1,4 +1,4 @@
-"""node/members/introduction.py: the address and name that a node announces."""
+"""Tests for the `Hello` and the addresses that a node advertises."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def introduction(http_host: str = "10.0.0.2") -> Introduction:
     )
 
 
-def test_the_hello_names_the_address_and_does_not_change() -> None:
+def test_hello_contains_address_and_is_stable() -> None:
     mine = introduction()
     mine.listens_at(("10.0.0.2", 50123))
     hello = mine.hello()
@@ -25,7 +25,7 @@ def test_the_hello_names_the_address_and_does_not_change() -> None:
     assert mine.hello() is hello
 
 
-def test_the_hello_names_the_last_port_that_was_bound() -> None:
+def test_hello_contains_last_bound_port() -> None:
     mine = introduction()
     mine.listens_at(("10.0.0.2", 50123))
     mine.listens_at(("10.0.0.2", 50124))
@@ -33,13 +33,13 @@ def test_the_hello_names_the_last_port_that_was_bound() -> None:
 
 
 @pytest.mark.parametrize("every", ["0.0.0.0", "::", ""])
-def test_a_node_on_every_interface_leaves_its_host_open(every: str) -> None:
+def test_wildcard_host_is_advertised_as_empty(every: str) -> None:
     mine = introduction(http_host=every)
     mine.listens_at((every, 7441))
     assert (mine.hello().peer_host, mine.hello().http_host) == ("", "")
 
 
-# -- where it is ---------------------------------------------------------------------------------------------------
+# Address selection
 
 
 def at(*lan: str, others: tuple[str, ...] = ("127.0.0.1",)) -> OwnAddresses:
@@ -53,7 +53,7 @@ def everywhere(own: OwnAddresses) -> Introduction:
     return mine
 
 
-def test_a_node_announces_an_address_at_which_a_peer_reached_it() -> None:
+def test_advertises_address_observed_by_peer() -> None:
     mine = everywhere(at("10.0.0.2"))
     assert mine.whereabouts().peer == ("", 7441)
     assert mine.shown() == Whereabouts(("10.0.0.2", 7441), ("10.0.0.2", 7440))
@@ -64,11 +64,11 @@ def test_a_node_announces_an_address_at_which_a_peer_reached_it() -> None:
 def test_a_node_gets_its_address_when_the_network_comes_up() -> None:
     mine = everywhere(at())
     assert mine.shown().peer == ("0.0.0.0", 7441)
-    assert not mine.has_addresses(at("10.0.0.2"))  # that is no move: nobody has known it elsewhere
+    assert not mine.has_addresses(at("10.0.0.2"))  # The first address does not count as a change.
     assert mine.shown().peer == ("10.0.0.2", 7441)
 
 
-def test_a_changed_address_is_announced_even_after_a_time_offline() -> None:
+def test_address_change_is_advertised_after_being_offline() -> None:
     mine = everywhere(at("10.0.0.2", "10.1.0.2"))
     mine.was_reached_at(("10.1.0.2", 7441))
     assert not mine.has_addresses(at("10.0.0.9", "10.1.0.2"))  # of the other network
@@ -77,12 +77,12 @@ def test_a_changed_address_is_announced_even_after_a_time_offline() -> None:
     assert mine.whereabouts().peer == mine.shown().peer == ("10.0.0.9", 7441)
 
 
-def test_a_node_learns_its_published_port_from_a_peer() -> None:
+def test_learns_forwarded_port_from_peer() -> None:
     mine = everywhere(at("172.17.0.2"))
     mine.was_reached_at(("172.17.0.2", 7441))
     assert not mine.was_reached_at(("10.0.0.1", 17441))
     assert mine.whereabouts().peer == ("10.0.0.1", 17441)
-    assert mine.was_reached_at(("10.0.0.9", 17441))  # the device around it has moved
+    assert mine.was_reached_at(("10.0.0.9", 17441))  # The gateway's address has changed.
     assert mine.whereabouts().peer == ("10.0.0.9", 17441)
 
 
@@ -92,14 +92,14 @@ def test_a_peer_may_notice_the_new_address_before_the_node() -> None:
     assert mine.has_addresses(at("10.0.0.9"))
 
 
-def test_addresses_of_tunnels_and_loopback_are_not_announced() -> None:
+def test_tunnel_and_loopback_addresses_are_not_advertised() -> None:
     mine = everywhere(at("10.0.0.2", others=("127.0.0.1", "10.8.0.2")))
     mine.was_reached_at(("10.8.0.2", 7441))
     mine.was_reached_at(("127.0.0.1", 7441))
     assert mine.whereabouts().peer == ("", 7441)
 
 
-def test_an_advertised_address_overrides_all_others() -> None:
+def test_configured_address_overrides_detection() -> None:
     mine = Introduction(
         "id", "boot", "camera", cluster="home", http=("0.0.0.0", 7440), capacity_bytes=CAPACITY, abilities=ZSTD,
         advertise=("10.0.0.1", 17441),

@@ -1,4 +1,4 @@
-"""node/members/journal.py: a node's own list of keys, and the changes that it sends."""
+"""Tests for the local key list and its deltas and snapshots."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from edgecache.protocol import datagrams, fingerprints, messages
 
 
 class Shelf:
-    """A journal, and what is really held."""
+    """A journal together with the keys that are actually stored."""
 
     def __init__(self, boot: str = "boot") -> None:
         self.held: set[bytes] = set()
@@ -36,102 +36,102 @@ def listed(*numbers: int) -> bytes:
     return fingerprints.listed([fingerprints.fingerprint(key(number)) for number in numbers])
 
 
-def test_a_member_with_a_known_version_gets_the_changes_since() -> None:
-    shelf = Shelf()
-    before = shelf.put(1, 2)
-    after = shelf.remove(1)
-    shelf.put(3)
+def test_known_version_gets_delta() -> None:
+    harness = Shelf()
+    before = harness.put(1, 2)
+    after = harness.remove(1)
+    harness.put(3)
     assert after == before + 1
-    assert shelf.journal.changes(before) == datagrams.Changes(before, listed(3), listed(1))
-    assert shelf.journal.changes(shelf.journal.settle()) is None
-    shelf.journal.check()
+    assert harness.journal.changes(before) == datagrams.Changes(before, listed(3), listed(1))
+    assert harness.journal.changes(harness.journal.settle()) is None
+    harness.journal.check()
 
 
-def test_a_key_that_came_and_went_is_sent_as_removed() -> None:
-    shelf = Shelf()
-    before = shelf.put(1)
-    shelf.put(2)
-    shelf.remove(2)
-    assert shelf.journal.changes(before) == datagrams.Changes(before, b"", listed(2))
+def test_added_then_removed_key_is_sent_as_removed() -> None:
+    harness = Shelf()
+    before = harness.put(1)
+    harness.put(2)
+    harness.remove(2)
+    assert harness.journal.changes(before) == datagrams.Changes(before, b"", listed(2))
 
 
-def test_touching_an_unchanged_key_logs_no_change() -> None:
-    shelf = Shelf()
-    before = shelf.put(1)
-    assert shelf.put(1) == shelf.remove(7) == before
-    shelf.held.discard(key(1))  # and nobody has said so
-    shelf.journal.missed(key(7))
-    assert shelf.journal.settle() == before
-    shelf.journal.missed(key(1))  # until somebody asked in vain
-    shelf.put(1)
-    shelf.remove(1)
-    assert shelf.journal.settle() == before + 3
+def test_unchanged_dirty_key_is_not_logged() -> None:
+    harness = Shelf()
+    before = harness.put(1)
+    assert harness.put(1) == harness.remove(7) == before
+    harness.held.discard(key(1))  # The journal is not notified.
+    harness.journal.missed(key(7))
+    assert harness.journal.settle() == before
+    harness.journal.missed(key(1))  # A miss reveals the removal.
+    harness.put(1)
+    harness.remove(1)
+    assert harness.journal.settle() == before + 3
 
 
-def test_a_short_list_is_sent_whole_in_a_datagram() -> None:
-    shelf = Shelf()
-    shelf.put(*range(SENT_MAX))
-    news = shelf.journal.changes(0)
+def test_small_snapshot_is_sent_in_datagram() -> None:
+    harness = Shelf()
+    harness.put(*range(SENT_MAX))
+    news = harness.journal.changes(0)
     assert news is not None
     assert (news.since, len(news.added), news.removed) == (0, messages.CHANGES_BYTES_MAX, b"")
     other_boot = Shelf("another").put(*range(5))
-    assert shelf.journal.changes(other_boot) == news
-    shelf.put(SENT_MAX)
-    assert shelf.journal.changes(0) is None
+    assert harness.journal.changes(other_boot) == news
+    harness.put(SENT_MAX)
+    assert harness.journal.changes(0) is None
 
 
-def test_over_tcp_a_member_gets_the_changes_or_the_list_if_shorter() -> None:
-    shelf = Shelf()
-    before = shelf.put(*range(1000))
-    after = shelf.put(*range(1000, 1200))
-    keys, blob = shelf.journal.answer(before)
+def test_tcp_response_is_smaller_of_delta_and_snapshot() -> None:
+    harness = Shelf()
+    before = harness.put(*range(1000))
+    after = harness.put(*range(1000, 1200))
+    keys, blob = harness.journal.answer(before)
     assert (keys, len(blob)) == (messages.Keys(before, after, 200, 0), 800)
-    shelf.put(*range(1200, 3500))
-    keys, blob = shelf.journal.answer(before)
+    harness.put(*range(1200, 3500))
+    keys, blob = harness.journal.answer(before)
     assert (keys.since, keys.added, keys.removed) == (0, 3500, 0)
     assert list(fingerprints.unpack(3500, blob)) == sorted(fingerprints.fingerprint(key(n)) for n in range(3500))
-    assert shelf.journal.answer(0) == (keys, blob) == shelf.journal.answer(2**62)
+    assert harness.journal.answer(0) == (keys, blob) == harness.journal.answer(2**62)
 
 
-def test_the_packed_list_is_reused_until_a_sixteenth_has_changed() -> None:
-    shelf = Shelf()
-    version = shelf.put(*range(3200))
-    assert shelf.journal.answer(0)[0].until == version
-    shelf.put(*range(3200, 3300))
-    assert shelf.journal.answer(0)[0].until == version  # the rest is told as changes
-    assert shelf.journal.answer(version)[0].added == 100
-    assert shelf.put(*range(3300, 3500)) == shelf.journal.answer(0)[0].until
+def test_snapshot_is_reused_until_one_sixteenth_changes() -> None:
+    harness = Shelf()
+    version = harness.put(*range(3200))
+    assert harness.journal.answer(0)[0].until == version
+    harness.put(*range(3200, 3300))
+    assert harness.journal.answer(0)[0].until == version  # The remainder is sent as a delta.
+    assert harness.journal.answer(version)[0].added == 100
+    assert harness.put(*range(3300, 3500)) == harness.journal.answer(0)[0].until
 
 
-def test_a_member_that_missed_too_many_changes_gets_the_whole_list(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_behind_log_gets_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LOG_MAX", 64)
-    shelf = Shelf()
-    before = shelf.put(*range(100))
-    shelf.remove(*range(40))
-    assert shelf.journal.answer(before)[0].removed == 40
-    shelf.put(*range(100, 150))
-    assert shelf.journal.answer(before)[0].since == 0
-    shelf.journal.check()
+    harness = Shelf()
+    before = harness.put(*range(100))
+    harness.remove(*range(40))
+    assert harness.journal.answer(before)[0].removed == 40
+    harness.put(*range(100, 150))
+    assert harness.journal.answer(before)[0].since == 0
+    harness.journal.check()
 
 
 def test_the_log_of_changes_is_bounded() -> None:
-    shelf = Shelf()
+    harness = Shelf()
     for round_ in range(2 * LOG_MAX // 1000):
-        (shelf.put if round_ % 2 == 0 else shelf.remove)(*range(1000))
-    shelf.journal.check()
+        (harness.put if round_ % 2 == 0 else harness.remove)(*range(1000))
+    harness.journal.check()
     for number in range(TOUCHED_MAX + 1):
-        shelf.journal.touch(key(number))
-    assert len(shelf.journal._touched) < TOUCHED_MAX
+        harness.journal.touch(key(number))
+    assert len(harness.journal._touched) < TOUCHED_MAX
 
 
-def test_the_list_is_cut_to_the_length_that_others_accept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_list_is_capped_at_protocol_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(messages, "HOLDINGS_MAX", 10)
-    shelf = Shelf()
-    shelf.put(*range(20))
-    assert len(shelf.journal) == 10
+    harness = Shelf()
+    harness.put(*range(20))
+    assert len(harness.journal) == 10
 
 
-def test_a_version_of_another_boot_gets_the_whole_list() -> None:
+def test_version_from_other_boot_gets_snapshot() -> None:
     one, other = Shelf("one"), Shelf("other")
     one.put(*range(300))
     version = other.put(*range(200))

@@ -1,4 +1,4 @@
-"""The pool of connections, to nodes that only say Hello and answer pings."""
+"""Tests for the connection pool, using stub peers that handle only handshakes and pings."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Room:
         self.membership.met(0.0, link.hello, link.address, ("", 0))
 
     async def serve(self, node: str, at: str = "") -> None:
-        """`node` answers on the host `at`, which is named like it."""
+        """Serve `node` on the host `at`, which defaults to the node's name."""
 
         def answer(protocol: PeerProtocol, event: Event) -> None:
             if isinstance(event, Asked):
@@ -67,103 +67,103 @@ class Room:
 
 
 @in_virtual_time
-async def test_a_member_is_dialled_once_and_the_connection_kept_until_it_is_idle() -> None:
-    room = Room("b")
-    await room.serve("b")
-    first, second = await asyncio.gather(room.links.to("b", 1.0), room.links.to("b", 1.0))
+async def test_connection_is_reused_until_idle() -> None:
+    harness = Room("b")
+    await harness.serve("b")
+    first, second = await asyncio.gather(harness.links.to("b", 1.0), harness.links.to("b", 1.0))
     assert first is not None
     assert first is second
-    assert len(room.accepted) == 1
-    room.links.tidy(LINK_IDLE_S - 1)
-    assert room.links.open == 1
-    room.links.tidy(asyncio.get_running_loop().time() + LINK_IDLE_S)
+    assert len(harness.accepted) == 1
+    harness.links.tidy(LINK_IDLE_S - 1)
+    assert harness.links.open == 1
+    harness.links.tidy(asyncio.get_running_loop().time() + LINK_IDLE_S)
     await asyncio.sleep(1)
-    assert (room.links.open, room.lost) == (0, [])
-    await room.links.close()
+    assert (harness.links.open, harness.lost) == (0, [])
+    await harness.links.close()
 
 
 @in_virtual_time
-async def test_a_member_that_refused_counts_as_unhealthy_for_a_while() -> None:
-    room = Room("b")
-    assert await room.links.to("b", 1.0) is None
-    assert not room.links.is_healthy("b")
-    assert await room.links.call("b", 1.0) is False
+async def test_refused_dial_marks_member_temporarily_unhealthy() -> None:
+    harness = Room("b")
+    assert await harness.links.to("b", 1.0) is None
+    assert not harness.links.is_healthy("b")
+    assert await harness.links.call("b", 1.0) is False
     await asyncio.sleep(SHUN_S)
-    assert room.links.is_healthy("b")
-    await room.links.close()
+    assert harness.links.is_healthy("b")
+    await harness.links.close()
 
 
 @in_virtual_time
-async def test_a_member_may_be_forgotten_as_it_is_called() -> None:
-    room = Room("b")
-    room.membership.left(0.0, "b", "1")
-    calling = asyncio.ensure_future(room.links.to("b", 1.0))
+async def test_member_can_be_reaped_during_ping() -> None:
+    harness = Room("b")
+    harness.membership.left(0.0, "b", "1")
+    calling = asyncio.ensure_future(harness.links.to("b", 1.0))
     await asyncio.sleep(0)
-    room.membership.tick(GONE_REMEMBERED_S)
-    assert room.membership.get("b") is None
+    harness.membership.tick(GONE_REMEMBERED_S)
+    assert harness.membership.get("b") is None
     assert await calling is None
-    await room.links.close()
+    await harness.links.close()
 
 
 @in_virtual_time
-async def test_a_member_is_found_at_another_address_and_dialled_there_from_then_on() -> None:
-    room = Room("b")
-    await room.serve("b", at="elsewhere")
-    await room.serve("another", at="b")  # has its old address now
-    member = room.membership.get("b")
+async def test_working_alternate_address_becomes_primary() -> None:
+    harness = Room("b")
+    await harness.serve("b", at="elsewhere")
+    await harness.serve("another", at="b")  # has its old address now
+    member = harness.membership.get("b")
     assert member is not None
-    room.membership.may_be_at(member, ("elsewhere", 7441))
-    link = await room.links.to("b", 1.0)
+    harness.membership.may_be_at(member, ("elsewhere", 7441))
+    link = await harness.links.to("b", 1.0)
     assert link is not None
     assert link.hello.id == "b"
     assert member.peer == ("elsewhere", 7441)
     assert member.elsewhere == [("b", 7441)]
-    await room.links.close()
+    await harness.links.close()
 
 
 @in_virtual_time
-async def test_a_call_does_not_wait_for_a_connection_to_an_old_address() -> None:
-    room = Room("b")
-    await room.serve("b")
-    assert await room.links.call("b", 1.0) == DIGEST
-    room.network.move("b", "b-anew")
-    member = room.membership.get("b")
+async def test_ping_does_not_wait_for_stale_address() -> None:
+    harness = Room("b")
+    await harness.serve("b")
+    assert await harness.links.call("b", 1.0) == DIGEST
+    harness.network.move("b", "b-anew")
+    member = harness.membership.get("b")
     assert member is not None
-    assert await room.links.call("b", 0.5) is None  # nobody knows yet where it is
-    room.membership.may_be_at(member, ("b-anew", 7441))
-    assert await room.links.call("b", 0.5) == DIGEST
+    assert await harness.links.call("b", 0.5) is None  # Its new address is still unknown.
+    harness.membership.may_be_at(member, ("b-anew", 7441))
+    assert await harness.links.call("b", 0.5) == DIGEST
     assert member.peer == ("b-anew", 7441)
-    link = room.links.link("b")
+    link = harness.links.link("b")
     assert link is not None
     assert link.address == ("b-anew", 7441)
-    assert room.lost == []
-    await room.links.close()
+    assert harness.lost == []
+    await harness.links.close()
 
 
 @in_virtual_time
-async def test_a_silent_connection_ends_and_is_reported_as_lost() -> None:
-    room = Room("b")
-    await room.serve("b")
-    link = await room.links.to("b", 1.0)
+async def test_unresponsive_connection_is_closed_and_reported_lost() -> None:
+    harness = Room("b")
+    await harness.serve("b")
+    link = await harness.links.to("b", 1.0)
     assert link is not None
-    room.network.freeze("b")
+    harness.network.freeze("b")
     assert await link.ask(messages.Ping(b"", 0), 0.1) is None
-    assert not room.links.is_healthy("b")
+    assert not harness.links.is_healthy("b")
     await asyncio.sleep(NO_ANSWER_S + 3 * module.PING_S)
-    assert room.lost == ["b"]
-    await room.links.close()
+    assert harness.lost == ["b"]
+    await harness.links.close()
 
 
 @in_virtual_time
-async def test_connections_from_an_address_that_this_device_has_lost_end_at_once() -> None:
-    room = Room("b")
-    await room.serve("b")
-    await room.links.to("b", 1.0)
-    room.links.keep_to({"me", "another"})
+async def test_connections_from_removed_local_address_are_aborted() -> None:
+    harness = Room("b")
+    await harness.serve("b")
+    await harness.links.to("b", 1.0)
+    harness.links.keep_to({"me", "another"})
     await asyncio.sleep(0)
-    assert room.links.open == 1
-    room.network.move("me", "me-anew")
-    room.links.keep_to({"me-anew"})
+    assert harness.links.open == 1
+    harness.network.move("me", "me-anew")
+    harness.links.keep_to({"me-anew"})
     await asyncio.sleep(0.01)
-    assert (room.links.open, room.lost) == (0, ["b"])
-    await room.links.close()
+    assert (harness.links.open, harness.lost) == (0, ["b"])
+    await harness.links.close()

@@ -1,4 +1,4 @@
-"""node/members/meeting.py: which strangers a node dials."""
+"""Tests for dialing seeds and discovered peers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .test_links import Room
 
 
 class Door:
-    """A node that looks for others, and those that it has met."""
+    """A bootstrapper together with the peers that it has connected to."""
 
     def __init__(self, *members: str) -> None:
         self.room = Room(*members)
@@ -37,7 +37,7 @@ def sighting(node: str, at: str = "", boot: str = "1") -> Sighting:
 
 
 @in_virtual_time
-async def test_a_stranger_is_dialled_until_it_answers_and_met_once() -> None:
+async def test_candidate_is_redialed_until_first_handshake() -> None:
     door = Door()
     door.meeting.sighted(sighting("b"))
     await asyncio.sleep(5)
@@ -53,7 +53,7 @@ async def test_a_stranger_is_dialled_until_it_answers_and_met_once() -> None:
 
 
 @in_virtual_time
-async def test_a_member_announced_elsewhere_is_not_dialled_but_remembered() -> None:
+async def test_new_address_of_member_is_recorded_without_dialing() -> None:
     door = Door("b")
     await door.room.serve("b", at="elsewhere")
     door.meeting.sighted(sighting("b", at="elsewhere"))
@@ -66,7 +66,7 @@ async def test_a_member_announced_elsewhere_is_not_dialled_but_remembered() -> N
 
 
 @in_virtual_time
-async def test_a_seed_is_dialled_for_ever_and_at_once_on_another_network(caplog: pytest.LogCaptureFixture) -> None:
+async def test_seed_is_retried_forever_and_immediately_after_network_change(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     door = Door()
     door.meeting.sighted(sighting("", at="seed", boot=""), is_seed=True)
@@ -84,8 +84,8 @@ async def test_a_seed_is_dialled_for_ever_and_at_once_on_another_network(caplog:
 
 
 @in_virtual_time
-async def test_a_seed_may_be_a_name_that_this_node_shares_with_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As the service of several containers: the resolver names the node's own address first."""
+async def test_seed_name_may_resolve_to_this_node_and_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The resolver returns the node's own address first, as for a multi-container service."""
     door, found = Door(), ["all"]
 
     async def look_up(host: str, port: int, **_: Any) -> list[tuple[Any, ...]]:
@@ -103,12 +103,12 @@ async def test_a_seed_may_be_a_name_that_this_node_shares_with_others(monkeypatc
     assert door.met == ["b"]
     accepted = len(door.room.accepted)
     await asyncio.sleep(5 * SEED_CHECKED_S)
-    assert len(door.room.accepted) == accepted  # it has met somebody, and looks no further
+    assert len(door.room.accepted) == accepted  # Dialing stops once a peer has joined.
     await door.close()
 
 
 @in_virtual_time
-async def test_a_flood_of_strangers_is_bounded_and_does_not_displace_the_seed() -> None:
+async def test_candidate_flood_is_bounded_and_keeps_seed() -> None:
     door = Door()
     door.meeting.sighted(sighting("", at="seed", boot=""), is_seed=True)
     for number in range(2 * STRANGERS_MAX):

@@ -1,4 +1,4 @@
-"""node/members/membership.py: what this node believes of the others."""
+"""Tests for the SWIM membership table."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def rumors_of(membership: Membership) -> list[datagrams.Rumor]:
     return [datagrams.decode_rumor(rumor) for rumor in encoded]
 
 
-# -- one order for all claims ----------------------------------------------------------------------------------------
+# Update ordering
 
 CLAIMS: list[datagrams.Rumor] = [
     alive("b", 0), Suspected("b", 0, "c"), Gone("b", 0, False), alive("b", 1), Suspected("b", 1, "c"), alive("b", 2),
@@ -74,7 +74,7 @@ def hear(membership: Membership, claim: datagrams.Rumor, now: float = 1.0) -> li
     raise AssertionError(claim)
 
 
-def test_the_order_in_which_claims_are_heard_does_not_matter() -> None:
+def test_update_order_does_not_matter() -> None:
     for first, second, third in itertools.permutations(CLAIMS, 3):
         membership = knowing("b")
         for claim in (first, second, third):
@@ -128,13 +128,13 @@ def test_a_node_that_left_returns_only_with_a_later_boot() -> None:
     assert membership.heard_alive(2.1, Alive("b", said.incarnation, "2", "b", *PEER, *HTTP, 1)) == [the(membership)]
 
 
-# -- rumors about this node ------------------------------------------------------------------------------------------
+# Rumors about this node
 
 
 @pytest.mark.parametrize(
     "claim", [Suspected("a", 0, "b"), Gone("a", 0, False), Gone("a", 0, True), alive("a", 0, "old")]
 )
-def test_a_node_refutes_claims_that_it_is_suspect_or_dead(claim: datagrams.Rumor) -> None:
+def test_refutes_own_suspicion_or_death(claim: datagrams.Rumor) -> None:
     membership = knowing("b")
     rumors_of(membership)
     assert hear(membership, claim) == []
@@ -143,7 +143,7 @@ def test_a_node_refutes_claims_that_it_is_suspect_or_dead(claim: datagrams.Rumor
     assert membership.refutations == 1
 
 
-def test_an_old_rumor_about_this_node_is_not_worth_an_answer() -> None:
+def test_outdated_accusation_is_not_refuted() -> None:
     membership = knowing("b")
     hear(membership, Suspected("a", 5, "b"))
     assert membership.incarnation == 6
@@ -151,7 +151,7 @@ def test_an_old_rumor_about_this_node_is_not_worth_an_answer() -> None:
     assert (membership.incarnation, membership.refutations) == (6, 1)
 
 
-def test_the_greatest_incarnation_does_no_harm() -> None:
+def test_maximum_incarnation_does_not_overflow() -> None:
     membership = knowing("b")
     hear(membership, Gone("a", INCARNATION_MAX, False))
     assert membership.incarnation == INCARNATION_MAX
@@ -167,7 +167,7 @@ def test_a_leaving_node_refutes_nothing() -> None:
     assert membership.described()[0].state == 3
 
 
-# -- suspicion -------------------------------------------------------------------------------------------------------
+# Suspicion
 
 
 def time_to_death(others: int, confirmations: int) -> float:
@@ -204,7 +204,7 @@ def test_a_refutation_ends_a_suspicion() -> None:
     assert membership.is_alive("b")
 
 
-def test_only_confirmations_that_count_are_passed_on() -> None:
+def test_only_effective_confirmations_are_forwarded() -> None:
     membership = knowing("b")
     rumors_of(membership)
     for number in range(20):
@@ -212,7 +212,7 @@ def test_only_confirmations_that_count_are_passed_on() -> None:
     assert len([rumor for rumor in rumors_of(membership) if isinstance(rumor, Suspected)]) == CONFIRMATIONS_MAX + 1
 
 
-def test_a_stall_of_this_node_gives_the_suspects_as_much_longer() -> None:
+def test_local_stall_extends_suspicion_timeouts() -> None:
     membership = knowing("b")
     membership.heard_suspected(0.0, Suspected("b", 0, "a"))
     membership.stalled(20.0)
@@ -230,10 +230,10 @@ def test_a_member_can_be_informed_of_its_suspicion() -> None:
     assert membership.doubts("b") == datagrams.encode_rumor(Gone("b", 0, False))
 
 
-# -- everything at once ----------------------------------------------------------------------------------------------
+# Push/pull
 
 
-def test_a_member_that_a_peer_believes_dead_is_only_suspected_here() -> None:
+def test_member_dead_in_remote_state_becomes_suspect() -> None:
     ours, theirs = knowing("b", "c"), knowing("b", "c", me="d")
     theirs.heard_gone(1.0, Gone("b", 0, False))
     theirs.heard_gone(1.0, Gone("c", 0, True))
@@ -242,7 +242,7 @@ def test_a_member_that_a_peer_believes_dead_is_only_suspected_here() -> None:
     ours.check()
 
 
-def test_unknown_members_that_a_peer_believes_dead_are_not_added() -> None:
+def test_unknown_dead_members_in_remote_state_are_ignored() -> None:
     theirs = knowing("b", me="d")
     theirs.heard_gone(1.0, Gone("b", 0, False))
     ours = knowing()
@@ -250,7 +250,7 @@ def test_unknown_members_that_a_peer_believes_dead_are_not_added() -> None:
     assert [member.id for member in ours.all()] == ["d"]
 
 
-def test_a_claim_without_an_address_leaves_the_known_one() -> None:
+def test_rumor_without_address_keeps_known_address() -> None:
     membership = knowing("b")
     membership.heard_alive(1.0, Alive("b", 1, "1", "b", "", 7441, "", 0, 1024))
     assert (the(membership).peer, the(membership).http) == (PEER, HTTP)
@@ -258,7 +258,7 @@ def test_a_claim_without_an_address_leaves_the_known_one() -> None:
     assert membership.get("nowhere") is None
 
 
-# -- where a member is -----------------------------------------------------------------------------------------------
+# Addresses
 
 NEAR, FAR, NEW = ("10.0.0.2", 7441), ("192.168.7.2", 7441), ("10.0.0.9", 7441)
 
@@ -271,16 +271,16 @@ def meet(membership: Membership, at: tuple[str, int], boot: str = "1") -> list[M
     return membership.met(1.0, hello(boot=boot), at, (at[0], 7440))
 
 
-def test_an_address_that_answered_counts_more_than_an_announced_one() -> None:
+def test_verified_address_takes_precedence_over_advertised() -> None:
     membership = knowing()
     meet(membership, FAR)
     for incarnation in (1, 2):
-        membership.heard_alive(1.0, says(NEAR, incarnation))  # of its two networks this node is on the other
+        membership.heard_alive(1.0, says(NEAR, incarnation))  # This node is on the member's other network.
         assert the(membership).peer == FAR
     assert the(membership).elsewhere == [NEAR]
 
 
-def test_a_member_that_announces_another_address_has_moved() -> None:
+def test_changed_advertised_address_moves_member() -> None:
     membership = knowing()
     meet(membership, NEAR)
     membership.heard_alive(1.0, says(NEAR, 1))
@@ -297,21 +297,22 @@ def test_a_handshake_updates_the_address_even_of_a_dead_member() -> None:
     membership = knowing("b")
     membership.heard_gone(1.0, Gone("b", 5, False))
     assert meet(membership, NEW, boot="2") == [the(membership)]
-    assert (the(membership).peer, the(membership).state) == (NEW, State.DEAD)  # it must say itself that it is alive
+    # The member must refute its death itself.
+    assert (the(membership).peer, the(membership).state) == (NEW, State.DEAD)
     membership.heard_alive(2.0, Alive("b", 6, "2", "b", "", 7441, "", 7440, 1024))
     assert (the(membership).peer, the(membership).state) == (NEW, State.ALIVE)
     membership.check()
 
 
-def test_the_announced_address_of_an_earlier_boot_is_not_passed_on() -> None:
+def test_address_from_earlier_boot_is_not_forwarded() -> None:
     membership = knowing("b")
     membership.heard_alive(1.0, Alive("b", 1, "2", "b", "", 7441, "", 7440, 1024))
     assert [rumor.peer_host for rumor in rumors_of(membership) if isinstance(rumor, Alive) and rumor.id == "b"] == [""]
 
 
-def test_a_moved_node_overrides_all_earlier_claims() -> None:
+def test_address_change_supersedes_earlier_rumors() -> None:
     membership = knowing("b")
-    membership.heard_alive(1.0, alive("a", 7, "boot-of-a"))  # of its last boot, as others still count
+    membership.heard_alive(1.0, alive("a", 7, "boot-of-a"))  # The incarnation of its previous boot.
     membership.is_at(Whereabouts(NEAR, NEAR), has_moved=False)
     assert membership.incarnation == 7
     membership.is_at(Whereabouts(NEW, NEW), has_moved=True)
@@ -319,14 +320,14 @@ def test_a_moved_node_overrides_all_earlier_claims() -> None:
     assert (said.incarnation, said.peer_host) == (8, NEW[0])
 
 
-def test_only_a_few_other_addresses_are_remembered() -> None:
+def test_alternate_addresses_are_bounded() -> None:
     membership = knowing("b")
     for number in range(9):
         assert membership.may_be_at(the(membership), (f"10.0.1.{number}", 7441))
     assert the(membership).elsewhere == [("10.0.1.8", 7441), ("10.0.1.7", 7441), ("10.0.1.6", 7441)]
 
 
-def test_a_loopback_address_is_not_passed_on_to_other_devices() -> None:
+def test_loopback_address_is_not_gossiped() -> None:
     for tells, expected in ((False, ["a"]), (True, ["a", "b"])):
         membership = Membership("a", "1", Rumors(), tells_loopback=tells)
         membership.introduce(hello("a"))
@@ -338,7 +339,7 @@ def test_a_loopback_address_is_not_passed_on_to_other_devices() -> None:
         assert [member.peer_host for member in membership.described()][1:] == ["127.0.0.1" if tells else PEER[0]]
 
 
-def test_two_nodes_that_have_the_same_boots_in_the_ring_have_the_same_digest() -> None:
+def test_equal_rings_have_equal_digests() -> None:
     a, b = Membership("a", "1", Rumors()), Membership("b", "1", Rumors())
     a.heard_alive(0.0, alive("b"))
     assert a.digest() != b.digest()
@@ -348,10 +349,10 @@ def test_two_nodes_that_have_the_same_boots_in_the_ring_have_the_same_digest() -
     assert a.digest() != b.digest()
 
 
-# -- bounds ----------------------------------------------------------------------------------------------------------
+# Bounds
 
 
-def test_the_longest_gone_makes_room_and_the_living_do_not() -> None:
+def test_full_table_reaps_oldest_departed_member_only() -> None:
     membership = knowing(*(f"n{number}" for number in range(MEMBERS_MAX)))
     assert membership.heard_alive(0.0, alive("one too many")) == []
     membership.left(1.0, "n7", "1")
@@ -360,7 +361,7 @@ def test_the_longest_gone_makes_room_and_the_living_do_not() -> None:
     membership.check()
 
 
-def test_the_gone_are_forgotten_after_an_hour() -> None:
+def test_departed_members_are_reaped_after_an_hour() -> None:
     membership = knowing("b", "c")
     membership.left(0.0, "b", "1")
     membership.heard_gone(10.0, Gone("c", 0, False))
@@ -371,9 +372,9 @@ def test_the_gone_are_forgotten_after_an_hour() -> None:
     membership.check()
 
 
-def test_a_tick_at_the_deadline_is_enough_whenever_that_is() -> None:
+def test_tick_exactly_at_deadline_makes_progress() -> None:
     rng = random.Random(1)
-    for went_at in (rng.uniform(0, 20_000) for _ in range(200)):  # plus an hour less themselves: often less
+    for went_at in (rng.uniform(0, 20_000) for _ in range(200)):  # With floats, (t + 3600) - t is often less than 3600.
         membership = knowing("b")
         membership.left(went_at, "b", "1")
         membership.tick(membership.deadline())

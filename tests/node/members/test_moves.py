@@ -1,4 +1,4 @@
-"""node/members/ring.py: which node copies which key after a change of members."""
+"""Tests for which node sends which key after a membership change."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def ring(*numbers: int, copies: int = 2) -> Ring:
 
 
 def moves(before: Ring, after: Ring) -> dict[tuple[str, bytes], list[str]]:
-    """Which node copies each key to each new holder, if all remaining holders on `before` have their keys."""
+    """Return the senders for each (new holder, key), assuming that the surviving holders still have their keys."""
     brought: dict[tuple[str, bytes], list[str]] = {}
     for key in KEYS:
         held = [node for node in before.holders(key) if node in after.nodes]
@@ -33,7 +33,7 @@ def moves(before: Ring, after: Ring) -> dict[tuple[str, bytes], list[str]]:
     [(range(8), range(9)), (range(9), range(8)), (range(8), range(1, 9)), (range(4), range(8)), (range(1), range(2))],
     ids=["join", "leave", "replaced", "healed", "second"],
 )
-def test_exactly_one_former_holder_copies_each_key_to_each_new_holder(before: range, after: range, copies: int) -> None:
+def test_exactly_one_previous_holder_sends_key_to_each_new_holder(before: range, after: range, copies: int) -> None:
     old, new = ring(*before, copies=copies), ring(*after, copies=copies)
     brought = moves(old, new)
     expected = {
@@ -55,7 +55,7 @@ def test_a_join_moves_no_more_than_the_newcomers_share(size: int) -> None:
     assert moved <= 1.3 * ideal
 
 
-def test_without_a_former_holder_one_node_with_a_copy_brings_the_key() -> None:
+def test_one_caching_node_sends_key_if_no_previous_holder_remains() -> None:
     before, after = ring(*range(6)), ring(*range(2, 6))
     lost = next(key for key in KEYS if set(before.holders(key)) == {"node-00", "node-01"})
     new = list(after.holders(lost))
@@ -69,7 +69,7 @@ def test_without_a_former_holder_one_node_with_a_copy_brings_the_key() -> None:
     assert bringers == havers[:1]
 
 
-def test_the_next_former_holder_replaces_one_that_lost_the_key() -> None:
+def test_next_previous_holder_replaces_one_that_lost_key() -> None:
     before, after = ring(*range(8)), ring(*range(9))
     key = next(key for key in KEYS if "node-08" in after.holders(key))
     first, second = before.holders(key)

@@ -1,4 +1,4 @@
-"""node/members/probing.py: which member is probed when, and what silence means."""
+"""Tests for the SWIM failure detector and Lifeguard's local health."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ STRANGE = ("10.9.9.9", 1)
 
 
 class Story:
-    """A prober that asks `nodes`, of which `dead` do not answer; everything it does, and when."""
+    """Runs a prober against `nodes`, of which those in `dead` never respond, and records its actions."""
 
     def __init__(self, *nodes: str, seed: int = 0) -> None:
         self.membership = Membership("a", "1", Rumors())
@@ -72,259 +72,261 @@ class Story:
         ]
 
 
-def test_each_member_is_probed_once_a_round_one_a_second() -> None:
-    story = Story("b", "c", "d", "e")
-    story.run(40 * PERIOD_S)
-    asked = [node for _, node in story.asked(Probe)]
+def test_probes_one_member_per_second_round_robin() -> None:
+    harness = Story("b", "c", "d", "e")
+    harness.run(40 * PERIOD_S)
+    asked = [node for _, node in harness.asked(Probe)]
     assert len(asked) == 40
     for begin in range(0, 40, 4):
         assert sorted(asked[begin : begin + 4]) == ["b", "c", "d", "e"]
-    assert story.changed == []
-    assert story.membership.all()[0].used_bytes == 7
+    assert harness.changed == []
+    assert harness.membership.all()[0].used_bytes == 7
 
 
-def test_a_newcomer_is_probed_within_the_present_round() -> None:
-    story = Story(*(f"n{number}" for number in range(100)))
-    story.run(50.0)
-    story.membership.heard_alive(50.0, Alive("new", 0, "1", "new", "new", 7441, "", 0, 1))
-    story.run(51.0)
-    assert "new" in [node for _, node in story.asked(Probe)]
+def test_new_member_is_probed_in_current_round() -> None:
+    harness = Story(*(f"n{number}" for number in range(100)))
+    harness.run(50.0)
+    harness.membership.heard_alive(50.0, Alive("new", 0, "1", "new", "new", 7441, "", 0, 1))
+    harness.run(51.0)
+    assert "new" in [node for _, node in harness.asked(Probe)]
 
 
-def test_a_silent_member_is_probed_by_helpers_and_tcp_then_suspected() -> None:
-    story = Story("b", "c", "d", "e", "f")
-    story.dead = {"b"}
-    story.run(30.0)
-    began_at = next(at for at, node in story.asked(Probe) if node == "b")
-    helped = [(at, node) for at, node in story.asked(ProbeFor) if at < began_at + PERIOD_S]
+def test_suspects_member_after_indirect_and_tcp_probes_fail() -> None:
+    harness = Story("b", "c", "d", "e", "f")
+    harness.dead = {"b"}
+    harness.run(30.0)
+    began_at = next(at for at, node in harness.asked(Probe) if node == "b")
+    helped = [(at, node) for at, node in harness.asked(ProbeFor) if at < began_at + PERIOD_S]
     assert helped == [(round(began_at + DIRECT_S, 6), "b")] * HELPERS
-    assert next(action.node for _, action in story.done if isinstance(action, Call)) == "b"
-    assert story.changed[0][0] == pytest.approx(began_at + PERIOD_S)
-    assert story.changed[0][1:] == ("b", State.SUSPECT)
-    assert story.changed[1][1:] == ("b", State.DEAD)
-    assert story.prober.health == 0  # the helpers answered: it is not this node that is ill
+    assert next(action.node for _, action in harness.done if isinstance(action, Call)) == "b"
+    assert harness.changed[0][0] == pytest.approx(began_at + PERIOD_S)
+    assert harness.changed[0][1:] == ("b", State.SUSPECT)
+    assert harness.changed[1][1:] == ("b", State.DEAD)
+    assert harness.prober.health == 0  # The relays sent nacks, so this node is healthy.
 
 
-def test_an_answer_through_a_helper_is_an_answer() -> None:
-    story = Story("b", "c")
-    story.dead = {"b"}
-    story.run(30.0)
-    assert story.changed
-    story = Story("b", "c")
+def test_indirect_ack_completes_probe() -> None:
+    harness = Story("b", "c")
+    harness.dead = {"b"}
+    harness.run(30.0)
+    assert harness.changed
+    harness = Story("b", "c")
 
     def deaf_to_b(action: Action) -> None:
         if isinstance(action, Send) and isinstance(action.said, Probe) and action.said.target == "b":
-            story.done.append((story.now, action))
+            harness.done.append((harness.now, action))
         else:
-            Story.do(story, action)
+            Story.do(harness, action)
 
-    story.do = deaf_to_b  # type: ignore[method-assign]
-    story.run(30.0)
-    assert story.asked(ProbeFor)
-    assert story.changed == []
+    harness.do = deaf_to_b  # type: ignore[method-assign]
+    harness.run(30.0)
+    assert harness.asked(ProbeFor)
+    assert harness.changed == []
 
 
-def test_a_late_answer_counts_once_and_only_within_the_period() -> None:
-    story = Story("b")
-    story.dead = {"b"}
+def test_late_ack_counts_once_and_only_within_interval() -> None:
+    harness = Story("b")
+    harness.dead = {"b"}
     number = -1
     while number < 0:
-        story.run(0.1)
-        for _, action in story.done:
+        harness.run(0.1)
+        for _, action in harness.done:
             if isinstance(action, Send) and isinstance(action.said, Probe):
                 number = action.said.number
-    story.run(PERIOD_S - 0.2)
-    story.prober.received(story.now, STRANGE, Here(number, DIGEST, 0), DIGEST, 0)
-    story.dead = set()
-    story.run(20.0)
-    assert story.changed == []
-    assert story.prober.received(story.now, STRANGE, Here(number, b"else", 0), DIGEST, 0) == []
+    harness.run(PERIOD_S - 0.2)
+    harness.prober.received(harness.now, STRANGE, Here(number, DIGEST, 0), DIGEST, 0)
+    harness.dead = set()
+    harness.run(20.0)
+    assert harness.changed == []
+    assert harness.prober.received(harness.now, STRANGE, Here(number, b"else", 0), DIGEST, 0) == []
 
 
-def test_an_answer_without_a_probe_is_ignored() -> None:
-    story = Story("b")
+def test_unsolicited_ack_is_ignored() -> None:
+    harness = Story("b")
     for said in (Here(5, b"else", 0), NotHere(5)):
-        assert story.prober.received(0.0, STRANGE, said, DIGEST, 0) == []
+        assert harness.prober.received(0.0, STRANGE, said, DIGEST, 0) == []
 
 
-# -- answering -------------------------------------------------------------------------------------------------------
+# Incoming probes
 
 
-def test_a_probe_is_answered_and_a_different_digest_compared() -> None:
-    story, at = Story("b"), ("b", 40001)
-    same = story.prober.received(0.0, at, Probe(7, "a", "b", DIGEST), DIGEST, 42)
+def test_probe_is_acked_and_digest_mismatch_starts_push_pull() -> None:
+    harness, at = Story("b"), ("b", 40001)
+    same = harness.prober.received(0.0, at, Probe(7, "a", "b", DIGEST), DIGEST, 42)
     assert same == [Send(at, Here(7, DIGEST, 42), "b")]
-    other = story.prober.received(0.0, at, Probe(7, "a", "b", b"else"), DIGEST, 42)
+    other = harness.prober.received(0.0, at, Probe(7, "a", "b", b"else"), DIGEST, 42)
     assert other[1:] == [Compare(("b", 7441), "b", b"else")]
 
 
 def test_a_probe_from_a_new_address_adds_that_address_once() -> None:
-    """If it does not answer there, it has moved: the call that follows tries the other address too."""
-    story = Story("b")
-    _, probe = story.prober.received(0.0, STRANGE, Probe(7, "a", "b", DIGEST), DIGEST, 0)
+    """If the old address does not respond, the TCP fallback also tries the new one."""
+    harness = Story("b")
+    _, probe = harness.prober.received(0.0, STRANGE, Probe(7, "a", "b", DIGEST), DIGEST, 0)
     assert isinstance(probe, Send)
     assert isinstance(probe.said, Probe)
     assert (probe.address, probe.to) == (("b", 7441), "b")
-    member = story.membership.get("b")
+    member = harness.membership.get("b")
     assert member is not None
     assert member.elsewhere == [(STRANGE[0], 7441)]
-    assert len(story.prober.received(1.0, STRANGE, Probe(8, "a", "b", DIGEST), DIGEST, 0)) == 1
+    assert len(harness.prober.received(1.0, STRANGE, Probe(8, "a", "b", DIGEST), DIGEST, 0)) == 1
 
 
-def test_a_probe_meant_for_another_node_is_not_answered() -> None:
+def test_probe_for_another_node_is_ignored() -> None:
     assert Story("b").prober.received(0.0, STRANGE, Probe(7, "previous", "b", DIGEST), DIGEST, 0) == []
 
 
-def test_a_probe_of_a_stranger_or_a_dead_member_starts_an_exchange() -> None:
-    story = Story("b")
-    story.membership.heard_gone(0.0, Gone("b", 0, False))
+def test_probe_from_unknown_or_dead_member_starts_push_pull() -> None:
+    harness = Story("b")
+    harness.membership.heard_gone(0.0, Gone("b", 0, False))
     for sender, at in (("b", ("b", 7441)), ("stranger", STRANGE)):
-        answered = story.prober.received(0.0, STRANGE, Probe(7, "a", sender, DIGEST), DIGEST, 0)
+        answered = harness.prober.received(0.0, STRANGE, Probe(7, "a", sender, DIGEST), DIGEST, 0)
         assert answered == [Send(STRANGE, Here(7, DIGEST, 0), sender), Compare(at, sender, b"")]
 
 
-def test_on_another_network_all_dead_members_are_probed_at_once() -> None:
-    story = Story("b", "c", "d")
+def test_network_change_probes_dead_members_immediately() -> None:
+    harness = Story("b", "c", "d")
     for node in ("b", "c"):
-        story.membership.heard_gone(0.0, Gone(node, 0, False))
-    sought = story.prober.seek(5.0, DIGEST)
+        harness.membership.heard_gone(0.0, Gone(node, 0, False))
+    sought = harness.prober.seek(5.0, DIGEST)
     assert sorted(action.to or "" for action in sought if isinstance(action, Send)) == ["b", "c"]
 
 
-def test_a_helper_reports_an_answer_or_the_lack_of_one() -> None:
-    story = Story("b", "c")
-    (probe,) = story.prober.received(0.0, ("c", 7441), ProbeFor(9, "b", "b", 7441), DIGEST, 0)
+def test_relay_sends_ack_or_nack() -> None:
+    harness = Story("b", "c")
+    (probe,) = harness.prober.received(0.0, ("c", 7441), ProbeFor(9, "b", "b", 7441), DIGEST, 0)
     assert isinstance(probe, Send)
     assert isinstance(probe.said, Probe)
     assert (probe.address, probe.said.target) == (("b", 7441), "b")
-    sent = story.prober.received(0.1, ("b", 7441), Here(probe.said.number, DIGEST, 0), DIGEST, 0)
+    sent = harness.prober.received(0.1, ("b", 7441), Here(probe.said.number, DIGEST, 0), DIGEST, 0)
     assert sent == [Send(("c", 7441), Here(9, b"", 0))]
 
-    story.prober.received(1.0, ("c", 7441), ProbeFor(10, "b", "b", 7441), DIGEST, 0)
-    story.now = 1.0
-    story.run(RELAY_S)
-    assert (1.0 + RELAY_S, Send(("c", 7441), NotHere(10))) in story.done
+    harness.prober.received(1.0, ("c", 7441), ProbeFor(10, "b", "b", 7441), DIGEST, 0)
+    harness.now = 1.0
+    harness.run(RELAY_S)
+    assert (1.0 + RELAY_S, Send(("c", 7441), NotHere(10))) in harness.done
 
 
-def test_a_node_helps_with_a_bounded_number_of_probes() -> None:
-    story = Story("b", "c")
-    asked = [story.prober.received(0.0, STRANGE, ProbeFor(n, "b", "b", 7441), DIGEST, 0) for n in range(RELAYS_MAX + 5)]
+def test_relayed_probes_are_bounded() -> None:
+    harness = Story("b", "c")
+    asked = [
+        harness.prober.received(0.0, STRANGE, ProbeFor(n, "b", "b", 7441), DIGEST, 0) for n in range(RELAYS_MAX + 5)
+    ]
     assert sum(bool(actions) for actions in asked) == RELAYS_MAX
 
 
-# -- broken connections ----------------------------------------------------------------------------------------------
+# Broken connections
 
 
-def test_a_broken_connection_and_a_refused_one_make_a_suspect_at_once() -> None:
-    story = Story("b", "c", "d")
-    send, call = story.prober.hurry(0.0, "b", DIGEST)
+def test_disconnect_then_refusal_suspects_immediately() -> None:
+    harness = Story("b", "c", "d")
+    send, call = harness.prober.hurry(0.0, "b", DIGEST)
     assert isinstance(send, Send)
     assert isinstance(call, Call)
     assert call.node == "b"
-    assert story.prober.hurry(0.0, "b", DIGEST) == []  # it is asked already
-    (member,) = story.prober.refused(0.01, call.number)
+    assert harness.prober.hurry(0.0, "b", DIGEST) == []  # A probe is already pending.
+    (member,) = harness.prober.refused(0.01, call.number)
     assert (member.id, member.state) == ("b", State.SUSPECT)
-    assert story.prober.refused(0.02, call.number) == []
+    assert harness.prober.refused(0.02, call.number) == []
 
 
-def test_a_member_that_answers_after_a_broken_connection_is_not_suspected() -> None:
-    story = Story("b")
-    _, call = story.prober.hurry(0.0, "b", DIGEST)
+def test_ack_after_disconnect_prevents_suspicion() -> None:
+    harness = Story("b")
+    _, call = harness.prober.hurry(0.0, "b", DIGEST)
     assert isinstance(call, Call)
-    story.prober.answered(0.2, call.number, DIGEST)
-    story.run(10.0)
-    assert story.changed == []
+    harness.prober.answered(0.2, call.number, DIGEST)
+    harness.run(10.0)
+    assert harness.changed == []
 
 
-def test_the_number_of_hurried_probes_is_bounded() -> None:
+def test_out_of_turn_probes_are_bounded() -> None:
     nodes = [f"n{number}" for number in range(2 * HURRIED_MAX)]
-    story = Story(*nodes)
-    assert sum(bool(story.prober.hurry(0.0, node, DIGEST)) for node in nodes) == HURRIED_MAX
-    assert story.prober.hurry(0.0, "nobody", DIGEST) == []
+    harness = Story(*nodes)
+    assert sum(bool(harness.prober.hurry(0.0, node, DIGEST)) for node in nodes) == HURRIED_MAX
+    assert harness.prober.hurry(0.0, "nobody", DIGEST) == []
 
 
-# -- local health ----------------------------------------------------------------------------------------------------
+# Local health
 
 
-def test_a_node_without_answers_accuses_more_slowly() -> None:
-    story = Story("b", "c", "d", "e")
-    story.dead, story.helpers_hear = {"b", "c", "d", "e"}, False
-    story.run(6.0)
-    assert story.prober.health > 2
-    story.run(60.0)
-    assert story.prober.health == HEALTH_MAX
-    story = Story("b", "c", "d", "e")
-    story.prober.health = 3
-    story.run(20.0)
-    assert story.prober.health == 0
+def test_poor_local_health_slows_suspicions() -> None:
+    harness = Story("b", "c", "d", "e")
+    harness.dead, harness.helpers_hear = {"b", "c", "d", "e"}, False
+    harness.run(6.0)
+    assert harness.prober.health > 2
+    harness.run(60.0)
+    assert harness.prober.health == HEALTH_MAX
+    harness = Story("b", "c", "d", "e")
+    harness.prober.health = 3
+    harness.run(20.0)
+    assert harness.prober.health == 0
 
 
-def test_a_refuted_rumor_counts_against_this_node() -> None:
-    story = Story("b")
-    story.membership.refutations += 1
-    story.prober.tick(0.0, DIGEST)
-    assert story.prober.health == 1
+def test_refutation_degrades_local_health() -> None:
+    harness = Story("b")
+    harness.membership.refutations += 1
+    harness.prober.tick(0.0, DIGEST)
+    assert harness.prober.health == 1
 
 
 @pytest.mark.parametrize("stall_s", [5.0, 60.0])
-def test_a_stall_of_this_node_lets_nobody_die(stall_s: float) -> None:
-    story = Story("b", "c", "d")
-    story.run(10.3)
+def test_local_stall_declares_no_member_dead(stall_s: float) -> None:
+    harness = Story("b", "c", "d")
+    harness.run(10.3)
     for node in ("b", "c", "d"):
-        story.prober.hurry(story.now, node, DIGEST)
-    story.membership.heard_suspected(story.now, Suspected("b", 0, "a"))
-    story.now += stall_s
-    actions, changed = story.prober.tick(story.now, DIGEST)
+        harness.prober.hurry(harness.now, node, DIGEST)
+    harness.membership.heard_suspected(harness.now, Suspected("b", 0, "a"))
+    harness.now += stall_s
+    actions, changed = harness.prober.tick(harness.now, DIGEST)
     assert changed == []
-    assert story.prober.health > 0
-    assert story.membership.deadline() > story.now + SUSPICION_MIN_S - 1.0
+    assert harness.prober.health > 0
+    assert harness.membership.deadline() > harness.now + SUSPICION_MIN_S - 1.0
     for action in actions:
-        story.do(action)
+        harness.do(action)
 
 
-# -- the dead --------------------------------------------------------------------------------------------------------
+# Dead members
 
 
-def test_dead_members_are_probed_regularly_and_an_answer_starts_an_exchange() -> None:
-    story = Story("b", "c", "d")
+def test_dead_members_are_probed_and_ack_starts_push_pull() -> None:
+    harness = Story("b", "c", "d")
     for node in ("b", "c"):
-        story.membership.heard_gone(0.0, Gone(node, 0, False))
-    story.dead = {"b", "c"}
-    story.run(40 * REVIVE_S)
-    calls = Counter(node for _, node in story.asked(Probe) if node != "d")
+        harness.membership.heard_gone(0.0, Gone(node, 0, False))
+    harness.dead = {"b", "c"}
+    harness.run(40 * REVIVE_S)
+    calls = Counter(node for _, node in harness.asked(Probe) if node != "d")
     assert sum(calls.values()) == 40
     assert min(calls.values()) > 10
-    assert len([action for _, action in story.done if isinstance(action, Call)]) == 4
-    story.dead = {"b"}
-    story.run(40 * REVIVE_S)
-    assert Compare(("c", 7441), "c", b"") in [action for _, action in story.done]
-    assert story.membership.all()[0].state is State.DEAD  # until it says itself that it is alive
+    assert len([action for _, action in harness.done if isinstance(action, Call)]) == 4
+    harness.dead = {"b"}
+    harness.run(40 * REVIVE_S)
+    assert Compare(("c", 7441), "c", b"") in [action for _, action in harness.done]
+    assert harness.membership.all()[0].state is State.DEAD  # It stays dead until it refutes.
 
 
 def test_members_that_left_are_not_probed() -> None:
-    story = Story("b")
-    story.membership.left(0.0, "b", "1")
-    story.run(60.0)
-    assert story.done == []
+    harness = Story("b")
+    harness.membership.left(0.0, "b", "1")
+    harness.run(60.0)
+    assert harness.done == []
 
 
-def test_a_direct_answer_measures_the_round_trip() -> None:
-    story = Story("b")
-    story.dead = {"b"}
-    while not story.asked(Probe):
-        story.run(0.1)
-    at, probe = next((at, done) for at, done in story.done if isinstance(done, Send))
+def test_direct_ack_records_round_trip() -> None:
+    harness = Story("b")
+    harness.dead = {"b"}
+    while not harness.asked(Probe):
+        harness.run(0.1)
+    at, probe = next((at, done) for at, done in harness.done if isinstance(done, Send))
     assert isinstance(probe.said, Probe)
-    heard = story.prober.received(at + 0.3, STRANGE, Here(probe.said.number, DIGEST, 0), DIGEST, 0)
+    heard = harness.prober.received(at + 0.3, STRANGE, Here(probe.said.number, DIGEST, 0), DIGEST, 0)
     (timed,) = heard
     assert isinstance(timed, Timed)
     assert timed.node == "b"
     assert timed.round_trip_s == pytest.approx(0.3)
 
 
-def test_an_answer_through_a_helper_measures_no_round_trip() -> None:
-    story = Story("b", "c")
-    story.dead = {"b", "c"}
-    story.run(PERIOD_S)
-    number = next(d.said.number for _, d in story.done if isinstance(d, Send) and isinstance(d.said, ProbeFor))
-    assert story.prober.received(story.now, STRANGE, Here(number, b"", 0), DIGEST, 0) == []
+def test_indirect_ack_records_no_round_trip() -> None:
+    harness = Story("b", "c")
+    harness.dead = {"b", "c"}
+    harness.run(PERIOD_S)
+    number = next(d.said.number for _, d in harness.done if isinstance(d, Send) and isinstance(d.said, ProbeFor))
+    assert harness.prober.received(harness.now, STRANGE, Here(number, b"", 0), DIGEST, 0) == []

@@ -1,4 +1,4 @@
-"""node/members/ring.py: placement."""
+"""Tests for key placement on the consistent hash ring."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ def test_every_node_computes_the_same_holders_in_any_order() -> None:
 
 
 @pytest.mark.parametrize(("size", "expected"), [(0, 0), (1, 1), (2, 2), (8, 2)])
-def test_there_are_as_many_holders_as_copies_or_as_nodes(size: int, expected: int) -> None:
+def test_holder_count_is_replica_count_capped_by_cluster_size(size: int, expected: int) -> None:
     for key in KEYS[:200]:
         holders = ring(size).holders(key)
         assert len(holders) == len(set(holders)) == expected
 
 
-def test_the_walk_starts_with_the_holders_and_meets_every_node_once() -> None:
+def test_walk_starts_with_holders_and_visits_each_node_once() -> None:
     eight = ring(8)
     for key in KEYS[:200]:
         walk = list(eight.walk(key))
@@ -36,14 +36,14 @@ def test_the_walk_starts_with_the_holders_and_meets_every_node_once() -> None:
         assert sorted(walk) == list(eight.nodes)
 
 
-def test_when_a_node_goes_its_replica_becomes_the_owner_and_nothing_else_moves() -> None:
+def test_removing_node_promotes_replica_and_moves_no_other_keys() -> None:
     before, after = ring(8), Ring({f"node-{n}": GIB for n in range(7)}, 2)
     for key in KEYS:
         survivors = [node for node in before.walk(key) if node != "node-7"]
         assert list(after.walk(key)) == survivors
 
 
-def test_the_load_is_spread() -> None:
+def test_keys_are_evenly_distributed() -> None:
     eight = ring(8)
     owned = dict.fromkeys(eight.nodes, 0)
     for key in KEYS:

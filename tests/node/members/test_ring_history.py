@@ -1,4 +1,4 @@
-"""node/members/ring.py: the former holders of a key, and until when they count. No network."""
+"""Tests for rebalance scheduling and the previous holders of a key."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ KEYS = [bytes([number]) * 64 for number in range(100)]
 
 
 class Watch:
-    """A history, whose clock and members a test commands."""
+    """A ring history with a clock and membership controlled by the test."""
 
     def __init__(self, copies: int = 1) -> None:
         self.now = 100.0
@@ -21,7 +21,7 @@ class Watch:
         self._said = 0
 
     def comes(self, node: str, boot: str = "1") -> None:
-        self._said += 1  # what is said later counts
+        self._said += 1  # The higher incarnation wins.
         said = Alive(node, self._said, boot, node, "10.0.0.9", 7441, "10.0.0.9", 7440, GIB)
         assert self.membership.heard_alive(self.now, said)
         self.rings.look()
@@ -42,86 +42,86 @@ class Watch:
 
 
 def with_three() -> Watch:
-    watch = Watch()
-    watch.comes("a")
-    watch.comes("b")
-    watch.finishes()
-    return watch
+    harness = Watch()
+    harness.comes("a")
+    harness.comes("b")
+    harness.finishes()
+    return harness
 
 
-def test_the_ring_is_computed_again_only_when_members_change() -> None:
-    watch = Watch()
-    alone = watch.rings.ring()
+def test_ring_is_rebuilt_only_when_membership_changes() -> None:
+    harness = Watch()
+    alone = harness.rings.ring()
     assert alone.nodes == ("me",)
-    watch.comes("a")
-    both = watch.rings.ring()
+    harness.comes("a")
+    both = harness.rings.ring()
     assert both.nodes == ("a", "me")
-    assert watch.rings.ring() is both
-    watch.comes("a", boot="2")  # the same device: keys lie as they did
-    assert watch.rings.ring() is both
+    assert harness.rings.ring() is both
+    harness.comes("a", boot="2")  # The same device, so key placement is unchanged.
+    assert harness.rings.ring() is both
 
 
-def test_a_change_is_due_when_the_members_have_been_the_same_for_long_enough() -> None:
-    watch = Watch()
-    watch.comes("a")
-    watch.now += SETTLED_S - 1
-    watch.comes("b")
-    watch.now += SETTLED_S - 1
-    assert watch.rings.due() is None
-    watch.now += 1
-    change = watch.rings.due()
+def test_rebalance_is_due_once_membership_is_stable() -> None:
+    harness = Watch()
+    harness.comes("a")
+    harness.now += SETTLED_S - 1
+    harness.comes("b")
+    harness.now += SETTLED_S - 1
+    assert harness.rings.due() is None
+    harness.now += 1
+    change = harness.rings.due()
     assert change is not None
     assert (change.before.nodes, change.after.nodes) == ((), ("a", "b", "me"))
 
 
 def test_a_short_absence_moves_no_keys() -> None:
-    watch = with_three()
-    watch.goes("a")
-    watch.now += SETTLED_S / 2
-    watch.comes("a")
-    assert not watch.rings.is_settled
-    assert watch.settles() is None
-    assert watch.rings.is_settled
+    harness = with_three()
+    harness.goes("a")
+    harness.now += SETTLED_S / 2
+    harness.comes("a")
+    assert not harness.rings.is_settled
+    assert harness.settles() is None
+    assert harness.rings.is_settled
 
 
 def test_a_restarted_member_counts_as_new() -> None:
-    watch = with_three()
-    watch.goes("a")
-    watch.comes("a", boot="2")
-    change = watch.settles()
+    harness = with_three()
+    harness.goes("a")
+    harness.comes("a", boot="2")
+    change = harness.settles()
     assert change is not None
     assert (change.before.nodes, change.after.nodes) == (("b", "me"), ("a", "b", "me"))
 
 
-def test_former_holders_count_until_keys_have_moved_and_a_while_longer() -> None:
-    watch = with_three()
-    before = watch.rings.ring()
-    watch.comes("c")
+def test_previous_holders_expire_some_time_after_rebalance() -> None:
+    harness = with_three()
+    before = harness.rings.ring()
+    harness.comes("c")
     for key in KEYS:
-        assert watch.rings.unsettled_holders(key) == watch.rings.placed_holders(key) == before.holders(key)
-        assert watch.rings.former_holders(key) == [*before.holders(key)]
-    watch.finishes()
-    assert all(watch.rings.unsettled_holders(key) == () for key in KEYS)
-    assert all(watch.rings.former_holders(key) == [*before.holders(key)] for key in KEYS)
-    assert all(watch.rings.placed_holders(key) == watch.rings.ring().holders(key) for key in KEYS)
-    watch.now += FORMER_S
-    assert all(watch.rings.former_holders(key) == [] for key in KEYS)
+        assert harness.rings.unsettled_holders(key) == harness.rings.placed_holders(key) == before.holders(key)
+        assert harness.rings.former_holders(key) == [*before.holders(key)]
+    harness.finishes()
+    assert all(harness.rings.unsettled_holders(key) == () for key in KEYS)
+    assert all(harness.rings.former_holders(key) == [*before.holders(key)] for key in KEYS)
+    assert all(harness.rings.placed_holders(key) == harness.rings.ring().holders(key) for key in KEYS)
+    harness.now += FORMER_S
+    assert all(harness.rings.former_holders(key) == [] for key in KEYS)
 
 
-def test_a_change_is_not_current_after_another_one() -> None:
-    watch = with_three()
-    watch.comes("c")
-    change = watch.settles()
+def test_newer_change_supersedes_pending_one() -> None:
+    harness = with_three()
+    harness.comes("c")
+    change = harness.settles()
     assert change is not None
-    assert watch.rings.is_current(change)
-    watch.goes("b")
-    assert not watch.rings.is_current(change)
+    assert harness.rings.is_current(change)
+    harness.goes("b")
+    assert not harness.rings.is_current(change)
 
 
-def test_a_change_that_could_not_be_finished_is_due_once_more() -> None:
-    watch = with_three()
-    watch.comes("c")
-    assert watch.settles() is not None
-    watch.rings.retry()
-    assert watch.rings.due() is None
-    assert watch.settles() is not None
+def test_unfinished_rebalance_is_retried() -> None:
+    harness = with_three()
+    harness.comes("c")
+    assert harness.settles() is not None
+    harness.rings.retry()
+    assert harness.rings.due() is None
+    assert harness.settles() is not None

@@ -1,4 +1,4 @@
-"""How a node reacts to messages of others. It dials nobody: the network has no other host."""
+"""Tests for how `Roster` handles peer messages, on a simulated network without other hosts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ENCODER = EncoderIdentity.declared("mine", "1")
 
 
 class Follows:
-    """Writes down what the rest of a node would hear."""
+    """Records membership events."""
 
     def __init__(self) -> None:
         self.heard: list[str] = []
@@ -54,7 +54,7 @@ class Follows:
 
 
 class Dialler:
-    """The connection of a peer that has dialled this node."""
+    """A stub for an inbound peer connection."""
 
     remote_host = "10.0.0.9"
 
@@ -93,7 +93,7 @@ class Room:
         self.roster.introduce()
 
     def greets(self, node: str, boot: str = "b", port: int = 7441) -> str:
-        """Why the connection of `node` is closed; "" where it stays."""
+        """Deliver a `Hello` from `node`, and return the close reason or an empty string if it is accepted."""
         dialler = Dialler()
         self.roster.greeted(cast(PeerProtocol, dialler), hello(node, boot, port))
         return dialler.reason
@@ -108,79 +108,79 @@ def member(node: str, state: int = 0, incarnation: int = 0) -> messages.Member:
 
 
 @in_virtual_time
-async def test_the_node_follows_as_members_come_and_say_goodbye(caplog: pytest.LogCaptureFixture) -> None:
+async def test_listener_is_notified_of_joins_and_leaves(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    room = Room()
-    room.roster.sync.has_synced = True
-    room.roster.heard_state(messages.State([member("a"), member("c")], [], []))
-    room.roster.heard_state(messages.State([member("a", incarnation=1)], [], []))
-    assert room.follows.heard == ["a is there", "c is there", "caught up", "a is there", "caught up"]
+    harness = Room()
+    harness.roster.sync.has_synced = True
+    harness.roster.heard_state(messages.State([member("a"), member("c")], [], []))
+    harness.roster.heard_state(messages.State([member("a", incarnation=1)], [], []))
+    assert harness.follows.heard == ["a is there", "c is there", "caught up", "a is there", "caught up"]
     assert caplog.text.count("'a' at host of a:7441 is alive") == 1
-    assert room.roster.membership.size == 3
-    for _ in range(2):  # it says so over each connection, and in a datagram
-        room.roster.left(hello("a"))
-    assert room.follows.heard[5:] == ["a is away"]
+    assert harness.roster.membership.size == 3
+    for _ in range(2):  # A leave arrives over each connection and by datagram.
+        harness.roster.left(hello("a"))
+    assert harness.follows.heard[5:] == ["a is away"]
     assert caplog.text.count("is left") == 1
-    room.roster.left(hello("nobody has heard of it"))
-    assert len(room.follows.heard) == 6
-    await room.roster.close()
+    harness.roster.left(hello("nobody has heard of it"))
+    assert len(harness.follows.heard) == 6
+    await harness.roster.close()
 
 
 @in_virtual_time
-async def test_features_of_a_version_that_a_peer_says_is_old_are_dropped() -> None:
-    room = Room()
-    room.versions.registry.learn(ENCODER)
+async def test_gossiped_invalidation_drops_outdated_features() -> None:
+    harness = Room()
+    harness.versions.registry.learn(ENCODER)
     key = FeatureKey(digest_of(b"image"), ENCODER)
-    assert room.store.put(payloads.encode(np.ones((4, 8), np.float32), key))
-    room.roster.heard_state(messages.State([], [], [messages.CurrentVersion("mine", "2", 1)]))
-    assert key.packed not in room.store
-    assert room.follows.heard == []  # that was not all that the peer knows
-    await room.roster.close()
+    assert harness.store.put(payloads.encode(np.ones((4, 8), np.float32), key))
+    harness.roster.heard_state(messages.State([], [], [messages.CurrentVersion("mine", "2", 1)]))
+    assert key.packed not in harness.store
+    assert harness.follows.heard == []  # That was not the peer's full state.
+    await harness.roster.close()
 
 
 @in_virtual_time
-async def test_removals_from_before_a_node_came_take_one_line_of_the_log(caplog: pytest.LogCaptureFixture) -> None:
+async def test_missed_deletes_are_logged_in_one_line(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "edgecache")
-    room = Room()
+    harness = Room()
     for number in (1, 2):
-        room.store.put(numbered_payload(numbered_key(number), 1))
-        room.roster.sync.respond_to_legacy(messages.RemovedPart(number, [numbered_key(number).digest], [1], [0]))
-    room.roster.heard_state(messages.State([member("a")], [], []))
+        harness.store.put(numbered_payload(numbered_key(number), 1))
+        harness.roster.sync.respond_to_legacy(messages.RemovedPart(number, [numbered_key(number).digest], [1], [0]))
+    harness.roster.heard_state(messages.State([member("a")], [], []))
     assert [line for line in caplog.messages if "deleted" in line] == [
         "dropped 2 features that were deleted or replaced through other members"
     ]
-    await room.roster.close()
+    await harness.roster.close()
 
 
 @pytest.mark.parametrize(("boot", "is_newer"), [("a", True), ("c", False)])
 @in_virtual_time
-async def test_of_two_nodes_with_one_id_the_newer_hears_that_it_is_a_twin(boot: str, is_newer: bool) -> None:
-    room = Room()
-    assert room.greets("me", boot) == "this node has the same id"
-    assert room.roster.twin.is_set() == is_newer
-    await room.roster.close()
+async def test_newer_node_detects_id_conflict(boot: str, is_newer: bool) -> None:
+    harness = Room()
+    assert harness.greets("me", boot) == "this node has the same id"
+    assert harness.roster.twin.is_set() == is_newer
+    await harness.roster.close()
 
 
 @in_virtual_time
-async def test_a_node_that_dials_itself_is_no_twin() -> None:
-    room = Room()
-    assert room.greets("me")
-    assert not room.roster.twin.is_set()
-    await room.roster.close()
+async def test_dialing_self_is_not_an_id_conflict() -> None:
+    harness = Room()
+    assert harness.greets("me")
+    assert not harness.roster.twin.is_set()
+    await harness.roster.close()
 
 
 @in_virtual_time
-async def test_a_cloud_node_refuses_members_and_serves_callers_without_a_port() -> None:
-    room = Room(is_cloud=True)
-    assert "cloud node" in room.greets("a")
-    assert room.greets("a", port=0) == ""
-    await room.roster.close()
+async def test_cloud_node_refuses_members_but_accepts_clients() -> None:
+    harness = Room(is_cloud=True)
+    assert "cloud node" in harness.greets("a")
+    assert harness.greets("a", port=0) == ""
+    await harness.roster.close()
 
 
 @pytest.mark.parametrize("row", [(bytes(32), 0), (bytes(32), -1), (bytes(64), 2**53 + 1), (bytes(33), 1)])
 @in_virtual_time
 async def test_invalid_tombstone_is_refused(row):
-    room = Room()
+    harness = Room()
     with pytest.raises(RemoteProtocolError, match="invalid tombstone"):
-        room.roster.sync.merge([row])
-    await room.roster.close()
+        harness.roster.sync.merge([row])
+    await harness.roster.close()

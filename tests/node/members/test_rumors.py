@@ -1,11 +1,11 @@
-"""node/members/rumors.py: which rumors are sent, how often, and in which order."""
+"""Tests for the order and retransmit limit of queued rumors."""
 
 from __future__ import annotations
 
 from edgecache.node.members.rumors import RUMOR_BYTES_MAX, RUMORS_MAX, Rumors
 
 
-def test_the_size_of_the_cluster_sets_how_often_a_rumor_is_sent() -> None:
+def test_retransmit_limit_scales_with_cluster_size() -> None:
     for members, times in ((5, 4), (50, 8), (200, 12)):
         rumors = Rumors()
         rumors.add("x", b"x is dead")
@@ -15,7 +15,7 @@ def test_the_size_of_the_cluster_sets_how_often_a_rumor_is_sent() -> None:
         assert (sent, len(rumors)) == (times, 0)
 
 
-def test_the_least_sent_rumor_goes_first_and_one_that_does_not_fit_waits() -> None:
+def test_least_transmitted_rumors_that_fit_are_sent_first() -> None:
     rumors = Rumors()
     rumors.add("old", b"o" * 100)
     rumors.take(1000, 200)
@@ -37,7 +37,7 @@ def test_a_later_rumor_about_one_subject_replaces_the_earlier() -> None:
     rumors.check()
 
 
-def test_beyond_the_limit_the_most_often_sent_rumor_is_dropped() -> None:
+def test_full_queue_evicts_most_transmitted_rumor() -> None:
     rumors = Rumors()
     for number in range(RUMORS_MAX):
         rumors.add(f"{number}", b"%d" % number)
@@ -49,7 +49,7 @@ def test_beyond_the_limit_the_most_often_sent_rumor_is_dropped() -> None:
     rumors.check()
 
 
-def test_a_rumor_too_large_for_a_datagram_is_not_kept() -> None:
+def test_oversized_rumor_is_not_queued() -> None:
     rumors = Rumors()
     rumors.add("x", bytes(RUMOR_BYTES_MAX + 1))
     assert len(rumors) == 0

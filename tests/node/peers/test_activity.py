@@ -1,4 +1,4 @@
-"""What members say of their work, for dashboards that ask each second."""
+"""Tests for collecting the members' activity counters."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ BUSY = Activity("edgecache/tiny@1", 9, 7, 2, 2, 151_000, 0, 42)
 
 
 class Members:
-    """Those named `old...` never answer."""
+    """Stub peers. Those whose names start with "old" never respond."""
 
     def __init__(self) -> None:
         self.asked: Counter[str] = Counter()
@@ -23,7 +23,7 @@ class Members:
         return None if node.startswith("old") else BUSY
 
 
-async def test_dashboards_of_one_moment_cost_one_question_a_member() -> None:
+async def test_concurrent_dashboards_share_one_request_per_member() -> None:
     members, now = Members(), [0.0]
     activities = Activities(members, lambda: now[0])
     first, second = await asyncio.gather(*(activities.of(["a", "old", "b"]) for _ in range(2)))
@@ -34,7 +34,7 @@ async def test_dashboards_of_one_moment_cost_one_question_a_member() -> None:
     assert members.asked["a"] == 2
 
 
-async def test_a_page_that_is_closed_takes_no_answer_from_the_others() -> None:
+async def test_canceled_caller_does_not_cancel_shared_fetch() -> None:
     activities = Activities(Members(), lambda: 0.0)
     closed, open_ = (asyncio.ensure_future(activities.of(["a"])) for _ in range(2))
     await asyncio.sleep(0)
@@ -42,7 +42,7 @@ async def test_a_page_that_is_closed_takes_no_answer_from_the_others() -> None:
     assert await open_ == {"a": BUSY}
 
 
-async def test_a_large_cluster_is_not_asked_whole() -> None:
+async def test_queried_members_are_bounded() -> None:
     members = Members()
     await Activities(members, lambda: 0.0).of([str(number) for number in range(2 * ASKED_MAX)])
     assert len(members.asked) == ASKED_MAX

@@ -1,4 +1,4 @@
-"""What is cheaper now, to fetch or to encode?"""
+"""Tests for the cost model that chooses between fetching and encoding."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ PAYLOAD = 150_000
 
 
 def costs(encode_s: float | None = 0.06, prices: Prices | None = None) -> Costs:
-    """Of a node that has encoded for a while, or (None) never."""
+    """Return a cost model with measured encodes of `encode_s`, or without any if it is None."""
     made = Costs(prices or Prices())
     for _ in range(10 if encode_s is not None else 0):
         made.encoded(encode_s or 0.0, 0)
     return made
 
 
-# -- quantiles --------------------------------------------------------------------------------------------------------
+# Quantiles
 
 
 @given(st.lists(st.floats(0, 1e6), max_size=200), st.floats(0, 1))
-def test_quantiles_are_those_of_the_last_observations(values: list[float], share: float) -> None:
+def test_quantiles_cover_only_recent_samples(values: list[float], share: float) -> None:
     recent = Recent(50)
     for value in values:
         recent.add(value)
@@ -49,7 +49,7 @@ def test_quantiles_are_those_of_the_last_observations(values: list[float], share
     assert recent.quantile(share) == (last[min(int(share * len(last)), len(last) - 1)] if last else None)
 
 
-# -- what is known of a peer ------------------------------------------------------------------------------------------
+# Peer estimates
 
 
 def test_round_trip_and_bandwidth_are_measured_separately() -> None:
@@ -62,14 +62,14 @@ def test_round_trip_and_bandwidth_are_measured_separately() -> None:
     assert known.fetch_s("a") == pytest.approx(0.010 + PAYLOAD / 5e6, rel=0.01)
 
 
-def test_one_slow_answer_does_not_make_a_round_trip_slow() -> None:
+def test_round_trip_estimate_ignores_one_outlier() -> None:
     known = costs()
     for now in range(20):
         known.answered(now, "a", 0.5 if now == 10 else 0.001)
     assert known.round_trip_s("a") == pytest.approx(0.001)
 
 
-def test_failures_count_and_are_forgiven_with_time_and_by_answers() -> None:
+def test_failure_rate_decays_with_time_and_successes() -> None:
     known = costs()
     for _ in range(8):
         known.failed(0.0, "a", 0.1)
@@ -89,10 +89,10 @@ def test_the_number_of_known_peers_is_bounded() -> None:
     assert len(known._peers) == PEERS_MAX
 
 
-# -- what is known of encoding ----------------------------------------------------------------------------------------
+# Encode estimates
 
 
-def test_the_first_encode_does_not_count_since_it_reads_the_model() -> None:
+def test_first_encode_is_excluded_as_warmup() -> None:
     known = Costs()
     known.encoded(8.0, 0)
     assert known.encode_s(0) is None
@@ -100,7 +100,7 @@ def test_the_first_encode_does_not_count_since_it_reads_the_model() -> None:
     assert known.encode_s(0) == 0.05
 
 
-def test_an_estimate_includes_the_images_ahead() -> None:
+def test_encode_estimate_includes_queue() -> None:
     known = costs(0.06)
     assert known.encode_s(0) == pytest.approx(0.06)
     assert known.encode_s(3) == pytest.approx(0.24)
@@ -110,11 +110,11 @@ def test_an_estimate_includes_the_images_ahead() -> None:
     assert known.encode_s(0) == pytest.approx(0.06)
 
 
-# -- choices ----------------------------------------------------------------------------------------------------------
+# Choices
 
 
 @given(st.floats(0.0005, 20.0), st.integers(0, 20))
-def test_all_waiting_for_peers_stays_within_the_promise(encode_s: float, ahead: int) -> None:
+def test_waits_stay_within_latency_budget(encode_s: float, ahead: int) -> None:
     known = costs(encode_s)
     expected_s = known.encode_s(ahead)
     assert expected_s is not None
@@ -124,21 +124,21 @@ def test_all_waiting_for_peers_stays_within_the_promise(encode_s: float, ahead: 
     assert after_s <= min(COPY_SHARE * expected_s, PATIENCE_MAX_S) * (1 + 1e-9)
 
 
-def test_patience_follows_the_quicker_encodes() -> None:
+def test_fetch_wait_is_based_on_fast_encodes() -> None:
     known = Costs()
     for number in range(64):
         known.encoded(1.0 if number % 2 else 0.01, 0)  # large and small images in turn
     assert known.patience_s(0) == pytest.approx(ASK_SHARE * 0.01)
 
 
-def test_before_the_first_encode_a_lease_is_worth_a_longer_wait() -> None:
+def test_lease_wait_is_longer_before_first_encode() -> None:
     known = costs(None)
     assert known.patience_s(0) == PATIENCE_UNKNOWN_S
     assert known.lease_wait_s(0.5, 1.0, "a", 0) == pytest.approx(ENCODE_UNKNOWN_S - 0.5)
     assert known.lease_wait_s(0.5, 2.0, "a", 0) == 0.0
 
 
-def test_another_nodes_encode_is_awaited_only_within_the_promise() -> None:
+def test_remote_encode_is_awaited_only_within_latency_budget() -> None:
     known = costs(0.1)
     fetches_s = 2 * known.fetch_s("a")
     assert known.lease_wait_s(0.001, 0.1, "a", 0) == pytest.approx(0.1 + fetches_s + LEASE_LATE_SHARE * 0.1)
@@ -171,44 +171,44 @@ def test_a_failed_put_does_not_count_as_a_slow_fetch() -> None:
     assert known.worth_asking(90, ["full", "slow"], 0) == ["full"]
 
 
-def test_equal_peers_stay_in_their_order() -> None:
+def test_sort_is_stable_for_equal_costs() -> None:
     assert costs().worth_asking(0, ["c", "a", "b"], 0) == ["c", "a", "b"]
 
 
-def test_a_node_that_never_encoded_asks_even_slow_peers() -> None:
+def test_slow_peers_are_queried_before_first_encode() -> None:
     known = costs(None)
     for now in range(40):
         known.answered(now, "slow", 0.3)
     assert known.worth_asking(40, ["slow"], 0) == ["slow"]
 
 
-def test_a_peer_that_fails_repeatedly_is_not_asked_for_a_while() -> None:
+def test_failing_peer_is_skipped_temporarily() -> None:
     known = costs(0.06)
     asked = 0
     while known.worth_asking(0, ["a"], 0):
         known.failed(0, "a", 0.1)
         asked += 1
         assert asked < 20
-    assert asked == FETCHES_MIN  # a lost packet or two is no reason
+    assert asked == FETCHES_MIN  # One or two lost packets do not exclude a peer.
     assert known.worth_asking(60, ["a"], 0) == []
     assert known.worth_asking(FETCHES_KEPT_S + 1, ["a"], 0) == ["a"]
     known.is_back("a")
     assert known.worth_asking(60, ["a"], 0) == ["a"]
 
 
-def test_a_peer_is_asked_if_it_should_answer_before_the_encode_begins() -> None:
+def test_peer_is_queried_if_expected_before_encode_starts() -> None:
     known = costs(0.06)
     for now in range(FETCHES_MIN):
         assert known.worth_asking(now, ["near", "far"], 0) == ["near", "far"]  # nothing is known yet
         known.answered(now, "near", 0.008, PAYLOAD)
         known.answered(now, "far", 0.015, PAYLOAD)
-    assert known.hold_s(FETCHES_MIN, "near", 0) == 0.008  # steady, so that it pays to wait for it
-    assert known.hold_s(FETCHES_MIN, "far", 0) == known.patience_s(0)  # more than the promise allows
+    assert known.hold_s(FETCHES_MIN, "near", 0) == 0.008  # A stable peer is worth the wait.
+    assert known.hold_s(FETCHES_MIN, "far", 0) == known.patience_s(0)  # This exceeds the latency budget.
     assert known.worth_asking(FETCHES_MIN, ["near", "far"], 0) == ["near"]
     assert known.worth_asking(FETCHES_MIN, ["near", "far"], 1) == ["near", "far"]  # behind another image
 
 
-def test_only_a_steady_peer_gets_extra_time() -> None:
+def test_only_stable_peer_gets_longer_wait() -> None:
     known = costs(0.06)
     for now in range(40):
         known.answered(now, "moody", 0.5 if now % 10 == 0 else 0.004, PAYLOAD)
@@ -220,7 +220,7 @@ def test_only_a_steady_peer_gets_extra_time() -> None:
     assert known.hold_s(40, "steady", 0) == known.patience_s(0)
 
 
-def test_a_price_of_energy_changes_the_choice() -> None:
+def test_energy_prices_change_decision() -> None:
     radio = Prices(seconds_per_joule=1.0, joules_per_byte=1e-6, joules_per_encode=0.01)
     assert costs(0.06, radio).worth_asking(0, ["a"], 0) == []  # 0.15 J to receive, 0.01 to encode
     encoder = Prices(seconds_per_joule=1.0, joules_per_byte=1e-9, joules_per_encode=5.0)
@@ -228,10 +228,10 @@ def test_a_price_of_energy_changes_the_choice() -> None:
     for now in range(40):
         known.answered(now, "slow", 0.3)
     assert known.worth_asking(40, ["slow"], 0) == ["slow"]  # slower by 0.24 s, and saves 5 J
-    assert known.patience_s(0) == costs(0.06).patience_s(0)  # the promise of 1.2 is not for sale
+    assert known.patience_s(0) == costs(0.06).patience_s(0)  # Energy prices do not override the 1.2 × latency budget.
 
 
-def test_the_next_holder_is_asked_after_what_a_peer_usually_takes() -> None:
+def test_hedge_delay_follows_peer_latency() -> None:
     known = costs()
     assert known.hedge_after_s("new") == HEDGE_UNKNOWN_S
     for now in range(40):

@@ -1,4 +1,4 @@
-"""The owner's side of leases: which questions wait, and what ends the wait. No network."""
+"""Tests for the owner's side of encode leases, without a network."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def test_a_waiting_node_gets_the_features_when_they_are_put(room: Room) ->
 
 
 @pytest.mark.parametrize("how", ["release", "gone"])
-async def test_a_waiting_node_is_answered_at_once_when_the_lease_ends(room: Room, how: str) -> None:
+async def test_waiter_is_woken_when_lease_ends(room: Room, how: str) -> None:
     key = features(b"a").key.packed
     claim(room, key)
     waiting = asyncio.ensure_future(room.ask_later(Await(key, 10_000)))
@@ -72,7 +72,7 @@ async def test_only_its_holder_can_release_a_lease(room: Room) -> None:
     assert isinstance(room.node.desk.claim(key, "a third", 0.06), Busy)
 
 
-async def test_a_waiting_node_is_answered_before_its_time_is_up(room: Room) -> None:
+async def test_waiter_gets_response_before_its_timeout(room: Room) -> None:
     key = features(b"a").key.packed
     claim(room, key)
     began = time.monotonic()
@@ -80,11 +80,11 @@ async def test_a_waiting_node_is_answered_before_its_time_is_up(room: Room) -> N
     assert time.monotonic() - began < LONG_S
 
 
-async def test_a_wait_without_a_lease_ends_at_once(room: Room) -> None:
+async def test_wait_without_lease_returns_immediately(room: Room) -> None:
     assert (await asyncio.wait_for(room.ask_later(Await(bytes(64), 10**6)), LONG_S)).message == Missing()
 
 
-async def test_the_number_of_waiting_questions_is_bounded(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiters_are_bounded(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease_coordinator, "WAITING_MAX", 1)
     key = features(b"a").key.packed
     claim(room, key)

@@ -1,4 +1,4 @@
-"""node/peers/leases.py: which node may encode a missing key, and until when."""
+"""Tests for granting, releasing and expiring encode leases."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_an_expired_lease_goes_to_the_next_claimant() -> None:
     assert isinstance(leases.claim(0.2, KEY, "a", 0.1), Busy)
 
 
-def test_a_late_holder_is_expected_to_take_as_long_again() -> None:
+def test_overdue_holder_is_expected_to_need_its_delay_again() -> None:
     leases = Leases()
     leases.claim(0.0, KEY, "a", 0.1)
     held = leases.held(0.13, KEY)
@@ -40,7 +40,7 @@ def test_a_late_holder_is_expected_to_take_as_long_again() -> None:
     assert held.expected_s == pytest.approx(0.01)  # no longer than the lease
 
 
-def test_a_lost_holder_loses_its_leases_and_no_other_node_does() -> None:
+def test_revoke_all_affects_only_that_holder() -> None:
     leases = Leases()
     leases.claim(0.0, KEY, "a", 0.1)
     leases.claim(0.0, OTHER, "b", 0.1)
@@ -50,7 +50,7 @@ def test_a_lost_holder_loses_its_leases_and_no_other_node_does() -> None:
     assert leases.held(0.0, OTHER) is not None
 
 
-def test_only_the_holder_can_give_a_lease_back() -> None:
+def test_only_holder_can_release_lease() -> None:
     leases = Leases()
     leases.claim(0.0, KEY, "a", 0.1)
     assert not leases.release(KEY, "b")
@@ -59,7 +59,7 @@ def test_only_the_holder_can_give_a_lease_back() -> None:
     assert isinstance(leases.claim(0.0, KEY, "b", 0.1), Grant)
 
 
-def test_made_features_end_the_lease() -> None:
+def test_completion_ends_lease() -> None:
     leases = Leases()
     assert not leases.made(KEY)
     leases.claim(0.0, KEY, "a", 0.1)
@@ -67,14 +67,14 @@ def test_made_features_end_the_lease() -> None:
     assert leases.held(0.0, KEY) is None
 
 
-def test_a_holder_that_asks_again_keeps_its_lease() -> None:
+def test_repeated_claim_keeps_lease() -> None:
     leases = Leases()
     leases.claim(0.0, KEY, "a", 0.1)
     assert leases.claim(0.15, KEY, "a", 0.1) == Grant(LEASE_FACTOR * 0.1)
     assert isinstance(leases.claim(0.3, KEY, "b", 0.1), Busy)
 
 
-def test_a_lease_stays_within_its_bounds_whatever_a_claim_says() -> None:
+def test_lease_duration_is_clamped() -> None:
     leases = Leases()
     assert leases.claim(0.0, KEY, "a", 1e9) == Grant(LEASE_S_MAX)
     assert leases.claim(0.0, KEY, "b", 1.0) == Busy(LEASE_S_MAX)

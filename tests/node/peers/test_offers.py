@@ -1,4 +1,4 @@
-"""node/peers/offers.py: which member gets an image."""
+"""Tests for selecting the peer to which an encode is delegated."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ IMAGE_BYTES = 100_000
 
 
 def offers(**speeds: float | None) -> Offers:
-    """Offers of these members, told at 0, for the tiny encoder."""
+    """Return a table with offers from these members for the tiny encoder, received at time 0."""
     made = Offers(Costs())
     for node, encode_s in speeds.items():
         made.offered(0.0, node, TINY, Offer(0.0, encode_s, 1 << 20))
@@ -25,14 +25,14 @@ def quickest(offers: Offers, *nodes: str, nbytes: int = IMAGE_BYTES, since: floa
     return None if choice is None else choice.node
 
 
-def test_the_quickest_member_is_the_one_that_finishes_first() -> None:
+def test_selects_earliest_expected_finish() -> None:
     known = offers(slow=0.4, quick=0.02)
     assert quickest(known, "slow", "quick") == "quick"
     known.offered(1.0, "quick", TINY, Offer(0.5, 0.02, 1 << 20))  # it has a queue now
     assert quickest(known, "slow", "quick") == "slow"
 
 
-def test_images_on_their_way_count_as_queued() -> None:
+def test_in_flight_images_count_as_queued() -> None:
     known = offers(one=0.1, other=0.15)
     known.began("one")
     assert quickest(known, "one", "other") == "other"
@@ -40,7 +40,7 @@ def test_images_on_their_way_count_as_queued() -> None:
     assert quickest(known, "one", "other") == "one"
 
 
-def test_a_slow_link_counts_too() -> None:
+def test_estimate_includes_transfer_time() -> None:
     costs = Costs()
     for _ in range(8):
         costs.answered(0.0, "far", 0.5, 150_000)
@@ -58,14 +58,14 @@ def test_a_member_of_unknown_speed_is_tried_first_with_one_image() -> None:
     assert quickest(known, "new") == "new"  # there is no other
 
 
-def test_members_without_room_or_with_an_old_offer_are_not_chosen() -> None:
+def test_full_peers_and_stale_offers_are_skipped() -> None:
     known = offers(one=0.1)
     assert quickest(known, "one", nbytes=(1 << 20) + 1) is None
     assert quickest(known, "one", since=0.1) is None
     assert known.quickest(["one"], FeatureKey(bytes(32), CLIP), IMAGE_BYTES, 0.0) is None
 
 
-def test_a_member_that_cannot_encode_is_not_asked_for_a_while() -> None:
+def test_peer_without_encoder_is_skipped_temporarily() -> None:
     known = offers(one=0.1)
     known.offered(0.0, "camera", TINY, CANNOT)
     assert known.to_ask(1.0, ["camera", "one", "new"], TINY) == ["new", "one"]
@@ -74,7 +74,7 @@ def test_a_member_that_cannot_encode_is_not_asked_for_a_while() -> None:
     assert known.to_ask(KNOWN_S + 1, ["one"], TINY, quicker_than_s=0.1) == ["one"]  # it may be quicker by now
 
 
-def test_of_many_members_the_quickest_are_asked() -> None:
+def test_large_cluster_queries_fastest_peers() -> None:
     speeds = {f"n{number}": 1 - number / 100 for number in range(50)}
     assert offers(**speeds).to_ask(0.0, speeds, TINY) == [f"n{49 - place}" for place in range(ASKED_MAX)]
 

@@ -1,4 +1,4 @@
-"""node/peers/peers.py: which peers are worth asking, judged by their answers. No network."""
+"""Tests for peer selection and circuit breaking, without a network."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KEY = b"k" * 64
 
 
 class Street:
-    """A neighbourhood of three, whose clock and answers a test commands."""
+    """A selector for three nodes, with a clock and responses controlled by the test."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -62,81 +62,81 @@ async def mistaken() -> Reply | None:
 
 
 @pytest.fixture
-def street() -> Street:
+def harness() -> Street:
     return Street()
 
 
-async def test_a_peer_that_fails_repeatedly_gets_a_pause_and_then_one_trial(street: Street) -> None:
-    await street.fail("a", FAILURES_MAX - 1)
-    assert street.known.may_ask("a")
-    await street.fail("a", 1)
-    assert not street.known.may_ask("a")
-    assert "a" not in street.known.unlisted()
-    assert street.known.by_cost(["a", "b"]) == ["b"]
-    assert street.known.by_cost(["a"]) == ["a"]  # where there is nobody else
-    street.now += 2 * PAUSE_FIRST_S
-    assert street.known.may_ask("a")
-    street.answers(never)
-    trial = asyncio.ensure_future(street.known.get("a", KEY, 1.0))
+async def test_repeated_failures_open_breaker_until_one_trial(harness: Street) -> None:
+    await harness.fail("a", FAILURES_MAX - 1)
+    assert harness.known.may_ask("a")
+    await harness.fail("a", 1)
+    assert not harness.known.may_ask("a")
+    assert "a" not in harness.known.unlisted()
+    assert harness.known.by_cost(["a", "b"]) == ["b"]
+    assert harness.known.by_cost(["a"]) == ["a"]  # It is still used as a last resort.
+    harness.now += 2 * PAUSE_FIRST_S
+    assert harness.known.may_ask("a")
+    harness.answers(never)
+    trial = asyncio.ensure_future(harness.known.get("a", KEY, 1.0))
     await asyncio.sleep(0)
-    assert not street.known.may_ask("a")
+    assert not harness.known.may_ask("a")
     trial.cancel()
     await asyncio.gather(trial, return_exceptions=True)
-    assert street.known.may_ask("a")  # it told nothing: the next may try
+    assert harness.known.may_ask("a")  # The trial was inconclusive, so the next caller is admitted.
 
 
-async def test_a_trial_that_ends_in_an_internal_error_leaves_the_next_to_another(street: Street) -> None:
-    await street.fail("a", FAILURES_MAX)
-    street.now += 2 * PAUSE_FIRST_S
-    street.answers(mistaken)
+async def test_trial_that_raises_admits_next_caller(harness: Street) -> None:
+    await harness.fail("a", FAILURES_MAX)
+    harness.now += 2 * PAUSE_FIRST_S
+    harness.answers(mistaken)
     with pytest.raises(KeyError):
-        await street.known.get("a", KEY, 1.0)
-    assert street.known.may_ask("a")
+        await harness.known.get("a", KEY, 1.0)
+    assert harness.known.may_ask("a")
 
 
-async def test_not_here_is_an_answer(street: Street) -> None:
-    await street.fail("a", FAILURES_MAX - 1)
-    street.answers(missing)
-    assert await street.known.get("a", KEY, 1.0) == Reply(None)
-    await street.fail("a", FAILURES_MAX - 1)
-    assert street.known.may_ask("a")
+async def test_miss_counts_as_success(harness: Street) -> None:
+    await harness.fail("a", FAILURES_MAX - 1)
+    harness.answers(missing)
+    assert await harness.known.get("a", KEY, 1.0) == Reply(None)
+    await harness.fail("a", FAILURES_MAX - 1)
+    assert harness.known.may_ask("a")
 
 
-async def test_a_returned_peer_is_asked_at_once(street: Street) -> None:
-    await street.fail("a", FAILURES_MAX)
-    street.known.is_back("a")
-    assert street.known.may_ask("a")
+async def test_recovered_peer_is_available_immediately(harness: Street) -> None:
+    await harness.fail("a", FAILURES_MAX)
+    harness.known.is_back("a")
+    assert harness.known.may_ask("a")
 
 
 @pytest.mark.parametrize("is_late", [True, False])
-async def test_a_cancelled_question_is_a_failure_only_if_it_was_late(street: Street, is_late: bool) -> None:
-    street.answers(never)
+async def test_canceled_request_fails_only_if_overdue(harness: Street, is_late: bool) -> None:
+    harness.answers(never)
     for _ in range(FAILURES_MAX):
-        asked = asyncio.ensure_future(street.known.get("a", KEY, 1.0))
+        asked = asyncio.ensure_future(harness.known.get("a", KEY, 1.0))
         await asyncio.sleep(0)
-        street.now += LATE_FACTOR * street.known.costs.fetch_s("a") * (1.01 if is_late else 0.9)
+        harness.now += LATE_FACTOR * harness.known.costs.fetch_s("a") * (1.01 if is_late else 0.9)
         asked.cancel()
         await asyncio.gather(asked, return_exceptions=True)
-    assert street.known.may_ask("a") is not is_late
-    assert (street.known.costs.failure_share(street.now, "a") > 0) is is_late
+    assert harness.known.may_ask("a") is not is_late
+    assert (harness.known.costs.failure_share(harness.now, "a") > 0) is is_late
 
 
-async def test_the_owner_is_the_first_on_the_ring_that_may_be_asked(street: Street) -> None:
-    first, second = street.known.rings.ring().holders(KEY)
-    assert street.known.owner(KEY) == first
+async def test_owner_is_first_available_holder(harness: Street) -> None:
+    first, second = harness.known.rings.ring().holders(KEY)
+    assert harness.known.owner(KEY) == first
     if first != "me":
-        await street.fail(first, FAILURES_MAX)
-        assert street.known.owner(KEY) == second
+        await harness.fail(first, FAILURES_MAX)
+        assert harness.known.owner(KEY) == second
 
 
-def test_only_some_members_with_unknown_lists_are_asked(street: Street) -> None:
-    street.peers.held = {f"{number}": {} for number in range(3 * OTHERS_ASKED_MAX)}
-    assert len(street.known.unlisted(without=["0"])) == OTHERS_ASKED_MAX
-    assert "0" not in street.known.unlisted(without=["0"])
+def test_queried_unsynced_peers_are_bounded(harness: Street) -> None:
+    harness.peers.held = {f"{number}": {} for number in range(3 * OTHERS_ASKED_MAX)}
+    assert len(harness.known.unlisted(without=["0"])) == OTHERS_ASKED_MAX
+    assert "0" not in harness.known.unlisted(without=["0"])
 
 
-async def test_the_number_of_known_peers_is_bounded(street: Street) -> None:
-    street.answers(nothing)
+async def test_the_number_of_known_peers_is_bounded(harness: Street) -> None:
+    harness.answers(nothing)
     for number in range(PEERS_MAX + 50):
-        await street.known.get(f"{number}", KEY, 1.0)
-    assert len(street.known._breakers) == PEERS_MAX
+        await harness.known.get(f"{number}", KEY, 1.0)
+    assert len(harness.known._breakers) == PEERS_MAX

@@ -18,7 +18,7 @@ HOUR = 9  # that of a `FakeNode`
 
 
 class Hearing(LRU[bytes]):
-    """LRU that remembers what it was told of each entry."""
+    """An LRU policy that records the hints for each admitted entry."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -37,14 +37,14 @@ def url(image: bytes) -> str:
     return f"/v1/features/{digest_of(image).hex()}"
 
 
-def test_a_stream_keeps_its_number_and_no_other_has_it() -> None:
+def test_stream_ids_are_stable_and_unique() -> None:
     streams = StreamIds()
     numbers = [streams.assign(f"camera {n}") for n in range(STREAM_IDS_MAX)]
     assert sorted(numbers) == list(range(STREAM_IDS_MAX))
     assert [streams.assign(f"camera {n}") for n in range(STREAM_IDS_MAX)] == numbers
 
 
-def test_a_new_stream_takes_the_number_of_the_longest_silent() -> None:
+def test_new_stream_reuses_least_recently_active_id() -> None:
     streams = StreamIds()
     numbers = {n: streams.assign(f"camera {n}") for n in range(STREAM_IDS_MAX)}
     streams.assign("camera 0")

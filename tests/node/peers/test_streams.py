@@ -9,14 +9,14 @@ A, B, C = (letter * 32 + b"e" * 32 for letter in (b"a", b"b", b"c"))
 OTHER = b"d" * 32 + b"f" * 32
 
 
-def test_a_key_resembles_the_one_before_it_in_its_stream() -> None:
+def test_previous_key_is_tracked_per_stream() -> None:
     streams = Streams()
     for stream, key in (("left", A), ("right", C), ("left", B)):
         streams.asked(stream, key)
     assert (streams.before(A), streams.before(B), streams.before(C)) == (None, A, None)
 
 
-def test_a_repeated_key_or_another_encoders_is_no_predecessor() -> None:
+def test_repeated_key_or_other_encoder_is_not_a_predecessor() -> None:
     streams = Streams()
     for key in (A, OTHER, B, B):
         streams.asked("left", key)
