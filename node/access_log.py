@@ -91,7 +91,7 @@ class AccessLog:
             self._append(rows)
         except OSError as error:
             if not self._is_failing:
-                _log.warning("access log %s: %s: requests are missing in it", self._path, error.strerror or error)
+                _log.warning("access log %s: %s: some requests were not logged", self._path, error.strerror or error)
             self._is_failing = True
         else:
             self._is_failing = False
@@ -151,7 +151,7 @@ class AccessLog:
             size = file.seek(0, os.SEEK_END)
             file.seek(0)
             if size and file.readline(len(_HEADING)) != _HEADING:
-                raise OSError(errno.EEXIST, "another file is there")
+                raise OSError(errno.EEXIST, "the file exists and is not an access log")
             file.seek(max(0, size - _TAIL_BYTES))
             whole, _, torn = file.read().rpartition(b"\n")
             file.truncate(size - len(torn))

@@ -163,7 +163,7 @@ def _check_cloud(config: Config) -> None:
     if config.role == "cloud":
         for flag, value in (("--cloud", config.cloud), ("--seed", config.seeds), ("--encoder", config.encoder)):
             if value:
-                raise InvalidValue(f"--role cloud: cannot take {flag}: a cloud node only answers")
+                raise InvalidValue(f"--role cloud: cannot take {flag}: a cloud node only serves requests")
         if config.disk_admit != "always":
             raise InvalidValue(
                 f"--role cloud: cannot take --disk-admit {config.disk_admit}: a cloud node stores all features"
@@ -290,5 +290,5 @@ def _read_toml(path: Path) -> dict[str, Any]:
     unknown = sorted(table.keys() - READERS.keys())
     if unknown:
         hint = nearest(unknown[0], READERS)
-        raise InvalidValue(f"{path}: {unknown[0]}: no such setting; there are {', '.join(sorted(READERS))}{hint}")
+        raise InvalidValue(f"{path}: {unknown[0]}: no such setting; expected one of {', '.join(sorted(READERS))}{hint}")
     return table

@@ -109,7 +109,7 @@ def _shared(config: Config, memory_bytes: int) -> SharedMemory | None:
     try:
         return SharedMemory(memory_bytes)
     except OSError as error:
-        _log.info("programs cannot read this node's memory: %s", error.strerror or error)
+        _log.info("shared memory is unavailable to clients: %s", error.strerror or error)
         return None
 
 
@@ -124,7 +124,7 @@ def _disk(config: Config, identity: Identity, memory_bytes: int) -> DiskStore | 
     if capacity_bytes is None:
         capacity_bytes = default_disk_bytes(identity.data_dir, held_bytes(path), is_cloud=config.role == "cloud")
         if capacity_bytes == 0:
-            reason = f"no disk tier: a share of what is free below {identity.data_dir} is under {DISK_BYTES_MIN} bytes"
+            reason = f"no disk tier: the default size for {identity.data_dir} is under {DISK_BYTES_MIN} bytes"
             _log.warning("degraded: %s; memory only", reason)
             return reason
     return DiskStore(

@@ -213,6 +213,6 @@ class KnownEncoders:
                 self._used_until[encoder.digest] = now() + LOOK_AGAIN_S
             elif not self._membership.gone_ids and not self._versions.registry.uses(encoder.digest):
                 _log.info(
-                    "%s is forgotten: no node runs it or has features of it", self._versions.registry.shown(encoder)
+                    "retired encoder %s: no node runs it or stores its features", self._versions.registry.shown(encoder)
                 )
                 self._versions.registry.end(encoder)

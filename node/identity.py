@@ -135,7 +135,7 @@ class HeldIdentity:
         """Generate, persist and return a new identity after a duplicate ID was detected. Blocks on fsync."""
         old = self.identity
         self.identity = replace(old, id=_new_id(), boot=_next_boot(old.boot))
-        _log.warning("node id %s is another live node's too: this one is %s from now on", old.id, self.identity.id)
+        _log.warning("node id %s is in use by another live node: using %s from now on", old.id, self.identity.id)
         try:
             self.remember()
         except OSError as error:
@@ -245,7 +245,7 @@ def _slot_found(root: Path, number: int, marks: Marks) -> _Slot | None:
                 return _Slot(_OURS, -_in_common(stored.marks, marks), number)
             return _Slot(_STRANGE, (directory / _NODE_FILE).stat().st_mtime, number)
     except OSError as error:
-        _log.warning("%s is skipped: %s", directory, error)
+        _log.warning("skipping %s: %s", directory, error)
         return None
 
 

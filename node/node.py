@@ -450,11 +450,11 @@ class Node:
         contact, now = self.roster.contact, asyncio.get_running_loop().time()
         is_bootstrapping = now < self._meets_until and self.membership.size == 1 and bool(self.lasting.peers())
         if is_bootstrapping or not self.lasting.has_caught_up.is_set():
-            return Unanswered(f"{self.name} has just started, and no other node has answered yet")
+            return Unanswered(f"{self.name} has just started, and no other node has responded yet")
         if contact.is_offline(now):
             return Unanswered(f"{self.name} has no network", is_lasting=True)
         if contact.is_cut_off(now):
-            return Unanswered(f"no other node answers {self.name}", is_lasting=self.membership.size == 1)
+            return Unanswered(f"no other node responds to {self.name}", is_lasting=self.membership.size == 1)
         return None
 
     def cluster(self) -> dict[str, Any]:

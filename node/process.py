@@ -202,7 +202,7 @@ async def _bind(address: Address) -> list[socket.socket]:
 
 def _reason(error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
-        return "the port is in use: by another node? End that, or take another port"
+        return "the port is in use, possibly by another node. Stop it or choose another port"
     return error.strerror or str(error)
 
 
@@ -233,7 +233,7 @@ class _Announcement:
                 self._confined,
                 "listening on loopback only%s: --cluster-key FILE admits other devices with the same key (edgecache "
                 "key new FILE makes one), --insecure admits everybody",
-                ", not at the address that was asked for" if self._confined == logging.WARNING else "",
+                ", not at the requested address" if self._confined == logging.WARNING else "",
             )
         try:
             print(f"edgecache-node {name} ready at {url} ({more})", flush=True)
@@ -297,7 +297,7 @@ async def _reload_on_hangup(given: Config, read_again: Callable[[], Config], nod
             memory_bytes = new.memory_bytes or default_memory_bytes()
             await node.resizing.give(memory_bytes)
         except InvalidValue as error:
-            _log.error("SIGHUP: the settings stay as they were: %s", error)
+            _log.error("SIGHUP: keeping the previous settings: %s", error)
             continue
         _log.info("SIGHUP: %d bytes of memory for features", memory_bytes)
         if replace(new, memory_bytes=given.memory_bytes) != given:
@@ -310,9 +310,9 @@ def _stop_on_signals() -> asyncio.Event:
 
     def on_signal(number: signal.Signals) -> None:
         if stop.is_set():
-            _log.warning("a second %s: ending at once", number.name)
+            _log.warning("second %s: exiting immediately", number.name)
             os._exit(0)
-        _log.info("%s: leaving; send it again to end at once", number.name)
+        _log.info("%s: leaving; send it again to exit immediately", number.name)
         stop.set()
 
     for number in (signal.SIGTERM, signal.SIGINT):

@@ -120,7 +120,7 @@ class Lasting:
         await self._store.open_disk()
         self.has_recalled.set()
         if loaded := await warm_memory(self._store):
-            _log.info("%d features are back in memory", loaded)
+            _log.info("loaded %d features from disk into memory", loaded)
 
     def has_news(self, now: float) -> bool:
         """Return whether any unsaved changes are due to be written."""

@@ -61,7 +61,7 @@ def parse_address(text: str) -> Address:
     if not colon or not host or not host.isprintable() or len(host) > 253 or not is_port:
         raise InvalidValue(f"{text[:80]!a}: expected HOST:PORT with a port from 0 to 65535")
     if not _may_be_a_host(host):
-        raise InvalidValue(f"{text[:80]!a}: no host can have this name")
+        raise InvalidValue(f"{text[:80]!a}: invalid host name")
     return host, int(port)
 
 

@@ -34,7 +34,7 @@ static uint64_t *get_word(PyObject *buffer, PyObject *offset, int flags, Py_buff
     if (at < 0 || at > view->len - 8)
         PyErr_Format(PyExc_ValueError, "8 bytes at offset %zd of a buffer of %zd", at, view->len);
     else if (((uintptr_t)view->buf + (size_t)at) % 8)
-        PyErr_Format(PyExc_ValueError, "offset %zd: the address is not a multiple of 8", at);
+        PyErr_Format(PyExc_ValueError, "offset %zd: the address is no multiple of 8", at);
     else
         return (uint64_t *)((char *)view->buf + at);
     PyBuffer_Release(view);

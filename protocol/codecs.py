@@ -126,11 +126,11 @@ class Body:
             largest = float(self.scales.max())
             is_valid = self.scales.min() > 0 and largest < math.inf
         if not is_valid:
-            return "a scale is zero, below zero, NaN or infinite"
+            return "a scale is zero, negative, NaN or infinite"
         upper_bound = largest * (CODE_MAX + 1)
         if self.codec is Codec.CHANNELS:
             if not (self.deviation.min() > 0 and self.deviation.max() < math.inf and np.isfinite(self.centre).all()):
-                return "a channel's deviation is zero, below zero, NaN or infinite, or its centre no number"
+                return "a channel's deviation is zero, negative, NaN or infinite, or its center is not finite"
             upper_bound = upper_bound * float(self.deviation.max()) + float(np.abs(self.centre).max())
         # Check every value only if the largest scale times the largest code could exceed float32.
         return "" if upper_bound < FLOAT32_MAX or self._is_finite() else "a code times its scale is infinite"

@@ -149,8 +149,8 @@ def unpack(data: Buffer, bytes_max: int, ratio_max: int = RATIO_MAX) -> bytes:
         size = frame.content_size  # 2**64 - 1 if the frame declares no size
         if not 0 < size <= min(bytes_max, ratio_max * len(data)) or frame.window_size > WINDOW_BYTES_MAX:
             raise RemoteProtocolError(
-                f"{len(data)} coded bytes that unpack to {size}: at most {bytes_max}, and {ratio_max} times as many"
+                f"{len(data)} compressed bytes expand to {size}: at most {bytes_max} and a ratio of {ratio_max}"
             )
         return _zstd.decompressor.decompress(data, allow_extra_data=False)
     except zstandard.ZstdError as error:
-        raise RemoteProtocolError(f"{len(data)} coded bytes that do not unpack: {error}") from None
+        raise RemoteProtocolError(f"{len(data)} compressed bytes cannot be decompressed: {error}") from None

@@ -332,7 +332,7 @@ class Connection:
             self._writer.coder.set_pace(message.bytes_per_s)
             return
         if self._is_dialer or not isinstance(message, Cancel):
-            side = "dialled" if self._is_dialer else "dialling"
+            side = "listening" if self._is_dialer else "dialing"
             raise RemoteProtocolError(f"{type(message).__name__} from the {side} side")
         self._cancelled(stream)
 
@@ -342,11 +342,11 @@ class Connection:
         if not self._is_dialer:
             self._check_request(stream)
         elif wanted and stream not in self._deadlines:
-            raise RemoteProtocolError(f"answer on stream {stream}, which has no request")
+            raise RemoteProtocolError(f"response on stream {stream}, which has no request")
         if wanted:
             arriving_bytes = self._arriving_bytes + blob_bytes
             if arriving_bytes > ARRIVING_BYTES_MAX:
-                raise RemoteProtocolError(f"{arriving_bytes} bytes arriving at once, at most {ARRIVING_BYTES_MAX}")
+                raise RemoteProtocolError(f"{arriving_bytes} bytes in flight, at most {ARRIVING_BYTES_MAX}")
             self._arriving_bytes = arriving_bytes
         blob = None
         if wanted:
@@ -397,14 +397,14 @@ class Connection:
         if self._deadlines.pop(stream, None) is not None:
             return Answered(stream, message, blob)
         if stream not in self._abandoned:
-            raise RemoteProtocolError(f"answer on stream {stream}, which has no request")
+            raise RemoteProtocolError(f"response on stream {stream}, which has no request")
         self._abandoned.discard(stream)
         return None
 
     def _check_request(self, stream: int) -> None:
         """Raise `RemoteProtocolError` if `stream` is in use or too many requests are in flight."""
         if stream == 0 or stream in self._answering:
-            raise RemoteProtocolError(f"request on stream {stream}, which is taken")
+            raise RemoteProtocolError(f"request on stream {stream}, which is in use")
         # The dialer counts a request as in flight until it has the whole response, so queued responses count too.
         if len(self._answering) + len(self._arriving) + self._writer.pending_messages > STREAMS_MAX:
             raise RemoteProtocolError(f"more than {STREAMS_MAX} requests in flight")
@@ -435,10 +435,10 @@ class Connection:
         if self._peer is None and now >= self._opened_at + HANDSHAKE_TIMEOUT_S:
             raise RemoteProtocolError(f"no Hello within {HANDSHAKE_TIMEOUT_S} s")
         if self._is_mid_message and now >= self._progress_at + FRAME_TIMEOUT_S:
-            raise RemoteProtocolError(f"part of a message, and no more of it within {FRAME_TIMEOUT_S} s")
+            raise RemoteProtocolError(f"partial message made no progress within {FRAME_TIMEOUT_S} s")
         if now >= self._arriving_until:
             allowed_s = self._arriving_until - next(iter(self._arriving.values())).began_at
-            raise RemoteProtocolError(f"a message that is not here whole within {allowed_s} s")
+            raise RemoteProtocolError(f"message was not fully received within {allowed_s} s")
         if self.is_sending(now):
             for stream, arriving in self._arriving.items():
                 if arriving.blob_bytes > LARGE_BYTES and self._deadlines.get(stream, math.inf) <= now:

@@ -42,20 +42,20 @@ class Conversion:
 
     def __post_init__(self) -> None:
         if self.source == self.target:
-            raise InvalidValue(f"a conversion of {self.source} to itself")
+            raise InvalidValue(f"cannot convert {self.source} to itself")
         if self.weight.ndim != 2 or self.bias.shape != self.weight.shape[1:]:
-            raise InvalidValue(f"a conversion of shapes {self.weight.shape} and {self.bias.shape}")
+            raise InvalidValue(f"conversion has mismatched shapes {self.weight.shape} and {self.bias.shape}")
         if not (np.isfinite(self.weight).all() and np.isfinite(self.bias).all()):
-            raise InvalidValue("a conversion with a weight that is NaN or infinite")
+            raise InvalidValue("a conversion weight is NaN or infinite")
         if not -1.0 <= self.fidelity <= self.fidelity_mean <= 1.0:
-            raise InvalidValue(f"a conversion of fidelity {self.fidelity}, {self.fidelity_mean} in the mean")
+            raise InvalidValue(f"invalid conversion fidelity {self.fidelity} with mean {self.fidelity_mean}")
         if self.pairs < PAIRS_MIN:
-            raise InvalidValue(f"a conversion measured on {self.pairs} images, at least {PAIRS_MIN}")
+            raise InvalidValue(f"conversion was measured on {self.pairs} images, at least {PAIRS_MIN} are required")
 
     def apply(self, tokens: NDArray[np.float32]) -> NDArray[np.float32]:
         """Convert `source` features to (tokens, target dim). Raises `InvalidValue` if the input shape is wrong."""
         if tokens.ndim != 2 or tokens.shape[1] != len(self.weight):
-            raise InvalidValue(f"features of shape {tokens.shape}: {self.source} makes (tokens, {len(self.weight)})")
+            raise InvalidValue(f"features of shape {tokens.shape}: {self.source} produces (tokens, {len(self.weight)})")
         converted: NDArray[np.float32] = tokens @ self.weight + self.bias
         return converted
 
@@ -99,7 +99,7 @@ def load(path: Path) -> Conversion:
     except OSError as error:
         raise InvalidValue(f"conversion {path}: {error.strerror or error}") from None
     except (safetensors.SafetensorError, KeyError, ValueError) as error:
-        raise InvalidValue(f"conversion {path}: not one that edgecache-encoder fit wrote: {error}") from None
+        raise InvalidValue(f"conversion {path}: not a file written by edgecache-encoder fit: {error}") from None
 
 
 def _fields(role: str, identity: EncoderIdentity) -> dict[str, str]:

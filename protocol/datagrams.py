@@ -182,7 +182,7 @@ def decode_datagram(data: bytes) -> tuple[Said, Sequence[msgspec.Raw], ListNews 
     try:
         datagram = _datagrams.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise RemoteProtocolError(f"datagram that does not decode: {error}") from None
+        raise RemoteProtocolError(f"datagram cannot be decoded: {error}") from None
     return datagram.said, datagram.rumors, datagram.news
 
 
@@ -191,4 +191,4 @@ def decode_rumor(encoded: Buffer) -> Rumor:
     try:
         return _rumors.decode(encoded)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise RemoteProtocolError(f"rumor that does not decode: {error}") from None
+        raise RemoteProtocolError(f"rumor cannot be decoded: {error}") from None

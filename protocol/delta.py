@@ -68,14 +68,14 @@ def applied(base: Payload, received: Buffer) -> bytes:
     size = base.tokens * base.dim
     start = body_at + base.codec.body_bytes(base.tokens, base.dim) - size
     if start >= len(received):
-        raise CorruptPayload(f"difference of {len(received)} bytes: header and scales alone have {start}")
+        raise CorruptPayload(f"delta of {len(received)} bytes: the header and scales alone take {start}")
     view = memoryview(received)
     try:
         residuals = unpack(view[start:], size, ratio_max=size)
     except RemoteProtocolError as error:
-        raise CorruptPayload(f"difference: {error}") from None
+        raise CorruptPayload(f"invalid delta: {error}") from None
     if len(residuals) != size:
-        raise CorruptPayload(f"difference of {len(residuals)} codes from features with {size}")
+        raise CorruptPayload(f"delta has {len(residuals)} codes, expected {size}")
     body = Body(base.codec, b"".join((view[body_at:start], residuals)), base.tokens, base.dim)
     return b"".join((view[:start], (body.values.view(np.uint8) + _expected(base, body).view(np.uint8)).data))
 

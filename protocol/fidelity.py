@@ -214,7 +214,7 @@ def check_range(given: Given) -> None:
             token, column = np.unravel_index(int(np.argmax(lost)), rows.shape)
             raise InvalidValue(
                 f"{rows[token, column]} at token {start + token}, column {column}: "
-                "float32, which is kept, has numbers from 1.4e-45 to 3.4e38"
+                "features are stored as float32, whose range is 1.4e-45 to 3.4e38"
             )
 
 

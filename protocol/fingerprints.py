@@ -90,7 +90,7 @@ def unpack(count: int, data: bytes | memoryview) -> array[int]:
         raise RemoteProtocolError(f"{len(positions)} fingerprints where {count} were announced")
     values = ((positions - np.arange(count)).astype(np.uint32) << np.uint32(low_bits)) | low
     if count > 1 and not bool((values[1:] > values[:-1]).all()):
-        raise RemoteProtocolError("fingerprints that do not rise")
+        raise RemoteProtocolError("fingerprints are not strictly increasing")
     fingerprints = array("I")
     fingerprints.frombytes(values.tobytes())
     return fingerprints

@@ -199,7 +199,7 @@ class FrameReader:
             hint = _STRANGERS.get(body_bytes.to_bytes(4, "little")[:2], "")
             return f"frame of {body_bytes} bytes, at most {BODY_BYTES_MAX}{hint}"
         if coding > CODED:
-            return f"frame coded by {coding}: there are {PLAIN} and {CODED}"
+            return f"unknown frame compression {coding}: expected {PLAIN} or {CODED}"
         if head_bytes > body_bytes:
             return f"frame of {body_bytes} bytes with a head of {head_bytes}"
         return f"blob of {blob_bytes} bytes, at most {self._blob_bytes_max}"

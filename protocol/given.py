@@ -70,7 +70,7 @@ class Given:
         if array.ndim != 2:
             hint = f": reshape to (1, {array.shape[0]})" if array.ndim == 1 else ""
             if array.ndim == 4 and len(array) == 1:  # A convolutional feature map.
-                hint = ": a map of (1, channels, height, width) is map.flatten(2)[0].T"
+                hint = ": convert a (1, channels, height, width) map with map.flatten(2)[0].T"
             raise InvalidValue(f"features of shape {array.shape}: expected (tokens, width){hint}")
         if type_ is not FloatType.BFLOAT16:
             if array.dtype.kind != "f" or array.dtype.itemsize > 8:

@@ -20,7 +20,7 @@ PACKED_KEY_BYTES = 2 * DIGEST_BYTES
 ENCODER_NAME_CHARS_MAX = 200
 ENCODER_VERSION_CHARS_MAX = 64
 
-DIGEST_EXPECTED: Final = "64 hexadecimal digits, 'sha256:' before them or not"
+DIGEST_EXPECTED: Final = "64 hexadecimal digits with an optional 'sha256:' prefix"
 _DIGEST = re.compile(r"(?:sha256:)?([0-9a-fA-F]{64})", re.ASCII)
 # Visible ASCII. Names exclude "@", which separates the name from the version in headers.
 ENCODER_NAME_PATTERN: Final = r"[!-?A-~]+"

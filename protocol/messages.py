@@ -698,5 +698,5 @@ def decode(kind: int, head: bytes | memoryview) -> Message:
     try:
         message: Message = _decoders[kind].decode(head)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:  # Deep nesting causes RecursionError.
-        raise RemoteProtocolError(f"{MESSAGES[kind].__name__} that does not decode: {error}") from None
+        raise RemoteProtocolError(f"{MESSAGES[kind].__name__} cannot be decoded: {error}") from None
     return message

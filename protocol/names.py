@@ -17,7 +17,7 @@ from .errors import InvalidValue
 
 PREFIX: Final = "name:"
 NAME_CHARS_MAX: Final = 200
-EXPECTED: Final = f"1 to {NAME_CHARS_MAX} printable characters after {PREFIX}, with single blanks between them at most"
+EXPECTED: Final = f"1 to {NAME_CHARS_MAX} printable characters after {PREFIX}, separated only by single spaces"
 
 _HASHED_FIRST = b"edgecache name\0"
 _NAME = re.compile(r"\S+(?: \S+)*")

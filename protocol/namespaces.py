@@ -27,7 +27,7 @@ class Namespace:
 
     def __post_init__(self) -> None:
         if not isinstance(self.secret, str):
-            raise InvalidValue(f"namespace of type {type(self.secret).__name__}: expected a text")
+            raise InvalidValue(f"namespace of type {type(self.secret).__name__}: expected a string")
         if not _SECRET.fullmatch(self.secret):  # Never echo it: it may be a real secret with a stray newline.
             raise InvalidValue(
                 f"namespace of {len(self.secret)} characters: "

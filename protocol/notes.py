@@ -74,7 +74,7 @@ def entry(name: str, value: object) -> Entry:
     if isinstance(value, NoteArray):
         return value
     if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
-        raise InvalidValue(f"note {name[:80]!a}: a masked array: give its values and its mask under names of their own")
+        raise InvalidValue(f"note {name[:80]!a}: a masked array is not supported; store its values and mask separately")
     try:
         array = np.asarray(value)
     except (TypeError, ValueError) as error:
@@ -93,15 +93,15 @@ def packed(note: Note) -> bytes:
         raise InvalidValue(f"a note of {len(note)} entries: at most {ENTRIES_MAX}")
     for name, value in note.items():
         if name == _METADATA:
-            raise InvalidValue(f"note {name!a}: safetensors files keep their texts under that name; take another")
+            raise InvalidValue(f"note {name!a}: this name is reserved by safetensors; choose another")
         if isinstance(value, NoteArray) and len(value.shape) > AXES_MAX:
             raise InvalidValue(f"note {name[:80]!a}: an array of {len(value.shape)} axes, at most {AXES_MAX}")
         if not 1 <= len(name) <= NAME_CHARS_MAX or not name.isprintable():
-            raise InvalidValue(f"note {name[:80]!a}: expected a name of 1 to {NAME_CHARS_MAX} characters that print")
+            raise InvalidValue(f"note {name[:80]!a}: expected a name of 1 to {NAME_CHARS_MAX} printable characters")
     try:
         data = _encoder.encode(dict(note))
     except UnicodeEncodeError:  # half of a surrogate pair
-        raise InvalidValue("a note whose text cannot be written as UTF-8") from None
+        raise InvalidValue("note text cannot be encoded as UTF-8") from None
     if len(data) > NOTE_BYTES_MAX:
         raise InvalidValue(
             f"a note of {len(data)} bytes: at most {NOTE_BYTES_MAX} beside the features ({', '.join(note)[:200]})"
@@ -116,7 +116,7 @@ def unpacked(data: bytes | memoryview) -> dict[str, Entry]:
     try:
         note: dict[str, Entry] = _decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise CorruptPayload(f"note of {len(data)} bytes that does not decode: {error}") from None
+        raise CorruptPayload(f"note of {len(data)} bytes cannot be decoded: {error}") from None
     for name, value in note.items():
         if isinstance(value, str):
             continue

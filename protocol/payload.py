@@ -261,7 +261,7 @@ class Payload:
         try:
             body: bytes = lz4.block.decompress(stored, uncompressed_size=size)
         except lz4.block.LZ4BlockError as error:
-            raise CorruptPayload(f"payload of {self.key}: lz4 body does not unpack: {error}") from None
+            raise CorruptPayload(f"payload of {self.key}: lz4 body cannot be decompressed: {error}") from None
         if len(body) != size:
             raise CorruptPayload(f"payload of {self.key}: lz4 body of {len(body)} bytes, expected {size}")
         return body
@@ -410,7 +410,7 @@ def parse(data: bytes | bytearray | memoryview, expected: bytes | None = None) -
         raise CorruptPayload(f"write stamp {stamp}: at most {STAMP_MAX}")
     key = FeatureKey(digest, encoder)
     if expected is not None and key.packed != expected:
-        raise CorruptPayload(f"payload of {key}: another key was asked for")
+        raise CorruptPayload(f"payload of {key}: a different key was requested")
     payload = Payload(view, key, codec, compression, tokens, dim, fidelity, checksum, body_at, stamp)
     if problem := payload.body().complaint():
         raise CorruptPayload(f"payload of {key}: {problem}")
@@ -452,14 +452,16 @@ def _within_limit(codecs: Sequence[Codec], given: Given, note_bytes: int) -> Seq
 def _check_kept(given: Given, body: Body, fidelity: float, *, exact: bool) -> None:
     """Raise `InvalidValue` if encoding `tensor` into `body` overflowed or lost too much float64 precision."""
     if fidelity < 0:
-        end = " ends at 65504" if body.codec is Codec.FLOAT16 else " has no number for it"
+        end = " is limited to 65504" if body.codec is Codec.FLOAT16 else " cannot represent it"
         raise InvalidValue(f"value {np.abs(given.array()).max()}: {body.codec.label}{end}")
     if given.is_double and exact and fidelity < 1.0:
-        raise InvalidValue("float64 features: only float32, float16 and bfloat16 are kept exactly; convert them first")
+        raise InvalidValue(
+            "float64 features: only float32, float16 and bfloat16 are stored exactly; convert them first"
+        )
     if given.is_double and body.codec is Codec.FLOAT32 and fidelity < FIDELITY_USUAL:
         raise InvalidValue(
-            f"float64 features that float32, which is kept, matches only to {fidelity:.5f}: the offset that their "
-            "tokens share is too large beside their differences; subtract it first"
+            f"float64 features stored as float32 have a fidelity of only {fidelity:.5f}: the offset that their "
+            "tokens share is too large relative to their differences; subtract it first"
         )
 
 

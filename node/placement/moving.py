@@ -99,7 +99,7 @@ class Moving:
         finally:
             self._task = None
             if self._stats.moved != moved:
-                _log.info("brought %d features to their new holders", self._stats.moved - moved)
+                _log.info("rebalanced %d features to their new replicas", self._stats.moved - moved)
 
     async def _pay(self) -> None:
         """Retry the replications in the backlog."""

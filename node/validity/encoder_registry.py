@@ -176,7 +176,7 @@ class EncoderRegistry:
         known = self._lengths.of(identity.digest).dim
         if known not in (0, dim):
             raise AnotherLength(
-                f"{self.shown(identity)}: its features have {known} numbers a token, and these have {dim}: "
+                f"{self.shown(identity)}: its features have dimension {known}, but these have {dim}: "
                 "put them as another version (version=V), or under another name"
             )
         is_new = self.learn(identity)

@@ -67,7 +67,7 @@ class EncoderResolver:
         if declare:
             return EncoderIdentity.declared(name, version)
         raise UnknownEncoder(
-            f"{name}@{version}: this node has not heard of this encoder{self._table.known_encoders_hint(name)}"
+            f"{name}@{version}: this node does not know this encoder{self._table.known_encoders_hint(name)}"
         )
 
     def like(self, name: str) -> list[str]:
@@ -108,7 +108,7 @@ class EncoderResolver:
             raise SeveralEncoders(f"encoder: missing, and nodes run {format_names(names)}: add encoder=NAME", run)
         if names:
             raise UnknownEncoder(f"encoder: missing, no node runs one, and users have put {format_names(names)}")
-        raise UnknownEncoder("this node runs no encoder and has not heard of any")
+        raise UnknownEncoder("this node runs no encoder and does not know of any")
 
     def _usual(self, name: str, declare: bool) -> EncoderIdentity:
         """Resolve `name` without a version, preferring the current version and the local encoder."""
@@ -125,10 +125,8 @@ class EncoderResolver:
         if declare:
             return EncoderIdentity.declared(name, current or VERSION_USUAL)
         if current is None:
-            raise UnknownEncoder(
-                f"{name}: this node has not heard of this encoder{self._table.known_encoders_hint(name)}"
-            )
-        raise UnknownEncoder(f"{name}: version {current} is current, and this node knows of no encoder that makes it")
+            raise UnknownEncoder(f"{name}: this node does not know this encoder{self._table.known_encoders_hint(name)}")
+        raise UnknownEncoder(f"{name}: version {current} is current, and this node knows no encoder with that version")
 
     def _one_of(self, meant: Sequence[EncoderIdentity]) -> EncoderIdentity:
         """Return the single preferred candidate. Raises `AmbiguousEncoder` if several are equally likely."""

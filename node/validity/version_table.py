@@ -95,7 +95,7 @@ class VersionTable:
             name, without_fingerprint(version)
         ):
             raise UnknownEncoder(
-                f"{name}@{version}: this node has not heard of this encoder{self.known_encoders_hint(name)}"
+                f"{name}@{version}: this node does not know this encoder{self.known_encoders_hint(name)}"
             )
 
     def _next(self, version: str, by: str) -> Current:
@@ -133,7 +133,7 @@ class VersionTable:
     def announce(self, name: str, version: str, by: str = "") -> None:
         """Mark `version` of `name` as pending until a node runs it. Raises the same errors as `make_current`."""
         self._check_spelling(name, version)
-        _check_room(self._coming, name, "coming")
+        _check_room(self._coming, name, "pending")
         self._coming[name] = self._next(version, by)
         self._revision.record_shared_change()
 
@@ -168,4 +168,4 @@ class VersionTable:
 def _check_room(known: Mapping[str, Current], name: str, kind: str) -> None:
     """Raise `InvalidValue` if adding `name` would exceed the table's capacity."""
     if name not in known and len(known) >= IDENTITIES_MAX:
-        raise InvalidValue(f"{name}: {IDENTITIES_MAX} other encoders have a {kind} version, and no more may")
+        raise InvalidValue(f"{name}: {IDENTITIES_MAX} other encoders have a {kind} version, which is the limit")

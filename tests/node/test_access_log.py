@@ -99,7 +99,7 @@ def test_full_disk_drops_rows_and_warns_once(
     log.write()
     assert images(path) == [C]
     assert [record.getMessage() for record in caplog.records] == [
-        f"access log {path}: No space left on device: requests are missing in it"
+        f"access log {path}: No space left on device: some requests were not logged"
     ]
 
 

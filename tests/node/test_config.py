@@ -188,7 +188,7 @@ def test_a_source_of_higher_precedence_decides_about_the_encoder() -> None:
 @pytest.mark.parametrize(
     ("content", "complaint"),
     [
-        ("colour = 'red'", "colour: no such setting; there are access_log, advertise, cloud"),
+        ("colour = 'red'", "colour: no such setting; expected one of access_log, advertise, cloud"),
         ("replicas = 'two'", "replicas: 'two': expected a number from 1 to 16"),
         ("energy = '1,2'", "energy: '1,2': expected seconds per joule"),
         ("energy = '1,-2,3'", "energy: '1,-2,3': expected seconds per joule"),
@@ -213,7 +213,7 @@ def test_file_error_names_file_and_setting(content: str, complaint: str, tmp_pat
         (["--memory", "1025GiB"], "--memory: '1025GiB': at most 1099511627776 bytes"),
         (["--seed", "kitchen:0"], "--seed: 'kitchen:0': expected the port of a peer, from 1 to 65535"),
         (["--data-dir", "~nobody-of-this-name/x"], "the home directory of ~nobody-of-this-name is unknown"),
-        (["--seed", "a..b:7441"], "--seed: 'a..b:7441': no host can have this name"),
+        (["--seed", "a..b:7441"], "--seed: 'a..b:7441': invalid host name"),
         (["--role", "could"], "--role: 'could': expected edge or cloud; did you mean cloud?"),
         (["--share-with", "nobody-of-this-name"], "'nobody-of-this-name': this device has no group of that name"),
         (["--access-log", "log.txt"], "--access-log: 'log.txt': expected a name that ends in .csv"),

@@ -98,13 +98,13 @@ async def _attack(node: Node, *said: bytes) -> bytes:
         (pickle.dumps({"a": 1}), "frame of"),
         (frame(hello(cluster="office")), "cluster 'office': this node is in 'home'"),
         (frame(hello(protocol=99)), "protocol 99: this node speaks 1"),
-        (frame(hello(name="x" * 300)), "Hello that does not decode"),
-        (frame(hello(peer_port=70000)), "Hello that does not decode"),
-        (frame(hello(peer_host="a\r\nb")), "Hello that does not decode"),
+        (frame(hello(name="x" * 300)), "Hello cannot be decoded"),
+        (frame(hello(peer_port=70000)), "Hello cannot be decoded"),
+        (frame(hello(peer_host="a\r\nb")), "Hello cannot be decoded"),
         (frame(Get(HELD.key.packed)), "Get before Hello"),
         (frame(Refused("no" * 30_000)), "refused by the peer"),
         (frame(99, head=b"\x90"), "message of kind 99"),
-        (frame(Hello.kind, head=b"\x91" * 60_000), "Hello that does not decode"),
+        (frame(Hello.kind, head=b"\x91" * 60_000), "Hello cannot be decoded"),
     ],
     ids=lambda value: value if isinstance(value, str) else "said",
 )
@@ -171,25 +171,25 @@ async def test_requests_from_duplicate_id_are_ignored(node: Node) -> None:
         (b"\xff" * 64, "frame of"),
         (frame(77, head=b"\x90"), "message of kind 77"),
         (frame(DATA, 5, b"piece", b""), "DATA on stream 5"),
-        (frame(hello()), "Hello from the dialling side"),
-        (frame(Found(), 1, bytes(HELD.data)), "Found from the dialling side"),
-        (frame(Get.kind, head=b"\x92\xc4\x00" + b"\x91" * 60_000), "Get that does not decode"),
+        (frame(hello()), "Hello from the dialing side"),
+        (frame(Found(), 1, bytes(HELD.data)), "Found from the dialing side"),
+        (frame(Get.kind, head=b"\x92\xc4\x00" + b"\x91" * 60_000), "Get cannot be decoded"),
         (frame(Has([b"short"])), "key of 5 bytes: 64 expected"),
         (frame(Has([bytes(64)] * 900)), "900 keys at once, at most 512"),
         (frame(Forget([bytes(31)])), "key of 31 bytes: 32 or 64 expected"),
         (frame(Forget([b""])), "key of 0 bytes"),
         (frame(Forget([bytes(65)])), "key of 65 bytes"),
         (frame(State([Member("a", "b", "", "h", 1)] * (MEMBERS_MAX + 1), [], [])), "state of 1025 members"),
-        (frame(State.kind, head=b"\x93\xdd\x00\x0f\x42\x40" + b"\x90" * 60_000), "State that does not decode"),
+        (frame(State.kind, head=b"\x93\xdd\x00\x0f\x42\x40" + b"\x90" * 60_000), "State cannot be decoded"),
         (frame(State([], [Encoder("a\nb", "1", bytes(32))], [])), "state: encoder name"),
         (frame(State([], [Encoder("a", "1", b"")], [])), "state: encoder fingerprint of 0 bytes"),
         (frame(State([], [], [CurrentVersion("theirs", "2", 2**63)])), "invalidation counter 9223372036854775808"),
         (frame(State([], [], [CurrentVersion("theirs", "2", -1)])), "invalidation counter -1"),
         (frame(Put(0), 1, b""), "payload of 0 bytes"),
         (frame(Put(0), 1, pickle.dumps(list(range(100)))), "payload starts with"),
-        (_coded(zstandard.ZstdCompressor().compress(bytes(2**26))), "coded bytes that unpack to 67108864: at most"),
-        (_coded(zstandard.ZstdCompressor().compress(bytes(2**17))), "coded bytes that unpack to 131072: at most"),
-        (_coded(bytes(5000)), "5000 coded bytes that do not unpack"),
+        (_coded(zstandard.ZstdCompressor().compress(bytes(2**26))), "compressed bytes expand to 67108864: at most"),
+        (_coded(zstandard.ZstdCompressor().compress(bytes(2**17))), "compressed bytes expand to 131072: at most"),
+        (_coded(bytes(5000)), "5000 compressed bytes cannot be decompressed"),
         (_coded(zstandard.ZstdCompressor().compress(bytes(HELD.data))), "Put with 240 bytes of a blob of 100"),
     ],
     ids=lambda value: value if isinstance(value, str) else "said",
@@ -204,9 +204,9 @@ async def test_protocol_violation_is_refused_with_reason(node: Node, said: bytes
 async def test_an_incomplete_frame_times_out_and_stores_nothing(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FRAME_TIMEOUT_S", 0.05)
     put = frame(Put(0), 1, bytes(features(b"another").data))
-    assert b"part of a message, and no more of it" in await _attack(node, frame(hello()), put[:-1])
+    assert b"partial message made no progress" in await _attack(node, frame(hello()), put[:-1])
     opening = struct.pack("<IBBHII", 3 + 9, Put.kind, 0, 3, 1, 500_000) + encode(Put(0)) + bytes(9)
-    assert b"part of a message, and no more of it" in await _attack(node, frame(hello()), opening)
+    assert b"partial message made no progress" in await _attack(node, frame(hello()), opening)
     assert len(node.store.memory) == 1
     assert node.stats.protocol_errors == 2
 
@@ -225,7 +225,7 @@ async def test_one_byte_at_a_time_does_not_keep_a_frame_open(
         await asyncio.wait([heard], timeout=0.02)
     await asyncio.wait([heard])
     heard.exception()
-    assert "no more of it within" in caplog.text
+    assert "made no progress within" in caplog.text
     writer.close()
 
 

@@ -85,7 +85,7 @@ class Pair:
         return feed(self.dialled, taken(self.dialer), now)
 
     def down(self, now: float = 0.0) -> list[Event]:
-        """Deliver everything that the dialled side has to send."""
+        """Deliver everything that the listening side has to send."""
         return feed(self.dialer, taken(self.dialled), now)
 
     def ask(self, request: Message, deadline: float = 1.0, blob: bytes = b"") -> int:

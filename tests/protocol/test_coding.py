@@ -167,7 +167,7 @@ def forged(size: int, body: bytes = b"") -> bytes:
 def test_invalid_or_oversized_data_is_rejected_before_allocation(data: bytes) -> None:
     tracemalloc.start()
     try:
-        with pytest.raises(RemoteProtocolError, match=f"{len(data)} coded bytes that"):
+        with pytest.raises(RemoteProtocolError, match=f"{len(data)} compressed bytes (expand|cannot)"):
             unpack(data, SIZE)
         assert tracemalloc.get_traced_memory()[1] < 2 * SIZE
     finally:
@@ -176,7 +176,7 @@ def test_invalid_or_oversized_data_is_rejected_before_allocation(data: bytes) ->
 
 def test_a_window_larger_than_any_frame_is_refused() -> None:
     head = b"\x28\xb5\x2f\xfd" + bytes([0b1000_0000, (31 - 10) << 3]) + struct.pack("<I", SIZE)  # of 2 GiB
-    with pytest.raises(RemoteProtocolError, match="coded bytes that"):
+    with pytest.raises(RemoteProtocolError, match=r"compressed bytes (expand|cannot)"):
         unpack(head + bytes(SIZE // RATIO_MAX), SIZE)
 
 

@@ -279,7 +279,7 @@ class Conversation(RuleBasedStateMachine):
         self.dialer = Connection(abled("dialer", self.abilities), 0.0, is_dialer=True)
         self.dialled = Connection(abled("dialled", self.abilities), 0.0, is_dialer=False)
         self.waiting: dict[int, int] = {}  # stream -> the request on it, as the dialer knows it
-        self.asked: dict[int, int] = {}  # as the dialled side knows it
+        self.asked: dict[int, int] = {}  # as the listening side knows it
         self.said: dict[int, bytes] = {}  # stream -> the blob of its request
         self.given: dict[int, bytes] = {}  # stream -> the blob of its answer
         self.wire: dict[Connection, bytearray] = {self.dialer: bytearray(), self.dialled: bytearray()}  # to whom

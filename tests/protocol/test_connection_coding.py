@@ -61,7 +61,7 @@ def test_peer_without_zstd_gets_no_compressed_frames_or_bandwidth_reports(mine: 
 
 def test_bandwidth_report_from_peer_without_zstd_is_rejected() -> None:
     pair = Pair()
-    with pytest.raises(RemoteProtocolError, match="Pace from the dialled side"):
+    with pytest.raises(RemoteProtocolError, match="Pace from the listening side"):
         feed(pair.dialer, framed(Pace(1)))
-    with pytest.raises(RemoteProtocolError, match="Pace from the dialling side"):
+    with pytest.raises(RemoteProtocolError, match="Pace from the dialing side"):
         feed(pair.dialled, framed(Pace(1)))

@@ -99,10 +99,10 @@ def _put(stream: int, blob_bytes: int, piece: bytes = b"") -> bytes:
 @pytest.mark.parametrize(
     ("said", "complaint"),
     [
-        (framed(Get(KEY), 0), "request on stream 0, which is taken"),
-        (framed(Get(KEY), 1) * 2, "request on stream 1, which is taken"),
+        (framed(Get(KEY), 0), "request on stream 0, which is in use"),
+        (framed(Get(KEY), 1) * 2, "request on stream 1, which is in use"),
         (_put(0, 5), "request on stream 0"),
-        (framed(Get(KEY), 1) + _put(1, 5, b"123"), "request on stream 1, which is taken"),
+        (framed(Get(KEY), 1) + _put(1, 5, b"123"), "request on stream 1, which is in use"),
         (_put(1, 5, b"123") + framed(Get(KEY), 1), "Get on stream 1, where a blob is still arriving"),
         (_put(1, 5, b"123") + _put(1, 5, b"123"), "Put on stream 1, where a blob is still arriving"),
         (_put(1, 5, b"123456"), "Put with 6 bytes of a blob of 5"),
@@ -114,17 +114,17 @@ def _put(stream: int, blob_bytes: int, piece: bytes = b"") -> bytes:
         (_put(1, 5) + framed(DATA, 1, piece=b"1", head=b"h"), "with a head of 1"),
         (_put(1, 5) + framed(DATA, 1, blob_bytes=5, piece=b"1"), "DATA of 1 bytes"),
         (_put(1, BLOB_BYTES_MAX + 1), f"blob of {BLOB_BYTES_MAX + 1} bytes, at most {BLOB_BYTES_MAX}"),
-        (_put(1, BLOB_BYTES_MAX) + _put(2, BLOB_BYTES_MAX) + _put(3, 1), "bytes arriving at once"),
+        (_put(1, BLOB_BYTES_MAX) + _put(2, BLOB_BYTES_MAX) + _put(3, 1), "bytes in flight"),
         (framed(Get(KEY), 1, 5, b"12345"), "Get with 5 bytes of a blob of 5"),
         (framed(Get(KEY), 1, 0, b"12345"), "Get with 5 bytes of a blob of 0"),
         (framed(Cancel(), 1, 0, b"1"), "Cancel with 1 bytes of a blob of 0"),
-        (framed(Found(), 1), "Found from the dialling side"),
-        (framed(Ack(b"", 0), 1), "Ack from the dialling side"),
-        (framed(hello_of("x"), 0), "Hello from the dialling side"),
+        (framed(Found(), 1), "Found from the dialing side"),
+        (framed(Ack(b"", 0), 1), "Ack from the dialing side"),
+        (framed(hello_of("x"), 0), "Hello from the dialing side"),
         (framed(Refused("why"), 0), "refused by the peer: 'why'"),
         (framed(99, 1), "message of kind 99"),
-        (framed(Get.kind, 1, head=b"\x91\xc0"), "Get that does not decode"),
-        (framed(Get.kind, 1, head=b"\x92\xc4\x00" + b"\x91" * 60_000), "Get that does not decode"),
+        (framed(Get.kind, 1, head=b"\x91\xc0"), "Get cannot be decoded"),
+        (framed(Get.kind, 1, head=b"\x92\xc4\x00" + b"\x91" * 60_000), "Get cannot be decoded"),
         # Large frames, before they end:
         (framed(Put(0), 1, 9000, bytes(20_000))[:100], "Put with 20000 bytes of a blob of 9000"),
         (framed(Get(KEY), 1, 20_000, bytes(20_000))[:200], "Get with 20000 bytes of a blob of 20000"),
@@ -169,7 +169,7 @@ def test_trickled_frame_times_out() -> None:
     assert dialled.deadline() == 50.0 + FRAME_TIMEOUT_S
     for step in range(1, 10):
         feed(dialled, frame[step : step + 1], 50.0 + step)
-    with pytest.raises(RemoteProtocolError, match=f"no more of it within {FRAME_TIMEOUT_S} s"):
+    with pytest.raises(RemoteProtocolError, match=f"made no progress within {FRAME_TIMEOUT_S} s"):
         dialled.tick(50.0 + FRAME_TIMEOUT_S)
 
 
@@ -203,7 +203,7 @@ def test_a_blob_that_stops_halfway_ends_the_connection() -> None:
     dialled = _a_node_that_was_dialled()
     feed(dialled, _put(1, 500, b"123"), 50.0)
     assert dialled.tick(50.0 + FRAME_TIMEOUT_S - 0.01) == []
-    with pytest.raises(RemoteProtocolError, match="part of a message"):
+    with pytest.raises(RemoteProtocolError, match="partial message"):
         dialled.tick(50.0 + FRAME_TIMEOUT_S)
 
 
@@ -214,7 +214,7 @@ def test_trickled_blob_times_out_despite_other_traffic() -> None:
         assert dialled.tick(now) == []
         feed(dialled, framed(DATA, 1, piece=b"4") + framed(Cancel(), 5), now)
     assert dialled.deadline() == 50.0 + MESSAGE_TIMEOUT_S
-    with pytest.raises(RemoteProtocolError, match=f"not here whole within {MESSAGE_TIMEOUT_S} s"):
+    with pytest.raises(RemoteProtocolError, match=f"not fully received within {MESSAGE_TIMEOUT_S} s"):
         dialled.tick(50.0 + MESSAGE_TIMEOUT_S)
 
 
@@ -223,7 +223,7 @@ def test_idle_connection_has_no_deadline() -> None:
     assert pair.dialer.deadline() == pair.dialled.deadline() == float("inf")
 
 
-# -- the dialled side's offences -----------------------------------------------------------------------------------
+# -- the listening side's offences -----------------------------------------------------------------------------------
 
 
 def _asked(*requests: Message) -> Connection:
@@ -238,17 +238,17 @@ def _asked(*requests: Message) -> Connection:
 @pytest.mark.parametrize(
     ("said", "complaint"),
     [
-        (framed(Missing(), 7), "answer on stream 7, which has no request"),
-        (framed(Found(), 7, 5, b"123"), "answer on stream 7, which has no request"),
-        (framed(Missing(), 0), "answer on stream 0, which has no request"),
-        (framed(Missing(), 1) * 2, "answer on stream 1, which has no request"),
+        (framed(Missing(), 7), "response on stream 7, which has no request"),
+        (framed(Found(), 7, 5, b"123"), "response on stream 7, which has no request"),
+        (framed(Missing(), 0), "response on stream 0, which has no request"),
+        (framed(Missing(), 1) * 2, "response on stream 1, which has no request"),
         (framed(Found(), 1, 5, b"123") + framed(Missing(), 1), "Missing on stream 1, where a blob is still arriving"),
         (framed(Found(), 1, 5, b"123") + framed(DATA, 1, piece=b"456"), "6 bytes of a blob of 5"),
         (framed(Found(), 1, BLOB_BYTES_MAX + 1), "blob of"),
         (framed(Refused("leaving"), 0), "refused by the peer: 'leaving'"),
-        (framed(Get(KEY), 1), "Get from the dialled side"),
-        (framed(Cancel(), 1), "Cancel from the dialled side"),
-        (framed(hello_of("x"), 0), "Hello from the dialled side"),
+        (framed(Get(KEY), 1), "Get from the listening side"),
+        (framed(Cancel(), 1), "Cancel from the listening side"),
+        (framed(hello_of("x"), 0), "Hello from the listening side"),
     ],
     ids=by_complaint,
 )
@@ -268,7 +268,7 @@ def test_response_of_unexpected_kind_is_delivered() -> None:
 def test_oversized_concurrent_responses_are_rejected_before_allocation() -> None:
     dialer = _asked(Get(KEY), Get(KEY), Get(KEY))
     said = [framed(Found(), stream, BLOB_BYTES_MAX) for stream in (1, 2, 3)]
-    with pytest.raises(RemoteProtocolError, match="bytes arriving at once"):
+    with pytest.raises(RemoteProtocolError, match="bytes in flight"):
         feed(dialer, b"".join(said))
 
 
@@ -300,7 +300,7 @@ def test_trickled_large_frame_times_out() -> None:
     for step in range(1, 10):
         feed(dialled, frame[999 + step : 1000 + step], 50.0 + step)
     assert dialled.deadline() == 50.0 + FRAME_TIMEOUT_S
-    with pytest.raises(RemoteProtocolError, match=f"no more of it within {FRAME_TIMEOUT_S} s"):
+    with pytest.raises(RemoteProtocolError, match=f"made no progress within {FRAME_TIMEOUT_S} s"):
         dialled.tick(50.0 + FRAME_TIMEOUT_S)
 
 

@@ -47,7 +47,7 @@ def test_conversion_file_round_trips(tmp_path: Path) -> None:
         ({"target": OLD}, "to itself"),
         ({"bias": np.zeros(3, np.float32)}, "shapes"),
         ({"weight": np.full((3, 2), np.nan, np.float32)}, "NaN"),
-        ({"fidelity": 0.995}, "fidelity 0.995, 0.99 in the mean"),
+        ({"fidelity": 0.995}, "fidelity 0.995 with mean 0.99"),
         ({"fidelity": -1.5}, "fidelity -1.5"),
         ({"pairs": 7}, "measured on 7 images, at least 8"),
     ],
@@ -58,7 +58,7 @@ def test_invalid_conversion_is_rejected(changed: dict[str, object], complaint: s
 
 
 def test_features_of_another_dim_are_refused() -> None:
-    with pytest.raises(InvalidValue, match=r"shape \(2, 4\): camera@1 makes \(tokens, 3\)"):
+    with pytest.raises(InvalidValue, match=r"shape \(2, 4\): camera@1 produces \(tokens, 3\)"):
         _conversion().apply(np.zeros((2, 4), np.float32))
 
 
@@ -69,14 +69,14 @@ def test_error_names_invalid_conversion_file(tmp_path: Path) -> None:
     conversion.save(_conversion(), path)
     whole = path.read_bytes()
     for content, complaint in (
-        (b"", "not one that edgecache-encoder fit wrote"),
-        (whole[: len(whole) // 2], "not one that"),
-        (b"\x80\x04K\x01.", "not one that"),  # a pickle
+        (b"", "not a file written by edgecache-encoder fit"),
+        (whole[: len(whole) // 2], "not a file written by"),
+        (b"\x80\x04K\x01.", "not a file written by"),  # a pickle
         (whole.replace(b'"format":"1"', b'"format":"2"'), "of format '2', expected 1"),
-        (whole.replace(b'"pairs":"20"', b'"pairs":"xx"'), "not one that"),
-        (whole.replace(b'"fidelity":"0.97"', b'"fidelity":"9e99"'), "not one that|fidelity"),
-        (safetensors.numpy.save({"weight": WEIGHT}), "not one that"),
-        (safetensors.numpy.save({"weight": WEIGHT, "bias": BIAS}), "not one that"),
+        (whole.replace(b'"pairs":"20"', b'"pairs":"xx"'), "not a file written by"),
+        (whole.replace(b'"fidelity":"0.97"', b'"fidelity":"9e99"'), "not a file written by|fidelity"),
+        (safetensors.numpy.save({"weight": WEIGHT}), "not a file written by"),
+        (safetensors.numpy.save({"weight": WEIGHT, "bias": BIAS}), "not a file written by"),
     ):
         path.write_bytes(content)
         with pytest.raises(InvalidValue, match=complaint):

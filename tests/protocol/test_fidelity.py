@@ -144,10 +144,10 @@ def test_float64_is_measured_as_float64() -> None:
     rng = np.random.default_rng(7)
     assert encode(rng.standard_normal((9, 64)), KEY, min_fidelity=1.0).fidelity == INEXACT_MAX
     assert encode(np.ones((9, 64)), KEY, exact=True).fidelity == 1.0
-    with pytest.raises(InvalidValue, match="only float32, float16 and bfloat16 are kept exactly"):
+    with pytest.raises(InvalidValue, match="only float32, float16 and bfloat16 are stored exactly"):
         encode(rng.standard_normal((9, 64)), KEY, exact=True)
     with pytest.raises(InvalidValue, match="the offset that their tokens share is too large"):
         encode(1e9 + rng.standard_normal((9, 64)), KEY)
     for lost in (1e-50, 1e39):
-        with pytest.raises(InvalidValue, match=r"at token 2, column 3: float32, which is kept"):
+        with pytest.raises(InvalidValue, match=r"at token 2, column 3: features are stored as float32"):
             encode(np.where(np.arange(64 * 9).reshape(9, 64) == 2 * 64 + 3, lost, 1.0), KEY)

@@ -117,7 +117,7 @@ def test_small_frames_are_read_in_batches() -> None:
         ((0xFFFFFFFF, 255, 255, 65535, 0xFFFFFFFF, 0xFFFFFFFF), "frame of 4294967295 bytes"),
         ((4, 10, 0, 5, 1, 0), "frame of 4 bytes with a head of 5"),
         ((0, 10, 0, 1, 1, 0), "frame of 0 bytes with a head of 1"),
-        ((4, 10, 2, 4, 1, 0), "frame coded by 2: there are 0 and 1"),
+        ((4, 10, 2, 4, 1, 0), "unknown frame compression 2: expected 0 or 1"),
         (
             (0x02010316, 0, 1, 0, 1, 0),
             r"at most 327679 \(it speaks TLS: its node has a cluster key, and this one has none\)",
@@ -182,7 +182,7 @@ def test_compressed_blob_round_trips_at_any_split(size: int, data: st.DataObject
 
 def test_frame_that_decompresses_beyond_chunk_size_is_rejected() -> None:
     body = zstandard.ZstdCompressor().compress(_uneven(CHUNK_BYTES + 1))
-    with pytest.raises(RemoteProtocolError, match=f"unpack to {CHUNK_BYTES + 1}: at most {CHUNK_BYTES}"):
+    with pytest.raises(RemoteProtocolError, match=f"expand to {CHUNK_BYTES + 1}: at most {CHUNK_BYTES}"):
         FrameReader(BLOB_MAX).feed(struct.pack("<IBBHII", len(body), 11, 1, 0, 1, BLOB_MAX) + body)
 
 

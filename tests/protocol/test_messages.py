@@ -171,7 +171,7 @@ def test_a_message_that_lacks_a_field_is_refused(message: Message) -> None:
         message
     )  # as older peers send it
     if required:
-        with pytest.raises(RemoteProtocolError, match=f"{type(message).__name__} that does not decode"):
+        with pytest.raises(RemoteProtocolError, match=f"{type(message).__name__} cannot be decoded"):
             decode(message.kind, msgspec.msgpack.encode(fields[: required - 1]))
 
 
@@ -209,7 +209,7 @@ def test_corrupt_head_is_rejected_or_decodes_to_valid_message(message: Message, 
 )
 @pytest.mark.parametrize("kind", sorted(MESSAGES))
 def test_hostile_heads_are_rejected_quickly(kind: int, head: bytes) -> None:
-    with pytest.raises(RemoteProtocolError, match="that does not decode"):
+    with pytest.raises(RemoteProtocolError, match="cannot be decoded"):
         decode(kind, head)
 
 
@@ -238,12 +238,12 @@ def test_hostile_heads_are_rejected_quickly(kind: int, head: bytes) -> None:
 )
 def test_hello_with_unsafe_fields_is_rejected(changes: dict[str, object]) -> None:
     fields = msgspec.structs.asdict(HELLO) | changes
-    with pytest.raises(RemoteProtocolError, match="Hello that does not decode"):
+    with pytest.raises(RemoteProtocolError, match="Hello cannot be decoded"):
         decode(Hello.kind, msgspec.msgpack.encode(list(fields.values())))
 
 
 def test_text_that_is_not_utf_8_is_refused() -> None:
-    with pytest.raises(RemoteProtocolError, match="Refused that does not decode"):
+    with pytest.raises(RemoteProtocolError, match="Refused cannot be decoded"):
         decode(Refused.kind, b"\x91\xa2\xff\xfe")
 
 

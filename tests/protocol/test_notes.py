@@ -66,7 +66,7 @@ def test_error_names_unsupported_entry(value: object, complaint: str) -> None:
         ({"big": "x" * NOTE_BYTES_MAX}, rf"at most {NOTE_BYTES_MAX} beside the features \(big\)"),
         ({str(number): "" for number in range(ENTRIES_MAX + 1)}, f"at most {ENTRIES_MAX}"),
         ({"": "x"}, "expected a name"),
-        ({"a\nb": "x"}, "characters that print"),
+        ({"a\nb": "x"}, "printable characters"),
         ({"a": "\ud800"}, "UTF-8"),
     ],
 )

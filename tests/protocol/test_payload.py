@@ -89,7 +89,7 @@ def test_the_smallest_codec_that_is_good_enough_is_used() -> None:
     assert encode(array, KEY).codec is Codec.INT8
     assert encode(array, KEY, min_fidelity=0.99999).codec is Codec.FLOAT16
     assert encode(array, KEY, min_fidelity=1.0).codec is Codec.FLOAT32
-    assert encode(array * 1e6, KEY, min_fidelity=0.99999).codec is Codec.FLOAT32  # float16 ends at 65504
+    assert encode(array * 1e6, KEY, min_fidelity=0.99999).codec is Codec.FLOAT32  # float16 is limited to 65504
 
 
 @given(st.integers(0, 10_000), st.floats(0.9, 1.0))

@@ -61,7 +61,7 @@ def test_float64_beyond_float32_is_refused() -> None:
 
 
 def test_the_error_names_the_largest_float16() -> None:
-    with pytest.raises(InvalidValue, match=re.escape("value 70000.0: float16 ends at 65504")):
+    with pytest.raises(InvalidValue, match=re.escape("value 70000.0: float16 is limited to 65504")):
         encode(np.array([[1.0, 7e4]]), KEY, codec=Codec.FLOAT16)
 
 
@@ -120,7 +120,7 @@ def test_payload_for_another_key_is_rejected() -> None:
         FeatureKey(KEY.digest, EncoderIdentity("edgecache/tin", "1", ENCODER.fingerprint)),
         FeatureKey(KEY.digest, EncoderIdentity("edgecache/tiny", "1", bytes(32))),
     ):
-        with pytest.raises(CorruptPayload, match="another key was asked for"):
+        with pytest.raises(CorruptPayload, match="a different key was requested"):
             parse(payload.data, other.packed)
 
 
@@ -211,7 +211,7 @@ def test_inconsistent_header_is_rejected(fields: dict[str, Any], complaint: str)
 
 @pytest.mark.parametrize("scale", [0.0, -0.0, -1.0, float("nan"), float("inf"), float("-inf")])
 def test_an_invalid_scale_is_refused(scale: float) -> None:
-    with pytest.raises(CorruptPayload, match="a scale is zero, below zero, NaN or infinite"):
+    with pytest.raises(CorruptPayload, match="a scale is zero, negative, NaN or infinite"):
         parse(_forged(body=_int8_body([1.0, 1.0, scale, 1.0])))
 
 

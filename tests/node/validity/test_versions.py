@@ -256,7 +256,7 @@ def test_dimension_is_fixed_until_encoder_is_retired() -> None:
     versions = Versions()
     assert versions.registry.bring(MINE, 512)
     assert not versions.registry.bring(MINE, 512)
-    with pytest.raises(AnotherLength, match=r"mine@1.* 512 numbers .* 768: .* another version"):
+    with pytest.raises(AnotherLength, match=r"mine@1.* dimension 512, .* 768: .* another version"):
         versions.registry.bring(MINE, 768)
     assert versions.registry.bring(EncoderIdentity.declared("mine", "2"), 768)
     versions.registry.end(MINE)
@@ -334,7 +334,7 @@ def test_an_invalidation_outdates_other_versions() -> None:
     with pytest.raises(AnotherVersionIsCurrent):
         versions.resolver.resolve("mine", "1")
     assert versions.resolver.resolve("mine", "2", declare=True) == EncoderIdentity.declared("mine", "2")
-    with pytest.raises(UnknownEncoder, match="mine: version 2 is current, and this node knows of no encoder"):
+    with pytest.raises(UnknownEncoder, match="mine: version 2 is current, and this node knows no encoder"):
         versions.resolver.resolve("mine", None)
 
 
@@ -372,7 +372,7 @@ def test_pending_version_has_no_effect_until_promoted() -> None:
 
 
 def test_unknown_fingerprint_cannot_become_pending() -> None:
-    with pytest.raises(UnknownEncoder, match="has not heard of this encoder"):
+    with pytest.raises(UnknownEncoder, match="does not know this encoder"):
         Versions(TINY).table.announce(TINY.name, f"{TINY.version}~ffffffff")
 
 
