@@ -85,7 +85,7 @@ class Invalidations:
     async def invalidate(self, name: str, version: str, *, at_once: bool = False, by: str = "") -> Invalidated:
         """Make `version` of encoder `name` current on every member. `by` names the requester in logs.
 
-        If nodes run the encoder but none runs that version yet, the version stays pending until one does. Set `immediately`
+        If nodes run the encoder but not that version yet, the version stays pending until one does. Set `immediately`
         to skip that wait.
 
         A fingerprint suffix in `version` selects one of several encoders with the same name and version. The features
