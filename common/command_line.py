@@ -1,4 +1,4 @@
-"""What every command line needs: usable standard streams, one manner of options, and wrong usage told in one line."""
+"""Argument parsing and standard stream setup shared by all commands."""
 
 from __future__ import annotations
 
@@ -14,71 +14,74 @@ WRONG_USAGE = 2
 
 
 class OneLineParser(argparse.ArgumentParser):
-    """Reports an error in one line, where argparse prints a page of usage first.
+    """An argument parser that reports errors in one line, without the usage text.
 
-    The values of a repeated option are collected where it takes several, as in `--policy lru --policy arc`. Of any
-    other one the last value counts, so that a script can add an option that overrides its defaults.
+    Repeating an option that takes several values accumulates them, as in `--policy lru --policy arc`. For other options
+    the last value wins, so a script's defaults can be overridden by appending an option.
     """
 
     def __init__(self, *, given: dict[str, object] | None = None, **kwargs: Any) -> None:
         super().__init__(**kwargs)
-        self.given = {} if given is None else given  # an option may stand before a command and behind it: one for both
+        # Shared with subparsers, because an option may appear both before and after the subcommand.
+        self.given = {} if given is None else given
         for action in (None, "store"):
             self.register("action", action, _Store)
 
     def parse_args(self, *args: Any, **kwargs: Any) -> Any:
-        """As argparse has it; argparse calls it of the outermost parser alone."""
+        """Reset the accumulated values and parse the arguments. Only the top-level parser receives this call."""
         self.given.clear()
         return super().parse_args(*args, **kwargs)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """As argparse has it, and where there are commands, `help` and `version` are two, as of git and docker."""
+        """Parse the arguments, treating the subcommands `help` and `version` as `--help` and `--version`."""
         args = sys.argv[1:] if args is None else args
         if self._subparsers is not None and args[:1] in (["help"], ["version"]):
             args = [*args[1:], f"--{args[0]}"]
         return super().parse_known_args(args, namespace)
 
     def add_subparsers(self, **kwargs: Any) -> Any:
-        """As argparse has it, and `--version` beside the commands: behind one it may mean an encoder's."""
+        """Add subcommands and a top-level `--version`. After a subcommand, `--version` may refer to an encoder."""
         self.add_version()
-        made: Any = functools.partial(type(self), given=self.given)
-        return super().add_subparsers(parser_class=made, **kwargs)
+        factory: Any = functools.partial(type(self), given=self.given)
+        return super().add_subparsers(parser_class=factory, **kwargs)
 
     def add_version(self) -> None:
-        """Take `--version`."""
-        self.add_argument("--version", action=_Version, help="print the version of edgecache, and end")
+        """Add a `--version` option that prints the package version and exits."""
+        self.add_argument("--version", action=_Version, help="print the version of edgecache and exit")
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
+        """Raise `ArgumentError`, suggesting the closest match, if `value` is not one of the action's choices."""
         if action.choices is not None and value not in action.choices:
             choices = [str(choice) for choice in action.choices]
-            wrong = f"{value!r} is not one of {', '.join(choices)}{nearest(value, choices)}"
-            raise argparse.ArgumentError(action, wrong)
+            message = f"{value!r} is not one of {', '.join(choices)}{nearest(value, choices)}"
+            raise argparse.ArgumentError(action, message)
 
     def error(self, message: str) -> NoReturn:
-        """Print what is wrong with the arguments, or how to begin if there are none; SystemExit(2)."""
+        """Print `message`, or the help if the subcommand is missing, and exit with status 2."""
         if message.endswith("required: COMMAND"):
             self.print_help(sys.stderr)
             self.exit(WRONG_USAGE)
         if message.startswith("unrecognized arguments: "):
             words = (word.partition("=")[0] for word in message.split(" ") if word.startswith("-"))
-            wrong = next(words, "")
-            message += nearest(wrong, _options_of(self)) if wrong.isprintable() else ""
-        shown = "".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in message)
-        self.exit(WRONG_USAGE, f"{self.prog}: {shown} (see {self.prog} --help)\n")
+            unknown = next(words, "")
+            message += nearest(unknown, _options_of(self)) if unknown.isprintable() else ""
+        sanitized = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in message)
+        self.exit(WRONG_USAGE, f"{self.prog}: {sanitized} (see {self.prog} --help)\n")
 
 
 def nearest(word: object, choices: Iterable[str]) -> str:
-    """The end of a message about a `word` that is none of `choices`: the one that was probably meant, if any."""
-    import difflib  # only for a message
+    """Return `; did you mean X?` for the choice closest to `word`, or "" if none is close."""
+    import difflib  # Deferred because only error messages need it.
 
-    # Without their dashes, which would make --port look like --convert.
-    named, word = {choice.lstrip("-"): choice for choice in choices}, str(word).lower().lstrip("-")
-    near = [name for name in named if word and name.startswith(word)]
-    near = near or difflib.get_close_matches(word, named, n=1)
-    return f"; did you mean {named[near[0]]}?" if near else ""
+    # Compare without the dashes, which would make --port look like --convert.
+    by_name, word = {choice.lstrip("-"): choice for choice in choices}, str(word).lower().lstrip("-")
+    matches = [name for name in by_name if word and name.startswith(word)]
+    matches = matches or difflib.get_close_matches(word, by_name, n=1)
+    return f"; did you mean {by_name[matches[0]]}?" if matches else ""
 
 
 def _options_of(parser: argparse.ArgumentParser) -> Iterator[str]:
+    """Yield the option strings of `parser` and of all its subcommands."""
     for action in parser._actions:
         yield from action.option_strings
         if isinstance(action, argparse._SubParsersAction):
@@ -87,49 +90,52 @@ def _options_of(parser: argparse.ArgumentParser) -> Iterator[str]:
 
 
 class _Store(argparse.Action):
+    """Stores an option's value. Lists from repeated options are merged without duplicates."""
+
     def __call__(self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, value: Any, *_: Any) -> None:
         assert isinstance(parser, OneLineParser)
         if self.dest in parser.given:
-            former = parser.given[self.dest]
-            if isinstance(former, list):
-                value = [*former, *(each for each in value if each not in former)]
+            previous = parser.given[self.dest]
+            if isinstance(previous, list):
+                value = [*previous, *(item for item in value if item not in previous)]
         parser.given[self.dest] = value
         setattr(namespace, self.dest, value)
 
 
 class _Version(argparse.Action):
+    """Prints the package version and exits."""
+
     def __init__(self, option_strings: list[str], dest: str, help: str) -> None:
         super().__init__(option_strings, argparse.SUPPRESS, nargs=0, help=help)
 
     def __call__(self, parser: argparse.ArgumentParser, *_: Any) -> NoReturn:
-        from importlib import metadata  # not for every command
+        from importlib import metadata  # Deferred to keep startup fast.
 
         print("edgecache", metadata.version("edgecache"))
         parser.exit()
 
 
 def prepare_streams() -> None:
-    """Make standard input, output and error usable, whatever state the parent process left them in.
+    """Make the standard streams usable, whatever state the parent process left them in.
 
-    A closed one is opened on /dev/null: else the next file or socket would get its number, and every print with it.
-    Standard output spells out letters that its encoding lacks.
+    A closed stream is reopened on /dev/null. Otherwise the next file or socket would take its descriptor and receive
+    everything that is printed. Standard output escapes characters that its encoding cannot represent.
     """
     for descriptor in (0, 1, 2):
         try:
             os.fstat(descriptor)
         except OSError:
-            os.open(os.devnull, os.O_RDWR)  # takes the lowest free number: this one
+            os.open(os.devnull, os.O_RDWR)  # Takes the lowest free descriptor, which is this one.
     if sys.stdout is None:
         sys.stdout = open(1, "w", encoding="utf-8", closefd=False)  # noqa: SIM115
     if sys.stderr is None:
         sys.stderr = open(2, "w", encoding="utf-8", errors="backslashreplace", closefd=False)  # noqa: SIM115
     if isinstance(sys.stdout, io.TextIOWrapper):
-        # A name in other letters on an ASCII terminal or pipe is spelled out, and raises nothing.
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def let_go_of_stdout() -> None:
-    """After a failed write to standard output: drop what is still buffered, so that the exit does not fail again."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, 1)
-    os.close(nowhere)
+    """Redirect standard output to /dev/null after a failed write, so that the flush at exit does not fail too."""
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, 1)
+    os.close(devnull)

@@ -1,8 +1,7 @@
-"""Small private files in the data directory: replaced whole or not at all, never through a symlink.
+"""Reads and atomically replaces small private files in the data directory, without following symlinks.
 
-A link planted in the data directory could otherwise make the node overwrite a file elsewhere, or send it to peers.
-These calls block, each with an fsync that takes 100 ms and more on an SD card: keep them off the event loop, as
-`SmallFiles` does.
+A symlink planted there could otherwise make the node overwrite another file or send it to peers. These functions block,
+and an fsync takes 100 ms or more on an SD card, so call them off the event loop, as `SmallFileWriter` does.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from typing import TypeVar
 
 import msgspec
 
-# After a failure, how long to leave the disk alone: each attempt makes and deletes a file, and flash wears.
+# The delay after a failed write. Each attempt creates and deletes a file, which wears flash storage.
 RETRY_S = 30.0
 
 _T = TypeVar("_T")
@@ -25,9 +24,12 @@ _log = logging.getLogger(__name__)
 
 
 def read_small_file(path: Path, bytes_max: int) -> bytes | None:
-    """The content of a regular file; None if there is none. OSError for a symlink, or if it is over `bytes_max`."""
+    """Return the contents of `path`, or None if it does not exist.
+
+    Raises `OSError` if it is a symlink or is larger than `bytes_max`.
+    """
     try:
-        # Without O_NONBLOCK a fifo placed here would block the start for ever.
+        # Without O_NONBLOCK, a FIFO at this path would block startup forever.
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK)
     except FileNotFoundError:
         return None
@@ -39,44 +41,45 @@ def read_small_file(path: Path, bytes_max: int) -> bytes | None:
 
 
 def replace_small_file(path: Path, content: bytes) -> None:
-    """Replace the file by one with `content`, readable by its owner only; a power cut leaves the old or the new one.
+    """Atomically and durably replace `path` with `content`, readable only by its owner.
 
-    One writer at a time: between processes, the lock on the data directory ensures it. OSError as the disk reports it.
+    Only one writer may run at a time. Across processes, the data directory's lock ensures this. Raises `OSError` if
+    writing fails.
     """
-    fresh = path.with_name(path.name + ".tmp")
-    fresh.unlink(missing_ok=True)
-    descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    temporary = path.with_name(path.name + ".tmp")
+    temporary.unlink(missing_ok=True)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
-        fresh.rename(path)
+        temporary.rename(path)
     except OSError:
-        fresh.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise
     directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(directory)  # without this a power cut can undo the rename
+        os.fsync(directory)  # Otherwise a power failure can undo the rename.
     finally:
         os.close(directory)
 
 
 def set_aside(path: Path, why: object) -> None:
-    """Rename an unusable file to `NAME.corrupt`, so that its owner can inspect it, and log that."""
-    aside = path.with_name(path.name + ".corrupt")
+    """Rename an unusable file to `NAME.corrupt` for later inspection, and log a warning."""
+    target = path.with_name(path.name + ".corrupt")
     try:
-        path.rename(aside)
+        path.rename(target)
     except OSError as error:
-        _log.warning("%s cannot be used (%s), nor set aside (%s)", path, why, error)
+        _log.warning("%s cannot be used (%s) and could not be renamed (%s)", path, why, error)
     else:
-        _log.warning("%s cannot be used (%s): set aside as %s", path, why, aside.name)
+        _log.warning("%s cannot be used (%s); renamed it to %s", path, why, target.name)
 
 
 def decoded_small_file(path: Path, bytes_max: int, decode: Callable[[bytes], _T]) -> _T | None:
-    """What `decode` makes of the file; None if there is none, or it cannot be used, which the log says.
+    """Return `decode(contents)`, or None if the file is missing or unusable.
 
-    A file that `decode` does not understand is set aside.
+    An unusable file is logged and renamed to `NAME.corrupt`. A permission error is only logged.
     """
     try:
         content = read_small_file(path, bytes_max)
@@ -89,34 +92,34 @@ def decoded_small_file(path: Path, bytes_max: int, decode: Callable[[bytes], _T]
 
 
 class SmallFiles:
-    """Writes some small files on a thread, again and again; the log has only the first of several failures."""
+    """Replaces small files on a worker thread, logging only the first of consecutive failures."""
 
     def __init__(self, what: str) -> None:
-        """`what` is not remembered if the disk fails, in the words of the log."""
+        """Create a writer. `description` is a plural noun for the contents, such as "peers", used in warnings."""
         self.lock = asyncio.Lock()
-        """Hold it from reading the state that you save until it is written: there may be one writer at a time."""
+        """Hold this from reading the state until it has been written, so that there is only one writer."""
         self._what = what
         self._is_failing = False
         self._retry_at = 0.0
 
     @property
     def are_due(self) -> bool:
-        """Whether to write what has changed: False for a while after a failure."""
+        """Whether a write should be attempted. This is False for `RETRY_S` seconds after a failure."""
         return asyncio.get_running_loop().time() >= self._retry_at
 
     async def replace(self, path: Path, content: bytes) -> bool:
-        """Replace the file; whether the disk holds it now. A cancelled call ends only when the thread has."""
-        writing = asyncio.ensure_future(asyncio.to_thread(replace_small_file, path, content))
+        """Atomically replace `path` and return whether that succeeded. Cancellation waits for the write to end."""
+        task = asyncio.ensure_future(asyncio.to_thread(replace_small_file, path, content))
         try:
-            await asyncio.shield(writing)
+            await asyncio.shield(task)
         except OSError as error:
             if not self._is_failing:
-                _log.warning("%s are not remembered: %s cannot be written (%s)", self._what, path, error)
+                _log.warning("%s are not persisted: %s cannot be written (%s)", self._what, path, error)
             self._is_failing = True
             self._retry_at = asyncio.get_running_loop().time() + RETRY_S
             return False
         except asyncio.CancelledError:
-            await asyncio.wait({writing})  # else the next writer would take its unfinished file
+            await asyncio.wait({task})  # Otherwise the next writer would race for the temporary file.
             raise
         self._is_failing = False
         return True

@@ -13,10 +13,11 @@ if TYPE_CHECKING:
 
 @contextlib.contextmanager
 def ending_at_once() -> Iterator[None]:
-    """Let Ctrl-C end a command that is still importing with status 130, without a traceback."""
-    is_heard = signal.getsignal(signal.SIGINT) is signal.default_int_handler  # not in a script's background
-    if is_heard:
+    """Make Ctrl-C within the block exit immediately with status 130 and no traceback."""
+    # A script's background jobs ignore SIGINT.
+    has_default_handler = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    if has_default_handler:
         signal.signal(signal.SIGINT, lambda *_: os._exit(130))
     yield
-    if is_heard:
+    if has_default_handler:
         signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -7,19 +7,19 @@ import logging
 import sys
 import time
 
-# Names of nodes and messages of peers may contain these: line ends, escape sequences, direction marks.
+# Node names and peer messages may contain line breaks, escape sequences and bidirectional marks.
 _UNPRINTABLE = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160))}
 for _codes in (range(0x200B, 0x2010), range(0x2028, 0x202F), range(0x2066, 0x206A)):
     _UNPRINTABLE |= {code: f"\\u{code:04x}" for code in _codes}
 
 REFUSALS_PERIOD_S = 60.0
-REFUSALS_MAX = 10  # in each period, so that a scan of the network cannot fill the log
-# A neighbour with a key of its own calls for ever: its line comes again so much later.
+REFUSALS_MAX = 10  # Per period, so that a network scan cannot flood the log.
+# A neighbor with a different key retries forever. Its refusal is logged again after this interval.
 REFUSAL_AGAIN_S = 3600.0
 
 
 class _TextFormatter(logging.Formatter):
-    """`12:34:56.789 WARNING links: closing the connection …`, tracebacks indented below."""
+    """Formats records as `12:34:56.789 WARNING module: message`, with any traceback indented below."""
 
     def format(self, record: logging.LogRecord) -> str:
         clock = time.strftime("%H:%M:%S", time.localtime(record.created))
@@ -31,7 +31,7 @@ class _TextFormatter(logging.Formatter):
 
 
 class _JsonFormatter(logging.Formatter):
-    """One JSON object per line."""
+    """Formats each record as one line of JSON."""
 
     def format(self, record: logging.LogRecord) -> str:
         event = {
@@ -46,12 +46,12 @@ class _JsonFormatter(logging.Formatter):
 
 
 def escaped(text: str) -> str:
-    """`text` with unprintable characters spelled out."""
+    """Replace control characters and invisible formatting characters with backslash escapes."""
     return text.translate(_UNPRINTABLE)
 
 
 def formatter(log_format: str) -> logging.Formatter:
-    """The formatter for `text` or `json`."""
+    """Return the log formatter for `log_format`, which is `text` or `json`."""
     return _JsonFormatter() if log_format == "json" else _TextFormatter()
 
 
@@ -65,34 +65,38 @@ def set_up(log_format: str) -> None:
 
 
 def is_worth_a_line(record: logging.LogRecord) -> bool:
-    """False for a write to a TLS connection that has just broken: uvloop logs a traceback, and ends it as usual."""
+    """Return False for uvloop's harmless traceback about a write to a TLS connection that has just closed."""
     error = record.exc_info[1] if record.exc_info else None
     return not (isinstance(error, RuntimeError) and str(error).endswith("the handler is closed"))
 
 
 class Refusals:
-    """Picks the refusals to log: one per host and reason each hour, at most REFUSALS_MAX a minute in all."""
+    """Rate-limits logging of refused connections: hourly per host and reason, and `REFUSALS_MAX` a minute overall."""
 
     def __init__(self) -> None:
-        self._logged: dict[tuple[str, str], float] = {}  # and when
+        self._logged: dict[tuple[str, str], float] = {}  # (host, reason) -> time last logged
         self._period_ends_at = 0.0
         self._left = 0
         self._unlogged = 0
 
     def line(self, now: float, host: str, reason: str, what: str = "no connection with") -> str | None:
-        """The log line for this refusal; None if it is only counted, and the next line reports the count."""
+        """Record a refusal and return the message to log, or None if it is suppressed.
+
+        The next message includes the number of suppressed refusals.
+        """
         if now >= self._period_ends_at:
-            self._logged = {known: at for known, at in self._logged.items() if now - at < REFUSAL_AGAIN_S}
+            self._logged = {key: at for key, at in self._logged.items() if now - at < REFUSAL_AGAIN_S}
             self._period_ends_at, self._left = now + REFUSALS_PERIOD_S, REFUSALS_MAX
         if (host, reason) in self._logged or not self._left:
             self._unlogged += 1
             return None
         self._logged[host, reason] = now
         self._left -= 1
-        more = f" (and {self._unlogged} refused since the last such line)" if self._unlogged else ""
+        suffix = f" (and {self._unlogged} refused since the last such line)" if self._unlogged else ""
         self._unlogged = 0
-        return f"{what} {host}: {reason}{more}"
+        return f"{what} {host}: {reason}{suffix}"
 
 
 def _room(record: logging.LogRecord) -> str:
+    """Return the last component of the logger's name."""
     return record.name.rpartition(".")[2]

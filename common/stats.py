@@ -9,50 +9,50 @@ from ..protocol.features import Source
 
 @dataclass(slots=True)
 class Stats:
-    """Counters; they only grow."""
+    """Monotonically increasing counters."""
 
     requests: int = 0
     """Requests for features, one per key."""
     hits: dict[Source, int] = field(
         default_factory=lambda: dict.fromkeys((Source.MEMORY, Source.DISK, Source.PEER, Source.CLOUD), 0)
     )
-    """Requests answered, by the tier that had the features."""
+    """Cache hits, by the tier that served them."""
     misses: int = 0
-    """Requests that no tier could answer, encoded afterwards or not."""
+    """Requests that no tier could serve, whether or not the image was then encoded."""
     encodes: int = 0
     """Images that the local encoder encoded."""
     encode_failures: int = 0
     converted: int = 0
-    """Requests answered by converting old features."""
+    """Requests served by converting features from an older encoder version."""
     coalesced: int = 0
-    """Requests that joined an equal one under way."""
+    """Requests that joined an identical request in flight."""
     delegated_out: int = 0
     """Images that this node delegated, and for which another member returned features."""
     delegated_in: int = 0
     """Images that other members delegated to this node, and for which it returned features."""
     puts: int = 0
-    """Features that users stored."""
+    """Entries stored by clients."""
     moved: int = 0
-    """Features copied to new holders after a change of members."""
+    """Entries copied to new owners during rebalancing."""
     bytes_in: int = 0
     """Payload bytes received from peers."""
     bytes_out: int = 0
     """Payload bytes sent to peers."""
     rejected_payloads: int = 0
-    """Payloads from peers that failed a check."""
+    """Payloads from peers that failed validation."""
     protocol_errors: int = 0
     """Peer connections closed because the peer broke the protocol."""
     refused_handshakes: int = 0
-    """Peer connections closed at the handshake: another cluster, key, protocol or node."""
+    """Peer handshakes rejected because the cluster, key, protocol or node did not match."""
     refused_datagrams: int = 0
-    """Datagrams not sealed with the cluster key."""
+    """Datagrams that were not authenticated with the cluster key."""
 
     def hit_ratios(self) -> dict[str, float | None]:
-        """The share of finished requests that each tier answered; None before the first."""
-        answered = sum(self.hits.values()) + self.misses
-        return {str(source): count / answered if answered else None for source, count in self.hits.items()}
+        """Return the fraction of completed requests that each tier served, or None per tier if there were none."""
+        completed = sum(self.hits.values()) + self.misses
+        return {str(source): count / completed if completed else None for source, count in self.hits.items()}
 
     def hit_ratio(self) -> float | None:
-        """The share of finished requests that any tier answered; None before the first."""
+        """Return the fraction of completed requests that were hits, or None if there were none."""
         hits = sum(self.hits.values())
         return hits / (hits + self.misses) if hits + self.misses else None

@@ -1,4 +1,4 @@
-"""Runs background tasks that an object owns and ends, and moves heavy work off the event loop."""
+"""Utilities for background tasks, staggered attempts and moving CPU-bound work off the event loop."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from typing import Any, Generic, ParamSpec, TypeVar
 
-# Hashing, quantising or decoding this many bytes takes about a millisecond, and a thread switch 0.1.
+# Hashing, quantizing or decoding this many bytes takes about 1 ms. A thread switch takes 0.1 ms.
 INLINE_BYTES_MAX = 1024 * 1024
 
 _P = ParamSpec("_P")
@@ -15,10 +15,9 @@ _T = TypeVar("_T")
 
 
 class Tasks(Generic[_T]):
-    """Holds tasks until they are done, in the order in which they began.
+    """Keeps references to background tasks until they finish, in the order they were started.
 
-    That order counts: a plain set would cancel tasks by their addresses in memory, and no seed would reproduce a run in
-    virtual time.
+    A plain set would cancel tasks in the order of their memory addresses, making seeded simulations irreproducible.
     """
 
     __slots__ = ("_tasks",)
@@ -33,13 +32,14 @@ class Tasks(Generic[_T]):
         return iter(tuple(self._tasks))
 
     def start(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
-        """Run `work`, and hold its task until it is done."""
+        """Start `work` as a task, track it until it finishes and return it."""
         task = asyncio.ensure_future(work)
         self._tasks[task] = None
         task.add_done_callback(self._ended)
         return task
 
     def _ended(self, task: asyncio.Task[_T]) -> None:
+        """Stop tracking a finished task."""
         self._tasks.pop(task, None)
 
     def cancel(self) -> None:
@@ -54,42 +54,43 @@ class Tasks(Generic[_T]):
 
 
 async def first_of(attempts: Sequence[Callable[[], Coroutine[Any, Any, _T]]], gap_s: float) -> _T:
-    """The result of the first attempt that succeeds; if none does, the error of the first.
+    """Race `attempts` with staggered starts, as in Happy Eyeballs, and return the first successful result.
 
-    Each begins `gap_s` after the last one, or as soon as one fails. When one succeeds, the others are cancelled.
+    Each attempt starts `gap_s` after the previous one, or as soon as one fails. A success cancels the others. If all
+    fail, the first attempt's exception is raised.
     """
-    waiting = list(attempts)
-    begun: list[asyncio.Task[_T]] = []
+    pending = list(attempts)
+    started: list[asyncio.Task[_T]] = []
     try:
         while True:
-            if waiting:
-                begun.append(asyncio.ensure_future(waiting.pop(0)()))
-                begun[-1].add_done_callback(_look_at)
-            running = [task for task in begun if not task.done()]
+            if pending:
+                started.append(asyncio.ensure_future(pending.pop(0)()))
+                started[-1].add_done_callback(_look_at)
+            running = [task for task in started if not task.done()]
             if running:
-                await asyncio.wait(running, timeout=gap_s if waiting else None, return_when=asyncio.FIRST_COMPLETED)
-            for task in begun:
+                await asyncio.wait(running, timeout=gap_s if pending else None, return_when=asyncio.FIRST_COMPLETED)
+            for task in started:
                 if task.done() and not task.cancelled() and task.exception() is None:
                     return task.result()
-            if not waiting and all(task.done() for task in begun):
-                return begun[0].result()
+            if not pending and all(task.done() for task in started):
+                return started[0].result()
     finally:
-        for task in begun:
+        for task in started:
             task.cancel()
 
 
 def _look_at(task: asyncio.Task[Any]) -> None:
-    """Mark an error as seen: asyncio logs others."""
+    """Retrieve the task's exception so that asyncio does not log it as unhandled."""
     if not task.cancelled():
         task.exception()
 
 
 async def aside(nbytes: int, work: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-    """The result of `work` on `nbytes` bytes: computed here if that is quick, else on a thread."""
+    """Return `work(*args, **kwargs)`, running it on a worker thread if `nbytes` exceeds `INLINE_BYTES_MAX`."""
     if nbytes <= INLINE_BYTES_MAX:
         return work(*args, **kwargs)
     try:
         result = asyncio.get_running_loop().run_in_executor(None, partial(work, *args, **kwargs))
-    except RuntimeError:  # the program is ending, and its executor accepts no more work
+    except RuntimeError:  # The executor accepts no work during interpreter shutdown.
         return work(*args, **kwargs)
     return await result

@@ -1,13 +1,12 @@
-"""`edgecache bench`: how long the user's node takes to answer, by where it had the features.
+"""`edgecache bench`: measures a node's latency for each tier.
 
-    1. encode new images                                  encoder
-    2. get them by their digests                          memory, or disk
-    3. encode others on another member, and get those
-       here that the ring did not bring                   peer
-    4. forget all of them
+1. Encode new images (encoder).
+2. Get them by digest (memory or disk).
+3. Encode other images on another member and get them here (peer, unless they were replicated to this node).
+4. Delete all of them.
 
-This process sends one request at a time as any Python program does, which on the node's device reads its memory. Each
-answer says which row it counts for.
+Requests are sent one at a time through the Python client, which reads shared memory when it runs on the node's device.
+Each latency is attributed to the tier named in the response.
 """
 
 from __future__ import annotations
@@ -32,16 +31,16 @@ if TYPE_CHECKING:
     from ..client import Client
 
 COUNT_MAX = 10_000
-SIDE = 224  # pixels; what most encoders look at
-HITS_EACH = 4  # requests for each image
-# Without an encoder, features of this shape are put instead: a ViT-B's.
+SIDE = 224  # The input size of most encoders, in pixels.
+HITS_EACH = 4
+# The output shape of a ViT-B, used for synthetic features if the node has no encoder.
 SHAPE = (196, 768)
 NAME, VERSION = "edgecache/bench", "1"
 
 
 @dataclass(slots=True)
 class Times:
-    """How long answers took, in milliseconds, and how large features were."""
+    """Request latencies in milliseconds, grouped by tier, and the shape of the features."""
 
     ms: dict[str, list[float]] = field(default_factory=dict)
     shape: tuple[int, ...] = ()
@@ -49,83 +48,93 @@ class Times:
     """Why a measurement is missing."""
 
     async def take(self, ask: Callable[[], Awaitable[Features | None]]) -> None:
-        """One request."""
+        """Time one request and record its latency under the tier that served it."""
         started = time.perf_counter()
-        found = await ask()
-        took_ms = (time.perf_counter() - started) * 1000
-        source = "missing" if found is None else str(found.source)
-        self.ms.setdefault(source, []).append(took_ms)
-        if found is not None:
-            self.shape = found.array.shape
+        features = await ask()
+        elapsed_ms = (time.perf_counter() - started) * 1000
+        source = "missing" if features is None else str(features.source)
+        self.ms.setdefault(source, []).append(elapsed_ms)
+        if features is not None:
+            self.shape = features.array.shape
 
     def fields(self) -> dict[str, Any]:
-        """For --json."""
+        """Return the results as a dictionary for `--json`."""
         rows = {source: _summary(self.ms[source]) for source in (*Source, "missing") if source in self.ms}
         return {"features": list(self.shape), "answers": rows, "note": self.note}
 
     def lines(self) -> list[str]:
-        """For people."""
-        rows: list[tuple[str, ...]] = [("ANSWERED FROM", "REQUESTS", "P50 MS", "P95 MS", "MEAN MS")]
+        """Return the results as the lines of a table."""
+        rows: list[tuple[str, ...]] = [("SOURCE", "REQUESTS", "P50 MS", "P95 MS", "MEAN MS")]
         for source, row in self.fields()["answers"].items():
             rows.append((source, str(row["requests"]), *(f"{row[key]:.2f}" for key in ("p50_ms", "p95_ms", "mean_ms"))))
         shape = " × ".join(map(str, self.shape))
         lines = [
             *format_columns(rows),
-            f"one request at a time, as Python programs ask; features of {shape} as float32",
+            f"one request at a time through the Python client; features of {shape} as float32",
         ]
         return [*lines, self.note] if self.note else lines
 
 
 async def bench(cache: Client, elsewhere: Callable[[str], Client], count: int) -> Times:
-    """Measure the node of `cache`; `elsewhere` makes a client for another url. Refused, NoNodeAnswers, InvalidValue."""
+    """Benchmark the node behind `cache` with `count` images per tier, then delete their features.
+
+    `client_factory` creates a client for the URL of another member.
+
+    Raises:
+        InvalidValue: If `count` is out of range.
+        Refused: If the node rejects a request.
+        NoNodeAnswers: If the node is unreachable.
+    """
     if not 2 <= count <= COUNT_MAX:
         raise InvalidValue(f"count {count}: expected 2 to {COUNT_MAX}")
-    times = Times()
-    made: list[bytes] = []
+    latencies = Times()
+    created: list[bytes] = []
     try:
-        await _measure(cache, elsewhere, count, times, made)
+        await _measure(cache, elsewhere, count, latencies, created)
     finally:
-        for digest in made:
+        for digest in created:
             await cache.forget(digest)
-    return times
+    return latencies
 
 
 async def _measure(
     cache: Client, elsewhere: Callable[[str], Client], count: int, times: Times, made: list[bytes]
 ) -> None:
+    """Record encoder, local and peer latencies. Append each stored digest to `created` for cleanup."""
     images = [_image() for _ in range(2 * count + 1)]
-    first, near, far = images[0], images[1 : count + 1], images[count + 1 :]
-    made.append(digest_of(first))
+    warm_up, local_images, peer_images = images[0], images[1 : count + 1], images[count + 1 :]
+    made.append(digest_of(warm_up))
     try:
-        await cache.encode(first)  # reads the model, and opens the connection
+        await cache.encode(warm_up)  # Load the model and open the connection.
     except Refused as refusal:
         if refusal.status != 503:
             raise
-        times.note = f"no encoder answers ({refusal.detail}): features of {SHAPE[0]} × {SHAPE[1]} were put instead"
+        times.note = f"no encoder is available ({refusal.detail}); used synthetic {SHAPE[0]} × {SHAPE[1]} features"
         await _measure_without_encoder(cache, count, times, made)
         return
-    for image in near:
+    for image in local_images:
         made.append(digest_of(image))
         await times.take(lambda image=image: cache.encode(image))  # type: ignore[misc]
-    await _hits(cache, times, [digest_of(image) for image in near], HITS_EACH)
-    other = await _another(cache)
-    if other is None:
-        times.note = "no other member can be asked over HTTP: nothing from a peer was measured"
+    await _hits(cache, times, [digest_of(image) for image in local_images], HITS_EACH)
+    peer_url = await _another(cache)
+    if peer_url is None:
+        times.note = "peer latency was not measured: no other member is reachable over HTTP"
         return
-    async with elsewhere(other) as there:
-        for image in far:
+    async with elsewhere(peer_url) as peer:
+        for image in peer_images:
             made.append(digest_of(image))
             try:
-                await there.encode(image)
+                await peer.encode(image)
             except (Refused, NoNodeAnswers) as error:
-                times.note = f"nothing from a peer was measured: {error}"
+                times.note = f"peer latency was not measured: {error}"
                 return
-    await _hits(cache, times, [digest_of(image) for image in far], 1)
+    await _hits(cache, times, [digest_of(image) for image in peer_images], 1)
     if Source.PEER not in times.ms:
-        times.note = "the ring keeps a copy of everything on this node: nothing came from a peer"
+        times.note = "peer latency was not measured: this node has a replica of every entry"
 
 
 async def _measure_without_encoder(cache: Client, count: int, times: Times, made: list[bytes]) -> None:
+    """Store `count` synthetic entries, append their digests to `created` and time reading them back."""
     values = np.random.default_rng().standard_normal(SHAPE, dtype=np.float32)
     digests = [secrets.token_bytes(32) for _ in range(count)]
     for digest in digests:
@@ -137,25 +146,27 @@ async def _measure_without_encoder(cache: Client, count: int, times: Times, made
 
 
 async def _hits(cache: Client, times: Times, digests: Iterable[bytes], each: int) -> None:
+    """Get each digest `repeats` times and record the latencies."""
     for digest in digests:
         for _ in range(each):
             await times.take(lambda digest=digest: cache.get(digest))  # type: ignore[misc]
 
 
 async def _another(cache: Client) -> str | None:
-    """The url of some other member."""
+    """Return the URL of another cluster member, or None if there is none."""
     cluster, urls = await cache.members()
-    here = cluster["node"]["id"]
-    return next((url for member, url in sorted(urls.items()) if member != here), None)
+    own_id = cluster["node"]["id"]
+    return next((url for member, url in sorted(urls.items()) if member != own_id), None)
 
 
 def _image() -> bytes:
-    """New pixels, smooth as a photograph: coarse noise, enlarged."""
+    """Return a unique BMP image of upscaled noise, which is smooth like a photograph."""
     coarse = np.random.default_rng(secrets.randbits(128)).integers(0, 256, (SIDE // 8, SIDE // 8, 3), dtype=np.uint8)
     return bmp(coarse.repeat(8, axis=0).repeat(8, axis=1))
 
 
 def _summary(ms: Sequence[float]) -> dict[str, float]:
+    """Return the count, median, 95th percentile and mean of the latencies."""
     p95 = statistics.quantiles(ms, n=20)[-1] if len(ms) > 1 else ms[0]
     mean = statistics.fmean(ms)
     return {"requests": len(ms), "p50_ms": statistics.median(ms), "p95_ms": p95, "mean_ms": mean}

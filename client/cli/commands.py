@@ -1,4 +1,4 @@
-"""The commands of `edgecache` about nodes and keys: each asks, prints, and returns the exit status."""
+"""The subcommands that manage nodes and cluster keys. Each prints its result and returns an exit status."""
 
 from __future__ import annotations
 
@@ -33,21 +33,23 @@ TOP_INTERVAL_MIN_S, TOP_INTERVAL_MAX_S = 0.1, 3600.0
 
 
 async def invalidate(cache: Client, arguments: argparse.Namespace) -> int:
-    """`edgecache invalidate`: make a version current, now or when a node runs it."""
+    """Run `edgecache invalidate`: make an encoder version current, immediately or once a node runs it."""
     invalidation = partial(cache.invalidation, arguments.encoder, arguments.version, now=arguments.now)
     try:
-        answer = await invalidation(known=not arguments.new)
+        response = await invalidation(known=not arguments.new)
     except Refused as refusal:
         if refusal.status != 400 or "`known`" not in refusal.detail:
             raise
-        answer = await invalidation()  # the node is of an older release
-    done = f"{arguments.encoder}: {answer['forgotten']} older feature(s) gone from this node, and the others told"
-    print(json.dumps(answer) if arguments.json else escaped(str(answer.get("detail", done))))
+        response = await invalidation()  # Older releases reject the `known` field.
+    message = (
+        f"{arguments.encoder}: deleted {response['forgotten']} outdated feature(s) from this node and notified peers"
+    )
+    print(json.dumps(response) if arguments.json else escaped(str(response.get("detail", message))))
     return DONE
 
 
 async def clear(cache: Client, arguments: argparse.Namespace) -> int:
-    """`edgecache clear`: delete all features of an encoder, after confirmation."""
+    """Run `edgecache clear`: delete all features of an encoder, after confirmation."""
     name = arguments.encoder
     check_names(name, None)
     if not arguments.yes and not _confirm(f"Delete all features of {name} from every device and the cloud?"):
@@ -60,6 +62,7 @@ async def clear(cache: Client, arguments: argparse.Namespace) -> int:
 
 
 def _confirm(question: str) -> bool:
+    """Prompt for yes or no and return True for yes. Raises `InvalidValue` if there is no input."""
     print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
     if sys.stdin is not None and sys.stdin.isatty():
         signal.signal(signal.SIGINT, signal.default_int_handler)  # asyncio's handler cannot interrupt a read.
@@ -70,7 +73,7 @@ def _confirm(question: str) -> bool:
 
 
 async def status(cache: Client, arguments: argparse.Namespace) -> int:
-    """`edgecache status`: the node and its counters."""
+    """Run `edgecache status`: print the node's identity and counters."""
     cluster, stats = await cache.cluster(), await cache.stats()
     lines = [json.dumps({"cluster": cluster, "stats": stats})] if arguments.json else status_lines(cluster, stats)
     print("\n".join(lines))
@@ -78,14 +81,14 @@ async def status(cache: Client, arguments: argparse.Namespace) -> int:
 
 
 async def peers(cache: Client, arguments: argparse.Namespace) -> int:
-    """`edgecache peers`: the members."""
+    """Run `edgecache peers`: list the cluster members."""
     cluster = await cache.cluster()
     print(json.dumps(cluster["members"]) if arguments.json else "\n".join(peers_lines(cluster)))
     return DONE
 
 
 async def top(cache: Client, arguments: argparse.Namespace) -> int:
-    """`edgecache top`: what every member does; once, or on a terminal until q or Ctrl-C."""
+    """Run `edgecache top`: print each member's activity. On a terminal, refresh until q or Ctrl-C is pressed."""
     interval_s = arguments.interval
     if not TOP_INTERVAL_MIN_S <= interval_s <= TOP_INTERVAL_MAX_S:
         raise InvalidValue(f"interval {interval_s}: expected {TOP_INTERVAL_MIN_S} to {TOP_INTERVAL_MAX_S:g} seconds")
@@ -101,7 +104,7 @@ async def top(cache: Client, arguments: argparse.Namespace) -> int:
     with keys() as pressed:
         try:
             await _top_until(pressed, cache, before, interval_s, has_key=bool(arguments.cluster_key))
-        except asyncio.CancelledError:  # the user pressed Ctrl-C
+        except asyncio.CancelledError:  # Ctrl-C
             print()
     return DONE
 
@@ -109,6 +112,7 @@ async def top(cache: Client, arguments: argparse.Namespace) -> int:
 async def _top_until(
     pressed: asyncio.Queue[str], cache: Client, before: client_top.Reading, interval_s: float, *, has_key: bool
 ) -> None:
+    """Redraw the activity table every `interval_s` seconds until the user presses q."""
     while await _pause(pressed, interval_s) != "q":
         size = shutil.get_terminal_size()
         try:
@@ -117,19 +121,20 @@ async def _top_until(
             if not has_key and client_top.needs_key(now):
                 lines += ["", client_top.NEEDS_KEY]
             before = now
-        except NoNodeAnswers as error:  # it may come back
+        except NoNodeAnswers as error:  # Keep polling, because the node may recover.
             lines = [escaped(str(error))]
         node = before.cluster["node"]
-        title = escaped(f"cluster {node.get('cluster', '?')}, as {node['name']} sees it, {time.strftime('%H:%M:%S')}")
-        title += "; q ends"
-        shown = [title, "", *lines][: size.lines - 1]
-        # Cursor home, each line cut to the width and cleared to its end, then all below cleared: no flicker.
-        sys.stdout.write("\x1b[H" + "".join(f"{line[: size.columns]}\x1b[K\n" for line in shown) + "\x1b[J")
+        title = escaped(f"cluster {node.get('cluster', '?')}, as seen by {node['name']}, {time.strftime('%H:%M:%S')}")
+        title += "; press q to quit"
+        visible = [title, "", *lines][: size.lines - 1]
+        # Overwrite the screen in place to avoid flicker: move the cursor home, clear the rest of each line, then clear
+        # everything below.
+        sys.stdout.write("\x1b[H" + "".join(f"{line[: size.columns]}\x1b[K\n" for line in visible) + "\x1b[J")
         sys.stdout.flush()
 
 
 async def _pause(pressed: asyncio.Queue[str], interval_s: float) -> str:
-    """The key that was pressed within that time, or an empty text."""
+    """Wait up to `interval_s` seconds for a key press. Return the key, or "" on timeout."""
     try:
         async with asyncio.timeout(interval_s):
             return await pressed.get()
@@ -138,23 +143,24 @@ async def _pause(pressed: asyncio.Queue[str], interval_s: float) -> str:
 
 
 async def _reading(cache: Client) -> client_top.Reading:
+    """Fetch the member list and the current counters of every member."""
     cluster, urls = await cache.members()
     stats = await cache.stats_of(set(urls.values()))
     return client_top.Reading(time.monotonic(), cluster, {member: stats.get(url) for member, url in urls.items()})
 
 
 async def bench(cache: Client, arguments: argparse.Namespace) -> int:
-    """`edgecache bench`: how long the node takes."""
+    """Run `edgecache bench`: print the node's latency for each tier."""
     from .bench import bench as measure
 
-    times = await measure(cache, arguments.elsewhere, arguments.count)
+    times = await measure(cache, arguments.client_factory, arguments.count)
     print(json.dumps(times.fields()) if arguments.json else "\n".join(times.lines()))
     return DONE
 
 
 async def doctor(cache: Client, arguments: argparse.Namespace) -> int:
-    """`edgecache doctor`: what is wrong with the network."""
-    from .doctor import ask_cluster, examine  # imports zeroconf, which other commands do not need
+    """Run `edgecache doctor`: diagnose node and network problems."""
+    from .doctor import ask_cluster, examine  # Deferred because no other command needs zeroconf.
 
     key_file = arguments.cluster_key
     tokens = [key.token for key in read_keys(Path(key_file))] if key_file is not None else []
@@ -170,40 +176,40 @@ async def doctor(cache: Client, arguments: argparse.Namespace) -> int:
 
 
 def key_new(arguments: argparse.Namespace) -> int:
-    """`edgecache key new`: a key for a cluster."""
+    """Run `edgecache key new`: write a new cluster key to a file."""
     new_key(Path(arguments.file))
     if arguments.json:
         print(json.dumps({"file": arguments.file}))
     else:
-        print(f"{arguments.file}: a new cluster key. Copy it to every device (scp -p) and start each node with")
+        print(f"{arguments.file}: created a new cluster key. Copy it to every device (scp -p) and start each node with")
         print(f"edgecache-node --cluster-key {arguments.file} --listen 0.0.0.0:7440")
     return DONE
 
 
 def key_rotate(arguments: argparse.Namespace) -> int:
-    """`edgecache key rotate`: begin to change the key of a running cluster."""
+    """Run `edgecache key rotate`: add a new key to the key file while keeping the previous one valid."""
     rotate(Path(arguments.file))
     if arguments.json:
         print(json.dumps({"file": arguments.file}))
     else:
-        print(f"{arguments.file}: has a new key, and takes the former one too. Copy it to every device (scp -p) and")
-        print(f"restart the nodes one after another; then edgecache key retire {arguments.file}, and the same again.")
+        print(f"{arguments.file}: added a new key; the previous key is still valid. Copy the file to every device")
+        print(f"(scp -p) and restart the nodes one at a time. Then run edgecache key retire {arguments.file}")
     return DONE
 
 
 def key_retire(arguments: argparse.Namespace) -> int:
-    """`edgecache key retire`: end the change of a key."""
+    """Run `edgecache key retire`: complete a rotation by removing the previous key from the key file."""
     retire(Path(arguments.file))
     if arguments.json:
         print(json.dumps({"file": arguments.file}))
     else:
-        print(f"{arguments.file}: the former key is gone from it. Copy it to every device (scp -p) and restart")
-        print("the nodes one after another: from then on the former key opens nothing.")
+        print(f"{arguments.file}: removed the previous key. Copy the file to every device (scp -p) and restart")
+        print("the nodes one at a time. After that, the previous key is rejected.")
     return DONE
 
 
 def key_token(arguments: argparse.Namespace) -> int:
-    """`edgecache key token`: what to put behind `Authorization: Bearer`."""
+    """Run `edgecache key token`: print the bearer token derived from a cluster key."""
     token = read_keys(Path(arguments.file))[0].token
     print(json.dumps({"token": token}) if arguments.json else token)
     return DONE

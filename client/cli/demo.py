@@ -1,7 +1,7 @@
-"""`make demo`: three nodes on this machine meet by mDNS and answer for each other's photographs.
+"""Start three local nodes that discover each other over mDNS and serve each other's features.
 
-Real processes, real mDNS on loopback, the bundled encoder. Each feature is kept once here (`--replicas 1`), so that of
-every photograph at least one node has to ask a peer; by default the cluster keeps two.
+The demo uses real processes, mDNS on loopback and the bundled encoder. It stores one replica of each entry instead of
+the default two, so at least one node has to fetch each image's features from a peer.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ PHOTOS = Path(__file__).parents[2] / "docs" / "photos"
 FIRST_ADDRESS = "127.0.0.1:7440"
 READY_TIMEOUT_S = 60.0
 MEET_TIMEOUT_S = 30.0
-# A minimal image, so that the encoder's start is not counted in with the first photograph.
+# Encoded first so that the encoder's startup time is not attributed to the first photograph.
 WARM_UP = np.zeros((8, 8, 3), np.uint8)
 
 
 class Row(NamedTuple):
-    """One answer: which image, which node was asked, where the features were, how long it took; None: not found."""
+    """The result of one request to one node. `features` is None for a miss."""
 
     image: str
     digest: str
@@ -45,10 +45,10 @@ class Row(NamedTuple):
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the demonstration; 0 if every photograph was found on every node, 1 if not."""
+    """Run the demo. Return 0 if every node served every photograph, 1 if not, and 2 if there are no photographs."""
     parser = OneLineParser(prog="make demo", description=__doc__)
-    parser.add_argument("--exit", action="store_true", help="stop after the table")
-    parser.add_argument("--photos", type=Path, default=PHOTOS, metavar="DIR", help="photographs of your own")
+    parser.add_argument("--exit", action="store_true", help="exit after printing the results")
+    parser.add_argument("--photos", type=Path, default=PHOTOS, metavar="DIR", help="use the photographs in DIR")
     arguments = parser.parse_args(argv)
     images = sorted(path for path in arguments.photos.glob("*") if path.suffix.lower() in (".jpg", ".jpeg", ".png"))
     if not images:
@@ -61,29 +61,30 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 async def _demo(images: Mapping[str, bytes], *, serve_on: bool) -> int:
+    """Start the nodes, request every image from each node, print the results and return the exit status."""
     task = asyncio.current_task()
     assert task is not None
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # or the nodes would outlive us
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # Otherwise the nodes would be orphaned.
     async with contextlib.AsyncExitStack() as stack:
         print(f"Starting {len(NAMES)} nodes ...", flush=True)
         urls = await stack.enter_async_context(_nodes())
         clients = [await stack.enter_async_context(Client(url)) for url in urls]
         await _until_met(clients)
-        print(f"They have found each other by mDNS. {NAMES[0]} encodes; the others are asked by digest alone.\n")
+        print(f"The nodes found each other over mDNS. {NAMES[0]} encodes; the others receive only the digest.\n")
         await clients[0].encode(WARM_UP)
         rows = [row for name, image in images.items() for row in await _ask_all(clients, name, image)]
         _print_table(rows)
         found = _print_summary(rows)
         print(f"\nDashboard: {urls[0]}/", flush=True)
         if serve_on:
-            print("Still serving; Ctrl-C ends it.", flush=True)
+            print("Still serving. Press Ctrl-C to stop.", flush=True)
             await asyncio.Event().wait()
     return 0 if found else 1
 
 
 @contextlib.asynccontextmanager
 async def _nodes() -> AsyncIterator[list[str]]:
-    """Run the nodes, in a cluster and data directories of their own; their URLs."""
+    """Run the nodes in a private cluster with temporary data directories, and yield their URLs."""
     cluster = f"demo-{secrets.token_hex(4)}"
     with tempfile.TemporaryDirectory(prefix="edgecache-demo-") as data:
         processes = []
@@ -101,7 +102,7 @@ async def _nodes() -> AsyncIterator[list[str]]:
 
 
 async def _spawn(*flags: str) -> asyncio.subprocess.Process:
-    """`edgecache-node` from this very installation."""
+    """Start `edgecache-node` with `flags`, using the current interpreter."""
     program = "from edgecache.node.cli import node_main; raise SystemExit(node_main())"
     return await asyncio.create_subprocess_exec(
         sys.executable, "-c", program, "--memory", "64MiB", *flags, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
@@ -109,14 +110,16 @@ async def _spawn(*flags: str) -> asyncio.subprocess.Process:
 
 
 async def _url_of(process: asyncio.subprocess.Process) -> str:
+    """Wait for a node's `ready at` line and return its URL. Raises `SystemExit` if the node fails to start."""
     assert process.stdout is not None
     line = (await asyncio.wait_for(process.stdout.readline(), READY_TIMEOUT_S)).decode()
     if " ready at " not in line:
-        raise SystemExit(f"a node did not start: {line.strip() or 'it ended without a word'}")
+        raise SystemExit(f"a node did not start: {line.strip() or 'it exited without output'}")
     return line.partition(" ready at ")[2].split()[0]
 
 
 async def _is_free(address: str) -> bool:
+    """Return whether a server can bind to `address`, given as HOST:PORT."""
     host, _, port = address.rpartition(":")
     try:
         server = await asyncio.start_server(lambda reader, writer: None, host, int(port))
@@ -128,6 +131,7 @@ async def _is_free(address: str) -> bool:
 
 
 async def _until_met(clients: Sequence[Client]) -> None:
+    """Wait until every node sees all the others as alive. Raises `SystemExit` on timeout."""
     deadline = time.monotonic() + MEET_TIMEOUT_S
     for client in clients:
         while sum(member["state"] == "alive" for member in (await client.cluster())["members"]) < len(clients):
@@ -137,6 +141,7 @@ async def _until_met(clients: Sequence[Client]) -> None:
 
 
 async def _ask_all(clients: Sequence[Client], name: str, image: bytes) -> list[Row]:
+    """Encode `image` on the first node, get it by digest from the others and return one row per node."""
     digest = digest_of(image)
     rows = []
     for node, client in zip(NAMES, clients, strict=True):
@@ -147,34 +152,34 @@ async def _ask_all(clients: Sequence[Client], name: str, image: bytes) -> list[R
 
 
 def _print_table(rows: Sequence[Row]) -> None:
-    print(f"{'picture':<24}{'digest':<14}{'node asked':<12}{'source':<10}{'ms':>8}")
+    print(f"{'image':<24}{'digest':<14}{'node':<12}{'source':<10}{'ms':>8}")
     for row in rows:
         source = str(row.features.source) if row.features is not None else "missing"
         print(f"{row.image[:22]:<24}{row.digest[:12]:<14}{row.node:<12}{source:<10}{row.elapsed_ms:8.1f}")
 
 
 def _print_summary(rows: Sequence[Row]) -> bool:
-    """Print the result; whether every node answered with exactly the features that were encoded."""
-    made = {row.digest: row for row in rows if row.node == NAMES[0]}
-    asked = [row for row in rows if row.node != NAMES[0]]
-    same = [
+    """Print a summary and return whether every node served exactly the features that were encoded."""
+    encoded = {row.digest: row for row in rows if row.node == NAMES[0]}
+    lookups = [row for row in rows if row.node != NAMES[0]]
+    identical = [
         row
-        for row in asked
+        for row in lookups
         if row.features is not None
-        and (first := made[row.digest].features) is not None
+        and (first := encoded[row.digest].features) is not None
         and np.array_equal(row.features.array, first.array)
     ]
-    encode_ms = np.median([row.elapsed_ms for row in made.values()])
-    fetch_ms = np.median([row.elapsed_ms for row in asked])
-    from_peers = sum(row.features is not None and row.features.source == "peer" for row in asked)
-    print(f"\n{len(same)} of {len(asked)} answers by digest are there, the same to the last bit:")
-    print(f"{from_peers} from a peer, the rest from memory, where the ring had put the copy that it keeps.")
+    encode_ms = np.median([row.elapsed_ms for row in encoded.values()])
+    fetch_ms = np.median([row.elapsed_ms for row in lookups])
+    from_peers = sum(row.features is not None and row.features.source == "peer" for row in lookups)
+    print(f"\n{len(identical)} of {len(lookups)} lookups by digest returned bit-identical features:")
+    print(f"{from_peers} from a peer, the rest from a replica in the node's own memory.")
     print(f"Median: {encode_ms:.1f} ms to encode, {fetch_ms:.1f} ms by digest.")
-    kept = [row.features for row in made.values() if row.features is not None]
-    codecs = " or ".join(sorted({features.codec for features in kept}))
-    fidelity = min((features.fidelity for features in kept), default=0.0)
-    print(f"Kept as {codecs}, at a cosine of at least {fidelity:.5f} to what the encoder made.")
-    return len(same) == len(asked)
+    stored = [row.features for row in encoded.values() if row.features is not None]
+    codecs = " or ".join(sorted({features.codec for features in stored}))
+    fidelity = min((features.fidelity for features in stored), default=0.0)
+    print(f"Stored as {codecs}, with a cosine similarity of at least {fidelity:.5f} to the encoder's output.")
+    return len(identical) == len(lookups)
 
 
 if __name__ == "__main__":

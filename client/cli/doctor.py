@@ -1,7 +1,10 @@
-"""Why do my devices not see each other, or answer slowly? The checks behind `edgecache doctor`, in the order of doubt.
+"""`edgecache doctor`: diagnoses why devices cannot see each other or respond slowly.
 
-The doctor first gathers facts: what a node answers, what mDNS finds, which nodes accept a connection. Then a function
-for each question judges those facts alone. A check that could not be made says so, and never counts as passed.
+`run_checks` first collects the node's status, the mDNS announcements and the result of connecting to each announced
+node. The `check_*` functions then evaluate those facts without I/O, most likely cause first. A check that could not run
+never counts as passed.
+
+Throughout this module, `cluster` is either the node's response or a string that explains why the request failed.
 """
 
 from __future__ import annotations
@@ -26,34 +29,34 @@ HTTP_TIMEOUT_S = 3.0
 CLUSTER_BYTES_MAX = 4 * 1024 * 1024
 LISTEN_S = 3.0
 DIAL_TIMEOUT_S = 1.0
-# A connection on a LAN takes well below this; above it, fetching from the peer is slower than most encoders.
+# A LAN connection takes much less time. Above this, fetching from the peer is slower than most encoders.
 SLOW_DIAL_S = 0.05
 
 REFUSED = "refused"
-NEEDS_TOKEN = "it wants the token of its cluster key"
+NEEDS_TOKEN = "the node requires the token of its cluster key"
 
 _LISTEN = "--listen 0.0.0.0:7440"
 _WITH_KEY = f"--cluster-key FILE {_LISTEN}"
 _EVERYWHERE = ("0.0.0.0", "::")
-_FIREWALL = "let UDP port 5353 (mDNS) through this device's firewall"
-# What a node does without each of its parts, and what its user can do.
+_FIREWALL = "allow UDP port 5353 (mDNS) in this device's firewall"
+# The consequence and the remedy for each degraded component.
 _WITHOUT = {
-    "disk": "the node goes on with what it has: is there space below its --data-dir, and may it write there?",
-    "cloud": "features stay on the devices, and uploads wait until it works (docs/cloud.md)",
-    "encoder": "features that are there are still found; the node's log says more",
+    "disk": "the node still serves what it has; check that its --data-dir is writable and has free space",
+    "cloud": "features stay on the devices, and uploads resume when the cloud recovers (docs/cloud.md)",
+    "encoder": "cached features are still served; see the node's log for details",
 }
 _SeenT = TypeVar("_SeenT", bound=msgspec.Struct)
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One question and its answer. `ok` is None where the answer is neither good nor bad, or could not be had."""
+    """The result of one check. `ok` is None if the result is informational or could not be determined."""
 
     name: str
     ok: bool | None
     detail: str
     hint: str = ""
-    """What to do; empty when there is nothing to do."""
+    """The suggested remedy, or an empty string."""
 
 
 def _listen_host(node: NodeInfo) -> str:
@@ -67,120 +70,123 @@ def _is_local_only(node: NodeInfo) -> bool:
 
 
 async def examine(url: str, tokens: Sequence[str] = ()) -> list[Check]:
-    """All checks for the node at `url` and the network around this machine, in 5 s at most. Never raises for a fault.
+    """Check the node at `url` and the local network, taking at most 5 s. Faults are returned, never raised.
 
-    A node on another machine wants the token of its cluster key, one of `tokens`.
+    A node on another machine requires the token of its cluster key to be among `tokens`.
 
-    Run it on a machine with a node, since it checks the network from there. It sends only on interfaces that the node
-    listens on, on loopback alone for a node there. On a device without a node it looks for nodes on all its networks.
+    The network is probed from this machine, so run this on the node's device. Probes use only the interfaces that the
+    node listens on, or every interface if there is no node.
     """
     cluster = await ask_cluster(url, tokens)
-    is_kept_here = cluster.startswith(NEEDS_TOKEN) if isinstance(cluster, str) else _is_local_only(cluster.node)
-    places = announced("127.0.0.1" if is_kept_here else "0.0.0.0", present_addresses())
-    echoes, claims = await asyncio.gather(
-        asyncio.gather(*(echo(place) for place in places)), hear_nodes(LISTEN_S, present=places)
+    is_local_only = cluster.startswith(NEEDS_TOKEN) if isinstance(cluster, str) else _is_local_only(cluster.node)
+    interfaces = announced("127.0.0.1" if is_local_only else "0.0.0.0", present_addresses())
+    echoes, announcements = await asyncio.gather(
+        asyncio.gather(*(echo(interface) for interface in interfaces)), hear_nodes(LISTEN_S, present=interfaces)
     )
-    hits = "" if isinstance(cluster, str) else await kind_of(url, msgspec.to_builtins(cluster))
-    parts = await _ask(url, "/readyz", Readiness, {})
-    own = cluster.node.id if isinstance(cluster, ClusterInfo) else ""
-    others = [claim for claim in claims if claim.id != own]
-    dials = await asyncio.gather(*(dial(claim.address) for claim in others))
-    reached = [claim for claim, seconds in zip(others, dials, strict=True) if not isinstance(seconds, str)]
+    transport = "" if isinstance(cluster, str) else await kind_of(url, msgspec.to_builtins(cluster))
+    readiness = await _ask(url, "/readyz", Readiness, {})
+    own_id = cluster.node.id if isinstance(cluster, ClusterInfo) else ""
+    others = [announcement for announcement in announcements if announcement.id != own_id]
+    dials = await asyncio.gather(*(dial(announcement.address) for announcement in others))
+    reachable = [
+        announcement for announcement, seconds in zip(others, dials, strict=True) if not isinstance(seconds, str)
+    ]
     return [
         judge_node(url, cluster),
-        *judge_hits(cluster, hits),
-        *judge_parts(parts),
+        *judge_hits(cluster, transport),
+        *judge_parts(readiness),
         *judge_key(cluster),
-        *judge_interfaces(cluster, places, claims),
-        *(judge_echo(place, error) for place, error in zip(places, echoes, strict=True)),
+        *judge_interfaces(cluster, interfaces, announcements),
+        *(judge_echo(interface, error) for interface, error in zip(interfaces, echoes, strict=True)),
         judge_others(cluster, others),
-        *judge_neighbours(cluster, reached),
-        *(judge_dial(claim, seconds) for claim, seconds in zip(others, dials, strict=True)),
-        *judge_agreement(cluster, claims),
+        *judge_neighbours(cluster, reachable),
+        *(judge_dial(announcement, seconds) for announcement, seconds in zip(others, dials, strict=True)),
+        *judge_agreement(cluster, announcements),
         *judge_members(cluster),
-        *judge_refused(cluster, reached),
+        *judge_refused(cluster, reachable),
     ]
 
 
 async def ask_cluster(url: str, tokens: Sequence[str] = ()) -> ClusterInfo | str:
-    """What the node at `url` says of its cluster, or why it says nothing. Tries each token until one is accepted."""
-    seen: ClusterInfo | str = ""
+    """Return the node's response to `GET /v1/cluster`, or an error message. Tokens are tried until one is accepted."""
+    result: ClusterInfo | str = ""
     for headers in [{"Authorization": f"Bearer {token}"} for token in tokens] or [{}]:
-        seen = await _ask(url, "/v1/cluster", ClusterInfo, headers)
-        if not isinstance(seen, str) or not seen.startswith(NEEDS_TOKEN):
+        result = await _ask(url, "/v1/cluster", ClusterInfo, headers)
+        if not isinstance(result, str) or not result.startswith(NEEDS_TOKEN):
             break
-    return seen
+    return result
 
 
 async def _ask(url: str, path: str, form: type[_SeenT], headers: Mapping[str, str]) -> _SeenT | str:
+    """GET `path` from the node and return the JSON body decoded as `schema`, or an error message."""
     timeout = aiohttp.ClientTimeout(total=HTTP_TIMEOUT_S)
-    where = f"{url.rstrip('/')}{path}"
+    endpoint = f"{url.rstrip('/')}{path}"
     try:
         async with (
             aiohttp.ClientSession(timeout=timeout) as http,
-            http.get(where, headers=headers, allow_redirects=False) as answer,
+            http.get(endpoint, headers=headers, allow_redirects=False) as response,
         ):
-            if answer.status == 401:
+            if response.status == 401:
                 return f"{NEEDS_TOKEN} (HTTP status 401)"
-            if answer.status != 200:
-                return f"HTTP status {answer.status}"
+            if response.status != 200:
+                return f"HTTP status {response.status}"
             body = bytearray()
-            async for chunk in answer.content.iter_any():
+            async for chunk in response.content.iter_any():
                 body += chunk
                 if len(body) > CLUSTER_BYTES_MAX:
-                    return f"an answer of more than {CLUSTER_BYTES_MAX} bytes"
+                    return f"a response of more than {CLUSTER_BYTES_MAX} bytes"
             return msgspec.json.decode(body, type=form)
     except TimeoutError:
-        return f"no answer within {HTTP_TIMEOUT_S:g} s"
-    except (aiohttp.ClientError, OSError, ValueError) as error:  # a ValueError is what a bad url or body raises
+        return f"no response within {HTTP_TIMEOUT_S:g} s"
+    except (aiohttp.ClientError, OSError, ValueError) as error:  # An invalid URL or body raises ValueError.
         return in_words(error)
 
 
 async def dial(address: tuple[str, int]) -> float | str:
-    """The seconds that a TCP connection takes, or why there is none."""
+    """Open a TCP connection to `address` and return the time it took in seconds, or an error message."""
     loop = asyncio.get_running_loop()
-    begin = loop.time()
+    started = loop.time()
     try:
         async with asyncio.timeout(DIAL_TIMEOUT_S):
             _, writer = await asyncio.open_connection(*address)
     except TimeoutError:
-        return f"no answer within {DIAL_TIMEOUT_S:g} s"
+        return f"no response within {DIAL_TIMEOUT_S:g} s"
     except OSError as error:
         return REFUSED if isinstance(error, ConnectionRefusedError) else str(error)
-    seconds = loop.time() - begin
+    seconds = loop.time() - started
     writer.close()
     return seconds
 
 
 def judge_node(url: str, cluster: ClusterInfo | str) -> Check:
-    """Does a node answer?"""
+    """Check that the node at `url` responded."""
     name = "node answers"
     if isinstance(cluster, str):
-        hint = "start edgecache-node on this device, or give its --url"
+        hint = "start edgecache-node on this device, or pass its --url"
         if cluster.startswith(NEEDS_TOKEN):
-            hint = "give --cluster-key FILE, the file that its node was started with"
+            hint = "pass --cluster-key FILE with the key that the node was started with"
         return Check(name, False, f"{url}: {cluster}", hint)
     return Check(name, True, f"{_shown(cluster.node.name)} at {url}, cluster {_shown(cluster.node.cluster)}")
 
 
 def judge_hits(cluster: ClusterInfo | str, hits: str) -> list[Check]:
-    """How long does a hit take a program here? Nothing to say without a node."""
+    """Report which transport serves cache hits to Python clients. Return no checks if there is no node."""
     if isinstance(cluster, str):
         return []
     name = "a hit, in Python"
     if hits == "memory":
-        return [Check(name, True, "read in the node's memory")]
+        return [Check(name, True, "read from shared memory")]
     if hits == "socket":
         hint = (
-            "to read its memory, run programs as the node's user, or the node with --share-with GROUP; and the node "
-            "without --access-log and --no-shared-memory, of the same release as the programs (docs/memory.md)"
+            "to use shared memory, run clients as the node's user or start the node with --share-with GROUP. The node "
+            "must run the same release as its clients, without --access-log or --no-shared-memory (docs/memory.md)"
         )
-        return [Check(name, None, "asked for over a socket", hint)]
-    return [Check(name, None, "asked for over the network" if hits else "asked for over HTTP")]
+        return [Check(name, None, "requested over a socket", hint)]
+    return [Check(name, None, "requested over the network" if hits else "requested over HTTP")]
 
 
 def judge_parts(seen: Readiness | str) -> list[Check]:
-    """Which of the node's parts do not work?"""
+    """Return a failed check for each degraded component of the node."""
     parts = {} if isinstance(seen, str) else seen.parts
     return [
         Check(part, False, _shown(parts.get(f"{part}_trouble") or parts[part].removeprefix("degraded: ")), hint)
@@ -190,159 +196,189 @@ def judge_parts(seen: Readiness | str) -> list[Check]:
 
 
 def judge_key(cluster: ClusterInfo | str) -> list[Check]:
-    """Is there a cluster key? Nothing to say without a node."""
+    """Check whether the node uses a cluster key. Return no checks if there is no node."""
     if isinstance(cluster, str):
         return []
     name = "cluster key"
     if cluster.node.secured:
-        return [Check(name, True, "in use: peers are members by it, over TLS 1.3")]
+        return [Check(name, True, "in use: peers authenticate with it over TLS 1.3")]
     if _listen_host(cluster.node) and _is_local_only(cluster.node):
         return [Check(name, None, "none: this machine only")]
-    hint = "edgecache key new FILE, FILE on every device, and each node with --cluster-key FILE instead of --insecure"
-    return [Check(name, None, "none: everybody who reaches its ports can read and write features", hint)]
+    hint = "run edgecache key new FILE, copy FILE to every device and replace --insecure with --cluster-key FILE"
+    return [Check(name, None, "none: anyone who can reach the node's ports can read and write features", hint)]
 
 
 def judge_interfaces(
     cluster: ClusterInfo | str, places: Sequence[InterfaceAddress], claims: Iterable[Claim]
 ) -> list[Check]:
-    """Where is the node announced? Nothing to say without a node."""
+    """Check on which interfaces the node's mDNS announcement was received. Return no checks if there is no node."""
     if isinstance(cluster, str):
         return []
     name, node = "announced by mDNS", cluster.node
     if not node.mdns:
-        return [Check(name, None, "no, as --no-mdns says: it finds its seeds and the peers that it remembers")]
-    heard = {claim.heard_on.address for claim in claims if claim.id == node.id}
-    where = [f"{place.interface} {place.address}" for place in places if place.address in heard]
-    if any(not place.is_loopback and place.address in heard for place in places):
-        return [Check(name, True, ", ".join(where))]
-    here = f"{', '.join(where)}: this machine only" if where else "the node's own announcement is not heard"
+        return [Check(name, None, "disabled by --no-mdns; the node uses its seeds and previously known peers")]
+    received_on = {announcement.heard_on.address for announcement in claims if announcement.id == node.id}
+    labels = [f"{interface.interface} {interface.address}" for interface in places if interface.address in received_on]
+    if any(not interface.is_loopback and interface.address in received_on for interface in places):
+        return [Check(name, True, ", ".join(labels))]
+    detail = f"{', '.join(labels)}: this machine only" if labels else "the node's own announcement was not received"
     if _is_local_only(node):
-        return [Check(name, None if where else False, here, _to_be_seen(node) if where else _FIREWALL)]
-    return [Check(name, False, here, _why_unseen(node, places))]
+        return [Check(name, None if labels else False, detail, _to_be_seen(node) if labels else _FIREWALL)]
+    return [Check(name, False, detail, _why_unseen(node, places))]
 
 
 def _to_be_seen(node: NodeInfo) -> str:
-    """The flags that a node on loopback lacks."""
+    """Return a hint with the flags that make a loopback-only node reachable from other devices."""
     if node.secured:
-        return f"for others to see it, start it with {_LISTEN} beside its --cluster-key"
-    return f"for others to see it, start it with {_WITH_KEY}, or with {_LISTEN} --insecure to let anybody in"
+        return f"for others to see it, start it with {_LISTEN} in addition to --cluster-key"
+    return f"for others to see it, start it with {_WITH_KEY}, or with {_LISTEN} --insecure to admit anyone"
 
 
 def _why_unseen(node: NodeInfo, places: Sequence[InterfaceAddress]) -> str:
-    """Why a node that listens for others is not announced to them."""
+    """Return the likely reason that a node listening on the network is not being announced there."""
     host = _listen_host(node)
-    if all(place.is_loopback for place in places):
+    if all(interface.is_loopback for interface in places):
         listen = "" if ":" in host else "--listen [::]:7440 and "
         return (
-            "this device has no IPv4 address for others, and mDNS takes one here: is its network up? Nodes meet over "
-            f"IPv6 with {listen}--seed [ADDRESS]:7441 of another"
+            "this device has no IPv4 address except loopback, and mDNS discovery needs one. Check that its network is "
+            f"up, or join another node over IPv6 with {listen}--seed [ADDRESS]:7441"
         )
-    if host not in _EVERYWHERE and all(place.address != host for place in places):
-        return f"it listens at {_shown(host)}, which no interface has now: start it with {_LISTEN}"
+    if host not in _EVERYWHERE and all(interface.address != host for interface in places):
+        return f"the node listens on {_shown(host)}, which is not assigned to any interface; start it with {_LISTEN}"
     return _FIREWALL
 
 
 def judge_echo(place: InterfaceAddress, error: str | None) -> Check:
-    """Does multicast work here at all?"""
+    """Check that `interface` received its own multicast query. `error` is None if it did."""
     name = f"multicast on {place.interface}"
     if error is None:
-        return Check(name, True, f"{place.address} hears its own question")
+        return Check(name, True, f"{place.address} receives its own query")
     return Check(name, False, f"{place.address}: {error}", _FIREWALL)
 
 
 def judge_others(cluster: ClusterInfo | str, others: Sequence[Claim]) -> Check:
-    """Are other nodes heard? Members found by a seed are a cluster too, with or without mDNS."""
+    """Check that mDNS found other nodes. Finding none is not a failure if members have joined through a seed."""
     name = "other nodes by mDNS"
     if others:
-        names = sorted({f"{claim.name} at {claim.address[0]}:{claim.address[1]}" for claim in others})
+        names = sorted(
+            {f"{announcement.name} at {announcement.address[0]}:{announcement.address[1]}" for announcement in others}
+        )
         return Check(name, True, ", ".join(names))
     alone = isinstance(cluster, str) or len(cluster.members) < 2
-    begin = (
-        "start a node on another device; if one runs:" if alone else "the members are known all the same. Of a new one:"
+    prefix = (
+        "start a node on another device. If one is running,"
+        if alone
+        else "the members are already known. If a new node is missing,"
     )
     hint = (
-        f"{begin} it may listen on loopback only, a firewall may stop UDP port 5353, or the Wi-Fi may isolate its "
-        "clients (a guest network does). --seed HOST:PORT needs no mDNS"
+        f"{prefix} it may listen on loopback only, a firewall may block UDP port 5353, or the Wi-Fi may isolate its "
+        "clients (as guest networks do). --seed HOST:PORT works without mDNS"
     )
     if isinstance(cluster, ClusterInfo) and not cluster.node.mdns:
-        hint = "without mDNS, give it --seed HOST:PORT, the peer port of another"
+        hint = "mDNS is disabled; pass --seed HOST:PORT with the peer port of another node"
     elif isinstance(cluster, ClusterInfo) and cluster.node.listens and _is_local_only(cluster.node):
-        hint = "this node listens on loopback, so it meets only nodes on this device"
-        return Check(name, None, f"none within {LISTEN_S:g} s", hint)  # as it was started
+        hint = "this node listens on loopback, so it discovers only nodes on this device"
+        return Check(name, None, f"none within {LISTEN_S:g} s", hint)  # Expected with this configuration.
     return Check(name, False if alone else None, f"none within {LISTEN_S:g} s", hint)
 
 
 def judge_neighbours(cluster: ClusterInfo | str, reached: Iterable[Claim]) -> list[Check]:
-    """Which node could this device ask, that has none? Nothing to say where one answers."""
+    """Suggest a reachable node to use from a device that has none. Return no checks if a node responded."""
     if not isinstance(cluster, str) or cluster.startswith(NEEDS_TOKEN):
         return []
-    urls = [f"http://{claim.address[0]}:{claim.http_port}" for claim in reached if claim.http_port]
-    hint = "with the file of its cluster key beside it, as --cluster-key FILE, if it has one"
+    urls = [
+        f"http://{announcement.address[0]}:{announcement.http_port}"
+        for announcement in reached
+        if announcement.http_port
+    ]
+    hint = "add --cluster-key FILE if that node uses a cluster key"
     return [Check("a node to ask from here", None, f"edgecache --url {url} status", hint) for url in urls[:1]]
 
 
 def judge_dial(claim: Claim, seconds: float | str) -> Check:
-    """Can a node that is heard be reached?"""
+    """Check the connection to an announced node. `seconds` is the time to connect, or an error message."""
     host, port = claim.address
     name = f"connect to {claim.name}"
     if seconds == REFUSED:
-        return Check(name, False, f"{host}:{port}: refused", "the node there has stopped, or a firewall refuses it")
+        return Check(
+            name, False, f"{host}:{port}: refused", "that node has stopped, or a firewall rejects the connection"
+        )
     if isinstance(seconds, str):
-        hint = f"let TCP port {port} through the firewall of {claim.name}; a Wi-Fi may isolate its clients"
+        hint = f"allow TCP port {port} in the firewall of {claim.name}, and check for Wi-Fi client isolation"
         return Check(name, False, f"{host}:{port}: {seconds}", hint)
     detail = f"{host}:{port} in {seconds * 1000:.1f} ms"
     if seconds > SLOW_DIAL_S:
-        return Check(name, None, detail, "a slow link: a cable, a nearer access point or Wi-Fi power saving off")
+        return Check(
+            name, None, detail, "slow link: use a cable or a closer access point, or disable Wi-Fi power saving"
+        )
     return Check(name, True, detail)
 
 
 def judge_agreement(cluster: ClusterInfo | str, claims: Iterable[Claim]) -> list[Check]:
-    """Are all announced nodes in one cluster? Nothing to say without a node, or when its announcement is not heard."""
+    """Check that all announced nodes have this node's cluster name and protocol version.
+
+    Return no checks if there is no node. The version check is omitted if the node's own announcement was not received.
+    """
     if isinstance(cluster, str):
         return []
     claims = list(claims)
-    mine = cluster.node.cluster
-    strangers = sorted({f"{c.name} in {c.cluster}" for c in claims if c.id != cluster.node.id and c.cluster != mine})
-    hint = f"nodes join only their own cluster: start them with --cluster {_shown(mine)}"
+    cluster_name = cluster.node.cluster
+    foreign = sorted(
+        {
+            f"{peer.name} in {peer.cluster}"
+            for peer in claims
+            if peer.id != cluster.node.id and peer.cluster != cluster_name
+        }
+    )
+    hint = f"nodes join only their own cluster: start them with --cluster {_shown(cluster_name)}"
     name = "same cluster"
-    checks = [Check(name, None, ", ".join(strangers), hint) if strangers else Check(name, True, _shown(mine))]
-    own = next((claim for claim in claims if claim.id == cluster.node.id), None)
+    checks = [Check(name, None, ", ".join(foreign), hint) if foreign else Check(name, True, _shown(cluster_name))]
+    own = next((announcement for announcement in claims if announcement.id == cluster.node.id), None)
     if own is not None:
         version = own.protocol_version
-        other = sorted({f"{c.name} speaks {c.protocol_version}" for c in claims if c.protocol_version != version})
+        mismatched = sorted(
+            {f"{peer.name} speaks {peer.protocol_version}" for peer in claims if peer.protocol_version != version}
+        )
         name = "same protocol version"
-        hint = "bring all nodes to one version of edgecache"
-        checks.append(Check(name, False, ", ".join(other), hint) if other else Check(name, True, str(version)))
+        hint = "install the same version of edgecache on all nodes"
+        checks.append(
+            Check(name, False, ", ".join(mismatched), hint) if mismatched else Check(name, True, str(version))
+        )
     return checks
 
 
 def judge_members(cluster: ClusterInfo | str) -> list[Check]:
-    """Are the members alive? Nothing to say without a node."""
+    """Check that each cluster member is alive. Return no checks if there is no node."""
     if isinstance(cluster, str):
         return []
     checks = []
     for member in cluster.members:
         ok = {"alive": True, "left": None}.get(member.state, False)
-        hint = f"is the device of {_shown(member.name)} on, and its node running?" if ok is False else ""
+        hint = f"check that {_shown(member.name)} is powered on and its node is running" if ok is False else ""
         checks.append(Check(f"member {_shown(member.name)}", ok, _shown(f"{member.state}, {member.peer}"), hint))
     return checks
 
 
 def judge_refused(cluster: ClusterInfo | str, reached: Iterable[Claim]) -> list[Check]:
-    """Does a node of this cluster answer here without being a member? Nothing to say without a node."""
+    """Return a failed check for each reachable node that announces this cluster but is not a member."""
     if isinstance(cluster, str):
         return []
-    # One that has left, or is dead, may be back with another key.
+    # A member that left or died may have come back with a different key.
     members = {member.id for member in cluster.members if member.state in ("alive", "suspect")}
-    ours = "which this node was started with" if cluster.node.secured else "or neither, for this node has none"
-    hint = f"both need the same --cluster-key FILE, {ours}"
+    key_hint = "which this node was started with" if cluster.node.secured else "or neither, since this node has none"
+    hint = f"both need the same --cluster-key FILE, {key_hint}"
     return [
-        Check(f"{claim.name} is a member", False, "it is reached and announces this cluster, and is no member", hint)
-        for claim in reached
-        if claim.cluster == cluster.node.cluster and claim.id not in members
+        Check(
+            f"{announcement.name} is a member",
+            False,
+            "it is reachable and announces this cluster, but has not joined",
+            hint,
+        )
+        for announcement in reached
+        if announcement.cluster == cluster.node.cluster and announcement.id not in members
     ]
 
 
 def _shown(text: str) -> str:
-    """`text` made safe for a terminal. Names in claims are safe already; a node's answer may hold anything."""
+    """Escape `text` for a terminal. Announced names are already validated, but a response may contain anything."""
     return text if text.isprintable() else ascii(text)

@@ -1,4 +1,4 @@
-"""`edgecache put` and `edgecache encode`: commands that take pictures. A bad one does not stop the others."""
+"""`edgecache put` and `edgecache encode`, which take images. An invalid image does not affect the others."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ if TYPE_CHECKING:
     from ...protocol.features import Features
     from ..client import Client
 
-# The node wants the cluster's key, knows no such encoder, or has another version as current: true of every picture.
+# These would recur for every image: missing cluster key, unknown encoder or stale version.
 _OF_EVERY_PICTURE = (401, 404, 409)
-# Too large, no picture that it reads, broken: of this one.
+# These concern a single image: too large, unsupported format or corrupt.
 _OF_ONE = (413, 415, 422)
 
 
 async def put(cache: Client, arguments: argparse.Namespace) -> int:
-    """`edgecache put`: have images encoded and kept."""
+    """Run `edgecache put`: encode images and store their features, or store precomputed features."""
     if arguments.features is not None:
         return await _put_features(cache, arguments)
     if arguments.name is not None:
@@ -44,59 +44,64 @@ async def put(cache: Client, arguments: argparse.Namespace) -> int:
 
 
 async def encode(cache: Client, arguments: argparse.Namespace) -> int:
-    """`edgecache encode`: the features of images, as npy files."""
+    """Run `edgecache encode`: write the features of images to npy or safetensors files."""
     if FeatureFile.is_meant(arguments.output):
         if len(arguments.images) > 1:
-            raise InvalidValue(f"-o {arguments.output}: a file takes the features of one image, a folder those of many")
+            raise InvalidValue(
+                f"-o {arguments.output}: a file holds the features of one image; pass a directory instead"
+            )
         return await _each_picture(cache, arguments, files=FeatureFile(arguments.output))
     if arguments.output != STANDARD_OUTPUT:
         return await _each_picture(cache, arguments, files=FeatureFiles(arguments.output))
     if len(arguments.images) > 1:
-        raise InvalidValue("-o -: standard output takes the features of one image")
+        raise InvalidValue("-o -: standard output takes the features of one image; pass a directory instead")
     (image,) = arguments.images
     write_npy(STANDARD_OUTPUT, await _features(cache, Patience(cache), image, exact=arguments.exact))
     return DONE
 
 
 async def _each_picture(cache: Client, arguments: argparse.Namespace, files: FeatureFiles | FeatureFile | None) -> int:
-    """Encode every picture, some at once, and report them in order; returns the exit status."""
-    patience = Patience(cache)
+    """Encode the images concurrently, report the results in order and return the exit status.
 
-    async def encoded(picture: str | Unreadable) -> tuple[str, Features | Unreadable | Refused, float]:
-        if isinstance(picture, Unreadable):
-            return picture.path, picture, 0.0
+    If `files` is given, the features are also written there.
+    """
+    retry = Patience(cache)
+
+    async def encode_one(image: str | Unreadable) -> tuple[str, Features | Unreadable | Refused, float]:
+        if isinstance(image, Unreadable):
+            return image.path, image, 0.0
         started = time.perf_counter()
         try:
-            made: Features | Unreadable | Refused = await _features(cache, patience, picture, exact=arguments.exact)
-        except (Unreadable, Refused) as error:  # about this picture only
-            made = error
-        return picture, made, (time.perf_counter() - started) * 1000
+            result: Features | Unreadable | Refused = await _features(cache, retry, image, exact=arguments.exact)
+        except (Unreadable, Refused) as error:
+            result = error
+        return image, result, (time.perf_counter() - started) * 1000
 
-    named: list[str] = arguments.images
-    tally = Tally(as_json=arguments.json)
-    counting = asyncio.ensure_future(_count(named, tally))
-    with tally:
+    paths: list[str] = arguments.images
+    reporter = Tally(as_json=arguments.json)
+    count_task = asyncio.ensure_future(_count(paths, reporter))
+    with reporter:
         try:
-            async with aclosing(in_order(encoded, pictures(named))) as outcomes:
-                async for picture, made, ms in outcomes:
-                    _tell(tally, picture, made, ms, files)
+            async with aclosing(in_order(encode_one, pictures(paths))) as outcomes:
+                async for image, result, ms in outcomes:
+                    _tell(reporter, image, result, ms, files)
         except asyncio.CancelledError:  # Ctrl-C
-            tally.conclude()
-            return fail(INTERRUPTED, f"interrupted: {tally.count('picture')}")
+            reporter.conclude()
+            return fail(INTERRUPTED, f"interrupted: {reporter.count('image')}")
         finally:
-            counting.cancel()
-        tally.conclude()
-        if not tally.done and not tally.failed:
-            return fail(NOT_FOUND, f"{', '.join(named[:3])}{', …' if len(named) > 3 else ''}: no pictures in there")
-        if not tally.failed:
+            count_task.cancel()
+        reporter.conclude()
+        if not reporter.done and not reporter.failed:
+            return fail(NOT_FOUND, f"{', '.join(paths[:3])}{', …' if len(paths) > 3 else ''}: no images found")
+        if not reporter.failed:
             return DONE
-        status = WRONG_USAGE if are_missing(named) else NOT_FOUND
-        return fail(status, tally.count("picture")) if tally.done + tally.failed > 1 else status
+        status = WRONG_USAGE if are_missing(paths) else NOT_FOUND
+        return fail(status, reporter.count("image")) if reporter.done + reporter.failed > 1 else status
 
 
 @contextmanager
 def about(picture: str) -> Iterator[None]:
-    """Has a node's refusal of the file `picture` name it, as Unreadable."""
+    """Convert a node's rejection of the file `image` into an `Unreadable` error that names the file."""
     try:
         yield
     except Refused as error:
@@ -106,7 +111,13 @@ def about(picture: str) -> Iterator[None]:
 
 
 async def _features(cache: Client, patience: Patience, picture: str, *, exact: bool) -> Features:
-    """The features of the file `picture`. Unreadable and Refused are about this one; NoNodeAnswers when none lives."""
+    """Return the features of the file `image`. A file that is too large to send is only looked up by digest.
+
+    Raises:
+        Unreadable: If the file cannot be read or sent, is empty or contains features.
+        Refused: If the node rejects the request.
+        NoNodeAnswers: If no node is reachable.
+    """
     data = await read_file(picture)
     if isinstance(data, TooLargeToSend):
         if (found := await patience.ask(lambda: cache.get(data.digest, exact=exact))) is not None:
@@ -115,7 +126,7 @@ async def _features(cache: Client, patience: Patience, picture: str, *, exact: b
     if not data:
         raise Unreadable(picture, "the file is empty")
     if data.startswith(NPY_MAGIC) or is_safetensors(data):
-        raise Unreadable(picture, "features, and no picture: edgecache put --features FILE IMAGE keeps them")
+        raise Unreadable(picture, "contains features, not an image; use edgecache put --features FILE IMAGE")
     return await patience.ask(lambda: cache.encode(data, exact=exact))
 
 
@@ -126,7 +137,7 @@ def _tell(
     ms: float,
     files: FeatureFiles | FeatureFile | None,
 ) -> None:
-    """Write the features of `picture`, and report the result. Raises errors that every picture would have."""
+    """Report the result for `image` and write its features to `files`. Errors that affect every image are raised."""
     if isinstance(made, Refused) and made.status in _OF_EVERY_PICTURE:
         raise made
     try:
@@ -134,9 +145,9 @@ def _tell(
             raise made
         fields, line = {"image": picture, **features_fields(made), "ms": round(ms, 3)}, features_line(made, picture, ms)
         if files is not None:
-            path, is_usual = files.write(picture, made)
+            path, has_default_name = files.write(picture, made)
             fields["file"] = str(path)
-            line += "" if is_usual else f", in {printable(str(path))}"
+            line += "" if has_default_name else f", in {printable(str(path))}"
         tally.well(fields, line)
     except (Unreadable, Refused) as error:
         status = error.status if isinstance(error, Refused) else None
@@ -145,7 +156,7 @@ def _tell(
 
 
 async def _count(named: Iterable[str], tally: Tally) -> None:
-    """Count the pictures for `tally` while others are encoded."""
+    """Count the images under `paths` to size the progress bar, yielding regularly so that encoding continues."""
     if tally.is_shown:
         total = 0
         for total, _ in enumerate(pictures(named), 1):
@@ -155,27 +166,28 @@ async def _count(named: Iterable[str], tally: Tally) -> None:
 
 
 async def _put_named(cache: Client, arguments: argparse.Namespace) -> int:
-    """Have one picture encoded, and keep its features under a name of the user's own as well."""
+    """Run `edgecache put --name`: encode one image and also store its features under a user-defined name."""
     if len(arguments.images) != 1:
-        raise InvalidValue("--name: expected one IMAGE to call so")
+        raise InvalidValue("--name requires exactly one IMAGE")
     (image,), name = arguments.images, PREFIX + arguments.name.removeprefix(PREFIX)
-    digest_of_name(name)  # a wrong one costs no encode
-    patience, started = Patience(cache), time.perf_counter()
+    digest_of_name(name)  # Validate the name before running the encoder.
+    retry, started = Patience(cache), time.perf_counter()
     with about(image):
-        features = await _features(cache, patience, image, exact=arguments.exact)
+        features = await _features(cache, retry, image, exact=arguments.exact)
     ms = (time.perf_counter() - started) * 1000
-    copies = await patience.ask(lambda: cache.put(name, features))
+    copies = await retry.ask(lambda: cache.put(name, features))
     row = {"image": image, "name": name, **features_fields(features), "copies": copies, "ms": round(ms, 3)}
     if arguments.json:
         print(json.dumps([row]))
     else:
-        print(features_line(features, image, ms), f"{printable(name)}  kept on {copies} node(s)", sep="\n")
+        print(features_line(features, image, ms), f"{printable(name)}  stored on {copies} node(s)", sep="\n")
     return DONE
 
 
 async def _put_features(cache: Client, arguments: argparse.Namespace) -> int:
+    """Run `edgecache put --features`: store the contents of an npy or safetensors file for one image."""
     if len(arguments.images) != 1:
-        raise InvalidValue("--features: expected one IMAGE or DIGEST that they are of")
+        raise InvalidValue("--features requires exactly one IMAGE or DIGEST")
     (image,) = arguments.images
     try:
         digest = parse_digest(image)
@@ -187,8 +199,8 @@ async def _put_features(cache: Client, arguments: argparse.Namespace) -> int:
     features = await read_file(arguments.features, BODY_BYTES_MAX)
     if isinstance(features, TooLargeToSend):
         raise features.refused(arguments.features)
-    given, note = safetensors_features(features) if is_safetensors(features) else (npy_array(features), NOTHING)
-    copies = await cache.put(digest, given, exact=arguments.exact, note=note)
+    tensor, metadata = safetensors_features(features) if is_safetensors(features) else (npy_array(features), NOTHING)
+    copies = await cache.put(digest, tensor, exact=arguments.exact, note=metadata)
     fields = {"digest": format_digest(digest), "copies": copies}
-    print(json.dumps(fields) if arguments.json else f"{fields['digest']}  kept on {copies} node(s)")
+    print(json.dumps(fields) if arguments.json else f"{fields['digest']}  stored on {copies} node(s)")
     return DONE

@@ -1,4 +1,4 @@
-"""Appends JSON objects to a file, one a line, so that a crash, a power cut or a full disk costs none of the others."""
+"""A JSON Lines writer whose earlier records survive a crash, a power failure or a full disk."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from .outputs import STANDARD_OUTPUT
 
 
 class JsonLines:
-    """A file that grows by whole lines. `-` is standard output."""
+    """Appends complete JSON lines to a file, or to standard output if the path is `-`."""
 
     def __init__(self, path: str) -> None:
-        """OSError if nothing can be written there."""
+        """Open `path` for appending. Raises `OSError` if it is not writable."""
         self._path = path
         self._file = None if path == STANDARD_OUTPUT else open(path, "ab+", buffering=0)  # noqa: SIM115
         if self._file is not None and self._file.seekable() and self._file.seek(0, os.SEEK_END):
             self._file.seek(-1, os.SEEK_END)
-            if self._file.read(1) != b"\n":  # a line that a power cut left behind
+            if self._file.read(1) != b"\n":  # Terminate a line that a power failure truncated.
                 self._append(b"\n")
 
     def write(self, fields: Mapping[str, Any]) -> None:
-        """Add one line; OSError, and no part of it, if the disk is full."""
+        """Append `fields` as one JSON line. If the disk is full, raises `OSError` and leaves no partial line."""
         line = json.dumps(fields)
         if self._file is None:
             print(line, flush=True)
@@ -32,18 +32,18 @@ class JsonLines:
             self._append(line.encode() + b"\n")
 
     def close(self) -> None:
-        """Close the file."""
         if self._file is not None:
             self._file.close()
 
     def _append(self, data: bytes) -> None:
+        """Write all of `data`, or roll back the partial write and raise `OSError`."""
         assert self._file is not None
-        done = 0
+        written = 0
         try:
-            while done < len(data):
-                done += self._file.write(data[done:]) or 0
+            while written < len(data):
+                written += self._file.write(data[written:]) or 0
         except OSError as error:
-            if done:
+            if written:
                 with suppress(OSError):
-                    self._file.truncate(os.fstat(self._file.fileno()).st_size - done)
+                    self._file.truncate(os.fstat(self._file.fileno()).st_size - written)
             raise OSError(error.errno, error.strerror, self._path) from None

@@ -1,4 +1,4 @@
-"""Reads single keys from the terminal, without Enter, while a command shows something live."""
+"""Unbuffered keyboard input for commands with a live display."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def keys() -> Iterator[asyncio.Queue[str]]:
-    """The keys pressed from now on; none without a terminal, or in the background. Afterwards it is as it was."""
+    """Put the terminal in cbreak mode and yield a queue of key presses, restoring the mode on exit.
+
+    The queue stays empty if standard input is not a terminal or the process runs in the background.
+    """
     pressed: asyncio.Queue[str] = asyncio.Queue()
     if sys.stdin is None or not sys.stdin.isatty() or _is_in_background(sys.stdin.fileno()):
         yield pressed
@@ -25,22 +28,22 @@ def keys() -> Iterator[asyncio.Queue[str]]:
         key = os.read(terminal, 1)
         if key:
             pressed.put_nowait(key.decode("ascii", "replace"))
-        else:  # the terminal is gone
+        else:  # The terminal was closed.
             loop.remove_reader(terminal)
 
-    before = termios.tcgetattr(terminal)
+    saved_mode = termios.tcgetattr(terminal)
     tty.setcbreak(terminal)
     try:
         loop.add_reader(terminal, read)
         yield pressed
     finally:
         loop.remove_reader(terminal)
-        termios.tcsetattr(terminal, termios.TCSADRAIN, before)
+        termios.tcsetattr(terminal, termios.TCSADRAIN, saved_mode)
 
 
 def _is_in_background(terminal: int) -> bool:
-    """Whether the shell runs this as a job in the background: the system would stop it for changing the terminal."""
+    """Return whether this process is a background job, which would be suspended if it changed the terminal mode."""
     try:
         return os.tcgetpgrp(terminal) != os.getpgrp()
-    except OSError:  # it is the terminal of no shell
+    except OSError:  # Not a controlling terminal.
         return False

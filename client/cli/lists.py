@@ -1,4 +1,4 @@
-"""Finds digests in text, as programs print them and people save them."""
+"""Extracts digests from checksum output, spreadsheets and other text."""
 
 from __future__ import annotations
 
@@ -7,39 +7,42 @@ from collections.abc import Iterator
 
 from ...protocol.names import PREFIX, is_name
 
-# A digest stands alone between blanks, quotes, commas or marks; it is no part of a file's name.
+# A digest is delimited by whitespace, quotes or punctuation, and is not part of a file name.
 _DIGEST = re.compile(r"(?<![\w./\\-])(?:sha256:)?[0-9a-fA-F]{64}(?!\.?[\w/\\-])", re.ASCII)
-# A file's name may itself be a digest, and not that of the file. sha256sum prints the name after the digest (and starts
-# the line with a backslash if the name has one); BSD's tools and openssl print it before.
+# A file name may itself look like a digest. sha256sum prints the name after the digest, and starts the line with a
+# backslash if the name contains one. BSD tools and openssl print the name first.
 _NAME_BEHIND = re.compile(r"\\?((?:sha256:)?[0-9a-fA-F]{64}) [ *]", re.ASCII)
 _NAME_BEFORE = re.compile(r"SHA(?:2-)?256 ?\(.*\) ?= ?([0-9a-fA-F]{64})", re.ASCII)
-# Two blanks or a tab end a name, as in what `edgecache has` prints.
+# Two spaces or a tab end a name, as in the output of `edgecache has`.
 _NAME = re.compile(rf"{PREFIX}\S+(?: \S+)*")
-# Usual headings of the column in tables, and Excel's `sep=,`. Any other line might be a damaged digest.
+# Common column headings, and Excel's `sep=,`. Any other line might be a malformed digest.
 _HEADING = re.compile(r"digest|hash|checksum|\bsha-?256\b(?!:)|^sep=", re.IGNORECASE)
 
 
 def digests_in(line: str) -> list[str]:
-    """The digests in `line` as written there, without those in names of files; or the `name:…` that it begins with."""
+    """Return the digests in `line` verbatim, ignoring those in file names.
+
+    If the line starts with a `name:` key, return only that key.
+    """
     line = line.strip()
     if is_name(line):
         return [name[0]] if (name := _NAME.match(line)) is not None else []
-    if (named := _NAME_BEHIND.match(line) or _NAME_BEFORE.fullmatch(line)) is not None:
-        return [named[1]]
+    if (match := _NAME_BEHIND.match(line) or _NAME_BEFORE.fullmatch(line)) is not None:
+        return [match[1]]
     return _DIGEST.findall(line)
 
 
 def listed(text: str) -> Iterator[tuple[str, bool]]:
-    """Each digest in `text`, with True; and each line that should have one but has none, with False.
+    """Yield `(digest, True)` for each digest in `text` and `(line, False)` for each malformed line.
 
-    Skips a heading above the first, comments, and lines without a letter or a digit.
+    Headings before the first digest, comments and lines without letters or digits are skipped.
     """
-    is_above = True
+    in_header = True
     for line in re.split(r"\r\n?|\n", text):
         if found := digests_in(line):
-            is_above = False
+            in_header = False
             yield from ((digest, True) for digest in found)
-        elif is_above and _HEADING.search(line):
+        elif in_header and _HEADING.search(line):
             continue
         elif any(map(str.isalnum, line)) and not line.lstrip().startswith("#"):
             yield line.strip(), False

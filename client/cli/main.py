@@ -1,6 +1,7 @@
-"""`edgecache`: the cluster from a command line.
+"""Argument parsing and error handling for the `edgecache` command.
 
-`key` makes keys and needs no node. Exit status: 0 done, 1 not found or refused, 2 wrong usage, 3 no node answers.
+The exit status is 0 on success, 1 if something was not found or was refused, 2 for a usage error and 3 if no node
+responds. The `key` and `completion` subcommands do not need a node.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ from .completion import script
 from .show import DONE, INTERRUPTED, NO_NODE, NOT_FOUND, WRONG_USAGE, fail
 from .watch import watch as watch_command
 
-_IMAGE = "a file, a folder of them, or - for standard input"
-_DIGEST = "a file, a folder, what sha256sum prints, name:NAME for a name of your own, or - for a list on standard input"
+_IMAGE = "an image file, a directory of images, or - for standard input"
+_DIGEST = "a SHA-256 digest, a file, a directory, name:NAME, or - to read a list from standard input"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command; its exit status. SystemExit(2) for wrong usage, as argparse has it."""
+    """Run one subcommand and return its exit status. Raises `SystemExit(2)` if the arguments cannot be parsed."""
     try:
         arguments = _parser().parse_args(argv)
         if arguments.is_local:
@@ -54,36 +55,42 @@ def main(argv: Sequence[str] | None = None) -> int:
         let_go_of_stdout()
         return NOT_FOUND
     except OSError as error:
-        why = error.strerror or str(error)
-        return fail(WRONG_USAGE, f"{error.filename}: {why}" if error.filename else why)
+        reason = error.strerror or str(error)
+        return fail(WRONG_USAGE, f"{error.filename}: {reason}" if error.filename else reason)
     except KeyboardInterrupt:
         return INTERRUPTED
 
 
 def _everywhere() -> OneLineParser:
-    """The flags of every command. They may also stand before it, so they have no defaults here that overwrite those."""
-    everywhere = OneLineParser(add_help=False, argument_default=argparse.SUPPRESS)
-    everywhere.add_argument("--url", help=f"the node to ask (EDGECACHE_URL, or {DEFAULT_URL})")
-    everywhere.add_argument(
-        "--cluster-key", metavar="FILE", help="the key of a node on another machine (EDGECACHE_CLUSTER_KEY)"
+    """Return a parent parser with the options that all subcommands accept.
+
+    The options have no defaults here, because those would overwrite values given before the subcommand.
+    """
+    parser = OneLineParser(add_help=False, argument_default=argparse.SUPPRESS)
+    parser.add_argument("--url", help=f"URL of the node (default: EDGECACHE_URL or {DEFAULT_URL})")
+    parser.add_argument(
+        "--cluster-key", metavar="FILE", help="key file for a remote node (default: EDGECACHE_CLUSTER_KEY)"
     )
-    everywhere.add_argument(
+    parser.add_argument(
         "--namespace",
         metavar="FILE",
-        help="a secret: only programs that give it too find the features (EDGECACHE_NAMESPACE)",
+        help="file with a secret; only clients with the same secret find the features (default: EDGECACHE_NAMESPACE)",
     )
-    everywhere.add_argument("--json", action="store_true", help="print JSON")
-    everywhere.add_argument("--timeout", type=float, metavar="SECONDS", help=f"for each answer ({TIMEOUT_S:g})")
-    return everywhere
+    parser.add_argument("--json", action="store_true", help="print JSON")
+    parser.add_argument(
+        "--timeout", type=float, metavar="SECONDS", help=f"timeout per request (default: {TIMEOUT_S:g})"
+    )
+    return parser
 
 
 def _parser() -> argparse.ArgumentParser:
-    whose = OneLineParser(add_help=False)
-    whose.add_argument("--encoder", metavar="NAME", help="whose features (default: the node's own)")
-    whose.add_argument("--version", metavar="V", help="of which version (default: the current one)")
+    """Return the argument parser for `edgecache` and all its subcommands."""
+    encoder_options = OneLineParser(add_help=False)
+    encoder_options.add_argument("--encoder", metavar="NAME", help="encoder name (default: the node's encoder)")
+    encoder_options.add_argument("--version", metavar="V", help="encoder version (default: the current version)")
 
-    about = "The features of images, from the nearest device that has them."
-    parser = OneLineParser(prog="edgecache", description=about, parents=[_everywhere()])
+    summary = "Get the features of images from the nearest device that has them."
+    parser = OneLineParser(prog="edgecache", description=summary, parents=[_everywhere()])
     parser.set_defaults(
         url=environment.said(environment.URL) or DEFAULT_URL,
         cluster_key=environment.said(environment.CLUSTER_KEY),
@@ -94,113 +101,143 @@ def _parser() -> argparse.ArgumentParser:
     )
     subparsers = parser.add_subparsers(required=True, metavar="COMMAND")
 
-    def command(name: str, run: Callable[..., Awaitable[int]], about: str, *parents: OneLineParser) -> OneLineParser:
-        made: OneLineParser = subparsers.add_parser(
-            name, help=about, description=about, parents=[_everywhere(), *parents]
+    def add_command(
+        name: str, run: Callable[..., Awaitable[int]], summary: str, *parents: OneLineParser
+    ) -> OneLineParser:
+        subparser: OneLineParser = subparsers.add_parser(
+            name, help=summary, description=summary, parents=[_everywhere(), *parents]
         )
-        made.set_defaults(run=run)
-        return made
+        subparser.set_defaults(run=run)
+        return subparser
 
-    exactly = OneLineParser(add_help=False)
-    exactly.add_argument("--exact", action="store_true", help="bit for bit what the encoder made, not in 8 bits")
-    put = command("put", client_encode.put, "have images encoded and kept, and print their digests", whose, exactly)
+    exact_option = OneLineParser(add_help=False)
+    exact_option.add_argument(
+        "--exact", action="store_true", help="use lossless features instead of 8-bit quantization"
+    )
+    put = add_command(
+        "put",
+        client_encode.put,
+        "encode images, cache their features and print their digests",
+        encoder_options,
+        exact_option,
+    )
     put.add_argument("images", nargs="+", metavar="IMAGE", help=_IMAGE)
     put.add_argument(
-        "--features", metavar="FILE", help="keep these of the one IMAGE (a file or a DIGEST), as npy or safetensors"
+        "--features",
+        metavar="FILE",
+        help="store this npy or safetensors file as the features of one IMAGE (a file or a digest)",
     )
-    put.add_argument("--name", metavar="NAME", help="keep those of the one IMAGE under name:NAME, too")
-    about = "get the features of images, encoded where nobody has them"
-    encode = command("encode", client_encode.encode, about, whose, exactly)
+    put.add_argument("--name", metavar="NAME", help="also store the features of one IMAGE under name:NAME")
+    summary = "write the features of images to files, encoding them on a cache miss"
+    encode = add_command("encode", client_encode.encode, summary, encoder_options, exact_option)
     encode.add_argument("images", nargs="+", metavar="IMAGE", help=_IMAGE)
     encode.add_argument(
         "-o",
         dest="output",
         default=".",
         metavar="DIR|FILE",
-        help="a folder for NAME.npy (default: here), or FILE.npy or FILE.safetensors for one image; - prints npy",
+        help="directory for NAME.npy (default: .); for one image also FILE.npy, FILE.safetensors, or - to print npy",
     )
-    get = command("get", client_digests.get, "get the features of images by digest, and say what they are", whose)
+    get = add_command("get", client_digests.get, "look up features by digest and describe them", encoder_options)
     get.add_argument("digests", nargs="+", metavar="DIGEST", help=_DIGEST)
     get.add_argument(
         "-o",
         dest="output",
         metavar="FILE",
-        help="write them, - for standard output: one DIGEST as npy, several or *.safetensors as safetensors",
+        help="output file, or - for standard output: npy for one DIGEST, safetensors for several or for *.safetensors",
     )
-    has = command("has", client_digests.has, "say whether somebody holds them", whose)
+    has = add_command("has", client_digests.has, "check whether features are cached", encoder_options)
     has.add_argument("digests", nargs="+", metavar="DIGEST", help=_DIGEST)
-    similar = command(
-        "similar", client_similar.similar, "find the pictures most like one, among what the nodes hold", whose
+    similar = add_command(
+        "similar", client_similar.similar, "find the cached images most similar to an image or text", encoder_options
     )
     similar.add_argument(
         "image", nargs="?", metavar="IMAGE", help="a file, a DIGEST or name:NAME, or - for standard input"
     )
-    similar.add_argument("--text", nargs="+", metavar="TEXT", help="instead of IMAGE: what is in the pictures")
-    similar.add_argument("-k", dest="count", type=int, default=10, metavar="N", help="how many to name (10)")
+    similar.add_argument("--text", nargs="+", metavar="TEXT", help="search by description instead of by IMAGE")
+    similar.add_argument("-k", dest="count", type=int, default=10, metavar="N", help="number of results (default: 10)")
     similar.add_argument(
-        "--names", action="append", default=[], metavar="DIR", help="also print what they are called in this folder"
+        "--names", action="append", default=[], metavar="DIR", help="print the names of matching files in DIR"
     )
-    rm = command("rm", client_digests.rm, "forget them on every node; without --encoder, those of every encoder", whose)
+    rm = add_command(
+        "rm",
+        client_digests.rm,
+        "delete features from every node, for all encoders unless --encoder is given",
+        encoder_options,
+    )
     rm.add_argument("digests", nargs="+", metavar="DIGEST", help=_DIGEST)
-    invalidate = command("invalidate", commands.invalidate, "make a version current: older features are gone")
-    invalidate.add_argument("--encoder", required=True, metavar="NAME")
-    invalidate.add_argument("--version", metavar="V", help="(default: the one that is current)")
-    invalidate.add_argument("--now", action="store_true", help="even if no node runs that version: drop the old one")
-    invalidate.add_argument("--new", action="store_true", help="even if only encoders with similar names are known")
-    clear = command("clear", commands.clear, "delete all features of an encoder from every device and the cloud")
-    clear.add_argument("--encoder", required=True, metavar="NAME", help="all of its versions are cleared")
+    invalidate = add_command(
+        "invalidate", commands.invalidate, "make an encoder version current and delete older features"
+    )
+    invalidate.add_argument("--encoder", required=True, metavar="NAME", help="encoder name")
+    invalidate.add_argument("--version", metavar="V", help="version to make current (default: the current version)")
+    invalidate.add_argument(
+        "--now", action="store_true", help="delete older features even if no node runs the new version yet"
+    )
+    invalidate.add_argument(
+        "--new", action="store_true", help="accept an unknown encoder name that resembles a known one"
+    )
+    clear = add_command("clear", commands.clear, "delete all features of an encoder from every device and the cloud")
+    clear.add_argument("--encoder", required=True, metavar="NAME", help="encoder name; all versions are cleared")
     clear.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
-    clear.add_argument("--new", action="store_true", help="even if only encoders with similar names are known")
-    watch = command("watch", watch_command, "the features of a film, a camera or a folder, frame by frame", whose)
-    watch.add_argument("source", metavar="SOURCE", help="a file, a folder, /dev/video0, rtsp://, rtmp://, http(s)://")
-    watch.add_argument("--fps", type=float, default=FPS, metavar="N", help=f"frames a second to look at ({FPS:g})")
+    clear.add_argument("--new", action="store_true", help="accept an unknown encoder name that resembles a known one")
+    watch = add_command(
+        "watch", watch_command, "get features for the frames of a video, camera or directory", encoder_options
+    )
+    watch.add_argument(
+        "source", metavar="SOURCE", help="a file, a directory, /dev/video0, rtsp://, rtmp://, http(s)://"
+    )
+    watch.add_argument(
+        "--fps", type=float, default=FPS, metavar="N", help=f"frames to sample per second (default: {FPS:g})"
+    )
     watch.add_argument(
         "--promise",
         type=float,
         default=PROMISE,
         metavar="C",
-        help=f"how near reused features are to the frame's own, as a cosine ({PROMISE:g}); 1 reuses none",
+        help=f"target cosine similarity of reused features to a frame's own; 1 disables reuse (default: {PROMISE:g})",
     )
-    watch.add_argument("--name", metavar="NAME", help="share key frames with devices that watch by this name")
-    watch.add_argument("--out", metavar="FILE", help="add a line of JSON for each frame, - for standard output")
+    watch.add_argument("--name", metavar="NAME", help="share key frames with devices that use the same stream name")
+    watch.add_argument("--out", metavar="FILE", help="append one JSON line per frame to FILE, or - for standard output")
     watch.add_argument(
-        "--links", action="store_true", help="let others find a reused frame's features by its own digest, with reuse="
+        "--links", action="store_true", help="let clients that pass reuse= look up a reused frame by its own digest"
     )
-    watch.add_argument("--plot", metavar="FILE.png", help="draw what was reused, encoded and fetched, at the end")
-    command("status", commands.status, "what the node is and has counted")
-    command("peers", commands.peers, "the members of the cluster")
-    top = command("top", commands.top, "what every member does, each second; without a terminal, once")
-    top.add_argument("--interval", type=float, default=1.0, metavar="SECONDS", help="between two readings (1)")
-    bench = command("bench", commands.bench, "how long the node takes to encode, and to answer from memory and a peer")
-    bench.add_argument("--count", type=int, default=50, metavar="N", help="images that are encoded for each row (50)")
-    command("doctor", commands.doctor, "why devices do not see each other, or answer slowly")
+    watch.add_argument("--plot", metavar="FILE.png", help="plot the reused, encoded and fetched frames on exit")
+    add_command("status", commands.status, "show the node's status and counters")
+    add_command("peers", commands.peers, "list the cluster members")
+    top = add_command("top", commands.top, "show each member's activity, live on a terminal and otherwise once")
+    top.add_argument("--interval", type=float, default=1.0, metavar="SECONDS", help="refresh interval (default: 1)")
+    bench = add_command("bench", commands.bench, "measure the latency of encoding, memory hits and peer hits")
+    bench.add_argument("--count", type=int, default=50, metavar="N", help="images to encode per tier (default: 50)")
+    add_command("doctor", commands.doctor, "diagnose discovery and connection problems")
 
-    about = "make the key that lets devices into a cluster, or show the token of one"
-    key_parser = subparsers.add_parser("key", help=about, description=about, parents=[_everywhere()])
+    summary = "create or rotate a cluster key, or print its token"
+    key_parser = subparsers.add_parser("key", help=summary, description=summary, parents=[_everywhere()])
     keys = key_parser.add_subparsers(required=True, metavar="COMMAND")
-    for name, run, about in (
-        ("new", commands.key_new, "write a new key to FILE, for every device of a cluster to have"),
-        ("rotate", commands.key_rotate, "put a new key into FILE; nodes that have the file take the former key too"),
-        ("retire", commands.key_retire, "take the former key out of FILE, once every device has the new one"),
-        ("token", commands.key_token, "print what HTTP requests from other machines need, for curl"),
+    for name, run, summary in (
+        ("new", commands.key_new, "write a new key to FILE, to be copied to every device in the cluster"),
+        ("rotate", commands.key_rotate, "add a new key to FILE, keeping the previous key valid"),
+        ("retire", commands.key_retire, "remove the previous key from FILE once every device has the new one"),
+        ("token", commands.key_token, "print the bearer token for HTTP requests from other machines"),
     ):
-        key = keys.add_parser(name, help=about, description=about, parents=[_everywhere()])
+        key = keys.add_parser(name, help=summary, description=summary, parents=[_everywhere()])
         key.add_argument("file", metavar="FILE")
         key.set_defaults(run=run, is_local=True)
 
-    about = "print what bash and zsh need to complete these commands"
-    completion = subparsers.add_parser("completion", help=about, description=about)
+    summary = "print a completion script for bash and zsh"
+    completion = subparsers.add_parser("completion", help=summary, description=summary)
     completion.set_defaults(run=lambda arguments: print(script(parser), end="") or DONE, is_local=True)
     return parser
 
 
 async def _run(arguments: argparse.Namespace) -> int:
+    """Create a client from the parsed options, run the selected subcommand with it and return the exit status."""
     if not arguments.timeout > 0:
-        raise InvalidValue(f"timeout {arguments.timeout}: expected seconds above zero")
+        raise InvalidValue(f"timeout {arguments.timeout}: expected a positive number of seconds")
     namespace = None if arguments.namespace is None else environment.secret_in(arguments.namespace)
     encoder, version = getattr(arguments, "encoder", None), getattr(arguments, "version", None)
 
-    def client(url: str) -> Client:
+    def create_client(url: str) -> Client:
         return Client(
             url,
             encoder=encoder,
@@ -210,8 +247,8 @@ async def _run(arguments: argparse.Namespace) -> int:
             namespace=namespace,
         )
 
-    arguments.elsewhere = client
-    async with client(arguments.url) as cache:
+    arguments.client_factory = create_client
+    async with create_client(arguments.url) as cache:
         status: int = await arguments.run(cache, arguments)
         return status
 

@@ -1,4 +1,4 @@
-"""Sends many requests through one client: several at once, results in order, and retries when a node is busy."""
+"""Bounded concurrency and retries for commands that send many requests."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from ..errors import NoNodeAnswers, Refused
 if TYPE_CHECKING:
     from ..client import Client
 
-# A node encodes so many in one batch.
+# Matches the batch size of a node's encoder.
 AT_ONCE = 8
-# A node says when to retry: 2 s after its encoder died, twice as long after each further death, and 30 s or more if it
-# has no encoder that could ever answer.
+# A node's Retry-After is 2 s after an encoder crash and doubles with each further crash. It is 30 s or more if the node
+# has no usable encoder at all.
 WAIT_MAX_S = 20.0
 
 _Item = TypeVar("_Item")
@@ -22,26 +22,29 @@ _T = TypeVar("_T")
 
 
 async def in_order(work: Callable[[_Item], Awaitable[_T]], items: Iterable[_Item]) -> AsyncGenerator[_T, None]:
-    """What `work` makes of each of `items`, in their order, with up to AT_ONCE under way. Close it when done."""
-    under_way: list[asyncio.Future[_T]] = []
+    """Yield `await work(item)` for each item in order, with up to `IN_FLIGHT_MAX` calls in flight.
+
+    Close the generator to cancel the remaining calls.
+    """
+    in_flight: list[asyncio.Future[_T]] = []
     try:
         for item in items:
-            if len(under_way) == AT_ONCE:
-                yield await under_way.pop(0)
-            under_way.append(asyncio.ensure_future(work(item)))
-        while under_way:
-            yield await under_way.pop(0)
+            if len(in_flight) == AT_ONCE:
+                yield await in_flight.pop(0)
+            in_flight.append(asyncio.ensure_future(work(item)))
+        while in_flight:
+            yield await in_flight.pop(0)
     finally:
-        for future in under_way:
+        for future in in_flight:
             future.cancel()
-        await asyncio.gather(*under_way, return_exceptions=True)  # or asyncio would log each that failed
+        await asyncio.gather(*in_flight, return_exceptions=True)  # Otherwise asyncio logs each failure.
 
 
 class Patience:
-    """Repeats a request that a node could not serve, up to twice, one at a time, when the node says.
+    """Retries a failed request up to twice, after the delay that the node asks for. Retries run one at a time.
 
-    A picture that kills the encoder makes those in the same batch fail too, and a slow encoder may finish the last of
-    several too late. Neither is the fault of those pictures.
+    An image that crashes the encoder also fails the rest of its batch, and the last images of a batch may time out on a
+    slow encoder. Those images can succeed when sent alone.
     """
 
     def __init__(self, cache: Client) -> None:
@@ -49,7 +52,12 @@ class Patience:
         self._alone = asyncio.Lock()
 
     async def ask(self, call: Callable[[], Awaitable[_T]]) -> _T:
-        """The result of `call`. Refused if a living node will not or cannot answer; NoNodeAnswers if none lives."""
+        """Return the result of `call`, retrying transient failures.
+
+        Raises:
+            Refused: If the node is reachable but cannot serve the request.
+            NoNodeAnswers: If no node is reachable.
+        """
         try:
             return await self._once(call)
         except Refused as refusal:
@@ -62,6 +70,7 @@ class Patience:
             return await self._once(call)
 
     async def _once(self, call: Callable[[], Awaitable[_T]]) -> _T:
+        """Run `call` once. If it gets no response although the node is up, raise a retryable `Refused` (504)."""
         try:
             return await call()
         except NoNodeAnswers as error:
@@ -73,7 +82,7 @@ class Patience:
 
 
 def _pause_s(refusal: Refused) -> float:
-    """How long to wait before the next try; raises `refusal` if another try is useless."""
+    """Return the delay in seconds before the next attempt, or raise `refusal` if retrying is pointless."""
     if refusal.retry_after_s is None or refusal.retry_after_s > WAIT_MAX_S:
         raise refusal
     return refusal.retry_after_s

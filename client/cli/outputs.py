@@ -1,4 +1,4 @@
-"""Writes npy and safetensors files for `edgecache`, each whole or not at all."""
+"""Writes features to npy and safetensors files. A file is deleted if it cannot be completed."""
 
 from __future__ import annotations
 
@@ -23,56 +23,58 @@ if TYPE_CHECKING:
 
 STANDARD_OUTPUT = "-"
 
-# Errors about one name, or one file that exists already. Any other would hit the next file too.
+# These errors concern a single path. Any other error would also affect the next file.
 _ERRORS_OF_ONE = frozenset(
     {errno.ENAMETOOLONG, errno.EINVAL, errno.EILSEQ, errno.EISDIR, errno.ELOOP, errno.EACCES, errno.EPERM}
 )
 
-# `"sha256:…":{"dtype":"F32","shape":[65536,65536],"data_offsets":[…,…]},` has 163 in a file of a petabyte.
+# `"sha256:…":{"dtype":"F32","shape":[65536,65536],"data_offsets":[…,…]},` takes 163 bytes in a petabyte file.
 _ENTRY_BYTES_MAX = 192
-# Output for a pipe waits in memory up to this size, and then on disk.
+# Output for a pipe is buffered in memory up to this size, then on disk.
 _SPOOL_BYTES = 64 << 20
 
 
 class FeatureFiles:
-    """A folder of npy files, each named after its picture: `photo.npy`.
+    """Writes one npy file per image to a directory, such as `photo.npy` for `photo.jpg`.
 
-    If another picture of this run has that name, 16 digits of the digest are added: of a million pictures with one
-    name, two would collide in one of 37 million runs.
+    If a different image in this run has the same name, 16 hex digits of the digest are appended. With a million images
+    of the same name, a collision occurs once in 37 million runs.
     """
 
     def __init__(self, directory: str) -> None:
-        """Makes the folder; OSError when nothing can be written there."""
+        """Create `directory` if necessary. Raises `OSError` if it is not writable."""
         self._directory = Path(directory)
         self._directory.mkdir(parents=True, exist_ok=True)
         try:
             with tempfile.NamedTemporaryFile(dir=directory, prefix="edgecache-") as file:
-                # On memory cards and Windows' disks, A.npy and a.npy are one file.
+                # File names on memory cards and Windows disks are case-insensitive.
                 self._ignores_case = (self._directory / Path(file.name).name.swapcase()).exists()
         except OSError as error:
             raise OSError(error.errno, error.strerror, directory) from None
         self._digests: dict[str, bytes] = {}
 
     def write(self, picture: str, features: Features) -> tuple[Path, bool]:
-        """Write the features of `picture`; the file, and whether it has the usual name.
+        """Write the features of `image`. Return the path and whether it has the default name, without a digest.
 
-        Unreadable when no file can have its name; OSError when the disk takes no file at all.
+        Raises:
+            Unreadable: If this particular path cannot be written.
+            OSError: If no file can be written, for example because the disk is full.
         """
         stem = "stdin" if picture == STANDARD_INPUT else Path(picture).stem
         digest = features.key.digest
-        is_usual = self._digests.setdefault(stem.casefold() if self._ignores_case else stem, digest) == digest
-        path = self._directory / (f"{stem}.npy" if is_usual else f"{stem}-{digest.hex()[:16]}.npy")
+        has_default_name = self._digests.setdefault(stem.casefold() if self._ignores_case else stem, digest) == digest
+        path = self._directory / (f"{stem}.npy" if has_default_name else f"{stem}-{digest.hex()[:16]}.npy")
         try:
             write_npy(str(path), features)
         except OSError as error:
             if error.errno not in _ERRORS_OF_ONE:
                 raise
             raise Unreadable(picture, f"{path}: {error.strerror}") from None
-        return path, is_usual
+        return path, has_default_name
 
 
 class FeatureFile:
-    """One file, which a user named: `out.npy` or `out.safetensors`."""
+    """Writes the features of a single image to a given `.npy` or `.safetensors` file."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -80,13 +82,16 @@ class FeatureFile:
 
     @staticmethod
     def is_meant(output: str) -> bool:
-        """Whether `output` names a file and not a folder."""
+        """Return whether `output` names an npy or safetensors file rather than a directory."""
         return output.endswith((".npy", ".safetensors")) and not os.path.isdir(output)
 
     def write(self, picture: str, features: Features) -> tuple[Path, bool]:
-        """Write the features of `picture`; InvalidValue if the file has those of another one."""
+        """Write the features of `image` and return `(path, True)`, like `DirectoryWriter.write`.
+
+        Raises `InvalidValue` if a different image has already been written.
+        """
         if self._picture not in (None, picture):
-            raise InvalidValue(f"{self._path} has the features of {self._picture}: for several images name a folder")
+            raise InvalidValue(f"{self._path} already has the features of {self._picture}; pass a directory instead")
         if self._path.endswith(".npy"):
             write_npy(self._path, features)
         else:
@@ -96,20 +101,20 @@ class FeatureFile:
 
 
 def write_npy(output: str, features: Features) -> None:
-    """Write one picture's features to a file or, for `-`, to standard output."""
+    """Write `features` in npy format to a file, or to standard output for `-`."""
     with _written(output) as file:
         file.write(npy_head(features.array.shape))
         file.write(_values(features))
 
 
 def write_safetensors(output: str, name: str, features: Features) -> None:
-    """Write one picture's features to a file or, for `-`, to standard output, with their note."""
-    note = {it: value for it, value in features.entries.items() if it != name}
-    arrays = {it: value for it, value in note.items() if not isinstance(value, str)}
+    """Write `features` as the tensor `name`, with their metadata, to a file, or to standard output for `-`."""
+    metadata = {key: value for key, value in features.entries.items() if key != name}
+    arrays = {key: value for key, value in metadata.items() if not isinstance(value, str)}
     tensors = {name: Tensor("F32", features.array.shape, features.array.nbytes)}
-    tensors |= {it: Tensor(value.type, value.shape, len(value.data)) for it, value in arrays.items()}
+    tensors |= {key: Tensor(value.type, value.shape, len(value.data)) for key, value in arrays.items()}
     with _written(output) as file:
-        file.write(safetensors_head(tensors, {it: value for it, value in note.items() if isinstance(value, str)}))
+        file.write(safetensors_head(tensors, {key: value for key, value in metadata.items() if isinstance(value, str)}))
         file.write(_values(features))
         for value in arrays.values():
             file.write(value.data)
@@ -117,25 +122,25 @@ def write_safetensors(output: str, name: str, features: Features) -> None:
 
 @contextmanager
 def safetensors_file(output: str, names_max: int) -> Iterator[Callable[[str, Features], None]]:
-    """A function that adds features to one safetensors file, under up to `names_max` names; none stays in memory.
+    """Yield a function that streams up to `names_max` named feature arrays into one safetensors file.
 
-    The format has all names first, so the file begins with room for them; the format allows blanks there.
+    The header precedes the data, so space is reserved for it and padded with spaces, as the format allows.
     """
-    room = 16 + names_max * _ENTRY_BYTES_MAX
+    header_bytes = 16 + names_max * _ENTRY_BYTES_MAX
     tensors: dict[str, Tensor] = {}
     with _written(output) as file, tempfile.SpooledTemporaryFile(_SPOOL_BYTES) as spool:
         is_pipe = output == STANDARD_OUTPUT or not file.seekable()
         values: IO[bytes] = spool if is_pipe else file
-        values.seek(room)
+        values.seek(header_bytes)
 
         def add(name: str, features: Features) -> None:
             tensors[name] = Tensor("F32", features.array.shape, features.array.nbytes)
             values.write(_values(features))
 
         yield add
-        names = safetensors_head(tensors, {})[8:]
+        header = safetensors_head(tensors, {})[8:]
         values.seek(0)
-        values.write(struct.pack("<Q", room - 8) + names.ljust(room - 8))
+        values.write(struct.pack("<Q", header_bytes - 8) + header.ljust(header_bytes - 8))
         if is_pipe:
             spool.seek(0)
             shutil.copyfileobj(spool, file)
@@ -143,7 +148,7 @@ def safetensors_file(output: str, names_max: int) -> Iterator[Callable[[str, Fea
 
 @contextmanager
 def _written(output: str) -> Iterator[IO[bytes]]:
-    """`output`, open for writing. Removes a file that was not finished, since a reader could take it for whole."""
+    """Open a file, or standard output for `-`. On error, delete the file so that it is not mistaken for complete."""
     if output == STANDARD_OUTPUT:
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
@@ -162,4 +167,5 @@ def _written(output: str) -> Iterator[IO[bytes]]:
 
 
 def _values(features: Features) -> bytes:
+    """Return the feature array as little-endian float32 bytes."""
     return features.array.astype("<f4", copy=False).tobytes()

@@ -1,4 +1,4 @@
-"""Reads files, pipes and standard input for `edgecache`, within a limit, and text in any usual encoding."""
+"""Reads files, pipes and standard input with size limits, without blocking the event loop."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from ...protocol.errors import InvalidValue
 from ...protocol.http import PICTURE_BYTES_MAX
 from ..images.files import STANDARD_INPUT, Unreadable
 
-# Satellites and scanners make pictures of hundreds of megabytes. A larger file is a film or a disk, and would take
-# minutes to hash on a small device.
+# Satellite images and scans reach hundreds of megabytes. Anything larger is probably a video or a disk image, and would
+# take minutes to hash on a small device.
 FILE_BYTES_MAX = 1 << 30
 # A million digests take 67 MB.
 LIST_BYTES_MAX = 128 << 20
-# A pipe that a program left in a folder must not stop the command for ever.
+# A stray named pipe in a directory must not block the command forever.
 WRITER_TIMEOUT_S = 30.0
 _CHUNK_BYTES = 1 << 20
 
@@ -32,21 +32,21 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True)
 class TooLargeToSend:
-    """The digest of a file too large for any node; one may still hold features of it that were made elsewhere."""
+    """A file that is too large to send. A node may still have features for its digest that were computed elsewhere."""
 
     digest: bytes
     nbytes: int
     bytes_max: int
 
     def refused(self, path: str) -> Unreadable:
-        """The error for a command that would have to send the file at `path`."""
-        return Unreadable(path, f"{self.nbytes} bytes, and a node takes at most {self.bytes_max}")
+        """Return the error to raise if the oversized file at `path` has to be sent."""
+        return Unreadable(path, f"file is {self.nbytes} bytes; a node accepts at most {self.bytes_max}")
 
 
 async def read_file(path: str, bytes_max: int = PICTURE_BYTES_MAX) -> bytes | TooLargeToSend:
-    """The bytes at `path`, or on standard input; Unreadable says in plain words why they cannot be read.
+    """Return the contents of `path`, or of standard input for `-`.
 
-    A node takes `bytes_max` of it at most.
+    For a file larger than `bytes_max`, return only its digest and size. Raises `Unreadable` if reading fails.
     """
 
     def read() -> bytes | TooLargeToSend:
@@ -59,13 +59,13 @@ async def read_file(path: str, bytes_max: int = PICTURE_BYTES_MAX) -> bytes | To
             data = file.read(bytes_max + 1)
             if len(data) <= bytes_max:
                 return data
-            hashed, nbytes = sha256(data), len(data)
+            hasher, nbytes = sha256(data), len(data)
             del data
             while chunk := file.read(_CHUNK_BYTES):
-                hashed.update(chunk)
+                hasher.update(chunk)
                 nbytes += len(chunk)
                 _check_size(path, nbytes)
-            return TooLargeToSend(hashed.digest(), nbytes, bytes_max)
+            return TooLargeToSend(hasher.digest(), nbytes, bytes_max)
 
     try:
         return await _unawaited(read)
@@ -74,13 +74,13 @@ async def read_file(path: str, bytes_max: int = PICTURE_BYTES_MAX) -> bytes | To
 
 
 async def digest_of_file(path: str) -> str:
-    """The digest of the file at `path`, which may be too large for a node; Unreadable if it cannot be read."""
+    """Return the hex SHA-256 of a file, even one too large to send. Raises `Unreadable` if reading fails."""
     data = await read_file(path, 0)
     return (data.digest if isinstance(data, TooLargeToSend) else sha256(data).digest()).hex()
 
 
 async def read_standard_input() -> str:
-    """All text on standard input; InvalidValue past LIST_BYTES_MAX."""
+    """Read and decode all of standard input. Raises `InvalidValue` if it exceeds `LIST_BYTES_MAX`."""
 
     def read() -> bytes:
         with open(0, "rb", closefd=False) as file:
@@ -88,35 +88,36 @@ async def read_standard_input() -> str:
 
     data = await _unawaited(read)
     if len(data) > LIST_BYTES_MAX:
-        raise InvalidValue(f"standard input: more than {LIST_BYTES_MAX} bytes")
+        raise InvalidValue(f"standard input exceeds the limit of {LIST_BYTES_MAX} bytes; split the list")
     return text_of(data)
 
 
 def _await_writer(path: str, descriptor: int) -> None:
-    """Wait until a program writes, and make later reads wait for the rest; Unreadable if no program writes."""
+    """Wait for data if `descriptor` is a pipe, then make it blocking. Raises `Unreadable` on timeout."""
     if stat.S_ISFIFO(os.fstat(descriptor).st_mode) and not select.select([descriptor], [], [], WRITER_TIMEOUT_S)[0]:
-        raise Unreadable(path, f"a pipe into which nobody has written for {WRITER_TIMEOUT_S:g} s")
+        raise Unreadable(path, f"nothing was written to this pipe within {WRITER_TIMEOUT_S:g} s")
     os.set_blocking(descriptor, True)
 
 
 def _check_size(path: str, nbytes: int) -> None:
+    """Raise `Unreadable` if `nbytes` exceeds `FILE_BYTES_MAX`."""
     if nbytes > FILE_BYTES_MAX:
-        raise Unreadable(path, f"{nbytes} bytes, expected a picture of at most {FILE_BYTES_MAX}")
+        raise Unreadable(path, f"file is {nbytes} bytes; the limit for an image is {FILE_BYTES_MAX}")
 
 
 async def _unawaited(read: Callable[[], _T]) -> _T:
-    """The result of `read`, on a thread that does not keep the process alive.
+    """Call `read` on a daemon thread and return its result.
 
-    A pipe, or another machine's folder, may stay silent for ever: Ctrl-C still ends the command.
+    Reading a pipe or a network mount can block forever, which must not prevent Ctrl-C from ending the process.
     """
-    reading: Future[_T] = Future()
-    reading.set_running_or_notify_cancel()  # so that the thread can set a result after the caller has gone
+    future: Future[_T] = Future()
+    future.set_running_or_notify_cancel()  # Lets the thread set a result after the caller is canceled.
 
-    def settle() -> None:
+    def run() -> None:
         try:
-            reading.set_result(read())
+            future.set_result(read())
         except BaseException as error:
-            reading.set_exception(error)
+            future.set_exception(error)
 
-    threading.Thread(target=settle, daemon=True).start()
-    return await asyncio.wrap_future(reading)
+    threading.Thread(target=run, daemon=True).start()
+    return await asyncio.wrap_future(future)

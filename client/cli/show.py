@@ -1,4 +1,4 @@
-"""Formats what `edgecache` prints for people. Names come from other machines, so they are made safe for a terminal."""
+"""Output formatting and exit statuses. Names come from other machines, so they are escaped for the terminal."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ INTERRUPTED = 130
 
 
 def fail(status: int, message: str) -> int:
-    """Print one line on standard error; returns `status`."""
+    """Print `message` as one line on standard error and return `status`."""
     print(f"edgecache: {printable(message)}", file=sys.stderr)
     return status
 
 
 def printable(text: str) -> str:
-    """`text` without control characters; bytes of a file's name that are not UTF-8 as `\\xe9`."""
+    r"""Escape control characters in `text`, and show non-UTF-8 bytes in file names as `\xe9`."""
     return escaped(text.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace"))
 
 
 def features_fields(features: Features) -> dict[str, Any]:
-    """Everything about `features` but their values, for --json."""
+    """Return the key, origin, codec and shape of `features` as a dictionary for `--json`."""
     tokens, dim = features.array.shape
     return {
         "found": True,
@@ -54,25 +54,28 @@ def features_fields(features: Features) -> dict[str, Any]:
 
 
 def features_line(features: Features, name: str, ms: float | None) -> str:
-    """`sha256:…  photo.jpg  196×768 from memory of camera-1 by edgecache/tiny@1 (int8, cosine 0.99991), 1.2 ms`."""
+    """Describe `features` in one line, with the file name and latency if given. For example:
+
+    `sha256:…  photo.jpg  196×768 from memory of camera-1 by edgecache/tiny@1 (int8, cosine 0.99991), 1.2 ms`
+    """
     tokens, dim = features.array.shape
     parts = [format_digest(features.key.digest)]
     if name:
         parts.append(printable(name))
-    took = "" if ms is None else f", {ms:.1f} ms"
+    suffix = "" if ms is None else f", {ms:.1f} ms"
     if features.converted_from is not None:
-        took = f", converted from {escaped(features.converted_from)}{took}"
+        suffix = f", converted from {escaped(features.converted_from)}{suffix}"
     if features.entries:
-        took = f", beside them {escaped(', '.join(features.entries))}{took}"
+        suffix = f", with metadata {escaped(', '.join(features.entries))}{suffix}"
     parts.append(
         f"{tokens}×{dim} from {features.source} of {escaped(features.node)} by {features.key.encoder} "
-        f"({features.codec}, cosine {features.fidelity:.5f}){took}"
+        f"({features.codec}, cosine {features.fidelity:.5f}){suffix}"
     )
     return "  ".join(parts)
 
 
 def status_lines(cluster: Mapping[str, Any], stats: Mapping[str, Any]) -> list[str]:
-    """The node, its cluster, its counters and what each of its tiers holds, a line each."""
+    """Return the lines of `edgecache status`: the node, its members, its counters and the usage of each tier."""
     node, hits = cluster["node"], stats["hits"]
     states = Counter(str(member["state"]) for member in cluster["members"])
     reasons = ", ".join(f"{reason} {count}" for reason, count in stats.get("evictions_by_reason", {}).items() if count)
@@ -93,34 +96,34 @@ def status_lines(cluster: Mapping[str, Any], stats: Mapping[str, Any]) -> list[s
 
 
 def _lower_tiers_lines(tiers: Mapping[str, Any]) -> list[str]:
-    """The disk and the cloud, where the node has them."""
+    """Return a status line for the disk and cloud tiers, if the node has them."""
     lines = []
     if (disk := tiers.get("disk")) is not None:
         lines.append(
             f"disk      {size(disk['used_bytes'])} of {size(disk['capacity_bytes'])}: {disk['items']} features"
         )
     if (cloud := tiers.get("cloud")) is not None:
-        state = f"{cloud.get('trouble') or 'slow or out'}: " if cloud.get("degraded") else ""
+        state = f"{cloud.get('trouble') or 'slow or unreachable'}: " if cloud.get("degraded") else ""
         uploads = f"{cloud.get('uploads', 0)} features uploaded, {cloud.get('queued', 0)} waiting"
         lines.append(escaped(f"cloud     {state}{uploads}, {cloud['hits']} found there"))
     return lines
 
 
 def peers_lines(cluster: Mapping[str, Any]) -> list[str]:
-    """A table of the members, this node first."""
-    here = cluster["node"]["id"]
-    members = sorted(cluster["members"], key=lambda member: (member["id"] != here, str(member["name"])))
+    """Return the lines of a table of cluster members, with the responding node first."""
+    own_id = cluster["node"]["id"]
+    members = sorted(cluster["members"], key=lambda member: (member["id"] != own_id, str(member["name"])))
     rows: list[tuple[str, ...]] = [("NAME", "ID", "HTTP", "PEER", "STATE", "HOLDS")]
     for member in members:
         memory = f"{size(member['used_bytes'])} of {size(member['capacity_bytes'])}"
-        name = f"{member['name']} (asked)" if member["id"] == here else str(member["name"])
+        name = f"{member['name']} (asked)" if member["id"] == own_id else str(member["name"])
         row = (name, str(member["id"])[:8], member["http"], member["peer"], member["state"], memory)
         rows.append(tuple(escaped(str(cell)) for cell in row))
     return format_columns(rows)
 
 
 def checks_lines(checks: Iterable[Check], *, as_json: bool) -> list[str]:
-    """The doctor's findings: one line each, and what to do below those that failed."""
+    """Return the output of `edgecache doctor`: a line per check followed by its hint, or a single JSON line."""
     if as_json:
         return [json.dumps([{"name": c.name, "ok": c.ok, "detail": c.detail, "hint": c.hint} for c in checks])]
     lines = []
@@ -132,7 +135,7 @@ def checks_lines(checks: Iterable[Check], *, as_json: bool) -> list[str]:
 
 
 def size(nbytes: float) -> str:
-    """`1.5 MiB`."""
+    """Format a byte count in binary units, such as `1.5 MiB`."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if nbytes < 1024:
             return f"{nbytes:.0f} {unit}" if unit == "B" else f"{nbytes:.1f} {unit}"

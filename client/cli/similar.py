@@ -1,4 +1,4 @@
-"""`edgecache similar`: which pictures are like one."""
+"""`edgecache similar`: similarity search by image or text."""
 
 from __future__ import annotations
 
@@ -26,52 +26,59 @@ if TYPE_CHECKING:
     from ..client import Client
 
 
-# Without --names, pictures in the folder of IMAGE are looked through for so long, for people alone.
+# On a terminal and without --names, the directory of IMAGE is searched for matching files for this long.
 LOOK_S = 1.0
 
 
 async def similar(cache: Client, arguments: argparse.Namespace) -> int:
-    """`edgecache similar`: the pictures in the cluster that are most like one, with their cosines."""
+    """Run `edgecache similar`: print the most similar images in the cluster with their cosine similarities."""
     image: str | None = arguments.image
-    text = None if arguments.text is None else " ".join(arguments.text)  # in quotes or not
+    text = None if arguments.text is None else " ".join(arguments.text)  # Quotes are optional.
     if (image is None) == (text is None):
-        raise InvalidValue("similar: expected IMAGE or --text, one of them")
+        raise InvalidValue("similar: pass exactly one of IMAGE and --text")
     for folder in arguments.names:
         if are_missing([folder]):
             raise Unreadable(folder, "No such file or directory")
-    given = image if image is None or is_digest(image) or is_name(image) else await _encoded(cache, image)
+    query = image if image is None or is_digest(image) or is_name(image) else await _encoded(cache, image)
     folders = arguments.names
-    # Nodes do not know what is in a namespace.
+    # Nodes cannot list a namespace, so the client supplies the candidates.
     among = await _names(folders) if folders and arguments.namespace is not None else None
-    found = await Patience(cache).ask(lambda: cache.similar(given, arguments.count, text=text, among=among))
+    results = await Patience(cache).ask(lambda: cache.similar(query, arguments.count, text=text, among=among))
     if not folders and image is not None and is_file(image) and sys.stdout.isatty():
-        folders = [os.path.dirname(image) or "."]  # where the user probably has the others, too
+        folders = [os.path.dirname(image) or "."]  # The results are probably in the same directory.
     if (names := among) is None:
-        wanted = {one.digest for one in found}
-        names = await _names(folders, wanted, math.inf if arguments.names else LOOK_S)
+        digests = {result.digest for result in results}
+        names = await _names(folders, digests, math.inf if arguments.names else LOOK_S)
     if arguments.json:
         rows = [
-            {"digest": f"sha256:{one.digest}", "cosine": one.cosine, "names": names.get(one.digest, [])}
-            for one in found
+            {"digest": f"sha256:{result.digest}", "cosine": result.cosine, "names": names.get(result.digest, [])}
+            for result in results
         ]
-        counts = {name: getattr(found, name) for name in ("compared", "unread", "asked", "answered")}
+        counts = {name: getattr(results, name) for name in ("compared", "unread", "asked", "answered")}
         print(json.dumps({"similar": rows, **counts}))
     else:
-        for one in found:
-            print("  ".join([f"{one.cosine:.2f}", f"sha256:{one.digest}", *map(printable, names.get(one.digest, []))]))
-        if not arguments.names and sys.stdout.isatty() and any(one.digest not in names for one in found):
-            fail(DONE, "a node knows no file names: --names DIR finds these pictures in a folder of yours")
-    if found.unread:
-        fail(DONE, f"compared with {found.compared:,} pictures; {found.unread:,} are not read yet: ask again")
-    if found.answered < found.asked:
-        fail(DONE, f"{found.answered} of {found.asked} other members answered: the others may have more")
-    if not found:
-        return fail(NOT_FOUND, "no node holds other pictures of this encoder")
+        for result in results:
+            print(
+                "  ".join(
+                    [f"{result.cosine:.2f}", f"sha256:{result.digest}", *map(printable, names.get(result.digest, []))]
+                )
+            )
+        if not arguments.names and sys.stdout.isatty() and any(result.digest not in names for result in results):
+            fail(DONE, "nodes do not store file names; pass --names DIR to find these images in a directory")
+    if results.unread:
+        fail(
+            DONE,
+            f"compared with {results.compared:,} images; {results.unread:,} are not indexed yet, so try again later",
+        )
+    if results.answered < results.asked:
+        fail(DONE, f"{results.answered} of {results.asked} other members responded; the results may be incomplete")
+    if not results:
+        return fail(NOT_FOUND, "no node has other images for this encoder")
     return DONE
 
 
 async def _encoded(cache: Client, path: str) -> bytes:
-    """The digest of the picture at `path`, whose features some node has then."""
+    """Encode the image at `path`, unless it is too large to send, and return its digest."""
     data = await read_file(path)
     if isinstance(data, TooLargeToSend):
         return data.digest
@@ -84,13 +91,16 @@ async def _encoded(cache: Client, path: str) -> bytes:
 async def _names(
     folders: Sequence[str], wanted: Collection[str] | None = None, patience_s: float = math.inf
 ) -> dict[str, list[str]]:
-    """What the `wanted` pictures, or all, are called in `folders`, by digest, as far as `patience_s` is enough."""
+    """Hash the images in `folders` and return their paths by digest, restricted to `digests` if given.
+
+    After `timeout_s`, return the paths found so far.
+    """
     names: dict[str, list[str]] = {}
-    until = time.monotonic() + patience_s
+    deadline = time.monotonic() + patience_s
     for path in pictures(folders):
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             break
-        with suppress(Unreadable):  # no node has seen those either
+        with suppress(Unreadable):  # An unreadable file cannot have been sent to a node.
             if isinstance(path, Unreadable):
                 continue
             digest = await digest_of_file(path)

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def client_main() -> int:
-    """The client's command line."""
+    """Run the `edgecache` command and return its exit status. Ctrl-C during imports exits without a traceback."""
     with ending_at_once():
         from ...common import command_line
 

@@ -1,4 +1,4 @@
-"""Prints a command's results for many things: each as it comes, a count, and on a terminal the progress."""
+"""Reports results and progress for commands that process many items."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self
 
-# A refusal about the node, not one picture, comes for each: after so many with equal words, only count them.
+# A node-wide error recurs for every image. After this many identical messages, further ones are only counted.
 _SAME_MAX = 10
-# Output for the end waits in memory up to this size, and then on disk. A picture takes 0.4 KB.
+# Deferred output is buffered in memory up to this size, then on disk. Each image adds about 0.4 KB.
 _SPOOL_BYTES = 16 << 20
 
 
 class Tally:
-    """Prints a line for each success, or one JSON list of all; failures go to standard error.
+    """Prints one line per success, or one JSON list of all results. Failures go to standard error.
 
-    Use it in `with`. The list comes when the block ends, even by an error. With `are_last`, lines wait for that end
-    too, and an error drops them. On a terminal, a line at the bottom shows the progress.
+    Use it as a context manager. The JSON list is printed on exit, even after an exception. With `defer_output`, all
+    output waits until then and is discarded after an exception. On a terminal, a progress bar stays below the output.
     """
 
     def __init__(self, *, as_json: bool, are_last: bool = False) -> None:
         self.done = 0
         self.failed = 0
         self.is_shown = sys.stderr.isatty()
-        """Whether anybody would see how far it is."""
+        """Whether a progress bar would be visible."""
         self._progress = ProgressBar(quiet=True)
         self._as_json = as_json
         self._are_last = are_last
@@ -56,12 +56,12 @@ class Tally:
                 shutil.copyfileobj(spool, sys.stdout)
 
     def expect(self, total: int) -> None:
-        """Set how many things there will be."""
+        """Start the progress bar for `total` items. No bar is shown for a single item."""
         self._progress = ProgressBar(total=total, unit="image", quiet=total <= 1)
         self._update_progress()
 
     def well(self, fields: Mapping[str, Any], line: str | None) -> None:
-        """Report a success: `fields` for programs, `line` for people."""
+        """Report a success, as `fields` in JSON mode and otherwise as `line`."""
         self._tell(fields)
         self.done += 1
         self._update_progress()
@@ -70,7 +70,7 @@ class Tally:
                 print(line, file=self._spool if self._are_last else sys.stdout, flush=True)
 
     def badly(self, fields: Mapping[str, Any], name: str, reason: str, *, is_of_all: bool = False) -> None:
-        """Report a failure and its reason. A reason that `is_of_all` is printed only a few times."""
+        """Report that `name` failed. With `deduplicate`, the same reason is printed at most `_REPEATS_MAX` times."""
         self._tell(fields)
         self.failed += 1
         self._said[reason] += is_of_all
@@ -80,7 +80,7 @@ class Tally:
                 fail(0, f"{name}: {reason}")
 
     def conclude(self) -> None:
-        """End the results: later output stands below them."""
+        """Remove the progress bar and print how many repeated errors were suppressed."""
         self._progress.close()
         for reason, count in self._said.items():
             if count > _SAME_MAX:
@@ -88,11 +88,12 @@ class Tally:
         self._said.clear()
 
     def count(self, thing: str) -> str:
-        """`9,998 pictures done, 2 not`."""
-        things = thing if self.done == 1 else f"{thing}s"
-        return f"{self.done:,} {things} done" + (f", {self.failed:,} not" if self.failed else "")
+        """Return the totals as text, such as `9,998 images done, 2 failed`."""
+        label = thing if self.done == 1 else f"{thing}s"
+        return f"{self.done:,} {label} done" + (f", {self.failed:,} failed" if self.failed else "")
 
     def _tell(self, fields: Mapping[str, Any]) -> None:
+        """Append `fields` to the buffered JSON list, if JSON output is enabled."""
         if self._as_json:
             self._spool.write((", " if self.done or self.failed else "[") + json.dumps(fields))
 

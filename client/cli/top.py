@@ -1,4 +1,4 @@
-"""`edgecache top`: what every member does, as rates between two readings of its counters."""
+"""`edgecache top`: computes each member's rates from two snapshots of its counters."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .show import size
 SOURCES = ("memory", "disk", "peer", "cloud")
 _HEAD = ("NAME", "STATE", "REQ/S", "HIT %", "MEM/S", "DISK/S", "PEER/S", "CLOUD/S", "ENC/S", "EVICT/S", "IN/S", "OUT/S",
          "AHEAD %", "ITEMS", "USED")  # fmt: skip
-# What a narrow terminal does without, the first one first.
+# Columns to drop, in this order, when the terminal is too narrow.
 _SPARE = ("AHEAD %", "EVICT/S", "CLOUD/S", "DISK/S", "MEM/S", "OUT/S", "IN/S", "PEER/S", "ITEMS", "STATE", "ENC/S")
 NAME_CHARS_MAX = 24
 _RATES = {
@@ -25,15 +25,15 @@ _RATES = {
     "bytes_in_per_s": "bytes_in",
     "bytes_out_per_s": "bytes_out",
 }
-# Fields of a member's own stats that --json copies.
+# Fields that --json copies unchanged from a member's stats.
 _AS_COUNTED = ("hit_ratios", "evictions_by_reason", "utilisation", "pinned_bytes", "eviction")
 _ABSENT = "-"
-NEEDS_KEY = "the other nodes want the token of their cluster key: give --cluster-key FILE"
+NEEDS_KEY = "the other nodes require the token of their cluster key; pass --cluster-key FILE"
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """The members at one moment: the cluster, and each one's counters by its id, None if it did not answer."""
+    """The cluster at one instant. `stats` maps each member ID to its counters, or to None if it did not respond."""
 
     at: float
     cluster: Mapping[str, Any]
@@ -41,42 +41,43 @@ class Reading:
 
 
 def members(before: Reading, after: Reading) -> list[dict[str, Any]]:
-    """Each member with its rates between the two readings, the asked node first; for --json.
+    """Return a JSON-ready row of rates for each member, with the responding node first.
 
-    Rates are None for a member that did not answer both, or has restarted between them.
+    Rates are None for a member that is missing from either snapshot or restarted between them.
     """
-    here = after.cluster["node"]["id"]
-    ordered = sorted(after.cluster["members"], key=lambda member: (member["id"] != here, str(member["name"])))
+    own_id = after.cluster["node"]["id"]
+    ordered = sorted(after.cluster["members"], key=lambda member: (member["id"] != own_id, str(member["name"])))
     return [_member(member, before, after) for member in ordered]
 
 
 def needs_key(reading: Reading) -> bool:
-    """Whether living members of a cluster with a key say nothing: without that key, they do not."""
+    """Return whether the cluster is secured and a live member returned no stats, which suggests a missing key."""
     alive = [member["id"] for member in reading.cluster["members"] if member["state"] == "alive"]
     return bool(reading.cluster["node"].get("secured")) and any(reading.stats.get(node) is None for node in alive)
 
 
 def lines(members: Sequence[Mapping[str, Any]], width: int | None = None) -> list[str]:
-    """A table of the members, and their sum below if there are several; with fewer columns if `width` is short."""
+    """Return the lines of the activity table, with totals for several members. Columns are dropped to fit `width`."""
     names = Counter(member["name"] for member in members)
     rows: list[tuple[str, ...]] = [_HEAD]
     for member in members:
-        is_alone = names[member["name"]] == 1  # devices flashed from one image have the same host name
-        rows.append(_row(member if is_alone else {**member, "name": f"{member['name']} {str(member['id'])[:4]}"}))
-    counted = [member for member in members if member["requests_per_s"] is not None]
-    if len(counted) > 1:
-        rows.append(_row(_sum(counted)))
-    made = format_columns(rows)
-    for spare in _SPARE:
-        if width is None or max(map(len, made)) <= width:
+        is_unique = names[member["name"]] == 1  # Devices flashed from one disk image share a host name.
+        rows.append(_row(member if is_unique else {**member, "name": f"{member['name']} {str(member['id'])[:4]}"}))
+    with_rates = [member for member in members if member["requests_per_s"] is not None]
+    if len(with_rates) > 1:
+        rows.append(_row(_sum(with_rates)))
+    table = format_columns(rows)
+    for column in _SPARE:
+        if width is None or max(map(len, table)) <= width:
             break
-        at = rows[0].index(spare)
-        rows = [(*row[:at], *row[at + 1 :]) for row in rows]
-        made = format_columns(rows)
-    return made
+        index = rows[0].index(column)
+        rows = [(*row[:index], *row[index + 1 :]) for row in rows]
+        table = format_columns(rows)
+    return table
 
 
 def _member(member: Mapping[str, Any], before: Reading, after: Reading) -> dict[str, Any]:
+    """Return one member's identity, usage and per-second rates between two snapshots."""
     row: dict[str, Any] = {key: member[key] for key in ("id", "name", "state", "http")}
     new, old = after.stats.get(member["id"]), before.stats.get(member["id"])
     row |= {"items": None, "used_bytes": None, "capacity_bytes": None}
@@ -94,29 +95,32 @@ def _member(member: Mapping[str, Any], before: Reading, after: Reading) -> dict[
 
 
 def _sum(members: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return a row with the totals of `members`."""
     names = (*_RATES, "items", "used_bytes", "capacity_bytes")
-    added: dict[str, Any] = {name: sum(member[name] for member in members) for name in names}
+    totals: dict[str, Any] = {name: sum(member[name] for member in members) for name in names}
     hits = {source: sum(member["hits_per_s"][source] for member in members) for source in SOURCES}
-    ratio = _ratio(sum(hits.values()), added["misses_per_s"])
-    return added | {
+    ratio = _ratio(sum(hits.values()), totals["misses_per_s"])
+    return totals | {
         "name": f"{len(members)} nodes", "state": "", "hits_per_s": hits, "hit_ratio": ratio,
         "prefetch_precision": None,
     }  # fmt: skip
 
 
 def _precision(stats: Mapping[str, Any]) -> float | None:
-    """The share of features fetched ahead that a program then asked for in time; None if none were fetched."""
+    """Return the fraction of prefetched entries that a client requested in time, or None if there were none."""
     forecasts = stats.get("prefetch", {}).values()
     used, wasted = (sum(forecast[name] for forecast in forecasts) for name in ("used", "wasted"))
     return _ratio(used, wasted)
 
 
 def _ratio(hits: float, misses: float) -> float | None:
-    answered = hits + misses
-    return hits / answered if answered else None
+    """Return `hits / (hits + misses)`, or None if both are zero."""
+    total = hits + misses
+    return hits / total if total else None
 
 
 def _row(member: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the table cells for one member, in the order of `_HEADER`."""
     ratio = member["hit_ratio"]
     return (
         _short(escaped(str(member["name"]))),
@@ -134,8 +138,10 @@ def _row(member: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def _short(name: str) -> str:
+    """Shorten `name` to `NAME_CHARS_MAX` characters, ending it with an ellipsis if necessary."""
     return name if len(name) <= NAME_CHARS_MAX else f"{name[: NAME_CHARS_MAX - 1]}…"
 
 
 def _rate(value: float | None) -> str:
+    """Format a rate, with one decimal if it is between 0 and 10. None becomes a dash."""
     return _ABSENT if value is None else f"{value:.0f}" if value >= 10 or value == 0 else f"{value:.1f}"

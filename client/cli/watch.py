@@ -1,4 +1,4 @@
-"""`edgecache watch`: a film, a camera or a folder, with what was reused, encoded and fetched."""
+"""`edgecache watch`: processes a video, camera or directory and reports how each frame got its features."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ _SHOWN_EVERY_S = 0.5
 
 
 async def watch(cache: Client, arguments: argparse.Namespace) -> int:
-    """Watch until the film ends or the user presses Ctrl-C; returns the exit status."""
-    watched = cache.watch(
+    """Run `edgecache watch` until the source ends or the user presses Ctrl-C, and return the exit status."""
+    frames = cache.watch(
         arguments.source, fps=arguments.fps, promise=arguments.promise, name=arguments.name, links=arguments.links
     )
     out = arguments.out or (STANDARD_OUTPUT if arguments.json else None)
-    lines = None if out is None else JsonLines(out)
+    writer = None if out is None else JsonLines(out)
     plot = None if arguments.plot is None else Plot(arguments.plot)
-    progress = _Progress(watched)
+    progress = _Progress(frames)
     try:
-        async for frame in watched:
-            if lines is not None:
-                lines.write(fields_of(frame))
+        async for frame in frames:
+            if writer is not None:
+                writer.write(fields_of(frame))
             if plot is not None:
                 plot.add(frame)
             progress.add(frame)
@@ -51,15 +51,15 @@ async def watch(cache: Client, arguments: argparse.Namespace) -> int:
         return fail(WRONG_USAGE if is_mistyped else NOT_FOUND, f"{error.path}: {error}")
     finally:
         progress.close()
-        watched.close()
-        if lines is not None:
-            lines.close()
+        frames.close()
+        if writer is not None:
+            writer.close()
         if plot is not None:
-            plot.write(watched.name)
+            plot.write(frames.name)
 
 
 def fields_of(frame: Frame) -> dict[str, Any]:
-    """The line of a frame: `from` is the digest of the one whose features it has."""
+    """Return the JSON record of `frame`. For a reused frame, `from` is the digest of its key frame."""
     line = {"time": round(frame.time, 3), "digest": frame.digest, "how": frame.how}
     if frame.features.reused_from is not None:
         line["from"] = frame.features.reused_from
@@ -67,7 +67,7 @@ def fields_of(frame: Frame) -> dict[str, Any]:
 
 
 class _Progress(logging.Handler):
-    """Counts frames, and on a terminal keeps a line with the counts below all that is logged meanwhile."""
+    """Counts frames by outcome. On a terminal, it keeps a status line below any warnings that are logged."""
 
     def __init__(self, watched: Watch) -> None:
         super().__init__(logging.WARNING)
@@ -80,7 +80,7 @@ class _Progress(logging.Handler):
         self._log.addHandler(self)
 
     def add(self, frame: Frame) -> None:
-        """Count `frame`."""
+        """Count `frame` and schedule a refresh of the status line."""
         self._how[frame.how] += 1
         if self._is_shown and self._next is None:
             self._next = asyncio.get_running_loop().call_later(_SHOWN_EVERY_S, self._show)
@@ -90,31 +90,31 @@ class _Progress(logging.Handler):
         self._bar.update(status=self.summary())
 
     def summary(self) -> str:
-        """`50 frames: 41 reused, 8 encoded, 1 from a peer; the promise held in 4 of 4 checks`."""
+        """Return the totals, such as `50 frames: 41 reused, 9 encoded; the promise held in 4 of 4 checks`."""
         frames, stats = self._how.total(), self._watched.stats
         if not frames:
             return "no frames"
         parts = [f"{self._how[how]:,} {how}" for how in ("reused", "encoded")]
         parts += [f"{count:,} from {how}" for how, count in self._how.items() if how not in ("reused", "encoded")]
         if self._watched.dropped:
-            parts.append(f"{self._watched.dropped:,} more passed meanwhile")
-        kept = f"; the promise held in {stats.checks - stats.broken} of {stats.checks} checks" if stats.checks else ""
-        return f"{frames:,} {'frame' if frames == 1 else 'frames'}: {', '.join(parts)}{kept}"
+            parts.append(f"{self._watched.dropped:,} dropped")
+        checks = f"; the promise held in {stats.checks - stats.broken} of {stats.checks} checks" if stats.checks else ""
+        return f"{frames:,} {'frame' if frames == 1 else 'frames'}: {', '.join(parts)}{checks}"
 
     def clear(self) -> None:
-        """Take the line away."""
+        """Remove the status line and stop refreshing it."""
         if self._next is not None:
             self._next.cancel()
             self._next = None
         self._bar.close()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Print what was logged, as all that the command says."""
+        """Print a log record above the status line, formatted like the command's other messages."""
         with self._bar.suspend():
             fail(0, record.getMessage())
 
     def close(self) -> None:
-        """Leave the log alone again."""
+        """Remove the status line and detach this handler from the logger."""
         self.clear()
         self._log.removeHandler(self)
         super().close()

@@ -1,4 +1,4 @@
-"""Draws what became of a source's frames over time: how many were encoded, reused or fetched."""
+"""Plots how many frames were encoded, reused and fetched over time."""
 
 from __future__ import annotations
 
@@ -11,15 +11,18 @@ from ...protocol.errors import InvalidValue
 if TYPE_CHECKING:
     from ..video.watch import Frame
 
-# As many as a picture shows; past that every second one goes, so that a camera may be watched for months.
+# A plot cannot resolve more points. Beyond this, every other point is dropped, so a camera can be watched for months.
 _POINTS_MAX = 4096
 
 
 class Plot:
-    """Counts by time, and writes them as a picture."""
+    """Accumulates frame counts and saves them as a stacked area chart."""
 
     def __init__(self, path: str) -> None:
-        """InvalidValue or OSError if there could be no picture: better now than after a night."""
+        """Check that the plot can be written, so that a long run does not fail at the end.
+
+        Raises `InvalidValue` if matplotlib is missing and `OSError` if `path` is not writable.
+        """
         try:
             import matplotlib.figure as figures
         except ImportError:
@@ -33,7 +36,7 @@ class Plot:
         self._every = 1
 
     def add(self, frame: Frame) -> None:
-        """Count `frame`."""
+        """Count `frame` under its outcome, downsampling the history if it is full."""
         self._counts[frame.how] += 1
         if self._counts.total() % self._every == 0:
             self._points.append((frame.time, Counter(self._counts)))
@@ -42,19 +45,23 @@ class Plot:
             self._every *= 2
 
     def write(self, title: str) -> None:
-        """Draw what has been counted. OSError."""
+        """Save the chart as SVG if the path ends in `.svg`, otherwise as PNG. Raises `OSError` if writing fails."""
         figure = self._figures.Figure(figsize=(8, 4.5), layout="constrained")
         axes = figure.add_subplot()
         times, counts = [point[0] for point in self._points], [point[1] for point in self._points]
-        is_of_day = bool(times) and times[0] > 1e9
-        start = times[0] if is_of_day else 0.0
-        hows = sorted(self._counts, key=["encoded", "reused", *self._counts].index)
-        axes.stackplot([at - start for at in times], [[count[how] for count in counts] for how in hows], labels=hows)
-        since = f" since {time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(start))}" if is_of_day else ""
+        is_unix_time = bool(times) and times[0] > 1e9
+        start = times[0] if is_unix_time else 0.0
+        outcomes = sorted(self._counts, key=["encoded", "reused", *self._counts].index)
+        axes.stackplot(
+            [at - start for at in times],
+            [[count[outcome] for count in counts] for outcome in outcomes],
+            labels=outcomes,
+        )
+        since = f" since {time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(start))}" if is_unix_time else ""
         axes.set(title=title, xlabel=f"seconds{since}", ylabel="frames")
-        if hows:
+        if outcomes:
             axes.legend(loc="upper left")
         try:
             figure.savefig(self._path, format="svg" if self._path.endswith(".svg") else "png", dpi=120)
-        except OSError as error:  # which names no file if the disk is full
+        except OSError as error:  # Add the file name, which a disk-full error lacks.
             raise OSError(error.errno, error.strerror, self._path) from None

@@ -1,1 +1,1 @@
-"""Vision-language models that ask nodes for a picture's features before they run their vision tower."""
+"""Integrations that let vision-language models check the cache before running their vision tower."""

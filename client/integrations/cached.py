@@ -1,8 +1,7 @@
-"""`cached(model)`: a vision-language model whose vision tower runs only for pictures that no node has features of.
+"""`cached(model)`: makes a vision-language model run its vision tower only on cache misses.
 
-transformers makes the features of pictures in one method of the inner model, `get_image_features`, whether `forward` or
-`generate` asks. `asking.py` stands in front of it, and nothing else is touched. For llama-cpp-python, `chat_handler.py`
-does the same.
+In transformers, both `forward` and `generate` compute image features through the inner model's `get_image_features`.
+`cached_vision_tower.py` wraps only that method. `chat_handler.py` does the equivalent for llama-cpp-python.
 """
 
 from __future__ import annotations
@@ -21,21 +20,27 @@ _Model = TypeVar("_Model")
 
 
 def cached(model: _Model, *, client: SyncClient | None = None, exact: bool = True) -> _Model:
-    """`model` itself, which from now on asks nodes for the features of pictures.
+    """Patch `model` in place to cache its image features, and return it.
 
-    Takes a model of transformers, or a chat handler of llama-cpp-python that has not answered yet.
+    If no node is reachable, the model works as before.
 
-    It finds the node as `SyncClient()` does, or asks your `client`. Without a node the model works as before. `exact`
-    keeps features bit for bit, so that answers are the same; without it they take half the space, in 8 bits.
+    Args:
+        model: A transformers model, or a llama-cpp-python chat handler that has not been used yet.
+        client: The client to use. By default, the node is located as by `SyncClient()`.
+        exact: Store features losslessly, so that the model's output is unchanged. If False, they are quantized to 8
+            bits and take half the space.
+
+    Raises:
+        InvalidValue: If `model` is neither of the above.
     """
-    if any(kind.__module__.startswith("llama_cpp.") for kind in type(model).__mro__):
+    if any(cls.__module__.startswith("llama_cpp.") for cls in type(model).__mro__):
         from .chat_handler import ask_for
         from .sharing import Sharing
 
-        handler = getattr(model, "chat_handler", model)  # a whole `Llama` has one
+        handler = getattr(model, "chat_handler", model)  # Also accept a `Llama` instance.
         ask_for(handler, Sharing(client, exact=exact))
         return model
-    transformers = sys.modules.get("transformers")  # which every such model has brought
+    transformers = sys.modules.get("transformers")  # Already imported if this is a transformers model.
     if transformers is None or not isinstance(getattr(model, "config", None), transformers.PreTrainedConfig):
         expected = "a vision-language model of transformers, or a chat handler of llama-cpp-python"
         raise InvalidValue(f"model of type {type(model).__name__}: expected {expected}")
@@ -43,15 +48,17 @@ def cached(model: _Model, *, client: SyncClient | None = None, exact: bool = Tru
     from .inputs import CUTS
     from .sharing import Sharing
 
-    whole: Any = model.get_base_model() if hasattr(model, "get_base_model") else model  # what adapters were added to
-    inner = whole.base_model
+    outer: Any = model.get_base_model() if hasattr(model, "get_base_model") else model  # Unwrap any adapters.
+    inner = outer.base_model
     if inner.config.model_type not in CUTS or not type(inner).__module__.startswith("transformers.models."):
-        _log.warning("%s runs its vision tower for every picture: known are %s", type(inner).__name__, ", ".join(CUTS))
+        _log.warning(
+            "%s runs its vision tower for every image; supported model types: %s", type(inner).__name__, ", ".join(CUTS)
+        )
         return model
-    before = inner.get_image_features
-    make = before.make if isinstance(before, Asking) else before
-    inner.get_image_features = Asking(make, Sharing(client, exact=exact))
-    if whole is not inner:
-        # Only users call this one, and they may want all that the tower gives.
-        whole.get_image_features = make
+    current = inner.get_image_features
+    original = current.make if isinstance(current, Asking) else current
+    inner.get_image_features = Asking(original, Sharing(client, exact=exact))
+    if outer is not inner:
+        # Leave the outer method uncached: only users call it, and they may need all of the tower's outputs.
+        outer.get_image_features = original
     return model

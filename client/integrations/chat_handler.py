@@ -1,7 +1,7 @@
-"""Answers for the pictures of a chat with llama-cpp-python, in place of llama.cpp where a node has their features.
+"""Caches image features for the chat handlers of llama-cpp-python.
 
-llama.cpp cuts large pictures into tiles, and evaluates a prompt piece by piece: text, tile, tile, text. A chat handler
-calls it through one module, which it holds as an attribute. `Pictures` takes that module's place.
+llama.cpp splits large images into tiles and evaluates a prompt as a sequence of text and tile chunks. A chat handler
+makes these calls through a module that it holds as an attribute. `MtmdProxy` replaces that module.
 """
 
 from __future__ import annotations
@@ -27,46 +27,53 @@ if TYPE_CHECKING:
     from .sharing import Sharing
 
 ENCODER: Final = "llama.cpp"
-# Frames of a film have other names, and may be encoded in pairs.
+# Video frames have other IDs and may be encoded in pairs, so they are not cached.
 _OF_A_FILE: Final = re.compile(rb"[0-9a-f]{64}")
-# Options that only say how the work is done. All others may change the features.
+# Options that affect only execution. Any other option may change the features.
 _OF_THE_WORK: Final = {"use_gpu", "print_timings", "n_threads", "warmup", "batch_max_tokens"}
 
 _log = logging.getLogger(__name__)
 
 
 def ask_for(handler: Any, sharing: Sharing) -> None:
-    """Let `handler` ask nodes before llama.cpp encodes a picture."""
+    """Make `handler` check `cache` before llama.cpp encodes an image.
+
+    Raises `InvalidValue` if the handler does not support images or has already loaded its model.
+    """
     library = getattr(handler, "_mtmd_cpp", None)
     if library is None:
-        wanted = "a chat handler that reads pictures, such as MTMDChatHandler(clip_model_path=FILE)"
-        raise InvalidValue(f"{type(handler).__name__}: expected {wanted}")
+        expected = "a chat handler that supports images, such as MTMDChatHandler(clip_model_path=FILE)"
+        raise InvalidValue(f"{type(handler).__name__}: expected {expected}")
     if isinstance(library, Pictures):
         library = library.library
     if not hasattr(library, "mtmd_helper_post_decode_callback"):
-        _log.warning("%s encodes every picture: this release takes no features, 0.3.38 does", type(handler).__name__)
+        _log.warning(
+            "%s encodes every image: this llama-cpp-python cannot accept cached features; use 0.3.38",
+            type(handler).__name__,
+        )
     elif handler.mtmd_ctx is not None:
-        raise InvalidValue("this chat handler has read its model already: call `cached` before the first chat")
+        raise InvalidValue("this chat handler has already loaded its model; call `cached` before the first chat")
     else:
         handler._mtmd_cpp = Pictures(library, sharing)
 
 
 class Pictures:
-    """Takes the place of `llama_cpp.mtmd_cpp` for one chat handler; names and arguments are llama.cpp's."""
+    """A caching proxy for one chat handler's `llama_cpp.mtmd_cpp` module, with llama.cpp's function signatures."""
 
     def __init__(self, library: Any, sharing: Sharing) -> None:
         self.library = library
         self._sharing = sharing
         self._version, self._width = "", 0
-        self._digests: dict[int, bytes] = {}  # of the present prompt's tiles, by their addresses
-        self._features: dict[bytes, NDArray[np.float32]] = {}  # of those tiles
-        self._patience = Patience()  # by tokens
+        self._digests: dict[int, bytes] = {}  # The current prompt's tiles, by chunk address.
+        self._features: dict[bytes, NDArray[np.float32]] = {}  # The features of those tiles, by digest.
+        self._patience = Patience()  # Size is measured in tokens.
 
     def __getattr__(self, name: str) -> Any:
+        """Forward all other attributes to the wrapped module."""
         return getattr(self.library, name)
 
     def mtmd_init_from_file(self, file: bytes, model: Any, options: Any) -> Any:
-        """Read the vision tower in `file`, which is named here by all that features depend on, besides the picture."""
+        """Load the vision tower in `file`, and derive the encoder version from its weights, options and release."""
         import llama_cpp
 
         self._width = llama_cpp.llama_model_n_embd_inp(model)
@@ -75,50 +82,54 @@ class Pictures:
             for name, kind, *_ in options._fields_
             if kind in (ctypes.c_bool, ctypes.c_int) and name not in _OF_THE_WORK
         }
-        whole = hashlib.sha256(f"{llama_cpp.__version__} {self._width} {chosen}\0".encode())
+        hasher = hashlib.sha256(f"{llama_cpp.__version__} {self._width} {chosen}\0".encode())
         with open(os.fsdecode(file), "rb") as tower:
-            whole.update(hashlib.file_digest(tower, "sha256").digest())
-        self._version = whole.hexdigest()
+            hasher.update(hashlib.file_digest(tower, "sha256").digest())
+        self._version = hasher.hexdigest()
         return self.library.mtmd_init_from_file(file, model, options)
 
     def mtmd_tokenize(self, context: Any, pieces: Any, text: Any, bitmaps: Any, count: int) -> int:
-        """Cut a prompt into `pieces`, and get what nodes have of them."""
+        """Tokenize a prompt into `chunks`, prefetch the features of its image tiles and return llama.cpp's status."""
         status: int = self.library.mtmd_tokenize(context, pieces, text, bitmaps, count)
         self._digests, self._features = {}, {}
         if status == 0 and count and self._sharing.is_there():
             self._digests, tokens = self._named(pieces, Counter(map(self.library.mtmd_bitmap_get_id, bitmaps)))
-            wanted = list(dict.fromkeys(self._digests.values()))
-            found = self._sharing.get(wanted, ENCODER, self._version, self._patience.seconds(tokens))
+            digests = list(dict.fromkeys(self._digests.values()))
+            found = self._sharing.get(digests, ENCODER, self._version, self._patience.seconds(tokens))
             self._features = {digest: features.array for digest, features in found.items()}
         return status
 
     def _named(self, pieces: Any, times: Counter[bytes | None]) -> tuple[dict[int, bytes], int]:
-        """Digests of the tiles among `pieces`, and their tokens together; `times`: how often each picture is shown.
+        """Return the digest of each image tile in `chunks`, by address, and the tiles' total number of tokens.
 
-        llama.cpp names all tiles of a picture by its file's SHA-256, so that their order must tell them apart.
+        `occurrences` counts how often each image appears in the prompt. llama.cpp gives every tile the SHA-256 of its
+        image file as an ID, so tiles are distinguished by position.
         """
         tiles: defaultdict[bytes, list[int]] = defaultdict(list)
-        for number in range(self.library.mtmd_input_chunks_size(pieces)):
-            piece = self.library.mtmd_input_chunks_get(pieces, number)
-            if self.library.mtmd_input_chunk_get_type(piece) == self.library.MTMD_INPUT_CHUNK_TYPE_IMAGE:
-                tiles[self.library.mtmd_input_chunk_get_id(piece) or b""].append(piece)
-        digests, together = {}, 0
-        for name, shown in tiles.items():
-            if not _OF_A_FILE.fullmatch(name) or not times[name] or len(shown) % times[name]:
+        for index in range(self.library.mtmd_input_chunks_size(pieces)):
+            chunk = self.library.mtmd_input_chunks_get(pieces, index)
+            if self.library.mtmd_input_chunk_get_type(chunk) == self.library.MTMD_INPUT_CHUNK_TYPE_IMAGE:
+                tiles[self.library.mtmd_input_chunk_get_id(chunk) or b""].append(chunk)
+        digests, total_tokens = {}, 0
+        for name, all_tiles in tiles.items():
+            if not _OF_A_FILE.fullmatch(name) or not times[name] or len(all_tiles) % times[name]:
                 continue
-            count = len(shown) // times[name]
-            for start in range(0, len(shown), count):
-                of_picture = shown[start : start + count]
-                sizes = [self.library.mtmd_input_chunk_get_n_tokens(tile) for tile in of_picture]
-                for number, tile in enumerate(of_picture):
-                    digests[tile] = hashlib.sha256(f"{name.decode()} {number} {sizes}".encode()).digest()
-                together += sum(sizes)
-        return digests, together
+            count = len(all_tiles) // times[name]
+            for start in range(0, len(all_tiles), count):
+                image_tiles = all_tiles[start : start + count]
+                sizes = [self.library.mtmd_input_chunk_get_n_tokens(tile) for tile in image_tiles]
+                for index, tile in enumerate(image_tiles):
+                    digests[tile] = hashlib.sha256(f"{name.decode()} {index} {sizes}".encode()).digest()
+                total_tokens += sum(sizes)
+        return digests, total_tokens
 
     def mtmd_helper_eval_chunk_single(
         self, context: Any, model: Any, piece: int, start: Any, sequence: Any, batch: int, logits_last: bool, end: Any
     ) -> Any:
-        """Let the language model read a piece of the prompt; a tile is encoded only if no node had its features."""
+        """Feed one prompt chunk to the language model and return llama.cpp's status.
+
+        Tiles are encoded only on a miss.
+        """
         if (digest := self._digests.get(piece)) is None:
             return self.library.mtmd_helper_eval_chunk_single(
                 context, model, piece, start, sequence, batch, logits_last, end
@@ -134,7 +145,7 @@ class Pictures:
             self._features[digest] = values
             self._sharing.put({digest: Given.of(values)}, ENCODER, self._version, {})
         pointer = np.ascontiguousarray(values).ctypes.data_as(ctypes.POINTER(ctypes.c_float))
-        nothing = self.library.mtmd_helper_post_decode_callback()
+        null_callback = self.library.mtmd_helper_post_decode_callback()
         return self.library.mtmd_helper_decode_image_chunk(
-            context, model, piece, pointer, start, sequence, batch, end, nothing, None
+            context, model, piece, pointer, start, sequence, batch, end, null_callback, None
         )

@@ -1,4 +1,4 @@
-"""Names the vision tower of a model that vLLM runs, by its files: the scheduler has no weights in memory."""
+"""Fingerprints a vLLM model's vision tower from its checkpoint files, since the scheduler does not load weights."""
 
 from __future__ import annotations
 
@@ -12,38 +12,42 @@ import numpy as np
 
 from .tower import Unnameable, options_of
 
-# Weights that no picture meets. All others count, also those whose names we have never seen.
+# Language model weights do not affect image features. All other weights are hashed, including unfamiliar ones.
 _WORDS: Final = re.compile(r"language_model|text_model|lm_head|embed_tokens|^model\.(layers|norm)\.")
 _PICTURES: Final = re.compile(r"visual|vision|image|projector|connector")
 
 
 def version_of(vllm_config: Any, release: str) -> str:
-    """SHA-256 over all that features depend on, besides the pixels; Unnameable."""
+    """Return a hex SHA-256 of the vision weights, the model configuration and the vLLM `release`.
+
+    Raises `UncacheableModel` if the weights are not available as local safetensors files.
+    """
     model, load = vllm_config.model_config, vllm_config.load_config
-    form = str(getattr(load.load_format, "value", load.load_format))
-    if form not in ("auto", "hf", "safetensors"):
-        raise Unnameable(f"its weights are loaded as {form}")
+    load_format = str(getattr(load.load_format, "value", load.load_format))
+    if load_format not in ("auto", "hf", "safetensors"):
+        raise Unnameable(f"its weights are loaded as {load_format}")
     files = sorted(_folder(model, load).glob("*.safetensors"))
     if not files:
         raise Unnameable(f"{model.model} has no safetensors files")
-    whole = hashlib.sha256(f"{release} {model.dtype} {model.quantization} {options_of(model.hf_config)}\0".encode())
+    hasher = hashlib.sha256(f"{release} {model.dtype} {model.quantization} {options_of(model.hf_config)}\0".encode())
     for file in files:
         data = np.memmap(file, np.uint8, "r")
-        begin = 8 + int(data[:8].view("<u8")[0])
-        for name, entry in sorted(json.loads(bytes(data[8:begin])).items()):
+        data_start = 8 + int(data[:8].view("<u8")[0])
+        for name, entry in sorted(json.loads(bytes(data[8:data_start])).items()):
             if name != "__metadata__" and (_PICTURES.search(name) or not _WORDS.search(name)):
                 start, end = entry["data_offsets"]
-                whole.update(f"{name} {entry['dtype']} {entry['shape']}\0".encode())
-                whole.update(data[begin + start : begin + end].data)
-    return whole.hexdigest()
+                hasher.update(f"{name} {entry['dtype']} {entry['shape']}\0".encode())
+                hasher.update(data[data_start + start : data_start + end].data)
+    return hasher.hexdigest()
 
 
 def _folder(model: Any, load: Any) -> Path:
+    """Return the local directory of the model's checkpoint. Raises `UncacheableModel` if there is none."""
     if (folder := Path(model.model)).is_dir():
         return folder
     from huggingface_hub import snapshot_download
 
-    try:  # vLLM has downloaded it
+    try:  # vLLM has already downloaded the model.
         return Path(
             snapshot_download(model.model, revision=model.revision, cache_dir=load.download_dir, local_files_only=True)
         )

@@ -1,7 +1,7 @@
-"""Takes apart what `get_image_features` returns, one array for each picture, and puts it together again. Pure.
+"""Splits the output of `get_image_features` into one tensor per image, and reassembles it.
 
-Some models return one tensor and some a list, and that changes between releases of transformers, so the form is kept in
-a note beside the features. What deeper layers add for a picture (*deepstack*) follows in the same array.
+The output is a tensor or a list depending on the model and the transformers release, so its layout is stored as
+metadata. Features from additional layers (deepstack) are concatenated into the same tensor.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ if TYPE_CHECKING:
 
 
 class Form(NamedTuple):
-    """How one release returns the features of one kind of model."""
+    """The container types in which a model returns its image features."""
 
     pictures: str
-    """`tensor`, `list` or `tuple`."""
+    """The container of the main features: `tensor`, `list` or `tuple`."""
     levels: int = 0
-    """How many deeper layers add to them."""
+    """The number of deepstack layers."""
     level: str = "list"
-    """As `pictures`, for each of those."""
+    """The container of each deepstack layer's features."""
 
     @classmethod
     def read(cls, text: object) -> Form | None:
-        """The form in a note; None if it is none."""
+        """Parse the string form of a layout. Return None if it is malformed."""
         match str(text).split():
-            case [("tensor" | "list" | "tuple") as pictures, levels, ("tensor" | "list" | "tuple") as level]:
-                return cls(pictures, int(levels), level) if levels.isdecimal() else None
+            case [("tensor" | "list" | "tuple") as container, levels, ("tensor" | "list" | "tuple") as level]:
+                return cls(container, int(levels), level) if levels.isdecimal() else None
         return None
 
     def __str__(self) -> str:
@@ -42,31 +42,36 @@ class Form(NamedTuple):
 
 @dataclass
 class ImageFeatures(BaseModelOutputWithPooling):
-    """What every model finds the features of its pictures in."""
+    """A `get_image_features` output that all supported models accept."""
 
-    # A field, as transformers' own classes have it: accelerate copies fields alone from one device to another.
+    # This must be a dataclass field, because accelerate moves only fields between devices.
     deepstack_features: Any = None
 
 
 def apart(output: Any) -> tuple[list[Tensor], Form]:
-    """Each picture's features (tokens, width), and the form that they had."""
-    pictures, levels = output.pooler_output, getattr(output, "deepstack_features", None) or []
-    form = Form(_name(pictures), len(levels), _name(levels[0]) if levels else "list")
-    sizes = [len(tokens) for tokens in pictures]
-    each = [torch.split(level, sizes) if isinstance(level, torch.Tensor) else level for level in levels]
-    return [torch.cat(all_, -1) if each else all_[0] for all_ in zip(pictures, *each, strict=True)], form
+    """Return each image's features, with shape (tokens, width), and the layout needed to reassemble `output`."""
+    images, levels = output.pooler_output, getattr(output, "deepstack_features", None) or []
+    layout = Form(_name(images), len(levels), _name(levels[0]) if levels else "list")
+    sizes = [len(tokens) for tokens in images]
+    split_levels = [torch.split(level, sizes) if isinstance(level, torch.Tensor) else level for level in levels]
+    return [
+        torch.cat(tensors, -1) if split_levels else tensors[0] for tensors in zip(images, *split_levels, strict=True)
+    ], layout
 
 
 def together(features: Sequence[Tensor], groups: Sequence[int], form: Form) -> ImageFeatures:
-    """What the model would have returned for these pictures. `groups` of them make one entry of a list."""
+    """Rebuild the model's output from per-image `features`. `groups` gives the number of items per list entry."""
     width = features[0].shape[-1] // (form.levels + 1)
     first, *levels = zip(*(torch.split(tokens, width, -1) for tokens in features), strict=True)
-    pictures = torch.stack(first) if form.pictures == "tensor" else _grouped(first, groups, form.pictures)
-    deeper = [torch.cat(level) if form.level == "tensor" else _grouped(level, groups, form.level) for level in levels]
-    return ImageFeatures(pooler_output=pictures, deepstack_features=deeper or None)
+    images = torch.stack(first) if form.pictures == "tensor" else _grouped(first, groups, form.pictures)
+    deepstack = [
+        torch.cat(level) if form.level == "tensor" else _grouped(level, groups, form.level) for level in levels
+    ]
+    return ImageFeatures(pooler_output=images, deepstack_features=deepstack or None)
 
 
 def _grouped(pieces: Sequence[Tensor], groups: Sequence[int], form: str) -> Any:
+    """Concatenate consecutive `pieces` into groups of the given sizes, and return them as a list or tuple."""
     entries = [
         pieces[start] if end == start + 1 else torch.cat([pieces[0][:0], *pieces[start:end]])
         for start, end in pairwise(accumulate(groups, initial=0))
@@ -75,4 +80,5 @@ def _grouped(pieces: Sequence[Tensor], groups: Sequence[int], form: str) -> Any:
 
 
 def _name(value: object) -> str:
+    """Return `tensor`, `tuple` or `list` according to the type of `value`."""
     return "tensor" if isinstance(value, torch.Tensor) else "tuple" if isinstance(value, tuple) else "list"

@@ -1,4 +1,4 @@
-"""Names what turns pixels into features in a model: its code, its options, and its weights as they are in memory."""
+"""Fingerprints the vision tower of a transformers model by its code, configuration and in-memory weights."""
 
 from __future__ import annotations
 
@@ -17,76 +17,86 @@ from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 if TYPE_CHECKING:
     from torch import Tensor
 
-# What else computes in a tower, such as an adapter or a user's hook, may do more than the weights say.
+# Code from other packages, such as an adapter or a user's hook, may change the output without changing the weights.
 _KNOWN: Final = {"torch", "transformers", "bitsandbytes"}
-# What a configuration says of itself, not of the features.
+# Configuration keys that do not affect image features.
 _OF_THE_FILE: Final = {"_name_or_path", "architectures", "dtype", "text_config", "torch_dtype", "transformers_version"}
-# Values of each weight to compare before each use: a write to `weight.data` leaves no other trace.
+# The number of values per weight to compare before each use, because a write to `weight.data` leaves no other trace.
 _SAMPLE: Final = 8
 
 
 class Unnameable(Exception):
-    """Why the features of this tower cannot be told from those of another."""
+    """The vision tower cannot be fingerprinted, so its features could be confused with those of another model."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tower:
-    """One state of a model's tower and projector."""
+    """Identifies one state of a model's vision tower and projector."""
 
     version: str
-    """SHA-256 over all that features depend on, besides the pixels and the arguments of a call."""
+    """A SHA-256 of everything that the features depend on, except the pixels and the call's arguments."""
     dtype: torch.dtype
-    """The widest type of its weights: it sees no more of the pixels."""
+    """The widest dtype among the weights, which bounds the precision of the pixels that the tower sees."""
     device: torch.device
-    """Where its features come out."""
+    """The device of the output features."""
 
 
 class Towers:
-    """Knows the tower of a model that may change at any time: trained, quantised, merged or moved."""
+    """Caches the identity of a vision tower that may be trained, quantized, merged or moved at any time.
+
+    Instances are pickled with the model, so the attribute names must stay the same.
+    """
 
     def __init__(self) -> None:
         self._mark: object = None
         self._tower: Tower | None = None
 
     def of(self, model: Any) -> Tower:
-        """The present one. Reads all weights after a change, which takes about a second for each gigabyte."""
-        mark = _mark(model)
-        if self._tower is None or mark != self._mark:
-            self._tower, self._mark = _named(model), mark
+        """Return the current identity of the model's vision tower. Raises `UncacheableModel` if it has none.
+
+        After a change, all weights are hashed again, which takes about a second per gigabyte.
+        """
+        signature = _mark(model)
+        if self._tower is None or signature != self._mark:
+            self._tower, self._mark = _named(model), signature
         return self._tower
 
 
 def is_training(model: Any, pixels: Tensor) -> bool:
-    """Whether the tower's features may be random, or are wanted with their gradients."""
+    """Return whether the vision tower is in training mode, where its output may be random, or needs gradients."""
     if any(part.training for part in _parts(model)):
         return True
     return torch.is_grad_enabled() and any(value.requires_grad for value in (pixels, *_weights(model)))
 
 
 def digest_of(tensor: Tensor) -> bytes:
-    """SHA-256 over type, shape and values."""
+    """Return the SHA-256 of the tensor's dtype, shape and values."""
     digest = hashlib.sha256(f"{tensor.dtype} {tuple(tensor.shape)}\0".encode())
     digest.update(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
     return digest.digest()
 
 
 def _parts(model: Any) -> list[nn.Module]:
-    """The modules between pixels and features: all but the language model."""
-    words = model.get_decoder()
-    return [part for part in model.children() if part is not words]
+    """Return the model's child modules except the language model."""
+    decoder = model.get_decoder()
+    return [module for module in model.children() if module is not decoder]
 
 
 def _weights(model: Any) -> Iterator[Tensor]:
-    yield from model.parameters(recurse=False)  # the end of a row of patches
+    """Yield every parameter and buffer that can affect image features."""
+    yield from model.parameters(recurse=False)  # The embedding that marks the end of a row of patches.
     for part in _parts(model):
         yield from part.parameters()
         yield from part.buffers()
 
 
 def _mark(model: Any) -> object:
-    """Another one after each change of the tower."""
-    for part in _parts(model):
-        for layer in part.modules():
+    """Return a cheap signature that changes when the vision tower does.
+
+    Raises `UncacheableModel` if the tower has unknown code, offloaded weights or unsupported tensor types.
+    """
+    for module in _parts(model):
+        for layer in module.modules():
             _check_layer(layer)
     weights = list(_weights(model))
     for weight in weights:
@@ -99,42 +109,47 @@ def _mark(model: Any) -> object:
         if weight.is_contiguous():
             step = max(1, weight.numel() // _SAMPLE)
             samples.setdefault(weight.device, []).append(weight.detach().view(-1)[::step].double())
-    values = [torch.cat(some).cpu().numpy().tobytes() for some in samples.values()]
+    values = [torch.cat(tensors).cpu().numpy().tobytes() for tensors in samples.values()]
     changes = [(weight.data_ptr(), weight.dtype, 0 if weight.is_inference() else weight._version) for weight in weights]
     return options_of(model.config), changes, values
 
 
 def _check_layer(layer: nn.Module) -> None:
+    """Raise `UncacheableModel` if the layer's class, `forward` method or hooks come from an unknown package."""
     hooks = [*layer._forward_pre_hooks.values(), *layer._forward_hooks.values()]
     for code in (type(layer), vars(layer).get("forward", type(layer)), *hooks):
         if (origin := code.__module__).partition(".")[0] not in _KNOWN:
-            raise Unnameable(f"{origin} takes part in it: {getattr(code, '__name__', code)}")
+            raise Unnameable(f"it runs code from {origin}: {getattr(code, '__name__', code)}")
 
 
 def options_of(config: Any) -> str:
-    """The configuration, as far as features may depend on it."""
+    """Return canonical JSON for the parts of `config` that may affect image features."""
 
-    def kept(value: Any) -> Any:
+    def prune(value: Any) -> Any:
         if isinstance(value, dict):
-            return {str(name): kept(inner) for name, inner in value.items() if name not in _OF_THE_FILE}
+            return {str(name): prune(inner) for name, inner in value.items() if name not in _OF_THE_FILE}
         return value
 
-    return json.dumps(kept(config.to_dict()), sort_keys=True, default=str)
+    return json.dumps(prune(config.to_dict()), sort_keys=True, default=str)
 
 
 def _named(model: Any) -> Tower:
+    """Hash the vision tower's weights and configuration and return its identity.
+
+    Raises `UncacheableModel` if its state contains anything other than tensors.
+    """
     weights: dict[str, Tensor] = dict(model.named_parameters(recurse=False))
-    for number, part in enumerate(_parts(model)):
-        weights |= {f"{number}.{name}": weight for name, weight in part.state_dict().items()}
+    for number, module in enumerate(_parts(model)):
+        weights |= {f"{number}.{name}": weight for name, weight in module.state_dict().items()}
     for name, weight in weights.items():
         if not isinstance(weight, torch.Tensor):
-            raise Unnameable(f"it has a state that is no tensor: {name}")
+            raise Unnameable(f"its state contains a value that is not a tensor: {name}")
     with ThreadPoolExecutor() as threads:
         digests = list(threads.map(digest_of, weights.values()))
     # Two releases of transformers may compute the same tower a little differently.
-    whole = hashlib.sha256(f"{transformers.__version__} {type(model).__name__} {options_of(model.config)}\0".encode())
+    hasher = hashlib.sha256(f"{transformers.__version__} {type(model).__name__} {options_of(model.config)}\0".encode())
     for name, digest in zip(weights, digests, strict=True):
-        whole.update(f"{name}\0".encode() + digest)
+        hasher.update(f"{name}\0".encode() + digest)
     floats = [weight.dtype for weight in weights.values() if weight.is_floating_point()]
     *_, last = _weights(model)
-    return Tower(whole.hexdigest(), max(floats, key=lambda dtype: dtype.itemsize, default=torch.float32), last.device)
+    return Tower(hasher.hexdigest(), max(floats, key=lambda dtype: dtype.itemsize, default=torch.float32), last.device)

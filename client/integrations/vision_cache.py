@@ -1,9 +1,9 @@
-"""`vision_cache(model)`: what mlx-vlm asks for a picture's features before it runs its vision tower.
+"""`vision_cache(model)`: a cache that mlx-vlm consults before running its vision tower.
 
     generate(model, processor, prompt, image=photos, vision_cache=vision_cache(model))
 
-mlx-vlm names the prepared pixels of a call, asks by `get`, and believes what it gets. Few kinds of model give back what
-they have made, by `put`. From the others it is taken where the features enter the text.
+mlx-vlm derives a key from a call's preprocessed pixels, passes it to `get` and uses the result without validation. Only
+a few model types call `put`. For the others, the features are intercepted where they are merged with the text.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from .sharing import Patience, Sharing
 if TYPE_CHECKING:
     from ..sync import SyncClient
 
-# The method of each kind of model that puts `image_features` in the place of the pictures. Qwen3-VL is missing: given
-# features from a cache, mlx-vlm leaves out its deeper layers, and the answer is another.
+# The method of each model type that merges `image_features` into the prompt. Qwen3-VL is excluded because mlx-vlm omits
+# its deepstack layers when features come from a cache, which changes the output.
 _ENTRIES: Final = {
     "gemma3": "prepare_inputs_for_multimodal",
     "paligemma": "_prepare_inputs_for_multimodal",
@@ -40,34 +40,43 @@ _log = logging.getLogger(__name__)
 
 
 def vision_cache(model: Any, *, client: SyncClient | None = None, exact: bool = True) -> VisionCache:
-    """A cache of pictures' features for `model`, of mlx-vlm, that all devices share: for its `vision_cache=`.
+    """Return a cluster-wide feature cache to pass as mlx-vlm's `vision_cache=` argument.
 
-    It finds the node as `SyncClient()` does, or asks your `client`. Without a node the model works as before. `exact`
-    keeps features bit for bit; without it they take half the space, in 8 bits. Make another one when weights change.
+    If no node is reachable, the model works as before. Create a new cache whenever the weights change.
+
+    Args:
+        model: A model returned by `mlx_vlm.load`.
+        client: The client to use. By default, the node is located as by `SyncClient()`.
+        exact: Store features losslessly. If False, they are quantized to 8 bits and take half the space.
+
+    Raises:
+        InvalidValue: If `model` is not an mlx-vlm model.
     """
     if not type(model).__module__.startswith("mlx_vlm."):
-        raise InvalidValue(f"model of type {type(model).__name__}: expected one that mlx_vlm.load has returned")
+        raise InvalidValue(f"model of type {type(model).__name__}: expected a model returned by mlx_vlm.load")
     return VisionCache(model, Sharing(client, exact=exact))
 
 
 class VisionCache:
-    """Made by `vision_cache`."""
+    """Implements mlx-vlm's vision cache interface. Create one with `vision_cache`."""
 
     def __init__(self, model: Any, sharing: Sharing) -> None:
-        kind = model.config.model_type
-        self._encoder, self._version = f"mlx-vlm:{kind}", _version_of(model)
+        model_type = model.config.model_type
+        self._encoder, self._version = f"mlx-vlm:{model_type}", _version_of(model)
         self._sharing = sharing
         self._asked, self._asked_at = "", 0.0
-        self._patience = Patience()  # by calls, of any size
+        self._patience = Patience()  # Every call counts as size 1.
         self._entered: Any = None
-        self._is_known = kind in _ENTRIES or hasattr(model, "encode_image") or hasattr(model, "encode_images")
-        if kind in _ENTRIES:
-            self._listen(model, _ENTRIES[kind])
+        self._is_known = model_type in _ENTRIES or hasattr(model, "encode_image") or hasattr(model, "encode_images")
+        if model_type in _ENTRIES:
+            self._listen(model, _ENTRIES[model_type])
         elif not self._is_known:
-            _log.warning("%s runs its vision tower for every picture: known are %s", kind, ", ".join(_ENTRIES))
+            _log.warning(
+                "%s runs its vision tower for every image; supported model types: %s", model_type, ", ".join(_ENTRIES)
+            )
 
     def get(self, key: str) -> Any:
-        """The features of the pictures that mlx-vlm calls `key`; None if no node has them."""
+        """Return the cached features for mlx-vlm's image `key` as an MLX array, or None on a miss."""
         import mlx.core as mx
 
         digest = _digest(key)
@@ -81,62 +90,63 @@ class VisionCache:
         return None
 
     def put(self, key: str, features: Any) -> None:
-        """Hand over what the tower has made."""
+        """Store the vision tower's output under `key` in the background."""
         import mlx.core as mx
 
-        if not isinstance(features, mx.array):  # one for each picture
+        if not isinstance(features, mx.array):  # Lists with one array per image are not cached.
             return
         rows = features.reshape(-1, features.shape[-1])
-        if rows.dtype == mx.bfloat16:  # which numpy does not know
-            made = Given.of(np.array(rows.view(mx.uint16)), FloatType.BFLOAT16)
+        if rows.dtype == mx.bfloat16:  # NumPy has no bfloat16.
+            tensor = Given.of(np.array(rows.view(mx.uint16)), FloatType.BFLOAT16)
         else:
-            made = Given.of(np.array(rows))
+            tensor = Given.of(np.array(rows))
         if key == self._asked:
             self._patience.learn(1, time.monotonic() - self._asked_at)
-        note = {"shape": " ".join(map(str, features.shape))}
-        self._sharing.put({_digest(key): made}, self._encoder, self._version, note)
+        metadata = {"shape": " ".join(map(str, features.shape))}
+        self._sharing.put({_digest(key): tensor}, self._encoder, self._version, metadata)
 
     def _listen(self, model: Any, entry: str) -> None:
-        """Hear of the features that `model` makes."""
+        """Patch `model` so that, after a miss, the features passed to `merge_method` are stored in the cache."""
         from mlx_vlm.vision_cache import processed_image_key
 
-        embed, enter = model.get_input_embeddings, getattr(model, entry)
-        signature = inspect.signature(enter)
+        embed, merge = model.get_input_embeddings, getattr(model, entry)
+        signature = inspect.signature(merge)
 
-        def entered(*args: Any, **kwargs: Any) -> Any:
+        def capture_and_merge(*args: Any, **kwargs: Any) -> Any:
             self._entered = signature.bind(*args, **kwargs).arguments["image_features"]
-            return enter(*args, **kwargs)
+            return merge(*args, **kwargs)
 
-        def embedded(input_ids: Any, pixel_values: Any = None, **kwargs: Any) -> Any:
-            asked, self._asked = self._asked, ""
+        def embed_and_store(input_ids: Any, pixel_values: Any = None, **kwargs: Any) -> Any:
+            missed_key, self._asked = self._asked, ""
             self._entered = None
-            made = embed(input_ids, pixel_values, **kwargs)
-            # The call that asked may have ended early, and this one be about other pictures.
-            if asked and self._entered is not None and processed_image_key(pixel_values, **kwargs) == asked:
-                self._asked = asked
-                self.put(asked, self._entered)
+            embeddings = embed(input_ids, pixel_values, **kwargs)
+            # The call that missed may have been aborted, so verify that these are the same images.
+            if missed_key and self._entered is not None and processed_image_key(pixel_values, **kwargs) == missed_key:
+                self._asked = missed_key
+                self.put(missed_key, self._entered)
             self._asked, self._entered = "", None
-            return made
+            return embeddings
 
-        setattr(model, entry, entered)
-        model.get_input_embeddings = embedded
+        setattr(model, entry, capture_and_merge)
+        model.get_input_embeddings = embed_and_store
 
 
 def _digest(key: str) -> bytes:
+    """Return the cache digest for an mlx-vlm image key."""
     return hashlib.sha256(key.encode()).digest()
 
 
 def _version_of(model: Any) -> str:
-    """SHA-256 over all that features depend on but the pixels: code, options, and weights as they are in memory."""
+    """Return a hex SHA-256 of the mlx-vlm release, the model's configuration and its in-memory vision weights."""
     import mlx.core as mx
     import mlx_vlm
     from mlx.utils import tree_flatten
 
     options = {name: value for name, value in dataclasses.asdict(model.config).items() if name != "text_config"}
     text = json.dumps(options, sort_keys=True, default=str)
-    whole = hashlib.sha256(f"{mlx_vlm.__version__} {type(model).__module__} {text}\0".encode())
+    hasher = hashlib.sha256(f"{mlx_vlm.__version__} {type(model).__module__} {text}\0".encode())
     for name, weight in sorted(tree_flatten(model.parameters())):
         if not name.startswith("language_model."):
-            whole.update(f"{name} {weight.dtype} {weight.shape}\0".encode())
-            whole.update(np.array(weight.reshape(-1).view(mx.uint8)).data)
-    return whole.hexdigest()
+            hasher.update(f"{name} {weight.dtype} {weight.shape}\0".encode())
+            hasher.update(np.array(weight.reshape(-1).view(mx.uint8)).data)
+    return hasher.hexdigest()

@@ -1,1 +1,1 @@
-"""Streams of pictures: frames in which nothing has changed get an earlier frame's features."""
+"""Video streams, in which an unchanged frame reuses the features of an earlier key frame."""

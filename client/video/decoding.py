@@ -1,4 +1,4 @@
-"""Gets pictures out of a source, on a thread: decodes films and cameras with PyAV, and calls broken streams again."""
+"""Decodes videos and camera streams with PyAV on a worker thread, reconnecting when a live stream fails."""
 
 from __future__ import annotations
 
@@ -19,68 +19,75 @@ from .sources import Kind, Source
 if TYPE_CHECKING:
     from .handover import Handover
 
-# A camera that says nothing for so long has gone.
+# A camera that sends nothing for this long is considered disconnected.
 SILENCE_S = 10.0
 _PAUSE_FIRST_S, PAUSE_MAX_S = 1.0, 30.0
-_FPS_USUAL = 25.0  # of films that do not say
-# With so many frames for each that is looked at, those that no other frame needs are not even decoded, which saves up
-# to half of the decoder's time. Where that leaves too few, all are decoded again.
+_FPS_USUAL = 25.0  # For videos that do not declare a frame rate.
+# With at least this many source frames per sampled frame, non-reference frames are skipped, which saves up to half of
+# the decoding time. Full decoding resumes if that leaves too few frames.
 _SPARE_FRAMES = 4
 
 _log = logging.getLogger(__name__)
 
 
 def shots(source: Source, fps: float, taker: Handover[Shot]) -> Iterator[Shot]:
-    """Every picture that `source` has at `fps` frames a second, for `taker`. Blocks.
+    """Yield frames from `source`, sampled at `fps`. This blocks, and runs on the thread of `reader`.
 
-    Unreadable for what cannot be opened. A camera that was seen once is called again and again, with growing pauses.
+    A live source that has delivered a frame is reconnected indefinitely with exponential backoff. Raises `Unreadable`
+    if the source cannot be opened.
     """
     if source.kind is Kind.FOLDER:
         yield from photographs(source.address, taker)
         return
     av = _av()
-    pause_s, is_begun = _PAUSE_FIRST_S, False
+    backoff_s, has_started = _PAUSE_FIRST_S, False
     while True:
-        reason, heard = "the stream ended", time.monotonic()
+        reason, last_frame_at = "the stream ended", time.monotonic()
         try:
             with _opened(av, source) as container:
                 taker.latest_only = source.kind in (Kind.CAMERA, Kind.DEVICE) or (
                     source.kind is Kind.WEB and container.duration is None
                 )
-                for shot in _decoded(av, container, source, fps, is_live=taker.latest_only):
-                    pause_s, is_begun, heard = _PAUSE_FIRST_S, True, time.monotonic()
-                    yield shot
+                for frame in _decoded(av, container, source, fps, is_live=taker.latest_only):
+                    backoff_s, has_started, last_frame_at = _PAUSE_FIRST_S, True, time.monotonic()
+                    yield frame
         except av.FFmpegError as error:
-            # Each protocol has an error of its own for a server that says nothing.
-            is_silent = source.kind is not Kind.FILM and time.monotonic() - heard >= 0.9 * SILENCE_S
-            reason = f"no picture for {SILENCE_S:g} s" if is_silent else _reason(av, error, source, is_begun=is_begun)
-            if not (is_begun and taker.latest_only):
-                raise Unreadable(source.name, reason) from None  # the error has the address, passwords and all
-        if not is_begun:
-            raise Unreadable(source.name, "no picture in it")
+            # Each protocol reports a timeout with a different error, so go by the elapsed time.
+            timed_out = source.kind is not Kind.FILM and time.monotonic() - last_frame_at >= 0.9 * SILENCE_S
+            reason = (
+                f"no frame received for {SILENCE_S:g} s"
+                if timed_out
+                else _reason(av, error, source, is_begun=has_started)
+            )
+            if not (has_started and taker.latest_only):
+                raise Unreadable(source.name, reason) from None  # The original error may contain the password.
+        if not has_started:
+            raise Unreadable(source.name, "contains no frames")
         if not taker.latest_only:
             return
-        if pause_s == _PAUSE_FIRST_S:
+        if backoff_s == _PAUSE_FIRST_S:
             _log.warning("%s: %s; trying again", source.name, reason)
-        if not taker.wait(pause_s):
+        if not taker.wait(backoff_s):
             return
-        pause_s = min(2 * pause_s, PAUSE_MAX_S)
+        backoff_s = min(2 * backoff_s, PAUSE_MAX_S)
 
 
 def _av() -> Any:
+    """Import and return PyAV. Raises `InvalidValue` if it is not installed."""
     try:
         import av
     except ImportError:
-        raise InvalidValue("films and cameras need PyAV: pip install 'edgecache[video]'") from None
+        raise InvalidValue("videos and cameras need PyAV: pip install 'edgecache[video]'") from None
     return av
 
 
 def _opened(av: Any, source: Source) -> Any:
+    """Open `source` with the PyAV module `av` and return the container."""
     if source.kind is Kind.FILM:
         return av.open(source.address)
     options = {}
     if source.address.startswith("rtsp"):
-        options = {"rtsp_flags": "prefer_tcp"}  # datagrams that are lost leave grey smears, which would be encoded
+        options = {"rtsp_flags": "prefer_tcp"}  # UDP packet loss causes gray smears, which would be encoded.
     return av.open(
         source.address,
         format="v4l2" if source.kind is Kind.DEVICE else None,
@@ -90,51 +97,51 @@ def _opened(av: Any, source: Source) -> Any:
 
 
 def _decoded(av: Any, container: Any, source: Source, fps: float, *, is_live: bool) -> Iterator[Shot]:
+    """Decode the best video stream in `container` and yield frames sampled at `fps`.
+
+    Raises `Unreadable` if there is no video stream or its codec is unsupported.
+    """
     stream = container.streams.best("video")
     if stream is None:
-        raise Unreadable(source.name, "no video in it")
+        raise Unreadable(source.name, "contains no video stream")
     if stream.codec_context is None:
-        raise Unreadable(source.name, "a kind of video that PyAV cannot decode")
+        raise Unreadable(source.name, "PyAV does not support this video codec")
     frame_s = 1 / float(stream.average_rate or stream.guessed_rate or _FPS_USUAL)
     timeline, sampler, reformatter = Timeline(frame_s), Sampler(fps, frame_s), av.video.reformatter.VideoReformatter()
     if _SPARE_FRAMES * fps * frame_s <= 1:
         stream.codec_context.skip_frame = "NONREF"
-    before = math.inf
+    previous = math.inf
     for packet in container.demux(stream):
         try:
             frames = packet.decode()
-        except av.InvalidDataError:  # a camera's stream begins anywhere, and parts of it are lost
+        except av.InvalidDataError:  # A live stream can start at any packet and can lose packets.
             continue
         for frame in frames:
-            # A camera's own clock may jump, and its frames come when they come.
+            # Use arrival times for live sources, because a camera's clock may jump.
             now = time.monotonic() if is_live else timeline.at(frame.time)
-            # Also without times of their own, since each frame counts then.
-            if frame.time is None or now - before > 1 / fps:
+            # Stop skipping if frames are too sparse, or if they lack timestamps and must be counted.
+            if frame.time is None or now - previous > 1 / fps:
                 stream.codec_context.skip_frame = "DEFAULT"
-            before = now
+            previous = now
             if sampler.takes(now):
                 yield Decoded(time.time() if is_live else now, frame, small_copy(reformatter, frame))
 
 
 def _reason(av: Any, error: Any, source: Source, *, is_begun: bool) -> str:
-    """Why a source cannot be read, without its address."""
+    """Return a readable description of an FFmpeg error. It omits the address, which may contain a password."""
     if isinstance(error, av.HTTPUnauthorizedError | av.HTTPForbiddenError):
-        return "another user or password is needed"
+        return "authentication failed; check the user name and password"
     if isinstance(error, av.InvalidDataError):
-        is_cut = source.kind is Kind.FILM and _is_mp4(source.name)
-        return (
-            "its end is missing: the film was cut off, or is still written"
-            if is_cut
-            else "neither a film nor a picture"
-        )
+        is_truncated = source.kind is Kind.FILM and _is_mp4(source.name)
+        return "the video is truncated or still being written" if is_truncated else "not a video or an image"
     if source.kind is Kind.DEVICE and error.errno in (errno.ENOTTY, errno.ENODEV, errno.EINVAL):
-        return "no camera, or one that gives no pictures"
-    if source.kind is not Kind.FILM and error.errno == errno.EIO:  # all that FFmpeg says of an unknown host
-        return "the connection broke off" if is_begun else "no such host, or no stream there"
+        return "not a video capture device"
+    if source.kind is not Kind.FILM and error.errno == errno.EIO:  # FFmpeg reports an unknown host as EIO.
+        return "the connection was lost" if is_begun else "no such host, or no stream there"
     return str(error.strerror)
 
 
 def _is_mp4(path: str) -> bool:
-    """Whether a film has its list of frames at the end, as most cameras and recorders write it."""
+    """Return whether `path` is an MP4 file. Most recorders write its frame index last, so truncation is fatal."""
     with open(path, "rb") as file:
         return file.read(8)[4:] == b"ftyp"

@@ -1,4 +1,4 @@
-"""Watches a folder that fills with pictures, and takes each when it is complete."""
+"""Polls a directory for images and reads each one once it is completely written."""
 
 from __future__ import annotations
 
@@ -15,52 +15,53 @@ from .shots import Photograph, Shot
 if TYPE_CHECKING:
     from .handover import Handover
 
-# A picture is complete if it has not changed from one look to the next.
+# A file counts as complete when it is unchanged between two polls.
 LOOK_S = 0.25
-# Looking through a million files takes seconds: so many times as long is waited.
+# Scanning a million files takes seconds, so sleep at least this many times as long as the scan took.
 _REST = 10
 
 _log = logging.getLogger(__name__)
 
 
 def photographs(folder: str, taker: Handover[Shot]) -> Iterator[Shot]:
-    """Every picture in `folder` and those below, by name, and then each that comes or changes. Blocks."""
-    done: dict[str, tuple[int, int]] = {}
-    seen: dict[str, tuple[int, int]] = {}
+    """Yield every image under `folder` in name order, then each new or modified one. Blocks until `reader` closes."""
+    delivered: dict[str, tuple[int, int]] = {}
+    previous: dict[str, tuple[int, int]] = {}
     while True:
         started = time.monotonic()
-        now = dict(_written(folder))
-        for path, written in now.items():
-            if seen.get(path) == written != done.get(path):
-                done[path] = written
-                if (shot := _photograph(path)) is not None:
-                    yield shot
-        done = {path: written for path, written in done.items() if path in now}
-        seen = now
+        current = dict(_written(folder))
+        for path, signature in current.items():
+            if previous.get(path) == signature != delivered.get(path):
+                delivered[path] = signature
+                if (frame := _photograph(path)) is not None:
+                    yield frame
+        delivered = {path: signature for path, signature in delivered.items() if path in current}
+        previous = current
         if not taker.wait(max(LOOK_S, _REST * (time.monotonic() - started))):
             return
 
 
 def _written(folder: str) -> Iterator[tuple[str, tuple[int, int]]]:
-    """Each picture with its size and the time of its last change."""
+    """Yield `(path, (size, mtime_ns))` for each non-empty image file under `folder`."""
     for path in pictures([folder]):
-        if isinstance(path, Unreadable):  # a disk that is away comes back
+        if isinstance(path, Unreadable):  # The disk may be unavailable only temporarily.
             continue
         try:
-            about = os.stat(path)
+            info = os.stat(path)
         except OSError:
             continue
-        if about.st_size:
-            yield path, (about.st_size, about.st_mtime_ns)
+        if info.st_size:
+            yield path, (info.st_size, info.st_mtime_ns)
 
 
 def _photograph(path: str) -> Photograph | None:
+    """Read an image file. Log a warning and return None if it is unreadable or too large."""
     try:
         with open(path, "rb") as file:
-            about = os.fstat(file.fileno())
-            if about.st_size <= PICTURE_BYTES_MAX:
-                return Photograph(about.st_mtime, path, file.read())
-        _log.warning("%s: %d bytes, and a node takes at most %d", path, about.st_size, PICTURE_BYTES_MAX)
+            info = os.fstat(file.fileno())
+            if info.st_size <= PICTURE_BYTES_MAX:
+                return Photograph(info.st_mtime, path, file.read())
+        _log.warning("%s: file is %d bytes; a node accepts at most %d", path, info.st_size, PICTURE_BYTES_MAX)
     except OSError as error:
         _log.warning("%s: %s", path, error.strerror)
     return None

@@ -1,4 +1,4 @@
-"""Brings what a thread makes to the event loop: everything in turn, or only the latest."""
+"""Passes the items of a blocking iterator to the event loop."""
 
 from __future__ import annotations
 
@@ -11,18 +11,21 @@ from typing import Generic, TypeVar
 
 _T = TypeVar("_T")
 
-# Enough for the thread to make the next one while this one is worked on.
+# Enough for the producer to prepare the next item while the consumer processes the current one.
 _AHEAD = 2
 
 
 class Handover(Generic[_T]):
-    """Runs an iterator on a thread of its own, which does not keep the process alive: a camera may hang for ever.
+    """Runs a blocking iterator on a daemon thread, so that a hung camera cannot keep the process alive.
 
-    `get` and `close` belong to the event loop, `is_closed` to either.
+    Call `get` and `close` from the event loop. `is_closed` may be read from either thread.
     """
 
     def __init__(self, items: Callable[[Handover[_T]], Iterator[_T]]) -> None:
-        """`items` is called on the thread, and says by `latest_only` whether it waits until they are taken."""
+        """Start a thread that iterates over `items(self)`.
+
+        The producer waits for the consumer unless it sets `latest_only`, in which case unconsumed items are dropped.
+        """
         self.latest_only = False
         self.dropped = 0
         self._items: deque[_T] = deque()
@@ -36,15 +39,15 @@ class Handover(Generic[_T]):
 
     @property
     def is_closed(self) -> bool:
-        """Whether nobody wants further items."""
+        """Whether the consumer has stopped reading."""
         return self._closing.is_set()
 
     def wait(self, seconds: float) -> bool:
-        """Pause the thread; False once nobody wants further items."""
+        """Sleep on the producer thread for `seconds`. Return False early if the iterator is closed, otherwise True."""
         return not self._closing.wait(seconds)
 
     async def get(self) -> _T | None:
-        """The next item; None behind the last. Raises what the iterator did."""
+        """Return the next item, or None at the end. Exceptions from the producer are re-raised."""
         while not self._items or self.is_closed:
             if self._error is not None:
                 raise self._error
@@ -57,21 +60,22 @@ class Handover(Generic[_T]):
         return item
 
     def latest(self) -> _T | None:
-        """A newer item that would otherwise be dropped."""
+        """Remove and return the waiting item in `latest_only` mode, without blocking. Otherwise return None."""
         return self._items.popleft() if self.latest_only and self._items else None
 
     def close(self) -> None:
-        """End the thread, as soon as it comes out of what it waits for; then `get` has no more."""
+        """Make `get` return None, and stop the producer as soon as its current blocking call returns."""
         self.abandon()
         self._wake.set()
 
     def abandon(self) -> None:
-        """As `close`, when nobody waits; on any thread."""
+        """Stop the producer without waking a pending `get`. Unlike `close`, this is safe on any thread."""
         self._closing.set()
         self._room.release()
 
     def _run(self, items: Callable[[Handover[_T]], Iterator[_T]]) -> None:
-        with suppress(RuntimeError):  # the event loop is closed
+        """Iterate on the producer thread, forwarding each item and the final outcome to the event loop."""
+        with suppress(RuntimeError):  # The event loop is closed.
             try:
                 for item in items(self):
                     if not self.latest_only:
@@ -84,6 +88,7 @@ class Handover(Generic[_T]):
                 self._loop.call_soon_threadsafe(self._ended, error)
 
     def _arrived(self, item: _T) -> None:
+        """Queue `item` and wake the consumer. In `latest_only` mode, drop any older item."""
         if self.latest_only:
             self.dropped += len(self._items)
             self._items.clear()
@@ -91,5 +96,6 @@ class Handover(Generic[_T]):
         self._wake.set()
 
     def _ended(self, error: BaseException | None) -> None:
+        """Record that the producer has finished or failed, and wake the consumer."""
         self._error, self._is_done = error, True
         self._wake.set()

@@ -30,11 +30,12 @@ class KeyFrameStore:
     """Reads and writes stream records and thumbnails."""
 
     def __init__(self, calls: Calls, options: Callable[[str | None, str | None, None], Wanted]) -> None:
-        """`options(encoder, version, None)` returns the client's request options."""
+        """Create a store. `options(encoder, version, None)` must return the client's request options."""
         self._calls = calls
         self._options = options
 
     async def get_features(self, digest: bytes) -> Features | None:
+        """Return the features of a key frame, or None on a miss or an error."""
         return await self._get(digest, None, None)
 
     async def get_record(self, stream: str, encoder: EncoderIdentity) -> Mapping[str, object]:
@@ -43,19 +44,20 @@ class KeyFrameStore:
         return {} if record is None else record.note
 
     async def put_record(self, stream: str, encoder: EncoderIdentity, entries: Iterable[str]) -> None:
+        """Replace the list of a stream's key frames with `entries`."""
         options = self._options(UNNAMED, None, None)
         await self._put(_digest_of_record(stream, encoder), options, dict.fromkeys(entries, ""), fill=False)
 
     async def get_thumbnail(self, digest: bytes, encoder: EncoderIdentity, entry: str) -> object:
         """Return the pixels of a key frame, or None."""
-        under = thumbnailer(encoder)
-        found = await self._get(digest, under.name, under.version)
+        thumbnail_encoder = thumbnailer(encoder)
+        found = await self._get(digest, thumbnail_encoder.name, thumbnail_encoder.version)
         return None if found is None else found.note.get(entry)
 
     async def put_thumbnail(self, digest: bytes, encoder: EncoderIdentity, entry: str, pixels: object) -> None:
         """Store a thumbnail, unless its frame has been deleted since it was encoded."""
-        under = thumbnailer(encoder)
-        options = self._options(under.name, under.version, None)
+        thumbnail_encoder = thumbnailer(encoder)
+        options = self._options(thumbnail_encoder.name, thumbnail_encoder.version, None)
         if await self.get_features(digest) is None:
             return
         await self._put(digest, options, {entry: pixels}, fill=True)
@@ -63,15 +65,18 @@ class KeyFrameStore:
             await self._put(digest, options, {}, fill=False)
 
     async def _get(self, digest: bytes, encoder: str | None, version: str | None) -> Features | None:
+        """Look up a cache entry. Return None on a miss or an error."""
         with suppress(EdgeCacheError):
             return await self._calls.get(digest, self._options(encoder, version, None), has_image=True)
         return None
 
     async def _put(self, digest: bytes, options: Wanted, note: Mapping[str, object], *, fill: bool) -> None:
+        """Store `note` as the metadata of a placeholder entry, ignoring errors."""
         with suppress(EdgeCacheError):
             empty = Given.of(np.zeros((1, 1), np.float32))
             await self._calls.put(digest, empty, options, note=tensors.note(note), fill=fill)
 
 
 def _digest_of_record(stream: str, encoder: EncoderIdentity) -> bytes:
+    """Return the digest under which the record of `stream` is stored for `encoder`."""
     return sha256(b"edgecache stream\0" + encoder.digest + stream.encode("utf-8", "surrogatepass")).digest()

@@ -1,4 +1,4 @@
-"""Parts of a stream's frames, each a stream of its own: boxes that a detector follows, and tiles."""
+"""Tracked bounding boxes and tiles, each of which is treated as a separate stream."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 Box: TypeAlias = tuple[int, int, int, int]
 """Left, top, right and bottom, in pixels."""
 
-# A detector's box trembles by a few per cent, and then each crop would be another picture.
+# A detector's box jitters by a few percent, which would make every crop a different image.
 _SAME_MIN = 0.85
 _BOXES_MAX = 8
 TILES_MAX = 8
@@ -34,56 +34,56 @@ class FrameEncoder(Protocol):
 
 
 class Region:
-    """What is in one box of a stream's frames. Made by `Stream.region`."""
+    """A bounding box that is tracked across the frames of a stream. Create one with `Stream.region`."""
 
     def __init__(self, stream: FrameEncoder) -> None:
         self.box: Box | None = None
-        """What was cut out of the last frame: an earlier box, if the given one covers almost the same."""
+        """The box used for the last frame. This is an earlier box if the requested one was nearly identical."""
         self._stream = stream
         self._boxes: deque[Box] = deque(maxlen=_BOXES_MAX)
 
     @property
     def stats(self) -> ReuseStats:
-        """As `Stream.stats`, of this region."""
+        """The reuse statistics of this region."""
         return self._stream.stats
 
     async def encode(self, image: ImageLike, box: tuple[float, float, float, float]) -> Features:
-        """The features of what `box` (left, top, right, bottom) has of `image`, an array or a Pillow picture.
+        """Crop an array or Pillow image to `box` (left, top, right, bottom) and return the features of the crop.
 
-        As `Stream.encode`. InvalidValue if there is nothing of `image` in it.
+        Features are reused as in `Stream.encode`. Raises `InvalidValue` if the box lies outside the image.
         """
         width, height = _size(image)
-        cut = given = _within(box, width, height)
-        earlier = max(self._boxes, key=lambda held: overlap(held, given), default=given)
-        if overlap(earlier, given) >= _SAME_MIN and earlier == _within(earlier, width, height):
-            cut = earlier
-        if cut in self._boxes:
-            self._boxes.remove(cut)  # the one that was used last goes last
-        self._boxes.append(cut)
-        self.box = cut
-        left, top, right, bottom = cut
-        part: Any = image
+        crop = requested = _within(box, width, height)
+        earlier = max(self._boxes, key=lambda candidate: overlap(candidate, requested), default=requested)
+        if overlap(earlier, requested) >= _SAME_MIN and earlier == _within(earlier, width, height):
+            crop = earlier
+        if crop in self._boxes:
+            self._boxes.remove(crop)  # Move it to the most recently used position.
+        self._boxes.append(crop)
+        self.box = crop
+        left, top, right, bottom = crop
+        frame: Any = image
         return await self._stream.encode(
-            part[top:bottom, left:right] if isinstance(image, np.ndarray) else part.crop(cut)
+            frame[top:bottom, left:right] if isinstance(image, np.ndarray) else frame.crop(crop)
         )
 
 
 def overlap(one: Box, other: Box) -> float:
-    """What two boxes have in common, over what they cover together."""
-    across = min(one[2], other[2]) - max(one[0], other[0])
-    down = min(one[3], other[3]) - max(one[1], other[1])
-    common = max(across, 0) * max(down, 0)
-    return common / (_area(one) + _area(other) - common)
+    """Return the area that two boxes share, divided by the area of their union."""
+    width = min(one[2], other[2]) - max(one[0], other[0])
+    height = min(one[3], other[3]) - max(one[1], other[1])
+    intersection = max(width, 0) * max(height, 0)
+    return intersection / (_area(one) + _area(other) - intersection)
 
 
 def tiles(image: ImageLike, across: int) -> list[Box]:
-    """`image` in `across` × `across` boxes, row by row."""
+    """Return the boxes of an `across` × `across` grid over `image`, in row-major order."""
     if across not in range(1, TILES_MAX + 1):
-        raise InvalidValue(f"across {across!a:.80}: expected a whole number from 1 to {TILES_MAX}")
+        raise InvalidValue(f"across {across!a:.80}: expected an integer from 1 to {TILES_MAX}")
     width, height = _size(image)
-    places = [(number * width // across, number * height // across) for number in range(across + 1)]
+    edges = [(index * width // across, index * height // across) for index in range(across + 1)]
     return [
-        (places[column][0], places[row][1], places[column + 1][0], places[row + 1][1])
+        (edges[column][0], edges[row][1], edges[column + 1][0], edges[row + 1][1])
         for row in range(across)
         for column in range(across)
     ]
@@ -94,21 +94,22 @@ def _area(box: Box) -> int:
 
 
 def _within(box: tuple[float, float, float, float], width: int, height: int) -> Box:
-    """`box` in whole pixels, without what lies outside the picture."""
+    """Round `box` to whole pixels and clip it to the image. Raises `InvalidValue` if it is malformed or empty."""
     try:
         left, top, right, bottom = (round(side) for side in box)
     except (TypeError, ValueError, OverflowError):
         raise InvalidValue(f"box {box!a:.80}: expected left, top, right and bottom in pixels") from None
     inside = max(left, 0), max(top, 0), min(right, width), min(bottom, height)
     if inside[0] >= inside[2] or inside[1] >= inside[3]:
-        raise InvalidValue(f"box {box!a:.80}: nothing of a picture of {width} × {height} pixels is in it")
+        raise InvalidValue(f"box {box!a:.80}: does not overlap the image of {width} × {height} pixels")
     return inside
 
 
 def _size(image: ImageLike) -> tuple[int, int]:
+    """Return the width and height of an array or Pillow image. Raises `InvalidValue` for other types."""
     if isinstance(image, np.ndarray) and image.ndim >= 2:
         return image.shape[1], image.shape[0]
     pillow = sys.modules.get("PIL.Image")
     if pillow is not None and isinstance(image, pillow.Image):
         return image.width, image.height
-    raise InvalidValue(f"a region of {type(image).__name__}: expected an array or a Pillow picture")
+    raise InvalidValue(f"cannot crop {type(image).__name__}: expected an array or a Pillow image")

@@ -1,13 +1,12 @@
-"""Decides when an earlier frame's features stand for a new frame's, and learns from each true encode. Pure.
+"""Decides when a frame can reuse the features of an earlier key frame. This module does no I/O.
 
-A vision transformer's features jump. Where nothing has happened they are the same to the third decimal, and when a car
-comes in, every token of the road changes at once. So nothing is added to old features or moved along with the picture:
-a frame gets those of an earlier one as they are, or it is encoded.
+A vision transformer's features change abruptly. In a static scene they agree to three decimals, but when a car appears,
+every token of the road changes. Features are therefore never patched or motion-compensated: a frame either reuses them
+unchanged or is encoded.
 
-How far apart two pictures may be (`likeness.py`) belongs to an encoder, a promise and a scene, so it is learnt: each
-frame that was truly encoded is compared with the last few that were, which says at which distances the promise would
-have been kept. A few frames that could have been reused are encoded all the same: without such checks nobody would
-notice that the promise is broken.
+The *promise* is the target cosine similarity between reused features and the frame's own. The thumbnail distance
+(`distance.py`) that meets it depends on the encoder and the scene, so the threshold is learned by comparing each
+encoded frame with recent key frames. A few reusable frames are encoded anyway, as spot checks that detect violations.
 """
 
 from __future__ import annotations
@@ -25,63 +24,63 @@ from .likeness import Gallery, Thumbnail
 
 PROMISE = 0.99
 KEY_FRAMES = 32
-_KEYS_BYTES_MAX = 64 << 20  # of their features: of 4,096 × 4,096 numbers just one is kept
-# The first frame that could be reused is encoded to see what that would have done, since to some encoders no two
-# pictures are the same (plain DINOv2: .95 between frames in which nothing happens). The next such checks come after 4
-# and 16 frames, and then after 32 each. What breaks the promise begins that anew.
+_KEYS_BYTES_MAX = 64 << 20  # Bounds the key frames' features. Only one array of 4,096 × 4,096 fits.
+# The first reusable frame is always checked, because some encoders never produce similar enough features (plain DINOv2
+# gives 0.95 in a static scene). Further checks follow after 4 and 16 frames, then every 32. A failed check restarts
+# this schedule.
 _CHECKS_GROW, CHECK_EVERY = 4, 32
-_EVIDENCE_MAX = 25  # encoded frames
-_MARGIN = 0.8  # to the least distance at which the promise would have been broken
-# Of what the promise allows, a pair that counts as kept takes this much at most. Without that slack the noise of a dark
-# scene, which takes some frames just over the edge, passed 3 checks and broke a tenth of the frames.
+_EVIDENCE_MAX = 25  # The number of recent encoded frames that determine the threshold.
+_MARGIN = 0.8  # The threshold is this fraction of the smallest distance that violated the promise.
+# A pair passes only if it uses at most this fraction of the allowed error. Without this slack, a dark and noisy scene
+# passed 3 checks and then violated the promise for a tenth of its frames.
 _SLACK = 0.5
 _ROUNDING = 1e-6
-_TOKENS_MAX = 1024  # of larger features every second, third … token is compared
+_TOKENS_MAX = 1024  # Larger features are subsampled for comparison.
 
 _T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
 class Look(Generic[_T]):
-    """What the rule says of one frame: whose features it may have, or that it is to be encoded."""
+    """Whether a frame can reuse a key frame's features or must be encoded."""
 
     thumbnail: Thumbnail
     reused: _T | None
-    """What was learnt with the key frame that stands for this one; None: encode it, and `learn`."""
+    """The value stored with the matching key frame. If None, encode the frame and call `learn`."""
     distance: float
-    """To the nearest key frame; infinite without one."""
+    """The distance to the nearest key frame, or infinity if there is none."""
     is_check: bool = False
-    """Whether it is encoded only to see if the promise would have been kept."""
+    """Whether the frame is reusable but should be encoded as a spot check."""
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """What the limit says of one frame."""
+    """The result of applying an `AdaptiveThreshold` to one frame."""
 
     nearest: int | None
-    """The key frame that stands for it; None: encode it."""
+    """The index of the key frame to reuse, or None if the frame must be encoded."""
     distance: float
-    """To the nearest key frame; infinite without one."""
+    """The distance to the nearest key frame, or infinity if there is none."""
     is_check: bool = False
-    """Whether it is encoded only to see if the promise would have been kept."""
+    """Whether the frame is reusable but should be encoded as a spot check."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReuseStats:
-    """What a stream has done, and the evidence for its promise."""
+    """A stream's frame counts and the results of its spot checks."""
 
     frames: int
     reused: int
     checks: int
-    """Frames that could have been reused, and were encoded to see what that would have done."""
+    """The number of reusable frames that were encoded anyway to verify the promise."""
     broken: int
-    """How many of those checks found features further away than promised."""
+    """The number of checks in which the cosine similarity was below the promise."""
     limit: float
-    """The distance up to which frames are reused at the moment; 1 is the most."""
+    """The current distance threshold for reuse, at most 1."""
 
     @property
     def broken_share_max(self) -> float:
-        """At most this share of the reused frames breaks the promise, with 95 % confidence (Wilson's upper bound)."""
+        """The 95% Wilson upper bound on the fraction of reused frames that fall below the promised similarity."""
         if self.checks == 0:
             return 1.0
         z2, share = 1.645**2, self.broken / self.checks
@@ -93,26 +92,30 @@ class ReuseStats:
 class _KeyFrame(Generic[_T]):
     thumbnail: Thumbnail
     tokens: NDArray[np.float32]
-    """As they were given: no copy, since this is most of a stream's memory."""
+    """A view of the features. They account for most of a stream's memory, so they are not copied."""
     scales: NDArray[np.float32]
-    """One over the length of each token."""
+    """The reciprocal of each token's norm."""
     answer: _T
 
 
 class Limit:
-    """How far a frame may be from the key frame that stands for it, learnt from frames that were truly encoded.
+    """Learns from encoded frames how far a frame may be from a key frame and still reuse its features.
 
-    It is told distances and cosines alone, so that recorded ones tell what a camera would save.
+    It needs only distances and cosines, so a recording can be replayed to estimate a camera's savings.
     """
 
     def __init__(self, promise: float = PROMISE) -> None:
-        """`promise` is the cosine that reused features keep to what the encoder would have made; at 1 none are."""
+        """Target a cosine similarity of `promise` between reused and true features. A value of 1 disables reuse.
+
+        Raises `InvalidValue` unless `0 < promise <= 1`.
+        """
         if not 0 < promise <= 1:
             raise InvalidValue(f"promise {promise}: expected a cosine above 0, at most 1")
         self.promise = promise
         # For each encoded frame, the least distance to a key frame at which the promise would have been broken.
         self._evidence: deque[float] = deque(maxlen=_EVIDENCE_MAX)
-        # Near a picture, features move with the square of its distance; the limit of 1 was found for .99.
+        # For small changes, the cosine distance grows with the square of the thumbnail distance. A threshold of 1 was
+        # calibrated for a promise of 0.99.
         self._most = min(1.0, ((1 - promise) / 0.01) ** 0.5) if promise < 1 else -1.0
         self._limit = self._most
         self._since_check, self._check_after = 0, 1
@@ -121,21 +124,21 @@ class Limit:
 
     @property
     def stats(self) -> ReuseStats:
-        """What there has been so far."""
+        """The counts of frames, reuses and spot checks so far."""
         return ReuseStats(self._frames, self._reused, self._checks, self._broken, max(self._limit, 0.0))
 
     @property
     def distance(self) -> float:
-        """The greatest distance at which frames are reused now; negative if none ever are."""
+        """The current distance threshold. It is negative if reuse is disabled."""
         return self._limit
 
     @property
     def reach(self) -> float:
-        """Key frames at a greater distance teach it nothing."""
+        """The distance beyond which a key frame cannot affect the threshold."""
         return self._most / _MARGIN
 
     def choose(self, distances: NDArray[np.floating[Any]]) -> Choice:
-        """Say what is to be done with the next frame, which is so far from each key frame."""
+        """Count a frame and decide, from its `distances` to the key frames, whether to reuse one or to encode."""
         self._frames += 1
         if not len(distances):
             return Choice(None, float("inf"))
@@ -150,9 +153,10 @@ class Limit:
         return Choice(nearest, distance)
 
     def choose_again(self, distances: NDArray[np.floating[Any]]) -> Choice:
-        """As `choose`, for the same frame, now that there is a key frame of another device.
+        """Repeat `choose` for the same frame after adopting a key frame from another device.
 
-        The first time a check comes at once: only the other device says which features belong to that picture.
+        The first adoption forces a spot check, because the other device's pairing of thumbnail and features is
+        unverified.
         """
         if not self._has_adopted:
             self._has_adopted, self._check_after = True, 1
@@ -162,22 +166,23 @@ class Limit:
     def learn(
         self, distances: NDArray[np.floating[Any]], cosines: NDArray[np.floating[Any]], *, is_check: bool
     ) -> None:
-        """Take in how far an encoded frame was from each key frame, and the cosines of their features."""
-        are_kept = 1 - cosines <= _SLACK * (1 - self.promise) + _ROUNDING
-        self._evidence.append(min(distances[~are_kept], default=float("inf")))
+        """Update the threshold from an encoded frame's thumbnail distance and feature cosine to each key frame."""
+        passed = 1 - cosines <= _SLACK * (1 - self.promise) + _ROUNDING
+        self._evidence.append(min(distances[~passed], default=float("inf")))
         if is_check and len(distances):
             nearest = int(distances.argmin())
-            self._check(bool(are_kept[nearest]), is_broken=cosines[nearest] < self.promise - _ROUNDING)
+            self._check(bool(passed[nearest]), is_broken=cosines[nearest] < self.promise - _ROUNDING)
         self._limit = min(self._most, _MARGIN * float(min(self._evidence)))
 
     def forget(self) -> None:
-        """Drop what was learnt."""
+        """Restore the initial threshold and check schedule. The statistics are kept."""
         self._evidence.clear()
         self._limit = self._most
         self._check_after = 1
         self._has_adopted = False
 
     def _check(self, is_kept: bool, *, is_broken: bool) -> None:
+        """Count a spot check. Lengthen the interval to the next one if it passed, otherwise reset the interval."""
         self._checks += 1
         self._broken += bool(is_broken)
         self._since_check = 0
@@ -185,87 +190,93 @@ class Limit:
 
 
 class Reuse(Generic[_T]):
-    """The rule for one stream: `look` at each frame, and `learn` from each that was encoded."""
+    """Holds one stream's key frames. Call `decide` for every frame and `learn` for every frame that was encoded."""
 
     def __init__(self, promise: float = PROMISE) -> None:
-        """`promise` is as in `Limit`."""
+        """Create a policy that targets a cosine similarity of `promise`; see `AdaptiveThreshold`."""
         self.promise = promise
         self._limit = Limit(promise)
         self._keys: deque[_KeyFrame[_T]] = deque(maxlen=KEY_FRAMES)
-        # Until there is another key: those of each kind, and the last comparison, which `learn` needs again.
+        # Cached until the key frames change: a batch for each kind, and the last comparison, which `learn` reuses.
         self._galleries: dict[Hashable, tuple[list[_KeyFrame[_T]], Gallery]] = {}
         self._last: tuple[Thumbnail, NDArray[np.float64]] | None = None
 
     @property
     def stats(self) -> ReuseStats:
-        """What there has been so far."""
+        """The counts of frames, reuses and spot checks so far."""
         return self._limit.stats
 
     @property
     def limit(self) -> float:
-        """See `Limit.distance`."""
+        """The current distance threshold. It is negative if reuse is disabled."""
         return self._limit.distance
 
     def look(self, thumbnail: Thumbnail) -> Look[_T]:
-        """Say what is to be done with the next frame."""
+        """Decide whether the frame with this thumbnail can reuse a key frame's features."""
         return self._look(thumbnail, self._limit.choose)
 
     def adopt(self, look: Look[_T], thumbnail: Thumbnail, features: NDArray[np.float32], answer: _T) -> Look[_T]:
-        """Take over a key frame of another device; returns what is to be done now with the frame of `look`."""
+        """Add a key frame from another device and return a revised decision for the frame in `decision`."""
         self._keep(_key_frame(thumbnail, features, answer), features.nbytes)
         return self._look(look.thumbnail, self._limit.choose_again)
 
     def learn(self, look: Look[_T], features: NDArray[np.float32], answer: _T) -> None:
-        """Take in a frame's own `features` (tokens, dim). `answer` is what later frames are given."""
+        """Update the threshold from an encoded frame and add the frame as a key frame.
+
+        `features` has shape (tokens, dim). Later frames that reuse this one receive `value`.
+        """
         new = _key_frame(look.thumbnail, features, answer)
         keys, distances = self._compared(look.thumbnail)
         near = [
-            place
-            for place, distance in enumerate(distances)
-            if distance <= self._limit.reach and keys[place].tokens.shape == new.tokens.shape
+            index
+            for index, distance in enumerate(distances)
+            if distance <= self._limit.reach and keys[index].tokens.shape == new.tokens.shape
         ]
-        cosines = np.array([_cosine(keys[place], new) for place in near])
+        cosines = np.array([_cosine(keys[index], new) for index in near])
         self._limit.learn(distances[near], cosines, is_check=look.is_check)
         self._keep(new, features.nbytes)
 
     def forget(self) -> None:
-        """Drop the key frames and what was learnt from them: another encoder makes the features from now on."""
+        """Discard the key frames and the learned threshold. Call this when the encoder changes."""
         self._keys.clear()
         self._galleries, self._last = {}, None
         self._limit.forget()
 
     def _look(self, thumbnail: Thumbnail, choose: Callable[[NDArray[np.float64]], Choice]) -> Look[_T]:
+        """Compare `thumbnail` with the key frames and let `choose` make the decision from the distances."""
         keys, distances = self._compared(thumbnail)
         choice = choose(distances)
         reused = None if choice.nearest is None else keys[choice.nearest].answer
         return Look(thumbnail, reused, choice.distance, choice.is_check)
 
     def _keep(self, key: _KeyFrame[_T], nbytes: int) -> None:
+        """Add a key frame whose features take `nbytes`, evicting the oldest ones to stay within the memory limit."""
         self._keys.append(key)
         while len(self._keys) * nbytes > _KEYS_BYTES_MAX and len(self._keys) > 1:
             self._keys.popleft()
         self._galleries, self._last = {}, None
 
     def _compared(self, thumbnail: Thumbnail) -> tuple[list[_KeyFrame[_T]], NDArray[np.float64]]:
-        """The key frames of the same kind, and how far `thumbnail` is from each."""
+        """Return the key frames of the same kind as `thumbnail` and the distance to each."""
         if thumbnail.kind not in self._galleries:
             keys = [key for key in self._keys if key.thumbnail.kind == thumbnail.kind]
             if not keys:
                 return [], np.zeros(0)
             self._galleries[thumbnail.kind] = keys, Gallery([key.thumbnail for key in keys])
-        keys, gallery = self._galleries[thumbnail.kind]
+        keys, batch = self._galleries[thumbnail.kind]
         if self._last is None or self._last[0] is not thumbnail:
-            self._last = thumbnail, gallery.distances(thumbnail, self._limit.reach)
+            self._last = thumbnail, batch.distances(thumbnail, self._limit.reach)
         return keys, self._last[1]
 
 
 def _key_frame(thumbnail: Thumbnail, features: NDArray[np.float32], answer: _T) -> _KeyFrame[_T]:
+    """Build a key frame from at most `_TOKENS_MAX` evenly spaced tokens, precomputing their inverse norms."""
     tokens = features[:: -(-len(features) // _TOKENS_MAX)]
     scales = 1 / np.sqrt(np.maximum(np.einsum("td,td->t", tokens, tokens), 1e-24))
     return _KeyFrame(thumbnail, tokens, scales, answer)
 
 
 def _cosine(one: _KeyFrame[_T], other: _KeyFrame[_T]) -> float:
-    """The mean over their tokens."""
+    """Return the mean cosine similarity between corresponding tokens of two key frames."""
     products = np.einsum("td,td->t", one.tokens, other.tokens)
     return float(products @ (one.scales * other.scales)) / len(products)

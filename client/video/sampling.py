@@ -1,4 +1,4 @@
-"""Picks the frames of a film or a camera that are looked at, whatever their times do. Pure."""
+"""Samples frames at a fixed rate, tolerating missing and irregular timestamps."""
 
 from __future__ import annotations
 
@@ -11,30 +11,30 @@ FPS_MAX = 1000.0
 
 
 def check_fps(fps: float) -> None:
-    """Raise InvalidValue if nobody can look at so many frames a second."""
+    """Raise `InvalidValue` unless `0 < fps <= FPS_MAX`."""
     if not 0 < fps <= FPS_MAX:
-        raise InvalidValue(f"fps {fps}: expected frames a second, above 0 and at most {FPS_MAX:g}")
+        raise InvalidValue(f"fps {fps}: expected a frame rate above 0 and at most {FPS_MAX:g}")
 
 
 class Timeline:
-    """The time of each frame, in seconds from the first, that never goes back.
+    """Converts frame timestamps to monotonic seconds since the first frame.
 
-    Some streams have no times, and others begin again at zero when a camera restarts or two films were joined.
+    Some streams have no timestamps. Others start again at zero when a camera restarts or where two videos were joined.
     """
 
     def __init__(self, frame_s: float) -> None:
-        """`frame_s` is the usual time from one frame to the next."""
+        """Create a timeline with a nominal frame interval of `frame_s` seconds."""
         self._frame_s = frame_s
         self._shift = math.nan
         self._last = -frame_s
 
     def at(self, given: float | None) -> float:
-        """The time of the next frame, whose own is `given`."""
+        """Advance to the next frame and return its monotonic time. `timestamp` is the frame's own, if it has one."""
         if given is None or not math.isfinite(given):
             now = self._last + self._frame_s
         else:
             now = given + self._shift
-            if not now >= self._last:  # the first one, too
+            if not now >= self._last:  # Also true for the first frame, where the shift is NaN.
                 now = self._last + self._frame_s
                 self._shift = now - given
         self._last = now
@@ -42,7 +42,7 @@ class Timeline:
 
 
 class Sampler:
-    """Takes a frame for each point of a steady grid: the nearest one, so that 5 of 24 a second are 5."""
+    """Selects the frame nearest to each tick of a fixed grid, so that sampling 24 fps at 5 fps yields exactly 5."""
 
     def __init__(self, fps: float, frame_s: float) -> None:
         self._step = 1 / fps
@@ -50,9 +50,9 @@ class Sampler:
         self._due = -math.inf
 
     def takes(self, time: float) -> bool:
-        """Whether the frame at `time` is one of them. Times never go back."""
+        """Advance to the frame at `time` and return whether it is selected. `time` must not decrease."""
         if time < self._due - self._slack:
             return False
-        # After a gap the grid begins anew: what was missed is not made up for by a burst.
+        # Restart the grid after a gap instead of catching up with a burst.
         self._due = (self._due if time < self._due + self._step else time) + self._step
         return True

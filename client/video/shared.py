@@ -1,9 +1,8 @@
-"""Key frames of all devices that watch a stream by the same name: what one has encoded, the others need not.
+"""Shares key frames between devices that watch a stream under the same name.
 
-The cluster keeps the digests and thumbnails of the latest key frames for each name and encoder
-(`key_frames.py`). Before a device encodes a frame, it looks for a key frame that looks the same, and gets
-its features by that digest. It believes a record no further than itself: how far apart two frames may be, and when that
-is checked, its own stream has learnt (`reuse.py`).
+The cluster stores the digests and thumbnails of the latest key frames for each name and encoder (`key_frames.py`).
+Before encoding a frame, a device searches this record for a similar key frame and fetches its features by digest.
+Shared key frames are subject to the same locally learned threshold and spot checks as its own (`reuse.py`).
 """
 
 from __future__ import annotations
@@ -28,48 +27,48 @@ if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
     from .key_frames import KeyFrameStore
 
-KEYS_MAX = 16  # in a record: 50 KB, half of what one frame's features take
-# How often a device reads the record and adds to it, while it has frames to encode.
+KEYS_MAX = 16  # Per record. Their thumbnails take 50 KB, half as much as one frame's features.
+# How often a device reads and updates the record while it has frames to encode.
 EVERY_S = 10.0
 _END_S = 0.5
 _NAME = re.compile(r"([0-9a-f]{64}) (.{1,100})")
 
 Record: TypeAlias = Mapping[str, object]
-"""Each key frame's thumbnail in 8 bits, (SIDE, SIDE, channels), by `entry_name`; the latest first."""
+"""Maps `entry_name` to a uint8 thumbnail of shape (SIDE, SIDE, channels), newest first."""
 
 
 class KeyFrame(NamedTuple):
-    """A key frame of some device."""
+    """A key frame published by any device."""
 
     digest: bytes
     thumbnail: Thumbnail
 
 
 def entry_name(key: KeyFrame) -> str:
-    """What a record calls `key`: its digest, and of which kind its thumbnail is."""
+    """Return the name of `key` in a record: its hex digest followed by the kind of its thumbnail."""
     return f"{key.digest.hex()} {key.thumbnail.kind}"
 
 
 def of_kind(record: Record, thumbnail: Thumbnail) -> list[KeyFrame]:
-    """The key frames in `record` that can be compared with `thumbnail`."""
+    """Return the well-formed key frames in `record` that have the same kind and shape as `thumbnail`."""
     keys = []
     for name, value in record.items():
-        named, pixels = _NAME.fullmatch(name), np.asarray(value)
-        is_alike = pixels.dtype == np.uint8 and pixels.shape == thumbnail.pixels.shape
-        if is_alike and named is not None and named[2] == str(thumbnail.kind):
-            seen = Thumbnail(pixels * np.float32(1 / 255), thumbnail.kind)
-            keys.append(KeyFrame(bytes.fromhex(named[1]), seen))
+        match, pixels = _NAME.fullmatch(name), np.asarray(value)
+        is_compatible = pixels.dtype == np.uint8 and pixels.shape == thumbnail.pixels.shape
+        if is_compatible and match is not None and match[2] == str(thumbnail.kind):
+            candidate = Thumbnail(pixels * np.float32(1 / 255), thumbnail.kind)
+            keys.append(KeyFrame(bytes.fromhex(match[1]), candidate))
     return keys
 
 
 def merged(new: Record, older: Record) -> dict[str, object]:
-    """The latest `KEYS_MAX` of both, `new` ones first."""
+    """Merge two records, with the entries of `new` first, and keep at most `KEYS_MAX`."""
     both = {**new, **{name: pixels for name, pixels in older.items() if name not in new}}
     return dict(list(both.items())[:KEYS_MAX])
 
 
 class Shared:
-    """One device's part in a stream's record."""
+    """Publishes this device's key frames for a named stream and finds those of other devices."""
 
     def __init__(self, name: str, store: KeyFrameStore) -> None:
         self._name = name
@@ -81,15 +80,18 @@ class Shared:
         self._telling: Tasks[None] = Tasks()
 
     def join(self, made: Features) -> None:
-        """From now on the encoder that has `made` these makes the stream's features."""
+        """Switch to the record of the encoder that produced `features`, discarding all local state."""
         encoder = made.key.encoder
-        # Nobody else finds features without a name, and converted ones soon make way for true ones.
+        # Other devices cannot look up features from an unnamed encoder, and converted features are soon replaced.
         self._encoder = encoder if encoder.name != UNNAMED and made.converted_from is None else None
         self._theirs, self._new = {}, {}
         self._read_at = self._told_at = -EVERY_S
 
     async def near(self, thumbnail: Thumbnail, limit: float) -> tuple[Thumbnail, Features] | None:
-        """The key frame in the record that is nearest to `thumbnail`, at most `limit` away, with its features."""
+        """Return the thumbnail and features of the nearest shared key frame within distance `limit`, or None.
+
+        Each candidate that is tried is removed from the local copy of the record.
+        """
         if self._encoder is None or limit <= 0:
             return None
         if time.monotonic() - self._read_at >= EVERY_S:
@@ -106,23 +108,24 @@ class Shared:
         return None
 
     def add(self, digest: bytes, thumbnail: Thumbnail) -> None:
-        """Have the others find a key frame of this device."""
+        """Queue a local key frame for publication."""
         if self._encoder is not None:
             pixels: NDArray[np.uint8] = np.rint(255 * thumbnail.pixels).astype(np.uint8)
             self._new = merged({entry_name(KeyFrame(digest, thumbnail)): pixels}, self._new)
 
     def tell_if_due(self) -> None:
-        """Write to the record, behind the caller's back, if there is something new and the last time is long ago."""
+        """Publish queued key frames in the background, at most once every `SYNC_INTERVAL_S` seconds."""
         if self._new and not len(self._telling) and time.monotonic() - self._told_at >= EVERY_S:
             self._telling.start(self._tell())
 
     async def close(self) -> None:
-        """Write what is new to the record, if that is soon done."""
+        """Publish any queued key frames, giving up after `_CLOSE_TIMEOUT_S` seconds."""
         await self._telling.close()
         with suppress(TimeoutError):
             await asyncio.wait_for(self._tell(), _END_S)
 
     async def _tell(self) -> None:
+        """Store the queued thumbnails and merge their entries into the cluster's record."""
         if self._encoder is None or not self._new:
             return
         self._told_at = time.monotonic()
@@ -134,6 +137,7 @@ class Shared:
         self._new = {name: pixels for name, pixels in self._new.items() if name not in new}
 
     async def _read(self, encoder: EncoderIdentity) -> Record:
+        """Fetch and return the stream's record, downloading any thumbnails that are not cached locally."""
         self._read_at = time.monotonic()
         listed = await self._store.get_record(self._name, encoder)
         record = merged({}, {name: self._theirs.get(name, listed[name]) for name in listed if _NAME.fullmatch(name)})
@@ -143,4 +147,5 @@ class Shared:
 
 
 def _digest_in(entry: str) -> bytes:
+    """Return the digest at the start of a record's entry name."""
     return bytes.fromhex(entry.partition(" ")[0])

@@ -1,4 +1,4 @@
-"""Pictures out of a film, a camera or a folder, before it is known whether they have to be encoded."""
+"""Frames from a video, camera or directory. They are converted lazily, since many never need to be encoded."""
 
 from __future__ import annotations
 
@@ -16,38 +16,39 @@ if TYPE_CHECKING:
     from .likeness import Thumbnail
     from .view import Part
 
-_SMALL = SAMPLES * 9 // 8  # so that seven eighths still have that many pixels
+_SMALL = SAMPLES * 9 // 8  # Leaves about SAMPLES pixels per side after a 7/8 center crop.
 
 
 class Shot(Protocol):
-    """One picture, as far as it had to be decoded."""
+    """A frame that has been read from a source but has no features yet."""
 
     @property
     def time(self) -> float: ...
 
     @property
     def file(self) -> str | None:
-        """The picture's file, if it has one of its own."""
+        """The path of the image file, or None for a video frame."""
 
-    async def thumbnail(self, part: Part) -> Thumbnail | None: ...
+    async def thumbnail(self, part: Part) -> Thumbnail | None:
+        """Return a thumbnail of the given center crop, or None if the frame cannot be compared."""
 
     def given(self) -> bytes | NDArray[np.uint8]:
-        """What the client encodes."""
+        """Return the frame in the form that is passed to `Client.encode`."""
 
     def digest(self) -> bytes:
-        """What the client knows that by."""
+        """Return the digest under which the frame's own features would be cached."""
 
     def pixels(self) -> NDArray[np.uint8]:
-        """(height, width, 3), upright."""
+        """Return the upright RGB pixels, with shape (height, width, 3)."""
 
 
 class Decoded:
-    """A frame of a film or a camera. Its colours are computed when they are asked for."""
+    """A decoded video frame that is converted to RGB on first access."""
 
     file = None
 
     def __init__(self, time: float, frame: Any, small: NDArray[np.uint8]) -> None:
-        """`small` is a smaller copy of the frame of PyAV."""
+        """Wrap a PyAV `frame`. `small` is a downscaled RGB copy from which thumbnails are made."""
         self.time = time
         self._frame = frame
         self._small = small
@@ -66,14 +67,15 @@ class Decoded:
 
     @cached_property
     def _pixels(self) -> NDArray[np.uint8]:
+        """The frame in RGB, deinterlaced and rotated upright."""
         rgb: NDArray[np.uint8] = self._frame.to_ndarray(format="rgb24")
-        if self._frame.interlaced_frame:  # every second line is of another moment
+        if self._frame.interlaced_frame:  # The two fields were captured at different times, so keep only one.
             rgb = np.repeat(rgb[::2], 2, axis=0)[: len(rgb)]
         return np.ascontiguousarray(np.rot90(rgb, round(self._frame.rotation / 90)))
 
 
 def small_copy(reformatter: Any, frame: Any) -> NDArray[np.uint8]:
-    """What a thumbnail needs of a frame of PyAV, straight from the decoder's colours."""
+    """Convert a PyAV frame directly from its native pixel format to an RGB array just large enough for thumbnails."""
     scale = _SMALL / min(frame.width, frame.height)
     width, height = (max(1, round(side * scale)) for side in (frame.width, frame.height))
     small = reformatter.reformat(frame, width, height, "rgb24", interpolation="AREA", threads=1)
@@ -82,7 +84,7 @@ def small_copy(reformatter: Any, frame: Any) -> NDArray[np.uint8]:
 
 
 class Photograph:
-    """A picture's file, as it was when it was complete."""
+    """The contents of a completely written image file."""
 
     def __init__(self, time: float, file: str, data: bytes) -> None:
         self.time = time
@@ -103,5 +105,5 @@ class Photograph:
 
         from PIL import Image, ImageOps
 
-        with Image.open(io.BytesIO(self._data)) as picture:
-            return np.asarray(ImageOps.exif_transpose(picture).convert("RGB"))
+        with Image.open(io.BytesIO(self._data)) as image:
+            return np.asarray(ImageOps.exif_transpose(image).convert("RGB"))

@@ -1,4 +1,4 @@
-"""What a SOURCE is: a film, a camera, a stream or a folder that fills with pictures, and what logs may call it."""
+"""Classifies a video source and derives a name for it that is safe to log."""
 
 from __future__ import annotations
 
@@ -13,58 +13,64 @@ from ..images.files import Unreadable
 
 _LIVE = ("rtsp", "rtsps", "rtmp", "rtmps")
 _WEB = ("http", "https")
-_EXPECTED = "a film, a folder, /dev/video0, rtsp://, rtmp://, http:// or https://"
-# HOST:PORT and nothing else: cameras take passwords before it, behind it in the path and in the query.
+_EXPECTED = "a video file, a directory, /dev/video0, rtsp://, rtmp://, http:// or https://"
+# Matches only HOST:PORT, because camera URLs may carry passwords in the user info, the path or the query.
 _PLACE = re.compile(r"([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d{1,5})?", re.ASCII)
 
 
 class Kind(Enum):
-    """What has to be done to get pictures out of it."""
+    """The type of a source, which determines how it is read."""
 
     FILM = auto()
-    """Has an end, and waits: every frame that was asked for is delivered."""
+    """A video file. Every sampled frame is delivered."""
     WEB = auto()
-    """A film or a camera, as its server says."""
+    """An HTTP URL, which may serve either a video file or a live stream."""
     CAMERA = auto()
-    """Goes on, and waits for nobody."""
+    """A live network stream. Frames are dropped if the consumer falls behind."""
     DEVICE = auto()
     FOLDER = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A source that may exist, in the words of the library that opens it."""
+    """A source that has been parsed but not opened."""
 
     kind: Kind
     address: str
-    """May hold a password."""
+    """The address to open. It may contain a password."""
     name: str
-    """Holds none."""
+    """The name for logs and errors, without credentials."""
 
 
 def source_of(text: str | os.PathLike[str]) -> Source:
-    """What `text` names. InvalidValue for what no stream is; Unreadable for a file that is not there."""
+    """Parse a URL or path as a video source.
+
+    Raises:
+        InvalidValue: If the URL is unsupported or the path is malformed.
+        Unreadable: If the path does not exist or is inaccessible.
+    """
     text = os.fspath(text)
-    scheme, mark, rest = text.partition("://")
-    if mark:
+    scheme, separator, rest = text.partition("://")
+    if separator:
         scheme = scheme.lower()
-        if scheme not in _LIVE + _WEB or rest[:1] in "/?#":  # without a host FFmpeg would ask this machine
+        if scheme not in _LIVE + _WEB or rest[:1] in "/?#":  # Without a host, FFmpeg would connect to localhost.
             raise InvalidValue(f"source {scheme[:20]!a}://…: expected {_EXPECTED}")
         return Source(Kind.CAMERA if scheme in _LIVE else Kind.WEB, f"{scheme}://{rest}", f"{scheme}://{_place(rest)}")
     try:
         mode = os.stat(text).st_mode
     except OSError as error:
         raise Unreadable.of(text, error) from None
-    except ValueError:  # a NUL
+    except ValueError:  # The path contains a NUL.
         raise InvalidValue(f"source {text!a:.80}: expected {_EXPECTED}") from None
     if stat.S_ISDIR(mode):
         return Source(Kind.FOLDER, text, text)
     if stat.S_ISCHR(mode):
         return Source(Kind.DEVICE, text, text)
-    return Source(Kind.FILM, f"file:{text}", text)  # else a colon in its name would make it a protocol
+    # The prefix stops FFmpeg from reading a colon in the name as a protocol.
+    return Source(Kind.FILM, f"file:{text}", text)
 
 
 def _place(rest: str) -> str:
-    """HOST:PORT of what stands behind `://`, or `…` if a password may be in it."""
-    place = re.split(r"[/?#]", rest.rpartition("@")[2], maxsplit=1)[0]
-    return place if _PLACE.fullmatch(place) else "…"
+    """Return HOST:PORT from the part of a URL after `://`, or `…` if the result might contain a password."""
+    host = re.split(r"[/?#]", rest.rpartition("@")[2], maxsplit=1)[0]
+    return host if _PLACE.fullmatch(host) else "…"

@@ -1,4 +1,4 @@
-"""Streams and sources for programs without an event loop; see `SyncClient`."""
+"""Blocking wrappers for streams, regions and watched sources, used by `SyncClient`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class LoopRunner(Protocol):
 
 
 class Stream:
-    """`Client.stream` without await: the same features and stats."""
+    """The blocking counterpart of the stream returned by `Client.stream`."""
 
     def __init__(self, client: LoopRunner, name: str, promise: float) -> None:
         self._client = client
@@ -47,19 +47,19 @@ class Stream:
 
     @property
     def stats(self) -> ReuseStats:
-        """How many frames there were, how many were reused, and how many checks found the promise broken."""
+        """The counts of frames, reuses and spot checks so far."""
         return self._stream.stats
 
     def encode(self, image: ImageLike) -> Features:
-        """The features of `image`, or those of an earlier frame that looks the same: `reused_from` is its digest."""
+        """Return the features of `image`, or those of a similar earlier frame whose digest is in `reused_from`."""
         return self._client._wait(self._encode(self._client._here(), image))
 
     def region(self, name: str) -> Region:
-        """See `Stream.region` of the asynchronous client."""
+        """Return the region called `name`: a separate stream for a moving part of the frame."""
         return Region(self, name)
 
     def tiles(self, image: ImageLike, across: int = 2) -> list[Features]:
-        """See `Stream.tiles` of the asynchronous client."""
+        """Split `image` into `across` × `across` tiles and return their features in row-major order."""
         return self._client._wait(self._tiles(self._client._here(), image, across))
 
     async def _encode(self, client: StreamProvider, image: ImageLike) -> Features:
@@ -70,12 +70,12 @@ class Stream:
         return await (await self._here(client)).tiles(image, across)
 
     async def _here(self, client: StreamProvider) -> streams.Stream:
-        """The stream of this process, asked for on the client's own thread."""
+        """Return this process's asynchronous stream. This is a coroutine so that it runs on the client's thread."""
         return client.stream(self._name, promise=self._promise)
 
 
 class Region:
-    """`Stream.region` without await."""
+    """The blocking counterpart of the region returned by `Stream.region`."""
 
     def __init__(self, stream: Stream, name: str) -> None:
         self._client = stream._client
@@ -85,16 +85,16 @@ class Region:
 
     @property
     def box(self) -> Box | None:
-        """What was cut out of the last frame: left, top, right and bottom."""
+        """The box used for the last frame, as (left, top, right, bottom)."""
         return self._region.box
 
     @property
     def stats(self) -> ReuseStats:
-        """As `Stream.stats`, of this region."""
+        """The reuse statistics of this region."""
         return self._region.stats
 
     def encode(self, image: ImageLike, box: tuple[float, float, float, float]) -> Features:
-        """The features of what `box` has of `image`, an array or a Pillow picture."""
+        """Crop an array or Pillow image to `box` (left, top, right, bottom) and return the features of the crop."""
         return self._client._wait(self._encode(self._client._here(), image, box))
 
     async def _encode(
@@ -104,12 +104,12 @@ class Region:
         return await self._region.encode(image, box)
 
     async def _find(self, client: StreamProvider) -> regions.Region:
-        """The region of this process."""
+        """Return this process's asynchronous region."""
         return (await self._here(client)).region(self._name)
 
 
 class Watch:
-    """`Client.watch` without await."""
+    """The blocking counterpart of the frame iterator returned by `Client.watch`."""
 
     def __init__(self, client: LoopRunner, watched: watches.Watch) -> None:
         self._client = client
@@ -117,28 +117,29 @@ class Watch:
 
     @property
     def stats(self) -> ReuseStats:
-        """How many frames there were, how many were reused, and how many checks found the promise broken."""
+        """The counts of frames, reuses and spot checks so far."""
         return self._watched.stats
 
     @property
     def dropped(self) -> int:
-        """Frames of a camera that passed while an earlier one was encoded."""
+        """The number of live frames dropped while an earlier frame was being encoded."""
         return self._watched.dropped
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Frame:
-        """The next frame, with the errors that the asynchronous one has."""
+        """Return the next frame. Raises the same errors as the asynchronous iterator."""
         if (frame := self._client._wait(self._next())) is None:
             raise StopIteration
         return frame
 
     async def _next(self) -> Frame | None:
+        """Return the next frame, or None at the end of the source."""
         return await anext(self._watched, None)
 
     def close(self) -> None:
-        """Let go of the source."""
+        """Stop reading and release the source."""
         self._client._wait(self._close())
 
     async def _close(self) -> None:

@@ -1,4 +1,4 @@
-"""Makes thumbnails of pictures in any form that a user gives, from a few of their pixels."""
+"""Makes thumbnails from any supported image type by sampling a sparse grid of pixels."""
 
 from __future__ import annotations
 
@@ -22,17 +22,18 @@ if TYPE_CHECKING:
     from ..images.snapshot import ImageLike
     from .view import Part
 
-# Each of a thumbnail's values is the mean of 4 × 4 pixels, spread evenly: 0.3 ms at any size. All pixels take 2 ms at
-# 720p and hide no more of a camera's noise than matters here.
+# Each thumbnail value averages 4 × 4 evenly spaced pixels, which takes 0.3 ms at any resolution. Averaging all pixels
+# takes 2 ms at 720p, and the additional noise reduction does not matter here.
 _STEP = 4
 SAMPLES = _STEP * SIDE
 _MODES = ("L", "RGB", "RGBA")
 
 
 async def thumbnail_of(image: ImageLike, part: Part = None) -> Thumbnail | None:
-    """The thumbnail of that part of `image` as it is now; None if such pictures cannot be compared.
+    """Return a thumbnail of the given center crop of `image`, or None if the image cannot be compared.
 
-    That holds for depths and other pictures of more than 8 bits, and for files without Pillow or that it cannot read.
+    Images of more than 8 bits, such as depth maps, cannot be compared. Neither can files if Pillow is missing or cannot
+    read them.
     """
     if isinstance(image, memoryview) and image.ndim != 1:
         image = np.asarray(image)
@@ -47,7 +48,10 @@ async def thumbnail_of(image: ImageLike, part: Part = None) -> Thumbnail | None:
 
 
 def of_pixels(pixels: NDArray[Any], part: Part = None, kind: object = None) -> Thumbnail | None:
-    """As `thumbnail_of`, of an array. `kind` is that of the picture which it is a smaller copy of."""
+    """Return a thumbnail of a uint8 image array, or None if its type or shape is unsupported.
+
+    If `pixels` is a downscaled copy, `kind` identifies the format of the original.
+    """
     if (
         pixels.dtype != np.uint8
         or pixels.size == 0
@@ -56,35 +60,37 @@ def of_pixels(pixels: NDArray[Any], part: Part = None, kind: object = None) -> T
     ):
         return None
     height, width = pixels.shape[:2]
-    # Several times as quick as one index for both directions, and as the mean over two axes.
+    # Several times faster than indexing both axes at once and taking the mean over two axes.
     sampled = pixels[_places(height, width, part)].take(_places(width, height, part), axis=1)
     sums = _summed(_summed(sampled.reshape(SAMPLES, SAMPLES, -1).astype(np.uint16)).swapaxes(0, 1)).swapaxes(0, 1)
     return Thumbnail(sums * np.float32(1 / (255 * _STEP**2)), (kind or pixels.shape, part))
 
 
 def of_file(image: str | os.PathLike[str] | bytes | bytearray | memoryview, part: Part = None) -> Thumbnail | None:
-    """As `thumbnail_of`, of a file or its bytes. Blocks."""
-    with suppress(Exception):  # each of Pillow's decoders has its own; the encoder will say what is wrong
+    """Return a thumbnail of an image file or its contents, or None if decoding fails. This call blocks."""
+    with suppress(Exception):  # Each Pillow decoder raises different errors. The encoder will report the problem.
         from PIL import Image
 
         data = Path(image).read_bytes() if isinstance(image, str | os.PathLike) else bytes(image)
-        with Image.open(io.BytesIO(data)) as picture:
-            size = picture.size
-            picture.draft("RGB", (2 * SAMPLES, 2 * SAMPLES))  # a JPEG is decoded at a fraction of its size
-            return _of_picture(picture, size, part)
+        with Image.open(io.BytesIO(data)) as decoded:
+            size = decoded.size
+            decoded.draft("RGB", (2 * SAMPLES, 2 * SAMPLES))  # Decode a JPEG at reduced resolution.
+            return _of_picture(decoded, size, part)
     return None
 
 
 def _of_picture(picture: PILImage, size: tuple[int, int], part: Part) -> Thumbnail | None:
+    """Return a thumbnail of a Pillow image whose original size is `size`, or None if it has more than 8 bits."""
     if picture.mode.startswith(("I", "F")):  # more than 8 bits
         return None
     scale = 2 * SAMPLES / min(picture.size)
-    small = picture.resize([max(1, round(side * scale)) for side in picture.size], resample=0)  # works in every mode
+    # Nearest-neighbor resampling works in every mode.
+    small = picture.resize([max(1, round(side * scale)) for side in picture.size], resample=0)
     return of_pixels(np.asarray(small if small.mode in _MODES else small.convert("RGBA")), part, (size, picture.mode))
 
 
 def _summed(values: NDArray[np.uint16]) -> NDArray[np.uint16]:
-    """The sum of each `_STEP` rows."""
+    """Return the sum of each group of `_STEP` consecutive rows."""
     sums = values[::_STEP].copy()
     for start in range(1, _STEP):
         sums += values[start::_STEP]
@@ -93,6 +99,6 @@ def _summed(values: NDArray[np.uint16]) -> NDArray[np.uint16]:
 
 @lru_cache(64)
 def _places(length: int, other: int, part: Part) -> NDArray[np.int64]:
-    """Which of `length` pixels to look at, in a picture that has `other` in the other direction."""
-    seen = length if part is None else part * min(length, other)
-    return ((np.arange(SAMPLES) + 0.5) * (seen / SAMPLES) + (length - seen) / 2).astype(np.int64)
+    """Return `SAMPLES` evenly spaced indices within the crop, along an image axis of `length` pixels."""
+    extent = length if part is None else part * min(length, other)
+    return ((np.arange(SAMPLES) + 0.5) * (extent / SAMPLES) + (length - extent) / 2).astype(np.int64)

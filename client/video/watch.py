@@ -1,4 +1,4 @@
-"""Watches a film, a camera or a folder: each frame with its features, which cost nothing where nothing has changed."""
+"""Iterates over the frames of a video, camera or directory, together with their features."""
 
 from __future__ import annotations
 
@@ -31,46 +31,46 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 _PAUSE_FIRST_S = 0.5
-# A node that says one of these may well answer the next time: too many requests, no encoder at the moment, too late.
+# These are worth retrying: the node is overloaded, temporarily has no encoder, or timed out.
 _PASSING = (429, 500, 502, 503, 504)
-# Of this one picture: too large, none that it reads, broken.
+# These concern a single image: too large, unsupported format or corrupt.
 _OF_ONE = (413, 415, 422)
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """A picture of a film, a camera or a folder, and its features."""
+    """A frame from a video, camera or directory, with its features."""
 
     time: float
-    """Seconds from the beginning of a film; of a camera and of a file the time of day, as `time.time()` has it."""
+    """Seconds since the start of a video file, or Unix time for a camera frame or an image file."""
     features: Features
     _shot: Shot
 
     @property
     def how(self) -> str:
-        """`reused`, `encoded`, or where they were: `memory`, `disk`, `peer`, `cloud`."""
+        """How the features were obtained: `reused`, `encoded`, or from `memory`, `disk`, `peer` or `cloud`."""
         if self.features.reused_from is not None:
             return "reused"
         return "encoded" if self.features.source == "encoder" else str(self.features.source)
 
     @property
     def file(self) -> str | None:
-        """The picture's own file, in a folder."""
+        """The path of the image file if the source is a directory, otherwise None."""
         return self._shot.file
 
     @property
     def image(self) -> NDArray[np.uint8]:
-        """Its pixels in RGB, (height, width, 3)."""
+        """The RGB pixels, with shape (height, width, 3)."""
         return self._shot.pixels()
 
     @property
     def digest(self) -> str:
-        """The digest of the picture itself, also when it has an earlier one's features."""
+        """The hex digest of this frame itself, even if it reuses an earlier frame's features."""
         return (self._shot.digest() if self.how == "reused" else self.features.key.digest).hex()
 
 
 class Watch:
-    """The frames of a source, by `async for`. Made by `Client.watch`; it ends with the film, or when it is closed."""
+    """An asynchronous iterator over a source's frames, until it ends or is closed. Create one with `Client.watch`."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class Watch:
         stream: Stream,
         link: Callable[[str, str], Awaitable[int]] | None = None,
     ) -> None:
-        """`link` is told of each reused frame: its own digest, and the earlier one's."""
+        """Prepare to sample `source` at `fps`. `link` receives the digests of each reused frame and its key frame."""
         check_fps(fps)
         self._source: Source = source_of(source)
         self._fps = fps
@@ -90,57 +90,65 @@ class Watch:
 
     @property
     def stats(self) -> ReuseStats:
-        """How many frames there were, how many were reused, and how many checks found the promise broken."""
+        """The counts of frames, reuses and spot checks so far."""
         return self._stream.stats
 
     @property
     def dropped(self) -> int:
-        """Frames of a camera that passed while an earlier one was encoded."""
+        """The number of live frames dropped while an earlier frame was being encoded."""
         return 0 if self._taker is None else self._taker.dropped
 
     @property
     def name(self) -> str:
-        """The source without passwords."""
+        """The name of the source, without credentials."""
         return self._source.name
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Frame:
-        """The next frame.
+        """Return the next frame, skipping image files that the node cannot decode.
 
-        Unreadable for what is no film; Refused and NoNodeAnswers if the first frame meets that. Later it waits for a
-        node, and leaves out pictures that no node can read.
+        After the first frame, transient node failures are retried indefinitely.
+
+        Raises:
+            Unreadable: If the source cannot be read as a video.
+            Refused: If the node rejects the first frame, or rejects a later one permanently.
+            NoNodeAnswers: If no node is reachable for the first frame.
         """
         if self._taker is None:
             self._taker = Handover(partial(shots, self._source, self._fps))
-        while (shot := await self._taker.get()) is not None:
-            if (frame := await self._seen(shot, self._taker)) is not None:
+        while (raw := await self._taker.get()) is not None:
+            if (frame := await self._seen(raw, self._taker)) is not None:
                 await self._tell(frame)
                 return frame
         raise StopAsyncIteration
 
     def close(self) -> None:
-        """Let go of the source."""
+        """Stop reading and release the source."""
         if self._taker is not None:
             self._taker.close()
 
     def __del__(self) -> None:
-        if (taker := getattr(self, "_taker", None)) is not None:
-            taker.abandon()
+        if (reader := getattr(self, "_taker", None)) is not None:
+            reader.abandon()
 
     async def _tell(self, frame: Frame) -> None:
+        """Link a reused frame's digest to its key frame, if links are enabled. A failure disables further links."""
         if self._link is None or (earlier := frame.features.reused_from) is None:
             return
         try:
             await self._link(frame.digest, earlier)
-        except EdgeCacheError as error:  # the frame has its features all the same
-            _log.warning("no more links to earlier frames: %s", error)
+        except EdgeCacheError as error:  # The frame's features are still valid.
+            _log.warning("disabling links to earlier frames: %s", error)
             self._link = None
 
     async def _seen(self, shot: Shot, taker: Handover[Shot]) -> Frame | None:
-        """`shot` with its features, or a later one's if it had to wait; None for what no node can read."""
-        pause_s = _PAUSE_FIRST_S
+        """Return `raw` with its features, or None if it is an image file that the node cannot decode.
+
+        Transient failures are retried with exponential backoff. For a live source, each retry uses the newest frame.
+        """
+        backoff_s = _PAUSE_FIRST_S
         while True:
             try:
                 features = await self._stream.features_of(shot.thumbnail, shot.given)
@@ -158,8 +166,8 @@ class Watch:
                 if not self._is_begun:
                     raise
                 reason = str(error)
-            if pause_s == _PAUSE_FIRST_S:
+            if backoff_s == _PAUSE_FIRST_S:
                 _log.warning("%s; trying again", reason)
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+            await asyncio.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, PAUSE_MAX_S)
             shot = taker.latest() or shot

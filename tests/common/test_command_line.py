@@ -1,4 +1,4 @@
-"""What all commands have in common: `--version`, and no value of a repeated option is dropped in silence."""
+"""Tests for the argument parsing that all commands share."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def parsers_of(parser: OneLineParser) -> Iterator[OneLineParser]:
 EVERY_PARSER = [parser for made in COMMANDS.values() for parser in parsers_of(made())]
 
 
-def test_these_are_all_the_commands() -> None:
+def test_every_installed_command_is_covered() -> None:
     scripts = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]["scripts"]
     assert scripts.keys() == COMMANDS.keys()
     for script in scripts.values():
@@ -71,17 +71,17 @@ def test_help_and_version_are_commands_too(asked: list[str], usage: str, capsys:
         assert capsys.readouterr().out.startswith(printed)
 
 
-def test_the_version_of_an_encoder_is_still_that() -> None:
+def test_version_after_a_subcommand_refers_to_the_encoder() -> None:
     assert client._parser().parse_args(["get", "--version", "2", "ab"]).version == "2"
 
 
 @pytest.mark.parametrize("parser", EVERY_PARSER, ids=lambda parser: parser.prog.replace(" ", "-"))
-def test_every_option_collects_its_values_if_it_takes_several(parser: OneLineParser) -> None:
+def test_every_list_option_accumulates(parser: OneLineParser) -> None:
     # argparse's own store does. Whoever wants something else says so with an action of another name.
     assert [action.dest for action in parser._actions if type(action) is argparse._StoreAction] == []
 
 
-def test_values_of_an_option_that_takes_several_are_collected() -> None:
+def test_repeated_list_option_merges_its_values() -> None:
     line = "policies --trace a.csv b.csv --policy lru --size 1%,5% --trace c.csv --policy arc lru --size 9%"
     given = simulations._parser().parse_args(line.split())
     assert given.trace == [Path("a.csv"), Path("b.csv"), Path("c.csv")]
@@ -89,7 +89,7 @@ def test_values_of_an_option_that_takes_several_are_collected() -> None:
     assert given.size == [0.01, 0.05, 0.09]
 
 
-def test_of_a_single_value_the_last_counts_as_scripts_expect() -> None:
+def test_last_value_of_a_single_option_wins() -> None:
     parser = node.flag_parser()
     for _ in range(2):  # a node reads its flags again on SIGHUP
         assert parser.parse_args(["--memory", "1GiB", "--name", "a", "--memory", "2GiB"]).memory == "2GiB"
@@ -97,7 +97,7 @@ def test_of_a_single_value_the_last_counts_as_scripts_expect() -> None:
     assert parsed.url == "http://127.0.0.1:2"
 
 
-def test_an_error_is_one_line_that_no_terminal_obeys(capsys: pytest.CaptureFixture[str]) -> None:
+def test_error_is_one_escaped_line(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         node.flag_parser().parse_args(["--no\n\x1b[2J\u202e"])
     assert capsys.readouterr().err == (
@@ -106,7 +106,7 @@ def test_an_error_is_one_line_that_no_terminal_obeys(capsys: pytest.CaptureFixtu
 
 
 @pytest.mark.parametrize("command", ["edgecache", "edgecache key", "edgecache-sim", "edgecache-encoder"])
-def test_a_program_alone_lists_its_commands(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_subcommand_prints_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     name, *more = command.split()
     with pytest.raises(SystemExit) as ended:
         COMMANDS[name]().parse_args(more)
@@ -125,14 +125,14 @@ def test_a_program_alone_lists_its_commands(command: str, capsys: pytest.Capture
         ("edgecache-sim xyz", r"is not one of cluster, plan, sweep, record, policies, soak \("),
     ],
 )
-def test_a_typo_gets_the_nearest_word(command: str, parsed: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_typo_suggests_the_closest_word(command: str, parsed: str, capsys: pytest.CaptureFixture[str]) -> None:
     name, *rest = command.split()
     with pytest.raises(SystemExit):
         COMMANDS[name]().parse_args(rest)
     assert re.search(parsed, capsys.readouterr().err)
 
 
-def test_the_nearest_word_may_be_a_longer_one() -> None:
+def test_prefix_suggests_the_full_word() -> None:
     assert nearest("jetson", ["rpi5", "jetson-orin-nano"]) == "; did you mean jetson-orin-nano?"
     assert nearest("--port", ["--convert", "--listen"]) == ""  # dashes are no likeness
     assert nearest("moon", ["rpi5", "jetson-orin-nano"]) == ""
@@ -147,7 +147,7 @@ def test_the_nearest_word_may_be_a_longer_one() -> None:
         ("library build . --to file:///nowhere", "encoder,cloud"),
     ],
 )
-def test_a_missing_package_is_one_line_with_the_command_that_installs_it(
+def test_missing_package_error_gives_the_install_command(
     command: str, extra: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def lacking(options: argparse.Namespace) -> None:

@@ -1,3 +1,5 @@
+"""Tests for reading and atomically replacing small files."""
+
 from __future__ import annotations
 
 import asyncio
@@ -64,7 +66,7 @@ def test_an_unusable_file_is_renamed(tmp_path: Path) -> None:
     set_aside(tmp_path / "file", "there is none: logged, and no error")
 
 
-async def test_a_cancelled_writer_ends_with_its_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_canceled_write_waits_for_its_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that stops cancels its writers, and writes once more: two at a time would take each other's new file."""
     files, sync, is_writing, may_go_on = SmallFiles("peers"), os.fsync, threading.Event(), threading.Event()
 

@@ -1,4 +1,4 @@
-"""common/logs.py: nobody can forge or flood the log."""
+"""Tests that log lines cannot be forged and the log cannot be flooded."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_each_host_and_reason_is_logged_once_an_hour() -> None:
     assert calls == [None] * 119 + ["no connection with 10.0.0.7: no (and 119 refused since the last such line)"]
 
 
-def test_a_refusal_may_have_another_beginning() -> None:
+def test_refusal_prefix_is_configurable() -> None:
     assert Refusals().line(0.0, "10.0.0.7", "no", "closed a connection from") == "closed a connection from 10.0.0.7: no"
 
 

@@ -1,4 +1,4 @@
-"""common/tasks.py: tasks are held until done, and cancelled in order."""
+"""Tests for background tasks, staggered attempts and offloading."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def test_a_task_is_held_until_it_is_done() -> None:
 
 
 @in_virtual_time
-async def test_tasks_are_cancelled_in_the_order_of_their_start() -> None:
+async def test_tasks_are_canceled_in_start_order() -> None:
     tasks: Tasks[None] = Tasks()
     ended: list[int] = []
 
@@ -63,7 +63,7 @@ async def test_a_failing_task_does_not_stop_the_others_from_ending() -> None:
 
 
 @in_virtual_time
-async def test_the_first_success_counts_and_ends_the_other_attempts() -> None:
+async def test_first_success_cancels_the_other_attempts() -> None:
     loop = asyncio.get_running_loop()
     begun: list[tuple[float, str]] = []
 
@@ -86,13 +86,13 @@ async def test_the_first_success_counts_and_ends_the_other_attempts() -> None:
     assert loop.time() == 1.75 + 9
 
 
-async def test_large_work_has_a_thread_of_its_own() -> None:
+async def test_large_work_runs_on_a_thread() -> None:
     here = threading.get_ident()
     assert await aside(INLINE_BYTES_MAX, threading.get_ident) == here
     assert await aside(INLINE_BYTES_MAX + 1, threading.get_ident) != here
 
 
-async def test_a_program_that_ends_has_no_threads_left_and_works_on() -> None:
+async def test_work_runs_inline_after_executor_shutdown() -> None:
     ended = ThreadPoolExecutor()
     ended.shutdown()
     asyncio.get_running_loop().set_default_executor(ended)

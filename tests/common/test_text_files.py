@@ -1,4 +1,4 @@
-"""text_files.py: text in any encoding, and TOML as people type it."""
+"""Tests for text decoding and TOML error hints."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ TEXT = '# a camera\nname = "Tür vorn"\n[more]\nhours = 0.5\n'
 
 @pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-def test_toml_is_read_however_it_was_saved(tmp_path: Path, ending: str, encoding: str) -> None:
+def test_toml_is_read_in_any_encoding_and_line_ending(tmp_path: Path, ending: str, encoding: str) -> None:
     path = tmp_path / "node.toml"
     for blank in (" ", "\u00a0"):
         path.write_bytes(TEXT.replace(" ", blank).replace("\n", ending).encode(encoding))
@@ -34,15 +34,15 @@ def test_toml_is_read_however_it_was_saved(tmp_path: Path, ending: str, encoding
         ("a = " + "[" * 100_000, r"node\.toml"),
     ],
 )
-def test_a_mistake_is_named_with_what_was_probably_meant(tmp_path: Path, text: str, reason: str) -> None:
+def test_syntax_error_suggests_a_fix(tmp_path: Path, text: str, reason: str) -> None:
     path = tmp_path / "node.toml"
     path.write_text(text, encoding="utf-8")
     with pytest.raises(InvalidValue, match=reason):
         read_toml(path)
 
 
-def test_a_letter_in_another_encoding_is_named_with_its_line(tmp_path: Path) -> None:
+def test_invalid_encoding_reports_the_line(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
     path.write_bytes(TEXT.encode("latin-1"))
-    with pytest.raises(InvalidValue, match=r"node\.toml, line 2: a letter is not in UTF-8"):
+    with pytest.raises(InvalidValue, match=r"node\.toml, line 2: invalid character encoding; save the file as UTF-8"):
         read_toml(path)

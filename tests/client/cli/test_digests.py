@@ -1,4 +1,4 @@
-"""`edgecache get`, `has` and `rm` with many digests, some of which are none."""
+"""Tests for `edgecache get`, `has` and `rm` with valid and invalid digests."""
 
 from __future__ import annotations
 
@@ -38,21 +38,21 @@ async def folder(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> P
     return tmp_path
 
 
-async def test_a_malformed_or_missing_digest_costs_only_itself(run: Run) -> None:
+async def test_bad_digest_does_not_affect_the_others(run: Run) -> None:
     asked = [HELD[0], "ffff", MISSING, HELD[1]]
-    missing = f"edgecache: {MISSING}: nobody"
+    missing = f"edgecache: {MISSING}:"
     status, output, errors = await run("get", *asked)
     assert (status, [line[7:71] for line in output.splitlines()]) == (1, HELD[:2])
-    assert errors == f"edgecache: ffff: {MALFORMED}\n{missing} holds its features\n"
+    assert errors == f"edgecache: ffff: {MALFORMED}\n{missing} features not found\n"
     status, output, errors = await run("has", *asked)
     assert (status, output) == (1, f"{HELD[0]}  yes  {WHERE}\n{MISSING}  no\n{HELD[1]}  yes  {WHERE}\n")
     assert errors == f"edgecache: ffff: {MALFORMED}\n"
     status, output, errors = await run("rm", *asked)
     assert (status, output) == (1, f"{HELD[0]}  forgotten\n{HELD[1]}  forgotten\n")
-    assert errors == f"edgecache: ffff: {MALFORMED}\n{missing} held its features\n"
+    assert errors == f"edgecache: ffff: {MALFORMED}\n{missing} no features to delete\n"
 
 
-async def test_a_folder_stands_for_the_pictures_in_it(run: Run, folder: Path) -> None:
+async def test_directory_expands_to_its_images(run: Run, folder: Path) -> None:
     (folder / "more").mkdir()
     (folder / "more" / "4.jpg").write_bytes(b"4")
     (folder / "more" / "gone.jpg").symlink_to("nowhere")
@@ -63,18 +63,18 @@ async def test_a_folder_stands_for_the_pictures_in_it(run: Run, folder: Path) ->
     assert (await run("rm", "."))[1] == "".join(f"./{n}.jpg  forgotten\n" for n in (1, 2, 3))
 
 
-async def test_a_file_stands_for_its_digest(run: Run, folder: Path) -> None:
+async def test_file_resolves_to_its_digest(run: Run, folder: Path) -> None:
     (folder / "same.jpg").write_bytes(PHOTOS[0])
     (folder / "other.jpg").write_bytes(b"other")
     asked = ["1.jpg", "same.jpg", "other.jpg"]
     assert (await run("has", *asked))[1] == f"1.jpg  yes  {WHERE}\nsame.jpg  yes  {WHERE}\nother.jpg  no\n"
     status, output, errors = await run("get", *asked)
     assert (status, [line[7:71] for line in output.splitlines()]) == (1, [HELD[0], HELD[0]])
-    assert errors == "edgecache: other.jpg: nobody holds its features\n"
+    assert errors == "edgecache: other.jpg: features not found\n"
     assert (await run("rm", "1.jpg"))[:2] == (0, "1.jpg  forgotten\n")
 
 
-async def test_json_has_each_in_its_place(run: Run) -> None:
+async def test_json_results_keep_argument_order(run: Run) -> None:
     rows = json.loads((await run("get", HELD[0], "ffff", MISSING, "--json"))[1])
     assert [(one["asked"], one["found"], one.get("detail")) for one in rows] == [
         (HELD[0], True, None),
@@ -87,14 +87,14 @@ async def test_json_has_each_in_its_place(run: Run) -> None:
     ]
 
 
-async def test_nothing_but_malformed_ones_is_wrong_usage(run: Run) -> None:
+async def test_only_malformed_digests_is_a_usage_error(run: Run) -> None:
     for command in ("get", "has", "rm"):
         status, output, errors = await run(command, "ffff", "x" * 100)
         assert (status, output) == (2, "")
         assert errors == f"edgecache: ffff: {MALFORMED}\nedgecache: {'x' * 77}...: {MALFORMED}\n"
 
 
-async def test_digests_are_taken_as_a_shell_hands_them_over(run: Run) -> None:
+async def test_digests_from_shell_substitution_are_accepted(run: Run) -> None:
     assert (await run("has", f"{HELD[0]}\r", f"\ufeff{HELD[1].upper()}"))[0] == 0
     status, output, errors = await run("has", HELD[0], "1.jpg", HELD[1], "*2.jpg")  # $(sha256sum *.jpg)
     assert (status, output, errors) == (0, f"{HELD[0]}  yes  {WHERE}\n{HELD[1]}  yes  {WHERE}\n", "")
@@ -123,4 +123,4 @@ async def test_get_reads_a_list_from_stdin_and_writes_features_to_stdout(node: F
     got = await asyncio.to_thread(edgecache, "get", "-", "-o", "-", sent=listed)
     assert (got.returncode, got.stderr, sorted(load(got.stdout))) == (0, b"", sorted(HELD))
     none = await asyncio.to_thread(edgecache, "rm", "-", sent=b"\n")
-    assert (none.returncode, none.stderr) == (2, b"edgecache: standard input: no digest in it\n")
+    assert (none.returncode, none.stderr) == (2, b"edgecache: standard input contains no digests\n")

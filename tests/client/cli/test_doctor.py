@@ -1,3 +1,5 @@
+"""Tests for the checks of `edgecache doctor`."""
+
 from __future__ import annotations
 
 import asyncio
@@ -44,18 +46,18 @@ BOTH = ClusterInfo(
 )
 
 
-def test_without_a_node_only_the_network_is_judged() -> None:
+def test_node_checks_are_skipped_without_a_node() -> None:
     assert judge_node("http://here", "no answer within 3 s").ok is False
     assert judge_interfaces("no answer", [LO], []) == judge_agreement("", [OTHER]) == judge_members("") == []
 
 
-def test_the_doctor_names_the_node_that_answers() -> None:
+def test_reports_the_responding_node() -> None:
     check = judge_node("http://here", ALONE)
     assert check.ok
     assert "kitchen" in check.detail
 
 
-def test_the_doctor_names_the_parts_of_a_node_that_do_not_work() -> None:
+def test_reports_degraded_components() -> None:
     assert (
         judge_parts("no answer") == judge_parts(Readiness(parts={"disk": "ok", "encoder": "none", "cloud": "ok"})) == []
     )
@@ -64,14 +66,14 @@ def test_the_doctor_names_the_parts_of_a_node_that_do_not_work() -> None:
     disk, cloud = judge_parts(Readiness(parts=parts))
     assert (disk.name, disk.ok, disk.detail) == ("disk", False, full)
     assert (cloud.name, cloud.ok, cloud.detail) == ("cloud", False, expired)
-    assert "is there space" in disk.hint
+    assert "has free space" in disk.hint
 
 
 @pytest.mark.parametrize(
     ("hits", "ok", "said"),
-    [("memory", True, "node's memory"), ("socket", None, "socket"), ("network", None, "network"), ("", None, "HTTP")],
+    [("memory", True, "shared memory"), ("socket", None, "socket"), ("network", None, "network"), ("", None, "HTTP")],
 )
-def test_the_doctor_says_how_programs_get_what_memory_has(hits: str, ok: bool | None, said: str) -> None:
+def test_reports_the_client_transport(hits: str, ok: bool | None, said: str) -> None:
     (check,) = judge_hits(ALONE, hits)
     assert (check.ok, bool(check.hint)) == (ok, hits == "socket")
     assert said in check.detail
@@ -92,17 +94,29 @@ def seen(listens: str, *, secured: bool = False, mdns: bool = True) -> ClusterIn
     ("node", "places", "claims", "ok", "advice"),
     [
         (seen("127.0.0.1:7441"), [LO], [NEAR], None, "--cluster-key FILE --listen 0.0.0.0:7440, or"),
-        (seen("127.0.0.1:7441", secured=True), [LO], [NEAR], None, "start it with --listen 0.0.0.0:7440 beside"),
-        (seen("0.0.0.0:7441", secured=True), [LO], [NEAR], False, "has no IPv4 address for others"),
+        (
+            seen("127.0.0.1:7441", secured=True),
+            [LO],
+            [NEAR],
+            None,
+            "start it with --listen 0.0.0.0:7440 in addition to",
+        ),
+        (seen("0.0.0.0:7441", secured=True), [LO], [NEAR], False, "has no IPv4 address except loopback"),
         (seen("0.0.0.0:7441"), [LO, ETH], [NEAR], False, "UDP port 5353"),
         (seen("0.0.0.0:7441"), [LO, ETH], [OTHER], False, "UDP port 5353"),
-        (seen("192.168.1.9:7441"), [LO, ETH], [], False, "listens at 192.168.1.9, which no interface has now"),
+        (
+            seen("192.168.1.9:7441"),
+            [LO, ETH],
+            [],
+            False,
+            "listens on 192.168.1.9, which is not assigned to any interface",
+        ),
         (seen("0.0.0.0:7441", mdns=False), [LO, ETH], [], None, ""),
         (seen("0.0.0.0:7441"), [LO, ETH], [NEAR, OWN], True, ""),
         (ClusterInfo(NodeInfo(OWN.id)), [LO], [NEAR], None, "--listen 0.0.0.0:7440"),  # an earlier release
     ],
 )
-def test_the_doctor_says_why_others_do_not_hear_a_node(
+def test_explains_missing_announcement(
     node: ClusterInfo, places: list[InterfaceAddress], claims: list[Claim], ok: bool | None, advice: str
 ) -> None:
     (check,) = judge_interfaces(node, places, claims)
@@ -111,7 +125,7 @@ def test_the_doctor_says_why_others_do_not_hear_a_node(
     assert bool(check.hint) is bool(advice)
 
 
-def test_a_node_says_whether_a_cluster_key_is_in_use() -> None:
+def test_reports_whether_a_cluster_key_is_in_use() -> None:
     def judged(peer: str, *, secured: bool) -> Check:
         (check,) = judge_key(ClusterInfo(NodeInfo(OWN.id, "kitchen", cluster="home", peer=peer, secured=secured)))
         return check
@@ -124,7 +138,7 @@ def test_a_node_says_whether_a_cluster_key_is_in_use() -> None:
     assert judge_key("no answer") == []
 
 
-def test_a_node_of_this_cluster_that_is_no_member_may_have_another_key() -> None:
+def test_unjoined_node_suggests_key_mismatch() -> None:
     (check,) = judge_refused(ALONE, [OTHER])
     assert check.ok is False
     assert "the same --cluster-key FILE" in check.hint
@@ -140,7 +154,7 @@ def with_other(state: str) -> ClusterInfo:
     )
 
 
-async def test_a_node_on_another_machine_is_shown_the_token() -> None:
+async def test_token_is_sent_to_a_remote_node() -> None:
     async with node_that_answers(b'{"node": {"id": "1", "secured": true}}', token="token") as url:
         assert await ask_cluster(url, ["former", "token"]) == ClusterInfo(NodeInfo("1", secured=True))
         refused = await ask_cluster(url)
@@ -148,35 +162,35 @@ async def test_a_node_on_another_machine_is_shown_the_token() -> None:
     assert "--cluster-key FILE" in judge_node(url, refused).hint
 
 
-async def test_the_doctor_says_that_the_connection_was_refused() -> None:
+async def test_reports_refused_connection() -> None:
     assert await ask_cluster("http://127.0.0.1:1") == "Connection refused"
 
 
-def test_multicast_that_is_not_heard_points_at_the_firewall() -> None:
+def test_multicast_failure_suggests_the_firewall() -> None:
     assert judge_echo(ETH, None).ok
     assert "5353" in judge_echo(ETH, "the question was sent and not heard").hint
 
 
-def test_nobody_else_heard_is_a_fault_only_for_a_node_without_members() -> None:
+def test_empty_discovery_fails_only_without_members() -> None:
     assert judge_others(ALONE, [OTHER]).ok
     assert judge_others(ALONE, []).ok is False
     kept_here = judge_others(seen("127.0.0.1:7441"), [])  # as everybody's first node
     assert kept_here.ok is None
     assert "only nodes on this device" in kept_here.hint
-    assert judge_others(seen("0.0.0.0:7441", mdns=False), []).hint.startswith("without mDNS, give it --seed")
+    assert judge_others(seen("0.0.0.0:7441", mdns=False), []).hint.startswith("mDNS is disabled; pass --seed")
     found_by_a_seed = judge_others(BOTH, [])
     assert found_by_a_seed.ok is None
-    assert found_by_a_seed.hint.startswith("the members are known all the same")
+    assert found_by_a_seed.hint.startswith("the members are already known")
 
 
 @pytest.mark.parametrize(("seconds", "ok"), [(0.001, True), (0.4, None), (REFUSED, False), ("no answer", False)])
-def test_a_peer_is_reached_slowly_reached_or_not(seconds: float | str, ok: bool | None) -> None:
+def test_connection_is_rated_fast_slow_or_failed(seconds: float | str, ok: bool | None) -> None:
     check = judge_dial(OTHER, seconds)
     assert check.ok is ok
     assert bool(check.hint) is (ok is not True)
 
 
-def test_other_clusters_and_versions_are_named() -> None:
+def test_reports_cluster_and_version_mismatches() -> None:
     cluster, version = judge_agreement(ALONE, [OWN, OTHER])
     assert (cluster.ok, version.ok) == (True, True)
     cluster, version = judge_agreement(ALONE, [OWN, replace(OTHER, cluster="office", protocol_version=2)])
@@ -185,14 +199,14 @@ def test_other_clusters_and_versions_are_named() -> None:
     assert "garage speaks 2" in version.detail
 
 
-def test_members_that_are_not_alive_are_named() -> None:
+def test_reports_members_that_are_not_alive() -> None:
     alive, suspect = judge_members(BOTH)
     assert (alive.ok, suspect.ok) == (True, False)
     assert "suspect" in suspect.detail
     assert "garage" in suspect.hint
 
 
-def test_what_a_node_says_cannot_write_on_the_terminal() -> None:
+def test_node_response_is_escaped_for_the_terminal() -> None:
     rogue = ClusterInfo(NodeInfo("1", "\x1b[2J", cluster="a\nb"), [MemberInfo("2", "\r", peer="\x07", state="\x1b")])
     checks = [judge_node("http://here", rogue), *judge_agreement(rogue, []), *judge_members(rogue)]
     assert all((check.name + check.detail + check.hint).isprintable() for check in checks)
@@ -238,7 +252,7 @@ ANSWER = json.dumps(
 ).encode()
 
 
-async def test_a_node_is_asked_for_its_cluster() -> None:
+async def test_fetch_cluster_parses_the_response() -> None:
     async with node_that_answers(ANSWER) as url:
         assert await ask_cluster(url) == ALONE
 
@@ -246,13 +260,13 @@ async def test_a_node_is_asked_for_its_cluster() -> None:
 @pytest.mark.parametrize(
     ("body", "status"), [(b"", 200), (b"[]", 200), (b'{"members": 3}', 200), (ANSWER, 503), (b" " * 5_000_000, 200)]
 )
-async def test_the_doctor_reports_an_answer_that_no_node_gives(body: bytes, status: int) -> None:
+async def test_reports_invalid_response(body: bytes, status: int) -> None:
     async with node_that_answers(body, status) as url:
         assert isinstance(await ask_cluster(url), str)
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1:1", "nonsense", "http://[", "http://127.0.0.1:99999"])
-async def test_the_doctor_reports_a_url_where_nothing_answers(url: str) -> None:
+async def test_reports_unreachable_url(url: str) -> None:
     assert isinstance(await ask_cluster(url), str)
 
 
@@ -280,7 +294,7 @@ async def test_without_a_node_all_networks_are_searched(monkeypatch: pytest.Monk
     assert f"edgecache --url {url} status" in checks["a node to ask from here"].detail
 
 
-async def test_the_doctor_examines_node_and_network_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_checks_cover_node_and_network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "LISTEN_S", 0.1)
     monkeypatch.setattr(doctor, "present_addresses", lambda: [LO])
     async with node_that_answers(ANSWER) as url:

@@ -1,4 +1,4 @@
-"""`edgecache put` and `edgecache encode` with many pictures, some of which are none."""
+"""Tests for `edgecache put` and `encode` with valid and invalid images."""
 
 from __future__ import annotations
 
@@ -78,12 +78,12 @@ FAULTS = """\
 edgecache: photos/broken.jpg: cut off (422)
 edgecache: photos/gone.jpg: a link to /nowhere/gone.jpg, which is not there
 edgecache: photos/nil.jpg: the file is empty
-edgecache: 3 pictures done, 3 not
+edgecache: 3 images done, 3 failed
 """
 
 
 @pytest.mark.usefixtures("choosy", "folder")
-async def test_what_is_no_picture_costs_only_itself(run: Run) -> None:
+async def test_invalid_image_does_not_affect_the_others(run: Run) -> None:
     status, output, errors = await run("put", "photos")
     assert (status, digests(output), errors) == (1, GOOD, FAULTS)
     status, output, errors = await run("put", *(f"photos/{name}" for name in sorted(os.listdir("photos"))))
@@ -92,7 +92,7 @@ async def test_what_is_no_picture_costs_only_itself(run: Run) -> None:
 
 
 @pytest.mark.usefixtures("choosy", "folder")
-async def test_json_has_the_bad_ones_too(run: Run) -> None:
+async def test_json_includes_failures(run: Run) -> None:
     status, output, errors = await run("put", "photos", "--json")
     rows: list[dict[str, Any]] = json.loads(output)
     assert (status, errors) == (1, FAULTS)
@@ -106,12 +106,12 @@ async def test_json_has_the_bad_ones_too(run: Run) -> None:
 
 @pytest.mark.usefixtures("choosy", "folder")
 @pytest.mark.parametrize("command", ["similar", "put --name porch"])
-async def test_a_picture_that_is_alone_is_named_when_it_is_refused(run: Run, command: str) -> None:
+async def test_rejection_of_a_single_image_names_the_file(run: Run, command: str) -> None:
     answered = await run(*command.split(), "photos/broken.jpg")
     assert answered == (1, "", "edgecache: photos/broken.jpg: cut off (422)\n")
 
 
-async def test_features_of_pictures_with_one_name_are_all_kept(run: Run, folder: Path) -> None:
+async def test_images_with_the_same_name_get_separate_files(run: Run, folder: Path) -> None:
     (folder / "photos" / "deep" / "1.png").write_bytes(photo("another"))
     status, output, errors = await run("encode", "photos/1.jpg", "photos/deep", "-o", "made")
     other = f"made/1-{digest_of(photo('another')).hex()[:16]}.npy"
@@ -122,7 +122,7 @@ async def test_features_of_pictures_with_one_name_are_all_kept(run: Run, folder:
     assert (folder / "made" / "3.npy").exists()
 
 
-async def test_names_are_shown_safely(run: Run, folder: Path) -> None:
+async def test_file_names_are_escaped(run: Run, folder: Path) -> None:
     for name in (b"two words.jpg", b"two\nlines.jpg", b"caf\xe9.jpg", b"\x1b[31m.jpg"):
         (folder / "photos" / "deep" / os.fsdecode(name)).write_bytes(b"\xff\xd8\xff\0" + name)
     status, output, errors = await run("encode", "photos/deep", "-o", "made")
@@ -137,13 +137,13 @@ async def test_names_are_shown_safely(run: Run, folder: Path) -> None:
 @pytest.mark.parametrize(
     ("named", "status", "said"),
     [
-        (["empty"], 1, "edgecache: empty: no pictures in there\n"),
+        (["empty"], 1, "edgecache: empty: no images found\n"),
         (["photos/gone.jpg"], 1, "edgecache: photos/gone.jpg: a link to /nowhere/gone.jpg, which is not there\n"),
         (["photo/*.jpg"], 2, "edgecache: photo/*.jpg: No such file or directory\n"),
-        (["x.npy"], 1, "edgecache: x.npy: features, and no picture: edgecache put --features FILE IMAGE keeps them\n"),
+        (["x.npy"], 1, "edgecache: x.npy: contains features, not an image; use edgecache put --features FILE IMAGE\n"),
     ],
 )  # fmt: skip
-async def test_put_says_in_one_line_that_there_is_no_picture(
+async def test_put_reports_missing_images_in_one_line(
     run: Run, folder: Path, named: list[str], status: int, said: str
 ) -> None:
     (folder / "empty").mkdir()
@@ -151,7 +151,7 @@ async def test_put_says_in_one_line_that_there_is_no_picture(
     assert await run("put", *named) == (status, "", said)
 
 
-async def test_a_dead_node_ends_it_with_one_line(run: Run, folder: Path) -> None:
+async def test_dead_node_aborts_with_one_line(run: Run, folder: Path) -> None:
     for number in range(50):
         (folder / "photos" / "deep" / f"{number}.jpg").write_bytes(photo(str(number)))
     status, output, errors = await run("put", "photos/deep", "--url", NOWHERE)
@@ -163,15 +163,13 @@ async def test_a_dead_node_ends_it_with_one_line(run: Run, folder: Path) -> None
 
 
 @pytest.mark.usefixtures("folder")
-async def test_what_is_wrong_with_every_picture_is_said_once(run: Run) -> None:
+async def test_error_affecting_every_image_is_printed_once(run: Run) -> None:
     status, output, errors = await run("put", "photos/1.jpg", "photos/2.jpg", "--encoder", "unheard-of")
     assert (status, output, errors.count("\n")) == (1, "", 1)
     assert "(404)" in errors
 
 
-async def test_put_counts_a_refusal_that_comes_for_each_picture(
-    run: Run, serve: Serve, bare_node: FakeNode, folder: Path
-) -> None:
+async def test_repeated_errors_are_counted(run: Run, serve: Serve, bare_node: FakeNode, folder: Path) -> None:
     url = str((await serve(bare_node)).make_url("/"))
     for number in range(30):
         (folder / "photos" / "deep" / f"{number}.jpg").write_bytes(photo(str(number)))
@@ -181,17 +179,17 @@ async def test_put_counts_a_refusal_that_comes_for_each_picture(
     assert lines[-2].startswith(
         "edgecache: and 20 more: this node runs no encoder and has not heard of any: use a node"
     )
-    assert lines[-1] == "edgecache: 0 pictures done, 30 not"
+    assert lines[-1] == "edgecache: 0 images done, 30 failed"
 
 
-async def test_a_file_that_cannot_be_written_to_is_one_line(run: Run, folder: Path) -> None:
+async def test_unwritable_output_is_reported_in_one_line(run: Run, folder: Path) -> None:
     (folder / "file").touch()
     assert await run("encode", "photos/1.jpg", "-o", "file") == (2, "", "edgecache: file: File exists\n")
     assert await run("encode", "photos/1.jpg", "-o", "file/in") == (2, "", "edgecache: file/in: Not a directory\n")
 
 
 @pytest.mark.usefixtures("run")
-async def test_a_picture_comes_from_standard_input(node: FakeNode) -> None:
+async def test_image_is_read_from_standard_input(node: FakeNode) -> None:
     command = [*COMMAND, "encode", "-", "-o", "-", "--url", node.http]
     done = await asyncio.to_thread(subprocess.run, command, input=photo("1.jpg"), capture_output=True)
     assert (done.returncode, done.stderr) == (0, b"")
@@ -199,7 +197,7 @@ async def test_a_picture_comes_from_standard_input(node: FakeNode) -> None:
 
 
 @pytest.mark.usefixtures("run")
-async def test_ctrl_c_ends_it_with_a_count(choosy: Choosy, node: FakeNode, folder: Path) -> None:
+async def test_ctrl_c_prints_the_totals(choosy: Choosy, node: FakeNode, folder: Path) -> None:
     choosy.gate.clear()
     (folder / "photos" / "deep" / "4.jpg").write_bytes(b"slow")
     command = [*COMMAND, "put", "photos/deep", "--url", node.http]
@@ -208,11 +206,11 @@ async def test_ctrl_c_ends_it_with_a_count(choosy: Choosy, node: FakeNode, folde
     assert digests((await process.stdout.readline()).decode()) == [GOOD[2]]
     process.send_signal(signal.SIGINT)
     output, errors = await process.communicate()
-    assert (process.returncode, output, errors) == (130, b"", b"edgecache: interrupted: 1 picture done\n")
+    assert (process.returncode, output, errors) == (130, b"", b"edgecache: interrupted: 1 image done\n")
 
 
 @pytest.mark.usefixtures("run", "choosy", "folder")
-async def test_a_terminal_sees_how_far_it_is(node: FakeNode) -> None:
+async def test_progress_bar_is_shown_on_a_terminal(node: FakeNode) -> None:
     ours, terminal = pty.openpty()
     command = [*COMMAND, "put", "photos", "--url", node.http]
     process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, stderr=terminal)
@@ -227,10 +225,10 @@ async def test_a_terminal_sees_how_far_it_is(node: FakeNode) -> None:
     os.close(ours)
     assert digests(output.decode()) == GOOD
     assert b"| 1/6 [00:0" in seen
-    assert re.search(rb"\| 6/6 \[00:00 left, [^\r]*, 3 failed\]\r +\redgecache: 3 pictures done, 3 not", seen)
+    assert re.search(rb"\| 6/6 \[00:00 left, [^\r]*, 3 failed\]\r +\redgecache: 3 images done, 3 failed", seen)
 
 
-async def test_exactly_kept_features_are_bit_for_bit_what_was_made(run: Run, folder: Path) -> None:
+async def test_exact_features_are_lossless(run: Run, folder: Path) -> None:
     path = str(folder / "photos" / "1.jpg")
     assert (await run("put", path))[0] == 0
     assert (await run("put", "--exact", path))[0] == 0

@@ -1,4 +1,4 @@
-"""Keys from a terminal, which stays as it was."""
+"""Tests for unbuffered keyboard input."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from edgecache.client.cli.keyboard import keys
 
 
 @pytest.mark.parametrize("is_in_background", [False, True])
-async def test_keys_come_without_enter_but_not_to_a_job_in_the_background(
+async def test_keys_are_captured_without_enter_only_in_the_foreground(
     is_in_background: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     here, there = pty.openpty()

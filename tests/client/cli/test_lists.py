@@ -1,4 +1,4 @@
-"""Digests as programs print them and people save them."""
+"""Tests for extracting digests from text."""
 
 from __future__ import annotations
 
@@ -39,18 +39,18 @@ A, B = "a1" * 32, "b2" * 32
         ("", []),
     ],
 )
-def test_a_digest_is_found_and_the_name_of_a_file_is_none(line: str, digests: list[str]) -> None:
+def test_digests_are_found_but_file_names_are_ignored(line: str, digests: list[str]) -> None:
     assert digests_in(line) == digests
 
 
 @pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
-def test_a_list_is_read_however_it_was_saved(ending: str, encoding: str) -> None:
+def test_list_is_parsed_in_any_encoding_and_line_ending(ending: str, encoding: str) -> None:
     lines = ["digest,name", "", f"{A},one.jpg", "# a remark", "-----", f"{B},two.jpg", "", ""]
     assert list(listed(text_of(ending.join(lines).encode(encoding)))) == [(A, True), (B, True)]
 
 
-def test_a_damaged_digest_is_no_heading() -> None:
+def test_malformed_digest_is_not_mistaken_for_a_heading() -> None:
     assert list(listed(f"{A[:-1]}\nsha256:12\n{B}\nhash\n")) == [
         (A[:-1], False),
         ("sha256:12", False),
@@ -59,5 +59,5 @@ def test_a_damaged_digest_is_no_heading() -> None:
     ]
 
 
-def test_bytes_of_no_encoding_come_back_as_file_names_have_them() -> None:
+def test_undecodable_bytes_are_preserved_as_in_file_names() -> None:
     assert text_of(b"caf\xe9") == "caf\udce9"

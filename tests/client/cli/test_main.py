@@ -1,4 +1,4 @@
-"""`edgecache` on the command line: what it prints, what it writes, and its exit status."""
+"""Tests for the output, files and exit statuses of the `edgecache` command."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def photo(tmp_path: Path) -> Path:
     return path
 
 
-async def test_put_has_an_image_encoded_and_prints_its_digest(run: Run, photo: Path) -> None:
+async def test_put_encodes_an_image_and_prints_its_digest(run: Run, photo: Path) -> None:
     status, output, errors = await run("put", photo)
     assert (status, errors) == (0, "")
     assert output.startswith(f"{DIGEST}  {photo}  4×8 from encoder of camera-1 by edgecache/tiny@1 (int8, cosine 0.99")
     assert "from memory" in (await run("put", photo))[1]
 
 
-async def test_encode_writes_the_one_file_that_was_named(run: Run, photo: Path, tmp_path: Path) -> None:
+async def test_encode_writes_to_the_given_file(run: Run, photo: Path, tmp_path: Path) -> None:
     for name in ("out.npy", "out.safetensors"):
         assert (await run("encode", photo, "-o", tmp_path / name))[0] == 0
         assert (tmp_path / name).is_file()
@@ -65,7 +65,7 @@ async def test_encode_writes_the_one_file_that_was_named(run: Run, photo: Path, 
     for images in ([photo, second], [tmp_path]):  # two files, and a folder with two
         status, _, errors = await run("encode", *images, "-o", tmp_path / "both.npy")
         assert status == 2
-        assert "folder" in errors
+        assert "directory" in errors
 
 
 async def test_encode_writes_npy_files(run: Run, photo: Path, tmp_path: Path) -> None:
@@ -74,7 +74,7 @@ async def test_encode_writes_npy_files(run: Run, photo: Path, tmp_path: Path) ->
     assert (array.dtype.name, array.shape) == ("float32", (4, 8))
 
 
-async def test_get_says_what_it_found_and_writes_it(run: Run, photo: Path, tmp_path: Path) -> None:
+async def test_get_describes_and_writes_features(run: Run, photo: Path, tmp_path: Path) -> None:
     from safetensors.numpy import load_file
 
     await run("encode", photo, "-o", tmp_path)
@@ -83,7 +83,7 @@ async def test_get_says_what_it_found_and_writes_it(run: Run, photo: Path, tmp_p
     await run("get", DIGEST, "-o", tmp_path / "got.npy")
     assert np.array_equal(np.load(tmp_path / "got.npy"), np.load(tmp_path / "photo.npy"))
     status, _, errors = await run("get", DIGEST, "00" * 32, "-o", tmp_path / "many")
-    assert (status, errors) == (1, f"edgecache: {'00' * 32}: nobody holds its features\n")
+    assert (status, errors) == (1, f"edgecache: {'00' * 32}: features not found\n")
     assert list(load_file(tmp_path / "many")) == [DIGEST]
     await run("get", DIGEST, "-o", tmp_path / "one.safetensors")
     assert np.array_equal(load_file(tmp_path / "one.safetensors")[DIGEST], np.load(tmp_path / "photo.npy"))
@@ -98,20 +98,20 @@ async def test_features_go_to_standard_output_as_npy(run: Run, photo: Path, node
         assert output.returncode == 0
 
 
-async def test_has_and_rm_tell_by_their_status(run: Run, photo: Path) -> None:
+async def test_has_and_rm_set_the_exit_status(run: Run, photo: Path) -> None:
     assert await run("has", DIGEST) == (1, f"{DIGEST}  no\n", "")
     await run("put", photo)
     assert await run("has", DIGEST) == (0, f"{DIGEST}  yes  {WHERE}\n", "")
     assert await run("rm", DIGEST) == (0, f"{DIGEST}  forgotten\n", "")
-    assert await run("rm", DIGEST) == (1, "", f"edgecache: {DIGEST}: nobody held its features\n")
+    assert await run("rm", DIGEST) == (1, "", f"edgecache: {DIGEST}: no features to delete\n")
 
 
-async def test_features_made_elsewhere_are_put_for_an_image_or_a_digest(run: Run, photo: Path, tmp_path: Path) -> None:
+async def test_put_stores_precomputed_features_by_image_or_digest(run: Run, photo: Path, tmp_path: Path) -> None:
     np.save(tmp_path / "mine.npy", np.ones((2, 3), np.float32))
     named = ["--encoder", "mine", "--version", "1"]
     for of in (photo, DIGEST):
         status, output, _ = await run("put", "--features", tmp_path / "mine.npy", *named, of)
-        assert (status, output) == (0, f"{DIGEST}  kept on 1 node(s)\n")
+        assert (status, output) == (0, f"{DIGEST}  stored on 1 node(s)\n")
     assert (await run("has", DIGEST, *named))[0] == 0
     status, output, _ = await run("invalidate", "--encoder", "mine", "--version", "2")
     assert (status, output.startswith("mine: 1 older")) == (0, True)
@@ -140,11 +140,11 @@ async def test_invalidate_explains_a_version_that_no_node_runs(
         assert words in output
     assert json.loads((await run(*command, "--json"))[1])["current"] is False
     status, output, _ = await run(*command, "--now")
-    assert (status, output.startswith("edgecache/tiny: 812 older feature(s) gone")) == (0, True)
+    assert (status, output.startswith("edgecache/tiny: deleted 812 outdated feature(s)")) == (0, True)
     assert asked[-1] == ("edgecache/tiny", "11", True, "127.0.0.1 at camera-1")
 
 
-async def test_invalidate_refuses_a_mistyped_encoder_and_names_those_that_were_meant(run: Run, node: FakeNode) -> None:
+async def test_invalidate_rejects_a_mistyped_encoder_with_suggestions(run: Run, node: FakeNode) -> None:
     node.versions.registry.learn(EncoderIdentity.declared("colours", "1"))
     for wrong, meant in (("edgecache/tinny", "edgecache/tiny"), ("tiny", "edgecache/tiny"), ("Colors", "colours")):
         command = ["invalidate", "--encoder", wrong, "--version", "2"]
@@ -159,7 +159,7 @@ async def test_invalidate_refuses_a_mistyped_encoder_and_names_those_that_were_m
 
 
 @pytest.mark.parametrize("is_in_cloud", [True, None])
-async def test_invalidate_takes_an_encoder_that_only_the_cloud_may_know(
+async def test_invalidate_accepts_an_encoder_known_only_to_the_cloud(
     run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch, is_in_cloud: bool | None
 ) -> None:
     async def ask_cloud_for(name: str | None, version: str | None) -> bool | None:
@@ -172,9 +172,7 @@ async def test_invalidate_takes_an_encoder_that_only_the_cloud_may_know(
     assert node.versions.table.current()["edgecache/tinny"].version == "2"
 
 
-async def test_invalidate_asks_a_node_of_an_older_release_as_it_did(
-    run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_invalidate_falls_back_for_older_nodes(run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     class Invalidation(msgspec.Struct, forbid_unknown_fields=True):
         encoder: str
         version: str
@@ -187,7 +185,7 @@ async def test_invalidate_asks_a_node_of_an_older_release_as_it_did(
     assert (await run("invalidate", "--encoder", "edgecache/tinny", "--version", "2"))[0] == 0
 
 
-async def test_json_is_for_programs(run: Run, photo: Path, tmp_path: Path, node: FakeNode) -> None:
+async def test_json_output_is_machine_readable(run: Run, photo: Path, tmp_path: Path, node: FakeNode) -> None:
     (made,) = json.loads((await run("encode", photo, "--json", "-o", tmp_path))[1])
     assert made["image"] == str(photo)
     assert made["file"] == str(tmp_path / "photo.npy")
@@ -203,7 +201,7 @@ async def test_json_is_for_programs(run: Run, photo: Path, tmp_path: Path, node:
     assert answer == {"encoder": "mine", "version": "1", "forgotten": 0}
 
 
-async def test_status_and_peers_are_for_people(run: Run, node: FakeNode) -> None:
+async def test_status_and_peers_print_readable_text(run: Run, node: FakeNode) -> None:
     member = {**node.cluster()["node"], "id": "f" * 32, "name": "evil\x1b[31m\r\n\u202ename", "state": "dead"}
     node.other_members = [member]
     node.stats.delegated_out = 7
@@ -219,7 +217,7 @@ async def test_status_and_peers_are_for_people(run: Run, node: FakeNode) -> None
     assert "\x1b" not in output
 
 
-async def test_status_says_what_the_disk_holds_and_whether_the_cloud_works(node: FakeNode) -> None:
+async def test_status_reports_disk_and_cloud(node: FakeNode) -> None:
     disk = {"used_bytes": 2048, "capacity_bytes": 4096, "items": 2}
     cloud = {"hits": 1, "uploads": 3, "queued": 0, "degraded": 0, "trouble": ""}
 
@@ -235,13 +233,13 @@ async def test_status_says_what_the_disk_holds_and_whether_the_cloud_works(node:
     assert line.startswith("cloud     no such bucket: 3 features")
 
 
-async def test_a_full_disk_behind_standard_output_is_one_plain_line(node: FakeNode, run: Run) -> None:
+async def test_full_disk_on_stdout_is_reported_in_one_line(node: FakeNode, run: Run) -> None:
     command = f"{sys.executable} -m edgecache.client.cli.main status --url {node.http} > /dev/full"
     ended = await asyncio.to_thread(subprocess.run, command, shell=True, stderr=subprocess.PIPE, text=True)
     assert (ended.returncode, ended.stderr) == (2, "edgecache: No space left on device\n")
 
 
-async def test_options_may_stand_before_the_command(run: Run) -> None:
+async def test_options_may_precede_the_command(run: Run) -> None:
     assert json.loads((await run("--json", "peers"))[1])
     assert (await run("--url", NOWHERE, "peers"))[0] == 3
 
@@ -257,15 +255,15 @@ async def test_options_may_stand_before_the_command(run: Run) -> None:
         (["get", "0" * 63], "64 hexadecimal digits"),
         (["get", "0" * 64, "--encoder", "a b"], "visible ASCII"),
         (["get", "0" * 64, "--url", "ftp://x"], "http://HOST:PORT"),
-        (["get", "0" * 64, "--timeout", "0"], "above zero"),
+        (["get", "0" * 64, "--timeout", "0"], "a positive number"),
         (["encode", "a.jpg", "b.jpg", "-o", "-"], "one image"),
         (["put", "--features", "/dev/null", "--encoder", "mine", "--version", "1", "0" * 64], "npy"),
-        (["put", "--features", "x.npy", "a", "b"], "expected one"),
+        (["put", "--features", "x.npy", "a", "b"], "requires exactly one"),
         (["invalidate"], "--encoder"),
         (["frobnicate"], "frobnicate"),
     ],
 )
-async def test_wrong_usage_is_one_line_and_status_2(
+async def test_usage_error_prints_one_line_and_exits_2(
     run: Run, arguments: list[str], said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -277,14 +275,14 @@ async def test_wrong_usage_is_one_line_and_status_2(
 @pytest.mark.parametrize(
     "command", [f"get {'0' * 64}", f"has {'0' * 64}", f"rm {'0' * 64}", "status", "peers", "invalidate --encoder a"]
 )
-async def test_when_no_node_answers_it_is_one_line_and_status_3(run: Run, command: str) -> None:
+async def test_unreachable_node_prints_one_line_and_exits_3(run: Run, command: str) -> None:
     status, output, errors = await run(*command.split(), "--url", NOWHERE)
     assert (status, output, errors.count("\n")) == (3, "", 1)
     assert NOWHERE in errors
 
 
 @pytest.mark.parametrize(("ok", "url", "expected"), [(True, "", 0), (None, "", 0), (False, "", 1), (False, NOWHERE, 3)])
-async def test_the_doctor_says_what_fails_and_what_to_do(
+async def test_doctor_prints_failures_with_hints(
     run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch, ok: bool | None, url: str, expected: int
 ) -> None:
     async def examine(url: str, token: str | None) -> list[Check]:
@@ -340,12 +338,12 @@ async def test_a_shell_completes_commands_and_options(run: Run, typed: str, comp
     assert bool(answer.stdout.strip()) == bool(completed)
 
 
-async def test_common_flags_may_stand_before_a_subcommand(run: Run, tmp_path: Path) -> None:
+async def test_common_flags_may_precede_a_subcommand(run: Run, tmp_path: Path) -> None:
     file = tmp_path / "key"
     assert await run("key", "--json", "new", file) == (0, json.dumps({"file": str(file)}) + "\n", "")
 
 
-async def test_a_key_is_changed_in_two_steps_and_no_secret_is_printed(run: Run, tmp_path: Path) -> None:
+async def test_key_rotation_takes_two_steps_and_prints_no_secret(run: Run, tmp_path: Path) -> None:
     file = tmp_path / "key"
     await run("key", "new", file)
     (former,) = read_keys(file)
@@ -389,7 +387,7 @@ async def test_top_without_a_terminal_prints_one_table(run: Run) -> None:
     assert row.split()[:3] == ["camera-1", "alive", "0"]
 
 
-async def test_top_on_a_terminal_fits_it_and_ends_with_q(node: FakeNode, run: Run) -> None:
+async def test_top_fits_the_terminal_and_quits_on_q(node: FakeNode, run: Run) -> None:
     assert (await run("status"))[0] == 0
     here, there = pty.openpty()
     fcntl.ioctl(there, termios.TIOCSWINSZ, struct.pack("HHHH", 20, 60, 0, 0))
@@ -409,11 +407,11 @@ async def test_top_on_a_terminal_fits_it_and_ends_with_q(node: FakeNode, run: Ru
     assert await process.wait() == 0
     os.close(here)
     lines = re.sub(rb"\x1b\[[0-9]*[A-Z]", b"", shown).decode().splitlines()
-    assert "q ends" in lines[0]
+    assert "press q to quit" in lines[0]
     assert max(map(len, lines)) <= 60
 
 
-async def test_top_as_json_has_no_rates_for_a_silent_member(run: Run, node: FakeNode) -> None:
+async def test_top_json_has_no_rates_for_an_unresponsive_member(run: Run, node: FakeNode) -> None:
     dead = {
         "id": "d" * 32,
         "name": "gone",
@@ -432,13 +430,13 @@ async def test_top_as_json_has_no_rates_for_a_silent_member(run: Run, node: Fake
 
 
 @pytest.mark.parametrize("interval", ["0", "-1", "nan", "1e9"])
-async def test_top_refuses_an_interval_that_is_none(run: Run, interval: str) -> None:
+async def test_top_rejects_invalid_interval(run: Run, interval: str) -> None:
     status, _, errors = await run("top", "--interval", interval)
     assert status == 2
     assert "expected 0.1 to 3600 seconds" in errors
 
 
-async def test_top_and_bench_say_when_no_node_answers(run: Run) -> None:
+async def test_top_and_bench_report_an_unreachable_node(run: Run) -> None:
     for command in ("top", "bench"):
         assert (await run(command, "--url", NOWHERE))[0] == 3
 
@@ -462,12 +460,12 @@ async def test_bench_measures_hits_where_no_encoder_runs(
     status, output, _ = await run("bench", "--count", "2", "--url", url)
     assert status == 0
     assert output.splitlines()[1].split()[:2] == ["memory", "8"]
-    assert "no encoder answers" in output
+    assert "no encoder is available" in output
     assert len(bare_node.store.memory) == 0
 
 
 @pytest.mark.parametrize("count", ["1", "0", "10001"])
-async def test_bench_refuses_a_count_that_is_none(run: Run, count: str) -> None:
+async def test_bench_rejects_invalid_count(run: Run, count: str) -> None:
     status, _, errors = await run("bench", "--count", count)
     assert (status, errors) == (2, f"edgecache: count {count}: expected 2 to 10000\n")
 

@@ -1,4 +1,4 @@
-"""Many things asked of one client."""
+"""Tests for bounded concurrency and retries."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> tuple[Callable[[Node], Patience]
     return make, pauses
 
 
-async def test_answers_come_in_order_and_only_some_are_under_way() -> None:
+async def test_results_are_ordered_and_concurrency_is_bounded() -> None:
     under_way = most = 0
 
     async def work(number: int) -> int:
@@ -66,7 +66,7 @@ async def test_answers_come_in_order_and_only_some_are_under_way() -> None:
     assert most == AT_ONCE
 
 
-async def test_the_first_error_ends_all_work_under_way() -> None:
+async def test_first_error_cancels_work_in_flight() -> None:
     ended = 0
 
     async def work(number: int) -> None:
@@ -84,7 +84,7 @@ async def test_the_first_error_ends_all_work_under_way() -> None:
     assert ended == AT_ONCE
 
 
-async def test_a_command_asks_a_busy_node_again_when_it_says(
+async def test_busy_node_is_retried_after_the_requested_delay(
     patient: tuple[Callable[[Node], Patience], list[float]],
 ) -> None:
     make, pauses = patient
@@ -98,7 +98,7 @@ async def test_a_command_asks_a_busy_node_again_when_it_says(
 
 
 @pytest.mark.parametrize("refusal", [Refused(422, "no image"), Refused(503, "no encoder here", 60.0)])
-async def test_a_command_repeats_no_lasting_refusal(
+async def test_permanent_refusal_is_not_retried(
     patient: tuple[Callable[[Node], Patience], list[float]], refusal: Refused
 ) -> None:
     make, pauses = patient
@@ -108,7 +108,7 @@ async def test_a_command_repeats_no_lasting_refusal(
     assert pauses == []
 
 
-async def test_a_living_node_without_an_answer_is_asked_again(
+async def test_timeout_on_a_live_node_is_retried(
     patient: tuple[Callable[[Node], Patience], list[float]],
 ) -> None:
     make, _ = patient

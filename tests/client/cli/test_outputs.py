@@ -1,4 +1,4 @@
-"""Files of features: named after their pictures, and whole or not there."""
+"""Tests for writing npy and safetensors files."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def features(image: bytes) -> Features:
     return Features(array, key, 1.0, "float32", Source.ENCODER, "camera-1")
 
 
-def test_pictures_of_one_name_have_a_file_each(tmp_path: Path) -> None:
+def test_images_with_the_same_name_get_separate_files(tmp_path: Path) -> None:
     files = FeatureFiles(str(tmp_path / "made"))
     written = [files.write(name, features(image)) for name, image in
                (("a/x.jpg", b"1"), ("b/x.png", b"2"), ("c/x.jpg", b"1"), ("y.jpg", b"3"), ("-", b"4"))]  # fmt: skip
@@ -41,14 +41,14 @@ def test_pictures_of_one_name_have_a_file_each(tmp_path: Path) -> None:
     assert len(list((tmp_path / "made").iterdir())) == 4
 
 
-def test_on_a_memory_card_names_that_differ_by_case_are_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_names_collide_on_a_case_insensitive_file_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Path, "exists", lambda _: True)  # as the probe's name in other letters is there
     files = FeatureFiles(str(tmp_path))
     assert files.write("IMG_1.JPG", features(b"1"))[1]
     assert not files.write("img_1.jpg", features(b"2"))[1]
 
 
-def test_a_name_that_no_file_can_have_costs_only_itself(tmp_path: Path) -> None:
+def test_invalid_file_name_does_not_affect_the_others(tmp_path: Path) -> None:
     files = FeatureFiles(str(tmp_path))
     with pytest.raises(Unreadable, match="File name too long"):
         files.write("x" * 255, features(b"1"))
@@ -59,7 +59,7 @@ def test_a_name_that_no_file_can_have_costs_only_itself(tmp_path: Path) -> None:
     lambda path: write_npy(path, features(b"1")),
     lambda path: FeatureFiles(str(Path(path).parent)).write(path, features(b"1")),
 ])  # fmt: skip
-def test_a_full_disk_leaves_no_half_file(
+def test_full_disk_leaves_no_partial_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, write: Callable[[str], object]
 ) -> None:
     def values(_: Features) -> bytes:
@@ -72,7 +72,7 @@ def test_a_full_disk_leaves_no_half_file(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_many_features_go_to_one_file_as_they_come(tmp_path: Path) -> None:
+def test_features_are_streamed_into_one_file(tmp_path: Path) -> None:
     path = tmp_path / "many"
     made = {f"sha256:{digest_of(bytes([number])).hex()}": features(bytes([number])) for number in range(40)}
     with safetensors_file(str(path), 100) as add:
@@ -83,14 +83,14 @@ def test_many_features_go_to_one_file_as_they_come(tmp_path: Path) -> None:
     assert all(np.array_equal(loaded[name], one.array) for name, one in made.items())
 
 
-def test_a_file_that_was_there_stays_when_it_cannot_be_opened(tmp_path: Path) -> None:
+def test_existing_file_survives_a_failed_open(tmp_path: Path) -> None:
     (tmp_path / "x.npy").mkdir()
     with pytest.raises(IsADirectoryError):
         write_npy(str(tmp_path / "x.npy"), features(b"1"))
     assert (tmp_path / "x.npy").is_dir()
 
 
-def test_a_file_of_one_picture_has_what_lies_beside_its_features(tmp_path: Path) -> None:
+def test_single_image_file_includes_metadata(tmp_path: Path) -> None:
     plain, path = features(b"1"), str(tmp_path / "one.safetensors")
     note = {"grid_thw": entry("grid_thw", [[1, 2, 2]]), "prompt": "wie groß?"}
     write_safetensors(

@@ -1,4 +1,4 @@
-"""What a command reads, whatever it turns out to be."""
+"""Tests for reading files and pipes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from edgecache.client.images.files import Unreadable
 from edgecache.protocol.keys import digest_of
 
 
-async def test_what_no_node_takes_is_told_by_its_digest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_oversized_file_yields_its_digest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_reading, "FILE_BYTES_MAX", 100)
     monkeypatch.setattr(client_reading, "_CHUNK_BYTES", 7)
     file = tmp_path / "photo.jpg"
@@ -22,18 +22,18 @@ async def test_what_no_node_takes_is_told_by_its_digest(tmp_path: Path, monkeypa
     file.write_bytes(b"x" * 100)
     assert await read_file(str(file), 10) == TooLargeToSend(digest_of(b"x" * 100), 100, 10)
     file.write_bytes(b"x" * 101)
-    with pytest.raises(Unreadable, match="101 bytes, expected a picture of at most 100"):
+    with pytest.raises(Unreadable, match="101 bytes; the limit for an image is 100"):
         await read_file(str(file), 10)
 
 
-async def test_what_cannot_be_read_says_why(tmp_path: Path) -> None:
+async def test_unreadable_file_reports_the_reason(tmp_path: Path) -> None:
     with pytest.raises(Unreadable, match="No such file or directory"):
         await read_file(str(tmp_path / "vanished.jpg"))
     with pytest.raises(Unreadable, match="Is a directory"):
         await read_file(str(tmp_path))
 
 
-async def test_a_pipe_is_waited_for_and_not_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiting_for_a_pipe_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     writer = threading.Thread(target=pipe.write_bytes, args=[b"x" * 100_000])
@@ -41,5 +41,5 @@ async def test_a_pipe_is_waited_for_and_not_for_ever(tmp_path: Path, monkeypatch
     assert await read_file(str(pipe)) == b"x" * 100_000
     writer.join()
     monkeypatch.setattr(client_reading, "WRITER_TIMEOUT_S", 0.01)
-    with pytest.raises(Unreadable, match=r"nobody has written for 0.01 s"):
+    with pytest.raises(Unreadable, match=r"nothing was written to this pipe within 0.01 s"):
         await read_file(str(pipe))

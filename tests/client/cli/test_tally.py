@@ -1,4 +1,4 @@
-"""What a command says of many things."""
+"""Tests for reporting the results of many items."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from edgecache.client.cli.tally import Tally
 
 
-def test_a_json_list_that_has_begun_also_ends(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_list_is_terminated_after_an_interrupt(capsys: pytest.CaptureFixture[str]) -> None:
     with suppress(KeyboardInterrupt), Tally(as_json=True) as tally:
         tally.well({"image": "a"}, "a line for people")
         tally.badly({"image": "b"}, "b", "no image")
@@ -19,7 +19,7 @@ def test_a_json_list_that_has_begun_also_ends(capsys: pytest.CaptureFixture[str]
     assert errors == "edgecache: b: no image\n"
 
 
-def test_nothing_is_an_empty_json_list_unless_there_was_an_error(capsys: pytest.CaptureFixture[str]) -> None:
+def test_no_results_print_an_empty_list_unless_interrupted(capsys: pytest.CaptureFixture[str]) -> None:
     with Tally(as_json=True):
         pass
     assert capsys.readouterr().out == "[]\n"
@@ -28,9 +28,9 @@ def test_nothing_is_an_empty_json_list_unless_there_was_an_error(capsys: pytest.
     assert capsys.readouterr().out == ""
 
 
-def test_the_count_says_one_picture_and_two_pictures() -> None:
+def test_summary_uses_singular_and_plural() -> None:
     tally = Tally(as_json=True)
     tally.done = 1
-    assert tally.count("picture") == "1 picture done"
+    assert tally.count("image") == "1 image done"
     tally.done, tally.failed = 9998, 2
-    assert tally.count("picture") == "9,998 pictures done, 2 not"
+    assert tally.count("image") == "9,998 images done, 2 failed"

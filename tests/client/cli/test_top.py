@@ -1,4 +1,4 @@
-"""Rates between two readings of every member's counters."""
+"""Tests for the rates and the table of `edgecache top`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def reading(at: float, **by_name: dict[str, Any] | None) -> Reading:
     return Reading(at, {"node": {"id": "b"}, "members": rows}, by_name)
 
 
-def test_rates_are_differences_over_time_and_the_asked_node_is_first() -> None:
+def test_rates_are_per_second_and_the_responding_node_is_first() -> None:
     before = reading(10.0, a=stats(0), b=stats(100, {"memory": 50}))
     after = reading(12.0, a=stats(0), b=stats(300, {"memory": 200, "peer": 30}, misses=20, encodes=10, bytes_in=4096))
     first, second = members(before, after)
@@ -34,7 +34,7 @@ def test_rates_are_differences_over_time_and_the_asked_node_is_first() -> None:
     assert second["hit_ratio"] is None
 
 
-def test_what_members_tell_of_themselves_is_passed_on() -> None:
+def test_member_stats_are_passed_through() -> None:
     ahead = {"sequence": {"used": 3, "wasted": 1}, "hour": {"used": 0, "wasted": 0}}
     now = stats(10, evictions=4) | {"prefetch": ahead, "utilisation": 0.98, "evictions_by_reason": {"capacity": 4}}
     [row] = members(reading(0.0, a=stats(0)), reading(2.0, a=now))
@@ -43,7 +43,7 @@ def test_what_members_tell_of_themselves_is_passed_on() -> None:
     assert "75" in lines([row])[1].split()
 
 
-def test_who_did_not_answer_or_has_restarted_has_no_rates() -> None:
+def test_unresponsive_or_restarted_member_has_no_rates() -> None:
     silent = members(reading(0.0, a=stats(5)), reading(1.0, a=None))
     restarted = members(reading(0.0, a=stats(5)), reading(1.0, a=stats(2)))
     new = members(reading(0.0), reading(1.0, a=stats(2)))
@@ -52,7 +52,7 @@ def test_who_did_not_answer_or_has_restarted_has_no_rates() -> None:
         assert "-" in lines([row])[1]
 
 
-def test_members_that_want_a_key_are_told_from_those_that_are_off() -> None:
+def test_missing_key_is_distinguished_from_offline_members() -> None:
     silent, off = reading(0.0, b=stats(0), a=None), reading(0.0, b=stats(0), a=None)
     off.cluster["members"][1]["state"] = "dead"
     assert not needs_key(silent), "a cluster without a key"
@@ -70,14 +70,14 @@ def test_several_members_are_summed_in_the_last_line() -> None:
     assert total.endswith("14     50 %")
 
 
-def test_devices_with_one_host_name_are_told_apart() -> None:
+def test_duplicate_host_names_are_disambiguated() -> None:
     rows = members(reading(0.0, a=stats(0), b=stats(0)), reading(1.0, a=stats(0), b=stats(0)))
     for row in rows:
         row["name"] = "raspberrypi"
     assert [line.split("  ")[0] for line in lines(rows)[1:3]] == ["raspberrypi b", "raspberrypi a"]
 
 
-def test_a_narrow_terminal_gets_fewer_columns_and_keeps_the_telling_ones() -> None:
+def test_narrow_terminal_drops_optional_columns() -> None:
     long = {"camera-in-the-entrance-hall-of-the-north-wing": stats(90, {"memory": 80}, misses=10, bytes_in=1 << 30)}
     rows = members(reading(0.0, **{name: stats(0) for name in long}), reading(1.0, **long))
     table = lines(rows, 60)
@@ -88,7 +88,7 @@ def test_a_narrow_terminal_gets_fewer_columns_and_keeps_the_telling_ones() -> No
     assert len(lines(rows, 300)[0].split()) == len(lines(rows)[0].split())
 
 
-def test_a_name_cannot_write_to_the_terminal() -> None:
+def test_member_names_are_escaped() -> None:
     rows = members(reading(0.0, a=stats(0)), reading(1.0, a=stats(0)))
     rows[0]["name"] = "\x1b[2Jgone"
     assert "\x1b" not in "".join(lines(rows))

@@ -1,4 +1,4 @@
-"""`edgecache watch` as a user runs it."""
+"""Tests for `edgecache watch`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 pytest.importorskip("av", reason="films need PyAV")
 
 
-async def test_a_film_becomes_lines(run: Run, tmp_path: Path) -> None:
+async def test_video_produces_json_lines(run: Run, tmp_path: Path) -> None:
     path, out = film(tmp_path / "corridor.mp4", [CORRIDOR] * 40), tmp_path / "frames.jsonl"
     status, printed, errors = await run("watch", path, "--fps", 10, "--promise", ".99", "--name", "door", "--out", out)
     assert (status, errors) == (0, "")
@@ -44,22 +44,22 @@ async def test_a_film_becomes_lines(run: Run, tmp_path: Path) -> None:
     ("arguments", "status", "error"),
     [
         (["missing.mp4"], 2, "missing.mp4: No such file or directory"),
-        ([__file__], 1, f"{__file__}: neither a film nor a picture"),
+        ([__file__], 1, f"{__file__}: not a video or an image"),
         (["rtsp://admin:hunter2@127.0.0.1:1/"], 1, "rtsp://127.0.0.1:1: Connection refused"),
-        (["ftp://camera"], 2, "source 'ftp'://…: expected a film, a folder, "),
-        ([__file__, "--fps", "0"], 2, "fps 0.0: expected frames a second, above 0 and at most 1000"),
+        (["ftp://camera"], 2, "source 'ftp'://…: expected a video file, a directory, "),
+        ([__file__, "--fps", "0"], 2, "fps 0.0: expected a frame rate above 0 and at most 1000"),
         ([__file__, "--promise", "99"], 2, "promise 99.0: expected a cosine above 0, at most 1"),
         ([__file__, "--out", "/missing/out"], 2, "/missing/out: No such file or directory"),
         ([__file__, "--plot", "/missing/plot.png"], 2, "/missing/plot.png: No such file or directory"),
     ],
 )
-async def test_bad_input_is_one_plain_line(run: Run, arguments: list[str], status: int, error: str) -> None:
+async def test_bad_input_is_reported_in_one_line(run: Run, arguments: list[str], status: int, error: str) -> None:
     ended, printed, errors = await run("watch", *arguments)
     assert (ended, printed, errors.count("\n")) == (status, "", 1)
     assert errors.startswith(f"edgecache: {error}")
 
 
-async def test_ctrl_c_ends_it_with_one_line_and_keeps_all(node: FakeNode, serve: Serve, tmp_path: Path) -> None:
+async def test_ctrl_c_prints_a_summary_and_keeps_the_output(node: FakeNode, serve: Serve, tmp_path: Path) -> None:
     import asyncio
 
     url, out = str((await serve(node)).make_url("/")).rstrip("/"), tmp_path / "frames.jsonl"
@@ -85,7 +85,7 @@ async def test_ctrl_c_ends_it_with_one_line_and_keeps_all(node: FakeNode, serve:
     assert json.loads(out.read_text())["file"] == str(tmp_path / "shots" / "1.png")
 
 
-def test_lines_are_added_to_those_of_earlier_runs(tmp_path: Path) -> None:
+def test_output_is_appended_to_earlier_runs(tmp_path: Path) -> None:
     path = tmp_path / "frames.jsonl"
     path.write_text('{"time": 1}\n{"ti')  # a power cut
     for number in (2, 3):
@@ -95,7 +95,7 @@ def test_lines_are_added_to_those_of_earlier_runs(tmp_path: Path) -> None:
     assert path.read_text() == '{"time": 1}\n{"ti\n{"time": 2}\n{"time": 3}\n'
 
 
-def test_a_full_disk_leaves_no_half_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_leaves_no_partial_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lines = JsonLines(str(tmp_path / "frames.jsonl"))
     lines.write({"time": 1})
 

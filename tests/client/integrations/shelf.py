@@ -1,4 +1,4 @@
-"""Stands in for a `SyncClient`: keeps features in a dict, and fails as a test says."""
+"""A fake `SyncClient` that stores features in a dict and supports fault injection."""
 
 from __future__ import annotations
 

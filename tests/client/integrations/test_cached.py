@@ -1,4 +1,4 @@
-"""A vision-language model that asks nodes first: the same answers to the last bit, from fewer runs of its tower."""
+"""Tests that `cached` models give bit-identical output while running the vision tower less often."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def same(some, others) -> bool:
 
 
 @pytest.mark.parametrize("kind", MODELS)
-def test_a_picture_is_encoded_once_on_all_devices(kind) -> None:
+def test_image_is_encoded_once_across_devices(kind) -> None:
     plain, shelf = tiny(kind), Shelf()
     # A chat's second turn has the first one's picture again; then two texts at once, with one picture and with two.
     questions = [asked(plain, *texts) for texts in ([[CAT]], [[CAT, DOG]], [[CAT, DOG]], [[DOG], [CAR, CAT]])]
@@ -73,7 +73,7 @@ def test_a_picture_is_encoded_once_on_all_devices(kind) -> None:
 
 
 @pytest.mark.parametrize("kind", ["llava", "qwen3_vl", "smolvlm"])
-def test_beams_are_the_same(kind) -> None:
+def test_beam_search_output_is_unchanged(kind) -> None:
     plain, shelf = tiny(kind), Shelf()
     question = asked(plain, [CAT], [DOG, CAR])
     expected = Watched(plain).answer(question, num_beams=2)
@@ -81,7 +81,7 @@ def test_beams_are_the_same(kind) -> None:
         assert torch.equal(Watched(edgecache.cached(tiny(kind), client=shelf)).answer(question, num_beams=2), expected)
 
 
-def test_forward_asks_too() -> None:
+def test_forward_uses_the_cache() -> None:
     model = Watched(edgecache.cached(tiny("qwen2_vl"), client=Shelf()))
     question = asked(model.model, [CAT])
     with torch.no_grad():
@@ -91,7 +91,7 @@ def test_forward_asks_too() -> None:
     assert model.runs == 2  # one of them to count tokens
 
 
-def test_other_weights_never_see_its_features() -> None:
+def test_different_weights_do_not_share_features() -> None:
     shelf = Shelf()
     for seed in (7, 8):
         plain = tiny("llava", seed)
@@ -110,7 +110,7 @@ def by_data(weight) -> None:  # as adapters are merged
 
 
 @pytest.mark.parametrize("change", [by_optimizer, by_data])
-def test_weights_that_change_make_it_another_encoder(change) -> None:
+def test_weight_change_creates_a_new_version(change) -> None:
     model, shelf = Watched(edgecache.cached(tiny("qwen2_5_vl"), client=Shelf())), Shelf()
     question = asked(model.model, [CAT])
     before = model.answer(question)
@@ -124,7 +124,7 @@ def test_weights_that_change_make_it_another_encoder(change) -> None:
     assert torch.equal(after, Watched(plain).answer(question))
 
 
-def test_the_weights_type_matters_and_the_pixels_type_does_not() -> None:
+def test_cache_key_depends_on_weight_dtype_but_not_pixel_dtype() -> None:
     shelf = Shelf()
     model = Watched(edgecache.cached(tiny("gemma3"), client=shelf))
     question = asked(model.model, [CAT])
@@ -137,7 +137,7 @@ def test_the_weights_type_matters_and_the_pixels_type_does_not() -> None:
     assert wide.runs == 1
 
 
-def test_what_is_not_of_that_release_is_not_used() -> None:
+def test_entry_with_an_unknown_layout_is_ignored() -> None:
     shelf = Shelf()
     model = Watched(edgecache.cached(tiny("llava"), client=shelf))
     question = asked(model.model, [CAT])
@@ -177,10 +177,10 @@ def test_without_a_node_the_model_works_as_before(caplog) -> None:
     assert torch.equal(model.answer(question), model.answer(question))
     assert (model.runs, shelf.held) == (2, {})
     [record] = caplog.records
-    assert "until a node answers: it is dead" in record.message
+    assert "until a node responds: it is dead" in record.message
 
 
-def test_a_slow_node_is_waited_for_no_longer_than_encoding_is_worth(monkeypatch) -> None:
+def test_slow_node_times_out_relative_to_encoding_time(monkeypatch) -> None:
     monkeypatch.setattr(sharing, "PATIENCE_MIN_S", 0.01)
     shelf = Shelf()
     model = Watched(edgecache.cached(tiny("llava"), client=shelf))
@@ -211,7 +211,7 @@ def test_a_tower_in_training_gets_its_gradients() -> None:
     assert not shelf.held
 
 
-def test_videos_go_the_plain_way() -> None:
+def test_videos_bypass_the_cache() -> None:
     shelf = Shelf()
     model = edgecache.cached(tiny("qwen3_vl"), client=shelf)
     frames = {"pixel_values_videos": CAT.pixels(16, 3 * 2 * 14**2), "video_grid_thw": torch.tensor([[2, 2, 4]])}
@@ -246,7 +246,7 @@ def by_method(projector) -> None:
 
 
 @pytest.mark.parametrize("change", [by_layer, by_hook, by_method])
-def test_what_others_add_to_a_tower_goes_the_plain_way(caplog, change) -> None:
+def test_third_party_code_in_the_tower_bypasses_the_cache(caplog, change) -> None:
     shelf = Shelf()
     model = Watched(edgecache.cached(tiny("llava"), client=shelf))
     question = asked(model.model, [CAT])
@@ -254,10 +254,10 @@ def test_what_others_add_to_a_tower_goes_the_plain_way(caplog, change) -> None:
     change(model.model.model.multi_modal_projector)
     assert not torch.equal(model.answer(question), before)
     assert len(shelf.held) == 1
-    assert "test_cached takes part in it" in caplog.text
+    assert f"it runs code from {__name__}" in caplog.text
 
 
-def test_a_user_who_asks_the_tower_gets_all_of_it() -> None:
+def test_direct_call_returns_all_tower_outputs() -> None:
     model = edgecache.cached(tiny("paligemma"), client=Shelf())
     for _ in range(2):
         with torch.no_grad():
@@ -265,7 +265,7 @@ def test_a_user_who_asks_the_tower_gets_all_of_it() -> None:
         settled()
 
 
-def test_in_a_compiled_graph_the_tower_runs(monkeypatch) -> None:
+def test_compiled_graph_bypasses_the_cache(monkeypatch) -> None:
     model = Watched(edgecache.cached(tiny("llava"), client=Shelf()))
     question = asked(model.model, [CAT])
     model.answer(question)
@@ -275,7 +275,7 @@ def test_in_a_compiled_graph_the_tower_runs(monkeypatch) -> None:
     assert model.runs == 1
 
 
-def test_copies_ask_for_themselves() -> None:
+def test_copied_model_is_cached_independently() -> None:
     shelf = Shelf()
     model = edgecache.cached(edgecache.cached(tiny("llava"), client=Shelf()), client=shelf)
     question = asked(model, [CAT])
@@ -287,7 +287,7 @@ def test_copies_ask_for_themselves() -> None:
     assert len(shelf.held) == 2
 
 
-def test_another_process_may_be_sent_the_model() -> None:
+def test_model_can_be_pickled() -> None:
     shelf = Shelf()
     model = edgecache.cached(tiny("llava"), client=shelf)
     data = io.BytesIO()
@@ -299,10 +299,10 @@ def test_another_process_may_be_sent_the_model() -> None:
     assert (shelf.gets, sent.model.model.get_image_features._sharing._client.gets) == (1, 1)
 
 
-def test_other_models_are_left_as_they_are(caplog) -> None:
+def test_unsupported_models_are_unchanged(caplog) -> None:
     words = tiny("llava").model.language_model
     with caplog.at_level(logging.WARNING):
         assert edgecache.cached(words) is words
-    assert "LlamaModel runs its vision tower for every picture" in caplog.text
+    assert "LlamaModel runs its vision tower for every image" in caplog.text
     with pytest.raises(edgecache.InvalidValue, match="model of type str"):
         edgecache.cached("llava")

@@ -1,4 +1,4 @@
-"""A chat handler of llama-cpp-python, with a stand-in for llama.cpp, which takes long to build."""
+"""Tests for the llama-cpp-python integration. llama.cpp is slow to build, so they use a fake."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def test_each_tile_is_encoded_once_on_all_devices(tower: Path) -> None:
         assert handler.library.encodes == expected
 
 
-def test_a_picture_that_is_aligned_otherwise_is_another(tower: Path) -> None:
+def test_different_tiling_is_a_miss(tower: Path) -> None:
     shelf = Shelf()
     for expected in (2, 0):
         plain, handler = Handler(tower), Handler(tower)
@@ -148,7 +148,7 @@ def test_a_picture_that_is_aligned_otherwise_is_another(tower: Path) -> None:
         assert handler.library.encodes == expected
 
 
-def test_another_tower_and_other_options_are_another_encoder(tower: Path) -> None:
+def test_tower_and_options_determine_the_version(tower: Path) -> None:
     shelf = Shelf()
     other = tower.with_name("other.gguf")
     other.write_bytes(b"other weights")
@@ -163,14 +163,14 @@ def test_another_tower_and_other_options_are_another_encoder(tower: Path) -> Non
         assert handler.library.encodes == expected
 
 
-def test_without_a_node_a_chat_goes_on_as_before(tower: Path) -> None:
+def test_chat_works_without_a_node(tower: Path) -> None:
     shelf = Shelf()
     shelf.dies_after = 0
     handler = edgecache.cached(Handler(tower), client=shelf)
     assert handler.chat(DOG) == Handler(tower).chat(DOG)
 
 
-def test_a_node_that_dies_meanwhile_costs_no_picture(tower: Path) -> None:
+def test_node_failure_loses_no_image(tower: Path) -> None:
     shelf = Shelf()
     edgecache.cached(Handler(tower), client=shelf).chat(DOG)
     shelf.dies_after = 2  # one is asked whether it is there, and one tile comes
@@ -179,15 +179,15 @@ def test_a_node_that_dies_meanwhile_costs_no_picture(tower: Path) -> None:
     assert handler.library.encodes == 2
 
 
-def test_what_cannot_be_cached_is_named(tower: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_unsupported_handlers_are_reported(tower: Path, caplog: pytest.LogCaptureFixture) -> None:
     handler = Handler(tower)
     handler.chat(CAT)
     with pytest.raises(edgecache.InvalidValue, match="call `cached` before the first chat"):
         edgecache.cached(handler, client=Shelf())
     whole = type("Llama", (), {"chat_handler": None, "__module__": "llama_cpp.llama"})()
-    with pytest.raises(edgecache.InvalidValue, match="expected a chat handler that reads pictures"):
+    with pytest.raises(edgecache.InvalidValue, match="expected a chat handler that supports images"):
         edgecache.cached(whole, client=Shelf())
     older = Handler(tower)
     older._mtmd_cpp = SimpleNamespace()
     edgecache.cached(older, client=Shelf())
-    assert "Handler encodes every picture: this release takes no features, 0.3.38 does" in caplog.text
+    assert "Handler encodes every image: this llama-cpp-python cannot accept cached features; use 0.3.38" in caplog.text

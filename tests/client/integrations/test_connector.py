@@ -1,4 +1,4 @@
-"""vLLM's connector, between a scheduler and a worker that ask as vLLM's do."""
+"""Tests for the vLLM connector, with a fake scheduler and worker."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ class Engine:
         return len(encode)
 
 
-def test_a_second_engine_encodes_nothing_that_the_first_has_seen(vllm, model, monkeypatch) -> None:
+def test_second_engine_reuses_features_from_the_first(vllm, model, monkeypatch) -> None:
     shelf = Shelf()
     first, second = Engine(model, shelf, monkeypatch), Engine(model, shelf, monkeypatch)
     assert first.answer(picture(1), picture(2)) == 2
@@ -133,14 +133,14 @@ def test_a_second_engine_encodes_nothing_that_the_first_has_seen(vllm, model, mo
     assert torch.equal(second.cache["as it came over HTTP"], first.cache["picture 1"])
 
 
-def test_other_weights_are_another_encoder(vllm, model, monkeypatch) -> None:
+def test_different_weights_do_not_share_features(vllm, model, monkeypatch) -> None:
     shelf = Shelf()
     assert Engine(model, shelf, monkeypatch).answer(picture(1)) == 1
     save_file(tiny("llava", seed=8).state_dict(), f"{model.model}/model.safetensors")
     assert Engine(model, shelf, monkeypatch).answer(picture(1)) == 1
 
 
-def test_features_of_another_shape_are_not_promised(vllm, model, monkeypatch) -> None:
+def test_features_of_the_wrong_shape_are_a_miss(vllm, model, monkeypatch) -> None:
     shelf = Shelf()
     Engine(model, shelf, monkeypatch).answer(picture(1))
     [key] = shelf.held
@@ -148,7 +148,7 @@ def test_features_of_another_shape_are_not_promised(vllm, model, monkeypatch) ->
     assert Engine(model, shelf, monkeypatch).answer(picture(1)) == 1
 
 
-def test_a_slow_or_dead_node_costs_at_most_a_share_of_encoding(vllm, model, monkeypatch) -> None:
+def test_slow_or_dead_node_times_out_relative_to_encoding_time(vllm, model, monkeypatch) -> None:
     shelf = Shelf()
     engine = Engine(model, shelf, monkeypatch)
     engine.answer(picture(1))
@@ -162,13 +162,13 @@ def test_a_slow_or_dead_node_costs_at_most_a_share_of_encoding(vllm, model, monk
 
 
 @pytest.mark.parametrize("feature", [picture(1, modality="video"), picture(1, lora="an adapter:")])
-def test_videos_and_adapters_are_left_alone(vllm, model, monkeypatch, feature) -> None:
+def test_videos_and_adapters_bypass_the_cache(vllm, model, monkeypatch, feature) -> None:
     shelf = Shelf()
     assert Engine(model, shelf, monkeypatch).answer(feature) == 1
     assert not shelf.held
 
 
-def test_an_address_in_place_of_pixels_is_left_alone(vllm, model, monkeypatch) -> None:
+def test_shared_memory_handle_bypasses_the_cache(vllm, model, monkeypatch) -> None:
     shelf, feature = Shelf(), picture(1)
     engine = Engine(model, shelf, monkeypatch)
     feature.data.get_data = lambda: {"address": torch.zeros(1), "monotonic_id": torch.zeros(1)}
@@ -176,15 +176,15 @@ def test_an_address_in_place_of_pixels_is_left_alone(vllm, model, monkeypatch) -
     assert not shelf.gets
 
 
-def test_a_model_without_files_is_left_alone(vllm, model, monkeypatch, caplog) -> None:
+def test_model_without_files_bypasses_the_cache(vllm, model, monkeypatch, caplog) -> None:
     model.model = "nobody/nothing"
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     assert Engine(model, Shelf(), monkeypatch).answer(picture(1)) == 1
-    assert "the vision tower runs for every picture: the files of nobody/nothing" in caplog.text
+    assert "the vision tower runs for every image: the files of nobody/nothing" in caplog.text
 
 
-def test_another_vllm_and_another_option_are_refused_in_words(vllm, model, monkeypatch) -> None:
-    with pytest.raises(InvalidValue, match="ec_connector_extra_config 'port': there are cluster_key, exact"):
+def test_unsupported_vllm_and_unknown_options_are_rejected(vllm, model, monkeypatch) -> None:
+    with pytest.raises(InvalidValue, match="ec_connector_extra_config 'port': expected one of cluster_key, exact"):
         Engine(model, Shelf(), monkeypatch, port=1)
     monkeypatch.delattr(Base, "ensure_cache_available")
     vllm["vllm"].__version__ = "0.16.0"

@@ -1,4 +1,4 @@
-"""What models return is taken apart, and comes together in the same form."""
+"""Tests for splitting and reassembling model outputs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ DEEP = [tokens(3, 40), tokens(3, 60)]
         ),
     ],
 )
-def test_it_comes_together_again(output, form) -> None:
+def test_output_round_trips(output, form) -> None:
     pictures, found = apart(output)
     assert (str(found), len(pictures)) == (form, 2)
     again = together(pictures, [1, 1], Form.read(form))
@@ -35,12 +35,12 @@ def test_it_comes_together_again(output, form) -> None:
     assert str(ImageFeatures(dict(again))) == str(output)
 
 
-def test_crops_of_one_text_make_one_entry() -> None:
+def test_crops_of_one_prompt_form_one_entry() -> None:
     crops = [tokens(1), tokens(1, 4), tokens(1, 8)]
     entries = together(crops, [2, 0, 1], Form("list")).pooler_output
     assert [entry.shape for entry in entries] == [(2, 4), (0, 4), (1, 4)]
 
 
 @pytest.mark.parametrize("text", [None, "", "list", "list many list", "dict 0 list", "list 0 list 0"])
-def test_another_note_is_no_form(text) -> None:
+def test_malformed_layout_parses_as_none(text) -> None:
     assert Form.read(text) is None

@@ -1,4 +1,4 @@
-"""What mlx-vlm is given as `vision_cache=`, with stand-ins for it and for MLX, which are made for Macs."""
+"""Tests for the mlx-vlm integration. MLX targets Macs, so they use fakes."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def answer(model: Model, pixels: Any, cache: VisionCache | None = None) -> Any:
     return said
 
 
-def test_a_picture_is_encoded_once_on_all_devices() -> None:
+def test_image_is_encoded_once_across_devices() -> None:
     shelf, plain = Shelf(), Model()
     for expected_runs in (2, 0):
         model = Model()
@@ -103,7 +103,7 @@ def test_a_picture_is_encoded_once_on_all_devices() -> None:
         assert model.runs == expected_runs
 
 
-def test_other_weights_are_another_encoder() -> None:
+def test_different_weights_do_not_share_features() -> None:
     shelf = Shelf()
     for weight in (0.1, 0.2):
         model = Model(weight=weight)
@@ -111,7 +111,7 @@ def test_other_weights_are_another_encoder() -> None:
         assert model.runs == 1
 
 
-def test_a_call_that_ended_early_gives_its_name_to_no_other_picture() -> None:
+def test_key_of_an_aborted_call_is_not_reused() -> None:
     model, shelf = Model(), Shelf()
     cache = edgecache.vision_cache(model, client=shelf)
     assert cache.get(key_of(CAT)) is None  # and then Ctrl-C
@@ -129,7 +129,7 @@ def test_without_a_node_the_model_works_as_before() -> None:
     assert model.runs == 2
 
 
-def test_features_of_models_that_put_them_are_kept_in_their_shape() -> None:
+def test_put_preserves_the_shape() -> None:
     model, shelf = Model("gemma4"), Shelf()
     model.encode_image = None
     cache = edgecache.vision_cache(model, client=shelf)
@@ -143,10 +143,12 @@ def test_features_of_models_that_put_them_are_kept_in_their_shape() -> None:
     assert cache.get("processed:2") is None
 
 
-def test_an_unknown_model_is_named(caplog: pytest.LogCaptureFixture) -> None:
+def test_unsupported_model_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     model, shelf = Model("qwen3_vl"), Shelf()
     answer(model, CAT, edgecache.vision_cache(model, client=shelf))
     assert not shelf.gets
-    assert "qwen3_vl runs its vision tower for every picture: known are gemma3, paligemma, qwen2" in caplog.text
-    with pytest.raises(edgecache.InvalidValue, match=r"SimpleNamespace: expected one that mlx_vlm\.load has returned"):
+    assert (
+        "qwen3_vl runs its vision tower for every image; supported model types: gemma3, paligemma, qwen2" in caplog.text
+    )
+    with pytest.raises(edgecache.InvalidValue, match=r"SimpleNamespace: expected a model returned by mlx_vlm\.load"):
         edgecache.vision_cache(SimpleNamespace())

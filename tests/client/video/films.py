@@ -1,4 +1,4 @@
-"""Tiny films that tests make on the spot."""
+"""Generates tiny video files for tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A camera on loopback that speaks RTSP (RFC 2326), as much of it as a player needs, over one connection."""
+"""A minimal RTSP (RFC 2326) camera on loopback that sends control and media over one connection."""
 
 from __future__ import annotations
 

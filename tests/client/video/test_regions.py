@@ -1,4 +1,4 @@
-"""Boxes that a detector follows, and tiles: each is a stream of its own."""
+"""Tests for tracked regions and tiles."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def encode(image: Any) -> Any:
 MINE: Any = {"encode": encode, "encoder": "mine", "version": "1"}
 
 
-async def test_a_box_that_trembles_is_held_still() -> None:
+async def test_jittering_box_is_stabilized() -> None:
     rng = np.random.default_rng(1)
     async with Client(NOWHERE, **MINE) as cache:
         person = cache.stream("cam1").region("person 7")
@@ -41,7 +41,7 @@ async def test_a_box_that_trembles_is_held_still() -> None:
         assert person.box == held
 
 
-async def test_only_tiles_in_which_something_changes_are_encoded() -> None:
+async def test_only_changed_tiles_are_encoded() -> None:
     calls = []
 
     def counted(image: Any) -> Any:
@@ -59,26 +59,26 @@ async def test_only_tiles_in_which_something_changes_are_encoded() -> None:
         assert [features.reused_from is None for features in made] == [True, False, False, False]
 
 
-def test_tiles_cover_the_picture() -> None:
+def test_tiles_cover_the_image() -> None:
     assert tiles(np.zeros((5, 7, 3)), 2) == [(0, 0, 3, 2), (3, 0, 7, 2), (0, 2, 3, 5), (3, 2, 7, 5)]
     assert overlap((0, 0, 4, 4), (2, 0, 6, 4)) == pytest.approx(1 / 3)
     assert overlap((0, 0, 1, 1), (5, 5, 6, 6)) == 0
 
 
-async def test_what_is_no_part_of_a_picture() -> None:
+async def test_invalid_regions_are_rejected() -> None:
     async with Client(NOWHERE, **MINE) as cache:
         camera = cache.stream("cam1")
         region: Any = camera.region("x")
         for box in ((0, 0, 0, 5), (500, 0, 600, 5), (5, 5, 2, 9), (0, 0, float("nan"), 5), (1, 2), "left"):
             with pytest.raises(InvalidValue, match="box"):
                 await region.encode(CORRIDOR, box)
-        with pytest.raises(InvalidValue, match="expected an array or a Pillow picture"):
+        with pytest.raises(InvalidValue, match="expected an array or a Pillow image"):
             await region.encode("photo.jpg", (0, 0, 5, 5))
-        with pytest.raises(InvalidValue, match="across 0: expected a whole number from 1 to 8"):
+        with pytest.raises(InvalidValue, match="across 0: expected an integer from 1 to 8"):
             await camera.tiles(CORRIDOR, 0)
 
 
-async def test_without_await_it_is_the_same() -> None:
+async def test_sync_regions_behave_like_async() -> None:
     def story() -> None:
         with SyncClient(NOWHERE, **MINE) as cache:
             camera = cache.stream("cam1")

@@ -1,4 +1,4 @@
-"""The reuse rule on invented scenes: when an earlier frame's features are given again, and what it learns."""
+"""Tests for the reuse policy on synthetic scenes."""
 
 from __future__ import annotations
 
@@ -46,19 +46,19 @@ def test_the_first_frame_is_encoded_and_a_still_scene_reuses_it() -> None:
     assert rule.stats.frames == 200
 
 
-def test_what_changes_is_encoded() -> None:
+def test_changed_frame_is_encoded() -> None:
     rule = settled()
     assert shown(rule, frame(0.3)).reused is None
 
 
-def test_a_scene_that_comes_back_has_its_own_features() -> None:
+def test_recurring_scene_reuses_its_key_frame() -> None:
     rule = settled()
     shown(rule, frame(0.5), 7, OTHERS)
     assert shown(rule, frame(0.5), 7, OTHERS).reused == 7
     assert shown(rule, frame(), 1).reused == 0
 
 
-def test_slow_change_does_not_creep_through() -> None:
+def test_gradual_drift_triggers_encoding() -> None:
     """Each frame is as good as the one before it, but not as the last that was encoded."""
     rule = settled()
     looks = [shown(rule, frame(step / 100)) for step in range(100)]
@@ -66,12 +66,12 @@ def test_slow_change_does_not_creep_through() -> None:
     assert max(look.distance for look in looks if look.reused is not None) <= 1
 
 
-def test_a_picture_of_another_size_is_another_picture() -> None:
+def test_frame_of_a_different_size_is_encoded() -> None:
     rule = settled()
     assert shown(rule, frame(kind="360p")).distance == float("inf")
 
 
-def test_an_encoder_that_sees_more_than_the_thumbnail_is_found_out_at_once() -> None:
+def test_first_check_detects_a_sensitive_encoder() -> None:
     """Its features of one still scene differ each time, so nothing is reused."""
     rule: Reuse[int] = Reuse()
     rng = np.random.default_rng(4)
@@ -88,31 +88,31 @@ def test_a_promise_of_one_reuses_nothing() -> None:
 
 
 @pytest.mark.parametrize("promise", [0, -1, 1.01, float("nan"), float("inf")])
-def test_no_other_promise_is_taken(promise: float) -> None:
+def test_invalid_promise_is_rejected(promise: float) -> None:
     with pytest.raises(InvalidValue, match="expected a cosine above 0, at most 1"):
         Reuse(promise)
 
 
-def test_another_encoder_begins_anew() -> None:
+def test_encoder_change_resets_the_policy() -> None:
     rule = settled()
     rule.forget()
     assert shown(rule, frame()).reused is None
 
 
-def test_features_of_another_shape_are_no_evidence() -> None:
+def test_features_of_a_different_shape_are_not_compared() -> None:
     rule = settled()
     shown(rule, frame(0.5), features=np.ones((3, 8), np.float32))
     assert rule.stats.broken == 0
 
 
-def test_it_remembers_a_few_key_frames() -> None:
+def test_key_frames_are_bounded() -> None:
     rule = settled()
     for step in range(1, KEY_FRAMES + 1):
         shown(rule, frame(scene=np.roll(SCENE, (step, 1), (0, 1))), step, OTHERS)
     assert shown(rule, frame()).reused is None
 
 
-def test_the_share_that_may_be_broken_falls_with_each_check() -> None:
+def test_violation_bound_falls_with_each_check() -> None:
     rule: Reuse[int] = Reuse()
     assert rule.stats.broken_share_max == 1
     shares = []

@@ -1,4 +1,4 @@
-"""Which frames are looked at, and when they were, whatever a film says."""
+"""Tests for frame sampling and timestamps."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ def taken(rate: float, fps: float, seconds: float = 10) -> list[float]:
 
 
 @pytest.mark.parametrize("rate", [5, 12.5, 24, 25, 29.97, 30, 60])
-def test_five_a_second_are_five_whatever_the_camera_has(rate: float) -> None:
+def test_sample_rate_is_independent_of_source_rate(rate: float) -> None:
     times = taken(rate, 5)
     assert len(times) == pytest.approx(50, abs=1)
     assert all(abs(time - number / 5) <= 0.5 / rate + 1e-9 for number, time in enumerate(times))
 
 
-def test_more_than_there_are_is_all() -> None:
+def test_rate_above_source_rate_selects_every_frame() -> None:
     assert len(taken(10, 100)) == 100
 
 
-def test_a_camera_whose_frames_come_late_and_early_loses_none() -> None:
+def test_jitter_loses_no_frames() -> None:
     sampler = Sampler(5, 0.2)
     assert all(sampler.takes(number / 5 + 0.03 * (-1) ** number) for number in range(100))
 
@@ -37,13 +37,13 @@ def test_after_a_gap_there_is_no_burst() -> None:
     assert [sampler.takes(60 + number / 30) for number in range(4)] == [True, False, False, False]
 
 
-def test_times_never_go_back() -> None:
+def test_timeline_is_monotonic() -> None:
     timeline = Timeline(0.1)
     times = [100.0, 100.1, None, 100.3, 0.0, 0.1, math.nan, 5.0]
     assert [timeline.at(time) for time in times] == pytest.approx([0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 5.4])
 
 
 @pytest.mark.parametrize("fps", [0, -1, math.nan, math.inf, 1001])
-def test_frames_a_second_that_nobody_can_look_at(fps: float) -> None:
-    with pytest.raises(InvalidValue, match="expected frames a second"):
+def test_invalid_frame_rate_is_rejected(fps: float) -> None:
+    with pytest.raises(InvalidValue, match="expected a frame rate"):
         check_fps(fps)

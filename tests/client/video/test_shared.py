@@ -1,4 +1,4 @@
-"""Key frames that devices share by the name of their stream: what one has encoded, the other reuses."""
+"""Tests for sharing key frames between devices."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def watched(camera: Stream, count: int = 5) -> list[str]:
     return ["encoded" if features.reused_from is None else "reused" for features in made]
 
 
-async def test_the_second_device_encodes_next_to_nothing(connect: Connect, node: FakeNode) -> None:
+async def test_second_device_reuses_shared_key_frames(connect: Connect, node: FakeNode) -> None:
     first, second, third = [await connect(node, **MINE) for _ in range(3)]
     assert (await watched(first.stream("corridor"))).count("encoded") >= len(SCENES)
     await first.close()
@@ -40,7 +40,7 @@ async def test_the_second_device_encodes_next_to_nothing(connect: Connect, node:
     assert (await watched(third.stream("another"))).count("encoded") >= len(SCENES)
 
 
-async def test_features_are_of_the_frame_that_is_named(connect: Connect, node: FakeNode) -> None:
+async def test_reused_features_belong_to_the_reported_frame(connect: Connect, node: FakeNode) -> None:
     first, second = await connect(node, **MINE), await connect(node, **MINE)
     await watched(first.stream("corridor"))
     await first.close()
@@ -55,7 +55,7 @@ async def test_features_are_of_the_frame_that_is_named(connect: Connect, node: F
                 assert np.allclose(named.array, given.array, atol=1)
 
 
-async def test_devices_that_run_together_learn_of_each_other(
+async def test_concurrent_devices_exchange_key_frames(
     connect: Connect, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shared, "EVERY_S", 0.0)
@@ -69,7 +69,7 @@ async def test_devices_that_run_together_learn_of_each_other(
     assert encoded[1] <= 3
 
 
-async def test_a_record_that_lies_is_found_out_at_once(connect: Connect, node: FakeNode) -> None:
+async def test_first_check_detects_a_false_record(connect: Connect, node: FakeNode) -> None:
     """It says that the corridor's picture has the features of the street."""
     cache = await connect(node, **MINE)
     street = await cache.encode(STREET)
@@ -85,7 +85,7 @@ async def test_a_record_that_lies_is_found_out_at_once(connect: Connect, node: F
         assert np.abs(given.array - encode(CORRIDOR)).max() < 5
 
 
-async def test_features_that_are_gone_are_encoded(connect: Connect, node: FakeNode) -> None:
+async def test_deleted_features_are_encoded_again(connect: Connect, node: FakeNode) -> None:
     first, second = await connect(node, **MINE), await connect(node, **MINE)
     camera = first.stream("corridor")
     made = [await camera.encode(seen(scene)) for scene in SCENES]
@@ -95,7 +95,7 @@ async def test_features_that_are_gone_are_encoded(connect: Connect, node: FakeNo
     assert (await watched(second.stream("corridor"))).count("encoded") >= len(SCENES)
 
 
-async def test_without_a_node_a_stream_is_on_its_own() -> None:
+async def test_stream_works_without_a_node() -> None:
     async with Client(NOWHERE, **MINE) as cache:
         assert (await watched(cache.stream("corridor"))).count("reused") > len(SCENES)
 
@@ -104,7 +104,7 @@ def thumbnail(value: float = 0.5, channels: int = 3) -> Thumbnail:
     return Thumbnail(np.full((SIDE, SIDE, channels), value, np.float32), ((1280, 720), 0.875))
 
 
-def test_a_record_keeps_the_latest_and_takes_no_nonsense() -> None:
+def test_record_keeps_the_newest_entries_and_ignores_malformed_ones() -> None:
     pixels = np.zeros((SIDE, SIDE, 3), np.uint8)
     names = [entry_name(KeyFrame(bytes([number]) * 32, thumbnail())) for number in range(2 * KEYS_MAX)]
     record = merged(dict.fromkeys(names[:3], pixels), dict.fromkeys(names, pixels))

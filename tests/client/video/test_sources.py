@@ -1,4 +1,4 @@
-"""What a SOURCE is, and that no log ever has its password."""
+"""Tests for parsing video sources and hiding their passwords."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from edgecache.protocol.errors import InvalidValue
         ("rtsp://hunter2 /", "rtsp://…"),
     ],
 )
-def test_its_name_is_the_place_alone(address: str, name: str) -> None:
+def test_name_contains_only_scheme_host_and_port(address: str, name: str) -> None:
     source = source_of(address)
     assert source.name == name
     assert source.address.partition("://")[2] == address.partition("://")[2]
 
 
-def test_a_source_is_a_film_a_folder_or_a_camera(tmp_path: Path) -> None:
+def test_source_kind_is_detected(tmp_path: Path) -> None:
     film = tmp_path / "a:b.mp4"
     film.touch()
     assert source_of(film).kind is Kind.FILM
@@ -44,10 +44,10 @@ def test_a_source_is_a_film_a_folder_or_a_camera(tmp_path: Path) -> None:
     assert source_of("https://server/film.mp4").kind is Kind.WEB
 
 
-def test_what_is_none() -> None:
+def test_invalid_source_is_rejected() -> None:
     with pytest.raises(Unreadable, match="No such file"):
         source_of("missing.mp4")
     for address in ("ftp://admin:hunter2@camera/", "concat://a|b", "rtsp://", "rtmp:///live", "a\0b"):
-        with pytest.raises(InvalidValue, match="expected a film") as refusal:
+        with pytest.raises(InvalidValue, match="expected a video file") as refusal:
             source_of(address)
         assert "hunter2" not in str(refusal.value)

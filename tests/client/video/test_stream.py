@@ -1,4 +1,4 @@
-"""`Client.stream`: frames that look the same get an earlier one's features, and nothing is stored for them."""
+"""Tests for feature reuse in `Client.stream`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def encode(image: Any) -> Any:
 MINE: Any = {"encode": encode, "encoder": "mine", "version": "1"}
 
 
-async def test_a_still_scene_is_encoded_once_and_then_now_and_then() -> None:
+async def test_static_scene_is_encoded_only_initially_and_for_checks() -> None:
     async with Client(NOWHERE, **MINE) as cache:
         camera = cache.stream("cam1", promise=0.99)
         made = [await camera.encode(seen(CORRIDOR)) for _ in range(50)]
@@ -54,7 +54,7 @@ async def test_a_still_scene_is_encoded_once_and_then_now_and_then() -> None:
         assert (await camera.encode(seen(STREET))).reused_from is None
 
 
-async def test_reused_features_are_stored_nowhere(connect: Connect, node: FakeNode) -> None:
+async def test_reused_features_are_not_stored(connect: Connect, node: FakeNode) -> None:
     cache = await connect(node, **MINE)
     camera = cache.stream("cam1")
     made = [await camera.encode(seen(CORRIDOR)) for _ in range(20)]
@@ -64,7 +64,7 @@ async def test_reused_features_are_stored_nowhere(connect: Connect, node: FakeNo
     )
 
 
-async def test_the_same_name_is_the_same_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_same_name_returns_the_same_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clients, "STREAMS_MAX", 2)
     async with Client(NOWHERE, **MINE) as cache:
         first = cache.stream("cam1")
@@ -74,7 +74,7 @@ async def test_the_same_name_is_the_same_stream(monkeypatch: pytest.MonkeyPatch)
         assert cache.stream("cam1") is first
 
 
-async def test_another_version_ends_the_reuse_of_older_features() -> None:
+async def test_new_version_stops_reuse_of_older_features() -> None:
     async with Client(NOWHERE, **MINE) as cache:
         camera = cache.stream("cam1")
         for _ in range(20):
@@ -86,7 +86,7 @@ async def test_another_version_ends_the_reuse_of_older_features() -> None:
         assert versions[-1] == "2"
 
 
-async def test_a_file_that_is_overwritten_meanwhile_teaches_nothing(tmp_path: Path) -> None:
+async def test_file_overwritten_during_encoding_is_not_a_key_frame(tmp_path: Path) -> None:
     file = tmp_path / "latest.npy"
 
     def overwrites(image: Any) -> Any:
@@ -101,7 +101,7 @@ async def test_a_file_that_is_overwritten_meanwhile_teaches_nothing(tmp_path: Pa
             assert (await cache.stream("cam1").encode(file)).reused_from is None
 
 
-async def test_what_has_no_thumbnail_is_encoded_each_time(connect: Connect, node: FakeNode) -> None:
+async def test_image_without_a_thumbnail_is_always_encoded(connect: Connect, node: FakeNode) -> None:
     camera = (await connect(node)).stream("cam1")
     depths = np.zeros((20, 20), np.uint16)
     assert [(await camera.encode(depths)).reused_from for _ in range(5)] == [None] * 5
@@ -109,13 +109,13 @@ async def test_what_has_no_thumbnail_is_encoded_each_time(connect: Connect, node
         await camera.encode(7)  # type: ignore[arg-type]
 
 
-async def test_a_wrong_promise_is_refused() -> None:
+async def test_invalid_promise_is_rejected() -> None:
     async with Client(NOWHERE) as cache:
         with pytest.raises(InvalidValue, match=r"promise 99: expected"):
             cache.stream("cam1", promise=99)
 
 
-async def test_without_await_it_is_the_same(node: FakeNode, serve: Serve) -> None:
+async def test_sync_stream_behaves_like_async(node: FakeNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
     def story() -> None:

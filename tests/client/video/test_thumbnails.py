@@ -1,4 +1,4 @@
-"""Thumbnails of whatever a user hands in: the same scene gives nearly the same one, in any form."""
+"""Tests for thumbnails of every supported image type."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def file(form: str) -> bytes:
     return written.getvalue()
 
 
-async def test_every_form_of_a_picture_has_nearly_the_same_thumbnail(tmp_path: Path) -> None:
+async def test_all_image_types_give_nearly_the_same_thumbnail(tmp_path: Path) -> None:
     (tmp_path / "frame.jpg").write_bytes(file("JPEG"))
     forms = [
         PICTURE,
@@ -44,11 +44,11 @@ async def test_every_form_of_a_picture_has_nearly_the_same_thumbnail(tmp_path: P
 
 
 @pytest.mark.parametrize("mode", ["1", "L", "P", "LA", "RGBA", "CMYK", "YCbCr"])
-async def test_every_mode_of_8_bits_has_one(mode: str) -> None:
+async def test_every_8_bit_mode_has_a_thumbnail(mode: str) -> None:
     assert await thumbnail_of(PICTURE.convert(mode)) is not None
 
 
-async def test_what_cannot_be_compared_has_none(tmp_path: Path) -> None:
+async def test_unsupported_input_has_no_thumbnail(tmp_path: Path) -> None:
     for image in (
         np.zeros((4, 4), np.uint16), np.zeros((4, 4, 3), np.float32), np.zeros((3, 400, 400), np.uint8),
         np.zeros((0, 4, 3), np.uint8), np.zeros(4, np.uint8), PICTURE.convert("I"), PICTURE.convert("F"),
@@ -57,7 +57,7 @@ async def test_what_cannot_be_compared_has_none(tmp_path: Path) -> None:
         assert await thumbnail_of(image) is None, image
 
 
-async def test_the_smallest_picture_has_one() -> None:
+async def test_smallest_image_has_a_thumbnail() -> None:
     made = await thumbnail_of(np.full((1, 1, 3), 255, np.uint8))
     assert made is not None
     assert made.pixels.min() == pytest.approx(1)

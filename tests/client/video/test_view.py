@@ -1,4 +1,4 @@
-"""Which part of a picture an encoder sees is found out by asking it."""
+"""Tests for detecting an encoder's center crop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.client.video.films import bmp
 
 
 @pytest.mark.parametrize("part", [7 / 8, 1.0, None])
-async def test_the_middle_square_or_all_of_it(part: float | None) -> None:
+async def test_detects_center_crop_or_whole_image(part: float | None) -> None:
     async def encode(pixels: Any) -> Any:
         height, width = pixels.shape[:2]
         side = height if part is None else round(height * part)
@@ -26,7 +26,7 @@ async def test_the_middle_square_or_all_of_it(part: float | None) -> None:
     assert await seen_by(encode) == part
 
 
-async def test_the_small_model_sees_the_whole_square() -> None:
+async def test_tiny_model_uses_the_full_central_square() -> None:
     encoder = load("edgecache/tiny")
 
     async def encode(pixels: Any) -> Any:
@@ -35,7 +35,7 @@ async def test_the_small_model_sees_the_whole_square() -> None:
     assert await seen_by(encode) == 1.0
 
 
-def test_its_pictures_are_the_same_in_each_release() -> None:
+def test_probe_images_are_stable_across_releases() -> None:
     """Or nodes would encode them again."""
     digests = [digest_of(picture(part).tobytes()).hex()[:8] for part in (None, 7 / 8, 1.0)]
     assert digests == ["39fcad6d", "f81efdfc", "8030de0a"]

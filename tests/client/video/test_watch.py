@@ -1,4 +1,4 @@
-"""`Client.watch` on films, cameras and folders that a test makes."""
+"""Tests for `Client.watch` with generated videos, cameras and directories."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def corridor(tmp_path: Path) -> Path:
     return film(tmp_path / "corridor.mp4", [CORRIDOR] * 100 + [STREET] * 10)
 
 
-async def test_a_film_is_seen_to_its_end_at_the_rate_that_was_asked_for(corridor: Path) -> None:
+async def test_video_is_sampled_to_the_end_at_the_requested_rate(corridor: Path) -> None:
     async with Client(NOWHERE, **MINE) as cache:
         watched = cache.watch(corridor, fps=5, promise=0.99)
         frames = [frame async for frame in watched]
@@ -63,7 +63,7 @@ async def test_a_film_is_seen_to_its_end_at_the_rate_that_was_asked_for(corridor
     assert (watched.stats.frames, watched.stats.broken, watched.dropped) == (55, 0, 0)
 
 
-async def test_a_frame_has_the_digest_that_its_image_has_in_a_node(connect: Connect, corridor: Path) -> None:
+async def test_frame_digest_matches_the_digest_of_its_image(connect: Connect, corridor: Path) -> None:
     cache = await connect(_node())
     async for frame in cache.watch(corridor):
         found = await cache.get(frame.digest)
@@ -71,7 +71,7 @@ async def test_a_frame_has_the_digest_that_its_image_has_in_a_node(connect: Conn
         assert (await cache.encode(frame.image)).key.digest.hex() == frame.digest
 
 
-async def test_others_find_reused_frames_by_links(connect: Connect, corridor: Path) -> None:
+async def test_other_clients_find_reused_frames_through_links(connect: Connect, corridor: Path) -> None:
     node = _node()
     cache, other = await connect(node, **MINE), await connect(node, encoder="mine", version="1")
     reused = 0
@@ -99,7 +99,7 @@ def _node() -> FakeNode:
         {"codec": "mpeg4", "flags": "+ildct+ilme"},
     ],
 )
-async def test_unusual_films(tmp_path: Path, options: dict[str, Any]) -> None:
+async def test_unusual_videos_are_decoded(tmp_path: Path, options: dict[str, Any]) -> None:
     path = film(tmp_path / "film.mkv", [CORRIDOR.transpose(1, 0, 2)] * 6, **options)  # portrait
     async with Client(NOWHERE, encode=lambda image: np.ones((1, 2)), encoder="mine") as cache:
         frames = [frame async for frame in cache.watch(path, fps=10)]
@@ -107,14 +107,14 @@ async def test_unusual_films(tmp_path: Path, options: dict[str, Any]) -> None:
     assert frames[0].image.shape == (160, 120, 3)
 
 
-async def test_a_stream_without_times_is_seen_at_its_usual_rate(tmp_path: Path) -> None:
+async def test_stream_without_timestamps_uses_its_nominal_rate(tmp_path: Path) -> None:
     path = film(tmp_path / "film.h264", [CORRIDOR] * 50, 25, codec="h264")
     async with Client(NOWHERE, **MINE) as cache:
         frames = [frame async for frame in cache.watch(path, fps=5)]
     assert [frame.time for frame in frames] == pytest.approx([number / 5 for number in range(10)])
 
 
-async def test_a_film_that_changes_its_size_and_begins_again(tmp_path: Path) -> None:
+async def test_video_may_change_size_and_restart_timestamps(tmp_path: Path) -> None:
     parts = [
         film(tmp_path / f"{number}.ts", [scene] * 10, 25, codec="mpeg2video")
         for number, scene in enumerate([CORRIDOR, np.kron(STREET, np.ones((2, 2, 1), np.uint8))])
@@ -128,7 +128,7 @@ async def test_a_film_that_changes_its_size_and_begins_again(tmp_path: Path) -> 
     assert len(frames) >= 18
 
 
-async def test_what_is_no_film_is_one_plain_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_invalid_video_raises_a_clear_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import av
 
     (tmp_path / "text.mp4").write_text("no film " * 100)
@@ -142,10 +142,10 @@ async def test_what_is_no_film_is_one_plain_error(tmp_path: Path, monkeypatch: p
         container.mux(stream.encode(sound))
     async with Client(NOWHERE, **MINE) as cache:
         for name, reason in {
-            "text.mp4": "neither a film nor a picture",
-            "empty.mp4": "neither a film nor a picture",
-            "cut.mp4": "its end is missing: the film was cut off, or is still written",
-            "sound.wav": "no video in it",
+            "text.mp4": "not a video or an image",
+            "empty.mp4": "not a video or an image",
+            "cut.mp4": "the video is truncated or still being written",
+            "sound.wav": "contains no video stream",
         }.items():
             with pytest.raises(Unreadable, match=reason):
                 await anext(cache.watch(tmp_path / name))
@@ -154,7 +154,7 @@ async def test_what_is_no_film_is_one_plain_error(tmp_path: Path, monkeypatch: p
         assert "hunter2" not in f"{refusal.value} {refusal.value.path} {refusal.value.__cause__}"
         with pytest.raises(Unreadable, match="no such host, or no stream there"):
             await anext(cache.watch("rtmp://camera.invalid/live"))
-        with pytest.raises(Unreadable, match="no camera, or one that gives no pictures"):
+        with pytest.raises(Unreadable, match="not a video capture device"):
             await anext(cache.watch("/dev/null"))
         with pytest.raises(InvalidValue, match="fps 0"):
             cache.watch(tmp_path, fps=0)
@@ -163,7 +163,7 @@ async def test_what_is_no_film_is_one_plain_error(tmp_path: Path, monkeypatch: p
             await anext(cache.watch(tmp_path / "text.mp4"))
 
 
-async def test_without_await_the_frames_come_by_for(corridor: Path) -> None:
+async def test_sync_watch_is_iterable(corridor: Path) -> None:
     def story() -> None:
         with SyncClient(NOWHERE, **MINE) as cache:
             watched = cache.watch(corridor, fps=5)
@@ -176,13 +176,13 @@ async def test_without_await_the_frames_come_by_for(corridor: Path) -> None:
     await asyncio.to_thread(story)
 
 
-async def test_without_a_node_the_first_frame_says_so(corridor: Path) -> None:
+async def test_first_frame_raises_without_a_node(corridor: Path) -> None:
     async with Client(NOWHERE) as cache:
         with pytest.raises(NoNodeAnswers):
             await anext(cache.watch(corridor))
 
 
-async def test_a_folder_that_fills(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_files_in_a_directory_are_delivered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(folder, "LOOK_S", 0.02)
     shots = tmp_path / "shots"
     shots.mkdir()
@@ -250,7 +250,7 @@ async def camera() -> Any:
     await server.close()
 
 
-async def test_watch_calls_a_camera_again_that_breaks_off(
+async def test_reconnects_after_a_camera_disconnects(
     camera: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(decoding, "_PAUSE_FIRST_S", 0.05)
@@ -266,7 +266,7 @@ async def test_watch_calls_a_camera_again_that_breaks_off(
     assert "hunter2" not in caplog.text
 
 
-async def test_watch_calls_a_camera_again_that_falls_silent(
+async def test_reconnects_after_a_camera_times_out(
     camera: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(decoding, "_PAUSE_FIRST_S", 0.05)
@@ -278,10 +278,10 @@ async def test_watch_calls_a_camera_again_that_falls_silent(
         while camera.calls == 1:
             await asyncio.wait_for(anext(watched), 20)
         watched.close()
-    assert "no picture for 0.5 s; trying again" in caplog.text
+    assert "no frame received for 0.5 s; trying again" in caplog.text
 
 
-async def test_a_film_on_a_server_is_seen_whole(corridor: Path) -> None:
+async def test_http_video_is_read_completely(corridor: Path) -> None:
     application = web.Application()
     application.router.add_static("/", corridor.parent)
     server = TestServer(application)
@@ -306,7 +306,7 @@ async def test_a_slow_encoder_drops_frames_and_never_lags(camera: Any) -> None:
         watched.close()
 
 
-async def test_watch_waits_for_a_node_that_is_away(
+async def test_waits_for_an_unreachable_node(
     corridor: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(watch, "_PAUSE_FIRST_S", 0.01)
@@ -334,7 +334,7 @@ async def test_watch_survives_an_interruption_of_rtsp(
     camera = RtspCamera(film(tmp_path / "corridor.ts", [CORRIDOR] * 50, 25, codec="mpeg2video"), "hunter2")
     port = await camera.start()
     async with Client(NOWHERE, **MINE) as cache:
-        with pytest.raises(Unreadable, match="another user or password is needed"):
+        with pytest.raises(Unreadable, match="authentication failed; check the user name and password"):
             await anext(cache.watch(f"rtsp://admin:wrong@127.0.0.1:{port}/live"))
         watched = cache.watch(f"rtsp://admin:hunter2@127.0.0.1:{port}/live", fps=50)
         first = await anext(watched)
