@@ -114,7 +114,7 @@ async def test_put_stores_precomputed_features_by_image_or_digest(run: Run, phot
         assert (status, output) == (0, f"{DIGEST}  stored on 1 node(s)\n")
     assert (await run("has", DIGEST, *named))[0] == 0
     status, output, _ = await run("invalidate", "--encoder", "mine", "--version", "2")
-    assert (status, output.startswith("mine: 1 older")) == (0, True)
+    assert (status, output.startswith("mine: deleted 1 outdated")) == (0, True)
     status, _, errors = await run("has", DIGEST, *named)
     assert (status, "409" in errors) == (1, True)
 
