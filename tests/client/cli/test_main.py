@@ -22,7 +22,6 @@ from aiohttp import web
 from edgecache.client.cli.doctor import Check
 from edgecache.client.cli.show import status_lines
 from edgecache.common.network.cluster_key import read_keys
-from edgecache.node.http import changes
 from edgecache.node.validity.version_table import Invalidated
 from edgecache.node.validity.versions import Versions
 from edgecache.protocol.keys import EncoderIdentity, digest_of, format_digest
@@ -181,7 +180,7 @@ async def test_invalidate_falls_back_for_older_nodes(run: Run, node: FakeNode, m
         known: ClassVar[bool] = False
         clear: ClassVar[bool] = False
 
-    monkeypatch.setattr(changes, "Invalidation", Invalidation)
+    monkeypatch.setattr("edgecache.protocol.api.Invalidation", Invalidation)
     assert (await run("invalidate", "--encoder", "edgecache/tinny", "--version", "2"))[0] == 0
 
 
