@@ -18,7 +18,7 @@ from ..protocol.keys import parse_digest
 from ..protocol.namespaces import Namespace, kept_as
 from ..protocol.tensor_files import NotATensor, safetensors_entries
 from .errors import NO_DETAILS, HolderSilent, Refused
-from .looked import checked
+from .transports.payload_decoder import checked
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -32,8 +32,8 @@ from ...protocol.namespaces import kept_as
 from ...protocol.notes import NOTHING, unpacked
 from ...protocol.payload import Compression, Payload
 from ...protocol.shared_memory import CHAIN_MAX, ENTRY_WORDS, FACTS, FIELDS, FIELDS_AT, NEXT_WORD, RING, RING_WORD
-from ..read import Read, each_read
-from ..results import Results, may_share, on_this_loop
+from .buffer_pool import Results, may_share, on_this_loop
+from .decoded_features import Read, each_read
 from .pins import Pins
 
 if TYPE_CHECKING:

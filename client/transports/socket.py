@@ -29,9 +29,9 @@ from ...protocol import messages
 from ...protocol.connection import Answered, Connection, Opened
 from ...protocol.errors import RemoteProtocolError
 from ...protocol.frames import uninitialized
-from ..looked import Looked
-from ..results import on_this_loop
 from . import shared_memory as shared
+from .buffer_pool import on_this_loop
+from .payload_decoder import Looked
 from .shared_memory import SharedMemory
 
 if TYPE_CHECKING:

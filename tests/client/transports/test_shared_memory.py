@@ -11,7 +11,7 @@ from functools import partial
 import numpy as np
 import pytest
 from edgecache.client.answers import Wanted
-from edgecache.client.results import Results
+from edgecache.client.transports.buffer_pool import Results
 from edgecache.client.transports.shared_memory import ALIVE_NS, SharedMemory
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.store.memory import shared as node_memory

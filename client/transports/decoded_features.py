@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import count, repeat
 from typing import TYPE_CHECKING, Any
 
-from ..protocol.features import Features
+from ...protocol.features import Features
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

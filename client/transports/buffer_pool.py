@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
-from ..protocol.frames import uninitialized
+from ...protocol.frames import uninitialized
 
 if TYPE_CHECKING:
     from collections.abc import Callable

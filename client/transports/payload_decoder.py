@@ -9,14 +9,14 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from ..protocol import messages, native
-from ..protocol.errors import CorruptPayload
-from ..protocol.features import Features, Source
-from ..protocol.keys import FeatureKey
-from ..protocol.namespaces import kept_as
-from ..protocol.payload import Payload, parse
-from .read import each_read
-from .results import Results, may_share
+from ...protocol import messages, native
+from ...protocol.errors import CorruptPayload
+from ...protocol.features import Features, Source
+from ...protocol.keys import FeatureKey
+from ...protocol.namespaces import kept_as
+from ...protocol.payload import Payload, parse
+from .buffer_pool import Results, may_share
+from .decoded_features import each_read
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-    from .answers import Wanted
-    from .transports.socket import Found
+    from ..answers import Wanted
+    from .socket import Found
 
 KINDS_MAX = 64
 

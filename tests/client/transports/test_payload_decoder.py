@@ -8,7 +8,7 @@ import random
 import numpy as np
 import pytest
 from edgecache.client.answers import Wanted
-from edgecache.client.looked import Looked
+from edgecache.client.transports.payload_decoder import Looked
 from edgecache.protocol import messages, native, payload
 from edgecache.protocol.codecs import Codec
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
