@@ -1,91 +1,80 @@
-"""Which pictures are like another one: as nodes say, or compared here, where only the program knows them."""
+"""The results of a similarity search, and client-side ranking for candidates that only the caller knows."""
 
 from __future__ import annotations
 
 import asyncio
 from heapq import nlargest
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from ..protocol.errors import InvalidValue
 from ..protocol.names import is_name
-from . import answers
-from .arguments import batches, is_digest_given, whose
-from .errors import Refused
+from .arguments import batches
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
     from numpy.typing import NDArray
 
     from ..protocol.features import Features
-    from .arguments import Digest, DigestT
-    from .client import Client
-    from .images.snapshot import ImageLike
-    from .transports.http import Answer
+    from .answers import Many
+    from .arguments import Digest
 
-# Features of a large model take 4 MB.
-TOGETHER = 32
+# Batches are small because a large model's features take 4 MB per image.
+RANKING_BATCH_SIZE = 32
 
 
-class Similar(answers.Similar):
-    """Images like another one, the nearest first. An image that several nodes hold counts on each in `compared`."""
+class Alike(NamedTuple):
+    """A match: the image's SHA-256 in hexadecimal, and its cosine similarity to the query (1 if identical)."""
 
+    digest: str
+    cosine: float
+
+
+class Similar(list[Alike]):
+    """The matches of a similarity search, with the most similar first."""
+
+    compared: int = 0
+    """The number of images compared. An image counts once for each node that holds it."""
+    unread: int = 0
+    """The number of images skipped because a node is still loading their features. Retry to include them."""
     asked: int = 0
-    """How many other members the node asked."""
+    """The number of other members that the node queried."""
     answered: int = 0
-    """How many of them answered in time; members of older releases never do."""
+    """The number of members that responded in time. Members that run older releases never respond."""
 
 
-def similar(answer: Answer) -> Similar:
-    """The images in `answer` that are like the one asked about. CorruptPayload when no node sent it; Refused."""
-    read = answers.similar(answer)
-    found, told = Similar(read), answer.json()
-    found.compared, found.unread = read.compared, read.unread
-    found.asked, found.answered = (int(told.get(name) or 0) for name in ("asked", "answered"))
-    return found
-
-
-async def similar_among(
-    client: Client,
-    image: ImageLike | Digest,
-    among: Mapping[DigestT, bytes],
-    k: int,
-    encoder: str | None,
-    version: str | int | None,
+async def rank_candidates(
+    query: Features, candidates: Mapping[bytes, Digest], k: int, fetch: Callable[[list[bytes]], Awaitable[Many[bytes]]]
 ) -> Similar:
-    """The `k` of `among`, digests by what the caller gave, that are most like `image`; compared here."""
-    if not isinstance(k, int) or k < 1:
-        raise InvalidValue(f"k {k!a:.80}: expected a whole number from 1 on")
-    if not is_digest_given(image):
-        one = await client.encode(image, encoder=encoder, version=version)
-    elif (held := await client.get(image, encoder=encoder, version=version)) is None:
-        raise Refused(404, f"nobody holds features of {image if isinstance(image, str) else image.hex()}")
-    else:
-        one = held
-    encoder, version = whose(one)
-    names = {digest: given for given, digest in among.items() if digest != one.key.digest}
-    found, cosines = Similar(), dict[bytes, float]()
-    for batch in batches({digest: digest for digest in names}, TOGETHER):
-        here = await client.get_many(batch, encoder=encoder, version=version, copy=False)
-        found.unread += len(here.unanswered)
-        cosines |= await asyncio.to_thread(cosines_to, one, here)
-    found.compared = len(cosines)
+    """Return the `k` candidates most similar to `query`, excluding the query image itself.
+
+    `candidates` maps each raw digest to the caller's spelling of it, and `fetch` loads the features of a batch.
+    """
+    matches, cosines = Similar(), dict[bytes, float]()
+    for batch in batches([digest for digest in candidates if digest != query.key.digest], RANKING_BATCH_SIZE):
+        hits = await fetch(batch)
+        matches.unread += len(hits.unanswered)
+        cosines |= await asyncio.to_thread(cosines_to, query, hits)
+    matches.compared = len(cosines)
     for digest in nlargest(k, cosines, key=cosines.__getitem__):
-        given = names[digest]
-        name = given if isinstance(given, str) and is_name(given) else digest.hex()
-        found.append(answers.Alike(name, cosines[digest]))
-    return found
+        spelling = candidates[digest]
+        label = spelling if isinstance(spelling, str) and is_name(spelling) else digest.hex()
+        matches.append(Alike(label, cosines[digest]))
+    return matches
 
 
-def cosines_to(one: Features, others: Mapping[bytes, Features]) -> dict[bytes, float]:
-    """How like `one` each of `others` is that the same encoder saw: the cosine of the means of tokens, as nodes say."""
-    mean, kind = _mean(one), (one.key.encoder, one.shape[1])  # features without an encoder's name may have any length
-    same = {digest: other for digest, other in others.items() if (other.key.encoder, other.shape[1]) == kind}
-    return {digest: float(np.clip(mean @ _mean(other), -1, 1)) for digest, other in same.items()}
+def cosines_to(query: Features, others: Mapping[bytes, Features]) -> dict[bytes, float]:
+    """Return the cosine similarity of `query` to each of `others`, using mean-pooled tokens as nodes do.
+
+    Features with a different encoder or dimension are omitted. (Unnamed features may have any dimension.)
+    """
+    embedding, space = _mean_pool(query), (query.key.encoder, query.shape[1])
+    comparable = {digest: other for digest, other in others.items() if (other.key.encoder, other.shape[1]) == space}
+    return {digest: float(np.clip(embedding @ _mean_pool(other), -1, 1)) for digest, other in comparable.items()}
 
 
-def _mean(features: Features) -> NDArray[np.float64]:
+def _mean_pool(features: Features) -> NDArray[np.float64]:
+    """Return the L2-normalized mean of the tokens, with shape (dim,)."""
     mean: NDArray[np.float64] = features.array.mean(axis=0, dtype=np.float64)
     return mean / (np.linalg.norm(mean) or 1.0)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from collections.abc import Callable, Iterable
 from operator import index
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, TypeVar
 
@@ -70,18 +69,25 @@ def is_digest_given(image: object) -> TypeGuard[Digest]:
     return isinstance(image, bytes) and len(image) == DIGEST_BYTES
 
 
-def each_digest(digests: Iterable[DigestT]) -> dict[DigestT, bytes]:
-    """Each digest as it was given, and its bytes."""
-    if not isinstance(digests, Iterable) or isinstance(digests, str | bytes):
+def parse_digests(digests: Iterable[DigestT]) -> tuple[list[DigestT], list[bytes]]:
+    """Return two parallel lists: the digests as the caller spelled them, and their raw bytes.
+
+    Raises:
+        InvalidValue: If `digests` is not a collection of valid digests.
+    """
+    if type(digests) is not list and (not isinstance(digests, Iterable) or isinstance(digests, str | bytes)):
         raise InvalidValue(f"digests {digests!a:.80}: expected several, as a list")
-    return {digest: digest_bytes(digest) for digest in digests}
+    keys: list[Any] = list(digests)
+    if {*map(type, keys)} == {bytes} and {*map(len, keys)} == {DIGEST_BYTES}:  # This avoids a Python call per digest.
+        return keys, keys
+    return keys, [digest_bytes(key) for key in keys]
 
 
-def batches(wanted: dict[DigestT, bytes], size: int = BATCH_DIGESTS_MAX) -> Iterator[dict[DigestT, bytes]]:
-    """`wanted` in parts of that `size`, which fit one question."""
-    given = iter(wanted.items())
-    while batch := dict(islice(given, size)):
-        yield batch
+def batches(digests: list[bytes], size: int = BATCH_DIGESTS_MAX) -> list[list[bytes]]:
+    """Split `digests` into batches of at most `size`, which by default is as many as fit in one request."""
+    if 0 < len(digests) <= size:
+        return [digests]
+    return [digests[start : start + size] for start in range(0, len(digests), size)]
 
 
 def whose(features: Features) -> tuple[str | None, str | None]:

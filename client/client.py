@@ -11,55 +11,42 @@ all three: a node can withhold features, but not answer with wrong ones.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import json
-import logging
 import os
-import secrets
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
-from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ..common.logs import escaped
 from ..common.network.cluster_key import read_keys
-from ..common.tasks import aside
 from ..protocol.errors import InvalidValue
-from ..protocol.features import Features, Source, given_of
-from ..protocol.http import UNBOUND_KEY, UNBOUND_OPEN_KEY
+from ..protocol.features import Features, given_of
 from ..protocol.keys import (
-    DIGEST_BYTES,
-    UNNAMED,
-    VERSION_USUAL,
-    EncoderIdentity,
-    FeatureKey,
     check_names,
-    without_fingerprint,
 )
-from ..protocol.names import is_name
 from ..protocol.namespaces import Namespace
 from ..protocol.texts import file_of
-from . import answers, environment, tensors
-from .alike import Similar, similar, similar_among
+from . import environment, responses, tensors
+from .alike import Similar, rank_candidates
 from .answers import Holding, Many, Wanted
 from .arguments import (
     Digest,
     DigestT,
     Encode,
-    batches,
     check_callable,
     check_share,
     digest_bytes,
-    each_digest,
     is_digest_given,
+    parse_digests,
     version_text,
     whose,
 )
-from .calls import FILL, JSON_HEADERS, Calls, path_of, viewed
-from .errors import HolderSilent, NoNodeAnswers, Refused
-from .images.snapshot import Held, ImageLike, held
+from .calls import Calls
+from .errors import Refused
+from .images.snapshot import ImageLike, held
+from .options import OptionResolver, WarningLog
+from .read_through import ReadThroughEncoder
+from .requests import FILL_HEADERS, JSON_HEADERS, GetManyRequest, GetRequest, LocateRequest, PutRequest, features_path
 from .transports.http import Nodes
 from .transports.urls import urls_of_members
 from .video.key_frames import KeyFrameStore
@@ -74,22 +61,11 @@ if TYPE_CHECKING:
     from typing import Self
 
     from ..common.network.cluster_key import ClusterKey
-    from ..protocol.given import Given
-    from ..protocol.notes import Note
     from .tensors import FeaturesLike
 
 TIMEOUT_S = 30.0
-# On a LAN, sending a smaller image costs less than asking first whether a node needs it.
-ASK_FIRST_BYTES = 64 * 1024
-_WARNINGS_MAX = 64
-ASKED_MAX = 64
 # Each holds up to 64 MiB of features; the one that was asked for the longest ago goes.
 STREAMS_MAX = 64
-
-# Features of a function without a name get a random identity, so that two programs never share them by mistake.
-_NOBODYS = EncoderIdentity(UNNAMED, "0", secrets.token_bytes(DIGEST_BYTES))
-
-_log = logging.getLogger(__name__)
 
 
 class Client:
@@ -140,15 +116,12 @@ class Client:
         url = environment.said(environment.URL) if url is None else url
         namespace = environment.namespace() if namespace is None else namespace
         self._nodes = Nodes(url, timeout_s, [key.token for key in keys] if token is None else [token], keys)
-        self._calls = Calls(self._nodes)
+        self._pipeline = Calls(self._nodes, fail_open=encode is not None)
         self._encode = encode
-        self._encoder = encoder
-        self._version = version
-        self._namespace = None if namespace is None else Namespace(namespace)
-        self._asked = lru_cache(ASKED_MAX, typed=True)(self._asking_anew)  # a program asks the same way each time
-        # The widths that each `encode` function has produced. A different model may be using the same encoder name.
-        self._own_dims: dict[tuple[str | None, str | None, object], set[int]] = {}
-        self._warned: set[str] = set()
+        self._warnings = WarningLog()
+        scope = None if namespace is None else Namespace(namespace)
+        self._options = OptionResolver(encoder, version, scope, self._warnings, has_local_encoder=encode is not None)
+        self._read_through = ReadThroughEncoder(self._pipeline, self._warnings)
         self._streams: dict[tuple[str, float], Stream] = {}
 
     async def __aenter__(self) -> Self:
@@ -165,8 +138,6 @@ class Client:
         await self._nodes.close()
 
     # -- features -----------------------------------------------------------------------------------------------
-
-    _nodes_read_tiff = True
 
     async def encode(
         self,
@@ -188,60 +159,11 @@ class Client:
         """
         check_callable(encode)
         encode = encode or self._encode
-        ask = self._ask(encoder, version, 1.0 if exact else min_fidelity)
-        given = await held(image, for_node=encode is None)
+        options = self._options.resolve(encoder, version, min_fidelity, exact)
+        snapshot = await held(image, for_node=encode is None)
         if encode is None:
-            return await self._encoded_by_a_node(given, ask)
-        if ask.encoder is None:
-            self._warn_of_no_name()
-            made, note = tensors.made(await _called(encode, given))
-            return _made_here(made, note, FeatureKey(given.digest, _NOBODYS))
-        name = ask.encoder, ask.version, getattr(encode, "__code__", type(encode))
-        found = None
-        try:
-            found = await self._calls.get(given.digest, ask, has_image=True)
-            if found is not None and (name not in self._own_dims or found.shape[1] in self._own_dims[name]):
-                return found
-            is_answered = True
-        except (Refused, HolderSilent):
-            is_answered = True
-        except NoNodeAnswers:
-            is_answered = False
-        made, note = tensors.made(await _called(encode, given))
-        if name in self._own_dims or len(self._own_dims) < _WARNINGS_MAX:
-            self._own_dims.setdefault(name, set()).add(made.dim)
-        version = ask.version
-        if is_answered:
-            # The caller has its features, even if storing them for others fails.
-            try:
-                exact = ask.min_fidelity == 1.0
-                stored = await self._calls.put(given.digest, made, ask, exact=exact, note=note, fill=found is None)
-                version = self._reported(stored, ask).version or version
-            except Refused as refusal:  # for example, two encoders have one name
-                self._warn(f"what encode= makes as {ask.encoder} is not kept", refusal.detail)
-            except NoNodeAnswers:
-                pass
-        return _made_here(made, note, FeatureKey(given.digest, _declared(ask.encoder, version)))
-
-    async def _encoded_by_a_node(self, given: Held, ask: Wanted) -> Features:
-        if not self._nodes_read_tiff:
-            given = await given.for_older_node() or given
-        found = await self._calls.near(given.digest, ask, is_read=True)
-        if found is None and given.file.nbytes > ASK_FIRST_BYTES:
-            with suppress(HolderSilent):
-                found = await self._calls.get(given.digest, ask, has_image=True)
-        if found is not None and found.key.encoder.name != UNNAMED:  # features without a name belong to no encoder
-            return found
-        try:
-            return await self._calls.encode(given.digest, await aside(given.file.nbytes, given.file.whole), ask)
-        except Refused as refusal:
-            if refusal.status == 413 and given.is_pixels:
-                why = f"{refusal.detail}: give the path of its JPEG, which may have more, or a smaller picture"
-                raise Refused(413, why) from None
-            if refusal.status != 415 or (older := await given.for_older_node()) is None:
-                raise
-        self._nodes_read_tiff = False  # so that the next grey picture is sent only once
-        return await self._encoded_by_a_node(older, ask)
+            return await self._read_through.encode_on_node(snapshot, options)
+        return await self._read_through.encode_locally(snapshot, options, encode)
 
     async def get(
         self,
@@ -261,15 +183,8 @@ class Client:
         ask: `rows` and `kept` read some of them in microseconds. Where that cannot be, they are copied.
         Refused; NoNodeAnswers, also when just one that may hold them does not answer.
         """
-        name, ask = digest_bytes(digest), self._asking(encoder, version, 1.0 if exact else min_fidelity)
-        check_share("reuse", reuse)
-        try:
-            found = await self._calls.get(name, ask, copy=copy)
-            return await self._calls.get_earlier(name, ask, reuse) if found is None and reuse is not None else found
-        except NoNodeAnswers:
-            if self._encode is None:
-                raise
-            return None
+        options = self._options.for_read(encoder, version, min_fidelity, exact, reuse)
+        return await self._pipeline.run(GetRequest(digest, options, copy))
 
     async def get_many(
         self,
@@ -277,6 +192,9 @@ class Client:
         *,
         encoder: str | None = None,
         version: str | int | None = None,
+        min_fidelity: float | None = None,
+        exact: bool = False,
+        reuse: float | None = None,
         copy: bool = True,
     ) -> Many[DigestT]:
         """The features that any node holds, by the digests as you gave them; `copy` as for `get`.
@@ -285,17 +203,8 @@ class Client:
 
         `unanswered` of the result has the missing digests whose features a node may hold that does not answer.
         """
-        ask, wanted = self._asking(encoder, version, None), each_digest(digests)
-        found: Many[DigestT] = Many()
-        try:
-            for batch in batches(wanted):
-                here = await self._calls.get_many(list(dict.fromkeys(batch.values())), ask, copy=copy)
-                found.update((given, here[name]) for given, name in batch.items() if name in here)
-                found.unanswered |= {given for given, name in batch.items() if name in here.unanswered}
-        except NoNodeAnswers:
-            if self._encode is None:
-                raise
-        return found
+        options = self._options.for_read(encoder, version, min_fidelity, exact, reuse)
+        return await self._pipeline.run(GetManyRequest(digests, options, copy))
 
     async def put(
         self,
@@ -323,21 +232,25 @@ class Client:
         A put replaces the previous value on every node. Pass `fill=True` if the digest and the encoder determine the
         features, so that there is nothing to replace. A fill contacts only the replicas. It has no effect on names.
         """
+        request = self._build_put(digest, array, encoder, version, note, durable=durable, exact=exact, fill=fill)
+        return (await self._pipeline.run(request)).copies
+
+    def _build_put(
+        self,
+        digest: Digest,
+        array: FeaturesLike,
+        encoder: str | None,
+        version: str | int | None,
+        note: Mapping[str, object] | None,
+        **flags: bool,
+    ) -> PutRequest:
+        """Validate the arguments of `put` and return a request that holds a private copy of `array`."""
         fidelity = 1.0
         if isinstance(array, Features):
             encoder, version = whose(array) if encoder is None else (encoder, version)
             fidelity, note, array = array.fidelity, array.entries if note is None else note, given_of(array)
-        given, beside, ask = tensors.given(array), tensors.note(note), self._ask(encoder, version, None)
-        key = UNBOUND_KEY if isinstance(digest, str) and is_name(digest) else UNBOUND_OPEN_KEY
-        put = partial(self._calls.put, digest_bytes(digest), given, ask, durable=durable, exact=exact, note=beside)
-        try:
-            return self._reported(
-                await put(key=key, fidelity=fidelity, fill=fill and key is not UNBOUND_KEY), ask
-            ).copies
-        except NoNodeAnswers:
-            if self._encode is None:
-                raise
-            return 0
+        tensor, entries, options = tensors.given(array), tensors.note(note), self._options.resolve(encoder, version)
+        return PutRequest(digest, tensor, options, note=entries, fidelity=fidelity, warnings=self._warnings, **flags)
 
     async def link(
         self,
@@ -356,12 +269,12 @@ class Client:
         Store the features of `earlier` first: any later put or delete of them breaks the link.
         """
         check_share("promise", promise)
-        return await self._link(self._ask(encoder, version, None), promise, {}, digest, earlier)
+        return await self._link(self._options.resolve(encoder, version), promise, {}, digest, earlier)
 
     async def _link(self, ask: Wanted, promise: float, headers: dict[str, str], digest: Digest, earlier: Digest) -> int:
-        path, headers = path_of(digest_bytes(digest)), ask.headers() | headers
+        path, headers = features_path(digest_bytes(digest)), ask.headers() | headers
         query = ask.query() | {"reused_from": digest_bytes(earlier).hex(), "reuse": f"{promise:.9f}"}
-        return (await self._nodes.ask("PUT", path, answers.stored, query=query, headers=headers)).copies
+        return (await self._nodes.ask("PUT", path, responses.parse_stored, query=query, headers=headers)).copies
 
     async def has(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
         """Whether any node holds the features; moves none. Refused and NoNodeAnswers."""
@@ -371,13 +284,7 @@ class Client:
         self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None
     ) -> Holding | None:
         """Where the features are, and whose; None if no node holds them. As `has`."""
-        path, ask = path_of(digest_bytes(digest)), self._asking(encoder, version, None)
-        try:
-            return await self._nodes.ask("HEAD", path, answers.held, query=ask.query(), headers=ask.headers())
-        except NoNodeAnswers:
-            if self._encode is None:
-                raise
-            return None
+        return await self._pipeline.run(LocateRequest(digest, self._options.for_read(encoder, version)))
 
     async def similar(
         self,
@@ -401,13 +308,34 @@ class Client:
         if given is None or (image is not None and text is not None):
             raise InvalidValue("similar: expected an image or text=, one of them")
         if among is not None:
-            return await similar_among(self, given, each_digest(among), k, encoder, version)
+            return await self._similar_among(given, among, k, encoder, version)
         if not is_digest_given(given):
             given = (await self.encode(given, encoder=encoder, version=version)).key.digest
-        ask = self._asking(encoder, version, None)
-        path = f"{path_of(digest_bytes(given))}/similar"
+        ask = self._options.for_read(encoder, version)
+        path = f"{features_path(digest_bytes(given))}/similar"
         query = ask.query() | {"k": str(k)}
-        return await self._nodes.ask("GET", path, similar, query=query, headers=ask.headers())
+        return await self._nodes.ask("GET", path, responses.parse_similar, query=query, headers=ask.headers())
+
+    async def _similar_among(
+        self,
+        image: ImageLike | Digest,
+        among: Iterable[DigestT],
+        k: int,
+        encoder: str | None,
+        version: str | int | None,
+    ) -> Similar:
+        """Fetch the features of `image` and of the candidates in `among`, and return the `k` best matches."""
+        spellings, digests = parse_digests(among)
+        if not isinstance(k, int) or k < 1:
+            raise InvalidValue(f"k {k!a:.80}: expected a whole number from 1 on")
+        query: Features | None
+        if not is_digest_given(image):
+            query = await self.encode(image, encoder=encoder, version=version)
+        elif (query := await self.get(image, encoder=encoder, version=version)) is None:
+            raise Refused(404, f"nobody holds features of {image if isinstance(image, str) else image.hex()}")
+        encoder, version = whose(query)
+        fetch = partial(self.get_many, encoder=encoder, version=version, copy=False)
+        return await rank_candidates(query, dict(zip(digests, spellings, strict=True)), k, fetch)
 
     async def forget(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
         """Forget the features of one encoder, or of every one, on every node; False when no node had any.
@@ -415,9 +343,13 @@ class Client:
         The client's own `encoder` and `version` do not narrow this: only arguments do. Refused and NoNodeAnswers, also
         with `encode=`, since nothing was forgotten then.
         """
-        ask = Wanted(encoder, version_text(version), None, self._namespace)
+        ask = Wanted(encoder, version_text(version), None, self._options.namespace)
         return await self._nodes.ask(
-            "DELETE", path_of(digest_bytes(digest)), answers.is_forgotten, query=ask.query(), headers=ask.headers()
+            "DELETE",
+            features_path(digest_bytes(digest)),
+            responses.parse_deleted,
+            query=ask.query(),
+            headers=ask.headers(),
         )
 
     # -- frames -------------------------------------------------------------------------------------------------
@@ -429,7 +361,7 @@ class Client:
         same stream, and devices that use one name share its latest key frames. It asks for the features of this
         client's `encoder`, as `Client.encode` does.
         """
-        return self._stream(name, promise, Shared(name, KeyFrameStore(self._calls, self._asking)))
+        return self._stream(name, promise, Shared(name, KeyFrameStore(self._pipeline, self._options.for_read)))
 
     def _stream(self, name: str, promise: float, shared: Shared | None) -> Stream:
         stream = self._streams.pop((name, promise), None) or Stream(
@@ -461,66 +393,8 @@ class Client:
             stream = self._stream(f"watch {os.fspath(source)}", promise, None)
         else:
             stream = self.stream(name, promise=promise)
-        link = partial(self._link, self._ask(None, None, None), promise, FILL)
+        link = partial(self._link, self._options.resolve(), promise, FILL_HEADERS)
         return Watch(source, fps, stream, link if links else None)
-
-    # -- what the nearest node has in memory ------------------------------------------------------------------------
-
-    def _look(
-        self,
-        digest: Digest,
-        *,
-        encoder: str | None = None,
-        version: str | int | None = None,
-        min_fidelity: float | None = None,
-        exact: bool = False,
-        copy: bool = True,
-    ) -> Features | None:
-        """As `get`, but only from the memory of the node that answered last. Blocks, on any thread."""
-        name, ask = digest_bytes(digest), self._asking(encoder, version, 1.0 if exact else min_fidelity)
-        if (direct := self._nodes.direct) is None:
-            return None
-        if (memory := direct.memory) is not None:
-            found = memory.get(name, ask) if copy else memory.view(name, ask)
-            if found is not None:
-                return found
-        meaning = direct.meaning
-        found = direct.looked.one(direct.look(ask.look(name)), name, ask, copy=copy)
-        direct.learn(ask, [] if found is None else [found], meaning)
-        return found
-
-    def _look_many(
-        self,
-        digests: Iterable[DigestT],
-        *,
-        encoder: str | None = None,
-        version: str | int | None = None,
-        copy: bool = True,
-    ) -> dict[DigestT, Features]:
-        """As `get_many`, but only from the memory of the node that answered last. Blocks, on any thread."""
-        ask, direct = self._asking(encoder, version, None), self._nodes.direct
-        found: dict[DigestT, Features] = {}
-        memory = None if direct is None else direct.memory  # once: it goes when the node ends
-        if memory is not None and copy and isinstance(digests, list):
-            found = memory.get_together(digests, ask)
-            if len(found) == len(digests):
-                return found
-        wanted = each_digest(digests)
-        if direct is None:
-            return found
-        for batch in batches(
-            {given: name for given, name in wanted.items() if given not in found} if found else wanted
-        ):
-            here: dict[bytes, Features] = {}
-            if memory is not None:
-                here = memory.get_many(batch.values(), ask) if copy else viewed(memory, batch.values(), ask)
-            if names := [name for name in dict.fromkeys(batch.values()) if name not in here]:
-                meaning = direct.meaning
-                looked = direct.looked.many(direct.look(ask.look_many(names)), names, ask, copy=copy)
-                direct.learn(ask, looked.values(), meaning)
-                here |= looked
-            found |= {given: here[name] for given, name in batch.items() if name in here}
-        return found
 
     # -- the cluster --------------------------------------------------------------------------------------------
 
@@ -545,7 +419,11 @@ class Client:
         # Only if they are true: older nodes do not know them.
         body |= {name: True for name, is_true in {"now": now, "known": known}.items() if is_true}
         return await self._nodes.ask(
-            "POST", "/v1/invalidations", answers.invalidation, headers=JSON_HEADERS, body=json.dumps(body).encode()
+            "POST",
+            "/v1/invalidations",
+            responses.parse_invalidation,
+            headers=JSON_HEADERS,
+            body=json.dumps(body).encode(),
         )
 
     async def clear(self, encoder: str, *, known: bool = False) -> int:
@@ -557,9 +435,11 @@ class Client:
             Refused: If this client has a namespace, or if the node runs an older release.
         """
         body = json.dumps({"encoder": encoder, "clear": True, "known": known}).encode()
-        headers = JSON_HEADERS | self._ask(encoder, None, None).headers()
+        headers = JSON_HEADERS | self._options.resolve(encoder).headers()
         try:
-            done = await self._nodes.ask("POST", "/v1/invalidations", answers.invalidation, headers=headers, body=body)
+            done = await self._nodes.ask(
+                "POST", "/v1/invalidations", responses.parse_invalidation, headers=headers, body=body
+            )
         except Refused as refusal:
             if refusal.status == 400 and "`clear`" in refusal.detail:
                 raise Refused(400, "the node runs an older release that cannot clear an encoder; upgrade it") from None
@@ -568,11 +448,11 @@ class Client:
 
     async def cluster(self) -> dict[str, Any]:
         """The body of GET /v1/cluster: `node`, `members`, `ring`."""
-        return await self._nodes.ask("GET", "/v1/cluster", answers.cluster)
+        return await self._nodes.ask("GET", "/v1/cluster", responses.parse_cluster)
 
     async def stats(self) -> dict[str, Any]:
         """The body of GET /v1/stats."""
-        return await self._nodes.ask("GET", "/v1/stats", answers.stats)
+        return await self._nodes.ask("GET", "/v1/stats", responses.parse_stats)
 
     async def members(self) -> tuple[dict[str, Any], dict[str, str]]:
         """The result of `cluster`, and the HTTP url of each living member as seen from here, by its id."""
@@ -582,67 +462,4 @@ class Client:
 
     async def stats_of(self, urls: Collection[str]) -> dict[str, Any]:
         """The result of `stats` for the node at each of `urls`, without those that do not answer."""
-        return await self._nodes.ask_each(urls, "/v1/stats", answers.stats)
-
-    # -- steps --------------------------------------------------------------------------------------------------
-
-    def _ask(self, encoder: str | None, version: str | int | None, min_fidelity: float | None) -> Wanted:
-        """The `Wanted` of a call: with the encoder and version that it names, else those of this client."""
-        version = version_text(version)
-        if encoder is None:
-            encoder, version = self._encoder, version or self._version
-        check_names(encoder, version)
-        check_share("min_fidelity", min_fidelity)
-        return Wanted(encoder, version, min_fidelity, self._namespace)
-
-    def _asking(self, encoder: str | None, version: str | int | None, min_fidelity: float | None) -> Wanted:
-        """Like `_ask`, for a call that only reads.
-
-        If this client has an `encode` function without a name, the call means features put without a name, and not
-        those that nodes make.
-        """
-        try:
-            return self._asked(encoder, version, min_fidelity)
-        except TypeError:  # something that has no hash: say what is wrong with it
-            return self._ask(encoder, version, min_fidelity)
-
-    def _asking_anew(self, encoder: str | None, version: str | int | None, min_fidelity: float | None) -> Wanted:
-        ask = self._ask(encoder, version, min_fidelity)
-        if self._encode is None or ask.encoder is not None:
-            return ask
-        self._warn_of_no_name()
-        return replace(ask, encoder=UNNAMED)
-
-    def _reported(self, stored: answers.Stored, ask: Wanted) -> answers.Stored:
-        if stored.warning:
-            self._warn(f"put as {ask.encoder}", escaped(stored.warning))
-        return stored
-
-    def _warn_of_no_name(self) -> None:
-        self._warn("encode= has no name, so nothing keeps its features", "give encoder= and version= as well")
-
-    def _warn(self, what: str, why: str) -> None:
-        """Log `what` once."""
-        if what not in self._warned and len(self._warned) < _WARNINGS_MAX:
-            self._warned.add(what)
-            _log.warning("%s: %s", what, why)
-
-
-async def _called(encode: Encode, given: Held) -> object:
-    """What the user's own encoder makes of `given`. A plain function runs on a thread, since it may take long."""
-
-    async def call(image: ImageLike) -> Any:
-        if inspect.iscoroutinefunction(encode):
-            return await encode(image)
-        made = await asyncio.to_thread(encode, image)
-        return await made if inspect.isawaitable(made) else made
-
-    return await given.seen_by(call)
-
-
-def _made_here(made: Given, note: Note, key: FeatureKey) -> Features:
-    return Features(made, key, 1.0, made.type.label, Source.ENCODER, "", note=note)
-
-
-def _declared(encoder: str, version: str | None) -> EncoderIdentity:
-    return EncoderIdentity.declared(encoder, VERSION_USUAL if version is None else without_fingerprint(version))
+        return await self._nodes.ask_each(urls, "/v1/stats", responses.parse_stats)

@@ -2,13 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from ..protocol.errors import EdgeCacheError
-
-if TYPE_CHECKING:
-    pass
-
 
 NO_DETAILS = "no details"
 

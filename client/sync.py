@@ -19,6 +19,7 @@ from .alike import Similar
 from .answers import Holding, Many
 from .arguments import Digest, DigestT, Encode
 from .client import TIMEOUT_S, Client
+from .requests import GetManyRequest, GetRequest, LocateRequest
 from .video import watch as watches
 from .video.reuse import PROMISE
 from .video.sampling import FPS
@@ -157,24 +158,8 @@ class SyncClient:
     ) -> Features | None:
         """See `Client.get`."""
         client = self._here()
-        if not self._is_closed:
-            found = client._look(
-                digest, encoder=encoder, version=version, min_fidelity=min_fidelity, exact=exact, copy=copy
-            )
-            if found is not None:
-                return found
-        call = client.get
-        return self._wait(
-            call(
-                digest,
-                encoder=encoder,
-                version=version,
-                min_fidelity=min_fidelity,
-                exact=exact,
-                reuse=reuse,
-                copy=copy,
-            )
-        )
+        options = client._options.for_read(encoder, version, min_fidelity, exact, reuse)
+        return client._pipeline.run_blocking(GetRequest(digest, options, copy), self._wait)
 
     def get_many(
         self,
@@ -182,23 +167,15 @@ class SyncClient:
         *,
         encoder: str | None = None,
         version: str | int | None = None,
+        min_fidelity: float | None = None,
+        exact: bool = False,
+        reuse: float | None = None,
         copy: bool = True,
     ) -> Many[DigestT]:
         """See `Client.get_many`."""
         client = self._here()
-        if isinstance(digests, Iterable) and not isinstance(digests, str | bytes):
-            digests = list(digests)  # which may come only once
-        found = {} if self._is_closed else client._look_many(digests, encoder=encoder, version=version, copy=copy)
-        if len(found) == len(digests) and not self._is_closed:
-            return Many(found)
-        missing = [digest for digest in digests if digest not in found]
-        others: Many[DigestT] = Many()
-        if missing or self._is_closed:
-            others = self._wait(client.get_many(missing, encoder=encoder, version=version, copy=copy))
-        found |= others
-        in_order = Many((digest, found[digest]) for digest in digests if digest in found)
-        in_order.unanswered = others.unanswered
-        return in_order
+        options = client._options.for_read(encoder, version, min_fidelity, exact, reuse)
+        return client._pipeline.run_blocking(GetManyRequest(digests, options, copy), self._wait)
 
     def put(
         self,
@@ -213,10 +190,9 @@ class SyncClient:
         fill: bool = False,
     ) -> int:
         """See `Client.put`."""
-        put = self._here().put
-        return self._wait(
-            put(digest, array, encoder=encoder, version=version, durable=durable, exact=exact, note=note, fill=fill)
-        )
+        client = self._here()
+        request = client._build_put(digest, array, encoder, version, note, durable=durable, exact=exact, fill=fill)
+        return client._pipeline.run_blocking(request, self._wait).copies
 
     def link(
         self,
@@ -233,11 +209,13 @@ class SyncClient:
 
     def held(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> Holding | None:
         """See `Client.held`."""
-        return self._wait(self._here().held(digest, encoder=encoder, version=version))
+        client = self._here()
+        request = LocateRequest(digest, client._options.for_read(encoder, version))
+        return client._pipeline.run_blocking(request, self._wait)
 
     def has(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
         """See `Client.has`."""
-        return self._wait(self._here().has(digest, encoder=encoder, version=version))
+        return self.held(digest, encoder=encoder, version=version) is not None
 
     def similar(
         self,
@@ -308,6 +286,8 @@ class SyncClient:
 
     def _here(self) -> Client:
         """The client of this process."""
+        if self._is_closed:
+            raise RuntimeError("this client is closed")
         if self._pid != _pid:
             with _after_fork:
                 if self._pid != _pid and not self._is_closed:

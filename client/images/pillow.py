@@ -8,29 +8,16 @@ reliable only for a picture that is unchanged since Pillow opened its file.
 from __future__ import annotations
 
 import io
-import struct
-from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
 from PIL import Image, ImageFile, ImageMode
-from PIL.Image import Transpose
 
+from ...common.exif import AUTO_ORIENTED_FORMATS, ORIENTATION_TAG, TRANSPOSE_BY_ORIENTATION, read_orientation
 from ...protocol.errors import UndecodableImage
 from .pixel_files import TIFF_FORMS, PixelFile, TiffForm, bmp_parts, bmp_row_bytes, tiff_parts
 
-_ORIENTATION, _EXIF_IFD, _EXIF_WIDTH, _EXIF_HEIGHT = 0x0112, 0x8769, 0xA002, 0xA003
-_UPRIGHT = {  # EXIF orientation: what turns it upright
-    2: Transpose.FLIP_LEFT_RIGHT,
-    3: Transpose.ROTATE_180,
-    4: Transpose.FLIP_TOP_BOTTOM,
-    5: Transpose.TRANSPOSE,
-    6: Transpose.ROTATE_270,
-    7: Transpose.TRANSVERSE,
-    8: Transpose.ROTATE_90,
-}
-_SHORT = 3
-_TURNED = ("HEIF", "TIFF")  # their decoders turn the picture
+_EXIF_IFD, _EXIF_WIDTH, _EXIF_HEIGHT = 0x8769, 0xA002, 0xA003
 _QUARTER_TURNS = (5, 6, 7, 8)
 
 # The mode to send instead of one that none of our files holds; for others "RGB".
@@ -77,31 +64,19 @@ def copied(picture: Image.Image) -> Copied:
 def _orientation(picture: Image.Image, copy: Image.Image) -> int:
     """EXIF's orientation of both; 1, which is upright, if it cannot be read, as nodes treat files."""
     try:
-        written = copy.getexif().get(_ORIENTATION)  # the copy first: after an error, a second read gives only half
-        value = picture.getexif().get(_ORIENTATION)
+        written = copy.getexif().get(ORIENTATION_TAG)  # the copy first: after an error, a second read gives only half
+        value = picture.getexif().get(ORIENTATION_TAG)
         if value != written:  # changed in memory, where `copy` does not look
-            copy.getexif()[_ORIENTATION] = 1 if value is None else value
+            copy.getexif()[ORIENTATION_TAG] = 1 if value is None else value
     except Exception:  # a camera's broken metadata does not make its picture worse
         written = value = None
-    if written is value is None and isinstance(picture, ImageFile.ImageFile) and picture.format not in _TURNED:
-        value = _orientation_in(picture.info.get("exif"))
-    return next((known for known in _UPRIGHT if known == value), 1)
-
-
-def _orientation_in(exif: object) -> int | None:
-    """Looks for that one tag, as nodes do for files: Pillow gives up at the first that is broken."""
-    if not isinstance(exif, bytes):
-        return None
-    tags = exif.removeprefix(b"Exif\0\0")
-    order = "<" if tags.startswith(b"II") else ">"
-    with suppress(struct.error):  # it ends early
-        (start,) = struct.unpack_from(order + "I", tags, 4)
-        (count,) = struct.unpack_from(order + "H", tags, start)
-        for at in range(start + 2, start + 2 + 12 * count, 12):
-            tag, kind, values, value = struct.unpack_from(order + "HHIH", tags, at)
-            if (tag, kind, values) == (_ORIENTATION, _SHORT, 1):
-                return int(value)
-    return None
+    if (
+        written is value is None
+        and isinstance(picture, ImageFile.ImageFile)
+        and picture.format not in AUTO_ORIENTED_FORMATS
+    ):
+        value = read_orientation(picture.info.get("exif"))
+    return next((known for known in TRANSPOSE_BY_ORIENTATION if known == value), 1)
 
 
 def _is_as_its_camera_saw_it(picture: Image.Image, orientation: int) -> bool:
@@ -145,7 +120,7 @@ def _upright(copied: Copied) -> Image.Image:
     picture = copied.picture
     try:
         if copied.is_turned:
-            picture = picture.transpose(_UPRIGHT[copied.orientation])
+            picture = picture.transpose(TRANSPOSE_BY_ORIENTATION[copied.orientation])
         if _palette(picture) == "RGBA" or (picture.mode in ("1", "L", "RGB", "P") and "transparency" in picture.info):
             return picture.convert("RGBA")
         if _form_name(picture) not in TIFF_FORMS or _palette(picture) not in (None, "RGB"):

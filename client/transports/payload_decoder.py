@@ -25,9 +25,11 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from ..answers import Wanted
-    from .socket import Found
 
 KINDS_MAX = 64
+
+SocketResponse = tuple[messages.Message, memoryview]
+"""A response message and the binary data that follows it."""
 
 
 class _Kind(NamedTuple):
@@ -51,7 +53,7 @@ class Looked:
         self.memory = self._results.memory
         """Gives so many bytes for an answer."""
 
-    def one(self, found: Found | None, digest: bytes, ask: Wanted, *, copy: bool = True) -> Features | None:
+    def one(self, found: SocketResponse | None, digest: bytes, ask: Wanted, *, copy: bool = True) -> Features | None:
         """The features that the node's memory had; None if it had none, or others than it should.
 
         Without `copy` nothing is decoded yet.
@@ -62,7 +64,7 @@ class Looked:
         return read[0] if read else self._checked(found[1], digest, ask)
 
     def many(
-        self, found: Found | None, digests: Sequence[bytes], ask: Wanted, *, copy: bool = True
+        self, found: SocketResponse | None, digests: Sequence[bytes], ask: Wanted, *, copy: bool = True
     ) -> dict[bytes, Features]:
         """As `one`, for several images."""
         here: dict[bytes, Features] = {}
@@ -93,7 +95,7 @@ class Looked:
         least = -1.0 if ask.min_fidelity is None else ask.min_fidelity
         values = self._results.array(count * kind.tokens, kind.dim).reshape(count, kind.tokens, kind.dim)
         right = native.read_payloads(blob, b"".join(names), kind.header, least, values)
-        values.flags.writeable = False
+        values.setflags(write=False)
         described = partial(self._described, blob, digests, ask)
         return list(each_read(values[:right], described))
 

@@ -37,7 +37,7 @@ from .decoded_features import Read, each_read
 from .pins import Pins
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Sequence
 
     from numpy.typing import NDArray
 
@@ -127,7 +127,8 @@ class SharedMemory:
     def _known(self, ask: Wanted) -> _Meant | None:
         """The encoder that `ask` means, if that is known and the node lives."""
         meant = self._meant.get((ask.encoder, ask.version))
-        return meant if meant is not None and meant.meaning == self.meaning and self.is_alive else None
+        is_current = meant is not None and meant.meaning == self._load(layout.MEANING_WORD)
+        return meant if is_current and self.is_alive else None
 
     def bytes_of(self, ask: Wanted, *, copy: bool = True) -> int:
         """How many bytes `get`, or else `view`, probably writes to answer `ask`; 0 if that is not known."""
@@ -145,7 +146,7 @@ class SharedMemory:
             values = self._results.array(tokens, dim)
             least, facts = -1.0 if ask.min_fidelity is None else ask.min_fidelity, bytearray(_FACT_BYTES)
             if native.read_shared(self._map, self._page, packed, least, tokens, dim, values.data, facts):
-                values.flags.writeable = False
+                values.setflags(write=False)  # This is faster than assigning to `flags.writeable`.
                 return Read(values, partial(_described, [digest], facts, meant.encoder, self._node), 0)
         return self._get_any(digest, packed, ask, meant)
 
@@ -173,24 +174,28 @@ class SharedMemory:
                 return Features(kept, key, fidelity, kept.codec.label, Source.MEMORY, self._node)
         return None
 
+    def view_many(self, digests: Sequence[bytes], options: Wanted) -> dict[bytes, Features]:
+        """Return a zero-copy `view` of each hit among `digests`, keyed by digest."""
+        return {digest: features for digest in digests if (features := self.view(digest, options)) is not None}
+
     def _copied(self, at: int, size: int) -> memoryview:
         """Those bytes of the node's memory, which may change meanwhile."""
         copy = self._results.memory(size)
         copy[:] = memoryview(self._map)[at : at + size]
         return copy.toreadonly()
 
-    def get_many(self, digests: Iterable[bytes], ask: Wanted) -> dict[bytes, Features]:
+    def get_many(self, digests: Sequence[bytes], ask: Wanted) -> dict[bytes, Features]:
         """Like `get`, by digest."""
-        names = list(digests)
-        found = self.get_together(names, ask)
-        if len(found) < len(names):
-            others = ((name, self.get(name, ask)) for name in names if name not in found)
-            found.update((name, one) for name, one in others if one is not None)
+        found = self.get_together(digests, ask)
+        if len(found) < len(digests):
+            for digest in digests:
+                if digest not in found and (features := self.get(digest, ask)) is not None:
+                    found[digest] = features
         return found
 
-    def get_together(self, digests: Sequence[Any], ask: Wanted) -> dict[Any, Features]:
+    def get_together(self, digests: Sequence[bytes], ask: Wanted) -> dict[bytes, Features]:
         """Like `get_many`, for small features in one step. It may leave some out, or all."""
-        if (meant := self._known(ask)) is None or {*map(type, digests)} != {bytes}:
+        if (meant := self._known(ask)) is None:
             return {}
         (tokens, dim), count = meant.shape, len(digests)
         if not native.is_built or not tokens or not may_share(count, tokens, dim) or ask.min_fidelity is not None:
@@ -203,7 +208,7 @@ class SharedMemory:
         values = self._results.array(count * tokens, dim).reshape(count, tokens, dim)
         facts = bytearray(count * _FACT_BYTES)
         found = native.read_shared(self._map, self._page, packed, -1.0, tokens, dim, values.data, facts)
-        values.flags.writeable = False
+        values.setflags(write=False)
         described = partial(_described, digests, facts, meant.encoder, self._node)
         if found < count:
             numbers = np.frombuffer(facts, np.uint64)[NEXT_WORD :: _FACT_BYTES // WORD_BYTES]  # 0 where there is none

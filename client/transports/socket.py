@@ -13,8 +13,7 @@ import os
 import secrets
 import socket
 import time
-from collections.abc import Callable, Iterable, Sequence
-from itertools import islice
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakSet
 
@@ -31,8 +30,9 @@ from ...protocol.errors import RemoteProtocolError
 from ...protocol.frames import uninitialized
 from . import shared_memory as shared
 from .buffer_pool import on_this_loop
-from .payload_decoder import Looked
+from .payload_decoder import Looked, SocketResponse
 from .shared_memory import SharedMemory
+from .urls import parse_membership
 
 if TYPE_CHECKING:
     from ...common.network.cluster_key import ClusterKey
@@ -48,29 +48,23 @@ CAN_HAVE_KEY = hasattr(os, "memfd_create")  # for certificates, which no disk mu
 _WRITE_BYTES = 512 * 1024
 _T = TypeVar("_T")
 
-Found = tuple[messages.Message, memoryview]
-"""A node's answer, and the blob behind it."""
+_NODE_FIELDS = ("id", "boot", "name", "peer", "cluster", "secured")
 
 
-class _Node(msgspec.Struct):
-    """What GET /v1/cluster says of the node that answers it."""
+class NodeIdentity(NamedTuple):
+    """The part of a node's description that stays constant until the node restarts."""
 
     id: str
     boot: str
     name: str
-    peer: str
     cluster: str
     secured: bool
-
-
-class _Cluster(msgspec.Struct):
-    node: _Node
 
 
 class Way(NamedTuple):
     """Where a node answers programs."""
 
-    node: _Node
+    node: NodeIdentity
     addresses: tuple[Address, ...]
     """To try in this order: its socket on this device, its address in the network."""
 
@@ -81,7 +75,7 @@ class Way(NamedTuple):
         `has_key`: the program has the file of the cluster key.
         """
         try:
-            node = msgspec.convert(cluster, _Cluster).node
+            node = parse_membership(cluster, node_fields=_NODE_FIELDS).node
             here, port = URL(url), URL(f"//{node.peer}").port or 0
         except (msgspec.ValidationError, ValueError):
             return None
@@ -91,7 +85,8 @@ class Way(NamedTuple):
         is_let_in = not node.secured or (has_key and CAN_HAVE_KEY)
         if is_let_in and here.scheme == "http" and here.host and port:
             addresses.append((here.host, port))
-        return cls(node, tuple(addresses)) if addresses else None
+        identity = NodeIdentity(node.id, node.boot, node.name, node.cluster, node.secured)
+        return cls(identity, tuple(addresses)) if addresses else None
 
     def check(self, hello: messages.Hello) -> None:
         """RemoteProtocolError when it is not this node that says `hello`, or it answers no programs."""
@@ -127,7 +122,7 @@ class Wire:
             raise
         self.used_at = time.monotonic()
 
-    def ask(self, request: messages.Message) -> Found:
+    def ask(self, request: messages.Message) -> SocketResponse:
         """The answer; after an OSError or RemoteProtocolError, close this connection."""
         self._connection.ask(request, math.inf)
         self._send()
@@ -217,11 +212,10 @@ class Direct:
         memory = self.memory  # another thread lets go of it when the node ends
         return 0 if memory is None else memory.meaning
 
-    def learn(self, ask: Wanted, found: Iterable[Features], meaning: int) -> None:
+    def learn(self, ask: Wanted, features: Features, meaning: int) -> None:
         """The node has answered `ask` with what was `found`, so its memory can answer the next one."""
         if (memory := self.memory) is not None:
-            for features in islice(found, 1):
-                memory.learn(ask, features.key.encoder, meaning)
+            memory.learn(ask, features.key.encoder, meaning)
 
     def _leave_memory(self) -> None:
         """Let go of the node's memory: else it would stay with this program when the node has ended."""
@@ -230,7 +224,7 @@ class Direct:
             self._memory_until.close()
         self.memory = self._memory_until = None
 
-    def look(self, request: messages.Message) -> Found | None:
+    def look(self, request: messages.Message) -> SocketResponse | None:
         """The node's answer; None when this way is lost. Blocks, on any thread."""
         if self.is_lost:
             return None
@@ -250,7 +244,7 @@ class Direct:
             wire.close()
         return found
 
-    async def look_soon(self, request: messages.Message) -> Found | None:
+    async def look_soon(self, request: messages.Message) -> SocketResponse | None:
         """As `look`, on the event loop."""
         if self.is_lost:
             return None
@@ -274,8 +268,11 @@ class Direct:
 
     def _wire(self) -> Wire:
         """A connection that no other thread uses."""
-        with contextlib.suppress(IndexError):
+        try:
             wire = self._idle.pop()
+        except IndexError:
+            pass
+        else:
             if time.monotonic() - wire.used_at < IDLE_S:
                 return wire
             wire.close()

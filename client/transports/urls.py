@@ -8,19 +8,20 @@ from typing import Any
 import msgspec
 from yarl import URL
 
+from ...protocol.api import ClusterInfo, parse_cluster
 from ...protocol.errors import InvalidValue
 
 HTTP_PORT = 7440
 
 
-class _Member(msgspec.Struct):
-    id: str = ""
-    http: str = ""
-    state: str = ""
+def parse_membership(body: Any, **required: tuple[str, ...]) -> ClusterInfo:
+    """Parse only `node` and `members` of a /v1/cluster body, so that a change to another field cannot break failover.
 
-
-class _Cluster(msgspec.Struct):
-    members: list[_Member]
+    See `parse_cluster` for the `required` fields. Raises `msgspec.ValidationError` if the body is malformed.
+    """
+    if isinstance(body, dict):
+        body = {field: body[field] for field in ("node", "members") if field in body}
+    return parse_cluster(body, **required)
 
 
 def urls_of(cluster: Any, heard_from: str) -> list[str]:
@@ -34,7 +35,7 @@ def urls_of_members(cluster: Any, heard_from: str) -> list[tuple[str, str]]:
     A client that uses https gets no http urls, since others on the network could read what it sends.
     """
     try:
-        members = msgspec.convert(cluster, _Cluster).members
+        members = parse_membership(cluster).members
     except msgspec.ValidationError:
         return []
     urls = []

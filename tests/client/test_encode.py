@@ -94,7 +94,7 @@ async def test_a_function_without_a_name_shares_nothing(
     assert ours[0].key.encoder.name == "unnamed"
     assert (node.stats.requests, len(node.store.memory)) == (requests, 1)
     assert [record.message for record in caplog.records if "encode=" in record.message] == [
-        "encode= has no name, so nothing keeps its features: give encoder= and version= as well"
+        "encode= has no name, so its features are not cached: pass encoder= and version= as well"
     ]
 
 

@@ -141,7 +141,7 @@ def test_many_are_read_at_once(node: Node, way: str) -> None:
     assert some[images[7]].key == kept[7].key
     assert node.uses() == uses + 18
     assert node.program.get_many(images, ASK).keys() == {*images} - {images[3]}
-    for wrong in ([images[0].hex()], [bytearray(images[0])], [images[0][:-1]], []):
+    for wrong in ([images[0][:-1]], []):
         assert node.program.get_together(wrong, ASK) == {}
 
 

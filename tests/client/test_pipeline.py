@@ -1,0 +1,208 @@
+"""Runs sync and async, single and batch calls over every transport against a real node."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+from edgecache import Client, InvalidValue, SyncClient
+from edgecache.client.transports.http import Nodes
+from edgecache.client.transports.socket import Direct
+
+from tests.system.nodes import Nodes as Processes
+
+ENCODER = {"encoder": "mine", "version": "1"}
+VALUES = np.random.default_rng(0).standard_normal((16, 64), np.float32)
+# The round trips of a call, by the fastest transport available. Shared memory needs none.
+HIT = {"shared memory": [], "socket": ["socket"], "http": ["http"]}
+MISS = {"shared memory": ["socket", "http"], "socket": ["socket", "http"], "http": ["http"]}
+
+batch_only = pytest.mark.parametrize("method", ["get_many"])
+
+
+class Caller:
+    """Gives both clients one interface and records the round trips of the latest call."""
+
+    def __init__(self, client: Client | SyncClient, method: str) -> None:
+        self.client = client
+        self.method = method
+        self.round_trips: list[str] = []
+
+    async def call(self, name: str, *args, **options):
+        self.round_trips.clear()
+        result = getattr(self.client, name)(*args, **options)
+        return await result if inspect.isawaitable(result) else result
+
+    async def store(self, **options) -> bytes:
+        digest = os.urandom(32)
+        assert await self.call("put", digest, VALUES, **options) == 1
+        for _ in range(2):  # A put may start a new resolver generation. Resolve the encoder and record its shape.
+            await self.read(digest)
+        return digest
+
+    async def read(self, digest, **options):
+        if self.method == "get":
+            return await self.call("get", digest, **options)
+        return (await self.call("get_many", [digest], **options)).get(digest)
+
+    def spy(self, function, transport: str):
+        def record(*args, **kwargs):
+            self.round_trips.append(transport)
+            return function(*args, **kwargs)
+
+        return record
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    processes = Processes(tmp_path_factory.mktemp("pipeline"))
+    try:
+        yield processes.start("--no-encoder", "--no-mdns").url
+    finally:
+        processes.kill_all()
+
+
+@pytest.fixture(params=list(HIT))
+def transport(request) -> str:
+    if request.param == "shared memory" and sys.platform != "linux":
+        pytest.skip("shared memory requires Linux")
+    return request.param
+
+
+@pytest.fixture(params=["get", "get_many"])
+def method(request) -> str:
+    return request.param
+
+
+@pytest.fixture
+def namespace() -> str | None:
+    return None
+
+
+@pytest.fixture(params=[SyncClient, Client])
+async def caller(request, url, transport, method, namespace, monkeypatch):
+    """Yield a connected caller whose fastest transport is `transport`."""
+
+    async def unavailable(_self) -> bool:
+        return False
+
+    if transport != "shared memory":
+        monkeypatch.setattr(Direct, (Direct.open if transport == "http" else Direct.attach).__name__, unavailable)
+    client = request.param(url, namespace=namespace, **ENCODER)
+    caller = Caller(client, method)
+    for owner, function in ((Direct, Direct.look), (Direct, Direct.look_soon), (Nodes, Nodes.ask)):
+        monkeypatch.setattr(owner, function.__name__, caller.spy(function, "http" if owner is Nodes else "socket"))
+    try:
+        digest = await caller.store()
+        async_client: Client = client._client if isinstance(client, SyncClient) else client
+        while not async_client._nodes._opening.done():  # noqa: ASYNC110 (the task may belong to another loop)
+            await asyncio.sleep(0.002)
+        await caller.read(digest)
+        yield caller
+    finally:
+        await caller.call("close")
+
+
+@pytest.mark.parametrize("namespace", [None, "a-namespace-secret"])
+async def test_hit_uses_only_the_fastest_transport(caller, transport) -> None:
+    digest = await caller.store()
+    for spelling in (digest, digest.hex(), f"sha256:{digest.hex()}"):
+        for copy in (True, False):
+            features = await caller.read(spelling, copy=copy)
+            assert caller.round_trips == HIT[transport]
+            assert (features.key.digest, features.source, features.codec) == (digest, "memory", "int8")
+            assert np.abs(features.array - VALUES).max() < 0.05
+
+
+async def test_miss_queries_each_transport_once(caller, transport) -> None:
+    assert await caller.read(os.urandom(32)) is None
+    assert caller.round_trips == MISS[transport]
+    assert await caller.read(await caller.store(), encoder="other") is None
+    assert caller.round_trips == MISS[transport]
+
+
+async def test_fidelity_options_exclude_lossy_entries(caller, transport) -> None:
+    lossy, lossless = await caller.store(), await caller.store(exact=True)
+    for options in ({"exact": True}, {"min_fidelity": 0.99999999}):
+        for _ in range(2):  # The node serves a repeated request on its fast path.
+            assert np.array_equal((await caller.read(lossless, **options)).array, VALUES)
+            assert caller.round_trips == HIT[transport]
+            assert await caller.read(lossy, **options) is None
+            assert caller.round_trips == MISS[transport]
+    assert await caller.read(lossy, min_fidelity=0.9) is not None
+    assert caller.round_trips == HIT[transport]
+
+
+async def test_reuse_follows_a_link_only_after_a_miss(caller, transport) -> None:
+    earlier, later = await caller.store(), os.urandom(32)
+    assert (await caller.read(earlier, reuse=0.9)).reused_from is None
+    assert caller.round_trips == HIT[transport]
+    await caller.call("link", later, earlier, promise=0.95)
+    assert await caller.read(later) is None
+    assert await caller.read(later, reuse=0.99) is None
+    assert (await caller.read(later, reuse=0.9)).reused_from == earlier.hex()
+    assert caller.round_trips == [*MISS[transport], "http"]
+
+
+async def test_invalid_arguments_are_rejected_even_on_a_hit(caller) -> None:
+    digest = await caller.store()
+    for name, value in (("reuse", 99), ("reuse", [1]), ("min_fidelity", -1), ("version", 1.5), ("encoder", "a b")):
+        with pytest.raises(InvalidValue, match=name):
+            await caller.read(digest, **{name: value})
+        assert caller.round_trips == []
+    for malformed in (digest[:-1], bytearray(digest), digest.hex()[:-1], None):
+        with pytest.raises(InvalidValue, match="digest"):
+            await caller.read(malformed)
+        assert caller.round_trips == []
+
+
+@batch_only
+async def test_batch_checks_the_length_of_each_digest(caller) -> None:
+    digest = await caller.store()
+    with pytest.raises(InvalidValue, match="digest"):
+        await caller.call("get_many", [digest, digest[:-1], digest + b"\0"])
+
+
+@batch_only
+async def test_batch_keeps_the_callers_order_and_spelling(caller, transport) -> None:
+    first, second = await caller.store(note={"grid": "4x4"}), await caller.store()
+    for digests in ([first, second], [second, first.hex(), second, first]):
+        assert list(await caller.call("get_many", iter(digests))) == list(dict.fromkeys(digests))
+        assert caller.round_trips == HIT[transport]
+    assert await caller.call("get_many", []) == {}
+    assert caller.round_trips == []
+
+
+@batch_only
+async def test_large_batch_is_split(caller, transport) -> None:
+    first, last = await caller.store(), await caller.store()
+    hits = await caller.call("get_many", [first, *(os.urandom(32) for _ in range(300)), last])
+    assert (list(hits), hits.unanswered) == ([first, last], frozenset())
+    assert sorted(caller.round_trips) == sorted(2 * MISS[transport])
+
+
+@pytest.mark.parametrize("method", ["get"])
+async def test_put_and_has_use_http(caller) -> None:
+    digest = os.urandom(32)
+    await caller.call("put", digest, VALUES)
+    assert caller.round_trips == ["http"]
+    assert await caller.call("has", digest)
+    assert caller.round_trips == ["http"]
+    assert not await caller.call("has", os.urandom(32))
+
+
+def test_all_reads_accept_the_same_options() -> None:
+    methods = (Client.get, Client.get_many, SyncClient.get, SyncClient.get_many)
+    assert len({tuple(inspect.signature(method).parameters.values())[2:] for method in methods}) == 1
+
+
+def test_importing_the_client_does_not_load_the_server() -> None:
+    code = "import sys; from edgecache import SyncClient; print(*sys.modules)"
+    modules = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
+    assert "edgecache.client.sync" in modules
+    assert [name for name in modules if name.startswith(("edgecache.node", "aiohttp.web"))] == []
