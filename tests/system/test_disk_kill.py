@@ -9,8 +9,9 @@ import time
 from pathlib import Path
 
 import pytest
+from edgecache.protocol.errors import CorruptPayload
 
-from .disk_writer import KEYS, generation_of, key, store_in
+from .disk_writer import KEYS, content, generation_of, key, store_in
 
 ROUNDS = 24
 ROUNDS_SOAK = 200
@@ -37,19 +38,24 @@ async def checked(path: Path, owed: dict[int, int]) -> dict[int, int]:
     """Every key's generation, after a look at each: whole, its own, and not older than what is owed."""
     store = store_in(path)
     store.start()
-    await store.ready()
-    assert store.trouble is None
-    store.check()
-    found: dict[int, int] = {}
-    for number in range(KEYS):
-        data = await store.get(key(number))
-        if data is None:
-            assert number not in owed, f"key {number} was durable in generation {owed[number]} and is gone"
-            continue
-        generation = generation_of(number, data)
-        assert generation is not None, f"key {number} holds {bytes(data[:40])!r}…"
-        found[number] = generation
-    await store.close()
+    try:
+        await store.ready()
+        assert store.trouble is None
+        store.check()
+        found: dict[int, int] = {}
+        for number in range(KEYS):
+            try:
+                data = await store.get(key(number))
+            except CorruptPayload:  # SIGKILL can interrupt a write between two pages. A node treats this as a miss.
+                data = None
+            if data is None:
+                assert number not in owed, f"key {number} was durable in generation {owed[number]} and is gone"
+                continue
+            generation = generation_of(number, data)
+            assert generation is not None, f"key {number} holds {bytes(data[:40])!r}…"
+            found[number] = generation
+    finally:
+        await store.close()
     return found
 
 
@@ -65,6 +71,23 @@ async def killed_again_and_again(path: Path, rounds: int) -> None:
         owed = found  # what survived one kill has to survive the next
     # It was written at all: keys are drawn, and how many generations there are is for how busy this machine is.
     assert len(owed) > KEYS // 2
+
+
+async def test_torn_record_is_accepted_only_if_it_was_never_durable(tmp_path: Path) -> None:
+    async def write_torn_record() -> None:
+        store, data = store_in(tmp_path), content(1, 1)
+        store.start()
+        await store.ready()
+        store.put(key(1), memoryview(data))
+        await store.close()
+        segment = tmp_path / "segment-00000000"
+        segment.write_bytes(segment.read_bytes().replace(data, data[:4000].ljust(len(data), b"\0")))
+
+    await write_torn_record()
+    assert await checked(tmp_path, {}) == {}
+    await write_torn_record()
+    with pytest.raises(AssertionError, match="key 1 was durable"):
+        await checked(tmp_path, {1: 1})
 
 
 async def test_a_writer_killed_two_dozen_times(tmp_path: Path) -> None:
