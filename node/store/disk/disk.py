@@ -315,12 +315,14 @@ class DiskStore:
                     break
             while self._has_writes:
                 await self._write_batch()
+            # Read this while the queue is empty. A put that is superseded during zeroing would count as written.
+            written = self._queue.written
             if self._has_remnants:
                 await self._zero_freed_slots()
             if self._dirty and (self._hurry.is_set() or self._now() - self._synced_at >= SYNC_S):
-                await self._sync()
+                await self._sync(written)
             elif not self._dirty:
-                self._synced = self._queue.written
+                self._synced = written
             self._answer_waiting()
             if self._files is not None and (self._is_closing or self._now() - self._saved_at >= SAVE_HISTORY_S):
                 await self._save_history()
@@ -413,9 +415,8 @@ class DiskStore:
         else:
             self._index.mark_zeroed(places)
 
-    async def _sync(self) -> None:
+    async def _sync(self, written: int) -> None:
         assert self._files is not None
-        written = self._queue.written
         dirty, self._dirty = self._dirty, {}
         unsynced, replaced = self._index.begin_sync()
         self._synced_at = self._now()
