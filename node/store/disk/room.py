@@ -100,10 +100,14 @@ class DiskRoom:
         slots = self._index.slots
         moved: list[tuple[bytes, Entry, Place]] = []
         writes: list[Write] = []
+        to_sync: set[int] = set()
         try:
             for place, key in slots.occupants(number):
                 entry = self._index.entries.get(key)
-                if entry is None or entry.place != place:  # an old record: the key was put again
+                if entry is None:
+                    continue
+                if entry.place != place:  # The replacement must be durable before this old record is deleted.
+                    to_sync.add(entry.place.segment)
                     continue
                 data = await self._threads.write(self._files.read, place, key, entry.sequence, entry.data_bytes)
                 if data is None:
@@ -116,7 +120,7 @@ class DiskRoom:
                 writes.append(Write(target, entry.sequence, key, data))
             reused = self._index.taken(target for _, _, target in moved)
             await self._threads.write(self._files.write, writes, (), reused)
-            await self._threads.write(self._files.sync, {target.segment for _, _, target in moved})
+            await self._threads.write(self._files.sync, to_sync | {target.segment for _, _, target in moved})
         except OSError as error:
             self._on_trouble("be written to", error)
             self._index.release(target for _, _, target in moved)
