@@ -1,1 +1,1 @@
-"""Decides which entry goes when a tier is full."""
+"""Eviction policies for the memory and disk tiers. `policy.py` defines the interface and terminology."""

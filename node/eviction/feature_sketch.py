@@ -1,4 +1,4 @@
-"""Sketches features in 64 bits, to compare two of them without keeping either."""
+"""64-bit SimHash sketches for comparing features without retaining them."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ _SEED = 1
 
 
 def sketch(features: npt.NDArray[np.float32]) -> int:
-    """The sketch of features (tokens, dim): on which side of 64 random planes their mean lies.
+    """Return the SimHash of the mean token of `features`, which has shape (tokens, dim).
 
-    Two vectors at an angle are on different sides of a random plane with probability angle / π, so the share of
-    bits that differ estimates the angle, to ± 6 % of π (M. Charikar, "Similarity estimation techniques from rounding
-    algorithms", STOC 2002, section 3). Some 40 µs for 196 × 768.
+    A random hyperplane separates two vectors with probability angle / π, so the fraction of differing bits estimates
+    their angle to within ±6% of π (M. Charikar, "Similarity estimation techniques from rounding algorithms", STOC 2002,
+    section 3). This takes about 40 µs for 196 × 768 features.
     """
     pooled = features.mean(axis=0, dtype=np.float32)  # (dim,)
     bits = np.packbits(_planes(len(pooled)) @ pooled > 0)
@@ -25,4 +25,5 @@ def sketch(features: npt.NDArray[np.float32]) -> int:
 
 @lru_cache(maxsize=8)
 def _planes(dim: int) -> npt.NDArray[np.float32]:
+    """Return the normals of 64 fixed random hyperplanes in `dim` dimensions."""
     return np.random.default_rng(_SEED).standard_normal((BITS, dim), np.float32)  # (bits, dim)

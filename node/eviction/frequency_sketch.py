@@ -1,4 +1,4 @@
-"""Estimates how often a key was used lately, without keeping the key."""
+"""Estimates recent access frequencies without storing keys."""
 
 from __future__ import annotations
 
@@ -10,55 +10,57 @@ from xxhash import xxh3_64_intdigest
 
 COUNT_MAX = 15
 COUNTERS_PER_ENTRY = 16
-SAMPLE_PER_ENTRY = 10  # uses per entry held until all counts are halved (TinyLFU, section 3.3)
+SAMPLE_PER_ENTRY = 10  # All counts are halved after this many accesses per resident entry (TinyLFU, section 3.3).
 _WIDTH_MIN = 128
 _HALVED = bytes(count // 2 for count in range(256))
 
 
 class FrequencySketch:
-    """One long row of small counters that age: they are halved regularly. O(1) each, amortised.
+    """A single-row count-min sketch whose counters are halved periodically. Operations take amortized O(1) time.
 
-    A key's digest selects its counter, and a use adds one. So apart from ageing the estimate is never too low, and it
-    is too high if keys share a counter. G. Einziger, R. Friedman, B. Manes, "TinyLFU: a highly efficient cache
-    admission policy", ACM Transactions on Storage 13(4), 2017, section 3; without the doorkeeper, and with one long row
-    instead of Caffeine's four short ones: two of half the length give W-TinyLFU a mean hit ratio of .3993 on six traces
-    at three sizes, one gives .3991 for half the work. A byte holds a counter of four bits, so that one `translate`
-    halves them all.
+    Apart from aging, an estimate is never too low, but collisions can make it too high. Each 4-bit counter occupies a
+    byte, so that one `translate` call halves them all.
+
+    See G. Einziger, R. Friedman, B. Manes, "TinyLFU: a highly efficient cache admission policy", ACM Transactions on
+    Storage 13(4), 2017, section 3. This version has no doorkeeper and uses one long row instead of Caffeine's four
+    short ones. On six traces at three sizes, two half-length rows give W-TinyLFU a mean hit ratio of 0.3993, and one
+    row gives 0.3991 for half the work.
     """
 
     __slots__ = ("_uses", "_uses_max", "counts", "mask")
 
     def __init__(self) -> None:
         self.counts = bytearray(_WIDTH_MIN)
-        """Recent uses by the lowest bits of the digest, those in `mask`: an estimate, at most 15."""
+        """Estimated access counts, capped at 15 and indexed by `digest & mask`."""
         self.mask = _WIDTH_MIN - 1
         self._uses = 0
         self._uses_max = SAMPLE_PER_ENTRY * _WIDTH_MIN // COUNTERS_PER_ENTRY
 
     def ensure_room(self, entries: int) -> None:
-        """Widen the row for `entries`. Doubling it by a copy of itself keeps every estimate."""
+        """Grow the sketch to suit `entries` entries. Duplicating the row preserves every estimate."""
         while len(self.counts) < COUNTERS_PER_ENTRY * entries:
             self.counts *= 2
         self._widened()
 
     def shrink(self, entries: int) -> None:
-        """Shrink the row to what `entries` need; of two merged counters the larger stays."""
+        """Shrink the sketch to suit `entries` entries, keeping the larger of each pair of merged counters."""
         while len(self.counts) > max(_WIDTH_MIN, 2 * COUNTERS_PER_ENTRY * entries):
             half = len(self.counts) // 2
             self.counts = bytearray(map(max, self.counts[:half], self.counts[half:]))
         self._widened()
 
     def _widened(self) -> None:
+        """Recompute the index mask and aging period after the row is resized."""
         self.mask = len(self.counts) - 1
         self._uses_max = SAMPLE_PER_ENTRY * len(self.counts) // COUNTERS_PER_ENTRY
 
     def add(self, digest: int) -> None:
-        """Count a use of the key with this digest."""
-        counts, place = self.counts, digest & self.mask
-        if (count := counts[place]) < COUNT_MAX:
-            counts[place] = count + 1
-        self._uses = uses = self._uses + 1
-        if uses >= self._uses_max:
+        """Record an access to the key with this digest."""
+        counts, row = self.counts, digest & self.mask
+        if (count := counts[row]) < COUNT_MAX:
+            counts[row] = count + 1
+        self._uses = accesses = self._uses + 1
+        if accesses >= self._uses_max:
             self.counts = self.counts.translate(_HALVED)
             self._uses //= 2
 
@@ -69,7 +71,7 @@ class FrequencySketch:
 
 
 def key_digest(key: Hashable) -> int:
-    """64 bits that look random and depend on `key` alone; Python's `hash` of bytes differs from run to run."""
+    """Return a 64-bit hash of `key` that, unlike the built-in `hash`, is stable across processes."""
     if isinstance(key, bytes):
         return xxh3_64_intdigest(key)
     if isinstance(key, int):
@@ -80,5 +82,5 @@ def key_digest(key: Hashable) -> int:
 
 
 def key_digests(keys: Sequence[Hashable]) -> npt.NDArray[np.uint64]:
-    """The digests of many keys."""
+    """Return an array with the stable 64-bit hash of each key."""
     return np.array([xxh3_64_intdigest(key) if isinstance(key, bytes) else key_digest(key) for key in keys], np.uint64)

@@ -1,4 +1,4 @@
-"""Remembers evicted entries: a few numbers for each, found by the digest of its key."""
+"""A compact table of statistics about evicted entries, indexed by key digest."""
 
 from __future__ import annotations
 
@@ -13,15 +13,16 @@ _TAG_MASK = (1 << 22) - 1
 
 
 class Ghosts:
-    """The latest ghosts, in arrays: 4 bytes and the width of the columns for each. O(1) each.
+    """A four-way set-associative table of recent ghosts. Operations take O(1) time.
 
-    A key's digest selects one of many sets of four, and 22 more of its bits identify the ghost there. A set is a ring:
-    a new ghost replaces the oldest. So a ghost lasts for as many newer ones as there are places, give or take a half
-    (the fourth arrival in its set ends it). One lookup in a million finds another key's ghost, which costs a wrong
-    guess and nothing else. A dictionary of the keys takes ten times the room. The idea is the ghost table of J. Yang et
-    al., "FIFO queues are all you need for cache eviction", SOSP 2023, section 4.2.
+    A key's digest selects a set, and a 22-bit tag identifies the ghost within it. Each set is a FIFO ring, so the
+    fourth later insertion into the set replaces a ghost. Its lifetime in insertions is thus the table size, give or
+    take half. One lookup in a million matches the wrong ghost, which only affects an eviction decision.
 
-    A column is an array that its owner reads and writes at the places returned by `find` and `put`.
+    Each ghost takes 4 bytes plus its columns, a tenth of what a dictionary would need. Columns are arrays that the
+    caller accesses at the rows returned by `find` and `put`.
+
+    The design follows J. Yang et al., "FIFO queues are all you need for cache eviction", SOSP 2023, section 4.2.
     """
 
     __slots__ = ("_columns", "_rings", "_tags", "sets")
@@ -29,14 +30,14 @@ class Ghosts:
     def __init__(self, *columns: array[int] | array[float]) -> None:
         self._columns = columns
         self._tags = array("I")
-        self._rings = bytearray()  # the next way of each set
+        self._rings = bytearray()  # The next way to overwrite in each set.
         self.sets = 0
 
     def __len__(self) -> int:
         return WAYS * self.sets
 
     def ensure_room(self, ghosts: float) -> None:
-        """Make places for about so many: exactly at first, then twice as many as needed, without losing any."""
+        """Size the table for about `ghosts` rows. Later calls grow it by doubling and preserve its contents."""
         if not self.sets:
             self.sets = max(_SETS_MIN, round(ghosts / WAYS))
             self._rings = bytearray(self.sets)
@@ -50,48 +51,48 @@ class Ghosts:
                 column.frombytes(column.tobytes())
 
     def find(self, digest: int) -> int:
-        """The place of the ghost with this digest, -1 if there is none."""
+        """Return the row of the ghost with this digest, or -1 if there is none."""
         first = (digest >> 32) % self.sets << 2
         ways = self._tags[first : first + WAYS]
         tag = digest & _TAG_MASK or 1
         return first + ways.index(tag) if tag in ways else -1
 
     def put(self, digest: int) -> int:
-        """A place for a new ghost; the caller sets its columns. Call `ensure_room` first."""
-        of = (digest >> 32) % self.sets
+        """Insert a ghost and return its row for the caller to fill in. Call `reserve` first."""
+        set_index = (digest >> 32) % self.sets
         rings = self._rings
-        way = rings[of]
-        rings[of] = way + 1 & 3
-        place = of << 2 | way
-        self._tags[place] = digest & _TAG_MASK or 1
-        return place
+        way = rings[set_index]
+        rings[set_index] = way + 1 & 3
+        row = set_index << 2 | way
+        self._tags[row] = digest & _TAG_MASK or 1
+        return row
 
     def find_many(self, digests: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-        """The places of the ghosts of many keys, -1 where there is none."""
+        """Return the row for each digest, or -1 where there is no ghost."""
         firsts = (digests >> np.uint64(32)).astype(np.int64) % self.sets * WAYS
         ways = firsts[:, None] + np.arange(WAYS)  # (digests, 4)
         is_tag = np.frombuffer(self._tags, np.uint32)[ways] == _tags_of(digests)[:, None]
         return np.where(is_tag.any(axis=1), firsts + is_tag.argmax(axis=1), -1)
 
     def put_many(self, digests: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-        """Places for many new ghosts, the newest last; if a set gets more than four, the last four stay."""
+        """Insert ghosts in order and return their rows. If more than four map to a set, the last four remain."""
         sets = (digests >> np.uint64(32)).astype(np.int64) % self.sets
         order = np.argsort(sets, kind="stable")
         ordered = sets[order]
         is_first = np.ones(len(sets), np.bool_)
         is_first[1:] = ordered[1:] != ordered[:-1]
         firsts = np.flatnonzero(is_first)
-        turns = np.empty(len(sets), np.int64)  # how many went into the same set before it
+        turns = np.empty(len(sets), np.int64)  # The number of earlier insertions into the same set.
         turns[order] = np.arange(len(sets)) - np.repeat(firsts, np.diff(firsts, append=len(sets)))
         rings = np.frombuffer(self._rings, np.uint8)
         ways = (rings[sets] + turns) % WAYS
         rings[sets] = (ways + 1) % WAYS
-        places = sets * WAYS + ways
-        np.frombuffer(self._tags, np.uint32)[places] = _tags_of(digests)
-        return places
+        rows = sets * WAYS + ways
+        np.frombuffer(self._tags, np.uint32)[rows] = _tags_of(digests)
+        return rows
 
     def take(self, place: int) -> None:
-        """Free `place`: its ghost is no longer needed."""
+        """Delete the ghost in `row`."""
         self._tags[place] = 0
 
     def check(self) -> None:
@@ -102,5 +103,6 @@ class Ghosts:
 
 
 def _tags_of(digests: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint32]:
+    """Return the nonzero 22-bit tag of each digest."""
     tags: npt.NDArray[np.uint32] = np.maximum(digests & np.uint64(_TAG_MASK), np.uint64(1)).astype(np.uint32)
     return tags

@@ -1,4 +1,4 @@
-"""Estimates the worth of an entry: how often it is used, how unusual it is, and what it costs to make again."""
+"""Scores entries by access frequency, uniqueness and the cost of recomputing them."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from .use_forecast import quarter_octave
 Ints: TypeAlias = npt.NDArray[np.int64]
 Floats: TypeAlias = npt.NDArray[np.float64]
 
-# Initial weights of frequency, uniqueness and cost; each stays within these bounds.
+# The initial weights of frequency, uniqueness and cost, and the bounds on each weight.
 WEIGHTS = (0.5, 0.3, 0.2)
 WEIGHT_MIN, WEIGHT_MAX = 0.05, 0.9
 LEARNING_RATE = 0.5
 
-# Uses from this many turnovers ago count a third.
+# An access from this many turnovers ago has about a third of its original weight.
 FREQUENCY_TURNOVERS = 2.0
 
-# Sketches are looked up by this many parts of this many bits. Two of cosine .95 agree in a part in 92 % of the cases,
-# of .9 in 76 %, of .5 in 10 %.
+# Sketches are split into bands for locality-sensitive hashing. Two sketches share a band with a probability of 92% at
+# cosine similarity 0.95, 76% at 0.9 and 10% at 0.5.
 PARTS, PART_BITS = 6, 10
 
 SAMPLED, SAMPLES_MAX = 64, 256
@@ -41,28 +41,28 @@ class _Sample(NamedTuple):
 
 
 class Importance(Generic[Key]):
-    """α · frequency + β · uniqueness + γ · cost, with weights learnt from the hits that they earn. O(1) an entry.
+    """Computes α · frequency + β · uniqueness + γ · cost with learned weights, in O(1) time per entry.
 
-    Frequency is the sum of the remembered uses, each faded by its age. Uniqueness is 1 − the cosine to the nearest
-    entry that was there when this one came, by their sketches. The nearest is searched among those that agree in a part
-    of the sketch (P. Indyk, R. Motwani, "Approximate nearest neighbors", STOC 1998), of which the newest is known for
-    each part. If it is evicted, its successor in the slot is as unlike as any other entry. Cost is the milliseconds
-    that the entry took to make times its bytes. Each term is scaled between 0 and 1 as x / (x + the mean); an unknown
-    one counts as one half.
+    - Frequency is the sum of the recorded accesses, each decayed by its age.
+    - Uniqueness is 1 minus the cosine similarity to the nearest entry at admission, estimated from sketches. The
+      candidates are the newest entries in each matching LSH band (P. Indyk, R. Motwani, "Approximate nearest
+      neighbors", STOC 1998). If the neighbor is evicted, the next entry in its slot acts as a random one.
+    - Cost is the time to produce the entry in milliseconds, multiplied by its size.
 
-    The weights follow the hits: this class remembers the terms of some entries, and checks a turnover later which of
-    them were used. A use counts as much as the entry's cost, relative to the mean. A term's weight grows by how much
-    more of it the used entries had than the others (multiplicative weights: Y. Freund, R. Schapire, JCSS 55, 1997). So
-    cost gets its weight by saving time, and frequency and uniqueness by predicting uses.
+    Terms are scaled to [0, 1] as x / (x + mean), and unknown terms are 0.5.
 
-    13 bytes an entry, and 24 KiB for the parts.
+    The model samples some entries and checks one turnover later which were accessed, weighting each access by relative
+    cost. A term's weight grows with how far the accessed entries exceeded its mean (multiplicative weights: Y. Freund,
+    R. Schapire, JCSS 55, 1997). Cost therefore gains weight by saving time, and the other terms by predicting accesses.
+
+    The model uses 13 bytes per entry and 24 KiB for the band tables.
     """
 
     def __init__(self, slots: Slots[Key], last: array[int]) -> None:
         self.weights = np.array(WEIGHTS)
         self._slots = slots
         self._last = last
-        self._costs = array("B")  # by quarter octaves, 0 if unknown
+        self._costs = array("B")  # In quarter octaves, or 0 if unknown.
         self._sketches = array("Q")  # 0 if unknown
         self._nearest = array("I")  # slot + 1 of the most similar entry, 0 if none
         self._parts = tuple(array("I", bytes(4 << PART_BITS)) for _ in range(PARTS))  # slot + 1 of the newest
@@ -73,15 +73,16 @@ class Importance(Generic[Key]):
         slots.columns += (self._costs, self._sketches, self._nearest)
 
     def admitted(self, slot: int, size: int, facts: Facts) -> None:
-        """Note a new entry in `slot`."""
+        """Record the cost, sketch and nearest neighbor of the new entry in `slot`."""
         self._costs[slot] = quarter_octave(int(1000 * facts.cost_ms * size)) if facts.cost_ms else 0
         self._sketches[slot] = facts.sketch or 0
         self._nearest[slot] = self._find_nearest(slot, facts.sketch) if facts.sketch else 0
 
     def of(self, slots: Ints, uses: list[Ints], now: int, turnover: int, last_use: Callable[[Key], int]) -> Floats:
-        """The importance of each slot, 1 for the usual one; `uses` are its remembered uses, 0 where there was none.
+        """Return each slot's importance relative to the mean, and run a training step.
 
-        `last_use` gives the time of an entry's last known use, held or evicted.
+        `accesses` holds the recorded access times, with 0 for none. `last_access` returns the last known access time of
+        a resident or evicted key.
         """
         terms = self._terms(slots, uses, now, turnover)
         self._learn(now, turnover, last_use)
@@ -89,7 +90,7 @@ class Importance(Generic[Key]):
         keys = [self._slots.keys[slot] for slot in slots[::stride].tolist()]
         self._samples.append(_Sample(now, [*keys], terms[:, ::stride].copy()))
         importance = np.asarray(self.weights @ terms)
-        share = len(slots) / turnover  # of all entries
+        share = len(slots) / turnover  # The fraction of all entries being scored.
         self._usual += share * (float(importance.mean()) - self._usual) if self._usual else float(importance.mean())
         relative: npt.NDArray[np.float64] = importance / self._usual
         return relative
@@ -100,48 +101,50 @@ class Importance(Generic[Key]):
         assert len(self._samples) <= SAMPLES_MAX
 
     def _terms(self, slots: Ints, uses: list[Ints], now: int, turnover: int) -> Floats:
-        """The three terms of each entry, from 0 to 1: (3, entries)."""
+        """Return frequency, uniqueness and cost in [0, 1], with shape (3, entries)."""
         frequencies = np.zeros(len(slots))
-        for use in uses:
-            frequencies += np.where(use > 0, np.exp((use - now) / (FREQUENCY_TURNOVERS * turnover)), 0)
+        for access in uses:
+            frequencies += np.where(access > 0, np.exp((access - now) / (FREQUENCY_TURNOVERS * turnover)), 0)
         codes = np.frombuffer(self._costs, np.uint8)[slots].astype(np.float64)
         costs = np.where(codes > 0, np.exp2(codes / 4), 0)
         sketches = np.frombuffer(self._sketches, np.uint64)
         nearest = np.frombuffer(self._nearest, np.uint32)[slots].astype(np.int64)
-        apart = _differing(sketches[slots], sketches[np.maximum(nearest - 1, 0)])
-        unique = np.where(nearest > 0, 1 - np.maximum(0, np.cos(math.pi / BITS * apart)), 1)
+        distances = _differing(sketches[slots], sketches[np.maximum(nearest - 1, 0)])
+        unique = np.where(nearest > 0, 1 - np.maximum(0, np.cos(math.pi / BITS * distances)), 1)
         unique = np.where(sketches[slots] > 0, unique, 0.5)
         return np.stack([_squashed(frequencies), unique, _squashed(costs)])
 
     def _find_nearest(self, slot: int, sketch: int) -> int:
-        """The slot + 1 of the most similar entry that agrees in a part; makes `slot` the newest of its parts."""
-        nearest, least = 0, BITS + 1
-        for part, table in enumerate(self._parts):
-            at = sketch >> part * PART_BITS & (1 << PART_BITS) - 1
-            other = table[at]
-            table[at] = slot + 1
+        """Add `slot` to the LSH tables and return its nearest neighbor's slot plus 1, or 0 if there is none."""
+        nearest, best_distance = 0, BITS + 1
+        for band, table in enumerate(self._parts):
+            bucket = sketch >> band * PART_BITS & (1 << PART_BITS) - 1
+            other = table[bucket]
+            table[bucket] = slot + 1
             if other and other != slot + 1 and self._last[other - 1]:
-                apart = (self._sketches[other - 1] ^ sketch).bit_count()
-                if apart < least:
-                    nearest, least = other, apart
+                distance = (self._sketches[other - 1] ^ sketch).bit_count()
+                if distance < best_distance:
+                    nearest, best_distance = other, distance
         return nearest
 
     def _learn(self, now: int, turnover: int, last_use: Callable[[Key], int]) -> None:
-        """Learn from the oldest sample, if a turnover has passed since."""
+        """Update the weights from the oldest sample once it is a turnover old."""
         if not self._samples or self._samples[0].asked_at + turnover > now:
             return
-        asked_at, keys, terms = self._samples.popleft()
-        was_used = np.array([last_use(cast(Key, key)) > asked_at for key in keys])
+        sampled_at, keys, terms = self._samples.popleft()
+        was_accessed = np.array([last_use(cast(Key, key)) > sampled_at for key in keys])
         # The third term is x / (x + mean), so this is x / mean; 1 for an unknown cost.
-        worth = terms[2] / np.maximum(1 - terms[2], 1e-3)
-        if was_used.any():
-            earned = np.average(terms[:, was_used], axis=1, weights=worth[was_used] + 1e-9) - terms.mean(axis=1)
-            weights = np.clip(self.weights * np.exp(LEARNING_RATE * earned), WEIGHT_MIN, WEIGHT_MAX)
+        relative_cost = terms[2] / np.maximum(1 - terms[2], 1e-3)
+        if was_accessed.any():
+            gain = np.average(terms[:, was_accessed], axis=1, weights=relative_cost[was_accessed] + 1e-9) - terms.mean(
+                axis=1
+            )
+            weights = np.clip(self.weights * np.exp(LEARNING_RATE * gain), WEIGHT_MIN, WEIGHT_MAX)
             self.weights = weights / weights.sum()
 
 
 def _squashed(values: Floats) -> Floats:
-    """x / (x + the mean of the known values); one half for unknown ones."""
+    """Scale positive values to x / (x + mean), and map unknown (zero) values to 0.5."""
     known = values > 0
     if not known.any():
         return np.full(len(values), 0.5)
@@ -149,7 +152,7 @@ def _squashed(values: Floats) -> Floats:
 
 
 def _differing(one: npt.NDArray[np.uint64], other: npt.NDArray[np.uint64]) -> Ints:
-    """The number of bits that differ."""
+    """Return the number of differing bits in each pair of sketches."""
     octets = np.bitwise_xor(one, other).view(np.uint8).reshape(-1, 8)
     return np.asarray(_ONES[octets].sum(axis=1))
 

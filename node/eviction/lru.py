@@ -1,4 +1,4 @@
-"""Least recently used: the entry whose last use is longest ago goes first."""
+"""Least recently used (LRU) eviction."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from .policy import NO_FACTS, Facts, Key
 
 
 class LRU(Generic[Key]):
-    """An ordered dictionary, oldest use first. O(1) each.
+    """Evicts the least recently used entry. Operations take O(1) time.
 
-    What was used lately is used again: true of most workloads, most of the time. It fails if a scan or loop is larger
-    than the store: each entry then goes just before its turn. Every policy here is measured against it.
+    LRU suits most workloads and is the baseline for the other policies. It fails on scans and loops larger than the
+    store, where each entry is evicted just before it is needed.
     """
 
     def __init__(self) -> None:
@@ -25,23 +25,22 @@ class LRU(Generic[Key]):
         return key in self._order
 
     def hit(self, key: Key) -> None:
-        """Make `key` the newest."""
+        """Mark `key` as the most recently used."""
         self._order.move_to_end(key)
 
     def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
-        """Add `key` as the newest."""
+        """Add `key` as the most recently used."""
         self._order[key] = None
 
     def evict(self) -> Key:
-        """Evict the key whose last use is longest ago."""
+        """Evict and return the least recently used key."""
         return self._order.popitem(last=False)[0]
 
     def remove(self, key: Key) -> None:
-        """Forget `key`."""
         del self._order[key]
 
     def by_worth(self) -> list[Key]:
-        """The keys, the newest use first."""
+        """Return the keys, most recently used first."""
         return list(reversed(self._order))
 
     def resize(self, capacity: int) -> None:

@@ -1,4 +1,4 @@
-"""LRU-K: the entry whose K-th last use is longest ago goes first."""
+"""LRU-K, which evicts the entry whose K-th most recent access is oldest."""
 
 from __future__ import annotations
 
@@ -15,56 +15,53 @@ from .ghosts import Ghosts
 from .policy import NO_FACTS, Facts, Key
 from .slots import SLOT_BITS, SLOT_MASK, TIME_MAX, Slots, move_back
 
-# Uses of one entry count as one within this period, measured in uses as a share of the entries held. Mean hit ratio on
-# four traces at three sizes: a quarter .4183, half .4191, all .4102.
+# The correlated-reference period in turnovers. Accesses to an entry within it count as one. The mean hit ratio on four
+# traces at three sizes is 0.4183 for 0.25, 0.4191 for 0.5 and 0.4102 for 1.
 CORRELATED_SHARE = 0.5
 
-# Evicted entries that keep their history, per entry held. On the same traces: 2 .4206, 4 .4191; with an adaptive K 2
-# has .4337 and 4 .4350.
+# Ghosts per resident entry. On the same traces, 2 gives 0.4206 and 4 gives 0.4191. With an adaptive K, they give 0.4337
+# and 0.4350.
 HISTORY_PER_ENTRY = 4
 
-# The largest K-distances are searched for this share of the entries at a time, and for at least so many.
+# The fraction of the entries selected by each ranking, and the minimum number.
 RANKED_SHARE, RANKED_MIN = 1 / 16, 64
 
-# Entries whose period is over are searched this often per period, but not more often than after so many uses.
+# How often to scan for entries whose period has ended, and the minimum number of accesses between scans.
 LOOKS_PER_PERIOD, LOOK_MIN = 32, 16
 
-LINE_MAX = 1024  # victims unpacked at a time
-GONE_MAX = 4096  # evicted entries that wait to be filed, at most
-MANY_MIN = 32  # fewer are faster one by one than in numpy
-_UNKNOWN = 0xFFFF  # the gap must still be looked up among the ghosts
+LINE_MAX = 1024  # The number of victims unpacked at a time.
+GONE_MAX = 4096  # The limit on evicted entries waiting to become ghosts.
+MANY_MIN = 32  # Smaller batches are faster in plain Python than in numpy.
+_UNKNOWN = 0xFFFF  # Marks a gap that has not yet been looked up in the ghost table.
 
 ALL_RANKED = TIME_MAX + 1
 
 
 class LRUK(Generic[Key]):
-    """O'Neil's LRU-K with its correlated-reference period and its retained history. O(1) each, amortised.
+    """LRU-K with a correlated-reference period and retained history. Operations take amortized O(1) time.
 
-    One use says little: a scan uses everything once. The time of the K-th last use shows how often an entry is used
-    *and* how lately. So LRU-K evicts the largest backward K-distance; entries with fewer than K uses have an infinite
-    one and go first, the least recently used of them leading.
+    The time of the K-th most recent access reflects both frequency and recency, whereas a single access may just be a
+    scan. LRU-K evicts the entry with the largest backward K-distance. *Cold* entries, which have fewer than K accesses,
+    have an infinite distance and are evicted first, in LRU order.
 
-    Many versions omit two parts of the paper, and are then no better than LRU:
+    Many implementations omit two parts of the paper and perform no better than LRU as a result:
 
-    - The *correlated-reference period*. Uses in quick succession are one event (a frame encoded, shown, sent).
-      They count as one use, and an entry may not be evicted until the period since its last use is over. Without it a
-      newcomer, having one use, goes at once, and never gets the second use that would save it.
-    - The *retained history*. An entry returns after its eviction with the uses it had; otherwise all entries that
-      return less often than the cache turns over look new for ever.
+    - The *correlated-reference period*. A burst of accesses, such as encoding, displaying and sending a frame, counts
+      as one. An entry is not eligible for eviction until the period after its last access ends. Otherwise, new entries
+      would be evicted before they could get a second access.
+    - The *retained history*. An evicted entry regains its history when it returns. Otherwise, entries that return less
+      than once per turnover would always look new.
 
-    E. J. O'Neil, P. E. O'Neil, G. Weikum, "The LRU-K page replacement algorithm for database disk buffering", SIGMOD
-    1993, section 2.1 and figure 2.1. Time is counted in uses. The paper's period is in seconds; here it is a share of
-    the entries held, so that it means the same for every size, and the history is bounded by number rather than by
-    time.
+    See E. J. O'Neil, P. E. O'Neil, G. Weikum, "The LRU-K page replacement algorithm for database disk buffering",
+    SIGMOD 1993, section 2.1 and figure 2.1. The paper measures the period in seconds. Here it is a fraction of a
+    turnover, so it scales with the store, and the history is bounded by count instead of age.
 
-    The columns keep three things of each entry: its last use, the first use of that burst, and the gaps before, in 16
-    bits each; a burst counts as one use. A use moves nothing. Now and then numpy searches all columns at once for
-    entries whose period is over, so a period may last a thirty-second longer. Only then are evicted entries filed among
-    the ghosts, and the newcomers' histories looked up: neither is needed before, and many at once cost a third of one
-    by one. From then on entries with fewer than K uses stand in a line. The others are ranked, a sixteenth at a time:
-    numpy finds the oldest K-th uses among a hundred thousand faster than a heap in Python finds some hundred. An entry
-    that leaves its period later and is older than the youngest ranked one goes to `_late`. So apart from the pauses
-    between searches the order is exact.
+    The columns hold each entry's last access, the start of that burst and the preceding 16-bit gaps. An access reorders
+    nothing. Instead, a periodic numpy scan finds newly eligible entries, which can extend a period by 1/32. Ghost
+    insertions and lookups are deferred until that scan, because batching cuts their cost to a third. Eligible cold
+    entries are queued, and the rest are ranked a sixteenth at a time: numpy selects from 100,000 entries faster than a
+    Python heap yields a few hundred. An entry that becomes eligible later but belongs in the current ranking goes to
+    the `_late` heap. The order is therefore exact apart from the delay between scans.
     """
 
     def __init__(
@@ -75,7 +72,7 @@ class LRUK(Generic[Key]):
         k_max: int | None = None,
     ) -> None:
         self._k = k
-        self._k_max = k_max or k  # uses remembered
+        self._k_max = k_max or k  # The number of accesses recorded per entry.
         self._correlated_share = correlated_share
         self._history_per_entry = history_per_entry if self._k_max > 1 else 0
         self._now = 0
@@ -83,21 +80,21 @@ class LRUK(Generic[Key]):
         self._held_max = 0
         self._last = array("I")  # 0 for a free slot
         self._burst = array("I")
-        # The gaps, the latest first; 0 if there was no such use, and then the ones behind it mean nothing.
+        # Gaps are stored newest first. A gap of 0 ends the history, and later columns are undefined.
         self._gaps = tuple(array("H") for _ in range(max(1, self._k_max - 1)))
         self._slots: Slots[Key] = Slots(self._last, self._burst, *self._gaps)
-        self._looked = 0  # all entries last used up to then were searched
+        self._looked = 0  # Entries last accessed at or before this time have been scanned.
         self._look_at = 0
-        # Entries with fewer than K uses: slots and last uses, the oldest last; and later arrivals.
+        # Cold entries as (slots, last access times), oldest last: the current chunk and those queued behind it.
         self._line: tuple[list[int], list[int]] = ([], [])
         self._seldom: deque[tuple[array[int], array[int]]] = deque()
-        self._ranked: tuple[list[int], list[int], list[int]] = ([], [], [])  # slots, last uses, K-th uses
-        self._ranked_below = 0  # searched entries with an earlier K-th use are ranked or late
-        self._late: list[tuple[int, int]] = []  # a heap of K-th use, and last use with slot
+        self._ranked: tuple[list[int], list[int], list[int]] = ([], [], [])  # slots, last and K-th access times
+        self._ranked_below = 0  # Scanned entries with an earlier K-th access are in `_ranked` or `_late`.
+        self._late: list[tuple[int, int]] = []  # A heap of (K-th access, last access << SLOT_BITS | slot).
         self._ghost_burst = array("I")
         self._ghost_gaps = tuple(array("H") for _ in range(self._k_max - 2))
         self._ghosts = Ghosts(self._ghost_burst, *self._ghost_gaps)
-        # Entries evicted since the last search, not filed yet: keys, bursts, gaps.
+        # The keys, burst times and gaps of evicted entries that are not yet in the ghost table.
         self._gone: list[Key] = []
         self._gone_burst: list[int] = []
         self._gone_gaps: tuple[list[int], ...] = tuple([] for _ in self._ghost_gaps)
@@ -110,25 +107,25 @@ class LRUK(Generic[Key]):
 
     @property
     def k(self) -> int:
-        """The use that counts."""
+        """The K in LRU-K: entries are ranked by their K-th most recent access."""
         return self._k
 
     @k.setter
     def k(self, k: int) -> None:
-        """Count the `k`-th last use from now on, up to `k_max`. O(n log n)."""
+        """Set K, up to `k_max`. Rebuilding the eviction order takes O(n log n) time."""
         assert 1 <= k <= 1 + len(self._gaps)
         self._k = k
         self._order_anew()
 
     def hit(self, key: Key) -> None:
-        """Count a use, unless it belongs to the same burst as the last one."""
+        """Record an access. Accesses within the correlated-reference period extend the current burst."""
         slot = self._slots.numbers[key]
         now = self._now = self._now + 1
         last = self._last
         gap = now - last[slot]
         last[slot] = now
         if gap > self._period:
-            self._period = int(self._correlated_share * len(self._slots))  # follows the store as it fills
+            self._period = int(self._correlated_share * len(self._slots))  # The period grows as the store fills.
             if gap > self._period:
                 if self._gaps[0][slot] == _UNKNOWN:
                     self._recall([slot])
@@ -138,7 +135,7 @@ class LRUK(Generic[Key]):
             self._turn_back()
 
     def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
-        """Add `key`, with the history it left behind."""
+        """Add `key`. Its history is restored later if it has a ghost."""
         now = self._now = self._now + 1
         slot = self._slots.add(key)
         self._last[slot] = self._burst[slot] = now
@@ -147,13 +144,13 @@ class LRUK(Generic[Key]):
             self._turn_back()
 
     def evict(self) -> Key:
-        """Evict the largest backward K-distance past its period; if none is past it, the least recently used."""
+        """Evict and return the eligible key with the largest backward K-distance, falling back to the LRU key."""
         if self._now >= self._look_at or len(self._gone) >= GONE_MAX:
             self._look()
         last = self._last
-        line, stamps = self._line
-        while line:
-            slot = line.pop()
+        chunk, stamps = self._line
+        while chunk:
+            slot = chunk.pop()
             if last[slot] == stamps.pop():
                 break
         else:
@@ -169,11 +166,11 @@ class LRUK(Generic[Key]):
         return key
 
     def remove(self, key: Key) -> None:
-        """Forget `key` and its history."""
+        """Remove `key` without leaving a ghost."""
         self._last[self._slots.release(key)] = 0
 
     def resize(self, capacity: int) -> None:
-        """Do nothing: the period follows the number of entries, and the history their highest number."""
+        """Do nothing, because the period and the history scale with the number of entries."""
 
     def check(self) -> None:
         """Assert that every possible victim can be found, and that the history is bounded."""
@@ -190,17 +187,18 @@ class LRUK(Generic[Key]):
         assert len(self._late) <= len(self._slots.keys) + RANKED_MIN
 
     def _check_order(self) -> None:
-        held = np.array([*self._slots.numbers.values()], np.int64)
-        uses = dict(zip(held.tolist(), self._kth_uses(held).tolist(), strict=True))
-        seen = {slot for slot in uses if self._last[slot] <= self._looked}
-        lines = [self._line, *self._seldom]
-        in_line = {slot for line in lines for slot, last in zip(*line, strict=True) if self._last[slot] == last}
-        assert {slot for slot in seen if not uses[slot]} == in_line
+        """Assert that the cold queue and the ranking contain every entry that they should."""
+        resident = np.array([*self._slots.numbers.values()], np.int64)
+        accesses = dict(zip(resident.tolist(), self._kth_uses(resident).tolist(), strict=True))
+        seen = {slot for slot in accesses if self._last[slot] <= self._looked}
+        chunks = [self._line, *self._seldom]
+        queued = {slot for chunk in chunks for slot, last in zip(*chunk, strict=True) if self._last[slot] == last}
+        assert {slot for slot in seen if not accesses[slot]} == queued
         listed = {*self._ranked[0]} | {item & SLOT_MASK for _, item in self._late}
-        assert {slot for slot in seen if 0 < uses[slot] < self._ranked_below} <= listed
+        assert {slot for slot in seen if 0 < accesses[slot] < self._ranked_below} <= listed
 
     def _remember(self, slot: int, gap: int) -> None:
-        """Note that a new use came `gap` after the one before. Gaps are exact below 2048, and above to 0.1 %."""
+        """Prepend an inter-access gap to a slot's history. Gaps are exact below 2,048 and within 0.1% above."""
         columns = self._gaps
         for column in range(len(columns) - 1, 0, -1):
             columns[column][slot] = columns[column - 1][slot]
@@ -211,13 +209,13 @@ class LRUK(Generic[Key]):
             columns[0][slot] = shift << 11 | gap >> shift
 
     def _next(self) -> int:
-        """The slot of the next victim, after those in `_line`."""
+        """Pop the slot of the next victim once the current chunk of cold entries is exhausted."""
         last = self._last
         while self._seldom:
-            slots, last_uses = self._seldom.popleft()
-            line, stamps = self._line = slots.tolist(), last_uses.tolist()
-            while line:
-                slot = line.pop()
+            slots, last_accesses = self._seldom.popleft()
+            chunk, stamps = self._line = slots.tolist(), last_accesses.tolist()
+            while chunk:
+                slot = chunk.pop()
                 if last[slot] == stamps.pop():
                     return slot
         slot = self._oldest()
@@ -227,37 +225,37 @@ class LRUK(Generic[Key]):
         return slot if slot >= 0 else self._least_recent()
 
     def _look(self) -> None:
-        """Search the entries whose period has ended since the last search."""
+        """Find entries whose correlated-reference period has ended and make them eligible for eviction."""
         entries = len(self._slots)
         self._period = int(self._correlated_share * entries)
         self._look_at = self._now + max(self._period // LOOKS_PER_PERIOD, min(LOOK_MIN, entries // 8))
         self._file()
-        ripe = self._now - self._period
-        if ripe > self._looked:
+        cutoff = self._now - self._period
+        if cutoff > self._looked:
             last = np.frombuffer(self._last, np.uint32)
-            ended = np.flatnonzero((last > self._looked) & (last <= ripe))
-            self._looked = ripe
+            ended = np.flatnonzero((last > self._looked) & (last <= cutoff))
+            self._looked = cutoff
             self._recall(ended[np.frombuffer(self._gaps[0], np.uint16)[ended] == _UNKNOWN].tolist())
             self._line_up(ended)
             self._bound()
 
     def _line_up(self, ended: npt.NDArray[np.int64]) -> None:
-        """Make these entries, whose periods are over, available for eviction."""
+        """Add newly eligible slots to the cold queue or, if they belong in the current ranking, to the late heap."""
         last = np.frombuffer(self._last, np.uint32)
-        uses = self._kth_uses(ended)
-        is_seldom = uses == 0
-        seldom = ended[is_seldom]
-        if len(seldom):
-            seldom = seldom[np.argsort(last[seldom])[::-1]]
-            for at in range(len(seldom), 0, -LINE_MAX):
-                part = seldom[max(0, at - LINE_MAX) : at]
+        accesses = self._kth_uses(ended)
+        is_cold = accesses == 0
+        cold = ended[is_cold]
+        if len(cold):
+            cold = cold[np.argsort(last[cold])[::-1]]
+            for at in range(len(cold), 0, -LINE_MAX):
+                part = cold[max(0, at - LINE_MAX) : at]
                 self._seldom.append((_column(part), _column(last[part])))
-        for at in np.flatnonzero(~is_seldom & (uses < self._ranked_below)).tolist():
+        for at in np.flatnonzero(~is_cold & (accesses < self._ranked_below)).tolist():
             slot = int(ended[at])
-            heapq.heappush(self._late, (int(uses[at]), self._last[slot] << SLOT_BITS | slot))
+            heapq.heappush(self._late, (int(accesses[at]), self._last[slot] << SLOT_BITS | slot))
 
     def _file(self) -> None:
-        """Turn evicted entries into ghosts."""
+        """Move buffered evictions into the ghost table, growing it if necessary."""
         entries = max(len(self._slots), len(self._gone))
         if entries > self._held_max:
             self._held_max = entries
@@ -271,20 +269,21 @@ class LRUK(Generic[Key]):
             gaps.clear()
 
     def _put_ghosts(self) -> None:
+        """Write the histories of the buffered evictions to the ghost table."""
         if len(self._gone) < MANY_MIN:
             for at, key in enumerate(self._gone):
-                place = self._ghosts.put(key_digest(key))
-                self._ghost_burst[place] = self._gone_burst[at]
-                for remembered, gaps in zip(self._ghost_gaps, self._gone_gaps, strict=True):
-                    remembered[place] = gaps[at]
+                row = self._ghosts.put(key_digest(key))
+                self._ghost_burst[row] = self._gone_burst[at]
+                for ghost_column, gaps in zip(self._ghost_gaps, self._gone_gaps, strict=True):
+                    ghost_column[row] = gaps[at]
             return
-        places = self._ghosts.put_many(key_digests(self._gone))
-        np.frombuffer(self._ghost_burst, np.uint32)[places] = self._gone_burst
-        for remembered, gaps in zip(self._ghost_gaps, self._gone_gaps, strict=True):
-            np.frombuffer(remembered, np.uint16)[places] = gaps
+        rows = self._ghosts.put_many(key_digests(self._gone))
+        np.frombuffer(self._ghost_burst, np.uint32)[rows] = self._gone_burst
+        for ghost_column, gaps in zip(self._ghost_gaps, self._gone_gaps, strict=True):
+            np.frombuffer(ghost_column, np.uint16)[rows] = gaps
 
     def _recall(self, slots: list[int]) -> None:
-        """Restore from the ghosts the earlier uses of these new entries."""
+        """Restore the access history of newly admitted slots from the ghost table."""
         self._file()
         ghosts, keys = self._ghosts, self._slots.keys
         for slot in slots:
@@ -292,85 +291,85 @@ class LRUK(Generic[Key]):
         if not ghosts.sets:
             return
         if len(slots) < MANY_MIN:
-            places = [ghosts.find(key_digest(keys[slot])) for slot in slots]
+            rows = [ghosts.find(key_digest(keys[slot])) for slot in slots]
         else:
-            places = ghosts.find_many(key_digests([keys[slot] for slot in slots])).tolist()
-        for slot, place in zip(slots, places, strict=True):
-            # A ghost made after this entry came belongs to another key.
-            if place >= 0 and (gap := self._burst[slot] - self._ghost_burst[place]) > 0:
-                ghosts.take(place)
+            rows = ghosts.find_many(key_digests([keys[slot] for slot in slots])).tolist()
+        for slot, row in zip(slots, rows, strict=True):
+            # A ghost created after this entry was admitted belongs to another key.
+            if row >= 0 and (gap := self._burst[slot] - self._ghost_burst[row]) > 0:
+                ghosts.take(row)
                 for column, gaps in zip(self._gaps, self._ghost_gaps, strict=False):
-                    column[slot] = gaps[place]
+                    column[slot] = gaps[row]
                 self._remember(slot, gap)
 
     def _oldest(self) -> int:
-        """Remove and return the slot with the oldest K-th use among those searched, -1 if there is none."""
+        """Pop the eligible slot with the oldest K-th access, or return -1 if there is none."""
         last = self._last
         while True:
-            (slots, stamps, uses), late = self._ranked, self._late
+            (slots, stamps, accesses), late = self._ranked, self._late
             while slots and last[slots[-1]] != stamps[-1]:
                 slots.pop()
                 stamps.pop()
-                uses.pop()
+                accesses.pop()
             while late and last[late[0][1] & SLOT_MASK] != late[0][1] >> SLOT_BITS:
                 heapq.heappop(late)
-            if late and (not slots or late[0][0] < uses[-1]):
+            if late and (not slots or late[0][0] < accesses[-1]):
                 return heapq.heappop(late)[1] & SLOT_MASK
             if slots:
                 stamps.pop()
-                uses.pop()
+                accesses.pop()
                 return slots.pop()
             if self._ranked_below == ALL_RANKED:
                 return -1
             self._rank()
 
     def _rank(self) -> None:
-        """Rank the next victims among the searched entries, all of which have K uses."""
+        """Select and sort the next victims among the eligible entries, all of which have K accesses."""
         last = np.frombuffer(self._last, np.uint32)
         seen = np.flatnonzero((last > 0) & (last <= self._looked))
-        uses = self._kth_uses(seen)
+        accesses = self._kth_uses(seen)
         count = max(RANKED_MIN, int(len(self._slots) * RANKED_SHARE))
         self._ranked_below = ALL_RANKED
         if len(seen) > count:
-            chosen = np.argpartition(uses, count)[: count + 1]
-            self._ranked_below = int(uses[chosen[-1]])
-            seen, uses = seen[chosen[:-1]], uses[chosen[:-1]]
-        order = np.lexsort((last[seen], uses))[::-1]
-        self._ranked = seen[order].tolist(), last[seen[order]].tolist(), uses[order].tolist()
+            chosen = np.argpartition(accesses, count)[: count + 1]
+            self._ranked_below = int(accesses[chosen[-1]])
+            seen, accesses = seen[chosen[:-1]], accesses[chosen[:-1]]
+        order = np.lexsort((last[seen], accesses))[::-1]
+        self._ranked = seen[order].tolist(), last[seen[order]].tolist(), accesses[order].tolist()
         self._late = []
 
     def _kth_uses(self, slots: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-        """The time of each slot's K-th last use, a burst as one use; 0 if there were fewer."""
-        uses = np.frombuffer(self._burst, np.uint32)[slots].astype(np.int64)
+        """Return each slot's K-th most recent access time, or 0 if it has fewer accesses. A burst counts once."""
+        accesses = np.frombuffer(self._burst, np.uint32)[slots].astype(np.int64)
         is_known = np.ones(len(slots), np.bool_)
         for column in self._gaps[: self._k - 1]:
             gaps = np.frombuffer(column, np.uint16)[slots].astype(np.int64)
             is_known &= gaps > 0
-            uses -= (gaps & 0x7FF) << (gaps >> 11)
-        return np.where(is_known, np.maximum(uses, 1), 0)
+            accesses -= (gaps & 0x7FF) << (gaps >> 11)
+        return np.where(is_known, np.maximum(accesses, 1), 0)
 
     def _least_recent(self) -> int:
-        """The least recently used slot."""
+        """Return the least recently used slot."""
         last = np.frombuffer(self._last, np.uint32)
-        held = np.flatnonzero(last)
-        return int(held[np.argmin(last[held])])
+        resident = np.flatnonzero(last)
+        return int(resident[np.argmin(last[resident])])
 
     def _order_anew(self) -> None:
-        """Forget the search results, and search again at the next eviction."""
+        """Discard the eviction order so that the next eviction rebuilds it."""
         self._line, self._ranked = ([], []), ([], [], [])
         self._late, self._ranked_below = [], 0
         self._seldom.clear()
         self._looked = self._look_at = 0
 
     def _bound(self) -> None:
-        """Search all again if many entries in line were used meanwhile."""
+        """Rebuild the eviction order if its queues have accumulated too many stale items."""
         entries = len(self._slots.keys)
         if sum(len(slots) for slots, _ in self._seldom) > 2 * entries or len(self._late) > entries:
             self._order_anew()
             self._look()
 
     def _turn_back(self) -> None:
-        """Move all times back: they have reached their limit."""
+        """Shift all timestamps back so that the 32-bit logical clock does not overflow."""
         self._file()
         by = self._now // 2
         for times in (self._last, self._burst, self._ghost_burst):

@@ -1,4 +1,4 @@
-"""Sums many uses up by entry in a few numpy operations, so that a use costs next to nothing when it happens. Pure."""
+"""Aggregates buffered accesses with numpy, which keeps the cost of each access low."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from .use_forecast import Bins, Floats, Ints, quarter_octaves
 
 
 class Summed(NamedTuple):
-    """What some uses mean for the entries that were used: a row for each."""
+    """A batch of accesses aggregated into one row per entry."""
 
     slots: Ints
     uses: Ints
     gaps: tuple[Bins, Bins, Bins]
-    """The quarter octaves of the last three gaps, the latest first; one has no meaning beyond the number of `uses`."""
+    """The last three gaps in quarter octaves, newest first. Gaps beyond an entry's `counts` are undefined."""
     worth: Floats
-    """All these uses, where the last one counts 1 and an earlier one less."""
+    """The decayed sum of the entry's accesses in this batch, in which the last access has weight 1."""
     left: Floats
-    """The share that is left of what earlier uses were worth."""
+    """The factor by which the entry's previous access rate has decayed."""
 
 
 def summed(noted: array[int], fading: float) -> Summed:
-    """Sum up `noted` uses, each entry's in order: the gap before each, above the number of its slot.
+    """Aggregate accesses by slot. Each is packed as `gap << SLOT_BITS | slot`, in time order within its slot.
 
-    A use that was `fading` uses ago is worth 1/e.
+    An access that is `decay_ticks` old has weight 1/e.
     """
     items = np.frombuffer(noted, np.uint64)
     slots = (items & np.uint64(SLOT_MASK)).astype(np.int64)
@@ -36,19 +36,19 @@ def summed(noted: array[int], fading: float) -> Summed:
     ends = np.flatnonzero(np.append(slots[1:] != slots[:-1], True))
     starts = np.append(0, ends[:-1] + 1)
     codes, times = quarter_octaves(gaps), np.cumsum(gaps)
-    uses, ended = ends - starts + 1, times[ends]
-    worth = np.add.reduceat(np.exp((times - np.repeat(ended, uses)) / fading), starts)
-    left = np.exp((times[starts] - gaps[starts] - ended) / fading)
-    return Summed(slots[ends], uses, (codes[ends], codes[ends - 1], codes[ends - 2]), worth, left)
+    counts, end_times = ends - starts + 1, times[ends]
+    weight = np.add.reduceat(np.exp((times - np.repeat(end_times, counts)) / fading), starts)
+    decay = np.exp((times[starts] - gaps[starts] - end_times) / fading)
+    return Summed(slots[ends], counts, (codes[ends], codes[ends - 1], codes[ends - 2]), weight, decay)
 
 
 def note_together(noted: array[int], slots: Ints, last: array[int], now: int) -> None:
-    """Note uses of `slots`, the first of them just after `now`, as `summed` reads them; sets their times in `last`."""
-    order = np.argsort(slots, kind="stable")  # the uses of each entry behind one another
+    """Append packed accesses to `pending`, one per tick after `now`, and update the access times in `last`."""
+    order = np.argsort(slots, kind="stable")  # Group the accesses by entry.
     slots, times = slots[order], order + (now + 1)
-    last_uses = np.frombuffer(last, np.uint32)
-    before = last_uses[slots].astype(np.int64)
-    is_again = slots[1:] == slots[:-1]
-    before[1:][is_again] = times[:-1][is_again]
-    last_uses[slots] = times  # of an entry's uses, the last one stays
+    last_accesses = np.frombuffer(last, np.uint32)
+    before = last_accesses[slots].astype(np.int64)
+    is_repeat = slots[1:] == slots[:-1]
+    before[1:][is_repeat] = times[:-1][is_repeat]
+    last_accesses[slots] = times  # For a repeated slot, the last assignment wins.
     noted.frombytes(((times - before).astype(np.uint64) << np.uint64(SLOT_BITS) | slots.astype(np.uint64)).tobytes())

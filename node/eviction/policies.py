@@ -1,4 +1,4 @@
-"""The policies by name."""
+"""The registry of eviction policies by name."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from .published.two_q import TwoQ
 from .published.w_tinylfu import WTinyLFU
 from .s3_fifo import S3FIFO
 
-# Makes each policy for a store of a given capacity, in the unit of its entries' sizes. Belady is missing: it needs to
-# know the future.
+# Each factory takes the store's capacity, in the same unit as entry sizes. Belady is omitted because it needs to know
+# future accesses.
 POLICIES: Mapping[str, Callable[[int], EvictionPolicy[Any]]] = MappingProxyType(
     {
         "fifo": lambda capacity: FIFO(),
@@ -39,5 +39,5 @@ POLICIES: Mapping[str, Callable[[int], EvictionPolicy[Any]]] = MappingProxyType(
     }
 )
 
-# A node's default: the best mean of these on the traces of docs/eviction.md.
+# This policy has the best mean hit ratio on the traces in docs/eviction.md.
 POLICY_USUAL = "predictive-lru-k"

@@ -1,11 +1,15 @@
 """The interface between a store and its eviction policy.
 
-A full store calls `evict` until there is room, then `admit`. So a policy never refuses a newcomer; it can evict one of
-little worth at the next `evict`, which costs the room of one entry. That keeps every policy close to its paper, and the
-store simple.
+A full store calls `evict` until there is space and then calls `admit`. A policy cannot reject a new entry, but it can
+evict that entry next, at the cost of one entry's space. This keeps the store simple and each policy close to its paper.
 
-A policy holds keys and numbers, never payloads. It reads no clock: it counts uses. It is deterministic: the same calls
-give the same victims, whatever PYTHONHASHSEED says.
+Policies hold keys and statistics, never payloads. They are deterministic regardless of PYTHONHASHSEED, and they measure
+time with a logical clock that counts accesses. This package uses the following terms:
+
+- A *resident* entry is currently in the store.
+- A *ghost* is the retained history of an evicted entry.
+- A *turnover* is a period of as many accesses as there are resident entries.
+- A *gap* is the time between two consecutive accesses to an entry.
 """
 
 from __future__ import annotations
@@ -13,45 +17,45 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 
-# The node's keys are bytes, a trace's are integers.
+# Nodes use bytes as keys, and traces use integers.
 Key = TypeVar("Key", bound=Hashable)
 
 
 class Facts(NamedTuple):
-    """Optional facts about an entry besides its size; a policy works without them."""
+    """Optional information about an entry that a policy may use to rank it."""
 
-    cost_ms: float | None = None  # time to make the entry, which a miss costs again
-    sketch: int | None = None  # of its features, by `feature_sketch.py`: similar features have similar sketches
-    stream: int | None = None  # the stream that asked first, such as a camera's number
-    hour: int | None = None  # hour of the day of its arrival, from 0 to 23
+    cost_ms: float | None = None  # The time needed to produce the entry again after a miss.
+    sketch: int | None = None  # A SimHash of the features (`feature_sketch.py`).
+    stream: int | None = None  # The stream that first requested the entry, such as a camera number.
+    hour: int | None = None  # The hour of arrival, from 0 to 23.
 
 
 NO_FACTS = Facts()
 
 
 class EvictionPolicy(Protocol[Key]):
-    """Orders the entries of one store. Sizes use the unit of the store's capacity: bytes, or 1 for each entry."""
+    """Chooses which entries a store evicts. Sizes and capacity share a unit, either bytes or entries."""
 
     def __len__(self) -> int:
-        """The number of entries held."""
+        """Return the number of resident entries."""
 
     def __contains__(self, key: object) -> bool:
-        """Whether `key` is held; evicted keys that are remembered do not count."""
+        """Return whether `key` is resident. Ghosts do not count."""
 
     def hit(self, key: Key) -> None:
-        """Count a use of `key`, which is held."""
+        """Record an access to a resident key."""
 
     def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
-        """Add `key`, which was not held. The policy may use or ignore the `facts`."""
+        """Add a key that is not yet resident. The policy may ignore `hints`."""
 
     def evict(self) -> Key:
-        """Choose an entry, drop it, and return its key. There must be at least one."""
+        """Choose a victim, remove it and return its key. The policy must not be empty."""
 
     def remove(self, key: Key) -> None:
-        """Drop `key`, which is held: it was deleted, invalidated or replaced."""
+        """Remove a resident key that was deleted, invalidated or replaced."""
 
     def resize(self, capacity: int) -> None:
-        """Change the store's capacity; if it holds more, it then calls `evict` until all fits."""
+        """Set the capacity. The store then calls `evict` until its contents fit."""
 
     def check(self) -> None:
         """Assert that the bookkeeping is consistent, and that every bound holds."""
@@ -59,10 +63,10 @@ class EvictionPolicy(Protocol[Key]):
 
 @runtime_checkable
 class Together(Protocol):
-    """A policy that counts many uses at once sooner than one by one."""
+    """A policy that records accesses faster in batches."""
 
     def hits(self, keys: Sequence[Any]) -> None:
-        """Count a use of each of `keys`, which are held, in this order."""
+        """Record accesses to resident keys in order."""
 
 
 @runtime_checkable
@@ -70,12 +74,12 @@ class Ranking(Protocol):
     """A policy that can order all its entries."""
 
     def by_worth(self) -> Sequence[Any]:
-        """The held keys, the most valuable first."""
+        """Return the resident keys, most valuable first."""
 
 
 @runtime_checkable
 class Sketching(Protocol):
-    """A policy that wants `Facts.sketch` for each entry it admits."""
+    """A policy that uses `EvictionHints.sketch` for each entry it admits."""
 
     wants_sketches: bool
 
@@ -85,4 +89,4 @@ class Counting(Protocol):
     """A policy with counters of its own."""
 
     def counters(self) -> Mapping[str, Any]:
-        """Its counters for GET /v1/stats, such as `k`, `leader` and `regret`."""
+        """Return counters for GET /v1/stats, such as `k`, `leader` and `regret`."""

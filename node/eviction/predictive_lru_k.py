@@ -1,4 +1,4 @@
-"""Predictive LRU-K: the learnt forecast, with two simple policies ready for when it errs."""
+"""Predictive LRU-K: a learned policy that falls back to LRU or S3-FIFO when either performs better."""
 
 from __future__ import annotations
 
@@ -15,49 +15,50 @@ from .s3_fifo import S3FIFO, SMALL_SHARE, USES_MAX, USES_TO_MOVE
 from .shadow import Shadows
 from .slots import StampedQueue, move_back
 
-# Each shadow holds between so many entries and twice as many, and sees a sample of the keys.
+# Each shadow cache holds between one and two times this many sampled entries.
 SHADOW_ENTRIES = 1024
 
-# Weight of hits from a turnover ago (as many uses as entries are held).
+# The weight of hits from one turnover ago.
 FADING_PER_TURNOVER = 0.9
 
-# Another expert leads only if it has this many times the forecast's hits: a new leader changes the contents only
-# slowly, so each change costs. Mean hit ratio on four traces at three sizes, fading .8: 1 .4354, 1.03 .4368, 1.08
-# .4376, 1.15 .4390; with 1.08 and fading .9 .4390. On a fifth trace, tried afterwards, the last is the best of these.
+# Another expert must beat the forecast's hits by this factor. Switching is costly because the cache contents adapt
+# slowly. With a decay of 0.8, the mean hit ratio on four traces at three sizes is 0.4354 for 1, 0.4368 for 1.03, 0.4376
+# for 1.08 and 0.4390 for 1.15. A factor of 1.08 with a decay of 0.9 also gives 0.4390, and was the best of these on a
+# fifth trace tested afterward.
 LEAD = 1.08
 
-# After a change of scene, earlier uses count this much.
+# Access rates are multiplied by this after a scene change.
 PAST_WORTH = 0.5
 
 OLDEST_MIN = 64
 
-# An entry that returns within so many turnovers was probably one of S3-FIFO's ghosts.
+# An entry that returns within this many turnovers would probably have been an S3-FIFO ghost.
 _GHOST_TURNOVERS = 2.0
 
 FORECAST, RECENCY, QUEUES = range(3)
 NAMES = ("forecast", "lru", "s3-fifo")
-_MAIN = USES_MAX + 1  # in an entry's flags, above its uses
+_MAIN = USES_MAX + 1  # The flag bit for the main queue. The lower bits hold the access count.
 
 
 class PredictiveLRUK(ForecastLRUK[Key]):
-    """Evicts by the currently best of three experts. O(1) each, amortised, learning included.
+    """Evicts with the best of three experts. Operations take amortized O(1) time, including training.
 
-    A forecast errs where the past does not help: at the start, after a change of scene, on a workload without pattern.
-    So it is one of three experts, with LRU for recency and S3-FIFO for popularity. All three orders are kept for the
-    entries held, at some 15 bytes each: a new leader changes the next victim, and loses nothing.
+    A forecast is unreliable at startup, after a scene change and on workloads without a pattern. It therefore competes
+    with LRU, for recency, and S3-FIFO, for popularity. All three eviction orders are maintained, at about 15 bytes per
+    entry, so a new leader takes effect on the next eviction without losing state.
 
-    Three shadows (`shadow.py`), each run by one expert alone, measure what each is worth now. The forecast's shadow
-    uses the model that the store itself teaches. Their hits, old ones faded, are compared once per turnover. After a
-    change of scene (`SceneChange`) earlier uses are halved.
+    Each expert runs its own shadow cache (`shadow.py`), and their decayed hit counts are compared once per turnover.
+    The forecast's shadow shares the model trained by the real store. Access rates are halved when `SceneChangeDetector`
+    reports a change.
     """
 
     def __init__(self, capacity: int) -> None:
         super().__init__()
         self._leader = FORECAST
-        self._oldest: list[int] = []  # by last use, the oldest last
-        self._oldest_at = 0  # the time of that search
+        self._oldest: list[int] = []  # LRU candidates, oldest last.
+        self._oldest_at = 0  # The time at which they were selected.
         self._flags = array("B")
-        self._queued = array("I")  # when the entry came into its queue, 0 for a free slot
+        self._queued = array("I")  # The time each entry joined its queue, or 0 for a free slot.
         self._slots.columns += (self._flags, self._queued)
         self._small = StampedQueue(self._queued)
         self._main = StampedQueue(self._queued)
@@ -69,14 +70,14 @@ class PredictiveLRUK(ForecastLRUK[Key]):
         self._scenes = SceneChange()
 
     def hits(self, keys: Sequence[Key]) -> None:
-        """Count a use of each of `keys`, for all experts."""
+        """Record accesses to `keys` in order, for all three experts."""
         super().hits(keys)
         if sampled := list(filter(self._shadows.known.__contains__, keys)):
             self._shadows.use(sampled)
             self._look_for_change(sampled)
 
     def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
-        """Add `key`, with the history it left behind."""
+        """Add `key`, restoring its access history if it has a ghost."""
         slot, gap = self._take_in(key, size, facts)
         self._queued[slot] = self._now
         flags = 0
@@ -94,7 +95,7 @@ class PredictiveLRUK(ForecastLRUK[Key]):
             queue.bound(len(self._slots.keys))
 
     def evict(self) -> Key:
-        """Evict the leader's victim."""
+        """Evict and return the key chosen by the leading expert."""
         if self._now >= self._turnover_at:
             self._choose_leader()
         if self._leader == FORECAST:
@@ -102,7 +103,7 @@ class PredictiveLRUK(ForecastLRUK[Key]):
         else:
             slot = self._least_recent() if self._leader == RECENCY else self._end_of_queues()
             if self._victims:
-                self._victims.pop()  # the forecast keeps learning at its own pace
+                self._victims.pop()  # Keep the forecast training at its normal rate.
             else:
                 self._study()
         self._unlist(slot)
@@ -111,32 +112,35 @@ class PredictiveLRUK(ForecastLRUK[Key]):
         return key
 
     def remove(self, key: Key) -> None:
-        """Forget `key`, here and in the shadows."""
+        """Remove `key` from this policy and the shadow caches."""
         self._unlist(self._slots.numbers[key])
         super().remove(key)
         self._shadows.remove(key)
 
     def resize(self, capacity: int) -> None:
-        """Resize the shadows too."""
+        """Scale the shadow caches to the new capacity."""
         self._shadows.resize(capacity)
 
     def counters(self) -> dict[str, float | str]:
-        """The leader, and the share of recent uses that the best expert's shadow answered and the leader's did not."""
-        hits, uses = self._shadows.hits, self._shadows.uses
-        regret = (max(hits) - hits[self._leader]) / uses if uses else 0.0
+        """Return the leading expert, its regret and the number of scene changes.
+
+        Regret is the difference in recent hit ratio between the best shadow cache and the leader's.
+        """
+        hits, accesses = self._shadows.hits, self._shadows.uses
+        regret = (max(hits) - hits[self._leader]) / accesses if accesses else 0.0
         return {"leader": NAMES[self._leader], "regret": regret, "scene_changes": self._scenes.changes}
 
     def by_worth(self) -> list[Key]:
-        """The keys, the newest use first, but the next victims last."""
-        going = {slot: None for slot in reversed(self._victims) if 0 < self._last[slot] <= self._ranked_at}
-        slots = [slot for slot in self._by_last_use(len(self)) if slot not in going]
-        return [self._slots.keys[slot] for slot in (*reversed(slots), *reversed(going))]
+        """Return the keys, most recently used first, but with the forecast's next victims at the end."""
+        victims = {slot: None for slot in reversed(self._victims) if 0 < self._last[slot] <= self._ranked_at}
+        slots = [slot for slot in self._by_last_use(len(self)) if slot not in victims]
+        return [self._slots.keys[slot] for slot in (*reversed(slots), *reversed(victims))]
 
     def check(self) -> None:
-        """Assert that each entry has its place in every order, and that void items are bounded."""
+        """Assert that every expert tracks every entry and that stale queue items are bounded."""
         super().check()
-        held = sorted(self._slots.numbers.values())
-        assert sorted(self._small.live() + self._main.live()) == held
+        resident = sorted(self._slots.numbers.values())
+        assert sorted(self._small.live() + self._main.live()) == resident
         assert self._main_count == len(self._main.live())
         assert all(bool(self._flags[slot] & _MAIN) for slot in self._main.live())
         assert self._shadows.known.keys() <= self._slots.numbers.keys()
@@ -145,25 +149,27 @@ class PredictiveLRUK(ForecastLRUK[Key]):
         self._shadows.check()
 
     def _count(self, slot: int, gap: int) -> None:
+        """Update a slot's forecast statistics and S3-FIFO counter for one access."""
         super()._count(slot, gap)
         flags = self._flags[slot]
         if flags & USES_MAX < USES_MAX:
             self._flags[slot] = flags + 1
 
     def _count_together(self, used: Summed) -> None:
+        """Update the forecast statistics and S3-FIFO counters for a batch of accesses."""
         super()._count_together(used)
         flags = np.frombuffer(self._flags, np.uint8)
         before = flags[used.slots] & USES_MAX
         flags[used.slots] += np.minimum(used.uses, USES_MAX - before).astype(np.uint8)
 
     def _unlist(self, slot: int) -> None:
-        """Remove the evicted entry in `slot` from its queue."""
+        """Remove `slot` from its S3-FIFO queue."""
         self._queued[slot] = 0
         if self._flags[slot] & _MAIN:
             self._main_count -= 1
 
     def _least_recent(self) -> int:
-        """LRU's victim. The oldest sixteenth is searched at a time; entries used meanwhile are skipped."""
+        """Pop the least recently used slot. Candidates are selected a sixteenth at a time and skipped if accessed."""
         while True:
             while self._oldest:
                 slot = self._oldest.pop()
@@ -173,16 +179,16 @@ class PredictiveLRUK(ForecastLRUK[Key]):
             self._oldest_at = self._now
 
     def _by_last_use(self, count: int) -> list[int]:
-        """`count` slots, the least recently used first."""
+        """Return the `count` least recently used slots, oldest first."""
         last = np.frombuffer(self._last, np.uint32)
-        held = np.flatnonzero(last)
-        if len(held) > count:
-            held = held[np.argpartition(last[held], count)[:count]]
-        slots: list[int] = held[np.argsort(last[held])].tolist()
+        resident = np.flatnonzero(last)
+        if len(resident) > count:
+            resident = resident[np.argpartition(last[resident], count)[:count]]
+        slots: list[int] = resident[np.argsort(last[resident])].tolist()
         return slots
 
     def _end_of_queues(self) -> int:
-        """S3-FIFO's victim; see `s3_fifo.py`."""
+        """Advance the S3-FIFO queues and return the slot to evict. See `s3_fifo.py` for the algorithm."""
         self._count_noted()
         flags, queued, main_share = self._flags, self._queued, (1 - SMALL_SHARE) * len(self._slots.numbers)
         while True:
@@ -204,7 +210,7 @@ class PredictiveLRUK(ForecastLRUK[Key]):
             self._main.push(self._now, slot)
 
     def _choose_leader(self) -> None:
-        """Once per turnover, let the best expert lead."""
+        """Select the leading expert by comparing shadow cache hits. This runs once per turnover."""
         self._shadows.start()
         self._turnover_at = self._now + len(self)
         hits = self._shadows.hits
@@ -213,12 +219,13 @@ class PredictiveLRUK(ForecastLRUK[Key]):
         self._shadows.fade(FADING_PER_TURNOVER)
 
     def _look_for_change(self, keys: Sequence[Key]) -> None:
-        """Halve earlier uses if these uses, of keys in the sample, show a change of scene."""
-        known = self._shadows.known
-        if self._scenes.used([known[key].mark for key in keys]):
+        """Pass sampled accesses to the scene change detector, and halve all access rates if it reports a change."""
+        sampled = self._shadows.known
+        if self._scenes.used([sampled[key].mark for key in keys]):
             self._age_past(PAST_WORTH)
 
     def _turn_back(self) -> None:
+        """Shift all timestamps back to avoid clock overflow, and rebuild the S3-FIFO queues."""
         queues = (self._small, self._main)
         lives = [np.array(queue.live(), np.int64) for queue in queues]
         before = self._now
@@ -230,28 +237,28 @@ class PredictiveLRUK(ForecastLRUK[Key]):
         self._turnover_at = self._now + len(self)
 
 
-# -- changes of scene -----------------------------------------------------------------------------------------------
+# Scene change detection
 
 BUCKETS = 64
-WINDOW = 512  # uses compared with those before them
-PAST_SHARE = 0.8  # weight of a window's past, one window later
-LEARNT_AFTER = 6  # windows: first learn how much they differ without a change
-FADED_WINDOWS = 16  # windows in the average of usual differences
-DEVIATIONS = 4.0  # above the usual difference
+WINDOW = 512  # Accesses per comparison.
+PAST_SHARE = 0.8  # The weight that the history retains after each window.
+LEARNT_AFTER = 6  # Windows used to learn the baseline divergence.
+FADED_WINDOWS = 16  # The length of the baseline's moving average.
+DEVIATIONS = 4.0  # The detection threshold, in mean deviations above the baseline.
 
 
 class SceneChange:
-    """Notices when requests have moved on to other images. O(1) a use, 20 µs for each window.
+    """Detects when requests shift to different images. It takes O(1) time per access and 20 µs per window.
 
-    Keys are counted in buckets by a byte of their digests. Popular keys make some buckets full and others empty, and
-    another scene fills other ones. After each window its distribution p is compared with that of the past q, by the
-    Kullback-Leibler divergence Σ p log p/q. The usual divergence depends on how skewed and restless the workload is. So
-    a change is one that lies four mean deviations above the usual (the control chart of W. Shewhart, 1931, on faded
-    means). The past fades by a fifth for each window. After a change the usual is learnt again, and the next seven
-    windows report none.
+    Accesses are counted in buckets by one byte of the key digest, so each set of popular keys has a distinct histogram.
+    Each window's distribution p is compared with the history q using the Kullback-Leibler divergence Σ p log p/q. The
+    baseline divergence depends on the workload's skew and volatility, so a change is reported at four mean deviations
+    above it (the control chart of W. Shewhart, 1931, with moving averages). The history decays by a fifth per window.
+    After a change, the baseline is learned again, and the next seven windows report nothing.
 
-    The byte is the lowest, whose bits also select the shadows' sample: the larger a store, the fewer buckets, and the
-    fewer changes. With the highest byte, the mean hit ratio on six traces at 1 and 10 % is .4077 and not .4096.
+    The detector uses the lowest byte, which also selects the shadow sample. Larger stores therefore use fewer buckets
+    and detect fewer changes. With the highest byte, the mean hit ratio on six traces at sizes of 1% and 10% falls from
+    0.4096 to 0.4077.
     """
 
     def __init__(self) -> None:
@@ -263,7 +270,7 @@ class SceneChange:
         self._deviation = 0.0
 
     def used(self, marks: Iterable[int]) -> bool:
-        """Count uses of keys with these bytes of their digests; whether they complete a window unlike the past."""
+        """Record accesses, given as the low bytes of their key digests, and return whether the scene changed."""
         self._recent.extend(marks)
         is_change = False
         while len(self._recent) >= WINDOW:
@@ -271,9 +278,10 @@ class SceneChange:
         return is_change
 
     def _compare(self) -> bool:
-        marks = np.frombuffer(self._recent[:WINDOW], np.uint8)
+        """Consume one window, update the baseline and return whether the window indicates a scene change."""
+        low_bytes = np.frombuffer(self._recent[:WINDOW], np.uint8)
         del self._recent[:WINDOW]
-        recent = np.bincount(marks % BUCKETS, minlength=BUCKETS).astype(np.float64)
+        recent = np.bincount(low_bytes % BUCKETS, minlength=BUCKETS).astype(np.float64)
         is_change = False
         if self._windows:
             p = (recent + 0.5) / (recent + 0.5).sum()
@@ -284,7 +292,7 @@ class SceneChange:
             self._deviation += share * (abs(divergence - self._usual) - self._deviation)
             self._usual += share * (divergence - self._usual)
         if is_change:
-            self._windows, self._past = 0, np.zeros(BUCKETS)  # learn again what is usual
+            self._windows, self._past = 0, np.zeros(BUCKETS)  # Learn a new baseline.
             self.changes += 1
         self._windows += 1
         self._past = PAST_SHARE * self._past + recent

@@ -1,4 +1,4 @@
-"""Stores without payloads: they show how each of several policies would have done."""
+"""Shadow caches, which track only keys in order to measure how other policies would perform."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from .policy import NO_FACTS, EvictionPolicy, Facts, Key
 
 
 class Shadow(Generic[Key]):
-    """A policy that sees the same uses as the real one, and counts the hits it would have had."""
+    """Simulates a cache under one policy and counts its hits."""
 
     def __init__(self, policy: EvictionPolicy[Key], capacity: int) -> None:
-        self.hits = 0.0  # the owner lets old ones fade
+        self.hits = 0.0  # The owner decays this count.
         self._policy = policy
         self._capacity = capacity
         self._sizes: dict[Key, int] = {}
@@ -29,7 +29,7 @@ class Shadow(Generic[Key]):
         return iter(self._sizes)
 
     def use(self, key: Key, size: int, facts: Facts = NO_FACTS) -> list[Key]:
-        """Look `key` up, and add it if it is missing and not larger than the whole store; the keys evicted for it."""
+        """Simulate a request, admitting `key` on a miss unless it exceeds the capacity. Returns the evicted keys."""
         if key in self._sizes:
             self.hits += 1
             self._policy.hit(key)
@@ -44,26 +44,26 @@ class Shadow(Generic[Key]):
         return victims
 
     def evict(self) -> Key:
-        """Evict the key that the policy chooses."""
+        """Evict and return the policy's next victim."""
         key = self._policy.evict()
         self._size -= self._sizes.pop(key)
         return key
 
     def remove(self, key: Key) -> None:
-        """Forget `key`, if it is here."""
+        """Remove `key` if it is present."""
         if key in self._sizes:
             self._policy.remove(key)
             self._size -= self._sizes.pop(key)
 
     def resize(self, capacity: int) -> None:
-        """Change the capacity, and evict what exceeds it."""
+        """Set the capacity and evict entries until the rest fit."""
         self._capacity = capacity
         self._policy.resize(capacity)
         while self._size > capacity:
             self.evict()
 
     def check(self) -> None:
-        """Assert that contents and policy agree, and that all fits."""
+        """Assert that the contents match the policy and fit within the capacity."""
         assert self._size == sum(self._sizes.values()) <= self._capacity
         assert len(self._policy) == len(self._sizes)
         self._policy.check()
@@ -79,37 +79,36 @@ class Sampled(NamedTuple):
 
 
 class Shadows(Generic[Key]):
-    """Shadows that all see one sample of the keys; they show the real store which policy does best.
+    """Compares policies by running their shadow caches on the same sample of keys.
 
-    The sample is the keys whose digests end in some zero bits, and the shadows' capacity shrinks in proportion: a
-    sample by key keeps the reuse distances, scaled (C. Waldspurger et al., "Efficient MRC construction with SHARDS",
-    FAST 2015). It starts with all keys. Whenever the real store holds more than twice `entries` of them, half of the
-    sample leaves, so the shadows do not grow with the store. The sample never widens again: a store that shrinks to a
-    hundredth has shadows of a few entries until it has grown back.
+    A key is sampled if its digest ends in enough zero bits, and the shadow capacity is scaled to match. Such spatial
+    sampling preserves scaled reuse distances (C. Waldspurger et al., "Efficient MRC construction with SHARDS", FAST
+    2015). The rate starts at 1 and halves whenever the real store holds more than twice `entries` sampled keys, which
+    bounds the shadows. It never increases, so a store that shrinks a hundredfold has tiny shadows until it grows back.
 
-    Before the first eviction there is nothing to compare, and no shadow. Entries sampled by then enter the shadows when
-    they are next used. Filling the shadows with them at once, by last use but without their other history, misled the
-    forecast's: .2428 and not .2697 on cp-w92 at 10 %.
+    The shadows start empty at the first eviction, and sampled entries join on their next access. Prefilling them in
+    recency order without the rest of their history misled the forecast: the hit ratio on cp-w92 at 10% fell from 0.2697
+    to 0.2428.
     """
 
     def __init__(self, capacity: int, makers: Sequence[Callable[[int], EvictionPolicy[Key]]], entries: int) -> None:
         self.shadows: tuple[Shadow[Key], ...] = ()
         self.uses = 0.0
-        """The uses that the shadows saw; they fade as the hits do."""
+        """The number of sampled accesses, decayed at the same rate as the hits."""
         self.known: dict[Key, Sampled] = {}
         """The sampled entries in the real store."""
         self._capacity = capacity
         self._makers = makers
         self._entries = entries
-        self._shift = 0  # zero bits that select the sample
+        self._shift = 0  # The number of trailing zero bits in a sampled digest.
 
     @property
     def hits(self) -> list[float]:
-        """The hits of each shadow."""
+        """The decayed hit count of each shadow cache."""
         return [shadow.hits for shadow in self.shadows]
 
     def admit(self, key: Key, size: int, facts: Facts) -> None:
-        """Count a use of `key`, which the real store has just added."""
+        """Track a key that the real store has just admitted, if it belongs to the sample."""
         if not (digest := key_digest(key)) & (1 << self._shift) - 1:
             self.known[key] = Sampled(size, facts, digest & 0xFF)
             self.use((key,))
@@ -117,38 +116,38 @@ class Shadows(Generic[Key]):
                 self._halve()
 
     def use(self, keys: Sequence[Key]) -> None:
-        """Count a use of each of `keys`, which are `known`."""
+        """Replay accesses to sampled resident keys on every shadow cache."""
         if self.shadows:
             self.uses += len(keys)
             for key in keys:
-                size, facts, _ = self.known[key]
+                size, hints, _ = self.known[key]
                 for shadow in self.shadows:
-                    shadow.use(key, size, facts)
+                    shadow.use(key, size, hints)
 
     def start(self) -> None:
-        """Start the shadows, empty; harmless when repeated."""
+        """Create the empty shadow caches unless they already exist."""
         if not self.shadows:
             capacity = max(1, self._capacity >> self._shift)
             self.shadows = tuple(Shadow(make(capacity), capacity) for make in self._makers)
 
     def evicted(self, key: Key) -> None:
-        """The real store evicted `key`; the shadows decide for themselves."""
+        """Record that the real store evicted `key`. The shadow caches make their own eviction decisions."""
         self.known.pop(key, None)
 
     def remove(self, key: Key) -> None:
-        """Forget `key` everywhere."""
+        """Remove `key` from the sample and from every shadow cache."""
         self.known.pop(key, None)
         for shadow in self.shadows:
             shadow.remove(key)
 
     def fade(self, share: float) -> None:
-        """Let old hits count only `share` times from now on."""
+        """Multiply the hit and access counts by `factor`."""
         self.uses *= share
         for shadow in self.shadows:
             shadow.hits *= share
 
     def resize(self, capacity: int) -> None:
-        """Follow the real store's new capacity."""
+        """Scale the shadow caches to the real store's new capacity."""
         self._capacity = capacity
         for shadow in self.shadows:
             shadow.resize(max(1, capacity >> self._shift))
@@ -162,6 +161,7 @@ class Shadows(Generic[Key]):
             assert not self._out_of_sample(shadow)
 
     def _halve(self) -> None:
+        """Halve the sampling rate and shadow capacity, dropping keys that are no longer sampled."""
         self._shift += 1
         for key in self._out_of_sample(self.known):
             del self.known[key]
@@ -169,7 +169,8 @@ class Shadows(Generic[Key]):
             for key in self._out_of_sample(shadow):
                 shadow.remove(key)
             shadow.resize(max(1, self._capacity >> self._shift))
-        self.fade(0.5)  # from now on they see half as many uses
+        self.fade(0.5)  # The shadows now see half as many accesses.
 
     def _out_of_sample(self, keys: Iterable[Key]) -> list[Key]:
+        """Return the keys that are not sampled at the current rate."""
         return [key for key in keys if key_digest(key) & (1 << self._shift) - 1]

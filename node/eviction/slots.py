@@ -1,4 +1,4 @@
-"""Numbers a policy's entries, so that facts about them lie in arrays and not in objects."""
+"""Columnar (struct-of-arrays) storage for the per-entry state of eviction policies."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ import numpy.typing as npt
 
 from .policy import Key
 
-# Times are uses counted from 1, in 32 bits; 0 means never. When they run out, all move back by half: an entry not used
-# in two thousand million uses cannot get older.
+# Timestamps are 32-bit access counts starting at 1, and 0 means never. At the limit, all timestamps shift back by half
+# the range, so ages saturate at about two billion accesses.
 TIME_MAX = (1 << 32) - 1
 SLOT_BITS = 32
 SLOT_MASK = (1 << SLOT_BITS) - 1
 
-_NOBODY: Any = None  # the key of a free slot
+_NOBODY: Any = None  # The key of a free slot.
 
-# Up to this many void items beyond twice the entries, compacting is not worth it.
+# A queue is compacted once its length exceeds twice the number of entries by this much.
 _VOID_MAX = 64
 
 
 class Slots(Generic[Key]):
-    """Gives each key a slot: an index into every column. O(1) each.
+    """Assigns each key a slot, which is an index into every column. Operations take O(1) time.
 
-    An object with its numbers takes some 250 bytes per entry in Python; here an entry costs a place in one dictionary,
-    an integer, and the width of its columns.
+    A Python object per entry would take about 250 bytes. Here, an entry needs one dictionary item, one integer and its
+    column values.
     """
 
     __slots__ = ("_added_max", "_free", "columns", "keys", "numbers")
@@ -34,15 +34,15 @@ class Slots(Generic[Key]):
     def __init__(self, *columns: array[int] | array[float]) -> None:
         self.numbers: dict[Key, int] = {}
         self.keys: list[Key] = []
-        self.columns = columns  # others may be added while there are no slots
+        self.columns = columns  # More columns may be added while there are no slots.
         self._free: list[int] = []
-        self._added_max = 0  # until `numbers` is rebuilt
+        self._added_max = 0  # Insertions left until `numbers` is rebuilt.
 
     def __len__(self) -> int:
         return len(self.numbers)
 
     def add(self, key: Key) -> int:
-        """A slot for the new `key`; the caller sets its columns."""
+        """Allocate and return a slot for a new key. The caller initializes its columns."""
         free, numbers = self._free, self.numbers
         if free:
             slot = free.pop()
@@ -55,7 +55,7 @@ class Slots(Generic[Key]):
         numbers[key] = slot
         self._added_max -= 1
         if self._added_max < 0:
-            # A dictionary whose keys come and go grows to three times its need; a copy has the right size.
+            # Under churn, a dictionary grows to three times the size it needs. Copying it reclaims the space.
             self._added_max = len(numbers) >> 1
             self.numbers = numbers.copy()
         return slot
@@ -76,25 +76,25 @@ class Slots(Generic[Key]):
 
 
 class StampedQueue:
-    """Slots in the order of their stamps; a slot stamped again leaves a void item behind.
+    """A FIFO queue of timestamped slots with lazy deletion.
 
-    So nothing moves: 8 bytes per item, and at most twice as many items as entries. `stamps` is the column with each
-    slot's latest stamp, 0 if the slot is free.
+    `stamps` holds each slot's current timestamp, or 0 if it is free. Changing a timestamp makes the queued item stale,
+    so nothing has to move. Items take 8 bytes each, and compaction limits them to about twice the number of entries.
     """
 
     __slots__ = ("at", "items", "stamps")
 
     def __init__(self, stamps: array[int]) -> None:
         self.items = array("Q")
-        self.at = 0  # items before it were removed
+        self.at = 0  # Items before this index have been consumed.
         self.stamps = stamps
 
     def push(self, stamp: int, slot: int) -> None:
-        """Append `slot`, stamped `stamp`; call `bound` now and then."""
+        """Append `slot` with its timestamp. Call `compact_if_needed` periodically."""
         self.items.append(stamp << SLOT_BITS | slot)
 
     def first(self) -> int:
-        """The first slot, -1 if there is none; it stays in the queue. Amortised O(1)."""
+        """Return the first live slot without removing it, or -1 if there is none. This takes amortized O(1) time."""
         items, stamps, at, end = self.items, self.stamps, self.at, len(self.items)
         slot = -1
         while at < end:
@@ -107,12 +107,12 @@ class StampedQueue:
         return slot
 
     def bound(self, entries: int) -> None:
-        """Drop void and removed items if there are many. Amortised O(1)."""
+        """Compact the queue if it has well over twice `entries` items. This takes amortized O(1) time."""
         if len(self.items) > 2 * entries + _VOID_MAX:
             self.compact()
 
     def compact(self) -> None:
-        """Drop void and removed items."""
+        """Drop stale and consumed items."""
         items = np.frombuffer(self.items, np.uint64)[self.at :]
         slots = (items & np.uint64(SLOT_MASK)).astype(np.int64)
         is_live = np.frombuffer(self.stamps, np.uint32)[slots] == items >> np.uint64(SLOT_BITS)
@@ -120,21 +120,21 @@ class StampedQueue:
         self.at = 0
 
     def fill(self, slots: npt.NDArray[np.int64]) -> None:
-        """Replace the contents by `slots`, in the order of their stamps."""
+        """Replace the contents with `slots`, sorted by timestamp."""
         stamps = np.frombuffer(self.stamps, np.uint32)[slots].astype(np.uint64)
         items = np.sort(stamps << np.uint64(SLOT_BITS) | slots.astype(np.uint64))
         self.items = array("Q", items.tobytes())
         self.at = 0
 
     def live(self) -> list[int]:
-        """The slots in order, for `check` and other full searches."""
+        """Return all live slots in queue order."""
         pairs = ((item & SLOT_MASK, item >> SLOT_BITS) for item in self.items[self.at :])
         return [slot for slot, stamp in pairs if self.stamps[slot] == stamp]
 
 
 def move_back(times: array[int], by: int) -> None:
-    """Move every time in `times` back by `by`, but not below 1; 0, for never, stays."""
+    """Subtract `by` from every timestamp in place, clamping at 1. Zero, which means never, is preserved."""
     values = np.frombuffer(times, np.uint32)
     moved = np.where(values > by, values - np.uint32(by), np.minimum(values, 1)).astype(np.uint32)
-    del values  # an array cannot be resized while numpy refers to it
+    del values  # An array cannot be resized while numpy holds a view of it.
     times[:] = array("I", moved.tobytes())

@@ -1,4 +1,4 @@
-"""Predicts whether an entry is used within the next turnover: a small model that learns from the past."""
+"""A small online model that predicts whether an entry will be accessed within the next turnover."""
 
 from __future__ import annotations
 
@@ -18,41 +18,41 @@ TIME_BINS = 28
 COUNT_BINS = 12
 RATE_BINS = 28
 
-# Optional facts: the size by half octaves, the cost by octaves, the stream, and the hours since arrival. 0 means
+# Bins for the optional hints: size in half octaves, cost in octaves, stream and hours since arrival. Bin 0 means
 # unknown.
 SIZE_BINS, COST_BINS, STREAM_BINS, HOUR_BINS = 128, 32, 33, 25
 _BINS_PER_OCTAVE = 2
 _RATE_BINS_PER_OCTAVE = 3
 _SHORTEST = 64.0
 
-# Adagrad's first step. Mean hit ratio of the forecast alone on four traces at three sizes: .03 .4412, .05 .4409; on six
-# of these cells .1 has .4274 and .3 .4201.
+# Adagrad's initial step size. The forecast's mean hit ratio on four traces at three sizes is 0.4412 for 0.03 and 0.4409
+# for 0.05. On six of those cases, 0.1 gives 0.4274 and 0.3 gives 0.4201.
 LEARNING_RATE = 0.05
 
 
 class UseForecast:
-    """Logistic regression on binned facts and on pairs of them: a sum of one weight from each of some tables.
+    """Logistic regression on binned inputs and feature crosses. A score sums one weight from each table.
 
-    The facts of an entry are the age of its last use, the three gaps before that, the number of known uses, and their
-    rate faded over two turnovers. The model learns what each means, so a gap may speak for an entry at one age and
-    against it at another: a frame that returns every minute is worth keeping after 50 seconds, but not after 70. The
-    pairs (age and last gap, age and count, last two gaps, age and rate) let the model express that.
+    The inputs are the age of the last access, the three preceding gaps, the access count and the access rate decayed
+    over two turnovers. The crosses are age × last gap, age × count, the last two gaps, and age × rate. They let the
+    meaning of a gap depend on age: a frame that recurs every minute is worth keeping after 50 seconds, but not after
+    70.
 
-    If sizes differ or facts are given there are seven more tables: size, cost, stream and hours since arrival, and the
-    first, third and fourth of these with the age. On the edge-vision workload, which gives size, stream and hour, the
-    hit ratio with seed 0 is .7205 with them and .7150 without.
+    If sizes vary or hints are given, seven more tables are used: size, cost, stream and hours since arrival, and each
+    of these except cost crossed with age. On the edge-vision workload with seed 0, which provides size, stream and
+    hour, they raise the hit ratio from 0.7150 to 0.7205.
 
-    Learnt online with a step per weight that shrinks as evidence gathers (J. Duchi, E. Hazan, Y. Singer, "Adaptive
-    subgradient methods for online learning and stochastic optimization", JMLR 12, 2011). Asking for a use within a
-    horizon, and not for the time of the next, is the relaxation of Z. Song et al., "Learning relaxed Belady for content
-    distribution network caching", NSDI 2020: which of two entries beyond the horizon goes first hardly matters.
+    The model is trained online with Adagrad (J. Duchi, E. Hazan, Y. Singer, "Adaptive subgradient methods for online
+    learning and stochastic optimization", JMLR 12, 2011). It predicts reuse within a horizon instead of the next access
+    time, because the eviction order beyond the horizon hardly matters (Z. Song et al., "Learning relaxed Belady for
+    content distribution network caching", NSDI 2020).
     """
 
     def __init__(self) -> None:
         time, count, rate = TIME_BINS, COUNT_BINS, RATE_BINS
         widths = [time, time, time, time, count, rate, time * time, time * count, time * time, time * rate]
-        facts = (SIZE_BINS, COST_BINS, STREAM_BINS, HOUR_BINS)
-        widths += [*facts, time * SIZE_BINS, time * STREAM_BINS, time * HOUR_BINS]
+        hints = (SIZE_BINS, COST_BINS, STREAM_BINS, HOUR_BINS)
+        widths += [*hints, time * SIZE_BINS, time * STREAM_BINS, time * HOUR_BINS]
         self._starts = np.concatenate(([0], np.cumsum(widths[:-1])))[:, None]
         self._weights = np.zeros(sum(widths))
         self._evidence = np.ones(sum(widths))
@@ -66,63 +66,64 @@ class UseForecast:
         turnover: int,
         facts: Sequence[Bins] = (),
     ) -> Bins:
-        """The model's input: (6, entries), or (10, entries) with facts. Ages in uses, gaps in quarter octaves.
+        """Quantize entry statistics into model inputs of shape (6, entries), or (10, entries) with hints.
 
-        `facts`, if any, are the sizes and costs in quarter octaves, the streams, and the hours since arrival.
+        Ages are in accesses and gaps are in quarter octaves. `hints` holds sizes and costs in quarter octaves, streams,
+        and hours since arrival.
         """
         logs = _BINS_PER_OCTAVE * np.log2(np.maximum(ages, 1) * (_SHORTEST / turnover))
         age = np.clip(logs.astype(np.int64) + 4, 0, TIME_BINS - 2)
         codes = np.arange(256)
         shift = math.floor(2 * _BINS_PER_OCTAVE * math.log2(_SHORTEST / turnover)) - 1
-        of_code = np.clip(((codes + shift) // 2) + 4, 0, TIME_BINS - 2)
-        of_code[0] = TIME_BINS - 1
+        gap_bins = np.clip(((codes + shift) // 2) + 4, 0, TIME_BINS - 2)
+        gap_bins[0] = TIME_BINS - 1
         doubled = (2 * np.log2(np.maximum(codes, 1))).astype(np.int64)
-        of_count = np.minimum(np.where(codes <= 4, codes, doubled), COUNT_BINS - 1)
+        count_bins = np.minimum(np.where(codes <= 4, codes, doubled), COUNT_BINS - 1)
         rate_log = (_RATE_BINS_PER_OCTAVE * np.log2(rates + 1e-3)).astype(np.int64)
         rate = np.clip(rate_log + RATE_BINS // 2 - 2, 0, RATE_BINS - 1)
-        rows = [age, *(of_code[gap] for gap in gaps), of_count[counts], rate]
+        rows = [age, *(gap_bins[gap] for gap in gaps), count_bins[counts], rate]
         if facts:
             size, cost, stream, hours = facts
             rows += [size >> 1, np.minimum(cost >> 2, COST_BINS - 1), stream, hours]
         return np.stack(rows).astype(np.uint8)
 
     def score(self, bins: Bins) -> Floats:
-        """The log-odds of a use within the horizon: (entries,)."""
+        """Return each entry's log-odds of being accessed within the horizon."""
         return np.asarray(self._weights[self._places(bins)].sum(axis=0))
 
     def learn(self, bins: Bins, was_used: npt.NDArray[np.bool_]) -> None:
-        """Adjust the weights to what happened to each entry."""
-        places = self._places(bins)
-        errors = 1 / (1 + np.exp(-self._weights[places].sum(axis=0))) - was_used
-        sums = np.bincount(places.ravel(), np.tile(errors, len(places)), len(self._weights))
+        """Run one Adagrad step, using `was_accessed` as the labels."""
+        indices = self._places(bins)
+        errors = 1 / (1 + np.exp(-self._weights[indices].sum(axis=0))) - was_used
+        sums = np.bincount(indices.ravel(), np.tile(errors, len(indices)), len(self._weights))
         touched = np.flatnonzero(sums)
         gradient = sums[touched]
         self._evidence[touched] += gradient * gradient
         self._weights[touched] -= LEARNING_RATE * gradient / np.sqrt(self._evidence[touched])
 
     def _places(self, bins: Bins) -> Ints:
-        """The index of each table's weight for each entry: (tables, entries)."""
-        age, last, second, third, count, rate, *facts = bins.astype(np.int64)
-        places = [
+        """Return the index of each entry's weight in each table, with shape (tables, entries)."""
+        age, last, second, third, count, rate, *hints = bins.astype(np.int64)
+        indices = [
             *(age, last, second, third, count, rate),
             age * TIME_BINS + last,
             age * COUNT_BINS + count,
             last * TIME_BINS + second,
             age * RATE_BINS + rate,
         ]
-        if facts:
-            size, _, stream, hours = facts
-            places += [*facts, age * SIZE_BINS + size, age * STREAM_BINS + stream, age * HOUR_BINS + hours]
-        stacked: npt.NDArray[np.int64] = np.stack(places) + self._starts[: len(places)]
+        if hints:
+            size, _, stream, hours = hints
+            indices += [*hints, age * SIZE_BINS + size, age * STREAM_BINS + stream, age * HOUR_BINS + hours]
+        stacked: npt.NDArray[np.int64] = np.stack(indices) + self._starts[: len(indices)]
         return stacked
 
 
 def quarter_octave(number: int) -> int:
-    """The quarter octave of `number`, in a byte; 0 for 0."""
+    """Return `floor(4 * log2(number)) + 1`, capped at 255, as a one-byte logarithmic code. Zero maps to 0."""
     return min((number * number * number * number).bit_length(), 255)
 
 
 def quarter_octaves(numbers: Ints) -> Bins:
-    """`quarter_octave` of each number below 2 ** 32."""
+    """Return the one-byte logarithmic code (see `quarter_octave`) of each number, which must be below 2**32."""
     squares = np.square(numbers.astype(np.float64))
     return np.minimum(np.frexp(np.square(squares))[1], 255).astype(np.uint8)

@@ -1,1 +1,1 @@
-"""What this device holds, in three tiers: memory, disk and cloud."""
+"""Feature storage in three tiers: memory, disk and cloud."""

@@ -1,4 +1,4 @@
-"""Reads from a tier below memory: equal ones share an answer, and each has a bounded wait."""
+"""Single-flight reads from the disk or cloud tier, with timeouts and load shedding."""
 
 from __future__ import annotations
 
@@ -16,44 +16,44 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from .tier import Tier
 
-# Each tier has its own places, so that a cloud that hangs takes none of the disk's. 16 reads keep the disk of an edge
-# device busy, and a WAN of 20 ms and 1 Gbit/s has 16 payloads of 151 KB in flight.
+# Each tier has its own concurrency limit, so a hung cloud cannot block disk reads. 16 reads keep an edge device's disk
+# busy, and a 1 Gbit/s WAN with 20 ms of latency holds 16 payloads of 151 KB in flight.
 READS_MAX = 16
-# With so many ahead of it a caller is sent elsewhere: it would get no faster answer here.
+# Reads beyond this backlog are shed, because another source would be at least as fast.
 READS_WAITING_MAX = 256
 
 _TierT = TypeVar("_TierT", bound="Tier", covariant=True)
-# Takes what was read and the seconds that it took; returns what to answer.
+# Receives a payload and its read latency in seconds, and returns the payload to serve.
 Promote = Callable[["Payload", float], "Payload"]
 
 
 @dataclass(slots=True)
 class TierCounters:
-    """How reads from and writes to one tier below memory ended; the counts only grow."""
+    """Monotonic counters for the reads and writes of the disk or cloud tier."""
 
     hits: int = 0
-    """Reads that gave a good payload and promoted it to memory; a shared read counts once."""
+    """Reads that returned a valid payload for promotion to memory. A shared read counts once."""
     misses: int = 0
     corrupt: int = 0
-    """Reads that gave damaged bytes or another payload; those were removed."""
+    """Reads that returned corrupt data or the wrong payload. Such entries are deleted."""
     failures: int = 0
     """Reads that failed with an error."""
     late: int = 0
-    """Callers that gave up waiting for a read."""
+    """Callers that timed out waiting for a read."""
     shed: int = 0
-    """Reads refused because too many waited."""
+    """Reads rejected because the backlog was full."""
     puts: int = 0
-    """Payloads passed to the tier when they came to this node."""
+    """Payloads written to the tier on arrival at this node."""
     demotions: int = 0
-    """Payloads passed to the tier when memory evicted them; most are there already."""
+    """Payloads written to the tier on eviction from memory. Most evicted payloads are already there."""
     dropped: int = 0
-    """Payloads that the tier refused, or that were not passed because too many bytes waited."""
+    """Payloads rejected by the tier or skipped because the write queues were full."""
     bytes_in: int = 0
     bytes_out: int = 0
 
 
 class LowerTier(Generic[_TierT]):
-    """A tier below memory, its reads under way, and its counters."""
+    """Wraps the disk or cloud tier to deduplicate, validate and count its reads."""
 
     def __init__(self, tier: _TierT, is_wanted: Callable[[Payload], bool]) -> None:
         self.tier = tier
@@ -66,7 +66,10 @@ class LowerTier(Generic[_TierT]):
         self._tasks: Tasks[Payload | None] = Tasks()
 
     async def get(self, key: bytes, timeout_s: float, promote: Promote) -> Payload | None:
-        """The checked payload of `key`, or None. Callers that want the same key at once share one read."""
+        """Read and validate `key`, and return the result of `promote`. Concurrent callers share one read.
+
+        Returns None on a miss, an error, a timeout or a full backlog.
+        """
         task = self._reads.get(key)
         if task is None:
             if len(self._tasks) >= READS_WAITING_MAX:
@@ -82,13 +85,14 @@ class LowerTier(Generic[_TierT]):
         return payload if payload is not None and self._is_wanted(payload) else None
 
     async def _read(self, key: bytes, promote: Promote) -> Payload | None:
-        me = asyncio.current_task()
+        """Perform one read and promote the payload if it is valid. Corrupt entries are deleted."""
+        this_task = asyncio.current_task()
         now = asyncio.get_running_loop().time
         counters, started = self.counters, now()
         try:
             async with self._places:
                 data = await self.tier.get(key)
-            if data is None or self._reads.get(key) is not me:  # forgotten or replaced meanwhile
+            if data is None or self._reads.get(key) is not this_task:  # The key may have been deleted or overwritten.
                 counters.misses += 1
                 return None
             payload = payloads.parse(data, key)
@@ -100,7 +104,7 @@ class LowerTier(Generic[_TierT]):
             counters.failures += 1
             return None
         finally:
-            if self._reads.get(key) is me:
+            if self._reads.get(key) is this_task:
                 del self._reads[key]
         if not self._is_wanted(payload):
             counters.misses += 1
@@ -111,16 +115,16 @@ class LowerTier(Generic[_TierT]):
         return promote(payload, now() - started)
 
     def is_late(self, key: bytes) -> bool:
-        """Whether `get` gave up waiting for `key`, so that its None does not mean that the tier lacks it."""
+        """Return whether a miss on `key` is inconclusive because its read is still running or would be shed."""
         return key in self._reads or (len(self._tasks) >= READS_WAITING_MAX and key in self.tier)
 
     @property
     def reads(self) -> int:
-        """Reads under way or waiting for a place."""
+        """The number of reads that are queued or in flight."""
         return len(self._tasks)
 
     def forget_reads(self, name: bytes) -> None:
-        """Let reads of `name`, a key, an image or b"" for all, answer nothing: their result is out of date."""
+        """Turn in-flight reads into misses. `name` is a key, an image digest, or empty to match all reads."""
         if name in self._reads:
             del self._reads[name]
         elif len(name) <= DIGEST_BYTES:
@@ -128,6 +132,6 @@ class LowerTier(Generic[_TierT]):
                 del self._reads[key]
 
     async def close(self) -> None:
-        """End the reads, and close the tier."""
+        """Cancel all reads and close the tier."""
         await self._tasks.close()
         await self.tier.close()

@@ -1,4 +1,4 @@
-"""The interface of a tier below memory: the disk, the cloud, or a test's own."""
+"""Interfaces for the disk and cloud tiers."""
 
 from __future__ import annotations
 
@@ -14,72 +14,77 @@ Bytes = bytes | bytearray | memoryview
 
 
 class Tier(Protocol):
-    """Payloads by key, on a medium slower than memory.
+    """A key-value store for payloads on a medium slower than memory.
 
-    `put` and `remove` return at once and count at once for `get`, `in` and iteration; the bytes follow in batches. A
-    tier keeps its own bounds, evicts by itself, and goes on with a full, slow or broken medium: it then holds less. Its
-    bytes may be damaged; `tiers.Tiers` checks them and removes bad ones.
+    `put` and `remove` return immediately and are visible to `get`, `in` and iteration before they are written in
+    batches. A tier enforces its own bounds and keeps running, with fewer entries, if its medium is full, slow or
+    broken. It may return corrupt data, which `TieredStore` detects and deletes.
     """
 
     @property
     def used_bytes(self) -> int:
-        """Bytes of its entries, as far as known here; never more than `capacity_bytes`."""
+        """The total size of the locally known entries, at most `capacity_bytes`."""
 
     @property
     def capacity_bytes(self) -> int:
-        """Bytes that it may use; 0 if unbounded."""
+        """The size limit, or 0 if the tier is unbounded."""
 
     @property
     def queued_bytes(self) -> int:
-        """Bytes from `put` that are not written yet and so kept in memory."""
+        """The total size of the puts that are buffered in memory."""
 
     def __len__(self) -> int:
-        """The number of entries known here."""
+        """Return the number of locally known entries."""
 
     def __contains__(self, key: object) -> bool:
-        """Whether it is known to hold `key`, without I/O. Always False for the cloud."""
+        """Return whether `key` is known to be present, without any I/O. The cloud always returns False."""
 
     def __iter__(self) -> Iterator[bytes]:
-        """A snapshot of the keys known here."""
+        """Iterate over a snapshot of the locally known keys."""
 
     def keys_of_image(self, digest: bytes) -> list[bytes]:
-        """The known keys of the image `digest`, of all encoders."""
+        """Return the locally known keys for an image digest across all encoders."""
 
     async def get(self, key: bytes) -> Bytes | None:
-        """The bytes of `key`, None if it has none. CorruptPayload if they are damaged; OSError if it cannot say."""
+        """Return the data for `key`, or None on a miss.
+
+        Raises:
+            CorruptPayload: If the data is corrupt.
+            OSError: If the tier cannot be read.
+        """
 
     def put(self, key: bytes, data: memoryview) -> bool:
-        """Store `data` under `key`, in place of what was there; False if the tier cannot or does not want to.
+        """Store or overwrite `key`, and return whether the write was accepted.
 
-        `data` must not change as long as the tier holds the view.
+        The caller must not modify `data` while the tier holds the view.
         """
 
     def remove(self, key: bytes) -> bool:
-        """Forget `key`, now or as soon as possible; False if it was not known to be there."""
+        """Schedule the deletion of `key` and return whether it was known to be present."""
 
     def remove_image(self, digest: bytes) -> int:
-        """Forget every key of an image, known here or not; the number of known ones."""
+        """Schedule the deletion of all entries for an image and return how many were known locally."""
 
     async def flush(self) -> bool:
-        """Wait until all writes are as durable as the medium allows; False if that fails now."""
+        """Wait until all writes are as durable as the medium allows. Returns False on failure."""
 
     async def close(self) -> None:
-        """Write what waits, and close. Harmless when repeated."""
+        """Flush pending writes and close the tier. This is idempotent."""
 
 
 class Cloud(Tier, Protocol):
-    """A tier that devices share: a put or removal by one node counts for all."""
+    """A shared tier, in which one node's puts and deletes affect all nodes."""
 
     denials: int
     """The number of changes that failed for a reason that an immediate retry would not fix."""
     on_written: Callable[[Write], None]
     """Called with each queued change once it is complete."""
     on_withdrawn: Callable[[bytes], None]
-    """Called with the name passed to `withdraw`."""
+    """Called with the name passed to `cancel_uploads`."""
 
     @property
     def is_available(self) -> bool:
-        """Whether its circuit breaker would let a request through."""
+        """Whether the circuit breaker would let a request through."""
 
     def is_queued(self, name: bytes) -> bool:
         """Return whether a change to a key or an image is waiting or in flight."""
@@ -88,7 +93,7 @@ class Cloud(Tier, Protocol):
         """Treat `key` as absent for a while, because its object may not be served."""
 
     async def get(self, key: bytes, *, is_fresh: bool = False) -> Bytes | None:
-        """Like `Tier.get`. `is_fresh` bypasses the negative cache."""
+        """Return the data for `key`, or None on a miss. `is_fresh` bypasses the negative cache."""
 
     async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
         """Delete any other object of `key`, given the `current` one. An interrupted put can leave two."""
@@ -97,49 +102,52 @@ class Cloud(Tier, Protocol):
         """Delete an encoder's objects whose labels match. Raises OSError."""
 
     def use_names_of(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
-        """Use the encoders that `known` returns if the cloud does not permit this node to list its own."""
+        """Set the source of encoders to use for image deletes when the cloud denies permission to list them."""
 
     @property
     def is_degraded(self) -> bool:
-        """Whether its latest answers are missing."""
+        """Whether recent failures have tripped the circuit breaker."""
 
     def pays(self, key: bytes, instead_s: float | None) -> bool:
-        """Whether to ask for `key`. `instead_s`: the time to encode the image instead; None without an image."""
+        """Return whether looking up `key` is worthwhile.
+
+        `encode_s` is the time needed to encode the image instead, or None if there is no image.
+        """
 
     def lacks(self, key: bytes) -> bool:
-        """Whether it is known to lack `key`: it answered so recently, or this node is about to remove it."""
+        """Return whether `key` is in the negative cache or has a pending delete."""
 
     @property
     def miss_s(self) -> float:
-        """The expected time until it answers that it lacks a key."""
+        """The expected latency of a miss."""
 
     async def has(self, key: bytes) -> bool:
-        """Whether it has `key`; OSError if it cannot say now."""
+        """Return whether `key` exists. Raises `OSError` if the cloud is unavailable."""
 
     async def encoders(self, *, is_fresh: bool = False) -> list[EncoderIdentity]:
-        """The encoders of its features, as far as it can list them; the list may be a moment old. OSError."""
+        """Return the encoders listed in the cloud, cached unless `is_fresh`. Raises `OSError` on failure."""
 
     async def has_encoder(self, encoder: bytes) -> bool:
-        """Whether it has features of an encoder, by the digest of its identity; OSError."""
+        """Return whether any features exist for an encoder digest. Raises `OSError` on failure."""
 
     def withdraw(self, name: bytes) -> None:
-        """Cancel waiting writes of `name`, a key or an image: another node removes what is in the cloud."""
+        """Cancel pending uploads for a key or an image digest. Another node deletes the stored objects."""
 
     async def remove_now(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
-        """Remove keys and images, waiting at most `timeout_s`; the number found by then."""
+        """Delete keys and images, and return the number of entries deleted within `timeout_s`."""
 
     def remove_encoder(self, encoder: bytes) -> None:
-        """Remove all features of an encoder, by the digest of its identity, in the background."""
+        """Delete all features for an encoder digest in the background."""
 
     def counters(self) -> Mapping[str, Any]:
-        """Its counters, for GET /v1/stats."""
+        """Return the counters reported by GET /v1/stats."""
 
 
 class DiskTier(Tier, Protocol):
-    """A tier that outlives the process, and remembers which entries were used."""
+    """A local tier whose entries and access history survive a restart."""
 
     def count_of(self, encoder: bytes) -> int:
-        """The number of entries of an encoder, by the digest of its identity."""
+        """Return the number of entries for an encoder digest."""
 
     def label_of(self, key: bytes) -> Label | None:
         """Return the label of an entry without any I/O, or None if there is no such entry."""
@@ -149,31 +157,34 @@ class DiskTier(Tier, Protocol):
 
     @property
     def trouble(self) -> str | None:
-        """What is wrong with the medium; None if it works."""
+        """A description of the current disk failure, or None if the disk is healthy."""
 
     @property
     def evictions(self) -> int:
-        """Entries evicted to make room."""
+        """The number of entries evicted to free space."""
 
     @property
     def file_bytes(self) -> int:
-        """Bytes of its files, free slots included."""
+        """The total size of the tier's files, including free slots."""
 
     @property
     def written_bytes(self) -> int:
-        """Bytes written to the medium since the start: flash bears a limited number."""
+        """The number of bytes written since startup, which indicates flash wear."""
 
     async def ready(self) -> None:
-        """Wait until the entries are loaded. Until then the tier is empty and takes nothing."""
+        """Wait for the initial load. Until it finishes, the tier is empty and rejects writes."""
 
     def touch(self, key: bytes) -> None:
-        """Count a use of `key`, here or in memory. Ignored if the key is not here."""
+        """Record an access to `key` in any tier. Unknown keys are ignored."""
 
     def by_worth(self) -> list[bytes]:
-        """The keys, the most valuable first."""
+        """Return the keys, most valuable first."""
 
     def uses(self) -> Iterator[bytes]:
-        """The recently used keys, before and after the last start, the oldest use first."""
+        """Iterate over the keys of recent accesses, oldest first, including those from before a restart."""
 
     async def flush(self, key: bytes | None = None) -> bool:
-        """Wait until puts and removals are as durable as the medium allows; whether removals are, or `key` if given."""
+        """Wait until all earlier puts and deletes are synced.
+
+        Returns whether `key` is durably stored or, if no key is given, whether the deletes are durable.
+        """

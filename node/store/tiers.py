@@ -1,14 +1,14 @@
-"""Joins a node's tiers into one store: used entries move up to memory, evicted ones down to disk.
+"""Combines a node's tiers, promoting accessed entries to memory and demoting evicted ones to disk.
 
-    get              memory, at once: the only step of a hit on a busy node
-    get_from_disk    a hit is checked, and promoted to memory
-    get_from_cloud   a hit is checked, and promoted to memory and disk
-    put              memory at once, the disk in the background; the cloud too if the features are new to the cluster
+    get              Reads memory synchronously. A memory hit needs no other step.
+    get_from_disk    Validates a hit and promotes it to memory.
+    get_from_cloud   Validates a hit and promotes it to memory and disk.
+    put              Writes to memory, then to disk in the background. New features are also uploaded.
 
-With a `SecondUse`, the disk gets only features that are requested again or come to this node again.
+With a `Doorkeeper`, features are written to disk only when they are requested or received a second time.
 
-Each payload from a lower tier is checked whole (`protocol/payload.parse`, with the requested key): damaged bytes count
-as a miss and are removed. Every error below memory is a miss as well.
+Every payload from a lower tier is checked against its checksum and the requested key. Corrupt entries are deleted. Both
+corruption and I/O errors count as misses.
 """
 
 from __future__ import annotations
@@ -31,26 +31,25 @@ if TYPE_CHECKING:
     from .second_use import SecondUse
     from .tier import Cloud, DiskTier, Tier
 
-# Bounds of I/O under way: reads have places (lower_tier.py), and together the tiers keep at most this many bytes in
-# memory for writing. A demotion beyond that is dropped: entries that come faster than they can be written are not worth
-# delaying all other writes.
+# The limit on buffered writes across the lower tiers (`lower_tier.py` limits reads). Further demotions are dropped, so
+# that entries arriving faster than they can be written do not delay all other writes.
 QUEUED_BYTES_MAX = 64 * 1024 * 1024
 
-# Other requests get a turn after so many entries of a forgotten encoder: a disk of 1 TB may have six million.
+# Yield to other requests after deleting this many of an encoder's entries. A 1 TB disk may hold six million.
 REMOVED_TOGETHER = 500
 
-# When the node stops it writes what only memory has, then what that evicted from disk, and so on.
+# Demotion at shutdown takes several rounds, because each round may evict other hot entries from disk.
 DEMOTE_ROUNDS_MAX = 4
 
-# Uses in memory are reported to the disk in batches of this size: about 2 ms of its policy.
+# Memory accesses are reported to the disk in batches of this size, which take its policy about 2 ms.
 USES_REPORTED_MAX = 1000
-# More uses than that in a second wait; beyond so many, in 9 MB, the disk never hears of the oldest.
+# Accesses beyond one batch per second are queued. Above this limit (9 MB), the oldest are dropped.
 USES_WAITING_MAX = 65_536
 
-# After a start each key on disk is a change; so many take the journal about 1 ms.
+# At startup, every key on disk is reported as a change. A batch of this size takes the journal about 1 ms.
 CHANGES_REPORTED_MAX = 500
 
-# Longest wait for the disk. An SD card's garbage collection takes some 100 ms.
+# Garbage collection can stall an SD card for a few hundred milliseconds.
 DISK_TIMEOUT_S = 0.5
 CLOUD_TIMEOUT_S = 5.0
 
@@ -59,17 +58,17 @@ _U = TypeVar("_U")
 
 
 def count_of(memory: MemoryStore, disk: DiskTier | None, encoder: bytes) -> int:
-    """`Tiers.count_of`, for parts of a node that are made before its `Tiers`."""
+    """Return the larger of an encoder's entry counts in memory and on disk, without needing a `TieredStore`."""
     return max(memory.count_of(encoder), disk.count_of(encoder) if disk is not None else 0)
 
 
 def _each(hearers: Iterable[Callable[[bytes], None]], key: bytes) -> None:
-    for hears in hearers:
-        hears(key)
+    for listener in hearers:
+        listener(key)
 
 
 async def _in_time(question: Awaitable[_T], otherwise: _U) -> _T | _U:
-    """The cloud's answer; `otherwise` if there is none in time."""
+    """Await a cloud request, returning `default` if it fails or times out."""
     try:
         async with asyncio.timeout(CLOUD_TIMEOUT_S):
             return await question
@@ -78,7 +77,7 @@ async def _in_time(question: Awaitable[_T], otherwise: _U) -> _T | _U:
 
 
 class Tiers:
-    """Memory, and the disk and cloud if there are any. Payloads go by their packed keys."""
+    """Stores payloads by packed key in memory and in optional disk and cloud tiers."""
 
     def __init__(
         self,
@@ -91,10 +90,13 @@ class Tiers:
         hour: Callable[[], int] | None = None,
         second_use: SecondUse | None = None,
     ) -> None:
-        """`is_wanted` says whether a payload from a lower tier may still be answered, by its version and shape.
+        """Combine the given tiers.
 
-        `hour` gives the hour of the day, which memory's policy gets with each entry. `second_use` keeps features that
-        are used only once from the disk.
+        Args:
+            is_servable: Checks that a payload from a lower tier still has a valid version and shape.
+            is_servable_from_cloud: Overrides `is_servable` for the cloud.
+            hour: Returns the hour of the day, which is a hint for the memory eviction policy.
+            doorkeeper: Keeps features that are accessed only once off the disk.
         """
         self.memory = memory
         self._hour = hour
@@ -105,32 +107,32 @@ class Tiers:
         self._disk_opened = asyncio.Event()
         self._disk_opened.set()
         self._on_change: Callable[[bytes], None] | None = None
-        self._used: dict[bytes, None] = {}  # used in memory since the last report to the disk
-        # Bound once, so that a hit costs no more than in memory alone.
+        self._used: dict[bytes, None] = {}  # Memory accesses not yet reported to the disk.
+        # Bind these directly so that this class adds no overhead to a memory hit.
         self.get, self.peek, self.peek_many = memory.get, memory.peek, memory.peek_many
         if self.disk is not None:
             memory.on_evict = self._demote
             memory.uses.on_told = lambda keys: self._used.update(dict.fromkeys(keys))
 
     def report_changes(self, hears: Callable[[bytes], None]) -> None:
-        """Call `hears`, beside those before it, from now on with each key that came or went, after the change."""
-        if (before := self._on_change) is not None:
-            hears = partial(_each, (before, hears))
+        """Register `listener` to be called with each key after it is added or removed."""
+        if (previous := self._on_change) is not None:
+            hears = partial(_each, (previous, hears))
         self._on_change = self.memory.on_change = hears
         if self.disk is not None:
             self.disk.tier.on_drop = hears
 
     @property
     def is_disk_open(self) -> bool:
-        """False while the disk may be out of date: then it is written to, but answers nothing."""
+        """Whether lookups may use the disk. While its contents may be stale, it only accepts writes."""
         return self._disk_opened.is_set()
 
     def close_disk(self) -> None:
-        """Let the disk answer nothing until `open_disk`."""
+        """Stop serving lookups from disk until `enable_disk_reads` is called."""
         self._disk_opened.clear()
 
     async def disk_opened(self, timeout_s: float) -> bool:
-        """Wait until the disk answers; False if that takes longer than `timeout_s`."""
+        """Wait until disk reads are enabled. Returns False on timeout."""
         try:
             await asyncio.wait_for(self._disk_opened.wait(), timeout_s)
         except TimeoutError:
@@ -138,7 +140,7 @@ class Tiers:
         return True
 
     async def open_disk(self) -> None:
-        """Let the disk answer from now on."""
+        """Start serving lookups from disk, and report its keys to the change listeners."""
         self._disk_opened.set()
         if self.disk is not None and self._on_change is not None:
             for number, key in enumerate(self.disk.tier):
@@ -148,76 +150,77 @@ class Tiers:
 
     @property
     def used_bytes(self) -> int:
-        """Bytes of memory and disk that features take."""
+        """The space used by entries in memory and on disk."""
         return self.memory.used_bytes + (self.disk.tier.used_bytes if self.disk is not None else 0)
 
     @property
     def capacity_bytes(self) -> int:
-        """Bytes of memory and disk that features may take."""
+        """The combined capacity of memory and disk."""
         return self.memory.capacity_bytes + (self.disk.tier.capacity_bytes if self.disk is not None else 0)
 
     @property
     def lower(self) -> list[tuple[str, LowerTier[Tier]]]:
-        """The existing tiers below memory by name, the nearest first."""
+        """The configured lower tiers as (name, tier) pairs, nearest first."""
         return [(name, tier) for name, tier in (("disk", self.disk), ("cloud", self.cloud)) if tier is not None]
 
     @property
     def cloud_counters(self) -> Mapping[str, Any]:
-        """The cloud tier's counters; empty without a cloud."""
+        """The cloud tier's counters, or an empty mapping if there is no cloud."""
         return self._cloud.counters() if self._cloud is not None else {}
 
     @property
     def cloud_state(self) -> str | None:
-        """`ok`, or `degraded` while the cloud does not answer; None without a cloud."""
+        """The cloud's health, `ok` or `degraded`, or None if there is no cloud."""
         if self._cloud is None:
             return None
         return "degraded" if self._cloud.is_degraded else "ok"
 
     def __contains__(self, key: bytes) -> bool:
-        """Whether this device holds `key`."""
+        """Return whether `key` can be served from memory or disk."""
         return key in self.memory or self.is_on_disk(key)
 
     def is_on_disk(self, key: bytes) -> bool:
-        """Whether to wait for `get_from_disk`."""
+        """Return whether `key` is on disk and disk reads are enabled."""
         return self.disk is not None and self.is_disk_open and key in self.disk.tier
 
     def label_of(self, key: bytes) -> Label | None:
         """Return the label of an entry in memory or on disk without any I/O, or None if there is no such entry."""
-        if (held := self.memory.peek(key)) is not None:
-            return held.label
+        if (cached := self.memory.peek(key)) is not None:
+            return cached.label
         return None if self.disk is None else self.disk.tier.label_of(key)
 
     def is_unread(self, key: bytes) -> bool:
-        """Whether the disk may have `key`, but has not opened yet or reads too slowly to say."""
+        """Return whether the disk might hold `key` despite a miss, because reads are disabled or too slow."""
         return self.disk is not None and (not self.is_disk_open or self.disk.is_late(key))
 
     def report_uses(self) -> None:
-        """Report some uses in memory to the disk: entries hot here must not look cold there or after a restart.
+        """Report a batch of memory accesses to the disk, so that hot entries do not look cold there.
 
-        With a `SecondUse`, this is also when used entries are written to the disk.
+        The disk's history also ranks entries after a restart. With a `Doorkeeper`, this writes the accessed entries to
+        disk.
         """
         self.memory.uses.tell()
         if self.disk is None or not self._used:
             return
         for key in list(islice(self._used, max(0, len(self._used) - USES_WAITING_MAX))):
             del self._used[key]
-        used = list(islice(self._used, USES_REPORTED_MAX))
-        for key in used:
-            if self._second_use is not None and (held := self.memory.peek(key)) is not None:
-                self._demote(held)
+        batch = list(islice(self._used, USES_REPORTED_MAX))
+        for key in batch:
+            if self._second_use is not None and (cached := self.memory.peek(key)) is not None:
+                self._demote(cached)
             del self._used[key]
             self.disk.tier.touch(key)
 
-    # -- reads: up to memory ------------------------------------------------------------------------------------
+    # Reads and promotion
 
     async def get_from_disk(
         self, key: bytes, timeout_s: float = DISK_TIMEOUT_S, facts: Facts = NO_FACTS
     ) -> Payload | None:
-        """The payload of `key` from disk, promoted to memory; its policy gets the `facts`."""
+        """Read `key` from disk and promote it to memory. Returns None on a miss, an error or a timeout."""
         if self.disk is None or not self.is_on_disk(key):
             return None
-        read = await self.disk.get(key, timeout_s, partial(self._promote_from_disk, facts))
-        return read or self.memory.peek(key)  # A put cancels the read that it overtakes.
+        payload = await self.disk.get(key, timeout_s, partial(self._promote_from_disk, facts))
+        return payload or self.memory.peek(key)  # A put cancels the read that it overtakes.
 
     async def get_from_cloud(
         self,
@@ -227,9 +230,9 @@ class Tiers:
         instead_s: float | None = None,
         facts: Facts = NO_FACTS,
     ) -> Payload | None:
-        """The payload of `key` from the cloud, promoted to memory and disk.
+        """Fetch `key` from the cloud and promote it to memory and disk.
 
-        A caller that could encode the image in `instead_s` gets None where encoding is likely to be faster.
+        Returns None on a miss, an error or a timeout, or if encoding the image in `encode_s` is likely to be faster.
         """
         if self.cloud is None or self._cloud is None or not self._cloud.pays(key, instead_s):
             return None
@@ -237,28 +240,29 @@ class Tiers:
 
     @property
     def cloud_miss_s(self) -> float:
-        """The expected time until the cloud answers that it lacks a key; 0 without a cloud."""
+        """The expected latency of a cloud miss, or 0 if there is no cloud."""
         return self._cloud.miss_s if self._cloud is not None else 0.0
 
     def is_lacked_by_cloud(self, key: bytes) -> bool:
-        """Whether the cloud has said lately that it lacks `key`; True without a cloud."""
+        """Return True if `key` is known to be absent from the cloud or there is no cloud. This does no I/O."""
         return self._cloud is None or self._cloud.lacks(key)
 
     async def is_in_cloud(self, key: bytes) -> bool | None:
-        """Whether the cloud says that it has `key`; None if it does not answer."""
+        """Return whether `key` exists in the cloud, or None if the cloud is unavailable."""
         if self._cloud is None or self._cloud.lacks(key):
             return False
         return await _in_time(self._cloud.has(key), None) if self._cloud.pays(key, None) else None
 
     async def may_be_in_cloud(self, encoder: bytes) -> bool:
-        """Whether the cloud has features of an encoder, by the digest of its identity; True without a timely answer."""
+        """Return whether the cloud has features for an encoder digest, assuming True if it is unavailable."""
         return self._cloud is not None and await _in_time(self._cloud.has_encoder(encoder), True)
 
     async def encoders_in_cloud(self) -> list[EncoderIdentity] | None:
-        """The encoders whose features the cloud lists; None if it does not answer."""
+        """Return the encoders listed in the cloud, or None if the cloud is unavailable."""
         return [] if self._cloud is None else await _in_time(self._cloud.encoders(), None)
 
     def _promote_from_disk(self, facts: Facts, payload: Payload, took_s: float) -> Payload:
+        """Cache a disk hit in memory and return it. If memory already has the key, return that payload instead."""
         self._used[payload.key.packed] = None
         if (newer := self.memory.peek(payload.key.packed)) is not None:
             return newer
@@ -266,88 +270,92 @@ class Tiers:
         return payload
 
     def _promote_from_cloud(self, facts: Facts, payload: Payload, took_s: float) -> Payload:
+        """Store a cloud hit locally and return it. If memory already has the key, return that payload instead."""
         if (newer := self.memory.peek(payload.key.packed)) is not None:
             return newer
         self.put(payload, facts=facts._replace(cost_ms=1000 * took_s))
         return payload
 
     def _put_in_memory(self, payload: Payload, facts: Facts) -> bool:
+        """Store `payload` in memory with the current hour as a hint, and return whether it fit."""
         return self.memory.put(payload, facts if self._hour is None else facts._replace(hour=self._hour()))
 
-    # -- writes: down to disk and cloud -------------------------------------------------------------------------
+    # Writes and demotion
 
     def put(self, payload: Payload, *, is_new: bool = False, facts: Facts = NO_FACTS, is_durable: bool = False) -> bool:
-        """Keep `payload` in memory, and write it to disk in the background; whether this device keeps it.
+        """Store `payload` in memory, queue it for the disk and return whether either tier accepted it.
 
-        `is_new`: the features are new to the cluster, made here or put by a user, so they also go to the cloud; nodes
-        that get them from there or from a peer do not send them again. `is_durable`: they go to disk even if a
-        `SecondUse` would keep them out. Memory's policy gets the `facts` (the cost of a miss, the requesting stream),
-        and the hour.
+        Args:
+            is_new: Also upload the payload. Set this for features encoded here or put by a client, but not for those
+                received from the cloud or a peer.
+            hints: Information for the memory eviction policy, such as the cost of a miss.
+            is_durable: Write to disk even if the `Doorkeeper` would defer the write.
         """
         key = payload.key.packed
-        held = self.memory.peek(key)
-        if held is not None and held.checksum == payload.checksum:
-            self.memory.touch(key)  # the lower tiers have the same bytes already
-            kept, is_written = True, self.is_on_disk(key) or self._second_use is not None
+        cached = self.memory.peek(key)
+        if cached is not None and cached.checksum == payload.checksum:
+            self.memory.touch(key)  # The lower tiers already have the same bytes.
+            is_stored, skip_disk = True, self.is_on_disk(key) or self._second_use is not None
         else:
-            kept = self._put_in_memory(payload, facts)
-            is_written = kept and self._can_wait(key)
-        if self.disk is not None and (is_durable or not is_written):
+            is_stored = self._put_in_memory(payload, facts)
+            skip_disk = is_stored and self._can_wait(key)
+        if self.disk is not None and (is_durable or not skip_disk):
             self.disk.counters.puts += 1
-            kept = self._write(self.disk, payload) or kept
+            is_stored = self._write(self.disk, payload) or is_stored
         if self.cloud is not None and is_new:
             self.cloud.counters.puts += 1
             self._write(self.cloud, payload)
-        return kept
+        return is_stored
 
     def _can_wait(self, key: bytes) -> bool:
-        """Whether features of `key`, which just came to memory, go to disk only when they are used again."""
+        """Record `key` with the doorkeeper and return whether its disk write can wait for a second access."""
         if self._second_use is None or self._second_use.came(key):
             return False
-        return self.disk is None or key not in self.disk.tier  # otherwise the disk would answer with old features
+        return self.disk is None or key not in self.disk.tier  # An older value on disk must be overwritten now.
 
     def _demote(self, payload: Payload) -> None:
-        """Write a payload that memory evicts to the disk if that lacks it; with a `SecondUse`, only if it was used."""
+        """Write a payload from memory to disk if it is missing there. With a `Doorkeeper`, skip unaccessed ones."""
         assert self.disk is not None
-        is_worth_it = self._second_use is None or payload.key.packed in self._used
-        if is_worth_it and payload.key.packed not in self.disk.tier:
+        is_admitted = self._second_use is None or payload.key.packed in self._used
+        if is_admitted and payload.key.packed not in self.disk.tier:
             self.disk.counters.demotions += 1
-            # A copy: if the slot itself waited to be written, its eviction would free nothing, and another entry would
-            # go.
+            # Copy the data. A queued view would pin the arena slot, so the eviction would free nothing and cause
+            # another.
             self._write(self.disk, payload.at(memoryview(bytes(payload.data))))
 
     async def demote_all(self, timeout_s: float) -> None:
-        """Write what only memory has to disk before the node stops: hot entries are seldom evicted, so seldom there."""
+        """Write memory-only entries to disk at shutdown. Hot entries are rarely evicted, so they are rarely demoted."""
         if self.disk is None:
             return
-        self.report_uses()  # else these writes would evict what is hot
+        self.report_uses()  # Otherwise these writes would evict hot entries from disk.
         if self._second_use is not None:
             while self._used:
                 self.report_uses()
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                # Repeat, since each write may evict an entry that only memory has then. The disk's policy values
-                # entries that come back soon after their eviction.
+                # Repeat, because each write may evict the disk copy of another entry in memory. The disk's policy
+                # favors entries that return soon after eviction.
                 for _ in range(DEMOTE_ROUNDS_MAX):
-                    lost = [held for held in self.memory if held.key.packed not in self.disk.tier]
-                    for payload in lost:
+                    memory_only = [cached for cached in self.memory if cached.key.packed not in self.disk.tier]
+                    for payload in memory_only:
                         self._demote(payload)
-                        self.disk.tier.touch(payload.key.packed)  # memory's policy kept it to the end
+                        self.disk.tier.touch(payload.key.packed)  # The memory policy considered it worth keeping.
                         if self.disk.tier.queued_bytes > QUEUED_BYTES_MAX // 8:
                             await self.disk.tier.flush()
-                    if not lost:
+                    if not memory_only:
                         break
                     await self.disk.tier.flush()
 
     def _write(self, lower: LowerTier[Tier], payload: Payload) -> bool:
+        """Queue `payload` for a lower tier. If that fails, delete the tier's older value and return False."""
         queued = sum(below.tier.queued_bytes for _, below in self.lower)
         lower.forget_reads(payload.key.packed)
-        # A payload larger than the bound may wait if it is the only one.
+        # A payload larger than the limit is accepted if the queues are empty.
         if (queued and queued + payload.nbytes > QUEUED_BYTES_MAX) or not lower.tier.put(
             payload.key.packed, payload.data
         ):
-            lower.tier.remove(payload.key.packed)  # the tier may have an older payload
+            lower.tier.remove(payload.key.packed)  # The tier may have an older payload.
             lower.counters.dropped += 1
             return False
         lower.counters.bytes_in += payload.nbytes
@@ -356,33 +364,37 @@ class Tiers:
         return True
 
     async def flush(self, key: bytes | None = None) -> bool:
-        """Wait until puts and removals are durable on disk; whether removals are, or `key` if given."""
+        """Wait until all earlier puts and deletes are synced to disk.
+
+        Returns whether `key` is durably stored or, if no key is given, whether the deletes are durable. Returns False
+        if there is no disk.
+        """
         return self.disk is not None and await self.disk.tier.flush(key)
 
-    # -- removals -----------------------------------------------------------------------------------------------
+    # Deletes
 
     def remove(self, key: bytes, reason: str = "forgotten") -> bool:
-        """Forget `key` on this device, also in reads and writes under way; whether the device held it.
+        """Delete `key` locally, cancel its pending transfers and return whether it was present.
 
-        The cloud is shared: the node that the user asked calls `remove_from_cloud`.
+        The cloud is shared, so only the node that received the client's request calls `remove_from_cloud`.
         """
-        was_here = self.memory.remove(key, reason)
+        was_present = self.memory.remove(key, reason)
         if self.disk is not None:
             self.disk.forget_reads(key)
-            was_here |= self.disk.tier.remove(key)
+            was_present |= self.disk.tier.remove(key)
             if self._on_change is not None:
                 self._on_change(key)
         self.withdraw(key)
-        return was_here
+        return was_present
 
     def remove_image(self, digest: bytes) -> int:
-        """Forget every key of an image on this device, like `remove`; the number that it held."""
-        gone = sum(self.remove(key) for key in self.keys_of_image(digest))
+        """Delete an image's local entries, cancel its pending transfers and return the number deleted."""
+        deleted = sum(self.remove(key) for key in self.keys_of_image(digest))
         if self.disk is not None:
             self.disk.forget_reads(digest)
             self.disk.tier.remove_image(digest)
         self.withdraw(digest)
-        return gone
+        return deleted
 
     def withdraw(self, name: bytes) -> None:
         """Cancel pending cloud reads and uploads of a key or an image."""
@@ -395,24 +407,25 @@ class Tiers:
         self.withdraw(b"")
 
     async def remove_from_cloud(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
-        """Remove keys and images from the cloud, for all nodes; the number found within `timeout_s`."""
+        """Delete keys and images from the shared cloud, and return the number deleted within `timeout_s`."""
         return await self._cloud.remove_now(names, timeout_s, stamp) if self._cloud is not None else 0
 
     def count_of(self, encoder: bytes) -> int:
-        """The number of an encoder's features in memory or on disk, whichever has more, by its identity's digest."""
+        """Return the larger of the entry counts in memory and on disk for an encoder digest."""
         return count_of(self.memory, self.disk.tier if self.disk is not None else None, encoder)
 
     def keys_of_image(self, digest: bytes) -> list[bytes]:
-        """Every key of the image `digest` on this device, of all encoders."""
+        """Return the keys in memory or on disk for an image digest, across all encoders."""
         keys = dict.fromkeys(self.memory.keys_of_image(digest))
         if self.disk is not None:
             keys.update(dict.fromkeys(self.disk.tier.keys_of_image(digest)))
         return list(keys)
 
     def remove_outdated(self, is_current: Callable[[EncoderIdentity], bool], known: Sequence[EncoderIdentity]) -> int:
-        """Forget the entries of outdated encoders; the number of entries removed.
+        """Delete the local entries of outdated encoders and return their number.
 
-        The disk knows encoders only by digest, so there it removes those of `known`; `is_wanted` stops the rest.
+        The disk index has only encoder digests, so only encoders in `known` are deleted there. `is_servable` rejects
+        the remaining entries when they are read.
         """
         outdated = {identity.digest for identity in known if not is_current(identity)}
         stale = {payload.key.packed: None for payload in self.memory if not is_current(payload.key.encoder)}
@@ -421,38 +434,38 @@ class Tiers:
         return sum(self.remove(key, "version") for key in stale)
 
     async def remove_encoder(self, encoder: bytes) -> int:
-        """Forget all entries of an encoder, by the digest of its identity; the number that this device held."""
-        gone = 0
+        """Delete all local entries for an encoder digest and return their number."""
+        deleted = 0
         for number, key in enumerate([key for key in self.keys() if key[DIGEST_BYTES:] == encoder], start=1):
-            gone += self.remove(key)
+            deleted += self.remove(key)
             if number % REMOVED_TOGETHER == 0:
                 await asyncio.sleep(0)
-        return gone
+        return deleted
 
-    # -- the whole store ----------------------------------------------------------------------------------------
+    # Whole-store operations
 
     def keys(self) -> list[bytes]:
-        """Every key on this device, those in memory first."""
+        """Return all local keys, starting with those in memory."""
         keys = {payload.key.packed: None for payload in self.memory}
         if self.disk is not None:
             keys.update(dict.fromkeys(self.disk.tier))
         return list(keys)
 
     def by_worth(self) -> list[bytes]:
-        """Every key on this device, the most valuable first."""
+        """Return all local keys, most valuable first."""
         keys = dict.fromkeys(self.memory.by_worth())
         if self.disk is not None:
             keys.update(dict.fromkeys(self.disk.tier.by_worth()))
         return list(keys)
 
     async def read(self, key: bytes) -> Payload | None:
-        """The payload of `key` from memory or disk; counts as no use, and promotes nothing."""
-        if (held := self.memory.peek(key)) is not None or self.disk is None or key not in self.disk.tier:
-            return held
-        return await self.disk.get(key, DISK_TIMEOUT_S, lambda payload, took_s: payload)
+        """Return a payload from memory or disk, or None, without recording an access or promoting it."""
+        if (cached := self.memory.peek(key)) is not None or self.disk is None or key not in self.disk.tier:
+            return cached
+        return await self.disk.get(key, DISK_TIMEOUT_S, lambda payload, elapsed_s: payload)
 
     async def one_of_each(self) -> AsyncIterator[Payload]:
-        """One payload per encoder on disk: after a restart, perhaps no other node knows that encoder."""
+        """Yield one payload per encoder on disk. After a restart, these may be the only record of an encoder."""
         seen: set[bytes] = set()
         for key in self.disk.tier if self.disk is not None else ():
             if key[DIGEST_BYTES:] not in seen and (payload := await self.read(key)) is not None:
@@ -460,7 +473,7 @@ class Tiers:
                 yield payload
 
     async def close(self) -> None:
-        """Write what waits, and close the tiers below memory."""
+        """Flush pending writes and close the disk and cloud tiers."""
         for _, lower in self.lower:
             await lower.close()
 

@@ -1,7 +1,7 @@
-"""After a restart: fills memory from the disk, the most valuable entries first, in their order of use.
+"""Warms the memory tier after a restart by loading the most valuable disk entries and replaying their accesses.
 
-Runs in the background: one read at a time, then a rest as long as the read took. So a request finds the disk free half
-of the time, and never waits for more than one such read.
+Entries are read one at a time in the background, and each read is followed by an equally long pause. The disk is
+therefore idle half the time, and a request waits for at most one such read.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ USES_REPLAYED_TOGETHER = 256
 
 
 async def warm_memory(store: Tiers) -> int:
-    """Fill free memory from disk; the number of entries read. Entries put or read meanwhile stay."""
+    """Fill free memory from disk and return the number of entries loaded. Entries in memory are not overwritten."""
     if store.disk is None:
         return 0
     disk, memory = store.disk.tier, store.memory
     loop = asyncio.get_running_loop()
     await disk.ready()
-    came = 0
+    loaded = 0
     for key in disk.by_worth():
         if key in memory or key not in disk:
             continue
@@ -33,12 +33,12 @@ async def warm_memory(store: Tiers) -> int:
         evictions = memory.evictions
         if not memory.has_room(payload) or not memory.put(payload):
             break
-        came += 1
-        if memory.evictions > evictions:  # no hole fitted, and further entries would evict more valuable ones
+        loaded += 1
+        if memory.evictions > evictions:  # No hole was large enough. Loading more would evict more valuable entries.
             break
         await asyncio.sleep(loop.time() - started)
     for count, key in enumerate(disk.uses()):
         memory.touch(key)
         if count % USES_REPLAYED_TOGETHER == 0:
             await asyncio.sleep(0)
-    return came
+    return loaded

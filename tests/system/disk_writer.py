@@ -1,7 +1,7 @@
 """Writes to a disk store until it is killed: `python -m tests.system.disk_writer DIR SEED GENERATION`.
 
-Key and generation decide what it puts, so a later reader knows every content that there can be. Each line
-of standard output names what a flush has just made durable.
+Values are derived from the key and generation, so a reader can verify them. Each output line lists a generation and the
+keys that a flush has just made durable.
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ KEYS = 200
 
 
 def key(number: int) -> bytes:
-    """The packed key of that number."""
+    """Return the packed key for `number`."""
     return sha512(b"%d" % number).digest()
 
 
 def content(number: int, generation: int) -> bytes:
-    """What key `number` holds in that generation: 768 bytes or 150 KB that name both all over."""
+    """Return a value of 768 bytes or 150 KB that repeats the key number and generation."""
     line = b"%d %d " % (number, generation)
     return (line * 80)[:768] if number % 4 == 0 else (line * 40_000)[: 150_000 + generation % 7]
 
 
 def generation_of(number: int, found: memoryview) -> int | None:
-    """Which generation of key `number` that is, whole; None if it is none."""
+    """Return the generation of an intact value for key `number`, or None if the value is invalid."""
     words = bytes(found[:40]).split(b" ", 2)
     generation = int(words[1]) if len(words) == 3 and words[1].isdigit() else -1
     return generation if found == content(number, generation) else None
 
 
 def store_in(path: Path) -> DiskStore:
-    """The store of `path`, not started."""
+    """Create a store in `path` without starting it."""
     return DiskStore(
         lambda: RealDirectory(path), CAPACITY_BYTES, LRU, threads=RealThreads(READS_MAX), entries_max=10_000
     )
 
 
 async def write(path: Path, rng: random.Random, generation: int) -> None:
-    """Put generation after generation of random keys, and say now and then what is durable."""
+    """Write generations of random keys forever, flushing and reporting about half of them."""
     store = store_in(path)
     store.start()
     await store.ready()

@@ -1,4 +1,4 @@
-"""kill -9 of a process that writes to its disk tier: what was durable is there, and nothing is torn or mixed up."""
+"""Tests that durable entries survive kill -9 and that torn or misplaced data is never served."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ROUNDS_SOAK = 200
 
 
 def killed_writer(path: Path, rng: random.Random, generation: int) -> list[str]:
-    """Let a writer run for a moment from that generation on, kill it, and give the lines it has printed."""
+    """Start a writer at `generation`, kill it after a random delay and return its output lines."""
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.system.disk_writer", str(path), str(rng.random()), str(generation)],
         stdout=subprocess.PIPE,
@@ -35,7 +35,7 @@ def killed_writer(path: Path, rng: random.Random, generation: int) -> list[str]:
 
 
 async def checked(path: Path, owed: dict[int, int]) -> dict[int, int]:
-    """Every key's generation, after a look at each: whole, its own, and not older than what is owed."""
+    """Reopen the store, assert that every durable key is intact and return each readable key's generation."""
     store = store_in(path)
     store.start()
     try:
@@ -61,16 +61,16 @@ async def checked(path: Path, owed: dict[int, int]) -> dict[int, int]:
 
 async def killed_again_and_again(path: Path, rounds: int) -> None:
     rng = random.Random(rounds)
-    owed: dict[int, int] = {}
+    durable: dict[int, int] = {}
     for _ in range(rounds):
-        for line in killed_writer(path, rng, max(owed.values(), default=0) + 1):
+        for line in killed_writer(path, rng, max(durable.values(), default=0) + 1):
             generation, *numbers = map(int, line.split())
-            owed.update(dict.fromkeys(numbers, generation))
-        found = await checked(path, owed)
-        assert all(found[number] >= generation for number, generation in owed.items()), "an old one came back"
-        owed = found  # what survived one kill has to survive the next
-    # It was written at all: keys are drawn, and how many generations there are is for how busy this machine is.
-    assert len(owed) > KEYS // 2
+            durable.update(dict.fromkeys(numbers, generation))
+        found = await checked(path, durable)
+        assert all(found[number] >= generation for number, generation in durable.items()), "a stale value returned"
+        durable = found  # Anything that survived one kill must survive the next.
+    # Check that the writers made progress. The exact count depends on the random keys and on machine load.
+    assert len(durable) > KEYS // 2
 
 
 async def test_torn_record_is_accepted_only_if_it_was_never_durable(tmp_path: Path) -> None:

@@ -1,1 +1,1 @@
-"""Published policies, for comparison; `--eviction` offers them too."""
+"""Policies from the literature, used as baselines and selectable with `--eviction`."""

@@ -1,4 +1,4 @@
-"""ARC: recency and frequency share the store, and the ghosts of each show which should have more."""
+"""Adaptive replacement cache (ARC), which uses ghost lists to balance recency and frequency."""
 
 from __future__ import annotations
 
@@ -9,25 +9,24 @@ from ..policy import NO_FACTS, Facts, Key
 
 
 class ARC(Generic[Key]):
-    """Two LRU lists, entries seen once and entries seen again, with a moving border. O(1) each.
+    """Splits the capacity between LRU lists of entries seen once and seen repeatedly. Operations take O(1) time.
 
-    Each list leaves ghosts: the keys that it lost last. A miss on one of them shows that the list was too short, and
-    moves the border `_recent_target` in its favour, faster if that list has fewer ghosts. A scan fills the first list
-    and its ghosts with keys that never return, and so moves nothing.
+    Each list keeps ghosts of its recent evictions. A miss on a ghost shows that its list was too short and shifts
+    `_recent_target` in that list's favor, by more if it has fewer ghosts. Keys from a scan never return, so they do not
+    shift the target.
 
-    N. Megiddo, D. Modha, "ARC: a self-tuning, low overhead replacement cache", FAST 2003, figure 4; T1, B1, T2, B2 and
-    p are `_recent`, `_recent_ghosts`, `_frequent`, `_frequent_ghosts` and `_recent_target`. The store makes room before
-    it names the newcomer, so the border moves one eviction later than in the figure, and the figure's tie for a key of
-    B2 (|T1| = p) is not broken: neither changes a hit ratio on the traces by more than a tenth of a point.
+    See N. Megiddo, D. Modha, "ARC: a self-tuning, low overhead replacement cache", FAST 2003, figure 4. T1, B1, T2, B2
+    and p are `_recent`, `_recent_ghosts`, `_frequent`, `_frequent_ghosts` and `_recent_target`. The store evicts before
+    it reveals the new key, so the target moves one eviction later than in the paper, and the tie-break for a key in B2
+    (|T1| = p) is omitted. Neither changes a hit ratio on the traces by more than 0.1 points.
 
-    The lists are dictionaries of sizes with separate sums, not `SizedQueue`s: a call for each step made a request half
-    as expensive again.
+    The lists are plain dictionaries because the method calls of `SizedQueue` made each request 50% slower.
     """
 
     def __init__(self, capacity: int) -> None:
         self._capacity = capacity
         self._recent_target = 0.0
-        # Sizes by key, the least recently used first; and their sums.
+        # Each list maps keys to sizes, least recently used first.
         self._recent: OrderedDict[Key, int] = OrderedDict()
         self._frequent: OrderedDict[Key, int] = OrderedDict()
         self._recent_ghosts: OrderedDict[Key, int] = OrderedDict()
@@ -42,7 +41,7 @@ class ARC(Generic[Key]):
         return key in self._frequent or key in self._recent
 
     def hit(self, key: Key) -> None:
-        """Move `key` to the frequent entries: this is at least its second use."""
+        """Make `key` the most recently used entry of the frequent list."""
         frequent = self._frequent
         if key in frequent:
             frequent.move_to_end(key)
@@ -52,7 +51,7 @@ class ARC(Generic[Key]):
             self._frequent_size += size
 
     def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
-        """Add `key`; if it is a ghost, the list that lost it gets more room."""
+        """Add `key`. If it is a ghost, grow the target size of the list that evicted it."""
         if key in self._recent_ghosts:
             recent, frequent = self._recent_ghosts_size, self._frequent_ghosts_size
             self._recent_ghosts_size -= self._recent_ghosts.pop(key)
@@ -83,25 +82,25 @@ class ARC(Generic[Key]):
             self._frequent_ghosts[key] = size
             self._frequent_size -= size
             self._frequent_ghosts_size += size
-        if is_over:  # the capacity has just shrunk
+        if is_over:  # The capacity has just been reduced.
             self._bound_ghosts()
         return key
 
     def remove(self, key: Key) -> None:
-        """Forget `key`."""
+        """Remove `key` without leaving a ghost."""
         if key in self._frequent:
             self._frequent_size -= self._frequent.pop(key)
         else:
             self._recent_size -= self._recent.pop(key)
 
     def resize(self, capacity: int) -> None:
-        """Limit ghosts and border to the new capacity."""
+        """Set the capacity, and clamp the target and ghost lists to it."""
         self._capacity = capacity
         self._recent_target = min(self._recent_target, float(capacity))
         self._bound_ghosts()
 
     def check(self) -> None:
-        """Assert that no key is in two lists, that the sums are right, and that the ghosts keep the paper's bounds."""
+        """Assert that the lists are disjoint, their sizes are correct and the paper's bounds hold."""
         lists = (self._recent, self._recent_ghosts, self._frequent, self._frequent_ghosts)
         sizes = (self._recent_size, self._recent_ghosts_size, self._frequent_size, self._frequent_ghosts_size)
         assert len({key for entries in lists for key in entries}) == sum(len(entries) for entries in lists)
@@ -111,7 +110,7 @@ class ARC(Generic[Key]):
         assert not self._frequent_ghosts or sum(sizes) <= 2 * self._capacity
 
     def _bound_ghosts(self) -> None:
-        """Limit entries and ghosts of the first list to one capacity, and all together to two."""
+        """Drop ghosts until the recent list and its ghosts fit in the capacity, and all lists in twice the capacity."""
         over = self._recent_size + self._recent_ghosts_size - self._capacity
         while over > 0 and self._recent_ghosts:
             size = self._recent_ghosts.popitem(False)[1]

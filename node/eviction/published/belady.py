@@ -1,4 +1,4 @@
-"""Belady's MIN: evicts what is needed last, knowing the future. The offline bound for all other policies."""
+"""Belady's MIN, the offline algorithm that gives an upper bound for the other policies."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ _HEAP_SLACK = 64
 
 
 class Belady(Generic[Key]):
-    """Evicts the entry whose next use is furthest away, or never. O(log n) each.
+    """Evicts the entry whose next access is furthest in the future. Operations take O(log n) time.
 
-    `future` lists every use to come, hits and admissions in order; any other use is an error. With entries of one size
-    no policy has a higher hit ratio (R. L. Mattson et al., "Evaluation techniques for storage hierarchies", IBM Systems
-    Journal 9(2), 1970). With different sizes it is strong but no longer the bound, which is NP-hard to find. L. A.
-    Belady, "A study of replacement algorithms for a virtual-storage computer", IBM Systems Journal 5(2), 1966.
+    `future` must list every hit and admission in order. The policy is optimal for entries of equal size (R. L. Mattson
+    et al., "Evaluation techniques for storage hierarchies", IBM Systems Journal 9(2), 1970). With variable sizes it
+    remains strong, but finding the optimum is NP-hard. See L. A. Belady, "A study of replacement algorithms for a
+    virtual-storage computer", IBM Systems Journal 5(2), 1966.
     """
 
     def __init__(self, future: Sequence[Key]) -> None:
         self._future = future
         self._next_use = _next_uses(future)
         self._now = 0
-        self._held: dict[Key, int] = {}  # with the next use
-        self._heap: list[tuple[int, int]] = []  # (-next use, the use it follows), some of them stale
+        self._held: dict[Key, int] = {}  # Maps each key to its next access time.
+        self._heap: list[tuple[int, int]] = []  # Items are (-next access, previous access) and may be stale.
 
     def __len__(self) -> int:
         return len(self._held)
@@ -34,37 +34,37 @@ class Belady(Generic[Key]):
         return key in self._held
 
     def hit(self, key: Key) -> None:
-        """Move on to the next use of `key`."""
+        """Reprioritize `key` by its next access in the trace."""
         self._use(key)
 
     def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
-        """Hold `key` until its next use, unless that is too far away."""
+        """Add `key`, prioritized by its next access in the trace."""
         self._use(key)
 
     def evict(self) -> Key:
-        """Evict the key needed last; of those never needed again the newest."""
+        """Evict and return the key needed last. Among keys that are never needed again, choose the newest."""
         while True:
-            next_use, since = heapq.heappop(self._heap)
+            next_access, since = heapq.heappop(self._heap)
             key = self._future[since]
-            if self._held.get(key) == -next_use:
+            if self._held.get(key) == -next_access:
                 del self._held[key]
                 return key
 
     def remove(self, key: Key) -> None:
-        """Forget `key`."""
         del self._held[key]
 
     def resize(self, capacity: int) -> None:
         """Do nothing: the order does not depend on the capacity."""
 
     def check(self) -> None:
-        """Assert that each entry is in the heap under its next use, and that the heap is bounded."""
-        known = {(self._future[since], -next_use) for next_use, since in self._heap}
+        """Assert that the heap is bounded and lists every entry under its next access time."""
+        known = {(self._future[since], -next_access) for next_access, since in self._heap}
         assert known >= self._held.items()
         assert len(self._heap) <= 2 * len(self._held) + _HEAP_SLACK or not self._held
 
     def _use(self, key: Key) -> None:
-        assert self._future[self._now] == key, f"use {self._now} was to be of {self._future[self._now]!r}, not {key!r}"
+        """Consume the next access in the trace, which must be to `key`, and record when the key is needed again."""
+        assert self._future[self._now] == key, f"Access {self._now} must be to {self._future[self._now]!r}, not {key!r}"
         self._held[key] = self._next_use[self._now]
         heapq.heappush(self._heap, (-self._next_use[self._now], self._now))
         self._now += 1
@@ -74,11 +74,11 @@ class Belady(Generic[Key]):
 
 
 def _next_uses(future: Sequence[Key]) -> list[int]:
-    """The index of the next use of the same key, for each use; past the end if there is none."""
+    """Return the index of the next access to the same key for each access, or an index past the end if none follows."""
     never = len(future)
     following: dict[Key, int] = {}
-    uses = [0] * len(future)
+    accesses = [0] * len(future)
     for index in range(len(future) - 1, -1, -1):
-        uses[index] = following.get(future[index], never + index)
+        accesses[index] = following.get(future[index], never + index)
         following[future[index]] = index
-    return uses
+    return accesses

@@ -1,4 +1,4 @@
-"""First in, first out: the entry that has been here longest goes first, used or not."""
+"""First-in, first-out (FIFO) eviction."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from ..policy import NO_FACTS, Facts, Key
 
 
 class FIFO(Generic[Key]):
-    """The simplest order, and the yardstick for policies that remember uses. O(1) each, nothing to do on a hit."""
+    """Evicts in insertion order, as a baseline for policies that track accesses. Operations take O(1) time."""
 
     def __init__(self) -> None:
-        self._queue: OrderedDict[Key, None] = OrderedDict()  # a dict would walk over deleted items at its front
+        self._queue: OrderedDict[Key, None] = OrderedDict()  # A plain dict would scan deleted items at its front.
 
     def __len__(self) -> int:
         return len(self._queue)
@@ -21,18 +21,17 @@ class FIFO(Generic[Key]):
         return key in self._queue
 
     def hit(self, key: Key) -> None:
-        """Do nothing: only the arrival counts."""
+        """Do nothing, because accesses do not affect the order."""
 
     def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
-        """Add `key` as the newest."""
+        """Append `key` to the queue."""
         self._queue[key] = None
 
     def evict(self) -> Key:
-        """Evict the oldest key."""
+        """Evict and return the oldest key."""
         return self._queue.popitem(last=False)[0]
 
     def remove(self, key: Key) -> None:
-        """Forget `key`."""
         del self._queue[key]
 
     def resize(self, capacity: int) -> None:

@@ -1,4 +1,4 @@
-"""LIRS: entries used again quickly stay, however old their last use; the rest passes through a small queue."""
+"""LIRS, which retains entries with short reuse distances and passes the rest through a small queue."""
 
 from __future__ import annotations
 
@@ -8,37 +8,39 @@ from typing import Generic, cast
 from ..policy import NO_FACTS, Facts, Key
 from .sized_queue import SizedQueue
 
-# Share of the capacity for entries without a known short distance (the paper's Lhirs, section 3.2).
+# The fraction of the capacity for HIR entries (Lhirs in section 3.2 of the paper).
 HIR_SHARE = 0.01
 
-# Evicted keys worth this many capacities are remembered. The paper sets no bound; with 1 the hit ratios equal
-# libCacheSim's. Other bounds differ by up to 3 points either way, and none is best on all traces.
+# The total size of the ghosts, as a multiple of the capacity. The paper sets no bound, and 1 matches the hit ratios of
+# libCacheSim. Other bounds differ by up to 3 points either way, and none is best on all traces.
 GHOST_CAPACITIES = 1.0
 
 
 class LIRS(Generic[Key]):
-    """Low inter-reference recency set. O(1) each, amortised.
+    """The low inter-reference recency set policy. Operations take amortized O(1) time.
 
-    Order entries not by the time since their last use but by how many others were used *between* their last two uses
-    (the inter-reference recency). Entries with a short one are LIR and have nearly all the room. All others are HIR: a
-    newcomer waits in a small FIFO and goes soon.
+    An entry's inter-reference recency is the number of other entries accessed between its last two accesses. Entries
+    with a low value (LIR) get almost all the capacity. The rest (HIR), including new entries, pass through a small FIFO
+    queue.
 
-    The stack holds keys by last use, down to the oldest LIR entry. A HIR key that is used while still on the stack was
-    away for less time than that oldest LIR entry: they change places. Evicted HIR entries count too, so their ghosts
-    stay on the stack. Keys below the oldest LIR entry can no longer win, and are pruned.
+    The stack orders keys by recency, down to the oldest LIR entry. A HIR key accessed while on the stack has a shorter
+    reuse distance than that entry, so the two swap status. This also applies to evicted HIR keys, which stay on the
+    stack as ghosts. Keys below the oldest LIR entry cannot be promoted and are pruned.
 
-    S. Jiang, X. Zhang, "LIRS: an efficient low inter-reference recency set replacement policy to improve buffer cache
-    performance", SIGMETRICS 2002, section 3. Ours is bounded in ghosts (oldest first), and in sizes instead of blocks.
+    See S. Jiang, X. Zhang, "LIRS: an efficient low inter-reference recency set replacement policy to improve buffer
+    cache performance", SIGMETRICS 2002, section 3. This version bounds the ghosts, dropping the oldest first, and
+    counts sizes instead of blocks.
     """
 
     def __init__(self, capacity: int, hir_share: float = HIR_SHARE, ghost_capacities: float = GHOST_CAPACITIES) -> None:
         self._hir_share = hir_share
         self._ghost_capacities = ghost_capacities
-        self._stack: OrderedDict[Key, int] = OrderedDict()  # the oldest use first: the size of a LIR entry, else 0
+        # Oldest first. Values are sizes for LIR keys and 0 for others.
+        self._stack: OrderedDict[Key, int] = OrderedDict()
         self._lir_count = 0
         self._lir_size = 0
         self._hir: SizedQueue[Key] = SizedQueue()
-        self._ghosts: SizedQueue[Key] = SizedQueue()  # all also on the stack
+        self._ghosts: SizedQueue[Key] = SizedQueue()  # Every ghost is also on the stack.
         self.resize(capacity)
 
     def __len__(self) -> int:
@@ -48,7 +50,7 @@ class LIRS(Generic[Key]):
         return key in self._hir or self._stack.get(cast(Key, key), 0) > 0
 
     def hit(self, key: Key) -> None:
-        """Renew `key` on the stack; a HIR entry that was on it becomes LIR."""
+        """Move `key` to the top of the stack, promoting a HIR key that was already on it to LIR."""
         stack = self._stack
         on_stack = stack.get(key)
         if on_stack:
@@ -62,7 +64,7 @@ class LIRS(Generic[Key]):
             self._hir.renew(key)
 
     def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
-        """Add `key`: as LIR if there is room or its ghost is still on the stack, else as HIR."""
+        """Add `key` as LIR if there is space or it has a ghost, and otherwise as HIR."""
         if key in self._ghosts:
             self._ghosts.take(key)
             self._promote(key, size)
@@ -73,7 +75,7 @@ class LIRS(Generic[Key]):
             self._hir.push(key, size)
 
     def evict(self) -> Key:
-        """Evict the oldest HIR entry; its key stays on the stack if it was there."""
+        """Evict and return the oldest HIR key. If it is on the stack, it remains there as a ghost."""
         if not self._hir:
             self._demote()
         key, size = self._hir.pop()
@@ -83,7 +85,7 @@ class LIRS(Generic[Key]):
         return key
 
     def remove(self, key: Key) -> None:
-        """Forget `key`."""
+        """Remove `key` without leaving a ghost."""
         size = self._stack.pop(key, 0)
         if size:
             self._lir_count -= 1
@@ -93,7 +95,7 @@ class LIRS(Generic[Key]):
         self._prune()
 
     def resize(self, capacity: int) -> None:
-        """Change the shares: the oldest LIR entries make room, and the oldest ghosts go."""
+        """Recompute the limits, demoting the oldest LIR entries and dropping the oldest ghosts as needed."""
         self._lir_max = capacity - max(1, int(self._hir_share * capacity))
         self._ghost_max = self._ghost_capacities * capacity
         self._bound_lir()
@@ -115,7 +117,7 @@ class LIRS(Generic[Key]):
         self._ghosts.check()
 
     def _promote(self, key: Key, size: int) -> None:
-        """Make `key` LIR and the newest; older LIR entries make room."""
+        """Make `key` the newest LIR entry, demoting older ones as needed."""
         self._stack[key] = size
         self._stack.move_to_end(key)
         self._lir_count += 1
@@ -124,10 +126,12 @@ class LIRS(Generic[Key]):
         self._prune()
 
     def _bound_lir(self) -> None:
+        """Demote the oldest LIR entries until the rest fit within their limit."""
         while self._lir_size > self._lir_max and self._lir_count > 1:
             self._demote()
 
     def _bound_ghosts(self) -> None:
+        """Drop the oldest ghosts until the rest fit within their limit."""
         while self._ghosts.size > self._ghost_max:
             del self._stack[self._ghosts.pop()[0]]
 

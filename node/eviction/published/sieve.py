@@ -1,4 +1,4 @@
-"""SIEVE: a hand sweeps a queue that never moves, and evicts what was not used since it last passed."""
+"""SIEVE, in which a hand sweeps a FIFO queue and evicts entries not visited since its last pass."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ class _Entry(Generic[Key]):
 
 
 class Sieve(Generic[Key]):
-    """One FIFO queue, one bit per entry, and a hand. O(1) each, amortised; a hit sets a bit.
+    """Evicts using one queue, a visited bit per entry and a hand. Operations take amortized O(1) time.
 
-    The hand goes from old to new. An entry whose bit is set loses the bit and keeps its place; one without is evicted.
-    CLOCK puts survivors among the newest; here they gather at the old end, which the hand reaches only after all
-    newcomers. So newcomers are sifted quickly, and proven entries left in peace.
+    The hand moves from old to new, clearing visited bits until it finds an unvisited entry. Unlike in CLOCK, survivors
+    keep their position and collect at the old end, which the hand revisits only after passing all new entries. New
+    entries are thus demoted quickly while popular ones are retained.
 
-    Y. Zhang, J. Yang, Y. Yue, Y. Vigfusson, K. V. Rashmi, "SIEVE is simpler than LRU: an efficient turn-key eviction
-    algorithm for web caches", NSDI 2024, algorithm 1.
+    See Y. Zhang, J. Yang, Y. Yue, Y. Vigfusson, K. V. Rashmi, "SIEVE is simpler than LRU: an efficient turn-key
+    eviction algorithm for web caches", NSDI 2024, algorithm 1.
     """
 
     def __init__(self) -> None:
-        self._ends: _Entry[Key] = _Entry(None)  # its `newer` is the oldest entry, its `older` the newest
+        self._ends: _Entry[Key] = _Entry(None)  # Its `newer` is the oldest entry and its `older` the newest.
         self._hand = self._ends
         self._entries: dict[Key, _Entry[Key]] = {}
 
@@ -40,11 +40,11 @@ class Sieve(Generic[Key]):
         return key in self._entries
 
     def hit(self, key: Key) -> None:
-        """Set the entry's bit."""
+        """Mark `key` as visited."""
         self._entries[key].is_used = True
 
     def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
-        """Add `key` as the newest, with its bit unset."""
+        """Append `key` to the queue as unvisited."""
         entry = _Entry(key)
         newest = self._ends.older
         entry.older, entry.newer = newest, self._ends
@@ -52,7 +52,7 @@ class Sieve(Generic[Key]):
         self._entries[key] = entry
 
     def evict(self) -> Key:
-        """Evict the first entry without its bit, from the hand on; after the newest the hand returns to the oldest."""
+        """Advance the hand to the next unvisited key, wrapping around if necessary, then evict and return that key."""
         entry = self._hand
         while entry.key is None or entry.is_used:
             entry.is_used = False
@@ -62,7 +62,7 @@ class Sieve(Generic[Key]):
         return entry.key
 
     def remove(self, key: Key) -> None:
-        """Remove `key` from the queue; if the hand was there, it moves on."""
+        """Unlink `key`, advancing the hand if it points there."""
         entry = self._entries.pop(key)
         entry.older.newer, entry.newer.older = entry.newer, entry.older
         if self._hand is entry:
@@ -73,12 +73,12 @@ class Sieve(Generic[Key]):
 
     def check(self) -> None:
         """Assert that the queue holds each key once, and that the hand is on it."""
-        held, entry, is_hand_seen = 0, self._ends.newer, self._hand is self._ends
+        resident, entry, is_hand_seen = 0, self._ends.newer, self._hand is self._ends
         while entry.key is not None:
             assert self._entries[entry.key] is entry
             assert entry.newer.older is entry
             is_hand_seen |= entry is self._hand
-            held += 1
+            resident += 1
             entry = entry.newer
-        assert held == len(self._entries)
+        assert resident == len(self._entries)
         assert is_hand_seen

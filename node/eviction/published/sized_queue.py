@@ -1,4 +1,4 @@
-"""A queue of keys that knows the sum of their sizes, the basis of most policies."""
+"""A queue of keys that tracks their total size."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ..policy import Key
 
 
 class SizedQueue(Generic[Key]):
-    """Keys with sizes, oldest first. O(1) each."""
+    """Holds keys and their sizes, oldest first. Operations take O(1) time."""
 
     __slots__ = ("_sizes", "size")
 
@@ -28,22 +28,22 @@ class SizedQueue(Generic[Key]):
         return iter(self._sizes)
 
     def push(self, key: Key, size: int) -> None:
-        """Add the new `key` as the newest."""
+        """Append a key that is not already queued."""
         self._sizes[key] = size
         self.size += size
 
     def renew(self, key: Key) -> None:
-        """Make `key` the newest."""
+        """Move `key` to the newest end of the queue."""
         self._sizes.move_to_end(key)
 
     def pop(self) -> tuple[Key, int]:
-        """Remove the oldest key."""
+        """Remove the oldest key and return it with its size."""
         key, size = self._sizes.popitem(last=False)
         self.size -= size
         return key, size
 
     def take(self, key: Key) -> int:
-        """Remove `key`; its size."""
+        """Remove `key` and return its size."""
         size = self._sizes.pop(key)
         self.size -= size
         return size
@@ -54,5 +54,5 @@ class SizedQueue(Generic[Key]):
             self.pop()
 
     def check(self) -> None:
-        """Assert that the sum is right."""
+        """Assert that `size` equals the sum of the entry sizes."""
         assert self.size == sum(self._sizes.values()), (self.size, sum(self._sizes.values()))

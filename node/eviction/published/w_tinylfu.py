@@ -1,4 +1,4 @@
-"""W-TinyLFU: an entry that leaves a small window stays only if it is used more often than its victim."""
+"""W-TinyLFU, which admits an entry from a small window only if it is more popular than the entry it would replace."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from xxhash import xxh3_64_intdigest
 from ..frequency_sketch import FrequencySketch, key_digest
 from ..policy import NO_FACTS, Facts, Key
 
-# The paper's shares (section 4): 1 % for the window, four fifths of the rest for entries used again.
+# These are the shares from section 4 of the paper. The protected share is a fraction of the main cache.
 WINDOW_SHARE = 0.01
 PROTECTED_SHARE = 0.8
 
 
 class WTinyLFU(Generic[Key]):
-    """A window for new entries, a segmented LRU for frequent ones, and a duel between the two. O(1) each, amortised.
+    """Combines an LRU window, a frequency filter and a segmented LRU. Operations take amortized O(1) time.
 
-    A sketch that ages counts all uses, also of keys not held. The window's oldest entry meets the main part's least
-    recently used one, and the one used more often stays; in a tie the older holder wins. So a scan never gets past the
-    window. The window catches bursts that the sketch does not know yet. Strong if popularity is steady; weak if recency
-    rules, since 1 % is little room to prove oneself (Caffeine moves the border by hill climbing; we do not).
+    An aging sketch counts all accesses, including those to nonresident keys. The window's oldest entry replaces the
+    main cache's victim only if its frequency is strictly higher, so scans never get past the window. The window absorbs
+    bursts that the sketch has not yet seen. The policy is strong when popularity is stable, but its 1% window is too
+    small when recency dominates. Unlike Caffeine, this version does not resize the window by hill climbing.
 
-    G. Einziger, R. Friedman, B. Manes, "TinyLFU: a highly efficient cache admission policy", ACM Transactions on
-    Storage 13(4), 2017, section 4. Ours has no doorkeeper, and no random winner against flooding.
+    See G. Einziger, R. Friedman, B. Manes, "TinyLFU: a highly efficient cache admission policy", ACM Transactions on
+    Storage 13(4), 2017, section 4. This version has no doorkeeper and no randomized admission against flooding.
     """
 
     def __init__(self, capacity: int) -> None:
         self._uses = FrequencySketch()
-        # Sizes by key, the least recently used first; and their sums.
+        # Each queue maps keys to sizes, least recently used first.
         self._window: OrderedDict[Key, int] = OrderedDict()
         self._probation: OrderedDict[Key, int] = OrderedDict()
         self._protected: OrderedDict[Key, int] = OrderedDict()
@@ -43,7 +43,7 @@ class WTinyLFU(Generic[Key]):
         return key in self._protected or key in self._probation or key in self._window
 
     def hit(self, key: Key) -> None:
-        """Renew `key`; a use on probation protects it."""
+        """Record an access, promoting `key` to the protected segment if it is on probation."""
         self._uses.add(xxh3_64_intdigest(key) if isinstance(key, bytes) else key_digest(key))
         if key in self._protected:
             self._protected.move_to_end(key)
@@ -56,7 +56,7 @@ class WTinyLFU(Generic[Key]):
             self._window.move_to_end(key)
 
     def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
-        """Add `key` to the window; entries leaving it need no duel while the main part has room."""
+        """Add `key` to the window. Overflow enters the main cache unfiltered while there is space."""
         self._window[key] = size
         self._window_size += size
         if self._window_size > self._window_max and self._probation_size + self._protected_size < self._main_max:
@@ -64,7 +64,7 @@ class WTinyLFU(Generic[Key]):
         self._uses.add(xxh3_64_intdigest(key) if isinstance(key, bytes) else key_digest(key))
 
     def evict(self) -> Key:
-        """Evict the loser between the window's oldest entry and the main part's least recently used one."""
+        """Evict and return the less frequent of the window's oldest key and the main cache's victim."""
         main = self._probation or self._protected
         if not main:
             return self._pop_window()
@@ -72,11 +72,11 @@ class WTinyLFU(Generic[Key]):
         if self._window_size >= self._window_max:
             candidate = next(iter(self._window))
             counts, mask = self._uses.counts, self._uses.mask
-            if isinstance(candidate, bytes) and isinstance(victim, bytes):  # like `key_digest`, with fewer calls
-                one, two = xxh3_64_intdigest(candidate), xxh3_64_intdigest(victim)
+            if isinstance(candidate, bytes) and isinstance(victim, bytes):  # This inlines `key_digest` for speed.
+                candidate_digest, victim_digest = xxh3_64_intdigest(candidate), xxh3_64_intdigest(victim)
             else:
-                one, two = key_digest(candidate), key_digest(victim)
-            if counts[one & mask] <= counts[two & mask]:
+                candidate_digest, victim_digest = key_digest(candidate), key_digest(victim)
+            if counts[candidate_digest & mask] <= counts[victim_digest & mask]:
                 return self._pop_window()
             self._probation[candidate] = size = self._window.pop(candidate)
             self._window_size -= size
@@ -88,7 +88,6 @@ class WTinyLFU(Generic[Key]):
         return victim
 
     def remove(self, key: Key) -> None:
-        """Forget `key`."""
         if key in self._protected:
             self._protected_size -= self._protected.pop(key)
         elif key in self._probation:
@@ -97,17 +96,17 @@ class WTinyLFU(Generic[Key]):
             self._window_size -= self._window.pop(key)
 
     def resize(self, capacity: int) -> None:
-        """Change the shares; entries over the protected share go on probation."""
-        held = self._window_size + self._probation_size + self._protected_size
-        if held > capacity:
-            self._uses.shrink(len(self) * capacity // held)
+        """Recompute the segment limits and demote excess protected entries to probation."""
+        resident = self._window_size + self._probation_size + self._protected_size
+        if resident > capacity:
+            self._uses.shrink(len(self) * capacity // resident)
         self._window_max = max(1.0, WINDOW_SHARE * capacity)
         self._main_max = capacity - self._window_max
         self._protected_max = PROTECTED_SHARE * self._main_max
         self._bound_protected()
 
     def check(self) -> None:
-        """Assert that no key is in two queues, that the sums are right, and that protection is bounded."""
+        """Assert that the queues are disjoint, their sizes are correct and the protected segment is bounded."""
         queues = (self._window, self._probation, self._protected)
         sizes = [self._window_size, self._probation_size, self._protected_size]
         assert len({key for queue in queues for key in queue}) == len(self)
@@ -116,11 +115,13 @@ class WTinyLFU(Generic[Key]):
         self._uses.check()
 
     def _pop_window(self) -> Key:
+        """Remove and return the oldest key in the window."""
         key, size = self._window.popitem(False)
         self._window_size -= size
         return key
 
     def _bound_protected(self) -> None:
+        """Demote the oldest protected entries to probation until the segment is within its limit."""
         while self._protected_size > self._protected_max:
             key, size = self._protected.popitem(False)
             self._probation[key] = size
@@ -128,6 +129,7 @@ class WTinyLFU(Generic[Key]):
             self._probation_size += size
 
     def _fill_main(self) -> None:
+        """Move window overflow to probation while the main cache has space."""
         while self._window_size > self._window_max and self._probation_size + self._protected_size < self._main_max:
             key, size = self._window.popitem(False)
             self._probation[key] = size

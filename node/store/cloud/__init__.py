@@ -1,1 +1,1 @@
-"""The cloud tier: an object store, or a cloud node."""
+"""The cloud tier, backed by an object store or a cloud node."""

@@ -1,11 +1,11 @@
-"""The cloud as the last tier: nodes read it when no nearer tier or peer has the features, and write in the background.
+"""The cloud tier, which is read after all nearer sources miss and is written in the background.
 
-    get      answers from waiting writes; does not ask again for a key that was missing a moment ago
-    put      waits in a bounded queue (queue.py) for its turn to be written
-    remove   waits there too, ahead of all puts
+    get      Checks pending writes and a negative cache before sending a request.
+    put      Adds an upload to a bounded queue (`queue.py`).
+    remove   Adds a delete to the same queue, ahead of all uploads.
 
-A cloud is far, slow, and sometimes down. A breaker stops requests to a failing one, writes wait for it, and nothing
-nearby waits for either. The node decides when to ask: `pays` says whether it is worth it.
+The cloud is slow and sometimes unavailable. A circuit breaker stops requests during an outage, and writes stay queued
+without blocking local operations. `should_query` estimates whether a lookup is worthwhile.
 """
 
 from __future__ import annotations
@@ -29,20 +29,20 @@ from .worth import CloudWorth
 if TYPE_CHECKING:
     from ....common.objectstore.objects import Buffer
 
-# A longer read counts as a failure: its caller has gone by then. It may continue for the next caller.
+# A slower read counts as a failure, because its caller has timed out. It continues for the next caller.
 SLOW_S = 5.0
 READ_TIMEOUT_S = 30.0
-WRITE_TIMEOUT_S = 30.0  # plus the time that the bytes take on a slow uplink
+WRITE_TIMEOUT_S = 30.0  # The transfer time on a slow uplink is added to this.
 UPLINK_BYTES_PER_S = 50_000
 WRITERS = 4
-# Between one writer's attempts while the breaker is still closed.
+# The delay between a writer's attempts while the circuit breaker is closed.
 RETRY_S = 0.5
-# A missing key is not asked for again so soon: if a node made it meanwhile, a peer would have it.
+# Misses are cached for this long. If another node encodes the image meanwhile, a peer can supply it.
 MISSING_S = 60.0
 MISSING_MAX = 16_384
-# The longest wait for writes when the node stops, while the cloud answers.
+# The time allowed for pending writes at shutdown if the cloud is healthy.
 CLOSE_TIMEOUT_S = 5.0
-# A cloud that now answers and now does not gets a line in the log so often at most.
+# The minimum interval between warnings about a flapping cloud.
 TELL_EVERY_S = 60.0
 
 _T = TypeVar("_T")
@@ -51,37 +51,37 @@ _log = logging.getLogger(__name__)
 
 
 class Remote(Protocol):
-    """A place that keeps features far away. Its methods raise ObjectStoreError if they cannot answer now."""
+    """A remote feature store. Its methods raise `ObjectStoreError` if it is unavailable."""
 
     def is_known(self, key: bytes) -> bool:
-        """Whether it surely has `key`, as far as known without asking."""
+        """Return whether `key` is known to exist, without sending a request."""
 
     async def get(self, key: bytes) -> Buffer | None:
-        """The bytes of `key`; None if it is not there."""
+        """Return the data for `key`, or None on a miss."""
 
     async def has(self, key: bytes) -> bool:
-        """Whether `key` is there."""
+        """Return whether `key` exists."""
 
     async def encoders(self) -> list[EncoderIdentity]:
-        """The encoders of its features, as far as it can list them."""
+        """Return the encoders that the backend is able to list."""
 
     async def has_encoder(self, encoder: bytes) -> bool:
-        """Whether it has features of an encoder, by the digest of its identity."""
+        """Return whether any features exist for an encoder digest."""
 
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
-        """Write data that this node got `age_s` ago; False if there was no need to.
+        """Upload data that this node received `age_s` ago. Returns False if the upload was unnecessary.
 
-        `must_replace`: data already under `key` is older, and would be wrong.
+        `must_replace` means that any existing value is stale and must not be served.
         """
 
     async def remove(self, keys: Sequence[bytes]) -> int:
-        """Remove keys; the number found."""
+        """Delete `keys` and return how many existed."""
 
     async def remove_image(self, digest: bytes) -> int:
-        """Remove every key of an image; the number found."""
+        """Delete all entries for an image digest and return their number."""
 
     async def remove_encoder(self, encoder: bytes) -> int:
-        """Remove all features of an encoder, by the digest of its identity; the number found."""
+        """Delete all entries for an encoder digest and return their number."""
 
     async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
         """Delete any other object of `key`, given the `current` one. An interrupted put can leave two."""
@@ -90,11 +90,11 @@ class Remote(Protocol):
         """Remove an encoder's features whose labels match, and return their number."""
 
     async def close(self) -> None:
-        """Cancel what is under way, and close."""
+        """Cancel in-flight operations and close the backend."""
 
 
 class CloudTier:
-    """One remote as a `Tier`. It never claims to hold a key: other nodes change the contents without notice."""
+    """Adapts a `CloudBackend` to `Tier`. It lists no keys, because other nodes change the contents without notice."""
 
     capacity_bytes = 0
     used_bytes = 0
@@ -109,8 +109,8 @@ class CloudTier:
         self.on_written: Callable[[Write], None] = lambda write: None
         self.on_withdrawn: Callable[[bytes], None] = lambda name: None
         self.trouble = ""
-        """Why the last request failed; empty after a success."""
-        self._told = ""  # the trouble that the log has
+        """The error from the last request, or an empty string if it succeeded."""
+        self._told = ""
         self._tell_at = 0.0
         self._known_here: Callable[[], Iterable[EncoderIdentity]] = tuple
         self._remote = remote
@@ -119,17 +119,17 @@ class CloudTier:
         self._queue = queue
         self._worth = CloudWorth()
         self._missing: OrderedDict[bytes, float] = OrderedDict()
-        self._encoders: list[EncoderIdentity] = []  # as listed at `_encoders_at`
+        self._encoders: list[EncoderIdentity] = []  # The cached listing.
         self._encoders_at = -math.inf
         self._asking_encoders = asyncio.Lock()
         self._removals: dict[Write, asyncio.Future[int]] = {}
-        self._waiting: deque[asyncio.Future[None]] = deque()  # writers with nothing to write
+        self._waiting: deque[asyncio.Future[None]] = deque()
         self._is_idle = asyncio.Event()
         self._is_idle.set()
         self._is_closed = False
         self._writers = [asyncio.ensure_future(self._write_on()) for _ in range(WRITERS)]
 
-    # -- answers without the cloud ------------------------------------------------------------------------------
+    # Queries that need no I/O
 
     def __len__(self) -> int:
         return 0
@@ -141,17 +141,17 @@ class CloudTier:
         return iter(())
 
     def keys_of_image(self, digest: bytes) -> list[bytes]:
-        """Always empty: no keys are known here."""
+        """Return an empty list, because cloud keys are not tracked locally."""
         return []
 
     @property
     def queued_bytes(self) -> int:
-        """Bytes waiting to be written or being written."""
+        """The total size of the uploads that are queued or in flight."""
         return self._queue.queued_bytes
 
     @property
     def is_degraded(self) -> bool:
-        """Whether its latest answers are missing."""
+        """Whether recent failures have tripped the circuit breaker."""
         return self.breaker.state is not BreakerState.CLOSED
 
     @property
@@ -164,7 +164,7 @@ class CloudTier:
         return self._queue.pending(name) is not None
 
     def counters(self) -> dict[str, Any]:
-        """Its counters, for GET /v1/stats."""
+        """Return the counters reported by GET /v1/stats."""
         return {
             "state": str(self.breaker.state),
             "degraded": int(self.is_degraded),
@@ -179,10 +179,13 @@ class CloudTier:
             "write_failures": self.write_failures,
         }
 
-    # -- reading ------------------------------------------------------------------------------------------------
+    # Reads
 
     def pays(self, key: bytes, instead_s: float | None) -> bool:
-        """Whether to ask for `key`. `instead_s`: the time to encode the image instead; None without an image."""
+        """Return whether looking up `key` is worthwhile.
+
+        `encode_s` is the time needed to encode the image instead, or None if there is no image.
+        """
         if (write := self._queue.pending(key)) is not None:
             return write.kind is Kind.PUT
         now = self._now()
@@ -191,18 +194,22 @@ class CloudTier:
         return instead_s is None or self._worth.pays(now, instead_s, is_known=self._remote.is_known(key))
 
     def lacks(self, key: bytes) -> bool:
-        """Whether the cloud answered within the last minute that it lacks `key`, or this node is about to remove it."""
+        """Return whether `key` is in the negative cache or has a pending delete."""
         if (write := self._queue.pending(key)) is not None:
             return write.kind is not Kind.PUT
         return self._is_missing(key, self._now())
 
     @property
     def miss_s(self) -> float:
-        """The expected time until the cloud answers that it lacks a key."""
+        """The expected latency of a miss."""
         return self._worth.miss_s(self._now())
 
     async def get(self, key: bytes, *, is_fresh: bool = False) -> Buffer | None:
-        """The unchecked bytes of `key`; None if it is not there. OSError if the cloud cannot answer now."""
+        """Return the unverified data for `key`, or None on a miss. `is_fresh` bypasses the negative cache.
+
+        Raises:
+            OSError: If the cloud is unavailable.
+        """
         if (write := self._queue.pending(key)) is not None:
             return write.data
         if not is_fresh and self._is_missing(key, self._now()):
@@ -213,128 +220,138 @@ class CloudTier:
         return data
 
     def mark_missing(self, key: bytes) -> None:
-        """Treat `key` as absent for `MISSING_S`."""
+        """Treat `key` as absent for `NEGATIVE_TTL_S`."""
         self._missing[key] = self._now()
         if len(self._missing) > MISSING_MAX:
             self._missing.popitem(last=False)
 
     async def has(self, key: bytes) -> bool:
-        """Whether `key` is there; OSError if the cloud cannot answer now."""
+        """Return whether `key` exists. Raises `OSError` if the cloud is unavailable."""
         if (write := self._queue.pending(key)) is not None:
             return write.kind is Kind.PUT
         return not self._is_missing(key, self._now()) and await self._answer(self._remote.has(key))
 
     async def encoders(self, *, is_fresh: bool = False) -> list[EncoderIdentity]:
-        """The encoders of its features, as far as it can list them; the list may be a moment old. OSError."""
-        async with self._asking_encoders:  # callers that ask meanwhile share the answer
+        """Return the encoders listed in the cloud, cached unless `is_fresh`. Raises `OSError` on failure."""
+        async with self._asking_encoders:  # Concurrent callers share one listing.
             if is_fresh or self._now() - self._encoders_at >= MISSING_S:
                 self._encoders = await self._answer(self._remote.encoders())
                 self._encoders_at = self._now()
             return self._encoders
 
     async def has_encoder(self, encoder: bytes) -> bool:
-        """Whether it has features of an encoder, by the digest of its identity; OSError."""
+        """Return whether any features exist for an encoder digest. Raises `OSError` on failure."""
         return await self._answer(self._remote.has_encoder(encoder))
 
     async def _answer(self, question: Coroutine[Any, Any, _T]) -> _T:
-        """The remote's answer, if the breaker allows the question; reports the outcome to the breaker."""
+        """Run a backend read through the circuit breaker, record its latency and return its result.
+
+        Raises:
+            ObjectStoreError: If the breaker is open or the request fails or times out.
+        """
         started = self._now()
         if not self.breaker.allows(started):
             question.close()
-            raise ObjectStoreError("the cloud has failed too often recently")
-        reading = asyncio.ensure_future(question)
+            raise ObjectStoreError("Requests to the cloud are paused because it has failed too often.")
+        task = asyncio.ensure_future(question)
         try:
-            done, _ = await asyncio.wait({reading}, timeout=SLOW_S)
+            done, _ = await asyncio.wait({task}, timeout=SLOW_S)
             if not done:
-                self._failed(TimeoutError(f"no answer within {SLOW_S:g} s"))
-            answer = await asyncio.wait_for(reading, READ_TIMEOUT_S - SLOW_S)
+                self._failed(TimeoutError(f"no response within {SLOW_S:g} s"))
+            response = await asyncio.wait_for(task, READ_TIMEOUT_S - SLOW_S)
         except (OSError, TimeoutError) as error:
             self._worth.gave_up(self._now(), self._now() - started)
             if done:
                 self._failed(error)
-            raise ObjectStoreError(f"the cloud: {str(error) or 'no answer'}") from None
-        except BaseException:  # usually cancelled; whatever it is, a trial that never ends would be the last one
-            reading.cancel()
+            raise ObjectStoreError(f"Request to the cloud failed: {str(error) or 'no response'}") from None
+        # This is usually cancellation. An unfinished trial request would block the breaker forever.
+        except BaseException:
+            task.cancel()
             self._worth.gave_up(self._now(), self._now() - started)
             self.breaker.gave_up(self._now())
             raise
         now = self._now()
         if done:
             self._succeeded()
-        self._worth.answered(now, now - started, is_hit=bool(answer))
-        return answer
+        self._worth.answered(now, now - started, is_hit=bool(response))
+        return response
 
     def _failed(self, error: OSError) -> None:
-        """Count a failure and log the reason: a refusal at once, since it stays; silence once the breaker opens."""
+        """Report a failure to the circuit breaker.
+
+        Rejections persist, so they are logged immediately. Other errors are logged once the breaker opens.
+        """
         now = self._now()
         self.breaker.failed(now)
-        self.trouble = str(error) or "no answer"
+        self.trouble = str(error) or "no response"
         is_refusal = isinstance(error, Refused)
-        is_news = self.trouble != self._told if is_refusal else self.is_degraded and not self._told
-        if is_news and now >= self._tell_at:
+        should_log = self.trouble != self._told if is_refusal else self.is_degraded and not self._told
+        if should_log and now >= self._tell_at:
             self._told, self._tell_at = self.trouble, now + TELL_EVERY_S
-            what = "refuses" if is_refusal else "does not answer"
-            _log.warning("degraded: the cloud %s (%s): writes wait", what, self.trouble)
+            problem = "rejects requests" if is_refusal else "is not responding"
+            _log.warning("degraded: the cloud %s (%s). Writes stay queued.", problem, self.trouble)
 
     def _succeeded(self) -> None:
+        """Report a success to the circuit breaker, and log the recovery if a failure was logged."""
         self.trouble = ""
         self.breaker.succeeded()
         if self._told:
             self._told = ""
-            _log.info("the cloud answers again")
+            _log.info("The cloud has recovered.")
 
     def _is_missing(self, key: bytes, now: float) -> bool:
+        """Return whether a recent miss is cached for `key`, discarding the record if it has expired."""
         since = self._missing.get(key)
         if since is not None and now - since > MISSING_S:
             del self._missing[key]
             return False
         return since is not None
 
-    # -- writing ------------------------------------------------------------------------------------------------
+    # Writes
 
     def put(self, key: bytes, data: memoryview) -> bool:
-        """Write `data` under `key` when its turn comes; False if it is larger than the whole queue."""
+        """Queue an upload. Returns False if it does not fit in the queue or the tier is closed."""
         self._missing.pop(key, None)
         must_replace = read_label(data).stamp > 0
-        is_taken = not self._is_closed and self._queue.put(key, data, self._now(), must_replace=must_replace)
+        is_accepted = not self._is_closed and self._queue.put(key, data, self._now(), must_replace=must_replace)
         self._woken()
-        return is_taken
+        return is_accepted
 
     def remove(self, key: bytes) -> bool:
-        """Remove `key` in the background; until then this node no longer answers with it."""
+        """Queue the deletion of `key` and stop serving it. Returns False, because keys are not tracked locally."""
         self._queue.remove(Kind.REMOVE, key)
         self._woken()
         return False
 
     def remove_image(self, digest: bytes) -> int:
-        """Remove every key of an image, like `remove`."""
+        """Queue the deletion of all entries for an image. Returns 0, because keys are not tracked locally."""
         self._queue.remove(Kind.REMOVE_IMAGE, digest)
         self._woken()
         return 0
 
     def remove_encoder(self, encoder: bytes) -> None:
-        """Remove all features of an encoder, like `remove`."""
+        """Queue the deletion of all entries for an encoder digest."""
         self._queue.remove(Kind.REMOVE_ENCODER, encoder)
         self._woken()
 
     async def remove_now(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
-        """Remove keys (64 bytes) and images (32 bytes), waiting at most `timeout_s`; the number found by then.
+        """Delete keys (64 bytes) and images (32 bytes), and return the number of entries deleted within `timeout_s`.
 
-        The rest goes on in the background.
+        Unfinished deletes continue in the background.
         """
-        waiting: dict[Write, asyncio.Future[int]] = {}
+        futures: dict[Write, asyncio.Future[int]] = {}
         for name in names:
             kind = Kind.REMOVE if len(name) == PACKED_KEY_BYTES else Kind.REMOVE_IMAGE
-            waiting[self._queue.remove(kind, name, stamp)] = asyncio.get_running_loop().create_future()
-        self._removals |= waiting
+            futures[self._queue.remove(kind, name, stamp)] = asyncio.get_running_loop().create_future()
+        self._removals |= futures
         self._woken()
         try:
-            if waiting and self.breaker.would_allow(self._now()):
-                await asyncio.wait(waiting.values(), timeout=timeout_s)
+            if futures and self.breaker.would_allow(self._now()):
+                await asyncio.wait(futures.values(), timeout=timeout_s)
         finally:
-            for write in waiting:
+            for write in futures:
                 self._removals.pop(write, None)
-        return sum(future.result() for future in waiting.values() if future.done())
+        return sum(future.result() for future in futures.values() if future.done())
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> None:
         """Delete an encoder's objects whose labels match. This bypasses the queue, since it can take minutes."""
@@ -349,6 +366,7 @@ class CloudTier:
 
     @contextmanager
     def _counting_denials(self) -> Iterator[None]:
+        """Increment `denials` if the block raises `OSError`."""
         try:
             yield
         except OSError:
@@ -356,18 +374,18 @@ class CloudTier:
             raise
 
     def use_names_of(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
-        """Use the encoders that `known` returns if the cloud does not permit this node to list its own."""
+        """Set the source of encoders to use for image deletes when the cloud denies permission to list them."""
         self._known_here = known
 
     def withdraw(self, name: bytes) -> None:
-        """Cancel waiting writes of `name`, a key or an image: another node removes what is in the cloud."""
+        """Cancel pending uploads for a key or an image digest. Another node deletes the stored objects."""
         self._missing.pop(name, None)
         self._queue.withdraw(name)
         self.on_withdrawn(name)
         self._woken()
 
     async def flush(self) -> bool:
-        """Wait until all waiting writes are done; False if the cloud takes none now."""
+        """Wait for all pending writes. Returns False if the circuit breaker trips first."""
         while not self._is_idle.is_set():
             if self.is_degraded:
                 return False
@@ -379,7 +397,7 @@ class CloudTier:
         return True
 
     async def close(self) -> None:
-        """Write what the cloud takes within a few seconds, and close."""
+        """Flush pending writes for up to `CLOSE_TIMEOUT_S`, then close the backend."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -389,50 +407,51 @@ class CloudTier:
         except TimeoutError:
             pass
         if len(self._queue):
-            _log.warning("%d writes to the cloud were not done", len(self._queue))
+            _log.warning("Shutting down with %d unfinished cloud writes.", len(self._queue))
         for writer in self._writers:
             writer.cancel()
         await asyncio.gather(*self._writers, return_exceptions=True)
         await self._remote.close()
 
-    # -- the writers --------------------------------------------------------------------------------------------
+    # Background writers
 
     def _woken(self) -> None:
+        """Mark the tier as busy and wake a writer if the queue is not empty."""
         if len(self._queue):
             self._is_idle.clear()
             self._wake_one()
 
     def _wake_one(self) -> None:
-        """Wake one writer to look for work; the others would find it taken."""
+        """Wake a single idle writer, which avoids a thundering herd."""
         while self._waiting:
-            if not (waiting := self._waiting.popleft()).done():
-                waiting.set_result(None)
+            if not (waiter := self._waiting.popleft()).done():
+                waiter.set_result(None)
                 return
 
     async def _write_on(self) -> None:
-        """Write one thing after another, as long as there is work and the cloud takes it."""
+        """Process queued writes until canceled, pausing while the circuit breaker is open."""
         while True:
             now = self._now()
             if len(self._queue) and not self.breaker.would_allow(now):
                 await asyncio.sleep(max(RETRY_S * self._rng.uniform(0.5, 1.0), self.breaker.deadline() - now))
                 continue
             writes = self._queue.take()
-            if not writes:  # all that is left is under way, or waits for that
+            if not writes:  # Any remaining writes are in flight or blocked by one that is.
                 if not len(self._queue):
                     self._is_idle.set()
-                waiting = asyncio.get_running_loop().create_future()
-                self._waiting.append(waiting)
-                await waiting
+                waiter = asyncio.get_running_loop().create_future()
+                self._waiting.append(waiter)
+                await waiter
                 continue
-            self.breaker.allows(now)  # True, as checked above; if this is the trial, it is now this writer's
+            self.breaker.allows(now)  # If the breaker is half-open, this claims its trial request.
             if await self._write(writes):
-                while self._waiting and len(self._queue):  # some work may have waited for these writes
+                while self._waiting and len(self._queue):  # These writes may have been blocking others.
                     self._wake_one()
             else:
                 await asyncio.sleep(RETRY_S * self._rng.uniform(0.5, 1.5))
 
     async def _write(self, writes: list[Write]) -> bool:
-        """Carry out writes from the queue; whether that worked."""
+        """Execute a batch and report the outcome to the queue. Returns False if the writer should back off."""
         nbytes = sum(write.nbytes for write in writes)
         try:
             async with asyncio.timeout(WRITE_TIMEOUT_S + nbytes / UPLINK_BYTES_PER_S):
@@ -441,7 +460,7 @@ class CloudTier:
             self.breaker.gave_up(self._now())
             self._queue.failed(writes)
             raise
-        except AccessDenied:  # the missing permission is logged where it is known; reads may still work
+        except AccessDenied:  # The object store logs the missing permission. Reads may still work.
             self.breaker.gave_up(self._now())
             self.write_failures += 1
             self.denials += 1
@@ -455,9 +474,9 @@ class CloudTier:
             self.write_failures += 1
             self._queue.failed(writes, is_out=self.is_degraded)
             return False
-        except Exception:  # a damaged payload or another fault of this node, so another attempt cannot help
+        except Exception:  # Retrying cannot fix a corrupt payload or another local fault.
             self.denials += 1
-            _log.exception("given up: %s of %d bytes in the cloud", writes[0].kind, nbytes)
+            _log.exception("Abandoned a cloud write (%s, %d bytes).", writes[0].kind, nbytes)
             self.breaker.gave_up(self._now())
             self._queue.done(writes)
             return True
@@ -469,13 +488,14 @@ class CloudTier:
         return True
 
     def _report_removals(self, writes: list[Write], found: int) -> None:
-        """Tell callers that wait for these removals that they are done."""
+        """Wake the callers waiting for these deletes, reporting `found` deleted entries in total."""
         for write in writes:
             if (waiter := self._removals.pop(write, None)) is not None and not waiter.done():
                 waiter.set_result(found)
-                found = 0  # counted together, so reported once
+                found = 0  # The count covers the whole batch, so report it once.
 
     async def _do(self, writes: list[Write]) -> int:
+        """Send a batch to the backend and return the number of entries deleted."""
         first = writes[0]
         match first.kind:
             case Kind.PUT:
@@ -496,7 +516,8 @@ class CloudTier:
         return found
 
     async def _remove_image(self, digest: bytes) -> int:
+        """Delete an image's entries from the backend and return their number."""
         try:
             return await self._remote.remove_image(digest)
-        except AccessDenied:  # the cloud will not list encoders, so try those known here
+        except AccessDenied:  # Listing is denied, so fall back to the encoders that this node knows.
             return await self._remote.remove([digest + encoder.digest for encoder in self._known_here()])

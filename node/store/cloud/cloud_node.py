@@ -1,7 +1,7 @@
-"""Uses a cloud node as the cloud: a node with a big disk, reached over the WAN with the protocol of peers.
+"""A cloud backend that uses the peer protocol to reach a node with a large disk over the WAN.
 
-It is no peer: it runs in a cluster of its own, `NAME (cloud)`, knows no members, and has no place in a ring. Its
-callers send a Hello without a port, so it never calls back. All requests share one connection, dialled when needed.
+The cloud node is not a peer. It runs in its own cluster, `NAME (cloud)`, with no membership or hash ring. Callers send
+a Hello without a port, so it never connects back. All requests share one connection, which is opened on demand.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ if TYPE_CHECKING:
     from ....protocol.frames import Buffer
     from ....protocol.messages import Hello, Message
 
-# The cloud node is down if this is too short: name lookup and a WAN's round trips for TCP, TLS and Hello take a tenth.
+# DNS resolution and the WAN round trips for TCP, TLS and Hello normally take a tenth of this.
 DIAL_TIMEOUT_S = 5.0
-# Ends before the tier gives up, so that the part received by then is kept.
+# Time out before the tier does, so that a partial download is saved.
 GET_TIMEOUT_S = READ_TIMEOUT_S - DIAL_TIMEOUT_S
-# A router that forgot a connection drops all its packets silently. After so long without a byte, plus the time that our
-# own bytes may take, the next request dials again.
+# A router that has lost a connection's state drops its packets silently. Reconnect if nothing is received for this
+# long, plus the time needed for our own uploads.
 SILENCE_S = 5.0
-# For fewer bytes, asking whether they are there costs as much as sending them: a round trip.
+# Below this size, checking for an entry costs as much as uploading it: one round trip.
 LOOK_FIRST_BYTES = 16 * 1024
 
 
 def cloud_cluster(cluster: str) -> str:
-    """The cluster name that a cloud node uses for the nodes of `cluster`."""
+    """Return the cluster name of the cloud node that serves `cluster`."""
     return f"{cluster} (cloud)"
 
 
 class NodeRemote:
-    """A cloud node as `cloud.Remote`."""
+    """A `CloudBackend` that stores features on a cloud node."""
 
     def __init__(self, network: Network, address: Address, me: Hello, partials: Partials) -> None:
         self._network = network
@@ -57,82 +57,83 @@ class NodeRemote:
         self._sending_bytes = 0
 
     def is_known(self, key: bytes) -> bool:
-        """Always False: other nodes write there too."""
+        """Return False, because other nodes can change the contents at any time."""
         return False
 
     async def get(self, key: bytes) -> Buffer | None:
-        """The bytes of `key`, continuing an earlier transfer that broke."""
-        begun = self._partials.begun(asyncio.get_running_loop().time(), key)
-        answered = await self._ask(messages.Get(key, begun=begun), GET_TIMEOUT_S, key=key)
-        if isinstance(answered.answer, messages.Missing):
+        """Return the data for `key`, or None on a miss. An interrupted download is resumed."""
+        prefix = self._partials.begun(asyncio.get_running_loop().time(), key)
+        response = await self._ask(messages.Get(key, begun=prefix), GET_TIMEOUT_S, key=key)
+        if isinstance(response.answer, messages.Missing):
             return None
-        if not isinstance(answered.answer, messages.Found):
-            raise self._misunderstood(answered)
-        start = answered.answer.start
-        if start and (begun is None or begun.size != start):
-            raise self._misunderstood(answered)
-        data = self._partials.whole(key, start, answered.blob)
+        if not isinstance(response.answer, messages.Found):
+            raise self._misunderstood(response)
+        start = response.answer.start
+        if start and (prefix is None or prefix.size != start):
+            raise self._misunderstood(response)
+        data = self._partials.whole(key, start, response.blob)
         self._partials.forget(key)
         if not start:
             return data
         try:
             parse(data or b"", key)
-        except CorruptPayload:  # the earlier part belongs to another payload, or is gone: once more without it
+        except CorruptPayload:  # The saved prefix is missing or belongs to another payload, so start over.
             return await self.get(key)
         return data
 
     async def has(self, key: bytes) -> bool:
-        """Whether `key` is there, in its memory or on its disk."""
-        answered = await self._ask(messages.Has([key]), READ_TIMEOUT_S)
-        if not isinstance(answered.answer, messages.Held) or len(answered.answer.flags) != 1:
-            raise self._misunderstood(answered)
-        return answered.answer.flags == b"\x01"
+        """Return whether the cloud node has `key` in memory or on disk."""
+        response = await self._ask(messages.Has([key]), READ_TIMEOUT_S)
+        if not isinstance(response.answer, messages.Held) or len(response.answer.flags) != 1:
+            raise self._misunderstood(response)
+        return response.answer.flags == b"\x01"
 
     async def encoders(self) -> list[EncoderIdentity]:
-        """The encoders whose features it has received, without those that it had to forget."""
-        answered = await self._ask(messages.GetState(), READ_TIMEOUT_S)
-        if not isinstance(answered.answer, messages.State) or len(answered.answer.encoders) > messages.ENCODERS_MAX:
-            raise self._misunderstood(answered)
+        """Return the encoders whose features the cloud node has received, except those it has since dropped."""
+        response = await self._ask(messages.GetState(), READ_TIMEOUT_S)
+        if not isinstance(response.answer, messages.State) or len(response.answer.encoders) > messages.ENCODERS_MAX:
+            raise self._misunderstood(response)
         try:
-            return [EncoderIdentity(each.name, each.version, each.fingerprint) for each in answered.answer.encoders]
+            return [EncoderIdentity(each.name, each.version, each.fingerprint) for each in response.answer.encoders]
         except InvalidValue:
-            raise self._misunderstood(answered) from None
+            raise self._misunderstood(response) from None
 
     async def has_encoder(self, encoder: bytes) -> bool:
-        """Whether it has features of an encoder, by the digest of its identity; True if it cannot say."""
-        answered = await self._ask(messages.Has([], encoders=[encoder]), READ_TIMEOUT_S)
-        if not isinstance(answered.answer, messages.Held):
-            raise self._misunderstood(answered)
-        return answered.answer.flags != b"\0"
+        """Return whether the cloud node has features for an encoder digest, assuming True if it cannot tell."""
+        response = await self._ask(messages.Has([], encoders=[encoder]), READ_TIMEOUT_S)
+        if not isinstance(response.answer, messages.Held):
+            raise self._misunderstood(response)
+        return response.answer.flags != b"\0"
 
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
-        """Write; False if it has the data, or refuses it because a removal may be newer.
+        """Upload `data` and return whether the cloud node stored it.
 
-        Also False for data that an older cloud node does not understand.
+        Returns False if the node already has the data, may have seen a newer delete, or is too old to support the
+        format.
         """
         if not is_version_1(data):
-            sent = readable(parse(data, key), (await self._connected()).hello)
-            if sent is None:
+            compatible = readable(parse(data, key), (await self._connected()).hello)
+            if compatible is None:
                 if must_replace:
                     await self.remove([key])
                 return False
-            data = sent.data
+            data = compatible.data
         if len(data) > LOOK_FIRST_BYTES and not must_replace and await self.has(key):
             return False
         request = messages.Put(round(age_s * 1000))
-        answered = await self._ask(request, WRITE_TIMEOUT_S + len(data) / UPLINK_BYTES_PER_S, data)
-        return self._count(answered) > 0
+        response = await self._ask(request, WRITE_TIMEOUT_S + len(data) / UPLINK_BYTES_PER_S, data)
+        return self._count(response) > 0
 
     async def remove(self, keys: Sequence[bytes]) -> int:
-        """Remove keys; the number it had."""
+        """Delete `keys` and return how many existed."""
         return await self._forget(messages.Forget(list(keys)))
 
     async def remove_image(self, digest: bytes) -> int:
-        """Remove every key of an image; the number it had."""
+        """Delete all entries for an image digest and return their number."""
         return await self._forget(messages.Forget([digest]))
 
     async def remove_encoder(self, encoder: bytes) -> int:
-        """Remove all features of an encoder; the number it had."""
+        """Delete all entries for an encoder digest and return their number."""
         return await self._forget(messages.Forget([], [encoder]))
 
     async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
@@ -150,12 +151,14 @@ class NodeRemote:
         if self._link is not None:
             self._link.protocol.close()
 
-    # -- inside -------------------------------------------------------------------------------------------------
+    # Internals
 
     async def _forget(self, request: messages.Forget) -> int:
+        """Send a delete request and return the number of entries deleted."""
         return self._count(await self._ask(request, WRITE_TIMEOUT_S))
 
     def _count(self, answered: Answered) -> int:
+        """Return the count in a `Done` response. Raises `ObjectStoreError` for any other response."""
         if not isinstance(answered.answer, messages.Done):
             raise self._misunderstood(answered)
         return answered.answer.count
@@ -163,61 +166,69 @@ class NodeRemote:
     async def _ask(
         self, request: Message, timeout_s: float, blob: memoryview | None = None, *, key: bytes = b""
     ) -> Answered:
-        """The answer; ObjectStoreError if none comes. Closes a connection that has gone silent.
+        """Send a request and return its response, closing the connection if it becomes unresponsive.
 
-        An incomplete payload of `key` is kept.
+        A partly received payload is saved under `key` so that the download can resume.
+
+        Raises:
+            ObjectStoreError: If no response arrives.
         """
         link = await self._connected()
         loop = asyncio.get_running_loop()
-        asked_at = loop.time()
+        sent_at = loop.time()
         nbytes = len(blob) if blob is not None else 0
         self._sending_bytes += nbytes
         parts = (blob,) if blob is not None else ()
-        asking = asyncio.ensure_future(link.ask(request, timeout_s, parts, nbytes, partial(self._keep_begun, key)))
+        task = asyncio.ensure_future(link.ask(request, timeout_s, parts, nbytes, partial(self._keep_begun, key)))
         try:
-            while not asking.done():
-                patience_s = SILENCE_S + self._sending_bytes / UPLINK_BYTES_PER_S
-                silent_since = max(asked_at, link.protocol.connection.heard_at)
-                if (left_s := silent_since + patience_s - loop.time()) <= 0:
-                    link.protocol.abort("silent for too long")
+            while not task.done():
+                idle_timeout_s = SILENCE_S + self._sending_bytes / UPLINK_BYTES_PER_S
+                idle_since = max(sent_at, link.protocol.connection.heard_at)
+                if (remaining_s := idle_since + idle_timeout_s - loop.time()) <= 0:
+                    link.protocol.abort("idle timeout")
                     break
-                await asyncio.wait({asking}, timeout=left_s)
-            answered = await asking
+                await asyncio.wait({task}, timeout=remaining_s)
+            response = await task
         finally:
             self._sending_bytes -= nbytes
-            asking.cancel()
-        if answered is None:
-            raise ObjectStoreError(f"no answer from the cloud node at {self._shown}")
-        return answered
+            task.cancel()
+        if response is None:
+            raise ObjectStoreError(f"no response from the cloud node at {self._shown}")
+        return response
 
     def _keep_begun(self, key: bytes, answer: Message, came: memoryview) -> None:
+        """Save the received part of an interrupted download."""
         if isinstance(answer, messages.Found):
             self._partials.keep(asyncio.get_running_loop().time(), key, answer.start, came)
 
     async def _connected(self) -> Link:
+        """Return the open connection, dialing first if necessary."""
         if self._link is not None and self._link.protocol.is_open:
             return self._link
         if self._dialling is None:
             self._dialling = asyncio.ensure_future(self._dial())
             self._dialling.add_done_callback(self._dialled)
-        return await asyncio.shield(self._dialling)  # other callers may wait for the same dial
+        return await asyncio.shield(self._dialling)  # Other callers may be waiting for the same attempt.
 
     async def _dial(self) -> Link:
+        """Connect to the cloud node. Raises `ObjectStoreError` on failure."""
         try:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
                 self._link = await dial(self._network, self._me, self._address)
-        except (OSError, TimeoutError, ValueError) as error:  # ValueError: the host is not a valid name
-            trouble = getattr(error, "strerror", None) or str(error) or "no answer"
-            raise ObjectStoreError(f"no cloud node at {self._shown}: {trouble}") from None
+        except (OSError, TimeoutError, ValueError) as error:  # An invalid host name raises ValueError.
+            reason = getattr(error, "strerror", None) or str(error) or "no response"
+            raise ObjectStoreError(f"cannot connect to the cloud node at {self._shown}: {reason}") from None
         return self._link
 
     def _dialled(self, task: asyncio.Task[Link]) -> None:
+        """Clear the finished connection attempt so that another can start."""
         self._dialling = None
         if not task.cancelled():
-            task.exception()  # marks it as seen, in case the caller has gone
+            task.exception()  # Mark the exception as retrieved in case the caller was canceled.
 
     def _misunderstood(self, answered: Answered) -> ObjectStoreError:
-        reason = f"{type(answered.answer).__name__} does not answer the request"
+        """Abort the connection after an unexpected response, and return the error to raise."""
+        reason = f"unexpected {type(answered.answer).__name__} response"
         if self._link is not None:
             self._link.protocol.abort(reason)
         return ObjectStoreError(f"the cloud node at {self._shown}: {reason}")

@@ -1,4 +1,4 @@
-"""Features in an object store: one object each, and also read from packs (packs.py)."""
+"""A cloud backend that writes one object per entry and also reads from packs (`packs.py`)."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ if TYPE_CHECKING:
     from ....common.objectstore.objects import Buffer, Objects
     from ....protocol.keys import EncoderIdentity
 
-ENCODERS_MAX = 4096  # descriptions read to remove an image, and encoders that this node describes
+ENCODERS_MAX = 4096  # Limits both the descriptions listed for an image delete and those that this node writes.
 _DELETED_TOGETHER = 1000
-# For all writers together: a thread each if the store is a directory, else a connection each.
+# This limit is shared by all writers. Each request needs a connection, or a thread if the store is a directory.
 _ASKED_TOGETHER = 16
-# Descriptions that a node reads to find an encoder it has not heard of.
+# Limits on the descriptions that a node reads to discover unknown encoders.
 _DESCRIPTIONS_MAX, _DESCRIPTION_BYTES_MAX = 256, 4096
-# For fewer bytes, checking whether they are there costs as much as sending them: a round trip.
+# Below this size, checking for an object costs as much as uploading it: one round trip.
 _LOOK_FIRST_BYTES = 16 * 1024
 # Replaces an object that cannot be deleted. It is shorter than any payload, but long enough for range requests.
 ERASED = b"Erased by edgecache. This object may be deleted.".ljust(LABEL_BYTES)
 
 
 class ObjectsRemote:
-    """An object store as `cloud.Remote`."""
+    """A `CloudBackend` that stores features in an object store."""
 
     def __init__(self, objects: Objects, now: Callable[[], float]) -> None:
         self.packs = Packs(objects, now)
@@ -39,11 +39,11 @@ class ObjectsRemote:
         self._asking = asyncio.Semaphore(_ASKED_TOGETHER)
 
     def is_known(self, key: bytes) -> bool:
-        """Whether `key` is surely there, as far as known without asking."""
+        """Return whether a cached pack index contains `key`."""
         return self.packs.find(key) is not None
 
     async def get(self, key: bytes) -> Buffer | None:
-        """The bytes of `key`, from a pack or its own object."""
+        """Return the data for `key` from a pack or a standalone object, or None on a miss."""
         if (data := await self.packs.read(key)) is not None:
             return data
         found = await asyncio.gather(
@@ -53,17 +53,17 @@ class ObjectsRemote:
         return max(live, key=read_label, default=None)
 
     async def has(self, key: bytes) -> bool:
-        """Whether a pack or an object has `key`."""
+        """Return whether `key` exists in a pack or as a standalone object."""
         if await self.packs.look(key) is not None:
             return True
         return bool(await self._own_objects(key))
 
     async def _own_objects(self, key: bytes) -> list[str]:
-        """The name of the object that holds only `key`, if there is one."""
+        """Return the names of the standalone objects that exist for `key`, ignoring erased ones."""
         return [name for name in _names(key) if await self._objects.size(name) not in (None, len(ERASED))]
 
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
-        """Write the object of `key`; False if the same payload was there."""
+        """Upload the object for `key`. Returns False if an identical payload made the upload unnecessary."""
         await self._describe(key[DIGEST_BYTES:], data)
         name = names.feature(key) if is_version_1(data) else names.feature_2(key)
         is_new = True
@@ -91,12 +91,13 @@ class ObjectsRemote:
                     await self._objects.put(name, ERASED)
 
     async def _hide_in_packs(self, keys: Sequence[bytes]) -> None:
+        """Write a tombstone object for each key that may be in a pack."""
         for key in filter(self.packs.may_have, keys):
             await self._objects.put(names.removed(key), b"")
             self.packs.forget(key)
 
     async def encoders(self) -> list[EncoderIdentity]:
-        """The encoders described in the store, up to a limit; none without permission to list."""
+        """Return a bounded list of the encoders described in the store, or an empty list if listing is denied."""
         try:
             digests = await self._described_digests(_DESCRIPTIONS_MAX)
         except AccessDenied:
@@ -105,18 +106,20 @@ class ObjectsRemote:
         return [identity for identity in identities if identity is not None]
 
     async def has_encoder(self, encoder: bytes) -> bool:
-        """Whether an object or pack has features of an encoder, by the digest of its identity."""
+        """Return whether any object or pack exists for an encoder digest."""
         for kind in (names.FEATURES, names.FEATURES_2, names.PACKS):
             if await anext(self._objects.list(names.of_encoder(kind, encoder)), None) is not None:
                 return True
         return False
 
     async def _identity(self, encoder: bytes) -> EncoderIdentity | None:
+        """Download the description for an encoder digest and return its identity, or None if there is none."""
         async with self._asking:
             description = await download(self._objects, names.encoder(encoder), bytes_max=_DESCRIPTION_BYTES_MAX)
         return None if description is None else names.identity(bytes(description), encoder)
 
     async def _described_digests(self, most: int) -> list[bytes]:
+        """Return the digests of up to `limit` encoders that have a description in the store."""
         digests: list[bytes] = []
         async for name, _ in self._objects.list(names.ENCODERS):
             encoder = names.last_digest(name.removesuffix(".json"))
@@ -125,26 +128,27 @@ class ObjectsRemote:
         return digests
 
     async def remove(self, keys: Sequence[bytes]) -> int:
-        """Delete the objects of `keys`, and mark the keys as removed from all packs; the number found."""
+        """Delete the objects for `keys`, write tombstones for packed copies and return how many keys existed."""
         for encoder in dict.fromkeys(key[DIGEST_BYTES:] for key in keys):
             await self.packs.refresh(encoder)
         packed = [key for key in keys if self.packs.find(key) is not None]
         await self._hide_in_packs(keys)
-        own = dict(zip(keys, await asyncio.gather(*map(self._own_objects_in_turn, keys)), strict=True))
-        if objects := [name for each in own.values() for name in each]:
+        standalone = dict(zip(keys, await asyncio.gather(*map(self._own_objects_in_turn, keys)), strict=True))
+        if objects := [name for each in standalone.values() for name in each]:
             await self._erase(objects)
-        return len({*packed, *(key for key, each in own.items() if each)})
+        return len({*packed, *(key for key, each in standalone.items() if each)})
 
     async def _own_objects_in_turn(self, key: bytes) -> list[str]:
+        """Return the names of the standalone objects for `key`, subject to the concurrency limit."""
         async with self._asking:
             return await self._own_objects(key)
 
     async def remove_image(self, digest: bytes) -> int:
-        """Remove an image's features of all encoders. AccessDenied without permission to list encoders."""
+        """Delete an image's entries and return their number. Raises `AccessDenied` if encoders cannot be listed."""
         return await self.remove([digest + encoder for encoder in await self._described_digests(ENCODERS_MAX)])
 
     async def remove_encoder(self, encoder: bytes) -> int:
-        """Delete all features of one encoder; the number of objects."""
+        """Delete everything stored for an encoder digest and return the number of objects deleted."""
         self.packs.forget_encoder(encoder)
         self._described.discard(encoder)
         deleted = 0
@@ -180,6 +184,7 @@ class ObjectsRemote:
         return deleted
 
     async def _purge(self, objects: Sequence[str], is_obsolete: Callable[[Label], bool]) -> int:
+        """Read the label of each object, erase the obsolete objects and return their number."""
         reads = (download(self._objects, name, 0, LABEL_BYTES, bytes_max=LABEL_BYTES) for name in objects)
         headers = zip(objects, await asyncio.gather(*reads), strict=True)
         if obsolete := [name for name, header in headers if header is not None and is_obsolete(read_label(header))]:
@@ -187,11 +192,11 @@ class ObjectsRemote:
         return len(obsolete)
 
     async def close(self) -> None:
-        """Cancel what is under way, and close."""
+        """Cancel any pack index refreshes in flight."""
         await self.packs.close()
 
     async def _describe(self, encoder: bytes, data: memoryview) -> None:
-        """Describe the encoder of these features once: without permission to replace it, a second write would fail."""
+        """Upload the description of a payload's encoder unless it exists, since overwriting may not be permitted."""
         if encoder not in self._described and len(self._described) < ENCODERS_MAX:
             name, description = names.encoder(encoder), names.described(parse(data).key.encoder)
             if await self._objects.size(name) != len(description):
@@ -200,4 +205,5 @@ class ObjectsRemote:
 
 
 def _names(key: bytes) -> tuple[str, str]:
+    """Return the object names for `key` in both payload formats."""
     return names.feature(key), names.feature_2(key)

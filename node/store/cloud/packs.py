@@ -1,7 +1,7 @@
-"""The packs of an object store that this node knows: which pack holds which image, and where.
+"""A cache of the indexes of the packs in an object store.
 
-The node reads the indexes of all packs of an encoder once and keeps them, 48 bytes a feature. A library of 100,000
-features takes 5 MB here; it says without a request what it holds, and each feature is one range read away.
+The node downloads each of an encoder's pack indexes once. At 48 bytes per entry, a library of 100,000 entries takes 5
+MB. Membership checks then need no request, and each read is a single range request.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from ....protocol.payload import PAYLOAD_BYTES_MAX
 if TYPE_CHECKING:
     from ....common.objectstore.objects import Buffer, Objects
 
-# A library is seldom built; its owner may restart the nodes that should see it at once.
+# Libraries are rarely built. Restart a node to make it see a new one immediately.
 REFRESH_S = 300.0
-# After a failed look, the next one follows so long later.
+# The delay before retrying a failed refresh.
 RETRY_S = 60.0
 INDEX_BYTES_MAX = 16 * 1024 * 1024
 REMOVED_MAX = 65_536
@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 
 
 class Place(NamedTuple):
-    """Where a payload lies in a pack."""
+    """The byte range of a payload within a pack."""
 
     pack: str
     start: int
@@ -52,7 +52,7 @@ class _Packs:
     unusable: set[str] = field(default_factory=set)
     removed: set[bytes] = field(default_factory=set)
     are_listed: bool = True
-    """False without permission to list: then there may be packs that only others know."""
+    """False if listing was denied, in which case there may be packs that only other nodes can see."""
 
 
 class Packs:
@@ -63,7 +63,7 @@ class Packs:
         self._now = now
         self._known: dict[bytes, _Packs] = {}
         self._reading: dict[bytes, asyncio.Task[None]] = {}
-        self._failing: set[bytes] = set()  # encoders whose packs could not be read the last time
+        self._failing: set[bytes] = set()  # Encoders whose last refresh failed.
 
     @property
     def features(self) -> int:
@@ -72,66 +72,71 @@ class Packs:
 
     @property
     def nbytes(self) -> int:
-        """Memory that the indexes take."""
+        """The memory used by the cached indexes."""
         return sum(index.nbytes for packs in self._known.values() for index in packs.indexes.values())
 
     def find(self, key: bytes) -> Place | None:
-        """Where `key` lies, as far as known here."""
+        """Return the location of `key` according to the cached indexes, or None."""
         digest, packs = key[:DIGEST_BYTES], self._known.get(key[DIGEST_BYTES:])
         if packs is None or digest in packs.removed:
             return None
         for name, index in packs.indexes.items():
-            if (place := index.find(digest)) is not None:
-                return Place(name, place[0], place[0] + place[1])
+            if (location := index.find(digest)) is not None:
+                return Place(name, location[0], location[0] + location[1])
         return None
 
     def may_have(self, key: bytes) -> bool:
-        """Whether some node may still find `key` in a pack."""
+        """Return whether any node might still find `key` in a pack."""
         packs = self._known.get(key[DIGEST_BYTES:])
         return packs is None or not packs.are_listed or self.find(key) is not None
 
     async def look(self, key: bytes) -> Place | None:
-        """Where `key` lies, after learning which packs there are. ObjectStoreError if that fails now."""
+        """Return the location of `key`, or None, loading the indexes on first use.
+
+        Raises:
+            ObjectStoreError: If the indexes cannot be loaded.
+        """
         encoder = key[DIGEST_BYTES:]
         packs = self._known.get(encoder)
         if packs is None:
             await self.refresh(encoder)
         elif self._now() - packs.read_at > REFRESH_S:
-            self._reading_of(encoder)  # meanwhile use the packs already known
+            self._reading_of(encoder)  # Use the cached indexes while the refresh runs.
         return self.find(key)
 
     async def read(self, key: bytes) -> Buffer | None:
-        """The payload of `key`; None if no pack has it. ObjectStoreError if the store cannot say now."""
-        if (place := await self.look(key)) is None:
+        """Download `key` from its pack, or return None if it is in none. Raises `ObjectStoreError` on failure."""
+        if (location := await self.look(key)) is None:
             return None
-        data = await download(self._objects, place.pack, place.start, place.end, bytes_max=PAYLOAD_BYTES_MAX)
+        data = await download(self._objects, location.pack, location.start, location.end, bytes_max=PAYLOAD_BYTES_MAX)
         if data is None and (packs := self._known.get(key[DIGEST_BYTES:])) is not None:
-            packs.indexes.pop(place.pack, None)  # deleted, perhaps by an expiry rule
+            packs.indexes.pop(location.pack, None)  # The pack was deleted, perhaps by a lifecycle rule.
         return data
 
     async def refresh(self, encoder: bytes) -> None:
-        """Learn which packs of `encoder` there are now. ObjectStoreError if that fails."""
+        """Update the cached pack indexes for `encoder`. Raises `ObjectStoreError` on failure."""
         await asyncio.shield(self._reading_of(encoder))
 
     def forget(self, key: bytes) -> None:
-        """Stop finding `key`."""
+        """Hide `key` from future lookups on this node."""
         if (packs := self._known.get(key[DIGEST_BYTES:])) is not None and len(packs.removed) < REMOVED_MAX:
             packs.removed.add(key[:DIGEST_BYTES])
 
     def forget_encoder(self, encoder: bytes) -> None:
-        """Forget all packs of `encoder`."""
+        """Discard the cached indexes for `encoder`."""
         self._known.pop(encoder, None)
 
     async def close(self) -> None:
-        """Cancel all reading."""
+        """Cancel all refreshes in flight."""
         tasks = tuple(self._reading.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    # -- inside -------------------------------------------------------------------------------------------------
+    # Internals
 
     def _reading_of(self, encoder: bytes) -> asyncio.Task[None]:
+        """Return the refresh task for `encoder`, starting one if none is running (single-flight)."""
         task = self._reading.get(encoder)
         if task is None:
             task = self._reading[encoder] = asyncio.ensure_future(self._read_indexes(encoder))
@@ -139,17 +144,18 @@ class Packs:
         return task
 
     def _ended(self, encoder: bytes, task: asyncio.Task[None]) -> None:
+        """Clear a finished refresh and, if it failed, log the error and schedule a retry."""
         del self._reading[encoder]
         if task.cancelled() or (error := task.exception()) is None:
             self._failing.discard(encoder)
-        elif (packs := self._known.get(encoder)) is not None:  # otherwise a caller waits for it, and gets the error
+        elif (packs := self._known.get(encoder)) is not None:  # On the first load, the caller receives the error.
             packs.read_at = self._now() - REFRESH_S + RETRY_S
-            if encoder not in self._failing:  # once, not at each attempt
-                _log.warning("packs in the cloud cannot be read: %s", error)
+            if encoder not in self._failing:  # Log only the first of consecutive failures.
+                _log.warning("Cannot read packs from the cloud: %s", error)
             self._failing.add(encoder)
 
     async def _read_indexes(self, encoder: bytes) -> None:
-        """List the packs, read the indexes of new ones, and learn which features were removed."""
+        """List an encoder's tombstones and packs, and download the indexes of new packs."""
         old = self._known.get(encoder)
         packs = _Packs(self._now())
         new: list[tuple[str, int]] = []
@@ -164,7 +170,7 @@ class Packs:
                     packs.indexes[name] = old.indexes[name]
                 else:
                     new.append((name, size))
-        except AccessDenied:  # without the list of removed features no pack may be read
+        except AccessDenied:  # Packs cannot be read safely without the list of tombstones.
             self._known[encoder] = _Packs(self._now(), are_listed=False)
             return
         if old is not None:
@@ -177,12 +183,15 @@ class Packs:
             packs.indexes.update((name, index) for (name, _), index in zip(batch, indexes, strict=True) if index)
 
     async def _index(self, name: str, size: int, encoder: bytes, packs: _Packs) -> PackIndex | None:
+        """Download a pack's index. Returns None if it is corrupt or the index cache is full."""
         if self.nbytes > INDEX_BYTES_MAX:
-            _log.warning("pack %s… is not used: the indexes of packs take %d bytes", name[-64:][:8], INDEX_BYTES_MAX)
+            _log.warning(
+                "Skipping pack %s…: pack indexes exceed the limit of %d bytes.", name[-64:][:8], INDEX_BYTES_MAX
+            )
             return None
         try:
             return await read_index(self._objects, name, size, encoder)
         except CorruptPayload as error:
             packs.unusable.add(name)
-            _log.warning("pack %s… is not used: %s", name[-64:][:8], error)
+            _log.warning("Skipping pack %s…: %s", name[-64:][:8], error)
             return None

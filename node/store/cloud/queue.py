@@ -1,13 +1,12 @@
-"""Writes that wait for the cloud. Pure.
+"""The queue of pending cloud writes, without any I/O.
 
-    put, remove …    what the node does to its features; a later write of a key replaces an earlier one
-    take             what to write next: removals first, and never two writes at once that touch the same key
-    done, failed     the result; failed writes wait again, but a put that fails while others succeed only a few times
-    refused          the cloud does not permit the write; another attempt would not help
+A later write to a key replaces an earlier one. Writers call `take`, which prioritizes deletes and never lets two writes
+to one key run concurrently, and then report the outcome. Failed writes are retried, although a put that fails while
+others succeed gets only a few attempts. Denied writes are dropped.
 
-Bounded: puts by their bytes, removals by their number. If puts come faster than they go, because the uplink is slow or
-the cloud is down, the oldest is dropped. A user's put or delete is then retried from the outbox
-(`placement/cloud_repair.py`). A cache fill only loses its copy in the cloud.
+Puts are bounded by total size and deletes by count. If a slow uplink or an outage fills the queue, the oldest write is
+dropped. A client's put or delete is then retried from the node's outbox, whereas a cache fill only loses its cloud
+copy.
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ from enum import StrEnum
 from ....protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ....protocol.payload import read_label
 
-# 200 payloads of 151 KB: 13 minutes of a camera that sees a new scene every 4 s.
+# This holds 200 payloads of 151 KB, or 13 minutes from a camera that sees a new scene every 4 s.
 PUTS_BYTES_MAX = 32 * 1024 * 1024
 PUTS_MEMORY_SHARE = 1 / 8
 REMOVALS_MAX = 16_384
-REMOVALS_TOGETHER_MAX = 500  # an object store takes 1,000 in one request, and each may be two objects
+REMOVALS_TOGETHER_MAX = 500  # An object store deletes 1,000 objects per request, and a key may have two.
 PUT_ATTEMPTS_MAX = 4
 
 
@@ -39,13 +38,13 @@ class Kind(StrEnum):
 
 @dataclass(slots=True, eq=False)
 class Write:
-    """One change of `name`: a packed key, or the digest of an image or of an encoder's identity."""
+    """A change to `name`, which is a packed key, an image digest or an encoder digest."""
 
     kind: Kind
     name: bytes
     data: memoryview | None = None
     since: float = 0.0
-    """When the node got the data of a put."""
+    """The time at which the node received the data for a put."""
     must_replace: bool = False
     """Whether an older payload in the cloud would be wrong, not merely old."""
     attempts: int = 0
@@ -54,21 +53,21 @@ class Write:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the payload."""
+        """The size of the payload, or 0 for a delete."""
         return len(self.data) if self.data is not None else 0
 
     def touches(self, other: Write) -> bool:
-        """Whether these two must keep their order."""
+        """Return whether this write and `other` affect the same entry and must run in order."""
         return _covers(self, other) or _covers(other, self)
 
 
 def puts_bytes_max(memory_bytes: int) -> int:
-    """The bound on waiting puts for a node with `memory_bytes` of features: the queue takes extra memory."""
+    """Return the upload queue limit for a memory tier of `memory_bytes`. The queue uses additional memory."""
     return min(PUTS_BYTES_MAX, int(memory_bytes * PUTS_MEMORY_SHARE))
 
 
 class WriteQueue:
-    """Writes that wait or are under way."""
+    """Tracks cloud writes that are queued or in flight."""
 
     def __init__(self, puts_bytes_max: int = PUTS_BYTES_MAX, removals_max: int = REMOVALS_MAX) -> None:
         self.dropped_puts = 0
@@ -84,10 +83,10 @@ class WriteQueue:
     def __len__(self) -> int:
         return len(self._puts) + len(self._removals) + len(self._under_way)
 
-    # -- for the node -------------------------------------------------------------------------------------------
+    # Producer interface
 
     def put(self, key: bytes, data: memoryview, now: float, *, must_replace: bool) -> bool:
-        """Write `data`, given at `now`, under `key` later; False if it is larger than the whole queue."""
+        """Queue an upload, dropping the oldest ones if necessary. Returns False if it does not fit."""
         self._forget_put(key)
         self._removals.pop((Kind.REMOVE, key), None)
         write = Write(Kind.PUT, key, data, now, must_replace, stamp=read_label(data).stamp)
@@ -101,7 +100,7 @@ class WriteQueue:
         return key in self._puts
 
     def remove(self, kind: Kind, name: bytes, stamp: int = 0) -> Write:
-        """Remove what `name` covers, waiting puts included."""
+        """Queue and return a delete, canceling the queued puts that it covers."""
         write = Write(kind, name, stamp=stamp)
         self._forget_puts(write)
         self._removals.pop((kind, name), None)
@@ -118,47 +117,50 @@ class WriteQueue:
                 self.remove(Kind.REMOVE, write.name)
 
     def pending(self, key: bytes) -> Write | None:
-        """The write that decides what becomes of `key`; None if no write here touches it."""
+        """Return the queued or in-flight write that determines the final state of `key`, or None."""
         if (put := self._puts.get(key)) is not None:
             return put
         for slot in _covering(key):
             if (removal := self._removals.get(slot)) is not None:
                 return removal
-        asked = Write(Kind.REMOVE, key)
-        return next((write for write in self._under_way if write.touches(asked)), None)
+        probe = Write(Kind.REMOVE, key)
+        return next((write for write in self._under_way if write.touches(probe)), None)
 
-    # -- for the writers ----------------------------------------------------------------------------------------
+    # Writer interface
 
     def take(self) -> list[Write]:
-        """Take the next work: removals of some keys, or one other write; empty if there is none."""
-        taken: list[Write] = []
+        """Return the next batch and mark it as in flight.
+
+        A batch holds several key deletes or one other write, and is empty if nothing is ready.
+        """
+        batch: list[Write] = []
         for write in self._removals.values():
             if any(write.touches(other) for other in self._under_way):
                 continue
             if write.kind is Kind.REMOVE:
-                taken.append(write)
-            elif not taken:
-                taken = [write]
+                batch.append(write)
+            elif not batch:
+                batch = [write]
                 break
-            if len(taken) >= self._together:
+            if len(batch) >= self._together:
                 break
-        for write in taken:
+        for write in batch:
             del self._removals[write.kind, write.name]
-        if not taken and (put := next(self._free_puts(), None)) is not None:
+        if not batch and (put := next(self._free_puts(), None)) is not None:
             del self._puts[put.name]
-            taken = [put]
-        self._under_way += taken
-        return taken
+            batch = [put]
+        self._under_way += batch
+        return batch
 
     def done(self, writes: list[Write]) -> None:
-        """These writes are finished, or no longer needed."""
+        """Remove in-flight writes that have completed or are no longer needed."""
         self._together = min(2 * self._together, REMOVALS_TOGETHER_MAX)
         for write in writes:
             self._under_way.remove(write)
             self.queued_bytes -= write.nbytes
 
     def refused(self, writes: list[Write]) -> None:
-        """The cloud does not permit these writes: drop them."""
+        """Drop in-flight writes for which the cloud denied permission."""
         for write in writes:
             self._under_way.remove(write)
             if write.kind is Kind.PUT:
@@ -168,10 +170,10 @@ class WriteQueue:
                 self.dropped_removals += 1
 
     def failed(self, writes: list[Write], *, is_out: bool = False) -> None:
-        """These writes failed: they wait again, ahead of all others, except for a put after its last attempt.
+        """Requeue failed writes at the front, except for puts that are superseded or out of attempts.
 
-        `is_out`: all other writes fail too. Then no put is given up, and another write is tried next: the cloud may
-        refuse only this one. Of removals fewer go together next: on a slow uplink, many take longer than a write may.
+        If `is_outage` is set, the attempt is not counted and a put moves to the back, in case the cloud is rejecting
+        only that put. Deletes are retried in smaller batches, because a large batch can time out on a slow uplink.
         """
         self._together = max(1, len(writes) // 4)
         for write in reversed(writes):
@@ -183,10 +185,10 @@ class WriteQueue:
                     self._removals.move_to_end((write.kind, write.name), last=False)
                     self._bound_removals()
                 continue
-            is_overtaken = write.name in self._puts or any(slot in self._removals for slot in _covering(write.name))
-            if is_overtaken or write.attempts >= PUT_ATTEMPTS_MAX:
+            is_superseded = write.name in self._puts or any(slot in self._removals for slot in _covering(write.name))
+            if is_superseded or write.attempts >= PUT_ATTEMPTS_MAX:
                 self.queued_bytes -= write.nbytes
-                if not is_overtaken:
+                if not is_superseded:
                     self._drop(write)
             else:
                 self._puts[write.name] = write
@@ -194,48 +196,54 @@ class WriteQueue:
 
     def check(self) -> None:
         """Assert that the bookkeeping agrees with the contents."""
-        held = [*self._puts.values(), *self._under_way]
-        assert self.queued_bytes == sum(write.nbytes for write in held), (self.queued_bytes, held)
+        writes = [*self._puts.values(), *self._under_way]
+        assert self.queued_bytes == sum(write.nbytes for write in writes), (self.queued_bytes, writes)
         assert len(self._removals) <= self._removals_max
-        for at, write in enumerate(self._under_way):
-            assert not any(write.touches(other) for other in self._under_way[at + 1 :])
+        for index, write in enumerate(self._under_way):
+            assert not any(write.touches(other) for other in self._under_way[index + 1 :])
 
-    # -- inside -------------------------------------------------------------------------------------------------
+    # Internals
 
     def _free_puts(self) -> Iterator[Write]:
-        """The puts that need not wait for another write."""
+        """Yield the queued puts that no other write blocks."""
         for put in self._puts.values():
             is_free = not any(put.touches(other) for other in self._under_way)
             if is_free and not any(slot in self._removals for slot in _covering(put.name)):
                 yield put
 
     def _forget_put(self, key: bytes) -> Write | None:
+        """Remove and return the queued put for `key`, if there is one."""
         write = self._puts.pop(key, None)
         if write is not None:
             self.queued_bytes -= write.nbytes
         return write
 
     def _forget_puts(self, removal: Write) -> None:
+        """Remove the queued puts that `removal` covers."""
         covered = [removal.name] if removal.kind is Kind.REMOVE else list(self._puts)
         for key in covered:
             if key in self._puts and _covers(removal, self._puts[key]):
                 self._forget_put(key)
 
     def _bound_removals(self) -> None:
+        """Drop the oldest queued deletes until their number is within the limit."""
         while len(self._removals) > self._removals_max:
             self._removals.popitem(last=False)
             self.dropped_removals += 1
 
     def _drop(self, write: Write | None, *, is_final: bool = False) -> None:
-        """Give up a put. Unless that `is_final`, it stays in the node's outbox and is retried from there."""
+        """Abandon a put and queue a delete if it would leave a stale value behind.
+
+        Unless `is_final` is set, the put stays in the node's outbox and is retried from there.
+        """
         assert write is not None
         self.dropped_puts += 1
-        if write.must_replace:  # better no payload than an outdated one
+        if write.must_replace:  # A miss is better than a stale payload.
             self.remove(Kind.REMOVE, write.name, write.stamp if is_final else 0)
 
 
 def _covers(removal: Write, write: Write) -> bool:
-    """Whether `removal` removes the target of `write`; a put covers its own key."""
+    """Return whether the scope of `removal` includes the target of `write`. A put covers its own key."""
     match removal.kind:
         case Kind.REMOVE_IMAGE:
             return write.name[:DIGEST_BYTES] == removal.name and write.kind is not Kind.REMOVE_ENCODER
@@ -245,7 +253,7 @@ def _covers(removal: Write, write: Write) -> bool:
 
 
 def _covering(key: bytes) -> tuple[tuple[Kind, bytes], ...]:
-    """All removals that would cover `key`."""
+    """Return the (kind, name) pair of every delete that would cover `key`."""
     return (
         (Kind.REMOVE, key),
         (Kind.REMOVE_IMAGE, key[:DIGEST_BYTES]),

@@ -1,1 +1,1 @@
-"""The disk tier: slots in files, written in the background."""
+"""The disk tier: a slab store with background writes."""

@@ -1,21 +1,21 @@
-"""The disk tier: entries in slots of segment files, bounded in bytes, written in the background.
+"""A size-bounded, write-behind store that keeps entries in the slots of segment files.
 
-    put     queues the entry; reads find it from then on
-    batch   after 0.1 s or 8 MiB each entry gets a slot, by eviction if need be, and one thread writes them
-    sync    after 2 s, or at once for a caller of `flush`: from here on a power cut does no harm
-    get     one read on one of a few threads; an entry that fails its checksum is a miss, and erased
+    put     Queues the entry, which is immediately visible to reads.
+    batch   After 0.1 s or 8 MiB, slots are allocated, evicting if necessary, and one thread writes the entries.
+    sync    After 2 s, or immediately on `flush`, the entries are made durable.
+    get     Performs one read on a thread pool. An entry that fails its checksum is deleted.
 
-Written entries survive kill -9, and synced ones a power cut. A record never overwrites a live one: when a key is put
-again its old record stays until the new one is synced, so a restart finds the old or the new. A removal is on disk with
-the next batch, and survives a power cut after the next sync.
+Written entries survive kill -9, and synced entries survive a power cut. Updates are copy-on-write: the old record
+remains until its replacement is synced, so a restart finds one or the other. A delete is written with the next batch
+and becomes durable with the next sync.
 
-The event loop does all bookkeeping; threads see places and bytes. A disk that is full, read-only or gone takes nothing
-new and says so in `trouble`. The store tries it again every 30 s, and the node goes on.
+The event loop does all bookkeeping, and the threads only perform I/O. If the disk is full, read-only or missing, the
+store reports this in `last_error` and retries every 30 s while the node keeps running.
 
-Why not a database: LMDB maps its file, so a bad block or a truncated file is a SIGBUS that ends the process, pages read
-count as the process's memory, and the file never shrinks (with mixed sizes live entries filled .88 of it). SQLite
-writes its data twice or syncs three times a batch, and one bad page can cost the whole database. A cache needs neither
-order nor transactions.
+A cache needs neither ordering nor transactions, and embedded databases have drawbacks here. LMDB maps its file, so a
+bad block or a truncated file kills the process with SIGBUS, pages that were read count as process memory, and the file
+never shrinks (with mixed sizes, live entries filled 0.88 of it). SQLite writes its data twice or syncs three times per
+batch, and one bad page can destroy the whole database.
 """
 
 from __future__ import annotations
@@ -51,17 +51,17 @@ BATCH_BYTES = 8 * 1024 * 1024
 SYNC_S = 2.0
 ZERO_BYTES = 2 * 1024 * 1024  # Freed slots zeroed per batch. A durable put may have to wait for this much.
 QUEUE_BYTES_MAX = 32 * 1024 * 1024
-READS_MAX = 4  # SD cards and eMMC serve two to four requests at once, and callers wait for reads
+READS_MAX = 4  # SD cards and eMMC serve two to four concurrent requests, and callers wait for reads.
 RETRY_S = 30.0
-ENTRY_SHARE_MAX = 4  # an entry takes at most a quarter of the capacity
-HISTORY_SHARE = 64  # the access history, old and new together, takes at most a 64th
+ENTRY_SHARE_MAX = 4  # One entry may use at most 1/4 of the capacity.
+HISTORY_SHARE = 64  # The old and new access history files together use at most 1/64 of the capacity.
 SAVE_HISTORY_S = 300.0
 
 _log = logging.getLogger(__name__)
 
 
 class DiskStore:
-    """Entries by packed key, from `start` to `close`. Use it on one thread and event loop only."""
+    """Stores entries on disk by packed key. Call `start` first. This class is not thread-safe."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class DiskStore:
     ) -> None:
         self.capacity_bytes = capacity_bytes
         self.trouble: str | None = None
-        """What is wrong with the disk; None if it works."""
+        """A description of the current disk failure, or None if the disk is healthy."""
         self.stats = DiskStats()
         self._open_directory = open_directory
         self._threads = threads
@@ -88,7 +88,7 @@ class DiskStore:
         )
         self._reading = asyncio.Semaphore(READS_MAX)
         self._queue = PutQueue()
-        self._dirty: dict[int, None] = {}  # segments written to since the last sync
+        self._dirty: dict[int, None] = {}  # Segments modified since the last sync.
         self._synced = 0
         self._synced_at = 0.0
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
@@ -97,78 +97,80 @@ class DiskStore:
         self._saved_history = b""
         self._is_loaded = asyncio.Event()
         self._retry_at = 0.0
-        self._is_full = False  # no further segment fits on the disk; those that there are still take entries
+        self._is_full = False  # The disk has no space for another segment, but existing segments still accept entries.
         self._work = asyncio.Event()
         self._hurry = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._is_closing = False
 
-    # -- start --------------------------------------------------------------------------------------------------
+    # Startup
 
     def start(self) -> None:
-        """Begin to load the entries. Never raises: disk errors show in `trouble`, and the store tries again."""
+        """Start loading entries in the background. Disk errors are reported in `last_error` and retried."""
         self._task = asyncio.ensure_future(self._run())
 
     async def ready(self) -> None:
-        """Wait until the entries are loaded. Until then the store is empty and takes nothing."""
+        """Wait for the initial load. Until it finishes, the store is empty and rejects writes."""
         await self._is_loaded.wait()
 
     async def _run(self) -> None:
+        """Load the existing entries, then run the writer until the store is closed."""
         await self._load()
         self._is_loaded.set()
         self._synced_at = self._saved_at = self._now()
         await self._keep_writing()
 
     async def _load(self) -> None:
+        """Rebuild the index from the segment files, or set `last_error` if they cannot be opened."""
         try:
-            found = await self._threads.write(_loaded, self._open_directory, self._index.slots.capacity_bytes)
+            scan = await self._threads.write(_loaded, self._open_directory, self._index.slots.capacity_bytes)
         except OSError as error:
             self._cannot("be opened", error)
             return
         self._room = DiskRoom(
-            self._index, found.files, self._threads, self.stats,
+            self._index, scan.files, self._threads, self.stats,
             on_trouble=self._cannot, on_deleted=lambda segment: self._dirty.pop(segment, None),
         )  # fmt: skip
-        for _ in chain(self._index.load(found.segments, found.kept, found.stale), self._index.recall(found.uses)):
+        for _ in chain(self._index.load(scan.segments, scan.kept, scan.stale), self._index.recall(scan.uses)):
             await asyncio.sleep(0)
-        self._files = found.files
-        _log.info("%d features on disk, %d bytes", len(self), self.used_bytes)
+        self._files = scan.files
+        _log.info("Loaded %d entries (%d bytes) from disk.", len(self), self.used_bytes)
 
-    # -- answers without the disk -------------------------------------------------------------------------------
+    # Queries that need no I/O
 
     @property
     def on_drop(self) -> Callable[[bytes], None] | None:
-        """Called with the key of each entry that is lost."""
+        """The callback that receives each key dropped from the index."""
         return self._index.on_drop
 
     @on_drop.setter
-    def on_drop(self, hears: Callable[[bytes], None] | None) -> None:
-        self._index.on_drop = hears
+    def on_drop(self, callback: Callable[[bytes], None] | None) -> None:
+        self._index.on_drop = callback
 
     @property
     def used_bytes(self) -> int:
-        """Bytes of the features on disk."""
+        """The total size of the occupied slots."""
         return self._index.slots.occupied_bytes
 
     @property
     def file_bytes(self) -> int:
-        """Bytes of the store's files: they are allocated whole, and stay when their entries go."""
-        set_aside_bytes = self._room.set_aside_bytes if self._room is not None else 0
-        return self._index.slots.held_bytes + set_aside_bytes + self._history_bytes
+        """The total size of the store's files, which are preallocated and do not shrink when entries are deleted."""
+        quarantined_bytes = self._room.set_aside_bytes if self._room is not None else 0
+        return self._index.slots.held_bytes + quarantined_bytes + self._history_bytes
 
     @property
     def written_bytes(self) -> int:
-        """Bytes written since the start, with all that features take besides themselves."""
+        """The number of bytes written since startup, including headers and other overhead."""
         return self._files.written_bytes if self._files is not None else 0
 
     @property
     def queued_bytes(self) -> int:
-        """Bytes put and not written yet."""
+        """The total size of the entries waiting to be written."""
         return self._queue.nbytes
 
     @property
     def evictions(self) -> int:
-        """Entries evicted to make room."""
+        """The number of entries evicted to free space."""
         return self._index.evictions
 
     def __len__(self) -> int:
@@ -182,14 +184,14 @@ class DiskStore:
         return iter([key for key in dict.fromkeys([*self._index.entries, *self._queue]) if key in self])
 
     def count_of(self, encoder: bytes) -> int:
-        """The number of entries of an encoder, by the digest of its identity."""
+        """Return the number of entries for an encoder digest, taking queued writes into account."""
         queued = [key for key in self._queue if key.endswith(encoder)]
         changes = sum((key in self) - (key in self._index.entries) for key in queued)
         return self._index.count_of(encoder) + changes
 
     def keys_of_image(self, digest: bytes) -> list[bytes]:
-        """Every key of the image `digest`."""
-        queued = [key for key in self._queue if key.startswith(digest)]  # one batch or two, so never many
+        """Return the stored and queued keys for an image digest."""
+        queued = [key for key in self._queue if key.startswith(digest)]  # The queue holds only a batch or two.
         return [key for key in dict.fromkeys([*self._index.keys_of_image(digest), *queued]) if key in self]
 
     def label_of(self, key: bytes) -> Label | None:
@@ -200,24 +202,29 @@ class DiskStore:
         return None if entry is None else entry.label
 
     def by_worth(self) -> list[bytes]:
-        """The keys on disk, the most valuable first."""
+        """Return the keys on disk, most valuable first."""
         return self._index.by_worth()
 
     def uses(self) -> Iterator[bytes]:
-        """The recently used keys, the oldest use first."""
+        """Iterate over the keys of recent accesses, oldest first."""
         return self._index.uses()
 
     def touch(self, key: bytes) -> None:
-        """Count a use of `key`, here or in memory. Ignored if the key is not here."""
+        """Record an access to `key` in any tier. Unknown keys are ignored."""
         if (put := self._queue.get(key)) is not None:
-            put.was_used = True  # the policy does not know the key yet
+            put.was_used = True  # The policy does not know the key yet.
         self._index.touch(key, self._now())
 
-    # -- get ----------------------------------------------------------------------------------------------------
+    # Reads
 
     async def get(self, key: bytes) -> memoryview | None:
-        """The checked data of `key`; None if it is not here. Counts as no use: see `touch`. CorruptPayload, OSError."""
-        for _ in range(2):  # the entry may move during the read
+        """Return the verified data for `key`, or None on a miss. Call `touch` to record the access.
+
+        Raises:
+            CorruptPayload: If the record is torn, corrupt or on a bad block. The entry is deleted.
+            OSError: If the read fails for another reason.
+        """
+        for _ in range(2):  # The entry may move during the read.
             if (put := self._queue.get(key)) is not None:
                 return put.data
             entry = self._index.entries.get(key)
@@ -231,47 +238,53 @@ class DiskStore:
             except OSError as error:
                 if error.errno != errno.EIO:
                     raise
-                data = None  # a bad block
+                data = None  # Treat a bad block as corruption.
             if self._index.entries.get(key) is not entry or key in self._queue:
-                continue  # the slot may have been overwritten, so the data proves nothing
+                continue  # The slot may have been overwritten during the read.
             if data is None:
                 self.stats.corrupt += 1
                 self.remove(key)
-                raise CorruptPayload("the data on disk is damaged or unreadable")
+                raise CorruptPayload("The record on disk is corrupt or unreadable and has been deleted.")
             self.stats.read_bytes += len(data)
             return data
         return None
 
-    # -- put, remove, flush -------------------------------------------------------------------------------------
+    # Writes
 
     def put(self, key: bytes, data: memoryview) -> bool:
-        """Keep `data`, which must not change until written; False if it is too large or the disk takes nothing now."""
-        takes = self._files is not None and not self._is_closing and (self.trouble is None or self._is_full)
-        has_room = not self._queue.nbytes or self._queue.nbytes + len(data) <= QUEUE_BYTES_MAX
-        if not (takes and has_room and self.fits(len(data))):
+        """Queue `data` for writing. The caller must not modify it until it is written.
+
+        Returns False if the entry is too large, the queue is full or the disk is unavailable.
+        """
+        is_writable = self._files is not None and not self._is_closing and (self.trouble is None or self._is_full)
+        has_space = not self._queue.nbytes or self._queue.nbytes + len(data) <= QUEUE_BYTES_MAX
+        if not (is_writable and has_space and self.fits(len(data))):
             self.stats.dropped += 1
             return False
         self._enqueue(key, data)
         return True
 
     def remove(self, key: bytes) -> bool:
-        """Forget `key`; False if it was not here."""
+        """Queue the deletion of `key` and return whether it was present."""
         if key not in self:
             return False
         self._enqueue(key, None)
         return True
 
     def remove_image(self, digest: bytes) -> int:
-        """Forget every key of an image; the number that were here."""
+        """Queue the deletion of all entries for an image and return their number."""
         return sum(self.remove(key) for key in self.keys_of_image(digest))
 
     def fits(self, data_bytes: int) -> bool:
-        """Whether an entry of this size is ever accepted."""
+        """Return whether an entry of `data_bytes` is within the per-entry size limit."""
         largest = max(self.capacity_bytes // ENTRY_SHARE_MAX, segment_bytes_for(self.capacity_bytes))
         return SEGMENT_HEADER_BYTES + slot_bytes_for(HEADER_BYTES + data_bytes) <= largest
 
     async def flush(self, key: bytes | None = None) -> bool:
-        """Wait until earlier puts and removals are synced; whether removals are, or `key` is there if it is given."""
+        """Wait until all earlier puts and deletes are synced.
+
+        Returns whether `key` is durably stored or, if no key is given, whether the deletes are durable.
+        """
         number = self._queue.accepted
         if self._synced < number and self._task is not None and not self._task.done():
             done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -284,7 +297,7 @@ class DiskStore:
         return self._index.is_synced(key) and key in self
 
     async def close(self) -> None:
-        """Write and sync what waits, and close the files."""
+        """Flush pending writes and close the files."""
         if self._is_closing:
             return
         self._is_closing = True
@@ -297,14 +310,16 @@ class DiskStore:
         self._threads.close()
 
     def _enqueue(self, key: bytes, data: memoryview | None) -> None:
+        """Queue a put, or a delete if `data` is None, and wake the writer."""
         self._queue.add(key, data)
         self._work.set()
         if self._queue.nbytes >= BATCH_BYTES:
             self._hurry.set()
 
-    # -- the writer ---------------------------------------------------------------------------------------------
+    # Background writer
 
     async def _keep_writing(self) -> None:
+        """Write batches, zero freed slots and sync until the store is closed and no work remains."""
         while self._has_work or not self._is_closing:
             await self._wait_for_work()
             if self.trouble is not None and self._now() >= self._retry_at:
@@ -328,15 +343,16 @@ class DiskStore:
                 await self._save_history()
 
     async def _save_history(self) -> None:
+        """Persist the access history if it has changed."""
         assert self._files is not None
         self._saved_at = self._now()
         packed = self._index.history.packed()
         if (digest := xxhash.xxh3_64_digest(packed)) == self._saved_history:
-            return  # an idle node lets its disk sleep
+            return  # Let the disk of an idle node sleep.
         try:
             await self._threads.write(self._files.save_history, packed)
         except OSError as error:
-            if not is_full(error):  # the store lives in the segments that it has; only this order is lost
+            if not is_full(error):  # On a full disk the existing segments still work, and only the history is lost.
                 self._cannot("be written to", error)
         else:
             self._history_bytes = len(packed)
@@ -344,10 +360,12 @@ class DiskStore:
 
     @property
     def _has_writes(self) -> bool:
+        """Whether any queued write or header erasure is ready to run."""
         return bool(self._queue or (self._index.to_erase and self.trouble is None))
 
     @property
     def _has_remnants(self) -> bool:
+        """Whether freed slots still contain data and the disk is healthy enough to zero them."""
         return bool(self._index.to_zero) and (self.trouble is None or self._is_full)
 
     @property
@@ -355,7 +373,7 @@ class DiskStore:
         return bool(self._dirty or self._has_writes or self._has_remnants)
 
     async def _wait_for_work(self) -> None:
-        """Sleep until a batch is ready, a sync is due or wanted, or it is time to try the disk again."""
+        """Sleep until a batch is ready, a sync is due or requested, or a failed disk should be retried."""
         if not (self._has_work or self._waiting or self._is_closing):
             self._work.clear()
             due = self._saved_at + SAVE_HISTORY_S if self.trouble is None else self._retry_at
@@ -366,32 +384,32 @@ class DiskStore:
                 await _until(self._hurry, BATCH_S)
 
     async def _write_batch(self) -> None:
-        """Find slots for the entries that wait longest, write them, and enter them in the index."""
+        """Allocate slots for the oldest queued entries, write them and add them to the index."""
         assert self._files is not None
         assert self._room is not None
-        taken = self._queue.batch(min(BATCH_BYTES, self.capacity_bytes // 8))
+        pending = self._queue.batch(min(BATCH_BYTES, self.capacity_bytes // 8))
         batch: list[tuple[bytes, Entry]] = []
         writes: list[Write] = []
-        for key, put in taken:
+        for key, put in pending:
             if put.data is not None:
-                place = await self._room.place(key, len(put.data), writes, can_grow=not self._is_full)
+                location = await self._room.place(key, len(put.data), writes, can_grow=not self._is_full)
             else:
-                place = None
-            if put.data is None or place is None:
-                self._index.drop(key)  # else the old entry would answer after the new one was acknowledged
+                location = None
+            if put.data is None or location is None:
+                self._index.drop(key)  # The old entry must not be served after the new one was acknowledged.
                 self.stats.dropped += put.data is not None
                 continue
-            entry = Entry(place, len(put.data), self._index.next_sequence(), *read_label(put.data))
+            entry = Entry(location, len(put.data), self._index.next_sequence(), *read_label(put.data))
             batch.append((key, entry))
-            writes.append(Write(place, entry.sequence, key, put.data))
+            writes.append(Write(location, entry.sequence, key, put.data))
         reused = self._index.taken(write.place for write in writes)
         erase, self._index.to_erase = self._index.to_erase, []
-        self._dirty.update(dict.fromkeys(place.segment for place in (*(write.place for write in writes), *erase)))
+        self._dirty.update(dict.fromkeys(location.segment for location in (*(write.place for write in writes), *erase)))
         try:
             await self._threads.write(self._files.write, writes, erase, reused)
         except OSError as error:
             self._cannot("be written to", error)
-            self._index.to_erase.extend(erase)  # do this when the disk works again
+            self._index.to_erase.extend(erase)  # Retry once the disk recovers.
             self._index.release(entry.place for _, entry in batch)
             for key, _ in batch:
                 self._index.drop(key)
@@ -399,23 +417,24 @@ class DiskStore:
         else:
             for key, entry in batch:
                 self._index.admit(key, entry, self._now())
-        for key, put in taken:
+        for key, put in pending:
             if put.was_used:
                 self._index.touch(key, self._now())
             self._queue.done(key, put)
 
     async def _zero_freed_slots(self) -> None:
         assert self._files is not None
-        places = self._index.next_to_zero(ZERO_BYTES)
-        self._dirty.update(dict.fromkeys(place.segment for place in places))
+        locations = self._index.next_to_zero(ZERO_BYTES)
+        self._dirty.update(dict.fromkeys(location.segment for location in locations))
         try:
-            await self._threads.write(self._files.zero, places)
+            await self._threads.write(self._files.zero, locations)
         except OSError as error:
             self._cannot("be written to", error)
         else:
-            self._index.mark_zeroed(places)
+            self._index.mark_zeroed(locations)
 
     async def _sync(self, written: int) -> None:
+        """Sync modified segments, free superseded records and mark writes up to number `written` as synced."""
         assert self._files is not None
         dirty, self._dirty = self._dirty, {}
         unsynced, replaced = self._index.begin_sync()
@@ -433,23 +452,26 @@ class DiskStore:
         self.stats.syncs += 1
 
     def _answer_waiting(self) -> None:
+        """Wake the `flush` callers whose writes have been synced."""
         for number, done in self._waiting:
             if number <= self._synced and not done.done():
                 done.set_result(None)
         self._waiting = [(number, done) for number, done in self._waiting if number > self._synced]
 
-    # -- trouble ------------------------------------------------------------------------------------------------
+    # Failure handling
 
     def _cannot(self, what: str, error: OSError) -> None:
-        trouble = f"the disk store cannot {what}: {error.strerror or error}"
+        """Enter the degraded state and schedule a retry. `action` completes the phrase "the disk store cannot"."""
+        message = f"the disk store cannot {what}: {error.strerror or error}"
         if self.trouble is None:
-            _log.error("degraded: %s; tried again every %.0f s", trouble, RETRY_S)
+            _log.error("degraded: %s. Retrying every %.0f s.", message, RETRY_S)
             self._retry_at = self._now() + RETRY_S
-        self.trouble = trouble
+        self.trouble = message
         self._is_full = what == GROW and is_full(error)
         self._work.set()
 
     async def _try_again(self) -> None:
+        """Reopen or probe a failed disk, and clear `last_error` on success."""
         self._retry_at = self._now() + RETRY_S
         if self._files is None:
             self.trouble = None
@@ -462,7 +484,7 @@ class DiskStore:
             self.trouble = None
         if self.trouble is None:
             self._is_full = False
-            _log.warning("the disk store works again")
+            _log.warning("The disk store has recovered.")
 
     def check(self) -> None:
         """Assert that the bookkeeping agrees with the contents."""
@@ -482,18 +504,20 @@ class _Found(NamedTuple):
 
 
 def _loaded(open_directory: Callable[[], Directory], capacity_bytes: int) -> _Found:
+    """Open the directory and read its segments, record headers and access history. Raises `OSError`."""
     directory = open_directory()
     try:
         files = SegmentFiles(directory)
-        segments, found, remnants = files.load(capacity_bytes)
-        kept, stale = newest(found, files)
-        return _Found(files, segments, kept, stale + remnants, files.load_history())
+        segments, records, remnants = files.load(capacity_bytes)
+        live, stale = newest(records, files)
+        return _Found(files, segments, live, stale + remnants, files.load_history())
     except BaseException:
         directory.close()
         raise
 
 
 async def _until(event: asyncio.Event, timeout_s: float | None) -> None:
+    """Wait until `event` is set or the timeout expires, without raising."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()

@@ -1,8 +1,7 @@
-"""The file system calls of the disk tier, which tests and simulations can replace.
+"""The file system interface of the disk tier, which tests and simulations can replace.
 
-The real directory opens files relative to its own descriptor and never follows a symlink. It allocates a file whole
-when creating it, and only one process may have it (flock). All calls block: make them on a thread. OSError as the disk
-reports it.
+`RealDirectory` opens files relative to its own descriptor, never follows symlinks and preallocates new files. It uses
+flock to exclude other processes. Every call blocks and may raise `OSError`, so run it on a thread.
 """
 
 from __future__ import annotations
@@ -24,38 +23,38 @@ class File(Protocol):
     nbytes: int
 
     def read(self, nbytes: int, offset: int) -> bytes:
-        """The bytes at `offset`; fewer only at the end of the file."""
+        """Read `nbytes` at `offset`. The result is shorter only at the end of the file."""
 
     def write(self, parts: Sequence[bytes | memoryview], offset: int) -> None:
-        """Write `parts` at `offset`, one after the other."""
+        """Write `parts` consecutively, starting at `offset`."""
 
     def sync(self) -> None:
-        """Return when all written data would survive a power cut."""
+        """Block until all written data is durable."""
 
 
 class Directory(Protocol):
     """The files of one store."""
 
     def names(self) -> list[str]:
-        """The names of the regular files, sorted."""
+        """Return the sorted names of the regular files."""
 
     def create(self, name: str, nbytes: int) -> File:
-        """A new file of zeros, with its disk space reserved."""
+        """Create a zero-filled file and reserve its disk space."""
 
     def open(self, name: str) -> File:
-        """An existing file, to read and write."""
+        """Open an existing file for reading and writing."""
 
     def size(self, name: str) -> int:
-        """Its size in bytes."""
+        """Return the size of a file in bytes."""
 
     def rename(self, old: str, new: str) -> None:
-        """Rename a file, replacing one of the new name."""
+        """Rename a file, replacing the destination if it exists."""
 
     def remove(self, name: str) -> None:
-        """Delete a file; open copies can still be read."""
+        """Delete a file. Open handles remain readable."""
 
     def sync(self) -> None:
-        """Return when all files created, renamed or removed would stay so after a power cut."""
+        """Block until all file creations, renames and deletions are durable."""
 
     def close(self) -> None:
         """Release the directory for other processes."""
@@ -70,7 +69,7 @@ class _RealFile:
         content = os.pread(self._descriptor, nbytes, offset)
         if len(content) == nbytes or not content:
             return content
-        pieces = [content]  # a signal interrupted it, or the kernel reads less at once
+        pieces = [content]  # A signal or a kernel limit caused a short read.
         while (missing := nbytes - sum(map(len, pieces))) and (
             piece := os.pread(self._descriptor, missing, offset + nbytes - missing)
         ):
@@ -93,7 +92,7 @@ class _RealFile:
 
 
 class RealDirectory:
-    """A real directory, created if missing. BlockingIOError if another process has it."""
+    """A locked directory on disk, created if missing. Raises `BlockingIOError` if another process holds the lock."""
 
     def __init__(self, path: Path) -> None:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -124,7 +123,8 @@ class RealDirectory:
             raise
 
     def open(self, name: str) -> File:
-        descriptor = self._open(name, os.O_RDWR | os.O_NONBLOCK)  # a fifo placed here would block the start for ever
+        # Without O_NONBLOCK, a FIFO placed here would block startup forever.
+        descriptor = self._open(name, os.O_RDWR | os.O_NONBLOCK)
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             os.close(descriptor)
             raise OSError(errno.EINVAL, "not a regular file", name)
@@ -147,11 +147,12 @@ class RealDirectory:
         os.close(self._descriptor)
 
     def _open(self, name: str, flags: int) -> int:
+        """Open a file in this directory without following symlinks, and return its descriptor."""
         return os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600, dir_fd=self._descriptor)
 
 
 def held_bytes(path: Path) -> int:
-    """Disk space of the files in `path`; 0 if there is no such directory."""
+    """Return the disk space used by the files in `path`, or 0 if the directory cannot be read."""
     try:
         with os.scandir(path) as entries:
             return sum(entry.stat(follow_symlinks=False).st_blocks * 512 for entry in entries)

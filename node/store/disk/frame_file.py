@@ -42,6 +42,7 @@ class FrameFile:
             yield body
 
     def append(self, body: bytes) -> None:
+        """Append one frame without syncing it. Raises `OSError` with EFBIG if it does not fit."""
         if frame_bytes(body) > self.free_bytes:
             raise OSError(errno.EFBIG, "the log is full")
         checksum = xxhash.xxh3_64_intdigest(body, self._checksum)
@@ -53,4 +54,5 @@ class FrameFile:
 
 
 def frame_bytes(body: bytes) -> int:
+    """Return the size of the frame for `body`, including its header."""
     return _HEADER.size + len(body)

@@ -1,8 +1,7 @@
-"""The order in which entries were used, kept over a restart. Pure.
+"""An access log that lets the eviction policy survive a restart.
 
-Eviction policies remember different things, but all learn from the same calls. So the history keeps the calls:
-replayed, they restore any policy, except for older uses. Entries go by the sequence numbers of their records, which
-outlive the process.
+Policies keep different state, but all derive it from the same calls. Replaying recent accesses therefore restores any
+policy, apart from the effect of older ones. Entries are identified by their persistent record sequence numbers.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ import numpy.typing as npt
 import xxhash
 
 USES_MAX = 262_144
-USE_BYTES_MAX = 9  # per packed use, if nothing compresses
-# Uses of one entry within this time count once: at a thousand requests a second, the order says enough.
+USE_BYTES_MAX = 9  # The serialized size of one access if compression saves nothing.
+# Accesses to one entry within this window count once. At 1,000 requests per second, the order is enough.
 SAME_USE_S = 1.0
 
 _MAGIC = b"ECHIST01"
@@ -25,7 +24,7 @@ _CHECKSUM_BYTES = 8
 
 
 class AccessHistory:
-    """The last `uses_max` uses, the oldest first, 8 bytes each; when full it forgets the oldest eighth."""
+    """Holds up to `accesses_max` accesses in order, at 8 bytes each. When full, it drops the oldest eighth."""
 
     def __init__(self, uses: Iterable[int] = (), uses_max: int = USES_MAX) -> None:
         self.uses_max = min(uses_max, USES_MAX)
@@ -41,7 +40,7 @@ class AccessHistory:
         return len(self._uses)
 
     def used(self, sequence: int, now: float) -> None:
-        """Note a use of the entry whose record has the number `sequence`."""
+        """Record an access to the entry with this record sequence number."""
         if now - self._since >= SAME_USE_S:
             self._lately.clear()
             self._since = now
@@ -52,33 +51,33 @@ class AccessHistory:
             self._uses.append(sequence)
 
     def packed(self) -> bytes:
-        """The history as bytes: compressed differences between numbers, 1 to 3 bytes a use."""
-        uses = np.array(self._uses, "<i8")
-        body = zlib.compress(np.diff(uses, prepend=np.int64(0)).tobytes(), 1)
+        """Serialize the history with delta encoding and compression, at 1 to 3 bytes per access."""
+        accesses = np.array(self._uses, "<i8")
+        body = zlib.compress(np.diff(accesses, prepend=np.int64(0)).tobytes(), 1)
         return _MAGIC + xxhash.xxh3_64_digest(body) + body
 
     def worth(self, sequences: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
-        """The value of each entry by its recent uses: one counts half as much for each later quarter of the history."""
+        """Return a decayed access count for each entry. The half-life is a quarter of the history's length."""
         half_life = max(1.0, len(self._uses) / 4)
         ages = np.arange(len(self._uses))[::-1]
-        used, uses_of = np.unique(np.array(self._uses, np.int64), return_inverse=True)
-        worth = np.append(np.bincount(uses_of, np.exp2(-ages / half_life), len(used)), 0.0)
-        places = np.searchsorted(used, sequences)
-        return np.where(np.append(used, -1)[places] == sequences, worth[places], 0.0)
+        unique, inverse = np.unique(np.array(self._uses, np.int64), return_inverse=True)
+        scores = np.append(np.bincount(inverse, np.exp2(-ages / half_life), len(unique)), 0.0)
+        positions = np.searchsorted(unique, sequences)
+        return np.where(np.append(unique, -1)[positions] == sequences, scores[positions], 0.0)
 
 
 def unpack_history(packed: bytes) -> list[int]:
-    """The uses packed in `packed`; ValueError if it is no packed history."""
+    """Return the sequence numbers in a serialized history. Raises `ValueError` if it is invalid."""
     body_at = len(_MAGIC) + _CHECKSUM_BYTES
     body = packed[body_at:]
     if packed[: len(_MAGIC)] != _MAGIC or xxhash.xxh3_64_digest(body) != packed[len(_MAGIC) : body_at]:
-        raise ValueError("not a complete access history")
-    inflating = zlib.decompressobj()
+        raise ValueError("The access history is truncated or corrupt.")
+    decompressor = zlib.decompressobj()
     try:
-        content = inflating.decompress(body, USES_MAX * 8)
+        content = decompressor.decompress(body, USES_MAX * 8)
     except zlib.error as error:
-        raise ValueError(f"access history does not unpack: {error}") from None
-    if not inflating.eof or len(content) % 8:
-        raise ValueError("access history of an odd length")
-    uses: list[int] = np.cumsum(np.frombuffer(content, "<i8")).tolist()
-    return uses
+        raise ValueError(f"Cannot decompress the access history: {error}") from None
+    if not decompressor.eof or len(content) % 8:
+        raise ValueError("The access history has an invalid length.")
+    accesses: list[int] = np.cumsum(np.frombuffer(content, "<i8")).tolist()
+    return accesses

@@ -1,4 +1,4 @@
-"""Writes that wait for the disk, in order of arrival, only the latest of each key. Pure."""
+"""A FIFO queue of pending disk writes that keeps only the latest write for each key."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from dataclasses import dataclass
 
 @dataclass(slots=True, eq=False)
 class Put:
-    """A waiting write; `data` None is a removal."""
+    """A pending put, or a delete if `data` is None."""
 
     data: memoryview | None
     number: int
     was_used: bool = False
-    """Whether the entry was used while it waited."""
+    """Whether the entry was accessed while queued."""
 
     @property
     def nbytes(self) -> int:
-        """Memory that it takes."""
+        """The size of the data, or 0 for a delete."""
         return len(self.data) if self.data is not None else 0
 
 
 class PutQueue:
-    """Puts and removals by key, numbered in order. A write stays here until it is `done`."""
+    """Numbers puts and deletes in arrival order and holds each until `mark_done` is called."""
 
     def __init__(self) -> None:
         self.nbytes = 0
-        """Memory that all waiting writes take."""
+        """The total size of the queued data."""
         self.accepted = 0
         """The number of the latest write."""
         self._puts: dict[bytes, Put] = {}
@@ -41,41 +41,41 @@ class PutQueue:
         return iter(self._puts)
 
     def get(self, key: object) -> Put | None:
-        """The waiting write of `key`."""
+        """Return the pending write for `key`, or None."""
         return self._puts.get(key)  # type: ignore[call-overload, no-any-return]
 
     def add(self, key: bytes, data: memoryview | None) -> None:
-        """Append a write, replacing an earlier one of `key`."""
+        """Queue a put, or a delete if `data` is None, replacing any pending write for `key`."""
         self.accepted += 1
-        if (waiting := self._puts.pop(key, None)) is not None:
-            self.nbytes -= waiting.nbytes
+        if (previous := self._puts.pop(key, None)) is not None:
+            self.nbytes -= previous.nbytes
         self._puts[key] = put = Put(data, self.accepted)
         self.nbytes += put.nbytes
 
     def batch(self, bytes_max: int) -> list[tuple[bytes, Put]]:
-        """The writes that have waited longest, up to `bytes_max`, but at least one."""
-        taken: list[tuple[bytes, Put]] = []
+        """Return the oldest writes, up to `bytes_max`, without removing them. The first write may exceed the limit."""
+        batch: list[tuple[bytes, Put]] = []
         batch_bytes = 0
         for key, put in self._puts.items():
             batch_bytes += put.nbytes
-            if taken and batch_bytes > bytes_max:
+            if batch and batch_bytes > bytes_max:
                 break
-            taken.append((key, put))
-        return taken
+            batch.append((key, put))
+        return batch
 
     def done(self, key: bytes, put: Put) -> None:
-        """Remove `put`, now written; a later write of `key` stays."""
+        """Remove a completed write, unless a later write for `key` has replaced it."""
         if self._puts.get(key) is put:
             del self._puts[key]
             self.nbytes -= put.nbytes
 
     @property
     def written(self) -> int:
-        """The number up to which all writes are done."""
+        """The number up to which every write has completed or been superseded."""
         return next(iter(self._puts.values())).number - 1 if self._puts else self.accepted
 
     def clear(self) -> int:
-        """Drop all writes; the number of puts among them."""
+        """Drop all pending writes and return how many of them were puts."""
         puts = sum(put.data is not None for put in self._puts.values())
         self._puts.clear()
         self.nbytes = 0

@@ -1,10 +1,10 @@
-"""An entry on disk: 96 bytes of header, then the data. Each record proves its own key and completeness.
+"""The on-disk record format: a 96-byte header with the key and checksums, followed by the data.
 
 Little-endian:  0 magic "ECR1"   4 data bytes u32   8 sequence u64   16 xxh3 of the data u64   24 packed key 64
                88 xxh3 of bytes 0 to 88
 
-A slot without a valid header is empty: erased, torn by a power cut, or damaged. So the disk needs no index that could
-disagree with the records.
+A slot without a valid header counts as empty, whether it was erased, torn or corrupted. Records are self-describing, so
+there is no on-disk index that could disagree with them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _MAGIC = b"ECR1"
 
 
 class Header(NamedTuple):
-    """A record's own description; of two records of one key the higher `sequence` is the newer."""
+    """A record header. If a key has two records, the one with the higher `sequence` is newer."""
 
     key: bytes
     sequence: int
@@ -34,13 +34,13 @@ class Header(NamedTuple):
 
 
 def header_of(key: bytes, sequence: int, data: memoryview) -> bytes:
-    """The header to write before `data`."""
+    """Return the serialized record header for `data`."""
     fields = _HEADER.pack(_MAGIC, len(data), sequence, xxhash.xxh3_64_intdigest(data), key)
     return fields + _CHECKSUM.pack(xxhash.xxh3_64_intdigest(fields))
 
 
 def read_header(record: bytes | memoryview) -> Header | None:
-    """The header at the start of `record`; None if it is missing or incomplete."""
+    """Parse the header at the start of `record`, or return None if it is missing or corrupt."""
     if len(record) < HEADER_BYTES:
         return None
     magic, data_bytes, sequence, checksum, key = _HEADER.unpack_from(record)
@@ -51,7 +51,7 @@ def read_header(record: bytes | memoryview) -> Header | None:
 
 
 def data_of(record: bytes, key: bytes, sequence: int) -> memoryview | None:
-    """The data of a complete `record`; None unless it is exactly that of `key` and `sequence`."""
+    """Return the data in `record`, or None if its key, sequence number, size or checksum does not match."""
     header = read_header(record)
     if header is None or header.key != key or header.sequence != sequence:
         return None

@@ -1,4 +1,4 @@
-"""Finds a slot for each entry to write: in a new segment, one emptied for it, or by eviction."""
+"""Allocates disk slots by creating segments, draining segments or evicting entries."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ if TYPE_CHECKING:
 
 
 GROW = "grow"
-"""What a store cannot do when the disk has no room for another segment."""
+"""The action reported to `on_error` when a segment cannot be created."""
 
 
 @dataclass(slots=True)
 class DiskStats:
-    """What the disk tier has counted since the start."""
+    """Disk tier counters since startup."""
 
     corrupt: int = 0
     """Entries that failed their checksum, or could not be read."""
     dropped: int = 0
-    """Entries refused because the queue was full or the disk in trouble."""
+    """Entries rejected because the queue was full or the disk had failed."""
     read_bytes: int = 0
     moved: int = 0
     """Entries moved to free their segment for another slot size."""
@@ -34,7 +34,7 @@ class DiskStats:
 
 
 class DiskRoom:
-    """The slots of one store's files. Only its writer uses this."""
+    """Allocates slots in a store's segment files. Only the writer task may use it."""
 
     def __init__(
         self,
@@ -46,7 +46,11 @@ class DiskRoom:
         on_trouble: Callable[[str, OSError], None],
         on_deleted: Callable[[int], None],
     ) -> None:
-        """`on_trouble` gets a failed action and its error, `on_deleted` the number of a deleted segment."""
+        """Create an allocator.
+
+        `on_error` receives each failed action and its error, and `on_deleted` receives the number of each deleted
+        segment.
+        """
         self._index = index
         self._files = files
         self._threads = threads
@@ -54,36 +58,36 @@ class DiskRoom:
         self._on_trouble = on_trouble
         self._on_deleted = on_deleted
         self.set_aside_bytes = files.set_aside_bytes()
-        """The size of the file that was set aside."""
+        """The size of the quarantined segment file."""
 
     async def place(self, key: bytes, data_bytes: int, writes: Sequence[Write], *, can_grow: bool) -> Place | None:
-        """A slot for `data_bytes`: a free one, one in a new or emptied segment, or one that an eviction frees.
+        """Reserve a slot for `key`, creating a segment, draining one or evicting entries if none is free.
 
-        Never empties a segment that the batch, `writes`, is about to write to. None if the disk is full or in trouble,
-        and no entry can go.
+        Segments targeted by the current batch, `writes`, are never drained. Returns None if the disk is full or has
+        failed and there is nothing left to evict.
         """
         slots = self._index.slots
         slot_bytes = slot_bytes_for(HEADER_BYTES + data_bytes)
         while True:
             if self._index.has_room:
-                if (place := slots.take(slot_bytes, key)) is not None:
-                    return place
+                if (location := slots.take(slot_bytes, key)) is not None:
+                    return location
                 segment = slots.next_segment(slot_bytes, self.set_aside_bytes)
                 if segment is not None and can_grow:
                     can_grow = await self._create(segment)
                     continue
                 if (
-                    emptied := slots.to_drain(slot_bytes, {write.place.segment for write in writes})
-                ) is not None and await self._drain(emptied):
-                    can_grow = True  # the emptied segment made room
+                    drainable := slots.to_drain(slot_bytes, {write.place.segment for write in writes})
+                ) is not None and await self._drain(drainable):
+                    can_grow = True  # Deleting the drained segment freed disk space.
                     continue
-                if (place := slots.take_larger(slot_bytes, key)) is not None:
-                    return place
+                if (location := slots.take_larger(slot_bytes, key)) is not None:
+                    return location
             if not self._index.evict():
                 return None
 
     async def _create(self, segment: Segment) -> bool:
-        """Make a segment; False if the disk has no room for it."""
+        """Create a segment file, or skip its number if the name is taken. Returns False on a disk error."""
         try:
             await self._threads.write(self._files.create, segment)
         except FileExistsError:
@@ -96,26 +100,26 @@ class DiskRoom:
         return True
 
     async def _drain(self, number: int) -> bool:
-        """Move a segment's entries to others of its slot size, and delete it; False if the disk fails."""
+        """Move a segment's entries to other segments and delete it. Returns False on a disk error."""
         slots = self._index.slots
         moved: list[tuple[bytes, Entry, Place]] = []
         writes: list[Write] = []
         to_sync: set[int] = set()
         try:
-            for place, key in slots.occupants(number):
+            for location, key in slots.occupants(number):
                 entry = self._index.entries.get(key)
                 if entry is None:
                     continue
-                if entry.place != place:  # The replacement must be durable before this old record is deleted.
+                if entry.place != location:  # The replacement must be durable before this old record is deleted.
                     to_sync.add(entry.place.segment)
                     continue
-                data = await self._threads.write(self._files.read, place, key, entry.sequence, entry.data_bytes)
+                data = await self._threads.write(self._files.read, location, key, entry.sequence, entry.data_bytes)
                 if data is None:
                     self._stats.corrupt += 1
                     self._index.drop(key)
                     continue
                 target = slots.take(slots.shape(number).slot_bytes, key, without=number)
-                assert target is not None, "to_drain counted the free slots"
+                assert target is not None, "find_drainable counted the free slots"
                 moved.append((key, entry, target))
                 writes.append(Write(target, entry.sequence, key, data))
             reused = self._index.taken(target for _, _, target in moved)
@@ -132,8 +136,8 @@ class DiskRoom:
 
     async def _delete(self, number: int) -> bool:
         """Zero a drained segment and delete it. Unlinking alone would leave copies that no later delete can reach."""
-        used = [place for place, _ in self._index.slots.occupants(number)]
-        used += [place for place in self._index.to_zero if place.segment == number]
+        used = [location for location, _ in self._index.slots.occupants(number)]
+        used += [location for location in self._index.to_zero if location.segment == number]
         try:
             await self._threads.write(self._files.zero, used)
             await self._threads.write(self._files.sync, [number])

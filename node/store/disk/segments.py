@@ -1,7 +1,7 @@
-"""Segments as files: make, load, write, read, erase. Calls block; read from any thread, all else on one.
+"""Blocking I/O on segment files. Any thread may read, but all other calls must come from the writer thread.
 
-A segment file is `segment-` and eight hexadecimal digits: a page with its number and slot size, then the slots. An
-unreadable one is set aside as `segment.corrupt`, one such file at most.
+A segment file is named `segment-` plus eight hexadecimal digits. It starts with a page that holds its number and slot
+size, followed by the slots. An unreadable file is quarantined as `segment.corrupt`, replacing any earlier one.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _NAME = re.compile(r"segment-([0-9a-f]{8})", re.ASCII)
 _CORRUPT = "segment.corrupt"
 _PROBE = "probe"
 _HISTORY, _NEW_HISTORY = "history", "history.new"
-# Records below a page share pages, so read those segments whole; of others read only the pages with headers.
+# Small records share pages, so their segments are scanned in one read. Otherwise only the headers are read.
 _SCAN_WHOLE_SLOT_BYTES_MAX = 8192
 _SCANNED_BYTES = HEADER_BYTES + LABEL_BYTES
 _EMPTY = bytes(_SCANNED_BYTES)
@@ -62,18 +62,18 @@ class SegmentFiles:
         self._directory = directory
         self._open: dict[int, tuple[Segment, File]] = {}
         self.written_bytes = 0
-        """Bytes given to the file system: headers, features, their moves and the history."""
+        """The number of bytes passed to the file system, including headers, relocated records and the history."""
 
-    # -- start --------------------------------------------------------------------------------------------------
+    # Startup
 
     def load(self, capacity_bytes: int) -> tuple[list[Segment], list[Loaded], list[Place]]:
         """Open the newest segments that fit, and delete the rest.
 
         Returns the segments, their records, and the free slots that still contain data.
         """
-        found: list[Loaded] = []
+        records: list[Loaded] = []
         remnants: list[Place] = []
-        held_bytes = self.set_aside_bytes()
+        total_bytes = self.set_aside_bytes()
         for name in reversed(self._directory.names()):
             match = _NAME.fullmatch(name)
             if match is None:
@@ -85,62 +85,64 @@ class SegmentFiles:
                 slots = list(_scan(segment, file))
             except (OSError, ValueError) as error:
                 if isinstance(error, OSError) and error.errno != errno.EIO:
-                    raise  # no permission or no descriptors: the file may be fine
+                    raise  # The file may be intact if the process only lacks permission or descriptors.
                 self._set_aside(name, error)
                 continue
-            if held_bytes + segment.nbytes > capacity_bytes:  # the capacity was larger then
+            if total_bytes + segment.nbytes > capacity_bytes:  # The capacity has been reduced.
                 self._directory.remove(name)
                 continue
-            held_bytes += segment.nbytes
+            total_bytes += segment.nbytes
             self._open[segment.number] = segment, file
-            found.extend(slot for slot in slots if isinstance(slot, Loaded))
+            records.extend(slot for slot in slots if isinstance(slot, Loaded))
             remnants.extend(slot for slot in slots if isinstance(slot, Place))
-        return [segment for segment, _ in self._open.values()], found, remnants
+        return [segment for segment, _ in self._open.values()], records, remnants
 
     def set_aside_bytes(self) -> int:
-        """The size of the file that was set aside."""
+        """Return the size of the quarantined segment file, or 0 if there is none."""
         try:
             return self._directory.size(_CORRUPT)
         except FileNotFoundError:
             return 0
 
     def _opened(self, name: str, number: int) -> tuple[Segment, File]:
+        """Open a segment file and parse its header. Raises `ValueError` if the header or size is invalid."""
         file = self._directory.open(name)
         page = file.read(_HEADER.size + _CHECKSUM.size, 0)
         if len(page) < _HEADER.size + _CHECKSUM.size:
-            raise ValueError(f"{file.nbytes} bytes")
+            raise ValueError(f"the file is truncated to {file.nbytes} bytes")
         magic, header_number, slot_bytes, nbytes = _HEADER.unpack_from(page)
         (checksum,) = _CHECKSUM.unpack_from(page, _HEADER.size)
         if magic != _MAGIC or xxhash.xxh3_64_intdigest(page[: _HEADER.size]) != checksum or header_number != number:
-            raise ValueError("its header is not that of such a segment")
+            raise ValueError("the segment header is invalid")
         if nbytes != file.nbytes or slot_bytes < SLOT_BYTES_MIN:
-            raise ValueError(f"{file.nbytes} bytes, {nbytes} expected")
+            raise ValueError(f"the file has {file.nbytes} bytes; expected {nbytes}")
         return Segment(number, slot_bytes, nbytes), file
 
     def _set_aside(self, name: str, why: Exception) -> None:
+        """Rename an unusable segment to `segment.corrupt` and log the reason."""
         try:
             self._directory.rename(name, _CORRUPT)
         except OSError as error:
-            _log.warning("%s cannot be used (%s), nor set aside (%s)", name, why, error)
+            _log.warning("%s cannot be used (%s) and could not be quarantined (%s).", name, why, error)
         else:
-            _log.warning("%s cannot be used (%s): set aside as %s", name, why, _CORRUPT)
+            _log.warning("%s cannot be used (%s) and was renamed to %s.", name, why, _CORRUPT)
 
-    # -- the access history -------------------------------------------------------------------------------------
+    # Access history
 
     def load_history(self) -> list[int]:
-        """The uses saved by `save_history`; empty if there are none, or if they are unreadable."""
+        """Return the saved access history, or an empty list if it is missing or unreadable."""
         try:
             if (nbytes := self._directory.size(_HISTORY)) > USES_MAX * USE_BYTES_MAX:
-                raise ValueError(f"{nbytes} bytes, at most {USES_MAX * USE_BYTES_MAX}")
+                raise ValueError(f"the file has {nbytes} bytes; the limit is {USES_MAX * USE_BYTES_MAX}")
             return unpack_history(self._directory.open(_HISTORY).read(nbytes, 0))
         except FileNotFoundError:
             return []
         except (OSError, ValueError) as error:
-            _log.warning("the access history cannot be used (%s): evictions start without it", error)
+            _log.warning("Ignoring the unreadable access history: %s", error)
             return []
 
     def save_history(self, packed: bytes) -> None:
-        """Save the access history; a power cut leaves the old or the new one. OSError."""
+        """Replace the access history file atomically and durably. Raises `OSError` on failure."""
         with contextlib.suppress(FileNotFoundError):
             self._directory.remove(_NEW_HISTORY)
         file = self._directory.create(_NEW_HISTORY, len(packed))
@@ -149,10 +151,10 @@ class SegmentFiles:
         self._directory.rename(_NEW_HISTORY, _HISTORY)
         self._directory.sync()
 
-    # -- segments -----------------------------------------------------------------------------------------------
+    # Segments
 
     def create(self, segment: Segment) -> None:
-        """Make the file of a new segment; a power cut leaves it whole, or never written to. OSError."""
+        """Create and sync a segment file before any record is written to it. Raises `OSError` on failure."""
         name = _name(segment.number)
         file = self._directory.create(name, segment.nbytes)
         try:
@@ -166,14 +168,14 @@ class SegmentFiles:
         self._open[segment.number] = segment, file
 
     def delete(self, number: int) -> None:
-        """Delete a segment whose records have moved. OSError: it may still be used."""
-        with contextlib.suppress(FileNotFoundError):  # somebody has deleted it
+        """Delete a drained segment. If this raises `OSError`, the segment remains open and usable."""
+        with contextlib.suppress(FileNotFoundError):  # Another process may have deleted it.
             self._directory.remove(_name(number))
-        self._directory.sync()  # else it could return after a power cut, with entries removed since
+        self._directory.sync()  # Otherwise a power cut could restore the file, including entries deleted since.
         del self._open[number]
 
     def probe(self, nbytes: int) -> None:
-        """Check that a file of `nbytes` can be made, written and synced now; OSError if not."""
+        """Create, write and sync a temporary file of `nbytes` to test the disk. Raises `OSError` on failure."""
         file = self._directory.create(_PROBE, nbytes)
         try:
             self._write(file, [ERASED], 0)
@@ -181,47 +183,48 @@ class SegmentFiles:
         finally:
             self._directory.remove(_PROBE)
 
-    # -- records ------------------------------------------------------------------------------------------------
+    # Records
 
     def write(self, writes: Iterable[Write], erase: Iterable[Place], reused: Container[Place] = ()) -> None:
         """Write records to their slots, then wipe the headers in `erase`. Raises OSError.
 
         Records in `reused` slots are padded with zeros, since the previous record may have been longer.
         """
-        for place, sequence, key, data in writes:
-            segment, file = self._open[place.segment]
-            padding = [bytes(segment.slot_bytes - HEADER_BYTES - len(data))] if place in reused else []
-            self._write(file, [header_of(key, sequence, data), data, *padding], segment.offset(place.slot))
-        for place in erase:
-            if (known := self._open.get(place.segment)) is not None:
-                segment, file = known
-                self._write(file, [ERASED], segment.offset(place.slot))
+        for location, sequence, key, data in writes:
+            segment, file = self._open[location.segment]
+            padding = [bytes(segment.slot_bytes - HEADER_BYTES - len(data))] if location in reused else []
+            self._write(file, [header_of(key, sequence, data), data, *padding], segment.offset(location.slot))
+        for location in erase:
+            if (handle := self._open.get(location.segment)) is not None:
+                segment, file = handle
+                self._write(file, [ERASED], segment.offset(location.slot))
 
     def zero(self, places: Iterable[Place]) -> None:
         """Overwrite whole slots, from back to front so that `load` notices an interrupted run. Raises OSError."""
-        for place in places:
-            segment, file = self._open[place.segment]
+        for location in places:
+            segment, file = self._open[location.segment]
             for at in reversed(range(0, segment.slot_bytes, _ZERO_CHUNK_BYTES)):
                 zeros = bytes(min(_ZERO_CHUNK_BYTES, segment.slot_bytes - at))
-                self._write(file, [zeros], segment.offset(place.slot) + at)
+                self._write(file, [zeros], segment.offset(location.slot) + at)
 
     def _write(self, file: File, parts: Sequence[bytes | memoryview], offset: int) -> None:
+        """Write `parts` at `offset` and update `written_bytes`."""
         file.write(parts, offset)
         self.written_bytes += sum(map(len, parts))
 
     def read(self, place: Place, key: bytes, sequence: int, data_bytes: int) -> memoryview | None:
-        """The data of a record; None if the slot holds another by now, or an incomplete one. OSError."""
-        known = self._open.get(place.segment)
-        if known is None:
+        """Return a record's data, or None if it is corrupt or its slot was reused. Raises `OSError` on failure."""
+        handle = self._open.get(place.segment)
+        if handle is None:
             return None
-        segment, file = known
+        segment, file = handle
         return data_of(file.read(HEADER_BYTES + data_bytes, segment.offset(place.slot)), key, sequence)
 
     def sync(self, numbers: Iterable[int]) -> None:
-        """Return when all data written to these segments would survive a power cut. OSError."""
+        """Make all writes to these segments durable. Raises `OSError` on failure."""
         for number in numbers:
-            if (known := self._open.get(number)) is not None:
-                known[1].sync()
+            if (handle := self._open.get(number)) is not None:
+                handle[1].sync()
 
     def close(self) -> None:
         """Close the files and the directory."""
@@ -230,32 +233,33 @@ class SegmentFiles:
 
 
 def newest(found: Iterable[Loaded], files: SegmentFiles) -> tuple[list[Loaded], list[Place]]:
-    """The newest complete record of each key, oldest first; and the places of the others.
+    """Return the newest record for each key in sequence order, and the locations of all other records.
 
-    A key has two records if the power failed after it was replaced or moved, before the old one was erased.
+    A crash after an overwrite or a move can leave two records for a key. The newer one wins if its data is intact. A
+    key's only record is not verified until it is read.
     """
-    kept: dict[bytes, Loaded] = {}
+    live: dict[bytes, Loaded] = {}
     stale: list[Place] = []
-    for loaded in sorted(found, key=lambda loaded: (loaded.header.sequence, loaded.place)):
-        key, sequence, data_bytes, _ = loaded.header
-        older = kept.get(key)
+    for record in sorted(found, key=lambda record: (record.header.sequence, record.place)):
+        key, sequence, data_bytes, _ = record.header
+        older = live.get(key)
         if older is None:
-            kept[key] = loaded
-        elif files.read(loaded.place, key, sequence, data_bytes) is not None:
+            live[key] = record
+        elif files.read(record.place, key, sequence, data_bytes) is not None:
             stale.append(older.place)
-            kept[key] = loaded
-        else:  # its header reached the disk, but not all of its data
-            stale.append(loaded.place)
-    return sorted(kept.values(), key=lambda loaded: loaded.header.sequence), stale
+            live[key] = record
+        else:  # The write was torn after its header.
+            stale.append(record.place)
+    return sorted(live.values(), key=lambda record: record.header.sequence), stale
 
 
 def is_full(error: OSError) -> bool:
-    """Whether the disk, or this user's quota, is full: existing data stays usable."""
+    """Return whether `error` indicates a full disk or quota, which leaves existing data usable."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 def _scan(segment: Segment, file: File) -> Iterator[Loaded | Place]:
-    """Yield each record, and the place of each slot that has no record but is not empty."""
+    """Yield each record, and the location of each slot that has data but no valid header."""
     if segment.slot_bytes <= _SCAN_WHOLE_SLOT_BYTES_MAX:
         whole = memoryview(file.read(segment.nbytes, 0))
         pieces = (whole[segment.offset(slot) :][:_SCANNED_BYTES] for slot in range(segment.slots))

@@ -1,11 +1,11 @@
-"""Assigns entries to slots of segments. Pure: places and sizes, no files.
+"""Slab allocation for the disk tier, without any I/O.
 
-A segment is a file of equal slots, allocated whole when made: once a node has its segments it cannot run out of disk,
-an entry is written once and stays, and the next of its size reuses its slot. One encoder's features all have one size,
-so slots waste little (3 % at most: sizes are rounded up to a 32nd of a power of two).
+A segment is a preallocated file of equal slots, so a node that has created its segments cannot run out of disk space.
+An entry is written once, and its slot is later reused by another of the same size. All features of an encoder have one
+size, and slot sizes are rounded up to 1/32 of a power of two, which wastes at most 3%.
 
-Slabs have a known weakness: their sizes outlive their use. So when another size needs room, a segment whose entries fit
-into free slots elsewhere is emptied (`to_drain`).
+Slabs calcify: they stay assigned to sizes that are no longer needed. When another size needs space, the store therefore
+drains a segment whose entries fit into free slots elsewhere (`find_drainable`).
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ from typing import NamedTuple
 _PAGE_BYTES = 4096
 SEGMENT_HEADER_BYTES = _PAGE_BYTES
 SEGMENT_BYTES_MIN = 256 * 1024
-SEGMENTS_USUAL = 256  # each takes a descriptor, and at worst one per size of entry is nearly empty
+SEGMENTS_USUAL = 256  # Each segment needs a descriptor, and at worst one per slot size is nearly empty.
 SLOTS_USUAL_MIN = 8
-SEGMENT_SHARE_MAX = 32  # if this many slots need it, a segment may take a 32nd of the store
+SEGMENT_SHARE_MAX = 32  # A segment may use up to 1/32 of the capacity to reach that number of slots.
 SLOT_BYTES_MIN = 256
 _STEPS = 32
-# Before evicting, use a slot too large by up to this much: sizes that vary a little share their segments.
+# Prefer a slot oversized by up to this ratio to an eviction, so that similar sizes share segments.
 _LARGER = 9 / 8
 
 
 class Place(NamedTuple):
-    """A slot: the number of its segment, and its number there."""
+    """A segment number and a slot index within that segment."""
 
     segment: int
     slot: int
 
 
 class Segment(NamedTuple):
-    """The description in a segment file."""
+    """The layout of a segment file, as recorded in its header."""
 
     number: int
     slot_bytes: int
@@ -46,7 +46,7 @@ class Segment(NamedTuple):
         return (self.nbytes - SEGMENT_HEADER_BYTES) // self.slot_bytes
 
     def offset(self, slot: int) -> int:
-        """The offset of a slot in the file."""
+        """Return the byte offset of a slot in the file."""
         return SEGMENT_HEADER_BYTES + slot * self.slot_bytes
 
 
@@ -58,11 +58,12 @@ class _Occupied:
 
     @property
     def used(self) -> int:
+        """The number of occupied slots."""
         return len(self.keys) - len(self.free)
 
 
 def slot_bytes_for(record_bytes: int) -> int:
-    """The slot size for a record of this size."""
+    """Round a record size up to the nearest slot size."""
     if record_bytes <= SLOT_BYTES_MIN:
         return SLOT_BYTES_MIN
     step = (1 << (record_bytes - 1).bit_length()) // (2 * _STEPS)
@@ -70,14 +71,15 @@ def slot_bytes_for(record_bytes: int) -> int:
 
 
 def segment_bytes_for(capacity_bytes: int) -> int:
-    """The usual segment size for a store of `capacity_bytes`."""
+    """Return the default segment size for a store of `capacity_bytes`."""
     return max(SEGMENT_BYTES_MIN, capacity_bytes // SEGMENTS_USUAL)
 
 
 class Slots:
-    """The segments of one store. `held_bytes`, the size of all its files, stays within `capacity_bytes`.
+    """Tracks the free and occupied slots in a store's segments.
 
-    `occupied_bytes` counts the slots in use.
+    `allocated_bytes` is the size of all segments and stays within `capacity_bytes`. `occupied_bytes` is the size of the
+    slots in use.
     """
 
     def __init__(self, capacity_bytes: int) -> None:
@@ -86,17 +88,18 @@ class Slots:
         self.occupied_bytes = 0
         self._segment_bytes = segment_bytes_for(capacity_bytes)
         self._segments: dict[int, _Occupied] = {}
-        self._with_room: dict[int, dict[int, None]] = {}  # slot bytes -> numbers of segments with a free slot, in order
+        # Maps a slot size to the ordered segments that have a free slot.
+        self._with_room: dict[int, dict[int, None]] = {}
         self._next = 0
 
-    # -- segments -----------------------------------------------------------------------------------------------
+    # Segments
 
     def segments(self) -> list[Segment]:
-        """Every segment, oldest first."""
+        """Return all segments, oldest first."""
         return [self._segments[number].shape for number in sorted(self._segments)]
 
     def shape(self, number: int) -> Segment:
-        """The description of a segment."""
+        """Return the layout of segment `number`."""
         return self._segments[number].shape
 
     def add(self, shape: Segment) -> None:
@@ -107,54 +110,54 @@ class Slots:
         self._next = max(self._next, shape.number + 1)
 
     def lose(self, number: int) -> None:
-        """Remove a deleted segment."""
+        """Stop tracking a deleted segment."""
         segment = self._segments.pop(number)
         self._with_room[segment.shape.slot_bytes].pop(number, None)
         self.held_bytes -= segment.shape.nbytes
         self.occupied_bytes -= segment.used * segment.shape.slot_bytes
 
     def next_segment(self, slot_bytes: int, taken_bytes: int = 0) -> Segment | None:
-        """The segment to make for this slot size; None if there is no room. `taken_bytes` lie in other files."""
-        few = min(SLOTS_USUAL_MIN, self.capacity_bytes // SEGMENT_SHARE_MAX // slot_bytes)
-        slots = max(self._segment_bytes // slot_bytes, few, 1)
+        """Return the layout for a new segment, or None if it would exceed the capacity minus `reserved_bytes`."""
+        slots_min = min(SLOTS_USUAL_MIN, self.capacity_bytes // SEGMENT_SHARE_MAX // slot_bytes)
+        slots = max(self._segment_bytes // slot_bytes, slots_min, 1)
         nbytes = SEGMENT_HEADER_BYTES + -(-slots * slot_bytes // _PAGE_BYTES) * _PAGE_BYTES
         if self.held_bytes + taken_bytes + nbytes > self.capacity_bytes:
             return None
         return Segment(self._next, slot_bytes, nbytes)
 
     def skip(self, number: int) -> None:
-        """Never use this number: another kind of file has its name."""
+        """Skip a segment number whose file name is already taken."""
         self._next = max(self._next, number + 1)
 
     def to_drain(self, slot_bytes: int, without: Container[int] = ()) -> int | None:
-        """The emptiest segment of another slot size whose entries fit elsewhere at that size; None if there is none."""
+        """Return the emptiest segment of a different slot size whose entries fit into other segments, or None."""
         best: tuple[int, int] | None = None
         for size, numbers in self._with_room.items():
             if size == slot_bytes or not numbers:
                 continue
-            room = sum(len(self._segments[number].free) for number in numbers)
+            free_slots = sum(len(self._segments[number].free) for number in numbers)
             used, number = min((self._segments[number].used, number) for number in numbers)
             if (
                 number not in without
-                and used <= room - len(self._segments[number].free)
+                and used <= free_slots - len(self._segments[number].free)
                 and (best is None or (used, number) < best)
             ):
                 best = used, number
         return None if best is None else best[1]
 
-    # -- slots --------------------------------------------------------------------------------------------------
+    # Slots
 
     def take(self, slot_bytes: int, key: bytes, *, without: int | None = None) -> Place | None:
-        """Take a free slot of this size for `key`; None if there is none outside the segment `without`."""
+        """Reserve a slot of exactly this size for `key`, or return None if none is free outside segment `exclude`."""
         for number in self._with_room.get(slot_bytes, ()):
             if number != without:
-                place = Place(number, self._segments[number].free[-1])
-                self.occupy(place, key)
-                return place
+                location = Place(number, self._segments[number].free[-1])
+                self.occupy(location, key)
+                return location
         return None
 
     def take_larger(self, slot_bytes: int, key: bytes) -> Place | None:
-        """Take a free, slightly larger slot for `key`; None if there is none."""
+        """Reserve a slightly larger slot for `key`, or return None if none is free."""
         sizes = [size for size, numbers in self._with_room.items() if numbers and slot_bytes < size]
         if not sizes or min(sizes) > slot_bytes * _LARGER:
             return None
@@ -166,7 +169,7 @@ class Slots:
         assert segment.keys[place.slot] is None, place
         if segment.free[-1] == place.slot:
             segment.free.pop()
-        else:  # only while loading a store
+        else:  # This happens only during loading.
             segment.free.remove(place.slot)
         segment.keys[place.slot] = key
         self.occupied_bytes += segment.shape.slot_bytes
@@ -174,7 +177,7 @@ class Slots:
             self._with_room[segment.shape.slot_bytes].pop(place.segment, None)
 
     def free(self, place: Place) -> None:
-        """Free a slot. Ignored if its segment is gone."""
+        """Free a slot, unless its segment has been deleted."""
         segment = self._segments.get(place.segment)
         if segment is None:
             return
@@ -185,7 +188,7 @@ class Slots:
         self._with_room[segment.shape.slot_bytes][place.segment] = None
 
     def occupants(self, number: int) -> Iterator[tuple[Place, bytes]]:
-        """The entries of a segment."""
+        """Yield the location and key of each occupied slot in a segment."""
         for slot, key in enumerate(tuple(self._segments[number].keys)):
             if key is not None:
                 yield Place(number, slot), key

@@ -1,4 +1,4 @@
-"""Threads for the blocking calls of the disk tier."""
+"""Executors for the blocking calls of the disk tier."""
 
 from __future__ import annotations
 
@@ -13,49 +13,49 @@ _T = TypeVar("_T")
 
 
 class Threads(Protocol):
-    """Threads of a real process, or direct calls where no disk makes them block."""
+    """Runs blocking disk operations on behalf of the event loop."""
 
     async def read(self, work: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """Run `work` on one of a few threads."""
+        """Run `work` on a reader thread and return its result."""
 
     async def write(self, work: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """Run `work` on the one thread that writes."""
+        """Run `work` on the single writer thread and return its result."""
 
     def close(self) -> None:
-        """Accept no more calls."""
+        """Stop accepting work."""
 
 
 class RealThreads:
-    """`readers` threads to read and one to write, started when needed."""
+    """Uses `readers` reader threads and one writer thread, all started on demand."""
 
     def __init__(self, readers: int) -> None:
         self._readers = ThreadPoolExecutor(readers, "disk-read")
         self._writer = ThreadPoolExecutor(1, "disk-write")
 
     async def read(self, work: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """Run `work` on one of the readers."""
+        """Run `work` on a reader thread and return its result."""
         return await asyncio.get_running_loop().run_in_executor(self._readers, partial(work, *args, **kwargs))
 
     async def write(self, work: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """Run `work` on the writer."""
+        """Run `work` on the writer thread and return its result."""
         return await asyncio.get_running_loop().run_in_executor(self._writer, partial(work, *args, **kwargs))
 
     def close(self) -> None:
-        """Let the threads finish their work and end."""
+        """Shut down the threads without waiting for their remaining work."""
         self._readers.shutdown(wait=False)
         self._writer.shutdown(wait=False)
 
 
 class NoThreads:
-    """Runs every call directly: for directories in memory."""
+    """Runs every call on the event loop, which suits in-memory directories."""
 
     async def read(self, work: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """Now."""
+        """Yield to the event loop, then call `work` and return its result."""
         await asyncio.sleep(0)
         return work(*args, **kwargs)
 
     async def write(self, work: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """Now."""
+        """Yield to the event loop, then call `work` and return its result."""
         await asyncio.sleep(0)
         return work(*args, **kwargs)
 

@@ -1,1 +1,1 @@
-"""The memory tier and the arena under it; it shrinks when the device runs short."""
+"""The memory tier and its arena allocator, which shrink under memory pressure."""

@@ -1,8 +1,8 @@
-"""Reserves addresses for the arena: more than it may fill, as far as the system allows.
+"""Reserves virtual address space for the arena, exceeding its capacity where the system allows.
 
-A 64-bit system grants any number of addresses, and counts only used memory. A 32-bit process has at most 4 GiB of them,
-and maps 2 at a time; a limit (`ulimit -v`) may leave less; and a kernel set to never overcommit counts addresses
-against the memory of all processes.
+A 64-bit system grants almost any reservation and charges only for touched pages. A 32-bit process has at most 4 GiB of
+address space and can map 2 GiB at a time, and `ulimit -v` may allow less. With overcommit disabled, reservations count
+against the memory available to all processes.
 """
 
 from __future__ import annotations
@@ -14,49 +14,55 @@ from pathlib import Path
 from ....protocol.errors import InvalidValue
 
 MIB = 1024 * 1024
-# Addresses per byte of capacity. 1.25 loses no more between entries than 4 (`extents.py`); 1.125 loses 6 % with sizes
-# from 1 KB to 1 MB, and 1 loses 17 %. More than 1.25 lets the capacity grow at run time.
+# Address space per byte of capacity. A factor of 1.25 fragments no more than 4 does (`extents.py`). With sizes from 1
+# KB to 1 MB, 1.125 loses 6% and 1 loses 17%. Anything above 1.25 lets the capacity grow at run time.
 FACTOR, FACTOR_MIN = 4, 1.25
-# Left for the rest of the process: writes that wait for disk and cloud, and the stacks of threads.
+# Address space left for the rest of the process, such as write queues and thread stacks.
 LEFT_BYTES = 128 * MIB
 PAGES_MIN = 16
 
-_NO_RESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000)  # Python names it from 3.12 on
+_NO_RESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000)  # Older Python versions lack this constant.
 _RESERVED = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _NO_RESERVE
-MADV_REMOVE = getattr(mmap, "MADV_REMOVE", 9)  # there on Linux
+MADV_REMOVE = getattr(mmap, "MADV_REMOVE", 9)  # Linux only.
 _OVERCOMMIT = Path("/proc/sys/vm/overcommit_memory")
 _NEVER = "2"  # proc(5)
 
 
 def mapped(capacity_bytes: int, page_bytes: int = mmap.PAGESIZE) -> mmap.mmap:
-    """A mapping for an arena of `capacity_bytes`, in whole pages; InvalidValue tells how much would fit."""
+    """Return a page-aligned anonymous mapping for an arena of `capacity_bytes`.
+
+    Raises:
+        InvalidValue: If there is not enough address space. The message states the capacity that would fit.
+    """
     factors = (FACTOR_MIN,) if is_charged() else (FACTOR, FACTOR_MIN)
-    why = ""
+    reason = ""
     for factor in factors:
         try:
             return _map(capacity_bytes, factor, page_bytes)
         except OSError as error:
-            why = f": {error.strerror}"
-        except (OverflowError, ValueError):  # more than any process can have
-            why = ""
+            reason = f": {error.strerror}"
+        except (OverflowError, ValueError):  # The size exceeds what any process can map.
+            reason = ""
     raise InvalidValue(
-        f"memory of {capacity_bytes} bytes: no {FACTOR * capacity_bytes} bytes of addresses for it{why}; "
-        f"{fitting(capacity_bytes)} bytes of memory would fit"
+        f"Cannot reserve {FACTOR * capacity_bytes} bytes of address space "
+        f"for {capacity_bytes} bytes of memory{reason}. "
+        f"Reduce --memory; {fitting(capacity_bytes)} bytes of memory would fit."
     )
 
 
 def fitting(capacity_bytes: int) -> int:
-    """The part of `capacity_bytes` that addresses suffice for; in whole MiB if not all."""
+    """Return `capacity_bytes` if it can be mapped, or else the largest multiple of 1 MiB that can."""
     if _fits(capacity_bytes):
         return capacity_bytes
-    fits, fits_not = 0, -(-capacity_bytes // MIB)
-    while fits_not - fits > 1:
-        middle = (fits + fits_not) // 2
-        fits, fits_not = (middle, fits_not) if _fits(middle * MIB) else (fits, middle)
-    return fits * MIB
+    low, high = 0, -(-capacity_bytes // MIB)
+    while high - low > 1:
+        middle = (low + high) // 2
+        low, high = (middle, high) if _fits(middle * MIB) else (low, middle)
+    return low * MIB
 
 
 def _fits(capacity_bytes: int) -> bool:
+    """Return whether the minimum address space for this capacity can be reserved."""
     try:
         _map(capacity_bytes, FACTOR_MIN, mmap.PAGESIZE).close()
     except (OSError, OverflowError, ValueError):
@@ -65,20 +71,22 @@ def _fits(capacity_bytes: int) -> bool:
 
 
 def shared_mapping(descriptor: int, at: int, capacity_bytes: int, page_bytes: int) -> mmap.mmap:
-    """Like `mapped`, but of a memfd from byte `at` on; OSError if the system cannot do all that an arena needs."""
+    """Grow a memfd and map an arena at `offset`. Raises `OSError` if the system lacks the necessary support."""
     size = _space(capacity_bytes, FACTOR, page_bytes)
     os.ftruncate(descriptor, at + size)
     space = mmap.mmap(descriptor, size, offset=at)
-    space.madvise(MADV_REMOVE, 0, page_bytes)  # not every sandbox gives such memory back
+    space.madvise(MADV_REMOVE, 0, page_bytes)  # Some sandboxes cannot release shared pages.
     mmap.mmap(-1, LEFT_BYTES, flags=_RESERVED).close()
     return space
 
 
 def _space(capacity_bytes: int, factor: float, page_bytes: int) -> int:
+    """Return `factor` times the capacity, rounded up to whole pages and to at least `PAGES_MIN`."""
     return max(-(-int(factor * capacity_bytes) // page_bytes), PAGES_MIN) * page_bytes
 
 
 def _map(capacity_bytes: int, factor: float, page_bytes: int) -> mmap.mmap:
+    """Map `factor` times the capacity. Raises `OSError` unless `HEADROOM_BYTES` of address space remain."""
     space = mmap.mmap(-1, _space(capacity_bytes, factor, page_bytes), flags=_RESERVED)
     try:
         mmap.mmap(-1, LEFT_BYTES, flags=_RESERVED).close()
@@ -89,8 +97,8 @@ def _map(capacity_bytes: int, factor: float, page_bytes: int) -> mmap.mmap:
 
 
 def is_charged() -> bool:
-    """Whether reserved addresses count as used memory."""
+    """Return whether the kernel counts reserved address space as used memory."""
     try:
         return _OVERCOMMIT.read_text(encoding="ascii").strip() == _NEVER
-    except OSError:  # no such kernel
+    except OSError:  # This kernel has no such setting.
         return False

@@ -1,9 +1,8 @@
-"""Memory for features: one mapping, divided into slots; a slot is reused only when no part of the program uses it.
+"""An arena allocator that divides one memory mapping into reference-counted slots.
 
-A slot is handed out as a memoryview, and so is all that is made of it: a payload, data in a socket's queue, a user's
-array. None of them copies, and each keeps the slot's owner, a small array, alive; when the last one goes, the slot is
-free. So an entry may be evicted while its bytes are being sent, and the sender need not know of evictions. Slots that
-another program looks at stay as well (`pins.py`).
+Payloads, socket buffers and user arrays are all zero-copy views of a slot. Each view keeps the slot's owner, a small
+array, alive, and the slot is freed when the last view is released. An entry can therefore be evicted while it is being
+sent, without involving the sender. Slots pinned by client processes are also retained (`pins.py`).
 """
 
 from __future__ import annotations
@@ -27,41 +26,42 @@ if TYPE_CHECKING:
     from ....protocol.payload import Payload
     from .shared import SharedMemory
 
-# Entries of up to this many pages are moved together if memory is short: else each keeps a page from being given back.
+# Entries of up to this many pages are compacted when memory is low, because each can keep a page resident.
 MOVED_PAGES_MAX = 16
-# Growth of a process per entry, besides pages, with 25,000 entries of 1.3 KB: 1,183 with LRU, 1,419 with adaptive
-# LRU-K, 1,339 with predictive LRU-K (`python -m tests.bench.overhead`).
+# Process memory per entry, excluding arena pages. Measured with 25,000 entries of 1.3 KB: 1,183 with LRU, 1,419 with
+# adaptive LRU-K and 1,339 with predictive LRU-K (`python -m tests.bench.overhead`).
 ENTRY_BYTES = 1250
-# An announced payload gets a slot only up to this size; a larger one is copied once it is here and good.
+# Payloads up to this size are received directly into a slot. Larger ones are copied after validation.
 ARRIVING_BYTES_MAX = 1024 * 1024
 
 _NO_HUGE_PAGE = getattr(mmap, "MADV_NOHUGEPAGE", 15)
 
 
 class _Slot(np.ndarray[tuple[int], np.dtype[np.uint8]]):
-    """The owner of a slot's bytes. It informs its arena when nothing refers to them any more."""
+    """Owns a slot's bytes and notifies the arena when the last reference is dropped."""
 
-    __slots__ = ("let_go", "start")
+    __slots__ = ("release_queue", "start")
     start: int
-    let_go: deque[int]
+    release_queue: deque[int]
 
     def __del__(self) -> None:
-        if hasattr(self, "start"):  # else it is part of a slot, or the whole mapping
-            self.let_go.append(self.start)
+        if hasattr(self, "start"):  # Views of a slot and the array for the whole mapping have no `start`.
+            self.release_queue.append(self.start)
 
 
 class Arena:
-    """`memory.Room` in one mapping, where only used pages are resident. Any thread may let go of slots."""
+    """An `Allocator` backed by one mapping in which only used pages are resident. Any thread may release slots."""
 
     spare_share = 1 / 64
-    """The share of the capacity kept free, so that payloads can be received where they stay."""
+    """The fraction of the capacity kept free so that payloads can be received in place."""
 
     def __init__(
         self, capacity_bytes: int, page_bytes: int = mmap.PAGESIZE, shared: SharedMemory | None = None
     ) -> None:
-        """InvalidValue if the system grants no addresses for `capacity_bytes`.
+        """Create an arena, optionally in `shared` memory that local clients can read.
 
-        In `shared` memory, other programs of this device can read what is stored.
+        Raises:
+            InvalidValue: If there is not enough address space for `capacity_bytes`.
         """
         self._shared = shared
         self._pins = None if shared is None else shared.pins
@@ -72,32 +72,32 @@ class Arena:
         """The limit to which the capacity may grow."""
         self._extents = Extents(len(self._map), self._give_back, page_bytes)
         self._moved_bytes_max = MOVED_PAGES_MAX * page_bytes
-        with contextlib.suppress(OSError):  # a kernel without huge pages
+        with contextlib.suppress(OSError):  # The kernel may not support huge pages.
             # A huge page of 2 MiB would stay resident for a single feature in it.
             self._map.madvise(_NO_HUGE_PAGE)
         self._bytes = np.frombuffer(self._map, np.uint8).view(_Slot)
-        self._keys: dict[int, bytes] = {}  # of small payloads, by their start
+        self._keys: dict[int, bytes] = {}  # Keys of small payloads by offset.
         self._sparse: list[int] = []
-        self._let_go: deque[int] = deque()  # starts of released slots
-        self._pinned: list[int] = []  # starts of those that programs still look at
+        self._let_go: deque[int] = deque()  # Offsets of released slots.
+        self._pinned: list[int] = []  # Offsets of released slots that clients still pin.
 
     @property
     def used_bytes(self) -> int:
-        """Bytes of the slots still in use."""
+        """The total size of the slots still in use."""
         self._collect()
         return self._extents.live_bytes
 
     @property
     def resident_bytes(self) -> int:
-        """Memory that the arena takes."""
+        """The total size of the arena's resident pages."""
         return self._extents.resident_bytes
 
     def footprint(self, payload: Payload) -> int:
-        """The memory that `payload` takes."""
+        """Return the size of `payload`, rounded up to the arena's alignment."""
         return rounded(payload.nbytes)
 
     def place(self, payload: Payload, resident_max: int) -> Payload | None:
-        """`payload` in a slot, copied unless it has one; None if that needs more than `resident_max` bytes resident."""
+        """Return `payload` backed by a slot, copying it if necessary, or None if that would exceed `resident_max`."""
         if (slot := self._slot(payload)) is not None:
             self.trim(resident_max)
             if self.resident_bytes > resident_max:
@@ -107,12 +107,12 @@ class Arena:
         return self._copied(payload, slot) if slot is not None else None
 
     def arriving(self, size: int, resident_max: int) -> memoryview:
-        """A buffer to receive `size` bytes into: a slot if there is room and the size allows it."""
+        """Return a receive buffer of `size` bytes, from the arena if possible and otherwise from the heap."""
         slot = self.allocate(size, resident_max) if size <= ARRIVING_BYTES_MAX else None
         return slot.data if slot is not None else uninitialized(size)
 
     def sparse(self) -> list[bytes]:
-        """The keys of small payloads in the block that keeps most pages from being given back."""
+        """Return the keys of the small payloads in the next most fragmented block."""
         self._collect()
         if not self._sparse:
             self._sparse = self._extents.sparse_blocks()
@@ -123,28 +123,28 @@ class Arena:
         return keys
 
     def moved(self, payload: Payload) -> Payload | None:
-        """A small payload in a new slot beside others moved before; None if it is large, or there is no room."""
+        """Copy a small payload next to previously relocated ones. Returns None if it is too large or does not fit."""
         if payload.nbytes > self._moved_bytes_max:
             return None
-        # Allow some more pages until the moved payloads have left their own.
+        # Allow a few extra pages until the old slots are released.
         resident_max = self.resident_bytes + 2 * self._extents.page_bytes + payload.nbytes
         slot = self.allocate(payload.nbytes, resident_max, is_moving=True)
         return self._copied(payload, slot) if slot is not None else None
 
     def let_go(self, payload: Payload) -> None:
-        """Note that the store drops `payload`; its slot stays in use until nothing else refers to it."""
+        """Remove `payload` from the shared index. Its slot is freed when the last reference is dropped."""
         if self._shared is not None:
             self._shared.remove(payload.key.packed)
 
     def trim(self, resident_max: int) -> None:
-        """Give unused memory back until at most `resident_max` bytes are resident."""
+        """Release unused pages to the OS until at most `resident_max` bytes are resident."""
         self._collect()
         self._extents.trim(resident_max)
 
     def take_back(self) -> None:
-        """Free what programs look at no more, and give back the pages that they have made resident.
+        """Free slots that clients have unpinned, and release unused pages that clients have faulted in.
 
-        They may read where features lay until just now.
+        A client can fault in a page by reading an entry that has just been evicted.
         """
         self._let_go.extend(self._pinned)
         self._pinned.clear()
@@ -160,28 +160,30 @@ class Arena:
         self._extents.check()
 
     def allocate(self, size: int, resident_max: int, *, is_moving: bool = False) -> _Slot | None:
-        """A writable slot of `size` bytes, free again once nothing refers to it."""
+        """Return a writable, reference-counted slot of `size` bytes, or None if it does not fit."""
         self._collect()
         start = self._extents.allocate(size, resident_max, from_largest=is_moving)
         if start is None:
             return None
         slot = cast("_Slot", self._bytes[start : start + size])
-        slot.start, slot.let_go = start, self._let_go
+        slot.start, slot.release_queue = start, self._let_go
         return slot
 
     def _slot(self, payload: Payload) -> _Slot | None:
-        """The slot that `payload` fills; None if it fills none."""
-        held = payload.held
-        owner = held.obj if isinstance(held, memoryview) else held
-        if isinstance(owner, _Slot) and owner.let_go is self._let_go and len(owner) == payload.nbytes:
+        """Return the slot of this arena that `payload` fills exactly, or None."""
+        buffer = payload.held
+        owner = buffer.obj if isinstance(buffer, memoryview) else buffer
+        if isinstance(owner, _Slot) and owner.release_queue is self._let_go and len(owner) == payload.nbytes:
             return owner
         return None
 
     def _copied(self, payload: Payload, slot: _Slot) -> Payload:
+        """Copy `payload` into `slot` and return the payload backed by that slot."""
         slot.data[:] = payload.data
         return self._kept(payload, slot)
 
     def _kept(self, payload: Payload, slot: _Slot) -> Payload:
+        """Index a filled slot for compaction and for clients, and return the payload backed by it."""
         if payload.nbytes <= self._extents.block_bytes:
             self._keys[slot.start] = payload.key.packed
         if self._shared is not None:
@@ -189,12 +191,12 @@ class Arena:
         return payload.at(slot)
 
     def _collect(self) -> None:
-        """Free the released slots, here on the store's own thread, but for those that programs look at."""
+        """Free released slots that no client has pinned. This must run on the store's thread."""
         if not self._let_go:
             return
         pins: Collection[int] = ()
         if self._pins is not None and self._pins.programs:
-            pins = self._pins.held()  # none of these slots is in the index any more
+            pins = self._pins.held()  # These slots have already been removed from the shared index.
             self._let_go.extend(self._pinned)
             self._pinned.clear()
         while self._let_go:
@@ -206,4 +208,5 @@ class Arena:
                 self._extents.free(start)
 
     def _give_back(self, start: int, size: int) -> None:
+        """Return a range of pages to the OS with madvise."""
         self._map.madvise(mmap.MADV_DONTNEED if self._shared is None else MADV_REMOVE, start, size)

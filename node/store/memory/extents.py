@@ -1,9 +1,9 @@
-"""Tracks which bytes of the arena are allocated, and which of its pages are resident. The pure half of `arena.py`.
+"""Tracks the arena's allocated ranges and resident pages, without touching the memory itself.
 
-`tests/bench/fragmentation.py` measures the loss to fragmentation. A full arena loses 1 to 2 % with one size and with
-mixes of all sizes from 0.5 KB to 1 MB, and 2.5 % if small sizes change; 3.3 % at worst. That includes the 64th kept
-free for arriving payloads. Without moving entries (`sparse_blocks`) changing sizes cost 5.5 %, at worst 8.8 %. Pages of
-16 KiB instead of 4 lose 1 to 3 %, at worst 4.2 %; 64 KiB 1 to 5 %, at worst 6.0 %.
+`tests/bench/fragmentation.py` measures fragmentation. A full arena loses 1 to 2% with a single size or a mix from 0.5
+KB to 1 MB, and 2.5% (3.3% at worst) if small sizes change over time. This includes the 1/64 reserved for incoming
+payloads. Without compaction (`sparse_blocks`), changing sizes cost 5.5% (8.8% at worst). With 16 KiB pages instead of 4
+KiB, the loss is 1 to 3% (4.2% at worst), and with 64 KiB pages it is 1 to 5% (6.0% at worst).
 """
 
 from __future__ import annotations
@@ -15,37 +15,37 @@ import numpy as np
 
 from ....protocol.shared_memory import ALIGNMENT, rounded
 
-# Blocks of this many pages are searched for small entries that keep pages from being given back.
+# Fragmentation is measured in blocks of this many pages.
 BLOCK_PAGES = 16
-# Report this many of the worst at a time: the search takes as long as some hundred allocations.
+# Return this many blocks per search, because a search costs as much as several hundred allocations.
 SPARSE_BLOCKS = 64
 
 
 class Extents:
-    """Allocations in an address space several times larger than the memory that may be resident.
+    """A best-fit allocator over an address space several times larger than the resident memory limit.
 
-    Addresses are free, so there are no size classes and no compaction. An allocation takes the smallest hole that fits,
-    and among equal ones the latest, whose pages are resident and warm. If resident memory is short, whole pages inside
-    other holes go back to the system. Only free space on pages that hold live data is lost; where that data is small
-    its owner may move it elsewhere (`sparse_blocks`, `starts_in`).
+    Address space is plentiful, so no size classes or global compaction are needed. Among equal holes, the most recent
+    is chosen because its pages are resident and warm. When memory is low, whole pages inside other holes are returned
+    to the OS. Only free space on partly used pages is wasted, and the caller can recover it by relocating small
+    allocations (`sparse_blocks`, `starts_in`).
 
-    All features of one encoder have one size. So a freed range first waits for an allocation of exactly its size; it
-    joins its neighbours as a hole only when another size is needed.
+    All features of an encoder have the same size, so coalescing is deferred. A freed range stays on an exact-size free
+    list and merges with its neighbors only when another size is needed.
 
-    `give_back` is called with the first byte and size of pages no longer needed.
+    `release_pages` is called with the offset and size of each page range that is no longer needed.
     """
 
     def __init__(self, space_bytes: int, give_back: Callable[[int, int], None], page_bytes: int) -> None:
-        """`page_bytes`: the system's page size: 4 KiB, or 16 or 64 on some devices."""
+        """Create an empty address space. `page_bytes` is the system page size: 4, 16 or 64 KiB."""
         pages = -(-space_bytes // page_bytes)
         self.page_bytes = page_bytes
         self.block_bytes = BLOCK_PAGES * page_bytes
         blocks = -(-space_bytes // self.block_bytes)
         self.space_bytes = pages * page_bytes
         self.live_bytes = 0
-        """Bytes allocated, each allocation rounded up to 64."""
+        """The total size of all allocations, each rounded up to a multiple of 64."""
         self.resident_bytes = 0
-        """Bytes of pages that were used and not given back since."""
+        """The total size of the pages that have been used and not yet released."""
         self._give_back = give_back
         self._is_resident = np.zeros(blocks * BLOCK_PAGES, np.bool_)
         self._live: dict[int, int] = {}  # start -> bytes
@@ -60,36 +60,36 @@ class Extents:
         self._add_hole(0, self.space_bytes, is_warm=False)
 
     def __len__(self) -> int:
-        """The number of allocations."""
+        """Return the number of allocations."""
         return len(self._live)
 
     def starts(self) -> Iterable[int]:
-        """The starts of all allocations."""
+        """Return the offsets of all allocations."""
         return self._live.keys()
 
     def size_of(self, start: int) -> int:
-        """The bytes of the allocation at `start`, rounded up to 64."""
+        """Return the size of the allocation at `start`, rounded up to a multiple of 64."""
         return self._live[start]
 
     def allocate(self, size: int, resident_max: int, *, from_largest: bool = False) -> int | None:
-        """The start of `size` allocated bytes; None if no hole fits, or over `resident_max` bytes would be resident.
+        """Allocate `size` bytes and return the offset, or None if no hole fits within `resident_max`.
 
-        `from_largest` takes from the largest hole, so that consecutive allocations lie side by side.
+        `from_largest` selects the largest hole, so that consecutive allocations are adjacent.
         """
         size = rounded(size)
         if self.resident_bytes > resident_max:
             self.trim(resident_max)
             if self.resident_bytes > resident_max:
                 return None
-        if not from_largest and (waiting := self._freed.get(size)):
-            start = waiting.pop()
+        if not from_largest and (free_list := self._freed.get(size)):
+            start = free_list.pop()
             self._count(start, size, 1)
             return start
         self._make_holes()
-        at = bisect_left(self._sizes, size)
-        if at == len(self._sizes):
+        index = bisect_left(self._sizes, size)
+        if index == len(self._sizes):
             return None
-        hole = self._sizes[-1 if from_largest else at]
+        hole = self._sizes[-1 if from_largest else index]
         start = next(reversed(self._starts[hole]))
         if start in self._warm:
             self._drop_hole(start, hole)
@@ -97,18 +97,18 @@ class Extents:
                 self._add_hole(start + size, hole - size, is_warm=True)
         else:
             pages = self._is_resident[start // self.page_bytes : -(-(start + size) // self.page_bytes)]
-            lacking = (len(pages) - int(np.count_nonzero(pages))) * self.page_bytes
-            # Trim the other holes first: this one would give back the very pages it is taken for.
+            extra_bytes = (len(pages) - int(np.count_nonzero(pages))) * self.page_bytes
+            # Exclude this hole from trimming, because its pages are about to be used.
             self._maybe_warm.pop(start, None)
-            self.trim(resident_max - lacking)
+            self.trim(resident_max - extra_bytes)
             self._maybe_warm[start] = None
-            if self.resident_bytes + lacking > resident_max:
+            if self.resident_bytes + extra_bytes > resident_max:
                 return None
             self._drop_hole(start, hole)
             if hole > size:
                 self._add_hole(start + size, hole - size, is_warm=False)
             pages[:] = True
-            self.resident_bytes += lacking
+            self.resident_bytes += extra_bytes
         self._count(start, size, 1)
         return start
 
@@ -119,7 +119,7 @@ class Extents:
         self._freed.setdefault(size, []).append(start)
 
     def _count(self, start: int, size: int, sign: int) -> None:
-        """Count a new allocation (1), or one that ends (-1)."""
+        """Update the usage totals for a new allocation (`sign` is 1) or a freed one (`sign` is -1)."""
         if sign > 0:
             self._live[start] = size
         else:
@@ -135,38 +135,39 @@ class Extents:
                 self._live_in_block[first + 1 : last] += sign * self.block_bytes
 
     def sparse_blocks(self) -> list[int]:
-        """The starts of the blocks with most resident bytes per live byte, the worst last.
+        """Return the offsets of the blocks that waste the most resident memory, worst last.
 
-        Only blocks where moving the live bytes frees a page.
+        A block is included only if relocating its contents would free at least a page.
         """
         resident = self._is_resident.reshape(-1, BLOCK_PAGES).sum(axis=1, dtype=np.int64) * self.page_bytes
-        won = resident - self._live_in_block
-        won[(self._live_in_block == 0) | (won < self.page_bytes)] = 0
-        few = min(SPARSE_BLOCKS, len(won))
-        worst = np.argpartition(won, -few)[-few:]
-        ranked = sorted((int(won[block]), int(block)) for block in worst if won[block])
+        reclaimable = resident - self._live_in_block
+        reclaimable[(self._live_in_block == 0) | (reclaimable < self.page_bytes)] = 0
+        count = min(SPARSE_BLOCKS, len(reclaimable))
+        worst = np.argpartition(reclaimable, -count)[-count:]
+        ranked = sorted((int(reclaimable[block]), int(block)) for block in worst if reclaimable[block])
         return [block * self.block_bytes for _, block in ranked]
 
     def starts_in(self, block: int) -> list[int]:
-        """The starts of all allocations that begin in the block at `block`."""
+        """Return the offsets of all allocations that begin in the block at offset `block`."""
         starts = []
-        at, end = block, block + self.block_bytes
-        while at < end:
-            if (size := self._live.get(at)) is not None:
-                starts.append(at)
-                at += size
+        offset, end = block, block + self.block_bytes
+        while offset < end:
+            if (size := self._live.get(offset)) is not None:
+                starts.append(offset)
+                offset += size
             else:
-                at += self._holes.get(at, ALIGNMENT)
+                offset += self._holes.get(offset, ALIGNMENT)
         return starts
 
     def _make_holes(self) -> None:
-        """Turn freed and unused ranges into holes."""
+        """Empty the exact-size free lists, merging their ranges into holes."""
         for size, starts in self._freed.items():
             for start in starts:
                 self._make_hole(start, size)
         self._freed.clear()
 
     def _make_hole(self, start: int, size: int) -> None:
+        """Turn a freed range into a hole, merging it with adjacent holes."""
         is_warm = True
         if (before := self._hole_ends.get(start)) is not None:
             is_warm = before in self._warm
@@ -178,26 +179,26 @@ class Extents:
         self._add_hole(start, size, is_warm=is_warm)
 
     def trim(self, resident_max: int) -> None:
-        """Give back unused pages, from the oldest holes first, until `resident_max` bytes are resident."""
+        """Release unused pages, oldest holes first, until at most `resident_max` bytes are resident."""
         if self.resident_bytes > resident_max:
             self._make_holes()
         while self.resident_bytes > resident_max and self._maybe_warm:
             start = next(iter(self._maybe_warm))
             first, last = -(-start // self.page_bytes), (start + self._holes[start]) // self.page_bytes
-            here = np.flatnonzero(self._is_resident[first:last])
+            resident = np.flatnonzero(self._is_resident[first:last])
             excess = -(-(self.resident_bytes - resident_max) // self.page_bytes)
-            if len(here) <= excess:
+            if len(resident) <= excess:
                 del self._maybe_warm[start]
-            here = here[:excess]
-            if len(here):
+            resident = resident[:excess]
+            if len(resident):
                 self._warm.discard(start)
-                low, high = first + int(here[0]), first + int(here[-1]) + 1
+                low, high = first + int(resident[0]), first + int(resident[-1]) + 1
                 self._give_back(low * self.page_bytes, (high - low) * self.page_bytes)
                 self._is_resident[low:high] = False
-                self.resident_bytes -= len(here) * self.page_bytes
+                self.resident_bytes -= len(resident) * self.page_bytes
 
     def cold(self) -> list[tuple[int, int]]:
-        """Start and size of each range of pages that are not resident."""
+        """Return the offset and size of each range of nonresident pages."""
         edges = np.flatnonzero(np.diff(self._is_resident, prepend=True, append=True)) * self.page_bytes
         return [(int(start), int(min(end, self.space_bytes) - start)) for start, end in edges.reshape(-1, 2)]
 
@@ -228,6 +229,7 @@ class Extents:
                 assert self._is_resident[start // self.page_bytes : -(-(start + size) // self.page_bytes)].all()
 
     def _add_hole(self, start: int, size: int, *, is_warm: bool) -> None:
+        """Index a free range. `is_warm` means that all its pages are resident."""
         self._holes[start] = size
         self._hole_ends[start + size] = start
         if (starts := self._starts.get(size)) is None:
@@ -240,6 +242,7 @@ class Extents:
             self._maybe_warm[start] = None
 
     def _drop_hole(self, start: int, size: int) -> int:
+        """Remove a free range from the indexes and return its size."""
         del self._holes[start]
         del self._hole_ends[start + size]
         starts = self._starts[size]

@@ -1,4 +1,4 @@
-"""The memory tier: payloads by key, bounded in bytes; an eviction policy picks which go."""
+"""A size-bounded in-memory payload store with a pluggable eviction policy."""
 
 from __future__ import annotations
 
@@ -18,82 +18,82 @@ if TYPE_CHECKING:
     from ....protocol.payload import Payload
     from ...eviction.policy import EvictionPolicy, Facts
 
-# Memory per entry besides its payload on the heap: Payload, memoryview, key, and a policy's record.
+# Heap overhead per entry for the Payload object, memoryview, key and policy record.
 ENTRY_OVERHEAD_BYTES = 700
-# If this share of the capacity lies between entries, move small ones before evicting any. A 64th is spare.
+# Compact before evicting if this fraction of the capacity is unused. That includes the 1/64 reserve.
 FRAGMENTED_SHARE = 1 / 40
 # Limit on evicted bytes still being sent: a peer that reads slowly must not empty the store.
 PINNED_SHARE_MAX = 0.5
-# Sketch this many tokens: for 196 × 768 that takes a third of the time of sketching all.
+# Sketch only this many tokens. For 196 × 768 features, that takes a third as long as sketching them all.
 SKETCHED_TOKENS = 16
 
 
 class Room(Protocol):
-    """Memory that payloads lie in: `Heap`, or `arena.Arena`."""
+    """Provides memory for payloads. It is implemented by `HeapAllocator` and `Arena`."""
 
     spare_share: float
-    """The share of the capacity kept free for arriving payloads."""
+    """The fraction of the capacity kept free for incoming payloads."""
     capacity_bytes_max: int
     """The limit to which a store's capacity may grow."""
     entry_bytes: int
-    """Memory per entry besides its payload."""
+    """The memory overhead per entry."""
 
     @property
     def used_bytes(self) -> int:
-        """Bytes in use, including payloads that the store dropped and other parts still use."""
+        """The number of bytes in use, including dropped payloads that are still referenced."""
 
     @property
     def resident_bytes(self) -> int:
-        """Memory that the room takes."""
+        """The physical memory held by the allocator."""
 
     def footprint(self, payload: Payload) -> int:
-        """The memory that `payload` takes here."""
+        """Return the number of bytes needed to store `payload`."""
 
     def place(self, payload: Payload, resident_max: int) -> Payload | None:
-        """`payload` as placed here; None if that needs more than `resident_max` bytes resident."""
+        """Return `payload` backed by this allocator, or None if resident memory would exceed `resident_max`."""
 
     def arriving(self, size: int, resident_max: int) -> memoryview:
-        """A buffer to receive `size` bytes into, placed here later if they are good."""
+        """Return a buffer for receiving a payload of `size` bytes, to be validated and then passed to `place`."""
 
     def moved(self, payload: Payload) -> Payload | None:
-        """`payload` moved elsewhere, so that its old memory can be given back; None if that does not help."""
+        """Return a relocated copy of `payload` to reduce fragmentation, or None if that would not help."""
 
     def sparse(self) -> list[bytes]:
-        """Keys of payloads that keep much memory from being given back; moving them all would free it."""
+        """Return the keys of payloads whose relocation would free resident pages."""
 
     def let_go(self, payload: Payload) -> None:
-        """Note that the store drops `payload`."""
+        """Notify the allocator that the store has dropped `payload`."""
 
     def trim(self, resident_max: int) -> None:
-        """Give unused memory back until at most `resident_max` bytes are resident."""
+        """Release unused memory to the OS until at most `resident_max` bytes are resident."""
 
     def take_back(self) -> None:
-        """Give back what programs that read here have made resident."""
+        """Release memory that was kept resident only by shared-memory clients."""
 
     def check(self) -> None:
         """Assert that the bookkeeping is consistent."""
 
 
 class MemoryStore:
-    """Payloads by packed key. Their memory never exceeds `capacity_bytes`, except just after that has shrunk."""
+    """Stores payloads by packed key. Memory use exceeds `capacity_bytes` only briefly after it is reduced."""
 
     def __init__(self, capacity_bytes: int, policy: EvictionPolicy[bytes], room: Room | None = None) -> None:
         self.capacity_bytes = capacity_bytes
         self.evicted: Counter[str] = Counter()
-        """Entries that left, by reason: `capacity` to make room; else as passed to `resize` and `remove`."""
+        """Removal counts by reason: `capacity`, or the reason passed to `resize` or `remove`."""
         self.on_evict: Callable[[Payload], None] | None = None
         """Called with each evicted payload."""
         self.on_change: Callable[[bytes], None] | None = None
-        """Called with each key that came or went, after the change."""
+        """Called with each key after it is added or removed."""
         self._policy = policy
         self._wants_sketches = isinstance(policy, Sketching)
         self._room = room if room is not None else Heap()
         self._payloads: dict[bytes, Payload] = {}
         self.uses = Uses(policy, self._payloads)
-        """Uses of entries: whoever answers from this store notes them here."""
+        """The buffer in which readers record their accesses."""
         self._payload_bytes = 0
-        self._encoders: Counter[bytes] = Counter()  # entries per encoder, by its digest
-        self._ceiling = capacity_bytes  # the present limit, while the store shrinks to its capacity
+        self._encoders: Counter[bytes] = Counter()  # Entry counts by encoder digest.
+        self._ceiling = capacity_bytes  # The effective limit while the store shrinks toward its capacity.
         self._shrinks_for = ""
 
     def __len__(self) -> int:
@@ -107,69 +107,69 @@ class MemoryStore:
 
     @property
     def used_bytes(self) -> int:
-        """Memory that the entries take, bookkeeping included."""
+        """The memory used by entries, including overhead."""
         return self._payload_bytes + len(self._payloads) * self._room.entry_bytes
 
     @property
     def pinned_bytes(self) -> int:
-        """Bytes in use outside the entries: evicted ones still being sent, and arriving ones."""
+        """The memory held by evicted payloads that are still being sent and by receive buffers."""
         return self._room.used_bytes - self._payload_bytes
 
     @property
     def resident_bytes(self) -> int:
-        """Memory that the whole store takes."""
+        """The physical memory used by the store, including overhead and fragmentation."""
         return self._room.resident_bytes + len(self._payloads) * self._room.entry_bytes
 
     @property
     def utilisation(self) -> float:
-        """The share of the capacity that entries take."""
+        """The fraction of the capacity used by entries."""
         return self.used_bytes / self.capacity_bytes
 
     def policy_counters(self) -> Mapping[str, Any]:
-        """The counters of the eviction policy."""
+        """Return the eviction policy's counters, if it has any."""
         return self._policy.counters() if isinstance(self._policy, Counting) else {}
 
     @property
     def evictions(self) -> int:
-        """Entries that left, for any reason."""
+        """The number of entries evicted or deleted for any reason."""
         return self.evicted.total()
 
     def get(self, key: bytes) -> Payload | None:
-        """The payload of `key`; counts as a use."""
+        """Return the payload for `key` and record the access, or return None on a miss."""
         payload = self._payloads.get(key)
         if payload is not None:
             self.uses.note_held((key,))
         return payload
 
     def peek(self, key: bytes) -> Payload | None:
-        """The payload of `key`; counts as no use."""
+        """Return the payload for `key`, or None, without recording an access."""
         return self._payloads.get(key)
 
     def peek_many(self, keys: Iterable[bytes]) -> list[Payload | None]:
-        """The payload of each of `keys`; counts as no use."""
+        """Return the payload or None for each key, without recording accesses."""
         return list(map(self._payloads.get, keys))
 
     def touch(self, key: bytes) -> None:
-        """Count a use of `key` that no request made, if it is held."""
+        """Report an access that did not come from a request to the eviction policy. Unknown keys are ignored."""
         if key in self._payloads:
             self.uses.tell()
             self._policy.hit(key)
 
     def put(self, payload: Payload, facts: Facts = NO_FACTS) -> bool:
-        """Keep `payload` in place of its key's former one, evicting others; False if it exceeds the whole store.
+        """Store or overwrite an entry, evicting others as needed. Returns False if it cannot fit.
 
-        The eviction policy gets the `facts`, and a sketch of the features if it wants one.
+        The eviction policy receives `hints`, plus a sketch of the features if it requires one.
         """
         key = payload.key.packed
         self.uses.tell()
         self._remove(key)
-        kept = self._placed(payload)
-        if kept is None:
+        stored = self._placed(payload)
+        if stored is None:
             return False
         if self._wants_sketches and facts.sketch is None:
-            facts = facts._replace(sketch=sketch(kept.mean_token(SKETCHED_TOKENS)[None]))
-        size = self._room.footprint(kept)
-        self._payloads[key] = kept
+            facts = facts._replace(sketch=sketch(stored.mean_token(SKETCHED_TOKENS)[None]))
+        size = self._room.footprint(stored)
+        self._payloads[key] = stored
         self._payload_bytes += size
         self._encoders[key[DIGEST_BYTES:]] += 1
         self._policy.admit(key, size + self._room.entry_bytes, facts)
@@ -179,105 +179,113 @@ class MemoryStore:
         return True
 
     def has_room(self, payload: Payload) -> bool:
-        """Whether `payload` probably fits without an eviction, now or to restore the spare."""
+        """Return whether `payload` is likely to fit without causing an eviction or using the reserve."""
         used_max = self._resident_max(len(self._payloads) + 1) - self._spare_bytes
         return self._room.used_bytes + self._room.footprint(payload) <= used_max
 
     def arriving(self, size: int) -> memoryview:
-        """A buffer to receive `size` bytes into; announced payloads evict nothing."""
+        """Return a buffer for receiving a payload of `size` bytes. This never evicts entries."""
         return self._room.arriving(size, self._resident_max(len(self._payloads) + 1))
 
     def remove(self, key: bytes, reason: str = "forgotten") -> bool:
-        """Forget `key` and count it under `reason`; False if it was not here."""
+        """Delete `key`, count the removal under `reason` and return whether the key was present."""
         if not self._remove(key):
             return False
         self.evicted[reason] += 1
         return True
 
     def by_worth(self) -> list[bytes]:
-        """The keys, the most valuable first; if the policy has no order, the newest first."""
+        """Return the keys, most valuable first, or newest first if the policy cannot rank them."""
         self.uses.tell()
         if isinstance(self._policy, Ranking):
             return list(self._policy.by_worth())
         return list(self._payloads)[::-1]
 
     def count_of(self, encoder: bytes) -> int:
-        """The number of entries of an encoder, by the digest of its identity."""
+        """Return the number of entries for an encoder digest."""
         return self._encoders[encoder]
 
     def keys_of_image(self, digest: bytes) -> list[bytes]:
-        """Every key of the image `digest`, of all encoders."""
+        """Return the keys for an image digest across all encoders."""
         return [key for encoder in self._encoders if (key := digest + encoder) in self._payloads]
 
-    # -- a new capacity -----------------------------------------------------------------------------------------
+    # Resizing
 
     def resize(self, capacity_bytes: int, reason: str) -> None:
-        """Change the capacity. If the store holds more, it stops growing, and needs calls of `settle`.
+        """Set the capacity. If the store exceeds it, growth stops and the caller must call `shrink_step` repeatedly.
 
-        InvalidValue if there are no addresses for so much. Evictions for this count under `reason`.
+        The resulting evictions are counted under `reason`.
+
+        Raises:
+            InvalidValue: If the capacity is too small or exceeds the reserved address space.
         """
-        least, most = self._room.entry_bytes, self._room.capacity_bytes_max
-        if not least <= capacity_bytes <= most:
-            raise InvalidValue(f"memory of {capacity_bytes} bytes: must be between {least} and {most}")
+        minimum, maximum = self._room.entry_bytes, self._room.capacity_bytes_max
+        if not minimum <= capacity_bytes <= maximum:
+            raise InvalidValue(
+                f"Memory capacity is {capacity_bytes} bytes; it must be between {minimum} and {maximum}."
+            )
         self._ceiling = max(capacity_bytes, self.resident_bytes)
         self.capacity_bytes = capacity_bytes
         self._shrinks_for = reason
         self._policy.resize(capacity_bytes)
 
     def settle(self, steps_max: int = 64) -> bool:
-        """Evict and give memory back, in at most `steps_max` steps; whether the store is within its capacity."""
-        room = self._room
+        """Evict or compact up to `steps_max` times, and return whether the store is now within its capacity."""
+        allocator = self._room
         for _ in range(steps_max):
             resident_max = self._resident_max(len(self._payloads), self.capacity_bytes)
-            room.trim(resident_max)
-            if room.resident_bytes <= resident_max or not self._payloads:  # the rest is being sent
+            allocator.trim(resident_max)
+            if allocator.resident_bytes <= resident_max or not self._payloads:  # Any remainder is still being sent.
                 break
-            # Free a little more than needed: moved entries still share a page here and there.
-            if room.used_bytes > resident_max - resident_max // 32 or not self._wins_by_moving(resident_max):
+            # Free slightly more than necessary, because compaction leaves some pages partly used.
+            if allocator.used_bytes > resident_max - resident_max // 32 or not self._wins_by_moving(resident_max):
                 self._evict(self._shrinks_for)
         self._ceiling = max(self.capacity_bytes, self.resident_bytes)
         return self._ceiling == self.capacity_bytes
 
     def take_back(self) -> None:
-        """Give back the memory that programs have made resident by reading here."""
+        """Release memory that was kept resident only by shared-memory clients."""
         self._room.take_back()
 
     def _wins_by_moving(self, resident_max: int) -> bool:
-        """Move some entries together; whether that let memory be given back."""
+        """Compact some entries, release unused pages and return whether resident memory decreased."""
         before = self._room.resident_bytes
         if not self._move_together():
             return False
         self._room.trim(resident_max)
         return self._room.resident_bytes < before
 
-    # -- inside -------------------------------------------------------------------------------------------------
+    # Internals
 
     def _resident_max(self, entries: int, capacity_bytes: int | None = None) -> int:
-        """The part of the capacity left for payloads, with this many entries."""
+        """Return the bytes available for payloads after subtracting the overhead of `entries` entries."""
         return (self._ceiling if capacity_bytes is None else capacity_bytes) - entries * self._room.entry_bytes
 
     def _placed(self, payload: Payload) -> Payload | None:
-        room = self._room
-        if room.footprint(payload) + room.entry_bytes > self.capacity_bytes:
+        """Compact and evict until `payload` fits. Returns the stored payload, or None if it cannot fit."""
+        allocator = self._room
+        if allocator.footprint(payload) + allocator.entry_bytes > self.capacity_bytes:
             return None
-        may_move = True
-        while (kept := room.place(payload, self._resident_max(len(self._payloads) + 1))) is None:
+        may_compact = True
+        while (stored := allocator.place(payload, self._resident_max(len(self._payloads) + 1))) is None:
             if not self._payloads or self._is_pinned():
                 return None
-            if may_move and self._is_fragmented() and self._move_together():
-                may_move = False  # once for each eviction: payloads in use by others cannot move
+            if may_compact and self._is_fragmented() and self._move_together():
+                may_compact = (
+                    False  # Compact once per eviction, because payloads that are still referenced cannot move.
+                )
                 continue
             self._evict("capacity")
-            may_move = True
-        return kept
+            may_compact = True
+        return stored
 
     def _is_fragmented(self) -> bool:
-        """Whether enough free space lies between entries to make moving some worthwhile."""
+        """Return whether enough space is wasted between entries to justify compaction."""
         resident_max = self._resident_max(len(self._payloads))
         return resident_max - self._room.used_bytes > FRAGMENTED_SHARE * self.capacity_bytes
 
     def _move_together(self) -> bool:
-        """Move small entries away from places with few of them; whether any moved."""
+        """Relocate small entries out of a sparse block and return whether any moved."""
         has_moved = False
         for key in self._room.sparse():
             payload = self._payloads.get(key)
@@ -290,10 +298,11 @@ class MemoryStore:
 
     @property
     def _spare_bytes(self) -> int:
+        """The space to keep free for incoming payloads."""
         return int(self._room.spare_share * self.capacity_bytes)
 
     def _keep_spare(self) -> None:
-        """Evict a few at once if less than half of the spare is left."""
+        """Evict entries to refill the reserve for incoming payloads once less than half of it remains."""
         used_max = self._resident_max(len(self._payloads)) - self._spare_bytes
         if self._room.used_bytes <= used_max + self._spare_bytes // 2:
             return
@@ -301,10 +310,11 @@ class MemoryStore:
             self._evict("capacity")
 
     def _is_pinned(self) -> bool:
-        """Whether evicting is pointless, since too many evicted payloads are still being sent."""
+        """Return whether so many evicted payloads are still being sent that further eviction is pointless."""
         return self.pinned_bytes > PINNED_SHARE_MAX * self.capacity_bytes
 
     def _remove(self, key: bytes) -> bool:
+        """Delete `key` without counting the removal, and return whether it was present."""
         if key not in self._payloads:
             return False
         self.uses.tell()
@@ -313,6 +323,7 @@ class MemoryStore:
         return True
 
     def _evict(self, reason: str) -> None:
+        """Evict the policy's next victim, count it under `reason` and pass it to `on_evict`."""
         self.uses.tell()
         evicted = self._drop(self._policy.evict())
         self.evicted[reason] += 1
@@ -320,6 +331,7 @@ class MemoryStore:
             self.on_evict(evicted)
 
     def _drop(self, key: bytes) -> Payload:
+        """Remove and return a payload, and call `on_change`. The caller updates the policy."""
         payload = self._payloads.pop(key)
         self._payload_bytes -= self._room.footprint(payload)
         self._room.let_go(payload)
@@ -333,8 +345,12 @@ class MemoryStore:
 
     def check(self) -> None:
         """Assert that the bookkeeping agrees with the contents."""
-        held = sum(self._room.footprint(payload) for payload in self._payloads.values())
-        assert self._payload_bytes == held <= self._room.used_bytes, (self._payload_bytes, held, self._room.used_bytes)
+        total = sum(self._room.footprint(payload) for payload in self._payloads.values())
+        assert self._payload_bytes == total <= self._room.used_bytes, (
+            self._payload_bytes,
+            total,
+            self._room.used_bytes,
+        )
         assert self.resident_bytes <= self._ceiling, (self.resident_bytes, self._ceiling)
         assert len(self._policy) == len(self._payloads)
         assert self._encoders == Counter(key[DIGEST_BYTES:] for key in self._payloads)
@@ -343,7 +359,7 @@ class MemoryStore:
 
 
 class Heap:
-    """Leaves payloads where they lie; for tests, and for simulations whose payloads share bytes."""
+    """An `Allocator` that never copies, for tests and for simulations whose payloads share buffers."""
 
     spare_share = 0.0
     capacity_bytes_max = sys.maxsize
@@ -358,37 +374,37 @@ class Heap:
         return self.used_bytes
 
     def footprint(self, payload: Payload) -> int:
-        """The size of `payload`."""
+        """Return the size of `payload`."""
         return payload.nbytes
 
     def place(self, payload: Payload, resident_max: int) -> Payload | None:
-        """`payload` itself."""
+        """Account for `payload` and return it unchanged, or return None if it would exceed `resident_max`."""
         if self.used_bytes + payload.nbytes > resident_max:
             return None
         self.used_bytes += payload.nbytes
         return payload
 
     def arriving(self, size: int, resident_max: int) -> memoryview:
-        """A new buffer."""
+        """Return an uninitialized buffer of `size` bytes."""
         return uninitialized(size)
 
     def moved(self, payload: Payload) -> Payload | None:
-        """None: moving gains nothing here."""
+        """Return None, because heap payloads are never compacted."""
         return None
 
     def sparse(self) -> list[bytes]:
-        """No keys: there is no space between payloads."""
+        """Return an empty list, because heap payloads are never compacted."""
         return []
 
     def let_go(self, payload: Payload) -> None:
-        """Count the bytes as unused."""
+        """Subtract the size of `payload` from `used_bytes`."""
         self.used_bytes -= payload.nbytes
 
     def trim(self, resident_max: int) -> None:
-        """Do nothing: there is nothing to give back."""
+        """Do nothing, because this allocator holds no unused memory."""
 
     def take_back(self) -> None:
-        """Do nothing: programs cannot read here."""
+        """Do nothing, because clients cannot map the heap."""
 
     def check(self) -> None:
         """Assert that the byte count is not negative."""

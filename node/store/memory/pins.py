@@ -1,11 +1,11 @@
-"""Which features other programs look at where they lie in this node's memory: those slots must wait for their next use.
+"""Hazard pointers that prevent the reuse of slots while clients read them in shared memory.
 
-A program writes a pin into its own page, passes a fence, and looks whether the entry is still the same. The node takes
-the entry out of the index, passes a fence, and looks at the pins before it uses the slot again. So one of them always
-sees the other: a program that comes too late finds the entry changed, and does not use what it has pinned.
+A client writes a pin to its own page, issues a memory fence and checks that the entry is unchanged. The node removes
+the entry from the index, issues a fence and checks the pins before reusing the slot. At least one side therefore sees
+the other's write. A client that loses the race sees a changed entry and does not use the data.
 
-A pin is one word: where a payload begins and how many bytes it has, both in units of 64. So the node can tell how much
-a program pins, and whether a pin means the payload that is there, or one that was there before.
+A pin is one word containing the payload's offset and size in units of 64 bytes. This lets the node measure how much a
+client has pinned and distinguish the current payload from an earlier one at the same offset.
 """
 
 from __future__ import annotations
@@ -14,38 +14,38 @@ from ....protocol import native
 from ....protocol.shared_memory import BUDGET_WORD, PINS, PINS_WORD, pinned_bytes
 
 PINNED_SHARE = 1 / 4
-"""The share of the memory that all programs together may pin."""
+"""The fraction of the capacity that all clients combined may pin."""
 
 
 class Pins:
-    """The pins of those programs that have asked for some."""
+    """Tracks the pins and pin budgets of shared-memory clients."""
 
     def __init__(self, capacity_bytes: int) -> None:
         self._left = int(PINNED_SHARE * capacity_bytes)
         self.programs: dict[object, tuple[memoryview, int]] = {}
-        """The page of each, and how many bytes it may pin."""
+        """Each client's page and its pin budget in bytes."""
 
     def allow(self, program: object, page: memoryview) -> None:
-        """Let a `program`, which writes this `page` of u64 words, pin half of what others leave."""
-        if program not in self.programs and native.is_built:  # Python has no fence
+        """Grant `client` half of the remaining pin budget. It writes its pins to `page` as u64 words."""
+        if program not in self.programs and native.is_built:  # Memory fences require the C extension.
             budget = self._left // 2
             self._left -= budget
             self.programs[program] = page, budget
             page[BUDGET_WORD] = budget
 
     def end(self, program: object) -> None:
-        """That program looks at nothing any more."""
+        """Drop a client's pins and reclaim its budget."""
         _, budget = self.programs.pop(program, (None, 0))
         self._left += budget
 
     def held(self) -> set[int]:
-        """All pins, but for those with which a program exceeds its budget."""
+        """Return all current pins, ignoring those that exceed a client's budget."""
         native.fence()
-        held = set()
-        for page, left in self.programs.values():
+        pins = set()
+        for page, budget in self.programs.values():
             for pin in filter(None, page[PINS_WORD : PINS_WORD + PINS].tolist()):
-                left -= pinned_bytes(pin)
-                if left < 0:
+                budget -= pinned_bytes(pin)
+                if budget < 0:
                     break
-                held.add(pin)
-        return held
+                pins.add(pin)
+        return pins

@@ -1,7 +1,6 @@
-"""Reads how much memory this process may use, and how much is taken, from the machine and its cgroups.
+"""Reads memory limits and usage for the machine and this process's cgroups.
 
-Page cache counts as free, except for pages still to be written: the kernel gives it to any program that needs memory.
-The disk tier fills it all day.
+Clean page cache counts as free, because the kernel reclaims it on demand and the disk tier fills it continuously.
 """
 
 from __future__ import annotations
@@ -12,12 +11,12 @@ from pathlib import Path, PurePosixPath
 
 from .pressure import Bound, Reading
 
-# cgroup v1 spells "no limit" as the largest multiple of a page that fits into 63 bits.
+# cgroup v1 represents "no limit" as the largest multiple of the page size that fits in 63 bits.
 _UNLIMITED = 1 << 60
 
 
 class MemoryReadings:
-    """The kernel's memory files below `root`; a system without them has no bounds."""
+    """Reads procfs and cgroup files under `root`. It reports no limits on systems without them."""
 
     def __init__(self, root: Path = Path("/")) -> None:
         self._meminfo = root / "proc/meminfo"
@@ -35,22 +34,23 @@ class MemoryReadings:
         self._pressures = [*pressures, root / "proc/pressure/memory"]
 
     def read(self) -> Reading:
-        """The present limits and use. Takes about 0.2 ms."""
+        """Return the current limits, usage and pressure. This takes about 0.2 ms."""
         bounds = [self._machine(), *(bound(directory) for directory, bound in self._cgroups)]
         return Reading([bound for bound in bounds if bound is not None], self._stalled_share())
 
     @property
     def limit_bytes(self) -> int | None:
-        """The most memory that this process may use; None if unknown."""
+        """The tightest memory limit on this process, or None if none is known."""
         return min((bound.limit_bytes for bound in self.read().bounds), default=None)
 
     def _machine(self) -> Bound | None:
+        """Return total and used memory from /proc/meminfo, or None if they are unavailable."""
         numbers = _numbers(_text(self._meminfo))
         total, available = numbers.get("MemTotal:"), numbers.get("MemAvailable:")
         return Bound(total * 1024, (total - available) * 1024) if total and available is not None else None
 
     def _stalled_share(self) -> float:
-        """From the cgroup if it counts stalls, else from the machine; 0 if the kernel counts none."""
+        """Return the 10 s PSI stall fraction for the cgroup, falling back to the machine and then to 0."""
         for path in self._pressures:
             some = _text(path).partition("\n")[0].split()
             for word in some[1:]:
@@ -71,18 +71,23 @@ def _bound_v1(directory: Path) -> Bound | None:
 
 
 def _bound(directory: Path, limits: tuple[str, ...], used: str, prefix: str) -> Bound | None:
-    known = [number for name in limits if (number := _number(directory / name)) is not None]
-    limit = min(known, default=_UNLIMITED)
+    """Return a cgroup's limit and unreclaimable usage, or None if it is unlimited or unreadable.
+
+    `prefix` is prepended to the field names in memory.stat.
+    """
+    values = [number for name in limits if (number := _number(directory / name)) is not None]
+    limit = min(values, default=_UNLIMITED)
     if limit >= _UNLIMITED or (used_bytes := _number(directory / used)) is None:
         return None
-    stat = _numbers(_text(directory / "memory.stat"))  # takes a millisecond and more in a cgroup of many: read last
+    # Read this last, because it takes a millisecond or more in a large cgroup.
+    stat = _numbers(_text(directory / "memory.stat"))
     cached = sum(stat.get(prefix + name, 0) for name in ("active_file", "inactive_file", "slab_reclaimable"))
     unwritten = sum(stat.get(prefix + name, 0) for name in ("file_dirty", "file_writeback", "dirty", "writeback"))
     return Bound(limit, max(0, used_bytes - max(0, cached - unwritten)))
 
 
 def _cgroup_paths(text: str) -> dict[str, PurePosixPath]:
-    """The cgroup of this process for each controller, from /proc/self/cgroup; version 2 has the name ""."""
+    """Parse /proc/self/cgroup into a path for each controller. cgroup v2 uses the empty name."""
     paths = {}
     for line in text.splitlines():
         _, _, rest = line.partition(":")
@@ -92,9 +97,10 @@ def _cgroup_paths(text: str) -> dict[str, PurePosixPath]:
 
 
 def _with_parents(mounted: Path, path: PurePosixPath) -> Iterator[Path]:
-    """The directories of a cgroup and its parents, as far as visible.
+    """Yield the visible directories of a cgroup and its ancestors.
 
-    In a container the path may be the host's while only the container's own cgroup is mounted: then just that one.
+    A container may see the host's path while only its own cgroup is mounted. In that case, only the mount point is
+    yielded.
     """
     for part in (path, *path.parents):
         directory = mounted / str(part).lstrip("/")
@@ -103,6 +109,7 @@ def _with_parents(mounted: Path, path: PurePosixPath) -> Iterator[Path]:
 
 
 def _numbers(text: str) -> dict[str, int]:
+    """Parse lines of the form `name integer`, skipping all others."""
     numbers = {}
     for line in text.splitlines():
         words = line.split()
@@ -112,11 +119,13 @@ def _numbers(text: str) -> dict[str, int]:
 
 
 def _number(path: Path) -> int | None:
+    """Return the integer in a file, or None if it is unreadable or contains anything else."""
     text = _text(path).strip()
-    return int(text) if text.isdigit() else None  # "max": no limit
+    return int(text) if text.isdigit() else None  # "max" means unlimited.
 
 
 def _text(path: Path) -> str:
+    """Return a file's contents, or an empty string if it cannot be read."""
     try:
         return path.read_text(encoding="ascii", errors="replace")
     except OSError:

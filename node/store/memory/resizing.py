@@ -1,4 +1,4 @@
-"""Adapts the memory store's capacity to the memory available, in small steps. `pressure.py` decides."""
+"""Resizes the memory store incrementally to the capacity that `PressureController` chooses."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _log = logging.getLogger(__name__)
 
 
 class Resizing:
-    """One store, its pressure, and the reader of memory; without a reader only the owner changes the capacity."""
+    """Adapts a store to memory pressure. If `read` is None, only `configure` changes the capacity."""
 
     def __init__(
         self,
@@ -30,13 +30,13 @@ class Resizing:
         self._was_short = False
 
     async def give(self, given_bytes: int) -> None:
-        """Set the size that the owner gives; InvalidValue if there are no addresses for so much."""
+        """Set the configured capacity and shrink the store to fit. Raises `InvalidValue` if it is out of range."""
         self._resize(given_bytes, "resized")
         self.pressure.give(given_bytes)
         await self._settle()
 
     async def watch(self) -> None:
-        """Follow the readings until cancelled; an error in one does not stop the next."""
+        """Poll memory usage and resize the store until canceled. Errors are logged and do not stop the loop."""
         if self._read is None:
             return
         has_failed = False
@@ -45,23 +45,25 @@ class Resizing:
                 await self._follow(self._read())
                 has_failed = False
             except Exception:
-                if not has_failed:  # once, not each second
-                    _log.exception("memory for features: cannot adapt to what the device has left")
+                if not has_failed:  # Log only the first of consecutive failures.
+                    _log.exception("The memory tier cannot adapt to the available memory.")
                 has_failed = True
             await asyncio.sleep(self.pressure.read_again_in_s)
 
     async def _follow(self, reading: Reading) -> None:
+        """Resize the store in response to one memory reading."""
         pressure, memory = self.pressure, self._memory
         capacity_bytes = pressure.read(asyncio.get_running_loop().time(), reading, memory.resident_bytes)
-        is_short = capacity_bytes < pressure.given_bytes
-        if is_short != self._was_short:
-            self._was_short = is_short
-            _log.info("memory for features: %d bytes of %d", capacity_bytes, pressure.given_bytes)
+        is_reduced = capacity_bytes < pressure.given_bytes
+        if is_reduced != self._was_short:
+            self._was_short = is_reduced
+            _log.info("Memory capacity is now %d of the configured %d bytes.", capacity_bytes, pressure.given_bytes)
         if capacity_bytes != memory.capacity_bytes:
             self._resize(capacity_bytes, "pressure")
-        await self._settle()  # data that was being sent last time may be free by now
+        await self._settle()  # Payloads that were being sent last time may have been released.
 
     def _resize(self, capacity_bytes: int, reason: str) -> None:
+        """Set the store's capacity and call `on_resized`."""
         self._memory.resize(capacity_bytes, reason)
         if self.on_resized is not None:
             self.on_resized(capacity_bytes)
@@ -71,5 +73,5 @@ class Resizing:
         async with self._settling:
             while not self._memory.settle():
                 if not len(self._memory):
-                    return  # all that is left is being sent
+                    return  # The remaining memory belongs to payloads that are being sent.
                 await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Memory that this node shares with programs on its device: the arena, and an index that says what lies where.
+"""The memory shared with local clients: the arena and a hash index whose entries are protected by seqlocks.
 
 See `protocol/shared_memory.py` for the layout.
 """
@@ -38,35 +38,36 @@ from .pins import Pins
 
 if TYPE_CHECKING:
     from ....protocol.payload import Payload
-# When all features have 151 KB, one chain in 37 has an entry. The smallest ones, of 2 KB with their bookkeeping, make
-# chains of two. All chains take 0.2 % of the capacity.
+# With 151 KB features, one hash chain in 37 is occupied. The smallest entries, 2 KB including overhead, give chains of
+# length two. The chain heads use 0.2% of the capacity.
 _CHAIN_PER_BYTES = 4096
 _ENTRIES_PER_CHAIN = 4
-_MAY_BE = sys.platform == "linux" and hasattr(os, "memfd_create") and sys.maxsize > 2**32  # 32 bits lack addresses
+# A 32-bit process has too little address space.
+_MAY_BE = sys.platform == "linux" and hasattr(os, "memfd_create") and sys.maxsize > 2**32
 
 
 class SharedMemory:
-    """The memfd, and the node's side of the index."""
+    """Owns the memfd and writes the index that clients read."""
 
     def __init__(self, capacity_bytes: int, page_bytes: int = mmap.PAGESIZE) -> None:
-        """For an arena of `capacity_bytes`. OSError where the system has no such memory."""
+        """Create shared memory for an arena of `capacity_bytes`. Raises `OSError` if the system lacks support."""
         if not _MAY_BE or not ordered.can_be() or is_charged():
-            raise OSError("this system has no memory that can be shared")
+            raise OSError("Shared memory is not supported on this system.")
         chains = max(1023, capacity_bytes // _CHAIN_PER_BYTES) | 1
         entries_at = _in_pages(CHAINS_AT + WORD_BYTES * chains)
         self._entries_max = _ENTRIES_PER_CHAIN * chains
         self.arena_at = _in_pages(entries_at + ENTRY_BYTES * self._entries_max)
         self._descriptor = os.memfd_create("edgecache", os.MFD_CLOEXEC)
         self.arena = shared_mapping(self._descriptor, self.arena_at, capacity_bytes, page_bytes)
-        os.fchmod(self._descriptor, 0o400)  # a program that may read it cannot open it again to write
+        os.fchmod(self._descriptor, 0o400)  # Prevent clients from reopening it for writing.
         self.readable = os.open(f"/proc/self/fd/{self._descriptor}", os.O_RDONLY | os.O_CLOEXEC)
-        """The descriptor for programs."""
+        """The read-only descriptor passed to clients."""
         self._map = mmap.mmap(self._descriptor, self.arena_at)
         self._load, self._store = ordered.loading(self._map), ordered.storing(self._map)
         self._chains = chains
         self._entries_at = entries_at
-        self._free = array("Q")  # numbers of entries that were used before
-        self._unused = 1  # the first number that never was
+        self._free = array("Q")  # Entry numbers available for reuse.
+        self._unused = 1  # The first entry number that has never been used.
         self.pins = Pins(capacity_bytes)
         self._store(CHAINS_WORD, chains)
         self._store(ENTRIES_AT_WORD, entries_at)
@@ -81,28 +82,28 @@ class SharedMemory:
 
     @property
     def index_bytes_max(self) -> int:
-        """Bytes of memory that all but the arena may take."""
+        """An upper bound on the memory currently used by the header and index."""
         return self._entries_at + _in_pages((self._unused + 1) * ENTRY_BYTES)
 
     @property
     def size(self) -> int:
-        """Bytes of memory that all of it takes, as the system counts them."""
+        """The bytes allocated to the memfd, as reported by the kernel."""
         return 512 * os.fstat(self._descriptor).st_blocks
 
-    # -- what programs hear -------------------------------------------------------------------------------------
+    # Signals to clients
 
     def beat(self) -> None:
-        """Tell programs that this node is alive."""
+        """Update the timestamp that shows clients that this node is alive."""
         self._store(BEAT_WORD, time.monotonic_ns())
 
     def meaning_changed(self) -> None:
-        """Tell programs that a request may mean another encoder from now on."""
+        """Increment the generation counter so that clients resolve their encoder names again."""
         self._store(MEANING_WORD, self._load(MEANING_WORD) + 1)
 
-    # -- the index ----------------------------------------------------------------------------------------------
+    # Index
 
     def add(self, payload: Payload, start: int) -> None:
-        """`payload` lies at `start` of the arena from now on."""
+        """Publish `payload` at arena offset `start`. It is skipped if the index or its hash chain is full."""
         packed = payload.key.packed
         link, number = self._find(packed)
         if is_new := not number:
@@ -123,16 +124,16 @@ class SharedMemory:
             self._store(link, number)
 
     def remove(self, packed: bytes) -> None:
-        """The features of that packed key go; call it before anything else is written where they lie."""
+        """Remove a key from the index. Call this before its slot is overwritten."""
         link, number = self._find(packed)
         if number:
             word = self._word_of(number)
             self._store(word, self._load(word) | 1)
-            self._store(link, self._load(word + NEXT_WORD))  # a program that stands on the entry still gets on
+            self._store(link, self._load(word + NEXT_WORD))  # A client on this entry can still follow the chain.
             self._free.append(number)
 
     def key_of(self, use: int) -> bytes | None:
-        """The packed key in a program's ring; None if other features have its entry now."""
+        """Return the packed key for a record in a client's access ring, or None if the entry has changed."""
         number = use >> SEQ_BITS
         if not 0 < number < self._unused:
             return None
@@ -142,9 +143,10 @@ class SharedMemory:
         return self._map[word * WORD_BYTES + KEY_AT : (word + ENTRY_WORDS) * WORD_BYTES]
 
     def _find(self, packed: bytes) -> tuple[int, int]:
-        """The number of the key's entry, after the word that leads to it.
+        """Return (index of the word that links to the key's entry, entry number).
 
-        Without an entry, 0 after the word that ends the chain; that is 0, too, when the chain is full.
+        If the key is absent, the entry number is 0 and the link is the end of the chain. Both are 0 if that chain is
+        full.
         """
         link = CHAINS_AT // WORD_BYTES + chain_of(packed, self._chains)
         for _ in range(CHAIN_MAX):
@@ -157,7 +159,7 @@ class SharedMemory:
         return 0, 0
 
     def _take(self) -> int:
-        """The number of a free entry; 0 if there is none."""
+        """Allocate an index entry and return its number, or 0 if the index is full."""
         if self._free:
             return self._free.pop()
         if self._unused == self._entries_max:
@@ -166,6 +168,7 @@ class SharedMemory:
         return self._unused - 1
 
     def _word_of(self, number: int) -> int:
+        """Return the index of the first word of entry `number`."""
         return self._entries_at // WORD_BYTES + number * ENTRY_WORDS
 
     def check(self, starts: dict[bytes, int]) -> None:
@@ -185,5 +188,5 @@ class SharedMemory:
 
 
 def _in_pages(size: int) -> int:
-    """`size` in whole pages, of any size that pages have."""
+    """Round `size` up to a multiple of the largest supported page size."""
     return -(-size // CHAINS_AT) * CHAINS_AT

@@ -1,4 +1,4 @@
-"""node/eviction/adaptive_lru_k.py: K follows the workload."""
+"""Tests for K selection and importance weighting in adaptive LRU-K."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def hits(policy: EvictionPolicy[int], uses: list[int]) -> float:
 
 
 def drifting(seed: int) -> list[int]:
-    """What was used lately is used again; what was used often is not: the scene moves on."""
+    """Return a drifting trace in which recency predicts reuse but frequency does not."""
     rng = random.Random(seed)
     return [now // 3 - int(rng.expovariate(1 / 60)) for now in range(10_000)]
 
 
 def scanned(seed: int) -> list[int]:
-    """A few popular entries, and between their uses a scan that never returns."""
+    """Return a trace of a few popular keys interleaved with a scan."""
     rng, once = random.Random(seed), itertools.count(1_000_000)
     return [rng.randrange(120) if rng.random() < 0.3 else next(once) for _ in range(10_000)]
 
@@ -53,7 +53,7 @@ def test_adaptive_lru_k_nearly_equals_the_better_of_lru_and_lru_2() -> None:
         assert hits(AdaptiveLRUK(CAPACITY), uses) > 0.97 * best
 
 
-def test_the_shadows_sample_does_not_grow_with_the_store() -> None:
+def test_shadow_sample_size_is_bounded() -> None:
     policy: AdaptiveLRUK[int] = AdaptiveLRUK(20_000)
     for key in range(40_000):
         if len(policy) == 20_000:
@@ -64,7 +64,7 @@ def test_the_shadows_sample_does_not_grow_with_the_store() -> None:
 
 
 def told_of(facts: Callable[[int], Facts], uses: list[int]) -> tuple[AdaptiveLRUK[int], dict[int, int]]:
-    """The policy after these uses, and how often each key was evicted."""
+    """Replay a trace and return the policy and each key's eviction count."""
     policy: AdaptiveLRUK[int] = AdaptiveLRUK(CAPACITY)
     gone: dict[int, int] = {}
     for key in uses:
@@ -86,11 +86,11 @@ def test_expensive_entries_stay_longer() -> None:
     dear = sum(count for key, count in gone.items() if key % 2)
     cheap = sum(gone.values()) - dear
     assert dear < 0.8 * cheap
-    assert policy.counters()["importance"][2] > 0.2  # cost has earned more than it was given
+    assert policy.counters()["importance"][2] > 0.2  # The cost weight grew from its initial value.
 
 
 def test_unusual_entries_stay_longer_than_similar_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(importance, "LEARNING_RATE", 0.0)  # nothing is to be earned here
+    monkeypatch.setattr(importance, "LEARNING_RATE", 0.0)  # Keep the weights fixed.
     rng = random.Random(4)
     sketches = [rng.getrandbits(64) for _ in range(300)]
     uses = [rng.randrange(300) for _ in range(6000)]
@@ -99,12 +99,12 @@ def test_unusual_entries_stay_longer_than_similar_ones(monkeypatch: pytest.Monke
     assert unique < 0.9 * (sum(gone.values()) - unique)
 
 
-def test_without_facts_importance_is_not_computed() -> None:
+def test_importance_is_not_computed_without_hints() -> None:
     policy, _ = told_of(lambda key: Facts(stream=1, hour=2), list(range(300)))
     assert policy.counters().keys() == {"k", "regret"}
 
 
-def test_equal_facts_hardly_change_the_hits() -> None:
+def test_uniform_hints_barely_affect_hit_ratio() -> None:
     uses = scanned(5)
     alike = Facts(cost_ms=10.0)
     policy: AdaptiveLRUK[int] = AdaptiveLRUK(CAPACITY)

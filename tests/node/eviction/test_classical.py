@@ -1,4 +1,4 @@
-"""node/eviction/published/: the known strengths of each published policy."""
+"""Tests for the characteristic behavior of each published policy."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Policy = EvictionPolicy[str]
 
 
 def victims(policy: Policy, uses: str, capacity: int) -> str:
-    """The entries that go while `uses`, a letter each, are answered."""
+    """Replay a trace with one letter per access and return the evicted keys."""
     held: set[str] = set()
     gone = ""
     for key in uses:
@@ -55,43 +55,43 @@ def hits(policy: EvictionPolicy[int], uses: list[int], capacity: int) -> int:
 
 
 def scanned(rounds: int = 60, scan: int = 15) -> list[int]:
-    """Ten entries used again and again, and between the rounds a scan of what never comes back."""
+    """Return a trace in which rounds over ten hot keys alternate with scans."""
     once = iter(range(1000, 1_000_000))
     return [use for _ in range(rounds) for use in [*range(10), *range(10), *(next(once) for _ in range(scan))]]
 
 
-def test_fifo_ignores_uses() -> None:
+def test_fifo_ignores_accesses() -> None:
     assert victims(FIFO(), "abcaaad", 3) == "a"
 
 
-def test_lru_keeps_the_latest_used() -> None:
+def test_lru_keeps_most_recently_used() -> None:
     assert victims(LRU(), "abcad", 3) == "b"
 
 
-def test_lfu_keeps_the_most_used_and_then_the_latest() -> None:
+def test_lfu_ranks_by_frequency_then_recency() -> None:
     assert victims(LFU(), "aaabbbccd", 3) == "c"
     assert victims(LFU(), "aabbccabcd", 3) == "a"
 
 
-def test_lru_2_evicts_the_oldest_second_last_use() -> None:
+def test_lru_2_evicts_largest_backward_distance() -> None:
     assert victims(LRUK(2, correlated_share=0.0), "aabcbcad", 3) == "a"
 
 
-def test_lru_2_counts_uses_in_quick_succession_as_one() -> None:
+def test_lru_2_coalesces_correlated_accesses() -> None:
     assert victims(LRUK(2, correlated_share=0.0), "abcbcaabcd", 3) == "b"
     assert victims(LRUK(2, correlated_share=0.4), "abcbcaabcd", 3) == "a"
 
 
-def test_lru_2_keeps_an_entry_used_just_now() -> None:
+def test_lru_2_protects_entry_during_correlated_period() -> None:
     assert victims(LRUK(2, correlated_share=0.4), "aabbcd", 3) == "a"  # c has one use, but a chance for a second
 
 
-def test_lru_2_remembers_the_uses_of_evicted_entries() -> None:
+def test_lru_2_retains_history_of_evicted_entries() -> None:
     assert victims(LRUK(2, correlated_share=0.0), "abcade", 2) == "abcd"
     assert victims(LRUK(2, correlated_share=0.0, history_per_entry=0), "abcade", 2) == "abca"
 
 
-def test_lru_3_requires_three_uses() -> None:
+def test_lru_3_requires_three_accesses() -> None:
     assert victims(LRUK(2, correlated_share=0.0), "aaabbcbcd", 3) == "a"
     assert victims(LRUK(3, correlated_share=0.0), "aaabbcbcd", 3) == "c"
 
@@ -131,7 +131,7 @@ def plain_lru_k(k: int, share: float, uses: list[int], capacity: int) -> list[in
 
 @pytest.mark.parametrize("share", [0.0, 0.3])
 @pytest.mark.parametrize("k", [1, 2, 3])
-def test_lru_k_equals_the_algorithm_of_the_paper(k: int, share: float) -> None:
+def test_lru_k_matches_reference_implementation(k: int, share: float) -> None:
     rng = random.Random(k)
     uses = [min(int(rng.paretovariate(0.5)), 900) for _ in range(8000)]
     policy: LRUK[int] = LRUK(k, share, history_per_entry=50)
@@ -147,7 +147,7 @@ def test_lru_k_equals_the_algorithm_of_the_paper(k: int, share: float) -> None:
     assert gone == plain_lru_k(k, share, uses, 150)
 
 
-def test_lru_2_continues_when_its_counter_of_uses_runs_out() -> None:
+def test_lru_2_survives_clock_overflow() -> None:
     early: LRUK[int] = LRUK(2)
     late: LRUK[int] = LRUK(2)
     late._now = TIME_MAX - 5000
@@ -168,7 +168,7 @@ def test_lru_2_continues_when_its_counter_of_uses_runs_out() -> None:
 
 def test_2q_keeps_only_entries_that_returned() -> None:
     policy: TwoQ[str] = TwoQ(4)
-    assert victims(policy, "aaabcde", 4) == "a"  # used thrice as a newcomer: no merit
+    assert victims(policy, "aaabcde", 4) == "a"  # Hits in the FIFO do not count.
     policy.evict()
     policy.admit("a")
     for key in "fghij":
@@ -186,7 +186,7 @@ def test_scan_resistant_policies_survive_a_scan() -> None:
         assert hits(policy, uses, 20) > 1.1 * lru, policy
 
 
-def test_arc_gives_room_to_the_list_whose_ghost_returns() -> None:
+def test_arc_grows_list_on_ghost_hit() -> None:
     policy: ARC[str] = ARC(4)
     victims(policy, "aabbcdef", 4)
     assert policy._recent_target == 0.0
@@ -202,7 +202,7 @@ def test_lirs_keeps_part_of_a_loop_larger_than_itself() -> None:
     assert hits(LIRS(20), loop, 20) > 0.7 * hits(Belady(loop), loop, 20)
 
 
-def test_sieve_leaves_survivors_where_they_are() -> None:
+def test_sieve_does_not_move_survivors() -> None:
     assert victims(Sieve(), "abcdab" + "efg", 4) == "cde"  # the hand goes on; a and b are behind it
 
 
@@ -216,7 +216,7 @@ def test_s3_fifo_drops_one_hit_wonders_and_keeps_returning_ghosts() -> None:
     assert ghost in policy._main
 
 
-def test_s3_fifo_forgets_the_oldest_ghosts() -> None:
+def test_s3_fifo_expires_oldest_ghosts() -> None:
     policy: S3FIFO[int] = S3FIFO(20)
     hits(policy, list(range(40)), 20)
     ghost = policy.evict()
@@ -227,7 +227,7 @@ def test_s3_fifo_forgets_the_oldest_ghosts() -> None:
     assert ghost not in policy._main
 
 
-def test_w_tinylfu_admits_a_newcomer_only_by_its_frequency() -> None:
+def test_w_tinylfu_admits_by_frequency() -> None:
     policy: WTinyLFU[int] = WTinyLFU(10)
     hits(policy, list(range(10)) * 3, 10)
     hits_of_the_many = [10] * 6 + [11]

@@ -1,4 +1,4 @@
-"""node/eviction/feature_sketch.py: like features have like sketches."""
+"""Tests that SimHash sketches approximate cosine similarity."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from edgecache.node.eviction.feature_sketch import BITS, sketch
 
 
 def similarity(one: int, other: int) -> float:
-    """About the cosine between the two sketched features; 0 at a right angle and beyond."""
+    """Estimate cosine similarity from two sketches, clamped at 0."""
     return max(0.0, float(np.cos(np.pi / BITS * (one ^ other).bit_count())))
 
 

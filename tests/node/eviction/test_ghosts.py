@@ -1,4 +1,4 @@
-"""node/eviction/ghosts.py: recently evicted keys are recognised, older ones are not."""
+"""Tests for the set-associative ghost table."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_the_latest_ghosts_are_found_with_their_columns() -> None:
     assert all(ghosts.find(key_digest(key)) < 0 for key in range(1000))
 
 
-def test_a_taken_or_unknown_ghost_is_not_found() -> None:
+def test_removed_or_unknown_ghost_is_not_found() -> None:
     ghosts, _ = filled(100)
     place = ghosts.find(key_digest(7))
     assert place >= 0
@@ -47,7 +47,7 @@ def test_growing_loses_no_ghosts() -> None:
     assert all(left_at[ghosts.find(key_digest(key))] == key for key in known)
 
 
-def test_the_number_of_places_follows_the_request() -> None:
+def test_table_size_matches_reservation() -> None:
     ghosts, _ = filled(1)
     assert abs(len(ghosts) - ROOM) <= 4
     ghosts.ensure_room(1.4 * ROOM)

@@ -1,4 +1,4 @@
-"""node/eviction/: the duties that all policies share."""
+"""Contract tests that apply to every eviction policy."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ OPERATIONS = st.lists(st.one_of(USE, USE, USE, USE, REMOVE, EVICT, RESIZE), max_
 
 
 class Store:
-    """The plainest store of sized entries, and what a policy is checked against."""
+    """A minimal reference store against which policies are checked."""
 
     def __init__(self, policy: Policy, capacity: int) -> None:
         self.policy = policy
@@ -58,7 +58,7 @@ class Store:
 
     def evict(self) -> None:
         victim = self.policy.evict()
-        del self.sizes[victim]  # a KeyError: what it named was not held
+        del self.sizes[victim]  # A KeyError means that the victim was not resident.
         self.victims.append(victim)
 
     def remove(self, key: int) -> None:
@@ -91,7 +91,7 @@ def skewed(seed: int, requests: int = 4000, keys: int = 200) -> list[int]:
 
 @every_policy
 @given(operations=OPERATIONS)
-def test_the_bookkeeping_is_consistent_after_any_operations(make: Make, operations: list[tuple[str, int, int]]) -> None:
+def test_invariants_hold_after_random_operations(make: Make, operations: list[tuple[str, int, int]]) -> None:
     store = Store(make(CAPACITY, uses_of(operations)), CAPACITY)
     for operation, key, size in operations:
         if operation == "use":
@@ -123,7 +123,7 @@ def test_a_store_may_be_emptied_and_filled_again(make: Make) -> None:
 
 
 @every_policy
-def test_a_store_with_room_for_one_entry_works(make: Make) -> None:
+def test_capacity_of_one_entry(make: Make) -> None:
     keys = skewed(seed=1, requests=500)
     store = play(make(1, keys), keys, capacity=1)
     assert store.hits == sum(one == two for one, two in itertools.pairwise(keys))
@@ -136,7 +136,7 @@ def test_nothing_is_evicted_while_everything_fits(make: Make) -> None:
 
 
 @every_policy
-def test_the_same_uses_give_the_same_victims(make: Make) -> None:
+def test_eviction_is_deterministic(make: Make) -> None:
     keys = skewed(seed=3)
     assert play(make(CAPACITY, keys), keys).victims == play(make(CAPACITY, keys), keys).victims
 
@@ -150,7 +150,7 @@ def test_no_policy_beats_belady(make: Make) -> None:
 
 @pytest.mark.parametrize("name", POLICIES)
 @pytest.mark.parametrize("before", [CAPACITY // 4, 4 * CAPACITY])
-def test_a_resized_store_soon_equals_one_made_at_that_size(name: str, before: int) -> None:
+def test_resized_policy_converges_to_new_policy_of_same_size(name: str, before: int) -> None:
     first, rest = skewed(seed=4, requests=1000), skewed(seed=5, requests=4000)
     hits = []
     for capacity in (before, CAPACITY):

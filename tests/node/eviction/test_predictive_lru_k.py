@@ -1,4 +1,4 @@
-"""node/eviction/predictive_lru_k.py: it learns patterns, and loses little without one."""
+"""Tests for learning, expert selection and scene change detection in predictive LRU-K."""
 
 from __future__ import annotations
 
@@ -28,31 +28,31 @@ def hits(policy: EvictionPolicy[int], uses: list[int]) -> float:
 
 
 def twice_and_never_again(pairs: int = 15_000) -> list[int]:
-    """Every scene is seen twice, 50 scenes apart, and never again: after its second use it is only in the way."""
+    """Return a trace in which every scene appears exactly twice, 50 scenes apart."""
     lag = 300
     return [key for now in range(pairs) for key in ((now, now - lag) if now >= lag else (now,))]
 
 
-def test_it_learns_that_entries_used_twice_never_return() -> None:
+def test_learns_that_entries_accessed_twice_never_return() -> None:
     uses = twice_and_never_again()
     assert hits(LRU(), uses) == 0
     assert hits(S3FIFO(CAPACITY), uses) < 0.1 * len(uses)
     assert hits(PredictiveLRUK(CAPACITY), uses) > 0.12 * len(uses)
 
 
-def test_it_is_no_worse_than_lru_if_only_recency_counts() -> None:
+def test_matches_lru_on_recency_workload() -> None:
     rng = random.Random(1)
     uses = [now // 3 - int(rng.expovariate(1 / 120)) for now in range(30_000)]
     assert hits(PredictiveLRUK(CAPACITY), uses) > 0.98 * hits(LRU(), uses)
 
 
-def test_it_nearly_equals_the_best_expert_if_nothing_can_be_learnt() -> None:
+def test_approaches_best_expert_without_learnable_pattern() -> None:
     rng = random.Random(2)
     uses = [rng.randrange(1000) for _ in range(30_000)]
     assert hits(PredictiveLRUK(CAPACITY), uses) > 0.95 * hits(LRU(), uses)
 
 
-def test_an_entry_used_after_the_ranking_is_kept() -> None:
+def test_entry_accessed_after_ranking_is_not_evicted() -> None:
     policy: ForecastLRUK[int] = ForecastLRUK()
     for key in range(CAPACITY):
         policy.admit(key)
@@ -63,7 +63,7 @@ def test_an_entry_used_after_the_ranking_is_kept() -> None:
     assert doomed not in [policy.evict() for _ in policy._victims[:-1]]
 
 
-def test_an_evicted_entry_comes_back_with_its_history() -> None:
+def test_readmitted_entry_regains_history() -> None:
     policy: ForecastLRUK[int] = ForecastLRUK()
     for key in range(CAPACITY):
         policy.admit(key)
@@ -75,7 +75,7 @@ def test_an_evicted_entry_comes_back_with_its_history() -> None:
     assert policy._counts[policy._slots.numbers[7]] == 5
 
 
-def test_it_learns_from_the_returns_of_evicted_entries() -> None:
+def test_learns_from_accesses_to_evicted_entries() -> None:
     policy: ForecastLRUK[int] = ForecastLRUK()
     for key in range(3000):
         policy.admit(key)
@@ -93,7 +93,7 @@ def test_it_learns_from_the_returns_of_evicted_entries() -> None:
     assert policy._forecast.score(policy._bins(policy._some())).mean() > never_again
 
 
-def test_it_continues_when_its_counter_of_uses_runs_out() -> None:
+def test_survives_clock_overflow() -> None:
     rng = random.Random(5)
     uses = [min(int(rng.paretovariate(0.5)), 2000) for _ in range(20_000)]
     early: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
@@ -118,7 +118,7 @@ def test_any_leader_may_take_over_at_any_time(leader: int) -> None:
     assert store.hits > 3000
 
 
-def test_by_worth_has_the_latest_first_and_the_next_victims_last() -> None:
+def test_ranked_keys_orders_by_recency_with_victims_last() -> None:
     policy: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
     for key in range(CAPACITY):
         policy.admit(key)
@@ -130,7 +130,7 @@ def test_by_worth_has_the_latest_first_and_the_next_victims_last() -> None:
     assert policy.evict() == order[-1]
 
 
-def test_of_equal_entries_the_large_ones_go_first() -> None:
+def test_larger_entries_are_evicted_first() -> None:
     policy: ForecastLRUK[int] = ForecastLRUK()
     for key in range(CAPACITY):
         policy.admit(key, 19_000 if key % 2 else 151_000)
@@ -141,7 +141,7 @@ def lead(policy: PredictiveLRUK[int], leader: int) -> None:
     policy._leader, policy._turnover_at = leader, 1 << 40
 
 
-def test_led_by_lru_it_equals_lru() -> None:
+def test_matches_lru_when_lru_leads() -> None:
     rng = random.Random(6)
     uses = [min(int(rng.paretovariate(0.5)), 2000) for _ in range(10_000)]
     policy: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
@@ -149,7 +149,7 @@ def test_led_by_lru_it_equals_lru() -> None:
     assert hits(policy, uses) == hits(LRU(), uses)
 
 
-def test_led_by_s3_fifo_it_nearly_equals_it() -> None:
+def test_approximates_s3_fifo_when_s3_fifo_leads() -> None:
     rng = random.Random(7)
     uses = [min(int(rng.paretovariate(0.5)), 2000) for _ in range(20_000)]
     policy: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
@@ -157,7 +157,7 @@ def test_led_by_s3_fifo_it_nearly_equals_it() -> None:
     assert abs(hits(policy, uses) / hits(S3FIFO(CAPACITY), uses) - 1) < 0.03
 
 
-def test_the_shadows_sample_does_not_grow_with_the_store() -> None:
+def test_shadow_sample_size_is_bounded() -> None:
     policy: PredictiveLRUK[int] = PredictiveLRUK(20_000)
     for key in range(50_000):
         if len(policy) == 20_000:
@@ -191,8 +191,8 @@ def cost_of(kind: int) -> Facts:
 
 
 @pytest.mark.parametrize("facts_of", [stream_of, cost_of])
-def test_it_learns_from_facts_whose_entries_return(facts_of: Callable[[int], Facts]) -> None:
-    """Each third entry returns once, after more than a turnover; only its facts distinguish it."""
+def test_learns_reuse_from_hints(facts_of: Callable[[int], Facts]) -> None:
+    """Every third entry returns once, after more than a turnover, and only its hints identify it."""
     lag = 189
     uses = [key for now in range(6000) for key in ((now, now - lag) if now % 3 == 0 and now > lag else (now,))]
 
@@ -205,7 +205,7 @@ def test_it_learns_from_facts_whose_entries_return(facts_of: Callable[[int], Fac
     assert hits_where(facts_of) > 1.2 * hits_where(lambda kind: Facts())
 
 
-def test_uses_counted_together_mean_what_they_mean_one_by_one() -> None:
+def test_batched_accesses_match_individual_accesses() -> None:
     rng = random.Random(9)
     together: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
     singly: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
@@ -221,16 +221,16 @@ def test_uses_counted_together_mean_what_they_mean_one_by_one() -> None:
             singly._count_noted()
     assert (together._gaps, together._counts, together._flags) == (singly._gaps, singly._counts, singly._flags)
     assert together._last == singly._last
-    assert np.allclose(together._rates, singly._rates, atol=256)  # of 256 a use: each step rounds it down
+    assert np.allclose(together._rates, singly._rates, atol=256)  # One access is 256, and each step rounds down.
 
 
-def test_quarter_octaves_are_the_same_for_one_and_for_many() -> None:
+def test_vectorized_quarter_octaves_match_scalar() -> None:
     edges = [int(2 ** (code / 4)) + more for code in range(128) for more in (0, 1)]
     numbers = [0, *edges, 2**32 - 1]
     assert quarter_octaves(np.array(numbers)).tolist() == [quarter_octave(number) for number in numbers]
 
 
-def test_only_a_change_of_scene_is_noticed() -> None:
+def test_detector_reports_only_scene_changes() -> None:
     rng = random.Random(8)
     scenes = SceneChange()
     steady = [key_digest(min(int(rng.paretovariate(0.8)), 500)) for _ in range(30 * WINDOW)]

@@ -1,4 +1,4 @@
-"""node/eviction/slots.py: slots are reused, and a queue skips outdated stamps."""
+"""Tests for slot reuse and lazy deletion in columnar policy storage."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import numpy as np
 from edgecache.node.eviction.slots import SLOT_BITS, Slots, StampedQueue, move_back
 
 
-def test_a_slot_that_was_released_is_used_again() -> None:
+def test_released_slot_is_reused() -> None:
     column = array("I")
     slots: Slots[str] = Slots(column)
     first, second = slots.add("a"), slots.add("b")
@@ -61,12 +61,12 @@ def test_compacting_and_filling_keep_the_order() -> None:
     assert queue.live() == order
 
 
-def test_an_empty_queue_has_no_first() -> None:
+def test_peek_on_empty_queue_finds_no_slot() -> None:
     assert StampedQueue(array("I")).first() == -1
     assert SLOT_BITS == 32
 
 
-def test_times_move_back_but_zero_stays_zero() -> None:
+def test_rebasing_timestamps_preserves_zero() -> None:
     times = array("I", [0, 1, 50, 100, 150])
     move_back(times, 100)
     assert times.tolist() == [0, 1, 1, 1, 50]

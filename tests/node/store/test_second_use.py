@@ -1,4 +1,4 @@
-"""node/store/second_use.py: which features a node has seen before."""
+"""Tests for the doorkeeper admission filter."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from edgecache.node.store import second_use as limits
 from edgecache.node.store.second_use import SecondUse
 
 
-def test_a_repeated_key_is_known_and_new_keys_hardly_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_keys_are_detected_with_few_false_positives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REMEMBERED", 4096)
     second_use = SecondUse()
     keys = [b"key %d" % number for number in range(2000)]

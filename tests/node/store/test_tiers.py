@@ -1,4 +1,4 @@
-"""node/store/tiers.py: payloads move up and down, and failures of lower tiers stay there."""
+"""Tests for promotion, demotion and failure isolation in the tiered store."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SIZE = payload(0).nbytes + ENTRY_OVERHEAD_BYTES
 
 
 class Room:
-    """Tiers with room for some payloads in memory, above a disk and a cloud that a test commands."""
+    """A tiered store with a small memory tier and fake disk and cloud tiers."""
 
     def __init__(self, entries: int = 2, second_use: SecondUse | None = None) -> None:
         self.disk, self.cloud = FakeTier(), FakeTier()
@@ -60,149 +60,153 @@ class Room:
 
 
 @pytest.fixture
-async def room() -> Room:
+async def harness() -> Room:
     return Room()
 
 
 # -- reads ------------------------------------------------------------------------------------------------------
 
 
-async def test_memory_answers_at_once_without_lower_tiers(room: Room) -> None:
+async def test_memory_hit_needs_no_lower_tier(harness: Room) -> None:
     made = payload(1)
-    assert room.tiers.put(made)
-    assert room.tiers.get(made.key.packed) is made
-    assert room.disk.reads == room.cloud.reads == []
+    assert harness.tiers.put(made)
+    assert harness.tiers.get(made.key.packed) is made
+    assert harness.disk.reads == harness.cloud.reads == []
 
 
-async def test_a_hit_on_disk_moves_up_to_memory(room: Room) -> None:
-    made = room.on_disk_alone(1)
+async def test_disk_hit_is_promoted_to_memory(harness: Room) -> None:
+    made = harness.on_disk_alone(1)
     key = made.key.packed
-    assert room.tiers.get(key) is None
-    assert key in room.tiers
-    found = await room.tiers.get_from_disk(key)
+    assert harness.tiers.get(key) is None
+    assert key in harness.tiers
+    found = await harness.tiers.get_from_disk(key)
     assert found is not None
     assert found.data == made.data
-    assert room.tiers.get(key) is found
-    assert (room.on_disk.hits, room.on_disk.puts, room.on_disk.bytes_out) == (1, 0, made.nbytes)
+    assert harness.tiers.get(key) is found
+    assert (harness.on_disk.hits, harness.on_disk.puts, harness.on_disk.bytes_out) == (1, 0, made.nbytes)
 
 
-async def test_of_more_uses_than_the_disk_can_be_told_of_the_latest_count(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_access_backlog_keeps_latest_accesses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "USES_REPORTED_MAX", 2)
     monkeypatch.setattr(limits, "USES_WAITING_MAX", 4)
-    room, keys = Room(entries=10), [payload(image).key.packed for image in range(10)]
+    harness, keys = Room(entries=10), [payload(image).key.packed for image in range(10)]
     for image in range(10):
-        room.tiers.put(payload(image))
+        harness.tiers.put(payload(image))
     for key in keys:
-        room.tiers.get(key)
+        harness.tiers.get(key)
     for _ in range(5):
-        room.tiers.report_uses()
-    assert room.disk.touched == keys[-4:]
+        harness.tiers.report_uses()
+    assert harness.disk.touched == keys[-4:]
 
 
-async def test_a_hit_in_the_cloud_moves_up_to_memory_and_disk(room: Room) -> None:
-    made = room.in_cloud_alone(1)
+async def test_cloud_hit_is_promoted_to_memory_and_disk(harness: Room) -> None:
+    made = harness.in_cloud_alone(1)
     key = made.key.packed
-    assert key not in room.tiers
-    assert await room.tiers.get_from_cloud(key) is room.tiers.get(key)
-    assert room.disk.held[key] == bytes(made.data)
-    assert (room.in_cloud.hits, room.in_cloud.puts, room.on_disk.puts) == (1, 0, 1)
+    assert key not in harness.tiers
+    assert await harness.tiers.get_from_cloud(key) is harness.tiers.get(key)
+    assert harness.disk.held[key] == bytes(made.data)
+    assert (harness.in_cloud.hits, harness.in_cloud.puts, harness.on_disk.puts) == (1, 0, 1)
 
 
-async def test_uses_in_memory_reach_the_disk_in_batches(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_memory_accesses_reach_disk_in_batches(harness: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "USES_REPORTED_MAX", 1)
     keys = [payload(image).key.packed for image in (1, 2)]
     for image in (1, 2):
-        room.tiers.put(payload(image))
+        harness.tiers.put(payload(image))
     for key in (keys[1], keys[0], keys[1], payload(3).key.packed):
-        room.tiers.get(key)
-    assert room.disk.touched == []
+        harness.tiers.get(key)
+    assert harness.disk.touched == []
     for _ in range(3):
-        room.tiers.report_uses()
-    assert room.disk.touched == [keys[1], keys[0]], "once each, however often they were used since"
+        harness.tiers.report_uses()
+    assert harness.disk.touched == [keys[1], keys[0]], "once each, however often they were used since"
 
 
-async def test_a_disk_that_may_be_out_of_date_answers_nothing(room: Room) -> None:
-    key = room.on_disk_alone(1).key.packed
-    room.tiers.close_disk()
-    assert not room.tiers.is_on_disk(key)
-    assert key not in room.tiers
-    assert await room.tiers.get_from_disk(key) is None
-    room.tiers.put(payload(2))
-    await room.tiers.open_disk()
-    assert await room.tiers.get_from_disk(key) is not None
-    assert payload(2).key.packed in room.disk.held, "it was written to all the while"
+async def test_disk_serves_nothing_while_reads_are_disabled(harness: Room) -> None:
+    key = harness.on_disk_alone(1).key.packed
+    harness.tiers.close_disk()
+    assert not harness.tiers.is_on_disk(key)
+    assert key not in harness.tiers
+    assert await harness.tiers.get_from_disk(key) is None
+    harness.tiers.put(payload(2))
+    await harness.tiers.open_disk()
+    assert await harness.tiers.get_from_disk(key) is not None
+    assert payload(2).key.packed in harness.disk.held, "it was written to all the while"
 
 
-async def test_features_in_no_tier_are_a_miss(room: Room) -> None:
+async def test_features_in_no_tier_are_a_miss(harness: Room) -> None:
     key = payload(1).key.packed
-    assert await room.tiers.get_from_disk(key) is None
-    assert room.disk.reads == []  # its index says so
-    assert await room.tiers.get_from_cloud(key) is None
-    assert room.in_cloud.misses == 1
+    assert await harness.tiers.get_from_disk(key) is None
+    assert harness.disk.reads == []  # The index is enough to detect the miss.
+    assert await harness.tiers.get_from_cloud(key) is None
+    assert harness.in_cloud.misses == 1
 
 
-async def test_equal_requests_share_one_read(room: Room) -> None:
-    key = room.on_disk_alone(1).key.packed
-    room.disk.gate.clear()
-    asked = [asyncio.ensure_future(room.tiers.get_from_disk(key)) for _ in range(5)]
+async def test_concurrent_requests_share_one_read(harness: Room) -> None:
+    key = harness.on_disk_alone(1).key.packed
+    harness.disk.gate.clear()
+    asked = [asyncio.ensure_future(harness.tiers.get_from_disk(key)) for _ in range(5)]
     await asyncio.sleep(0)
-    room.disk.gate.set()
+    harness.disk.gate.set()
     found = await asyncio.gather(*asked)
     assert found[0] is not None
     assert all(here is found[0] for here in found)
-    assert room.disk.reads == [key]
-    assert room.on_disk.hits == 1
+    assert harness.disk.reads == [key]
+    assert harness.on_disk.hits == 1
 
 
-async def test_a_caller_that_gives_up_does_not_end_a_shared_read(room: Room) -> None:
-    key = room.on_disk_alone(1).key.packed
-    room.disk.gate.clear()
-    first, second = (asyncio.ensure_future(room.tiers.get_from_disk(key)) for _ in range(2))
+async def test_abandoned_request_does_not_cancel_shared_read(harness: Room) -> None:
+    key = harness.on_disk_alone(1).key.packed
+    harness.disk.gate.clear()
+    first, second = (asyncio.ensure_future(harness.tiers.get_from_disk(key)) for _ in range(2))
     await asyncio.sleep(0)
     first.cancel()
-    room.disk.gate.set()
+    harness.disk.gate.set()
     assert await second is not None
 
 
 # -- writes -----------------------------------------------------------------------------------------------------
 
 
-async def test_a_put_reaches_the_disk_and_if_new_the_cloud(room: Room) -> None:
+async def test_a_put_reaches_the_disk_and_if_new_the_cloud(harness: Room) -> None:
     new, from_a_peer = payload(1), payload(2)
-    assert room.tiers.put(new, is_new=True)
-    assert room.tiers.put(from_a_peer)
-    assert room.disk.held.keys() == {new.key.packed, from_a_peer.key.packed}
-    assert room.cloud.held.keys() == {new.key.packed}
-    assert (room.on_disk.puts, room.in_cloud.puts, room.on_disk.bytes_in) == (2, 1, new.nbytes + from_a_peer.nbytes)
+    assert harness.tiers.put(new, is_new=True)
+    assert harness.tiers.put(from_a_peer)
+    assert harness.disk.held.keys() == {new.key.packed, from_a_peer.key.packed}
+    assert harness.cloud.held.keys() == {new.key.packed}
+    assert (harness.on_disk.puts, harness.in_cloud.puts, harness.on_disk.bytes_in) == (
+        2,
+        1,
+        new.nbytes + from_a_peer.nbytes,
+    )
 
 
-async def test_features_evicted_from_memory_are_still_on_disk(room: Room) -> None:
+async def test_features_evicted_from_memory_are_still_on_disk(harness: Room) -> None:
     made = [payload(image) for image in range(4)]
     for each in made:
-        room.tiers.put(each)
-    assert room.tiers.get(made[0].key.packed) is None
-    assert await room.tiers.get_from_disk(made[0].key.packed) is not None
-    assert room.on_disk.demotions == 0  # it was there already
+        harness.tiers.put(each)
+    assert harness.tiers.get(made[0].key.packed) is None
+    assert await harness.tiers.get_from_disk(made[0].key.packed) is not None
+    assert harness.on_disk.demotions == 0  # it was there already
 
 
-async def test_features_only_in_memory_are_written_to_disk_at_the_end(room: Room) -> None:
+async def test_memory_only_entries_are_demoted_at_shutdown(harness: Room) -> None:
     one, two = payload(1), payload(2)
     for made in (one, two):
-        room.tiers.put(made)
-    room.disk.held.pop(one.key.packed)
-    await room.tiers.demote_all(1.0)
-    assert room.disk.held.keys() == {one.key.packed, two.key.packed}
-    assert room.on_disk.demotions == 1
-    assert room.disk.touched == [one.key.packed]
-    await Tiers(room.tiers.memory).demote_all(1.0)  # without a disk there is nothing to do
+        harness.tiers.put(made)
+    harness.disk.held.pop(one.key.packed)
+    await harness.tiers.demote_all(1.0)
+    assert harness.disk.held.keys() == {one.key.packed, two.key.packed}
+    assert harness.on_disk.demotions == 1
+    assert harness.disk.touched == [one.key.packed]
+    await Tiers(harness.tiers.memory).demote_all(1.0)  # without a disk there is nothing to do
 
 
-async def test_the_last_demotion_repeats_for_what_it_evicts() -> None:
+async def test_shutdown_demotion_repeats_after_disk_evictions() -> None:
     made = {each.key.packed: each for each in map(payload, range(4))}
     first, *_ = made
 
     class FullTier(FakeTier):
-        """Once, `first` goes for something else."""
+        """Evict `first` once to make space for another entry."""
 
         def put(self, key: bytes, data: memoryview) -> bool:
             if key != first and not self.evictions:
@@ -218,14 +222,14 @@ async def test_the_last_demotion_repeats_for_what_it_evicts() -> None:
     assert disk.held == {key: bytes(each.data) for key, each in made.items()}
 
 
-async def test_memory_demotes_what_the_disk_has_lost(room: Room) -> None:
+async def test_memory_demotes_what_the_disk_has_lost(harness: Room) -> None:
     made = [payload(image) for image in range(3)]
-    room.tiers.put(made[0])
-    del room.disk.held[made[0].key.packed]
+    harness.tiers.put(made[0])
+    del harness.disk.held[made[0].key.packed]
     for each in made[1:]:
-        room.tiers.put(each)
-    assert room.disk.held[made[0].key.packed] == bytes(made[0].data)
-    assert room.on_disk.demotions == 1
+        harness.tiers.put(each)
+    assert harness.disk.held[made[0].key.packed] == bytes(made[0].data)
+    assert harness.on_disk.demotions == 1
 
 
 async def test_a_demoted_payload_frees_its_slot_before_it_is_written() -> None:
@@ -248,61 +252,61 @@ async def test_a_demoted_payload_frees_its_slot_before_it_is_written() -> None:
     assert len(memory) >= 18
 
 
-async def test_an_equal_payload_is_a_use_and_not_written_again(room: Room) -> None:
+async def test_identical_put_records_access_without_rewriting(harness: Room) -> None:
     one, two = payload(1), payload(2)
-    room.tiers.put(one)
-    room.tiers.put(two)
-    assert room.tiers.put(payload(1))
-    room.tiers.put(payload(3))
-    assert room.tiers.get(one.key.packed) is one  # so the other one went
-    assert room.tiers.get(two.key.packed) is None
-    assert room.on_disk.puts == 3
+    harness.tiers.put(one)
+    harness.tiers.put(two)
+    assert harness.tiers.put(payload(1))
+    harness.tiers.put(payload(3))
+    assert harness.tiers.get(one.key.packed) is one  # The other entry was evicted.
+    assert harness.tiers.get(two.key.packed) is None
+    assert harness.on_disk.puts == 3
 
 
-async def test_another_payload_under_the_key_replaces_it_everywhere(room: Room) -> None:
-    room.tiers.put(payload(1), is_new=True)
+async def test_overwrite_reaches_every_tier(harness: Room) -> None:
+    harness.tiers.put(payload(1), is_new=True)
     newer = payload(1, seed=1)
-    room.tiers.put(newer, is_new=True)
-    for held in (room.disk.held, room.cloud.held):
+    harness.tiers.put(newer, is_new=True)
+    for held in (harness.disk.held, harness.cloud.held):
         assert held[newer.key.packed] == bytes(newer.data)
 
 
-async def test_features_too_large_for_memory_are_kept_on_disk(room: Room) -> None:
+async def test_features_too_large_for_memory_are_kept_on_disk(harness: Room) -> None:
     small, large = payload(1), payload(1, dim=4096)
-    room.tiers.put(small)
-    assert room.tiers.put(large)
-    assert room.tiers.get(large.key.packed) is None
-    found = await room.tiers.get_from_disk(large.key.packed)
+    harness.tiers.put(small)
+    assert harness.tiers.put(large)
+    assert harness.tiers.get(large.key.packed) is None
+    found = await harness.tiers.get_from_disk(large.key.packed)
     assert found is not None
     assert found.data == large.data
 
 
-async def test_bytes_waiting_to_be_written_have_a_bound(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queued_bytes_are_bounded(harness: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     older, newer = payload(1), payload(1, seed=1)
-    room.tiers.put(older)
+    harness.tiers.put(older)
     monkeypatch.setattr(limits, "QUEUED_BYTES_MAX", 1000)
-    room.disk.queued_bytes = room.cloud.queued_bytes = 500
-    assert room.tiers.put(newer)  # memory has it
-    assert room.on_disk.dropped == 1
-    assert newer.key.packed not in room.disk.held  # above all not the older one
+    harness.disk.queued_bytes = harness.cloud.queued_bytes = 500
+    assert harness.tiers.put(newer)  # memory has it
+    assert harness.on_disk.dropped == 1
+    assert newer.key.packed not in harness.disk.held  # The stale value must not remain.
 
 
-async def test_memory_works_while_the_disk_accepts_nothing(room: Room) -> None:
-    room.disk.takes = False
+async def test_memory_works_while_the_disk_accepts_nothing(harness: Room) -> None:
+    harness.disk.takes = False
     made = payload(1)
-    assert room.tiers.put(made)
-    assert room.tiers.get(made.key.packed) is made
-    assert room.on_disk.dropped == 1
-    assert not room.tiers.put(payload(2, dim=4096))
+    assert harness.tiers.put(made)
+    assert harness.tiers.get(made.key.packed) is made
+    assert harness.on_disk.dropped == 1
+    assert not harness.tiers.put(payload(2, dim=4096))
 
 
 # -- failures ---------------------------------------------------------------------------------------------------
 
 
-async def test_damaged_bytes_are_a_miss_and_removed(room: Room) -> None:
+async def test_corrupt_entry_is_a_miss_and_is_deleted(harness: Room) -> None:
     for tier, read, counters in (
-        (room.disk, room.tiers.get_from_disk, room.on_disk),
-        (room.cloud, room.tiers.get_from_cloud, room.in_cloud),
+        (harness.disk, harness.tiers.get_from_disk, harness.on_disk),
+        (harness.cloud, harness.tiers.get_from_cloud, harness.in_cloud),
     ):
         made = payload(1)
         tier.held[made.key.packed] = bytes(made.data)[:-1] + b"\xff"
@@ -311,215 +315,215 @@ async def test_damaged_bytes_are_a_miss_and_removed(room: Room) -> None:
         assert (counters.corrupt, counters.hits) == (1, 0)
 
 
-async def test_the_payload_of_another_key_is_damaged_too(room: Room) -> None:
+async def test_payload_with_wrong_key_counts_as_corrupt(harness: Room) -> None:
     asked, other = payload(1), payload(2)
-    room.disk.held[asked.key.packed] = bytes(other.data)
-    assert await room.tiers.get_from_disk(asked.key.packed) is None
-    assert asked.key.packed not in room.disk.held
-    assert room.on_disk.corrupt == 1
+    harness.disk.held[asked.key.packed] = bytes(other.data)
+    assert await harness.tiers.get_from_disk(asked.key.packed) is None
+    assert asked.key.packed not in harness.disk.held
+    assert harness.on_disk.corrupt == 1
 
 
-async def test_an_error_below_is_a_miss(room: Room) -> None:
-    key = room.on_disk_alone(1).key.packed
-    room.disk.error = OSError(5, "Input/output error")
-    assert await room.tiers.get_from_disk(key) is None
-    assert room.on_disk.failures == 1
-    room.disk.error = None
-    assert await room.tiers.get_from_disk(key) is not None
+async def test_lower_tier_error_is_a_miss(harness: Room) -> None:
+    key = harness.on_disk_alone(1).key.packed
+    harness.disk.error = OSError(5, "Input/output error")
+    assert await harness.tiers.get_from_disk(key) is None
+    assert harness.on_disk.failures == 1
+    harness.disk.error = None
+    assert await harness.tiers.get_from_disk(key) is not None
 
 
-async def test_a_request_does_not_wait_for_a_hanging_tier(room: Room) -> None:
-    keys = [room.on_disk_alone(image).key.packed for image in range(2 * READS_MAX)]
-    room.disk.gate.clear()
-    assert await asyncio.gather(*(room.tiers.get_from_disk(key, timeout_s=0.01) for key in keys)) == [None] * len(keys)
-    assert room.on_disk.late == len(keys)
-    assert room.disk.reading_max == READS_MAX
-    in_cloud = room.in_cloud_alone(100)
-    assert await room.tiers.get_from_cloud(in_cloud.key.packed) is not None  # it has places of its own
-    room.disk.gate.set()
+async def test_a_request_does_not_wait_for_a_hanging_tier(harness: Room) -> None:
+    keys = [harness.on_disk_alone(image).key.packed for image in range(2 * READS_MAX)]
+    harness.disk.gate.clear()
+    assert await asyncio.gather(*(harness.tiers.get_from_disk(key, timeout_s=0.01) for key in keys)) == [None] * len(
+        keys
+    )
+    assert harness.on_disk.late == len(keys)
+    assert harness.disk.reading_max == READS_MAX
+    in_cloud = harness.in_cloud_alone(100)
+    assert await harness.tiers.get_from_cloud(in_cloud.key.packed) is not None  # The cloud has its own read limit.
+    harness.disk.gate.set()
 
 
-async def test_beyond_the_limit_of_waiting_reads_the_answer_is_a_miss(
-    room: Room, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_reads_beyond_backlog_limit_are_shed(harness: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lower_tier, "READS_WAITING_MAX", 3)
-    keys = [room.on_disk_alone(image).key.packed for image in range(4)]
-    room.disk.gate.clear()
-    asked = [asyncio.ensure_future(room.tiers.get_from_disk(key)) for key in keys]
+    keys = [harness.on_disk_alone(image).key.packed for image in range(4)]
+    harness.disk.gate.clear()
+    asked = [asyncio.ensure_future(harness.tiers.get_from_disk(key)) for key in keys]
     assert await asked[3] is None
-    assert room.on_disk.shed == 1
-    room.disk.gate.set()
+    assert harness.on_disk.shed == 1
+    harness.disk.gate.set()
     assert None not in await asyncio.gather(*asked[:3])
 
 
 @pytest.mark.parametrize("is_image", [False, True])
-async def test_features_forgotten_during_a_read_stay_forgotten(room: Room, is_image: bool) -> None:
-    for tier, read in ((room.disk, room.tiers.get_from_disk), (room.cloud, room.tiers.get_from_cloud)):
+async def test_in_flight_read_does_not_restore_deleted_entry(harness: Room, is_image: bool) -> None:
+    for tier, read in ((harness.disk, harness.tiers.get_from_disk), (harness.cloud, harness.tiers.get_from_cloud)):
         made = payload(1)
         tier.held[made.key.packed] = bytes(made.data)
         tier.gate.clear()
         asked = asyncio.ensure_future(read(made.key.packed))
         await asyncio.sleep(0.001)
         if is_image:
-            room.tiers.remove_image(made.key.digest)
+            harness.tiers.remove_image(made.key.digest)
         else:
-            room.tiers.remove(made.key.packed)
+            harness.tiers.remove(made.key.packed)
         tier.gate.set()
         assert await asked is None
-        assert made.key.packed not in room.tiers
+        assert made.key.packed not in harness.tiers
 
 
-async def test_features_replaced_during_a_read_do_not_come_back(room: Room) -> None:
-    older, newer = room.on_disk_alone(1), payload(1, seed=1)
-    room.disk.gate.clear()
-    asked = asyncio.ensure_future(room.tiers.get_from_disk(older.key.packed))
+async def test_in_flight_read_does_not_restore_overwritten_entry(harness: Room) -> None:
+    older, newer = harness.on_disk_alone(1), payload(1, seed=1)
+    harness.disk.gate.clear()
+    asked = asyncio.ensure_future(harness.tiers.get_from_disk(older.key.packed))
     await asyncio.sleep(0.001)
-    room.tiers.put(newer)
-    room.disk.gate.set()
+    harness.tiers.put(newer)
+    harness.disk.gate.set()
     assert await asked is newer
-    assert room.tiers.get(older.key.packed) is newer
+    assert harness.tiers.get(older.key.packed) is newer
 
 
-async def test_unwanted_features_are_a_miss_and_removed(room: Room) -> None:
-    key = room.on_disk_alone(1).key.packed
-    room.unwanted.add(key)
-    assert await room.tiers.get_from_disk(key) is None
-    assert key not in room.tiers
+async def test_unservable_entry_is_a_miss_and_is_deleted(harness: Room) -> None:
+    key = harness.on_disk_alone(1).key.packed
+    harness.unwanted.add(key)
+    assert await harness.tiers.get_from_disk(key) is None
+    assert key not in harness.tiers
 
 
 # -- removals ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_key_is_forgotten_on_this_device_and_counts_once(room: Room) -> None:
+async def test_local_delete_counts_key_once(harness: Room) -> None:
     made = payload(1)
-    room.tiers.put(made)
-    assert room.tiers.remove(made.key.packed)
-    assert not room.tiers.remove(made.key.packed)
-    assert not room.disk.held
+    harness.tiers.put(made)
+    assert harness.tiers.remove(made.key.packed)
+    assert not harness.tiers.remove(made.key.packed)
+    assert not harness.disk.held
 
 
-async def test_only_the_node_that_the_user_asked_removes_from_the_cloud(
-    room: Room,
+async def test_only_coordinating_node_deletes_from_cloud(
+    harness: Room,
 ) -> None:
     made = payload(1)
-    room.tiers.put(made, is_new=True)
-    room.tiers.remove(made.key.packed)
-    assert room.cloud.withdrawn == [made.key.packed]
-    assert made.key.packed in room.cloud.held
-    assert await room.tiers.remove_from_cloud([made.key.digest], 1.0) == 1
-    assert not room.cloud.held
+    harness.tiers.put(made, is_new=True)
+    harness.tiers.remove(made.key.packed)
+    assert harness.cloud.withdrawn == [made.key.packed]
+    assert made.key.packed in harness.cloud.held
+    assert await harness.tiers.remove_from_cloud([made.key.digest], 1.0) == 1
+    assert not harness.cloud.held
 
 
-async def test_the_cloud_is_not_asked_if_encoding_is_faster(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    key = room.in_cloud_alone(1).key.packed
-    monkeypatch.setattr(room.cloud, "pays", lambda key, instead_s: instead_s is None)
-    assert await room.tiers.get_from_cloud(key, instead_s=0.01) is None
-    assert room.cloud.reads == []
-    assert await room.tiers.get_from_cloud(key) is not None
+async def test_cloud_is_skipped_if_encoding_is_faster(harness: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+    key = harness.in_cloud_alone(1).key.packed
+    monkeypatch.setattr(harness.cloud, "pays", lambda key, instead_s: instead_s is None)
+    assert await harness.tiers.get_from_cloud(key, instead_s=0.01) is None
+    assert harness.cloud.reads == []
+    assert await harness.tiers.get_from_cloud(key) is not None
 
 
-async def test_damaged_bytes_in_the_cloud_are_removed_for_everybody(room: Room) -> None:
-    made = room.in_cloud_alone(1)
-    room.cloud.held[made.key.packed] = bytes(made.data)[:-1] + b"?"
-    assert await room.tiers.get_from_cloud(made.key.packed) is None
-    assert (room.in_cloud.corrupt, room.cloud.held) == (1, {})
+async def test_corrupt_cloud_object_is_deleted(harness: Room) -> None:
+    made = harness.in_cloud_alone(1)
+    harness.cloud.held[made.key.packed] = bytes(made.data)[:-1] + b"?"
+    assert await harness.tiers.get_from_cloud(made.key.packed) is None
+    assert (harness.in_cloud.corrupt, harness.cloud.held) == (1, {})
 
 
-async def test_an_image_is_forgotten_in_every_tier_for_all_encoders(room: Room) -> None:
+async def test_image_delete_covers_all_tiers_and_encoders(harness: Room) -> None:
     in_memory, on_disk, kept = payload(1), payload(1, encoder=OTHER), payload(2)
-    room.disk.held[on_disk.key.packed] = bytes(on_disk.data)
-    room.tiers.put(in_memory)
-    room.tiers.put(kept)
-    assert set(room.tiers.keys_of_image(in_memory.key.digest)) == {in_memory.key.packed, on_disk.key.packed}
-    assert room.tiers.remove_image(in_memory.key.digest) == 2
-    assert room.tiers.keys() == [kept.key.packed]
-    assert in_memory.key.digest in room.cloud.withdrawn
+    harness.disk.held[on_disk.key.packed] = bytes(on_disk.data)
+    harness.tiers.put(in_memory)
+    harness.tiers.put(kept)
+    assert set(harness.tiers.keys_of_image(in_memory.key.digest)) == {in_memory.key.packed, on_disk.key.packed}
+    assert harness.tiers.remove_image(in_memory.key.digest) == 2
+    assert harness.tiers.keys() == [kept.key.packed]
+    assert in_memory.key.digest in harness.cloud.withdrawn
 
 
-async def test_outdated_features_are_removed_from_disk_too(room: Room) -> None:
+async def test_outdated_features_are_removed_from_disk_too(harness: Room) -> None:
     old, current = payload(1, encoder=OTHER), payload(2)
-    room.disk.held[old.key.packed] = bytes(old.data)
-    room.tiers.put(current)
-    room.tiers.put(payload(3, encoder=OTHER))
-    assert room.tiers.remove_outdated(lambda identity: identity == MINE, [MINE, OTHER]) == 2
-    assert room.tiers.keys() == [current.key.packed]
+    harness.disk.held[old.key.packed] = bytes(old.data)
+    harness.tiers.put(current)
+    harness.tiers.put(payload(3, encoder=OTHER))
+    assert harness.tiers.remove_outdated(lambda identity: identity == MINE, [MINE, OTHER]) == 2
+    assert harness.tiers.keys() == [current.key.packed]
 
 
 # -- the whole store --------------------------------------------------------------------------------------------
 
 
-async def test_only_the_disk_counts_as_durable(room: Room) -> None:
+async def test_only_the_disk_counts_as_durable(harness: Room) -> None:
     made = payload(1)
     assert not await Tiers(MemoryStore(SIZE, LRU())).flush()
-    room.tiers.put(made)
-    assert await room.tiers.flush(made.key.packed)
-    assert not await room.tiers.flush(payload(2).key.packed)
-    room.disk.is_durable = False
-    assert not await room.tiers.flush(made.key.packed)
+    harness.tiers.put(made)
+    assert await harness.tiers.flush(made.key.packed)
+    assert not await harness.tiers.flush(payload(2).key.packed)
+    harness.disk.is_durable = False
+    assert not await harness.tiers.flush(made.key.packed)
 
 
-async def test_a_payload_is_read_for_another_node_without_moving_up(room: Room) -> None:
-    made = room.on_disk_alone(1)
-    read = await room.tiers.read(made.key.packed)
+async def test_read_does_not_promote(harness: Room) -> None:
+    made = harness.on_disk_alone(1)
+    read = await harness.tiers.read(made.key.packed)
     assert read is not None
     assert read.data == made.data
-    assert room.tiers.peek(made.key.packed) is None
+    assert harness.tiers.peek(made.key.packed) is None
 
 
-async def test_each_encoder_on_disk_is_reported_once(room: Room) -> None:
+async def test_each_encoder_on_disk_is_reported_once(harness: Room) -> None:
     for made in (payload(1), payload(2), payload(3, encoder=OTHER)):
-        room.disk.held[made.key.packed] = bytes(made.data)
+        harness.disk.held[made.key.packed] = bytes(made.data)
     damaged = payload(0, encoder=OTHER)
-    room.disk.held = {damaged.key.packed: b"damaged", **room.disk.held}
-    assert {held.key.encoder async for held in room.tiers.one_of_each()} == {MINE, OTHER}
+    harness.disk.held = {damaged.key.packed: b"damaged", **harness.disk.held}
+    assert {held.key.encoder async for held in harness.tiers.one_of_each()} == {MINE, OTHER}
 
 
-async def test_closing_ends_reads_and_tiers(room: Room) -> None:
-    key = room.on_disk_alone(1).key.packed
-    room.disk.gate.clear()
-    asked = asyncio.ensure_future(room.tiers.get_from_disk(key))
+async def test_close_cancels_reads_and_closes_tiers(harness: Room) -> None:
+    key = harness.on_disk_alone(1).key.packed
+    harness.disk.gate.clear()
+    asked = asyncio.ensure_future(harness.tiers.get_from_disk(key))
     await asyncio.sleep(0.001)
-    await room.tiers.close()
+    await harness.tiers.close()
     assert await asked is None
-    assert room.disk.is_closed
-    assert room.cloud.is_closed
+    assert harness.disk.is_closed
+    assert harness.cloud.is_closed
 
 
-# -- a disk that is spared what is used once --------------------------------------------------------------------------
+# Doorkeeper admission
 
 
-async def test_with_second_use_the_disk_gets_features_requested_again() -> None:
-    room, made = Room(second_use=SecondUse()), [payload(1), payload(2)]
+async def test_doorkeeper_admits_on_second_request() -> None:
+    harness, made = Room(second_use=SecondUse()), [payload(1), payload(2)]
     for each in made:
-        assert room.tiers.put(each)
-        assert room.tiers.put(each)  # the same answer, brought twice
-    room.tiers.get(made[0].key.packed)
-    room.tiers.report_uses()
-    assert list(room.disk.held) == [made[0].key.packed]
-    await room.tiers.demote_all(1.0)
-    assert room.disk.written_bytes == made[0].nbytes
+        assert harness.tiers.put(each)
+        assert harness.tiers.put(each)  # The same payload arrives twice.
+    harness.tiers.get(made[0].key.packed)
+    harness.tiers.report_uses()
+    assert list(harness.disk.held) == [made[0].key.packed]
+    await harness.tiers.demote_all(1.0)
+    assert harness.disk.written_bytes == made[0].nbytes
 
 
-async def test_with_second_use_the_disk_gets_evicted_features_that_return() -> None:
-    room = Room(second_use=SecondUse())
+async def test_doorkeeper_admits_returning_entries() -> None:
+    harness = Room(second_use=SecondUse())
     for image in (1, 2, 3):
-        room.tiers.put(payload(image))
-    assert not room.disk.held
-    room.tiers.put(payload(1))
-    assert list(room.disk.held) == [payload(1).key.packed]
-    room.tiers.get(payload(3).key.packed)
-    for image in (4, 5):  # 3 goes before its use was reported
-        room.tiers.put(payload(image))
-    assert payload(3).key.packed in room.disk.held
+        harness.tiers.put(payload(image))
+    assert not harness.disk.held
+    harness.tiers.put(payload(1))
+    assert list(harness.disk.held) == [payload(1).key.packed]
+    harness.tiers.get(payload(3).key.packed)
+    for image in (4, 5):  # Image 3 is evicted before its access is reported.
+        harness.tiers.put(payload(image))
+    assert payload(3).key.packed in harness.disk.held
 
 
-async def test_with_second_use_the_disk_still_gets_durable_and_replaced_features() -> None:
-    room = Room(second_use=SecondUse())
-    room.tiers.put(payload(1))
-    room.tiers.put(payload(1), is_durable=True)
-    large = payload(2, dim=6400)  # more than memory takes
-    assert room.tiers.put(large)
-    older, newer = room.on_disk_alone(3), payload(3, seed=1)
-    room.tiers.put(newer)
-    assert room.disk.held[older.key.packed] == bytes(newer.data)
-    assert {payload(1).key.packed, large.key.packed} < set(room.disk.held)
+async def test_durable_puts_and_overwrites_bypass_doorkeeper() -> None:
+    harness = Room(second_use=SecondUse())
+    harness.tiers.put(payload(1))
+    harness.tiers.put(payload(1), is_durable=True)
+    large = payload(2, dim=6400)  # This exceeds the memory capacity.
+    assert harness.tiers.put(large)
+    older, newer = harness.on_disk_alone(3), payload(3, seed=1)
+    harness.tiers.put(newer)
+    assert harness.disk.held[older.key.packed] == bytes(newer.data)
+    assert {payload(1).key.packed, large.key.packed} < set(harness.disk.held)

@@ -1,4 +1,4 @@
-"""node/store/warm_start.py: memory after a restart."""
+"""Tests for warming the memory tier from disk after a restart."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ async def tiers_of(directory: MemoryDirectory, entries: int) -> Tiers:
 
 
 async def lived(directory: MemoryDirectory) -> list[bytes]:
-    """Ten entries in a disk and four of them in memory; used in the order that is returned."""
+    """Store ten entries on disk and four in memory, and access them in the returned order."""
     tiers = await tiers_of(directory, 4)
     for image in range(10):
         tiers.put(payload(image))
-    order = [payload(image).key.packed for image in (3, 8, 1, 5)]  # 8 came later than 1: its uses are worth more
+    # Image 8 arrived after 1, so its accesses score higher.
+    order = [payload(image).key.packed for image in (3, 8, 1, 5)]
     for key in order:
         await asyncio.sleep(2)
         if tiers.get(key) is None:
@@ -51,7 +52,7 @@ async def test_memory_is_restored_with_its_order_of_eviction() -> None:
 
 
 @in_virtual_time
-async def test_the_most_valuable_come_first_and_evict_nothing() -> None:
+async def test_most_valuable_entries_load_first_without_evictions() -> None:
     directory = MemoryDirectory()
     order = await lived(directory)
     tiers = await tiers_of(directory.reopened(), 3)
@@ -63,7 +64,7 @@ async def test_the_most_valuable_come_first_and_evict_nothing() -> None:
 
 
 @in_virtual_time
-async def test_an_arena_is_filled_up_to_its_spare() -> None:
+async def test_warm_start_preserves_arena_reserve() -> None:
     directory = MemoryDirectory()
     tiers = await tiers_of(directory, 4)
     for image in range(200):
@@ -86,7 +87,7 @@ async def test_an_arena_is_filled_up_to_its_spare() -> None:
 
 
 @in_virtual_time
-async def test_features_put_during_the_warm_start_stay() -> None:
+async def test_warm_start_does_not_overwrite_concurrent_puts() -> None:
     directory = MemoryDirectory()
     await lived(directory)
     tiers = await tiers_of(directory.reopened(), 20)
@@ -101,5 +102,5 @@ async def test_features_put_during_the_warm_start_stay() -> None:
 
 
 @in_virtual_time
-async def test_without_a_disk_there_is_nothing_to_do() -> None:
+async def test_warm_start_without_disk_loads_nothing() -> None:
     assert await warm_memory(Tiers(MemoryStore(SIZE, LRU()))) == 0

@@ -1,4 +1,4 @@
-"""The cloud tier over an object store that fails on command, on virtual time."""
+"""Tests for the cloud tier in virtual time, using an object store with fault injection."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def until_open(tier: CloudTier) -> None:
 
 
 @in_virtual_time
-async def test_a_trial_that_ends_in_an_internal_error_leaves_the_next_to_another() -> None:
+async def test_internal_error_releases_breaker_trial() -> None:
     async with cloud() as (tier, objects):
         objects.is_out = True
         await until_open(tier)
@@ -95,7 +95,7 @@ async def test_newer_formats_have_names_that_older_nodes_do_not_read() -> None:
         newer = payloads.encode(plain.array(), plain.key, note={"prompt": "?"}).knowing(2)
         key, second = plain.key.packed, names.feature_2(plain.key.packed)
         for made, there, gone in ((plain, object_of(plain), second), (newer, second, object_of(plain))) * 2:
-            put(tier, made)  # a user's own features: each takes the place of what was there
+            put(tier, made)  # Each client put overwrites the previous value.
             assert await tier.flush()
             assert objects.held[there] == made.data
             assert gone not in objects.held
@@ -115,13 +115,13 @@ async def test_a_node_without_encoders_learns_them_from_the_cloud() -> None:
             assert sorted(known, key=str) == [ENCODER, DECLARED]
         later = EncoderIdentity.declared("later", "1")
         await objects.put(names.encoder(later.digest), names.described(later))
-        assert later not in await tier.encoders()  # it was asked a moment ago
+        assert later not in await tier.encoders()  # The listing is cached.
         await asyncio.sleep(MISSING_S)
         assert later in await tier.encoders()
 
 
 @in_virtual_time
-async def test_a_write_that_ends_in_an_internal_error_stops_no_other(caplog: pytest.LogCaptureFixture) -> None:
+async def test_internal_error_does_not_block_other_writes(caplog: pytest.LogCaptureFixture) -> None:
     async with cloud() as (tier, objects):
         write = objects.put
 
@@ -139,7 +139,7 @@ async def test_a_write_that_ends_in_an_internal_error_stops_no_other(caplog: pyt
 
 
 @in_virtual_time
-async def test_waiting_writes_are_answered_from_the_queue() -> None:
+async def test_reads_see_queued_writes() -> None:
     async with cloud() as (tier, objects):
         objects.is_out = True
         made = payload(1)
@@ -152,7 +152,7 @@ async def test_waiting_writes_are_answered_from_the_queue() -> None:
 
 
 @in_virtual_time
-async def test_a_slow_uplink_takes_hundreds_of_removals_after_an_outage() -> None:
+async def test_delete_backlog_drains_over_slow_uplink() -> None:
     async with cloud() as (tier, objects):
         objects.is_out = True
         for image in range(REMOVALS_TOGETHER_MAX):
@@ -165,7 +165,7 @@ async def test_a_slow_uplink_takes_hundreds_of_removals_after_an_outage() -> Non
 
 
 @in_virtual_time
-async def test_removals_together_ask_for_few_objects_at_a_time() -> None:
+async def test_batched_deletes_limit_concurrency() -> None:
     async with cloud() as (tier, objects):
         encoders = [EncoderIdentity.declared("mine", str(version)) for version in range(20)]
         made = [payload(image, encoder) for image in range(4) for encoder in encoders]
@@ -178,7 +178,7 @@ async def test_removals_together_ask_for_few_objects_at_a_time() -> None:
 
 
 @in_virtual_time
-async def test_a_missing_key_is_not_asked_for_again_for_a_minute() -> None:
+async def test_miss_is_cached_for_one_minute() -> None:
     async with cloud() as (tier, objects):
         made = payload(1)
         assert await tier.get(made.key.packed) is None
@@ -193,7 +193,7 @@ async def test_a_missing_key_is_not_asked_for_again_for_a_minute() -> None:
 
 
 @in_virtual_time
-async def test_a_key_that_was_missing_is_found_after_a_put() -> None:
+async def test_put_clears_negative_cache() -> None:
     async with cloud() as (tier, _):
         made = payload(1)
         assert await tier.get(made.key.packed) is None
@@ -203,7 +203,7 @@ async def test_a_key_that_was_missing_is_found_after_a_put() -> None:
 
 
 @in_virtual_time
-async def test_a_failing_cloud_is_tried_again_by_one_caller() -> None:
+async def test_half_open_breaker_allows_one_trial() -> None:
     async with cloud() as (tier, objects):
         objects.is_out = True
         await until_open(tier)
@@ -219,7 +219,7 @@ async def test_a_failing_cloud_is_tried_again_by_one_caller() -> None:
 
 
 @in_virtual_time
-async def test_a_hanging_cloud_is_soon_not_asked_any_more(
+async def test_hung_cloud_opens_breaker(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with cloud() as (tier, objects):
@@ -228,7 +228,7 @@ async def test_a_hanging_cloud_is_soon_not_asked_any_more(
         await asyncio.sleep(SLOW_S + 0.1)
         assert tier.is_degraded
         assert tier.counters()["state"] == "open"
-        assert caplog.text.count("degraded: the cloud does not answer (no answer within 5 s)") == 1
+        assert caplog.text.count("degraded: the cloud is not responding (no response within 5 s)") == 1
         for each in waiting:
             with pytest.raises(ObjectStoreError):
                 await each
@@ -236,7 +236,7 @@ async def test_a_hanging_cloud_is_soon_not_asked_any_more(
 
 
 @in_virtual_time
-async def test_a_reader_that_gives_up_leaves_the_trial_to_the_next() -> None:
+async def test_canceled_read_releases_breaker_trial() -> None:
     async with cloud() as (tier, objects):
         objects.is_out = True
         await until_open(tier)
@@ -251,7 +251,7 @@ async def test_a_reader_that_gives_up_leaves_the_trial_to_the_next() -> None:
 
 
 @in_virtual_time
-async def test_a_fast_encoder_does_not_ask_a_slow_cloud() -> None:
+async def test_fast_encoder_skips_slow_cloud() -> None:
     async with cloud() as (tier, objects):
         objects.delay_s = 0.3
         for image in range(200):
@@ -266,14 +266,14 @@ async def test_a_fast_encoder_does_not_ask_a_slow_cloud() -> None:
 
 
 @in_virtual_time
-async def test_writes_wait_until_the_cloud_is_back() -> None:
+async def test_writes_stay_queued_during_outage() -> None:
     async with cloud() as (tier, objects):
         objects.is_out = True
         made = [payload(image) for image in range(20)]
         put(tier, *made)
         await asyncio.sleep(20)
         assert not await tier.flush()
-        assert len(objects.calls) < 40  # the breaker, not every writer's every attempt
+        assert len(objects.calls) < 40  # The circuit breaker suppresses most attempts.
         objects.is_out = False
         await asyncio.sleep(60)
         assert await tier.flush()
@@ -282,13 +282,13 @@ async def test_writes_wait_until_the_cloud_is_back() -> None:
 
 
 @in_virtual_time
-async def test_a_put_that_alone_fails_is_dropped_and_blocks_no_other() -> None:
+async def test_persistently_failing_put_is_dropped_without_blocking_others() -> None:
     async with cloud() as (tier, objects):
         made = [payload(image) for image in range(20)]
         objects.poison = object_of(made[0])
         put(tier, *made)
         await asyncio.sleep(60)
-        put(tier, payload(20))  # the cloud works: now it can be told whose fault it is
+        put(tier, payload(20))  # A successful write shows that the failures are not an outage.
         await asyncio.sleep(60)
         assert len([name for name in objects.held if name.startswith("features/")]) == 20
         assert tier.counters()["uploads_dropped"] == 1
@@ -308,7 +308,7 @@ async def test_an_outage_of_hours_takes_bounded_memory() -> None:
         assert tier.counters()["uploads_dropped"] >= 990
         objects.is_out = False
         await asyncio.sleep(120)
-        assert object_of(payload(999)) in objects.held  # the newest are what waits
+        assert object_of(payload(999)) in objects.held  # The queue keeps the newest puts.
 
 
 @in_virtual_time
@@ -339,7 +339,7 @@ def test_new_features_of_a_key_replace_older_ones(dim: int) -> None:
 
 
 @in_virtual_time
-async def test_older_features_do_not_outlive_newer_ones_that_were_not_sent() -> None:
+async def test_dropped_overwrite_deletes_stale_object() -> None:
     size = payload(1, DECLARED).nbytes
     async with cloud(queue_bytes=2 * size) as (tier, objects):
         older, newer = (payload(1, DECLARED, seed).knowing(seed) for seed in (1, 2))
@@ -365,7 +365,7 @@ async def test_an_encoder_is_described_once_beside_its_features() -> None:
 
 
 @in_virtual_time
-async def test_closing_writes_what_the_cloud_still_takes() -> None:
+async def test_close_flushes_pending_writes() -> None:
     async with cloud() as (tier, objects):
         objects.delay_s = 0.1
         made = [payload(image) for image in range(8)]
@@ -407,7 +407,7 @@ async def test_a_refusal_is_logged_once_and_shown_until_it_ends(caplog: pytest.L
         put(tier, *(payload(image) for image in range(5)))
         await asyncio.sleep(100)
         assert [record.getMessage() for record in caplog.records] == [
-            "degraded: the cloud refuses (ExpiredToken: the session token has expired): writes wait"
+            "degraded: the cloud rejects requests (ExpiredToken: the session token has expired). Writes stay queued."
         ]
         assert tier.counters()["trouble"] == objects.refusal
         objects.refusal = ""
@@ -417,7 +417,7 @@ async def test_a_refusal_is_logged_once_and_shown_until_it_ends(caplog: pytest.L
 
 
 @in_virtual_time
-async def test_a_cloud_that_takes_writes_and_refuses_reads_does_not_fill_the_log(
+async def test_repeated_read_rejections_are_logged_at_limited_rate(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with cloud() as (tier, objects):
@@ -430,14 +430,16 @@ async def test_a_cloud_that_takes_writes_and_refuses_reads_does_not_fill_the_log
                 await tier.get(payload(1000 + image).key.packed)
             await asyncio.sleep(1)
         said = [record.getMessage() for record in caplog.records]
-        assert said == 5 * ["degraded: the cloud refuses (no right to open): writes wait"], "one a minute"
+        assert said == 5 * ["degraded: the cloud rejects requests (no right to open). Writes stay queued."], (
+            "one a minute"
+        )
 
 
 # -- removing ---------------------------------------------------------------------------------------------------
 
 
 @in_virtual_time
-async def test_remove_now_removes_and_counts() -> None:
+async def test_remove_and_wait_returns_deleted_count() -> None:
     async with cloud() as (tier, objects):
         made, of_user = payload(1), payload(1, DECLARED)
         put(tier, made, of_user, payload(2))
@@ -466,16 +468,16 @@ async def test_without_listing_an_image_is_removed_for_known_encoders() -> None:
 
 
 @in_virtual_time
-async def test_many_removals_go_in_batches() -> None:
+async def test_deletes_are_batched() -> None:
     async with cloud() as (tier, objects):
         objects.delay_s = 0.01
         await tier.remove_now([payload(image).key.packed for image in range(200)], 10.0)
-        assert objects.count("size") == 400  # each may lie under two names
+        assert objects.count("size") == 400  # Each key has two possible object names.
         assert 1 < objects.waiting_max <= 16
 
 
 @in_virtual_time
-async def test_a_removal_during_an_outage_happens_later() -> None:
+async def test_delete_is_retried_after_outage() -> None:
     async with cloud() as (tier, objects):
         made = payload(1)
         put(tier, made)
@@ -492,7 +494,7 @@ async def test_a_removal_during_an_outage_happens_later() -> None:
 
 
 @in_virtual_time
-async def test_an_upload_of_forgotten_features_is_removed_again() -> None:
+async def test_canceled_in_flight_upload_is_deleted() -> None:
     async with cloud() as (tier, objects):
         objects.delay_s = 1.0
         made = payload(1)
@@ -504,7 +506,7 @@ async def test_an_upload_of_forgotten_features_is_removed_again() -> None:
 
 
 @in_virtual_time
-async def test_an_encoder_is_in_the_cloud_until_its_last_feature_goes() -> None:
+async def test_has_encoder_is_true_until_last_entry_is_deleted() -> None:
     async with cloud() as (tier, _):
         made = [payload(1), payload(2)]
         put(tier, *made)
@@ -517,7 +519,7 @@ async def test_an_encoder_is_in_the_cloud_until_its_last_feature_goes() -> None:
 
 
 @in_virtual_time
-async def test_everything_of_an_encoder_can_be_removed() -> None:
+async def test_remove_encoder_deletes_all_its_objects() -> None:
     async with cloud() as (tier, objects):
         put(tier, payload(1), payload(2), payload(3, DECLARED))
         await tier.flush()

@@ -1,4 +1,4 @@
-"""A real cloud node, and a cloud tier that reaches it over a WAN in memory, on virtual time."""
+"""Tests for the cloud node backend against a real node over a simulated WAN."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ CLUSTER = cloud_cluster("home")
 
 
 def payload(image: int, encoder: EncoderIdentity = ENCODER, seed: int = 0, dim: int = 50_000) -> Payload:
-    """Features of 50 KB: large enough to be asked for before they are sent."""
+    """Return a 50 KB payload, which is large enough to trigger an existence check before upload."""
     array = np.random.default_rng([image, seed]).standard_normal((1, dim))
     return payloads.encode(array, FeatureKey(digest_of(b"image %d" % image), encoder))
 
 
 @dataclass
 class Room:
-    """An edge's remote, and the cloud node that it leads to."""
+    """A backend and the cloud node that it connects to."""
 
     network: InMemoryNetwork
     cloud: Node
@@ -74,7 +74,7 @@ def hello(cluster: str = CLUSTER, peer_port: int = 0, abilities: int = 0) -> mes
 
 
 @asynccontextmanager
-async def room() -> AsyncIterator[Room]:
+async def harness() -> AsyncIterator[Room]:
     network = InMemoryNetwork(LINKS["wan"])
     cloud = await cloud_node(network)
     remote = NodeRemote(network.host("edge"), ADDRESS, hello(), Partials())
@@ -87,7 +87,7 @@ async def room() -> AsyncIterator[Room]:
 
 @in_virtual_time
 async def test_one_edge_node_gets_what_another_put() -> None:
-    async with room() as at:
+    async with harness() as at:
         made = payload(1)
         assert await at.put(made)
         other = NodeRemote(at.network.host("another edge"), ADDRESS, hello(), Partials())
@@ -100,7 +100,7 @@ async def test_one_edge_node_gets_what_another_put() -> None:
 
 @in_virtual_time
 async def test_a_known_payload_is_not_sent_again_unless_it_may_differ() -> None:
-    async with room() as at:
+    async with harness() as at:
         assert await at.put(payload(1))
         sent = at.bytes_up
         assert not await at.put(payload(1))
@@ -112,8 +112,8 @@ async def test_a_known_payload_is_not_sent_again_unless_it_may_differ() -> None:
 
 
 @in_virtual_time
-async def test_a_removal_beats_older_features_that_waited_for_the_uplink() -> None:
-    async with room() as at:
+async def test_delete_supersedes_older_queued_upload() -> None:
+    async with harness() as at:
         made = payload(1)
         await asyncio.sleep(100)
         assert await at.remote.remove([made.key.packed]) == 0
@@ -124,7 +124,7 @@ async def test_a_removal_beats_older_features_that_waited_for_the_uplink() -> No
 
 @in_virtual_time
 async def test_keys_images_and_encoders_are_removed_and_counted() -> None:
-    async with room() as at:
+    async with harness() as at:
         for made in (payload(1), payload(1, DECLARED), payload(2), payload(3, DECLARED), payload(4)):
             await at.put(made)
         assert await at.remote.remove([payload(4).key.packed, payload(9).key.packed]) == 1
@@ -135,7 +135,7 @@ async def test_keys_images_and_encoders_are_removed_and_counted() -> None:
 
 @in_virtual_time
 async def test_a_cloud_node_knows_whether_it_has_features_of_an_encoder() -> None:
-    async with room() as at:
+    async with harness() as at:
         await at.put(payload(1))
         assert [await at.remote.has_encoder(one.digest) for one in (ENCODER, DECLARED)] == [True, False]
         await at.remote.remove([payload(1).key.packed])
@@ -143,8 +143,8 @@ async def test_a_cloud_node_knows_whether_it_has_features_of_an_encoder() -> Non
 
 
 @in_virtual_time
-async def test_it_lists_the_encoders_of_its_features_until_they_are_removed() -> None:
-    async with room() as at:
+async def test_encoders_are_listed_until_deleted() -> None:
+    async with harness() as at:
         assert await at.remote.encoders() == []
         await at.put(payload(1))
         await at.put(payload(1, DECLARED))
@@ -155,19 +155,19 @@ async def test_it_lists_the_encoders_of_its_features_until_they_are_removed() ->
 
 @in_virtual_time
 async def test_a_malformed_list_of_encoders_is_refused() -> None:
-    async with room() as at:
+    async with harness() as at:
         named = [messages.Encoder("a@b", "1", bytes(32))]
         at.cloud.responder.answer = lambda *_: Answer(messages.State([], named, []))  # type: ignore[method-assign]
-        with pytest.raises(ObjectStoreError, match="State does not answer the request"):
+        with pytest.raises(ObjectStoreError, match="unexpected State response"):
             await at.remote.encoders()
         named[:] = [messages.Encoder("a", str(number), bytes(32)) for number in range(messages.ENCODERS_MAX + 1)]
-        with pytest.raises(ObjectStoreError, match="State does not answer the request"):
+        with pytest.raises(ObjectStoreError, match="unexpected State response"):
             await at.remote.encoders()
 
 
 @in_virtual_time
 async def test_all_requests_share_one_connection_and_redial_it() -> None:
-    async with room() as at:
+    async with harness() as at:
         await asyncio.gather(*(at.put(payload(image)) for image in range(8)))
         assert len(at.cloud.inbound.protocols) == 1
         for protocol in tuple(at.cloud.inbound.protocols):
@@ -179,12 +179,12 @@ async def test_all_requests_share_one_connection_and_redial_it() -> None:
 
 @in_virtual_time
 async def test_a_missing_cloud_node_is_an_error_until_it_returns() -> None:
-    async with room() as at:
+    async with harness() as at:
         await at.put(payload(1))
         await at.cloud.stop()
         at.network.crash("cloud")
         await asyncio.sleep(1)
-        with pytest.raises(ObjectStoreError, match="no cloud node at cloud:7441: nothing listens"):
+        with pytest.raises(ObjectStoreError, match="cannot connect to the cloud node at cloud:7441: nothing listens"):
             await at.remote.get(payload(1).key.packed)
         again = await cloud_node(at.network)
         assert await at.remote.get(payload(1).key.packed) is None
@@ -192,12 +192,12 @@ async def test_a_missing_cloud_node_is_an_error_until_it_returns() -> None:
 
 
 @in_virtual_time
-async def test_a_silent_connection_is_dialled_again() -> None:
-    async with room() as at:
+async def test_unresponsive_connection_is_reopened() -> None:
+    async with harness() as at:
         await at.put(payload(1))
         at.network.freeze("cloud")
         began = asyncio.get_running_loop().time()
-        with pytest.raises(ObjectStoreError, match="no answer from the cloud node"):
+        with pytest.raises(ObjectStoreError, match="no response from the cloud node"):
             await at.remote.get(payload(1).key.packed)
         assert SILENCE_S <= asyncio.get_running_loop().time() - began < SILENCE_S + 1
         at.network.thaw("cloud")
@@ -205,7 +205,7 @@ async def test_a_silent_connection_is_dialled_again() -> None:
 
 
 @in_virtual_time
-async def test_a_slow_uplink_is_not_silence() -> None:
+async def test_slow_upload_does_not_trigger_idle_timeout() -> None:
     network = InMemoryNetwork(LINKS["4g"])
     cloud = await cloud_node(network)
     remote = NodeRemote(network.host("edge"), ADDRESS, hello(), Partials())
@@ -219,7 +219,7 @@ async def test_a_slow_uplink_is_not_silence() -> None:
 
 
 @pytest.mark.parametrize("is_coded", [False, True])
-def test_over_a_slow_uplink_features_travel_coded(is_coded: bool) -> None:
+def test_uploads_are_compressed_on_slow_uplink(is_coded: bool) -> None:
     async def story() -> None:
         network = InMemoryNetwork(LINKS["4g"])
         cloud = await cloud_node(network)
@@ -246,15 +246,15 @@ def large(image: int) -> Payload:
 
 
 @in_virtual_time
-async def test_a_download_that_breaks_goes_on_where_it_broke() -> None:
-    async with room() as at:
+async def test_interrupted_download_resumes() -> None:
+    async with harness() as at:
         made = large(1)
         at.cloud.store.put(made)
         getting = asyncio.ensure_future(at.remote.get(made.key.packed))
         await asyncio.sleep(0.3)
         for protocol in tuple(at.cloud.inbound.protocols):
             protocol.abort("for the test")
-        with pytest.raises(ObjectStoreError, match="no answer"):
+        with pytest.raises(ObjectStoreError, match="no response"):
             await getting
         assert at.network.host("cloud").bytes_sent > made.nbytes / 4
         assert await at.remote.get(made.key.packed) == made.data
@@ -262,8 +262,8 @@ async def test_a_download_that_breaks_goes_on_where_it_broke() -> None:
 
 
 @in_virtual_time
-async def test_a_beginning_of_another_payload_is_dropped() -> None:
-    async with room() as at:
+async def test_prefix_of_different_payload_is_discarded() -> None:
+    async with harness() as at:
         made = large(1)
         at.cloud.store.put(made)
         wrong = bytes(made.data[:1000]) + bytes(200_000)
@@ -276,11 +276,11 @@ async def test_a_beginning_of_another_payload_is_dropped() -> None:
 
 
 @in_virtual_time
-async def test_an_invalid_answer_ends_the_connection() -> None:
-    async with room() as at:
+async def test_invalid_response_closes_connection() -> None:
+    async with harness() as at:
         at.cloud.responder.answer = lambda *_: _done()  # type: ignore[method-assign]
         for question in (at.remote.get(bytes(64)), at.remote.has(bytes(64))):
-            with pytest.raises(ObjectStoreError, match="Done does not answer the request"):
+            with pytest.raises(ObjectStoreError, match="unexpected Done response"):
                 await question
 
 
@@ -290,7 +290,7 @@ async def _done() -> Answer:
 
 @in_virtual_time
 async def test_a_cloud_node_refuses_nodes_of_the_cluster() -> None:
-    async with room() as at:
+    async with harness() as at:
         remote = NodeRemote(at.network.host("lost"), ADDRESS, hello("home"), Partials())
         with pytest.raises(ObjectStoreError, match=r"cluster 'home( \(cloud\))?': this node is in 'home"):
             await remote.has(bytes(64))
@@ -299,7 +299,7 @@ async def test_a_cloud_node_refuses_nodes_of_the_cluster() -> None:
 
 @in_virtual_time
 async def test_a_cloud_node_accepts_no_members() -> None:
-    async with room() as at:
+    async with harness() as at:
         link = await dial(at.network.host("member"), hello(peer_port=7441), ADDRESS)
         await asyncio.wait_for(link.lost.wait(), 5)
         await asyncio.sleep(10)
@@ -310,7 +310,7 @@ async def test_a_cloud_node_accepts_no_members() -> None:
 
 @in_virtual_time
 async def test_the_cloud_tier_survives_an_outage_of_its_cloud_node() -> None:
-    async with room() as at:
+    async with harness() as at:
         now = asyncio.get_running_loop().time
         tier = CloudTier(at.remote, now=now, rng=random.Random(1), queue=WriteQueue())
         at.network.freeze("cloud")
@@ -320,7 +320,7 @@ async def test_the_cloud_tier_survives_an_outage_of_its_cloud_node() -> None:
             with pytest.raises(OSError, match="the cloud"):
                 await tier.get(payload(image).key.packed)
         assert tier.breaker.state is not BreakerState.CLOSED
-        assert await tier.get(made.key.packed) == made.data  # from where it waits
+        assert await tier.get(made.key.packed) == made.data  # This is served from the write queue.
         at.network.thaw("cloud")
         await asyncio.sleep(120)
         assert (tier.uploads, tier.is_degraded) == (1, False)

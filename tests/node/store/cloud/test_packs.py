@@ -1,4 +1,4 @@
-"""node/store/cloud/packs.py behind the cloud tier: many payloads in one object."""
+"""Tests for reading packs through the cloud tier."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def test_features_are_read_out_of_packs_by_range() -> None:
 
 
 @in_virtual_time
-async def test_removed_features_return_from_a_pack_to_no_node() -> None:
+async def test_deleted_pack_entry_is_hidden_from_all_nodes() -> None:
     async with cloud() as (tier, objects):
         made = [payload(image) for image in range(3)]
         await packed(objects, *made)
@@ -57,7 +57,7 @@ async def test_removed_features_return_from_a_pack_to_no_node() -> None:
         for node in (tier, other):
             assert await node.get(made[1].key.packed) is None
             assert await node.get(made[2].key.packed) == made[2].data
-        put(other, made[1])  # made anew
+        put(other, made[1])  # The image is encoded again.
         await other.flush()
         assert await other.get(made[1].key.packed) == made[1].data
         await other.close()
@@ -77,7 +77,7 @@ async def test_damaged_and_foreign_files_among_packs_are_skipped() -> None:
 
 
 @in_virtual_time
-async def test_a_deleted_pack_is_forgotten() -> None:
+async def test_deleted_pack_is_dropped_from_catalog() -> None:
     async with cloud() as (tier, objects):
         made = [payload(image) for image in range(2)]
         name = await packed(objects, *made)
@@ -109,13 +109,13 @@ async def test_a_new_pack_is_found_in_the_background() -> None:
         assert await tier.get(made[0].key.packed) == made[0].data
         await packed(objects, made[1])
         await asyncio.sleep(301)
-        assert await tier.get(made[0].key.packed) == made[0].data  # begins to look again behind
+        assert await tier.get(made[0].key.packed) == made[0].data  # This starts a background refresh.
         await asyncio.sleep(1)
         assert await tier.get(made[1].key.packed) == made[1].data
 
 
 @in_virtual_time
-async def test_a_store_that_does_not_list_is_asked_for_packs_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+async def test_failed_pack_listing_is_retried_once_per_minute(caplog: pytest.LogCaptureFixture) -> None:
     async with cloud() as (tier, objects):
         await packed(objects, payload(0))
         assert await tier.get(payload(0).key.packed) == payload(0).data
@@ -125,7 +125,7 @@ async def test_a_store_that_does_not_list_is_asked_for_packs_once_a_minute(caplo
             assert await tier.get(payload(image).key.packed) is None
             await asyncio.sleep(RETRY_S / 20)
         assert objects.count("list") - asked == 5
-        assert caplog.text.count("packs in the cloud cannot be read: ") == 1
+        assert caplog.text.count("Cannot read packs from the cloud: ") == 1
         objects.failing = set()
         await packed(objects, payload(500))
         await asyncio.sleep(RETRY_S)

@@ -1,4 +1,4 @@
-"""The queue of writes to the cloud: bounded, and never two writes at once on one key."""
+"""Tests for the bounds, ordering and retries of the cloud write queue."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ def test_puts_are_written_in_order_of_arrival() -> None:
     assert made.take() == []
 
 
-def test_the_oldest_put_is_dropped_when_too_many_bytes_wait() -> None:
+def test_full_queue_drops_oldest_put() -> None:
     made = queue(puts_bytes_max=1000)
     put(made, *range(12))
     assert (made.dropped_puts, made.queued_bytes) == (2, 1000)
     assert names(made.take()) == [(Kind.PUT, key(2))]
 
 
-def test_writes_under_way_count_against_the_bound() -> None:
+def test_in_flight_writes_count_toward_limit() -> None:
     made = queue(puts_bytes_max=1000)
     put(made, 1, size=900)
     taken = made.take()
@@ -62,7 +62,7 @@ def test_a_payload_larger_than_the_whole_queue_is_refused() -> None:
     assert len(made) == 0
 
 
-def test_a_dropped_put_that_must_replace_leaves_a_removal() -> None:
+def test_dropped_overwrite_queues_delete() -> None:
     made = queue(puts_bytes_max=100)
     put(made, 1, must_replace=True)
     put(made, 2)
@@ -78,7 +78,7 @@ def test_a_later_put_of_a_key_replaces_the_earlier_one() -> None:
     assert made.take() == []
 
 
-def test_a_removal_replaces_a_put_and_a_put_a_removal() -> None:
+def test_puts_and_deletes_supersede_each_other() -> None:
     made = queue()
     put(made, 1)
     made.remove(Kind.REMOVE, key(1))
@@ -90,7 +90,7 @@ def test_a_removal_replaces_a_put_and_a_put_a_removal() -> None:
 
 
 @pytest.mark.parametrize(("kind", "name"), [(Kind.REMOVE_IMAGE, key(1)[:32]), (Kind.REMOVE_ENCODER, key(1)[32:])])
-def test_a_wide_removal_covers_its_own_puts_only(kind: Kind, name: bytes) -> None:
+def test_image_or_encoder_delete_cancels_only_matching_puts(kind: Kind, name: bytes) -> None:
     made = queue()
     other = key(2, encoder=2)
     put(made, 1)
@@ -100,7 +100,7 @@ def test_a_wide_removal_covers_its_own_puts_only(kind: Kind, name: bytes) -> Non
     assert names(made.take()) == [(Kind.PUT, other)]
 
 
-def test_removals_go_first_and_together() -> None:
+def test_deletes_are_prioritized_and_batched() -> None:
     made = queue(removals_max=REMOVALS_TOGETHER_MAX + 10)
     put(made, 10_000)
     for image in range(REMOVALS_TOGETHER_MAX + 1):
@@ -118,7 +118,7 @@ def test_the_number_of_removals_is_bounded() -> None:
     assert [write.name for write in made.take()] == [key(image) for image in range(2, 7)]
 
 
-def test_two_writes_of_one_key_follow_each_other() -> None:
+def test_writes_to_one_key_are_serialized() -> None:
     made = queue()
     put(made, 1)
     first = made.take()
@@ -139,7 +139,7 @@ def test_a_put_waits_for_a_running_removal_of_its_image() -> None:
     assert names(made.take()) == [(Kind.PUT, key(1))]
 
 
-def test_a_withdrawal_cancels_waiting_puts_and_removes_running_ones() -> None:
+def test_cancel_uploads_drops_queued_puts_and_deletes_in_flight_puts() -> None:
     made = queue()
     put(made, 1, 2)
     first = made.take()
@@ -152,7 +152,7 @@ def test_a_withdrawal_cancels_waiting_puts_and_removes_running_ones() -> None:
     assert made.take() == []
 
 
-def test_an_image_can_be_withdrawn_too() -> None:
+def test_cancel_uploads_accepts_image_digest() -> None:
     made = queue()
     put(made, 1, 2)
     made.withdraw(key(1)[:32])
@@ -178,7 +178,7 @@ def test_a_failed_removal_is_retried_until_it_succeeds() -> None:
     assert names(made.take()) == [(Kind.REMOVE, key(1))]
 
 
-def test_a_failed_put_is_dropped_if_a_later_write_of_its_key_waits() -> None:
+def test_superseded_put_is_not_retried() -> None:
     made = queue()
     put(made, 1, size=100)
     first = made.take()
@@ -187,7 +187,7 @@ def test_a_failed_put_is_dropped_if_a_later_write_of_its_key_waits() -> None:
     assert (made.queued_bytes, made.dropped_puts) == (50, 0)
 
 
-def test_pending_returns_the_write_that_decides_about_a_key() -> None:
+def test_pending_returns_effective_write() -> None:
     made = queue()
     assert made.pending(key(1)) is None
     put(made, 1)
@@ -200,7 +200,7 @@ def test_pending_returns_the_write_that_decides_about_a_key() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_bookkeeping_is_consistent_after_any_operations(seed: int) -> None:
+def test_invariants_hold_after_random_operations(seed: int) -> None:
     rng = random.Random(seed)
     made, under_way = queue(puts_bytes_max=1000, removals_max=5), []
     for _ in range(500):

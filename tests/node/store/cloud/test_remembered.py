@@ -1,4 +1,4 @@
-"""node/store/cloud/remembered.py: a node misses its unmounted cloud directory, even after a restart."""
+"""Tests that a node detects an unmounted cloud directory after a restart."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_a_missing_directory_is_awaited_if_it_was_used_before(tmp_path: Path, re
         open_cloud(f"file://{nas}2", remembered)
 
 
-def test_the_last_directory_is_remembered(tmp_path: Path, remembered: Path) -> None:
+def test_last_directory_is_persisted(tmp_path: Path, remembered: Path) -> None:
     first, second = directory(tmp_path, "first"), directory(tmp_path, "second")
     open_cloud(f"file://{first}", remembered)
     open_cloud(f"file://{second}", remembered)
@@ -43,7 +43,7 @@ def test_the_last_directory_is_remembered(tmp_path: Path, remembered: Path) -> N
     assert list(second.iterdir()) == []
 
 
-def test_a_node_without_a_data_directory_remembers_nothing(tmp_path: Path) -> None:
+def test_nothing_is_persisted_without_data_directory(tmp_path: Path) -> None:
     nas = directory(tmp_path, "nas")
     open_cloud(f"file://{nas}", None)
     (nas / MARKER).unlink()

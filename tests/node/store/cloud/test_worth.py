@@ -1,4 +1,4 @@
-"""node/store/cloud/worth.py: when asking the cloud pays, on invented time."""
+"""Tests for the cost model that chooses between a cloud lookup and local encoding."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ def asked(times: int, hit_share: float, hit_s: float, miss_s: float) -> CloudWor
     return worth
 
 
-def test_a_slow_encoder_asks_the_cloud_and_a_fast_one_does_not() -> None:
+def test_only_slow_encoder_queries_cloud() -> None:
     worth = asked(400, hit_share=0.2, hit_s=0.1, miss_s=0.05)
     assert worth.pays(0.0, instead_s=3.0)
     assert not worth.pays(0.0, instead_s=0.06)
 
 
-def test_a_cloud_without_hits_is_not_worth_its_round_trips() -> None:
+def test_cloud_without_hits_is_skipped() -> None:
     assert not asked(400, hit_share=0, hit_s=0.1, miss_s=0.05).pays(0.0, instead_s=3.0)
 
 
-def test_known_features_are_worth_asking_for_if_encoding_is_slower() -> None:
+def test_certain_hit_is_fetched_if_encoding_is_slower() -> None:
     worth = asked(400, hit_share=0.01, hit_s=0.1, miss_s=0.05)
     assert worth.pays(0.0, instead_s=0.2, is_known=True)
     assert not worth.pays(0.0, instead_s=0.05, is_known=True)
 
 
-def test_a_cloud_that_became_slow_is_not_asked() -> None:
+def test_cloud_is_skipped_after_latency_rises() -> None:
     worth = asked(50, hit_share=0.5, hit_s=0.05, miss_s=0.05)
     assert worth.pays(0.0, instead_s=0.5)
     for _ in range(10):
@@ -37,14 +37,14 @@ def test_a_cloud_that_became_slow_is_not_asked() -> None:
     assert not worth.pays(0.0, instead_s=0.5)
 
 
-def test_an_early_end_of_a_wait_does_not_change_a_longer_estimate() -> None:
+def test_short_timeout_does_not_lower_latency_estimate() -> None:
     worth = asked(50, hit_share=0.5, hit_s=0.4, miss_s=0.4)
     before = worth.miss_s(0.0)
     worth.gave_up(0.0, seconds=0.01)
     assert worth.miss_s(0.0) == before
 
 
-def test_old_answers_fade_so_that_the_cloud_is_tried_again() -> None:
+def test_estimates_decay_until_cloud_is_retried() -> None:
     worth = asked(400, hit_share=0, hit_s=0.1, miss_s=5.0)
     assert not worth.pays(FADES_S, instead_s=1.0)
     assert worth.pays(12 * FADES_S, instead_s=1.0)

@@ -1,4 +1,4 @@
-"""node/store/disk/disk.py on a directory in memory and virtual time; test_files.py uses real files."""
+"""Tests for the disk store, using an in-memory directory and virtual time."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def data(number: int, nbytes: int = 150_000) -> memoryview:
 
 
 def opened(directory: MemoryDirectory, capacity_bytes: int = 16 * MIB, **settings: Any) -> DiskStore:
-    """A store of that directory, started."""
+    """Create and start a store in `directory`."""
     store = DiskStore(
         lambda: directory,
         capacity_bytes,
@@ -49,7 +49,7 @@ async def loaded(directory: MemoryDirectory, capacity_bytes: int = 16 * MIB, **s
 
 
 async def unrotted(store: DiskStore, name: bytes) -> memoryview | None:
-    """The data of `name`, None where it is not there or has rotted."""
+    """Return the data for `name`, or None if it is missing or corrupt."""
     try:
         return await store.get(name)
     except CorruptPayload:
@@ -57,8 +57,8 @@ async def unrotted(store: DiskStore, name: bytes) -> memoryview | None:
 
 
 async def written(store: DiskStore) -> None:
-    """Let the queue run empty; nothing is synced for that."""
-    while store.queued_bytes:  # noqa: ASYNC110 (what is waited for is the very thing that has no event)
+    """Wait for the write queue to drain without forcing a sync."""
+    while store.queued_bytes:  # noqa: ASYNC110 (there is no event to wait for)
         await asyncio.sleep(0.01)
 
 
@@ -106,7 +106,7 @@ async def test_all_written_bytes_are_counted_and_an_idle_node_writes_none() -> N
 
 
 @in_virtual_time
-async def test_the_last_put_of_a_key_counts() -> None:
+async def test_last_put_wins() -> None:
     store = await loaded(MemoryDirectory())
     for number in (1, 2):
         store.put(key(1), data(number))
@@ -122,7 +122,7 @@ async def test_the_last_put_of_a_key_counts() -> None:
 
 
 @in_virtual_time
-async def test_a_removal_counts_at_once_and_after_a_restart() -> None:
+async def test_delete_is_immediate_and_survives_restart() -> None:
     directory = MemoryDirectory()
     store = await loaded(directory)
     for number in range(3):
@@ -159,7 +159,7 @@ async def test_the_entries_of_an_encoder_are_counted() -> None:
 
 
 @in_virtual_time
-async def test_everything_is_there_after_kill_9() -> None:
+async def test_written_entries_survive_kill_9() -> None:
     directory = MemoryDirectory()
     store = await loaded(directory)
     for number in range(60):
@@ -173,7 +173,7 @@ async def test_everything_is_there_after_kill_9() -> None:
 
 
 @in_virtual_time
-async def test_requests_get_their_turn_while_many_entries_load(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_loading_yields_to_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     directory = MemoryDirectory()
     store = await loaded(directory)
     for number in range(100):
@@ -185,7 +185,7 @@ async def test_requests_get_their_turn_while_many_entries_load(monkeypatch: pyte
     while not loading.done():
         await asyncio.sleep(0)
         turns += 1
-        if turns == 100 // 5:  # the entries are here, their uses are to follow
+        if turns == 100 // 5:  # The entries are loaded, but their accesses have not been replayed.
             assert not again.put(key(1000), data(1000))
             assert await again.get(key(1)) is None
     assert turns > 2 * 100 // 5
@@ -210,7 +210,7 @@ async def test_used_bytes_count_features_and_not_files() -> None:
 
 
 @in_virtual_time
-async def test_the_store_keeps_its_bound_and_evicts_unused_entries() -> None:
+async def test_store_evicts_cold_entries_to_stay_within_capacity() -> None:
     directory = MemoryDirectory()
     store = await loaded(directory)
     for number in range(300):
@@ -227,7 +227,7 @@ async def test_the_store_keeps_its_bound_and_evicts_unused_entries() -> None:
 
 
 @in_virtual_time
-async def test_slots_of_an_unused_size_make_room_for_another() -> None:
+async def test_segments_of_unused_size_are_reclaimed() -> None:
     store = await loaded(MemoryDirectory())
     for number in range(110):
         store.put(key(number), data(number))
@@ -246,7 +246,7 @@ async def test_slots_of_an_unused_size_make_room_for_another() -> None:
 
 
 @in_virtual_time
-async def test_entries_moved_to_make_room_are_unchanged() -> None:
+async def test_drain_preserves_entry_contents() -> None:
     directory = MemoryDirectory()
     store = await loaded(directory)
     for number in range(90):
@@ -293,7 +293,7 @@ async def test_a_restart_finds_all_entries_wherever_they_moved(seed: int) -> Non
 
 
 @in_virtual_time
-async def test_an_entry_may_take_a_quarter_of_the_store_and_no_more() -> None:
+async def test_entry_size_is_limited_to_quarter_of_capacity() -> None:
     store = await loaded(MemoryDirectory())
     assert store.put(key(1), memoryview(bytes(3 * MIB)))
     assert not store.put(key(2), memoryview(bytes(5 * MIB)))
@@ -357,7 +357,7 @@ async def test_the_order_of_evictions_survives_a_restart() -> None:
 
 
 @in_virtual_time
-async def test_the_history_is_saved_now_and_then() -> None:
+async def test_history_is_saved_periodically() -> None:
     directory = MemoryDirectory()
     store = await loaded(directory)
     for number in range(5):
@@ -372,7 +372,7 @@ async def test_the_history_is_saved_now_and_then() -> None:
 
 
 @in_virtual_time
-async def test_a_damaged_history_costs_the_order_and_nothing_else() -> None:
+async def test_corrupt_history_loses_only_eviction_order() -> None:
     directory = MemoryDirectory()
     store = await loaded(directory)
     store.put(key(1), data(1))
@@ -399,7 +399,7 @@ async def test_a_smaller_capacity_than_before_keeps_the_newest_segments() -> Non
 
 
 @in_virtual_time
-async def test_an_unreadable_segment_is_set_aside(caplog: pytest.LogCaptureFixture) -> None:
+async def test_unreadable_segment_is_quarantined(caplog: pytest.LogCaptureFixture) -> None:
     directory = MemoryDirectory()
     store = await loaded(directory)
     for number in range(12):  # three in a segment
@@ -411,7 +411,7 @@ async def test_an_unreadable_segment_is_set_aside(caplog: pytest.LogCaptureFixtu
     assert "segment-00000000 cannot be used" in caplog.text
     assert "segment.corrupt" in directory.names()
     assert len(again) == 9
-    assert again.file_bytes > 12 * 150_000, "what is set aside counts"
+    assert again.file_bytes > 12 * 150_000, "the quarantined file counts"
     again.put(key(99), data(99))
     assert await again.flush(key(99))
     again.check()

@@ -1,4 +1,4 @@
-"""node/store/disk/disk.py with damaged data, a failing or full disk, and power cuts."""
+"""Tests for the disk store under corruption, disk failures, full disks and power cuts."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ async def test_on_a_full_disk_new_entries_replace_old_ones(caplog: pytest.LogCap
     directory.free_bytes = 100 * MIB
     await asyncio.sleep(disk.RETRY_S + 1)
     assert store.trouble is None
-    assert "works again" in caplog.text
+    assert "disk store has recovered" in caplog.text
     for number in range(40, 80):
         store.put(key(number), data(number))
         await written(store)
@@ -99,18 +99,18 @@ async def test_a_full_disk_without_segments_accepts_nothing_and_reports_it() -> 
 
 
 @in_virtual_time
-async def test_a_disk_that_others_have_filled_is_no_trouble_for_a_store_with_its_segments() -> None:
+async def test_preallocated_store_stays_healthy_on_full_disk() -> None:
     directory = MemoryDirectory()
     store = await loaded(directory)
     for number in range(18):
         store.put(key(number), data(number))
     await store.flush()
     directory.free_bytes = 0
-    await asyncio.sleep(disk.SAVE_HISTORY_S + 1)  # there is no room for the order of uses
+    await asyncio.sleep(disk.SAVE_HISTORY_S + 1)  # There is no space for the access history.
     assert store.trouble is None
     assert store.remove(key(1))
     assert await store.flush()
-    store.put(key(20), data(20, 70_000))  # for which it would like another segment
+    store.put(key(20), data(20, 70_000))  # This size needs a new segment.
     await store.flush()
     assert store.trouble is not None
     removed = next(iter(store))
@@ -121,8 +121,8 @@ async def test_a_disk_that_others_have_filled_is_no_trouble_for_a_store_with_its
 
 
 @in_virtual_time
-async def test_a_disk_that_takes_no_writes_for_want_of_room_costs_few_entries() -> None:
-    """As btrfs, which writes everything elsewhere."""
+async def test_enospc_on_write_loses_few_entries() -> None:
+    """Simulate a copy-on-write file system such as btrfs, where overwrites need free space."""
     directory = MemoryDirectory()
     store = await loaded(directory)
     for number in range(200):
@@ -141,7 +141,7 @@ async def test_a_disk_that_takes_no_writes_for_want_of_room_costs_few_entries() 
 
 
 @in_virtual_time
-async def test_a_read_only_disk_still_answers_and_recovers() -> None:
+async def test_read_only_disk_serves_reads_and_recovers() -> None:
     directory = MemoryDirectory()
     store = await loaded(directory)
     store.put(key(1), data(1))
@@ -180,7 +180,7 @@ async def test_entries_that_could_not_be_synced_are_dropped() -> None:
 
 
 @in_virtual_time
-async def test_segment_files_that_are_deleted_by_hand_hold_until_a_restart() -> None:
+async def test_externally_deleted_segments_stay_readable_until_restart() -> None:
     directory = MemoryDirectory()
     store = await loaded(directory)
     for number in range(90):
@@ -229,7 +229,7 @@ async def test_a_directory_that_cannot_be_opened_is_tried_again(caplog: pytest.L
 
 
 @in_virtual_time
-async def test_trouble_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+async def test_failure_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     directory = MemoryDirectory()
     directory.free_bytes = 0
     store = await loaded(directory)
@@ -247,12 +247,12 @@ async def test_trouble_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
 @in_virtual_time
 @pytest.mark.parametrize("seed", range(30))
 async def test_a_power_cut_loses_no_synced_entry(seed: int) -> None:
-    """Puts, replacements, removals, evictions and moves; the cut comes anywhere."""
+    """Cut the power at a random point during puts, overwrites, deletes, evictions and moves."""
     rng = random.Random(seed)
     directory = MemoryDirectory()
     store = await loaded(directory)
     put: dict[bytes, set[bytes]] = {}  # everything ever put under a key
-    owed: dict[bytes, set[bytes]] = {}  # of a key that a flush has made durable: that, or what was put since
+    acceptable: dict[bytes, set[bytes]] = {}  # For each flushed key, the flushed value and all later ones.
     for step in range(rng.randrange(40, 160)):
         name = key(rng.randrange(60))
         what = rng.random()
@@ -260,23 +260,23 @@ async def test_a_power_cut_loses_no_synced_entry(seed: int) -> None:
             content = data(seed * 1000 + step, rng.choice((964, 150_000, 151_504)))
             store.put(name, content)
             put.setdefault(name, set()).add(bytes(content))
-            if name in owed:
-                owed[name].add(bytes(content))
+            if name in acceptable:
+                acceptable[name].add(bytes(content))
         elif what < 0.8:
             store.remove(name)
-            owed.pop(name, None)
+            acceptable.pop(name, None)
         elif what < 0.95:
             await asyncio.sleep(rng.choice((0.01, 0.15, 2.5)))
         else:
             await store.flush()
-            owed = {held: {bytes(found)} for held in store if (found := await store.get(held)) is not None}
+            acceptable = {held: {bytes(found)} for held in store if (found := await store.get(held)) is not None}
     again = await loaded(directory.after_power_cut(rng))
     assert again.trouble is None
     again.check()
     for name, versions in put.items():
         found = await unrotted(again, name)
         assert found is None or bytes(found) in versions, "never torn, never another key's"
-        if name in owed and not store.evictions:
+        if name in acceptable and not store.evictions:
             assert found is not None
-            assert bytes(found) in owed[name]
+            assert bytes(found) in acceptable[name]
     await store.close()

@@ -1,4 +1,4 @@
-"""node/store/disk/files.py and the disk tier on real files."""
+"""Tests for the directory interface and the disk store on a real file system."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ async def opened(path: Path, capacity_bytes: int = 16 * MIB) -> DiskStore:
 
 
 def on_disk_bytes(path: Path) -> int:
-    """What the file system has given to the files, as `du` counts."""
+    """Return the disk space allocated to the files, as `du` reports it."""
     return sum(file.lstat().st_blocks * 512 for file in path.iterdir())
 
 
-def test_a_file_is_allocated_whole(tmp_path: Path) -> None:
+def test_file_is_preallocated(tmp_path: Path) -> None:
     directory = RealDirectory(tmp_path / "d")
     file = directory.create("a", 100_000)
     assert (tmp_path / "d" / "a").stat().st_blocks * 512 >= 100_000
@@ -127,7 +127,7 @@ async def test_real_files_survive_a_restart_and_keep_their_bound(tmp_path: Path)
     await again.close()
 
 
-async def test_a_second_store_of_one_directory_says_why_it_is_closed(tmp_path: Path) -> None:
+async def test_second_store_reports_locked_directory(tmp_path: Path) -> None:
     first = await opened(tmp_path)
     second = await opened(tmp_path)
     assert second.trouble == "the disk store cannot be opened: Resource temporarily unavailable"
@@ -199,7 +199,7 @@ def test_an_exhausted_disk_quota_does_no_harm(tmp_path: Path) -> None:
     )
     assert done.returncode == 0, done.stderr
     assert "the disk store cannot grow: File too large" in done.stdout
-    assert "works again" in done.stderr
+    assert "disk store has recovered" in done.stderr
 
 
 @pytest.fixture

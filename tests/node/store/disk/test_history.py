@@ -1,4 +1,4 @@
-"""node/store/disk/history.py: the order of uses survives a restart."""
+"""Tests for the persistent access history."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ import pytest
 from edgecache.node.store.disk.history import USE_BYTES_MAX, USES_MAX, AccessHistory, unpack_history
 
 
-def test_uses_come_back_in_order() -> None:
+def test_access_order_is_preserved() -> None:
     uses = [5, 3, 2**60, 1, 5]
     assert unpack_history(AccessHistory(uses).packed()) == uses
     assert unpack_history(AccessHistory().packed()) == []
 
 
-def test_only_the_last_uses_are_kept() -> None:
+def test_only_latest_accesses_are_kept() -> None:
     assert list(AccessHistory(range(10), uses_max=3)) == [7, 8, 9]
     assert AccessHistory(uses_max=2 * USES_MAX).uses_max == USES_MAX
 
 
-def test_when_it_is_full_the_oldest_eighth_goes() -> None:
+def test_full_history_drops_oldest_eighth() -> None:
     history = AccessHistory(range(16), uses_max=16)
     history.used(16, now=1.0)
     assert list(history) == list(range(2, 17))
 
 
-def test_rapid_uses_of_one_entry_count_once() -> None:
+def test_rapid_accesses_are_coalesced() -> None:
     history = AccessHistory()
     for now in range(2500):
         history.used(1, now / 1000)
@@ -34,7 +34,7 @@ def test_rapid_uses_of_one_entry_count_once() -> None:
     assert list(history) == [1, 1, 1, 2]
 
 
-def test_it_is_packed_small() -> None:
+def test_serialized_history_is_compact() -> None:
     rng = random.Random(1)
     uses = [rng.randrange(7000) for _ in range(50_000)]
     assert len(AccessHistory(uses).packed()) < 3.5 * len(uses)
@@ -42,7 +42,7 @@ def test_it_is_packed_small() -> None:
     assert len(AccessHistory(worst).packed()) <= USE_BYTES_MAX * len(worst)
 
 
-def test_frequent_and_recent_uses_are_worth_most() -> None:
+def test_frequent_and_recent_entries_score_highest() -> None:
     entries = np.array([5, 1, 2, 3, 4, 0])
     worth = AccessHistory([1, 2, 2, 1, 3, 4, 2]).worth(entries)
     assert entries[np.argsort(-worth)][:4].tolist() == [2, 4, 3, 1]
@@ -52,14 +52,14 @@ def test_frequent_and_recent_uses_are_worth_most() -> None:
 
 
 @pytest.mark.parametrize("at", [0, 8, 15, 16, 20, -1])
-def test_a_damaged_history_is_refused(at: int) -> None:
+def test_corrupt_history_is_rejected(at: int) -> None:
     packed = bytearray(AccessHistory(range(100)).packed())
     packed[at] ^= 4
     with pytest.raises(ValueError, match="access history"):
         unpack_history(bytes(packed))
 
 
-def test_a_history_cut_short_is_refused() -> None:
+def test_truncated_history_is_rejected() -> None:
     packed = AccessHistory(range(100)).packed()
     for length in range(0, len(packed), 5):
         with pytest.raises(ValueError, match="access history"):

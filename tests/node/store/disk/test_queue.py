@@ -1,4 +1,4 @@
-"""node/store/disk/queue.py: waiting writes."""
+"""Tests for the queue of pending disk writes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_later_write_of_a_key_moves_to_the_end() -> None:
     queue.check()
 
 
-def test_a_put_that_came_during_the_write_stays() -> None:
+def test_put_during_write_stays_queued() -> None:
     queue = filled(100)
     [(key, put)] = queue.batch(1000)
     queue.add(key, memoryview(bytes(50)))

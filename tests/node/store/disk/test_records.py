@@ -1,4 +1,4 @@
-"""node/store/disk/records.py: a record proves its own key and completeness."""
+"""Tests for the checksummed on-disk record format."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def record() -> bytes:
     return header_of(KEY, 7, memoryview(DATA)) + DATA
 
 
-def test_a_record_gives_its_data_back() -> None:
+def test_record_round_trip() -> None:
     header = read_header(record())
     assert header is not None
     assert (header.key, header.sequence, header.data_bytes) == (KEY, 7, len(DATA))
@@ -23,7 +23,7 @@ def test_a_record_gives_its_data_back() -> None:
 
 
 @pytest.mark.parametrize("at", range(HEADER_BYTES + len(DATA)))
-def test_any_flipped_bit_is_noticed(at: int) -> None:
+def test_any_flipped_bit_is_detected(at: int) -> None:
     damaged = bytearray(record())
     damaged[at] ^= 1 << random.Random(at).randrange(8)
     assert data_of(bytes(damaged), KEY, 7) is None

@@ -1,4 +1,4 @@
-"""node/store/disk/slots.py: places and sizes, no files."""
+"""Tests for slot sizes, segment layouts and slot allocation."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_segment_has_eight_slots_unless_the_store_is_small() -> None:
         assert segment.nbytes == SEGMENT_HEADER_BYTES + slots * slot_bytes, "nothing is left over"
 
 
-def test_segments_are_made_while_they_fit() -> None:
+def test_segments_are_created_up_to_capacity() -> None:
     slots = Slots(3 * 260 * 1024)
     for number in range(3):
         segment = slots.next_segment(4096)
@@ -48,7 +48,7 @@ def test_segments_are_made_while_they_fit() -> None:
     assert slots.next_segment(4096) is None
 
 
-def test_bytes_in_other_files_count_too() -> None:
+def test_reserved_bytes_count_toward_capacity() -> None:
     slots = Slots(520 * 1024)
     assert slots.next_segment(4096, taken_bytes=260 * 1024) is not None
     assert slots.next_segment(4096, taken_bytes=260 * 1024 + 1) is None
@@ -68,7 +68,7 @@ def test_a_slightly_larger_slot_is_used_before_evicting() -> None:
     assert slots.take_larger(3700, b"key") == Place(0, 0)
 
 
-def test_a_freed_slot_is_taken_again() -> None:
+def test_freed_slot_is_reused() -> None:
     slots = Slots(MIB)
     slots.add(Segment(0, 256 * 1024, MIB))  # three slots, for the header takes a page
     places = [slots.take(256 * 1024, b"%d" % n) for n in range(4)]
@@ -93,7 +93,7 @@ def test_a_segment_is_drained_once_its_entries_fit_elsewhere() -> None:
     assert slots.to_drain(1024, without={0}) is None
 
 
-def test_the_bookkeeping_is_consistent_after_any_operations() -> None:
+def test_invariants_hold_after_random_operations() -> None:
     rng = random.Random(1)
     slots = Slots(8 * MIB)
     held: list[Place] = []

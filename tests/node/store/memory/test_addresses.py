@@ -1,4 +1,4 @@
-"""node/store/memory/addresses.py: an arena gets the addresses there are, or an error that says what would fit."""
+"""Tests for reserving the arena's address space under system limits."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MIB = 1024 * 1024
 
 
 def give(monkeypatch: pytest.MonkeyPatch, most: int, error: Exception) -> None:
-    """A system that maps `most` bytes at a time, and raises `error` for more."""
+    """Make mappings larger than `most` bytes raise `error`."""
     real = mmap.mmap
 
     def map_(descriptor: int, length: int, **settings: int) -> mmap.mmap:
@@ -33,7 +33,7 @@ def give(monkeypatch: pytest.MonkeyPatch, most: int, error: Exception) -> None:
     "error",
     [OSError(errno.ENOMEM, "Cannot allocate memory"), OverflowError("Python int too large"), ValueError("too large")],
 )
-def test_few_addresses_leave_less_room_to_grow(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
+def test_limited_address_space_reduces_maximum_capacity(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
     give(monkeypatch, 200 * MIB, error)
     assert len(mapped(50 * MIB)) == 200 * MIB
     assert Arena(50 * MIB).capacity_bytes_max == 100 * MIB
@@ -41,18 +41,18 @@ def test_few_addresses_leave_less_room_to_grow(monkeypatch: pytest.MonkeyPatch, 
     assert Arena(160 * MIB).capacity_bytes_max == 160 * MIB
     assert fitting(160 * MIB) == 160 * MIB
     assert fitting(2**50) == 160 * MIB
-    said = f"memory of {161 * MIB} bytes: no {4 * 161 * MIB} bytes of addresses for it.*; {160 * MIB} bytes .*would fit"
-    with pytest.raises(InvalidValue, match=said):
+    message = f"{4 * 161 * MIB} bytes of address space for {161 * MIB} bytes of memory.*; {160 * MIB} bytes .*would fit"
+    with pytest.raises(InvalidValue, match=message):
         mapped(161 * MIB)
 
 
 def test_the_error_contains_the_systems_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     give(monkeypatch, 0, OSError(errno.ENOMEM, "Cannot allocate memory"))
-    with pytest.raises(InvalidValue, match="memory of 1048576 bytes: no 4194304 bytes of addresses for it: Cannot"):
+    with pytest.raises(InvalidValue, match="4194304 bytes of address space for 1048576 bytes of memory: Cannot"):
         Arena(MIB)
 
 
-def test_charged_addresses_are_not_taken_in_advance(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_reservation_is_minimal_without_overcommit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     setting = tmp_path / "overcommit_memory"
     monkeypatch.setattr(addresses, "_OVERCOMMIT", setting)
     for mode, factor in (("0", 4), ("1", 4), ("2", 1.25)):
@@ -60,8 +60,8 @@ def test_charged_addresses_are_not_taken_in_advance(monkeypatch: pytest.MonkeyPa
         assert len(mapped(64 * MIB)) == factor * 64 * MIB
 
 
-def test_some_addresses_are_left_for_the_rest_of_the_process() -> None:
-    """By the kernel's own limit: what is said to fit does, and leaves enough."""
+def test_reservation_leaves_address_space_headroom() -> None:
+    """Check under a real kernel limit that the suggested capacity fits and leaves headroom."""
     code = f"""
 import mmap, re, resource, sys
 from edgecache.node.store.memory.arena import Arena

@@ -1,4 +1,4 @@
-"""node/store/memory/arena.py: a slot is reused only when nothing refers to it."""
+"""Tests for the arena's reference-counted slots and compaction."""
 
 from __future__ import annotations
 
@@ -39,17 +39,17 @@ def payload(image: int, tokens: int = 16) -> Payload:
 
 
 def address_of(payload: Payload) -> int:
-    """Where its bytes begin."""
+    """Return the address of the first byte."""
     return int(np.frombuffer(payload.data, np.uint8).ctypes.data)
 
 
 def resident() -> int:
-    """Bytes of memory that this process has."""
+    """Return this process's memory usage in bytes."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
 
 
 class Kernel(mmap.mmap):
-    """A mapping as it is where pages are larger: those starts are refused that no page has, and lengths rounded up."""
+    """Emulates larger pages by rejecting unaligned offsets and rounding lengths up."""
 
     page = 0
 
@@ -61,7 +61,7 @@ class Kernel(mmap.mmap):
 
 
 @pytest.mark.parametrize("page", [4096, 16384, 65536])
-def test_stored_payloads_stay_intact_while_others_come_and_go(monkeypatch: pytest.MonkeyPatch, page: int) -> None:
+def test_payloads_stay_intact_under_churn(monkeypatch: pytest.MonkeyPatch, page: int) -> None:
     monkeypatch.setattr(mmap, "mmap", type("Mapping", (Kernel,), {"page": page}))
     arena, rng = Arena(4 * MIB, page), np.random.default_rng(page)
     made = {image: payload(image, tokens=int(rng.choice([3, 16, 100, 1000]))) for image in range(150)}
@@ -112,7 +112,7 @@ def test_part_of_a_slot_is_copied() -> None:
 
 
 @pytest.mark.parametrize("size", [ARRIVING_BYTES_MAX + 1, 500_000])
-def test_a_large_announced_payload_arrives_outside_the_arena(size: int) -> None:
+def test_large_receive_buffer_is_allocated_outside_arena(size: int) -> None:
     arena = Arena(4 * MIB)
     elsewhere = arena.arriving(size, 400_000)
     elsewhere[:] = bytes(size)
@@ -171,7 +171,7 @@ def test_memory_is_resident_only_while_used() -> None:
     assert all(slot[-1] == 1 for slot in slots)
 
 
-def test_small_payloads_that_keep_a_block_can_be_moved() -> None:
+def test_payloads_in_sparse_block_can_be_relocated() -> None:
     arena = Arena(16 * MIB)
     kept = [arena.place(payload(image), MIB) for image in range(700)]
     few = {held.key.packed: held for held in kept[:350:8] if held is not None}
@@ -192,7 +192,7 @@ def test_small_payloads_that_keep_a_block_can_be_moved() -> None:
     arena.check()
 
 
-def test_small_payloads_are_moved_together() -> None:
+def test_small_payloads_are_compacted() -> None:
     arena = Arena(MIB)
     kept = [arena.place(payload(image), MIB) for image in range(200)]
     few = {payload.key.digest: payload for payload in kept[::8] if payload is not None}

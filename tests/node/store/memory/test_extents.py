@@ -1,4 +1,4 @@
-"""node/store/memory/extents.py: allocations, holes and resident pages."""
+"""Tests for extent allocation and resident page accounting."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ PLENTY = 1 << 40
 
 @pytest.fixture(params=[4096, 16384, 65536], ids=["4KiB", "16KiB", "64KiB"])
 def page(request: pytest.FixtureRequest) -> int:
-    """Bytes of a page: of most systems, of a Raspberry Pi 5, and of some Arm servers."""
+    """Provide the page sizes of most systems, the Raspberry Pi 5 and some Arm servers."""
     return int(request.param)
 
 
 class Room:
-    """Extents, and which pages were given back."""
+    """An extent allocator and a record of the pages that it released."""
 
     def __init__(self, pages: int, page: int) -> None:
         self.given_back: list[tuple[int, int]] = []
@@ -31,99 +31,99 @@ class Room:
         return start
 
 
-def test_allocations_lie_apart_and_make_their_pages_resident(page: int) -> None:
-    room = Room(16, page)
+def test_allocations_are_disjoint_and_resident(page: int) -> None:
+    harness = Room(16, page)
     size = page * 3 // 4 - 72
-    starts = [room.allocate(size) for _ in range(4)]
+    starts = [harness.allocate(size) for _ in range(4)]
     assert all(b - a >= size and a % 64 == 0 for a, b in pairwise(starts))
-    assert room.extents.live_bytes == 4 * rounded(size)
-    assert room.extents.resident_bytes == 3 * page  # 4 times three quarters, side by side
-    room.extents.check()
+    assert harness.extents.live_bytes == 4 * rounded(size)
+    assert harness.extents.resident_bytes == 3 * page  # 4 times three quarters, side by side
+    harness.extents.check()
 
 
 def test_an_allocation_reuses_the_last_freed_one_of_its_size(page: int) -> None:
-    room = Room(1024, page)
+    harness = Room(1024, page)
     size = 5 * page - 480
-    starts = [room.allocate(size) for _ in range(8)]
-    resident = room.extents.resident_bytes
-    room.extents.free(starts[3])
-    room.extents.free(starts[5])
-    assert room.allocate(size, resident) == starts[5]
-    assert room.allocate(size, resident) == starts[3]
-    assert room.extents.allocate(size, resident) is None
-    assert room.given_back == []
+    starts = [harness.allocate(size) for _ in range(8)]
+    resident = harness.extents.resident_bytes
+    harness.extents.free(starts[3])
+    harness.extents.free(starts[5])
+    assert harness.allocate(size, resident) == starts[5]
+    assert harness.allocate(size, resident) == starts[3]
+    assert harness.extents.allocate(size, resident) is None
+    assert harness.given_back == []
 
 
-def test_free_neighbours_become_one_hole(page: int) -> None:
-    room = Room(10, page)
-    starts = [room.allocate(page) for _ in range(10)]
-    assert room.extents.allocate(64, PLENTY) is None
+def test_adjacent_free_ranges_coalesce(page: int) -> None:
+    harness = Room(10, page)
+    starts = [harness.allocate(page) for _ in range(10)]
+    assert harness.extents.allocate(64, PLENTY) is None
     for at in (2, 4, 3):
-        room.extents.free(starts[at])
-    assert room.allocate(3 * page) == starts[2]
-    room.extents.check()
+        harness.extents.free(starts[at])
+    assert harness.allocate(3 * page) == starts[2]
+    harness.extents.check()
 
 
-def test_the_smallest_hole_that_fits_is_taken(page: int) -> None:
-    room = Room(40, page)
+def test_allocation_uses_best_fit(page: int) -> None:
+    harness = Room(40, page)
     sizes = [4, 1, 2, 1, 8, 1]
-    starts = [room.allocate(pages * page) for pages in sizes]
+    starts = [harness.allocate(pages * page) for pages in sizes]
     for at in (0, 2, 4):
-        room.extents.free(starts[at])
-    assert room.allocate(2 * page - 100) == starts[2]
-    assert room.allocate(3 * page) == starts[0]
+        harness.extents.free(starts[at])
+    assert harness.allocate(2 * page - 100) == starts[2]
+    assert harness.allocate(3 * page) == starts[0]
 
 
-def test_if_memory_is_short_other_holes_give_back_pages(page: int) -> None:
-    room = Room(64, page)
-    small = [room.allocate(2 * page) for _ in range(8)]
+def test_allocation_releases_other_holes_when_memory_is_low(page: int) -> None:
+    harness = Room(64, page)
+    small = [harness.allocate(2 * page) for _ in range(8)]
     for start in small[::2]:
-        room.extents.free(start)
-    resident = room.extents.resident_bytes
-    large = room.allocate(6 * page, resident)  # fits into none of the holes, and the limit has no room for it
+        harness.extents.free(start)
+    resident = harness.extents.resident_bytes
+    large = harness.allocate(6 * page, resident)  # fits into none of the holes, and the limit has no room for it
     assert large >= 16 * page
-    assert room.extents.resident_bytes <= resident
-    assert sum(size for _, size in room.given_back) == 6 * page
-    room.extents.check()
+    assert harness.extents.resident_bytes <= resident
+    assert sum(size for _, size in harness.given_back) == 6 * page
+    harness.extents.check()
 
 
-def test_a_page_with_live_data_is_never_given_back(page: int) -> None:
-    room = Room(8, page)
-    starts = [room.allocate(page // 2) for _ in range(16)]
+def test_page_with_live_data_is_never_released(page: int) -> None:
+    harness = Room(8, page)
+    starts = [harness.allocate(page // 2) for _ in range(16)]
     for start in starts[1::2]:
-        room.extents.free(start)
-    room.extents.trim(0)
-    assert room.given_back == []
-    assert room.extents.allocate(page, PLENTY) is None
+        harness.extents.free(start)
+    harness.extents.trim(0)
+    assert harness.given_back == []
+    assert harness.extents.allocate(page, PLENTY) is None
     for start in starts[0:8:2]:
-        room.extents.free(start)
-    room.extents.trim(0)
-    assert room.given_back == [(0, 4 * page)]
-    assert room.extents.resident_bytes == 4 * page
+        harness.extents.free(start)
+    harness.extents.trim(0)
+    assert harness.given_back == [(0, 4 * page)]
+    assert harness.extents.resident_bytes == 4 * page
 
 
-def test_trim_gives_back_no_more_than_needed(page: int) -> None:
-    room = Room(64, page)
-    room.extents.free(room.allocate(20 * page))
-    room.extents.trim(15 * page)
-    assert room.extents.resident_bytes == 15 * page
-    assert room.allocate(20 * page) == 0
-    assert room.extents.resident_bytes == 20 * page
-    room.extents.check()
+def test_trim_releases_only_excess_pages(page: int) -> None:
+    harness = Room(64, page)
+    harness.extents.free(harness.allocate(20 * page))
+    harness.extents.trim(15 * page)
+    assert harness.extents.resident_bytes == 15 * page
+    assert harness.allocate(20 * page) == 0
+    assert harness.extents.resident_bytes == 20 * page
+    harness.extents.check()
 
 
-def test_moved_allocations_lie_side_by_side(page: int) -> None:
-    room = Room(64, page)
-    starts = [room.allocate(page // 2) for _ in range(16)]
+def test_relocated_allocations_are_adjacent(page: int) -> None:
+    harness = Room(64, page)
+    starts = [harness.allocate(page // 2) for _ in range(16)]
     for start in starts[::2]:
-        room.extents.free(start)
-    moved = [room.extents.allocate(page // 2, PLENTY, from_largest=True) for _ in range(4)]
+        harness.extents.free(start)
+    moved = [harness.extents.allocate(page // 2, PLENTY, from_largest=True) for _ in range(4)]
     assert moved == [8 * page + at * page // 2 for at in range(4)]
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_the_bookkeeping_is_consistent_after_any_operations(seed: int, page: int) -> None:
-    """Live bytes never overlap, and a page is resident whenever something lives on it, by a model byte for byte."""
+def test_invariants_hold_after_random_operations(seed: int, page: int) -> None:
+    """Check against a byte-level model that allocations never overlap and their pages stay resident."""
     rng = random.Random(seed)
     pages, resident_max = 96, 40 * page
     is_there = [False] * pages
@@ -162,16 +162,16 @@ def test_the_bookkeeping_is_consistent_after_any_operations(seed: int, page: int
 
 
 def test_sparse_blocks_and_their_allocations_are_found(page: int) -> None:
-    room = Room(64, page)
-    dense = [room.allocate(page // 4) for _ in range(64)]  # one block, full
-    sparse = [room.allocate(page // 4) for _ in range(64)]
+    harness = Room(64, page)
+    dense = [harness.allocate(page // 4) for _ in range(64)]  # one block, full
+    sparse = [harness.allocate(page // 4) for _ in range(64)]
     kept = sparse[::8]
     for start in sparse:
         if start not in kept:
-            room.extents.free(start)
-    large = room.allocate(20 * page)  # from the end of that block on
-    assert room.extents.sparse_blocks() == [room.extents.block_bytes]
-    assert room.extents.starts_in(room.extents.block_bytes) == [*kept, large]
-    assert room.extents.starts_in(0) == dense
-    assert room.extents.starts_in(2 * room.extents.block_bytes) == []
-    room.extents.check()
+            harness.extents.free(start)
+    large = harness.allocate(20 * page)  # from the end of that block on
+    assert harness.extents.sparse_blocks() == [harness.extents.block_bytes]
+    assert harness.extents.starts_in(harness.extents.block_bytes) == [*kept, large]
+    assert harness.extents.starts_in(0) == dense
+    assert harness.extents.starts_in(2 * harness.extents.block_bytes) == []
+    harness.extents.check()

@@ -1,4 +1,4 @@
-"""node/store/memory/memory.py: payloads within a bound, on the heap and in an arena."""
+"""Tests for the memory store with the heap and arena allocators."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_the_least_recently_used_entry_is_evicted_first() -> None:
     assert store.evictions == 1
 
 
-def test_peek_does_not_count_as_a_use() -> None:
+def test_peek_does_not_record_access() -> None:
     store = MemoryStore(2 * SIZE, LRU())
     one, two = payload(1), payload(2)
     store.put(one)
@@ -88,7 +88,7 @@ def test_a_policy_that_wants_sketches_gets_them() -> None:
     assert (one ^ far).bit_count() > BITS / 2
 
 
-def test_a_key_put_again_replaces_its_payload() -> None:
+def test_put_overwrites_existing_payload() -> None:
     store = MemoryStore(10 * SIZE, LRU())
     store.put(payload(1))
     wider = payload(1, dim=128)
@@ -98,7 +98,7 @@ def test_a_key_put_again_replaces_its_payload() -> None:
     store.check()
 
 
-def test_every_encoders_features_of_an_image_are_found() -> None:
+def test_keys_of_image_covers_all_encoders() -> None:
     store = MemoryStore(10 * SIZE, LRU())
     mine, other = payload(1), payload(1, encoder=OTHER)
     for held in (mine, other, payload(2)):
@@ -107,7 +107,7 @@ def test_every_encoders_features_of_an_image_are_found() -> None:
 
 
 @pytest.mark.parametrize("in_arena", [False, True])
-def test_the_bookkeeping_is_consistent_after_any_operations(in_arena: bool) -> None:
+def test_invariants_hold_after_random_operations(in_arena: bool) -> None:
     rng = random.Random(1)
     capacity = 100_000 if in_arena else 20 * SIZE
     store = MemoryStore(capacity, LRU(), Arena(200_000) if in_arena else Heap())
@@ -143,7 +143,7 @@ def in_arena(capacity: int = 4 * MIB) -> MemoryStore:
 
 
 def shaped(image: int, tokens: int) -> Payload:
-    """The payload of some features (tokens, 64), as long as an INT8 one is."""
+    """Return a payload with the size of INT8 features of shape (tokens, 64)."""
     return payloads.encode(NOISE[:tokens], FeatureKey(image.to_bytes(32), MINE), codec=Codec.INT8)
 
 
@@ -182,7 +182,7 @@ def test_gaps_between_small_entries_are_used_again() -> None:
     store.check()
 
 
-def test_few_are_evicted_at_once() -> None:
+def test_put_evicts_few_entries() -> None:
     store = in_arena()
     evicted = []
     for image in range(400):
@@ -227,7 +227,7 @@ def test_a_stalled_reader_does_not_empty_the_store() -> None:
     assert store.put(payload(1000, dim=60_000))
 
 
-def test_an_announced_payload_evicts_nothing() -> None:
+def test_receive_buffer_causes_no_eviction() -> None:
     store = in_arena()
     for image in range(100):
         store.put(payload(image, dim=60_000))
@@ -254,7 +254,7 @@ def test_a_store_shrinks_in_small_steps_and_grows_again() -> None:
             steps += 1
         assert steps > 2
         assert store.resident_bytes <= MIB
-        assert store.used_bytes > 0.85 * MIB  # and no more than needs be
+        assert store.used_bytes > 0.85 * MIB  # It evicted no more than necessary.
         assert store.evicted["pressure"] > 10
         store.check()
         store.resize(4 * MIB, "pressure")
@@ -264,6 +264,6 @@ def test_a_store_shrinks_in_small_steps_and_grows_again() -> None:
         store.check()
 
 
-def test_a_capacity_beyond_the_arenas_addresses_is_refused() -> None:
-    with pytest.raises(InvalidValue, match="memory of 9000000 bytes: must be between 1250 and 8388608"):
+def test_capacity_beyond_address_space_is_rejected() -> None:
+    with pytest.raises(InvalidValue, match="Memory capacity is 9000000 bytes; it must be between 1250 and 8388608"):
         in_arena().resize(9_000_000, "resized")

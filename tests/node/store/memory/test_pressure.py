@@ -1,4 +1,4 @@
-"""node/store/memory/pressure.py: the capacity follows the memory left."""
+"""Tests for the controller that adapts capacity to memory pressure."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ GIVEN = GIB
 
 
 class Device:
-    """A device of `total_bytes`; what the store takes and what others take is used."""
+    """A device whose `total_bytes` are shared by the store and other processes."""
 
     def __init__(self, total_bytes: int = 4 * GIB, given_bytes: int = GIVEN) -> None:
         self.pressure = Pressure(given_bytes)
@@ -35,7 +35,7 @@ class Device:
         return (self.others_bytes + self.resident_bytes) / self.total_bytes
 
     def read(self, *, fills: bool = True) -> int:
-        """One reading, after which the store is within its capacity, and full where it `fills`."""
+        """Apply one reading and shrink the store to fit. If `fills` is set, fill it to capacity."""
         bound = Bound(self.total_bytes, self.others_bytes + self.resident_bytes)
         capacity_bytes = self.pressure.read(self.now, Reading([bound], self.stalled_share), self.resident_bytes)
         self.resident_bytes = capacity_bytes if fills else min(self.resident_bytes, capacity_bytes)
@@ -43,17 +43,17 @@ class Device:
         return capacity_bytes
 
 
-def test_with_enough_memory_the_store_has_its_given_size() -> None:
+def test_configured_capacity_is_kept_with_ample_memory() -> None:
     device = Device()
     assert [device.read() for _ in range(5)] == [GIVEN] * 5
     assert device.pressure.read_again_in_s == READ_EVERY_S
 
 
-def test_without_readings_the_store_keeps_its_given_size() -> None:
+def test_configured_capacity_is_kept_without_readings() -> None:
     assert Pressure(GIVEN).read(0.0, Reading([]), 0) == GIVEN
 
 
-def test_memory_is_given_up_in_batches_and_taken_back() -> None:
+def test_capacity_shrinks_in_steps_and_recovers() -> None:
     device = Device()
     device.read()
     device.others_bytes = int(3.4 * GIB)  # with ours 110 %: the kernel would be at work by now
@@ -67,7 +67,7 @@ def test_memory_is_given_up_in_batches_and_taken_back() -> None:
     assert grown[-1] == GIVEN
 
 
-def test_between_the_marks_nothing_changes() -> None:
+def test_capacity_is_stable_between_watermarks() -> None:
     device = Device()
     device.read()
     device.others_bytes = int(3.0 * GIB)
@@ -89,13 +89,13 @@ def test_a_store_larger_than_its_cgroup_never_fills_up() -> None:
     assert device.used_share > 0.8
 
 
-def test_the_tightest_bound_counts() -> None:
+def test_tightest_limit_applies() -> None:
     roomy, tight = Bound(64 * GIB, GIB), Bound(GIB, int(0.97 * GIB))
     for bounds in ([roomy, tight], [tight, roomy]):
         assert Pressure(GIVEN).read(0.0, Reading(bounds), GIVEN // 2) < GIVEN // 2
 
 
-def test_a_tenth_is_left_at_the_worst() -> None:
+def test_capacity_never_falls_below_one_tenth() -> None:
     device = Device()
     device.others_bytes = 4 * GIB
     for _ in range(50):
@@ -103,7 +103,7 @@ def test_a_tenth_is_left_at_the_worst() -> None:
     assert device.resident_bytes == int(LEAST * GIVEN)
 
 
-def test_other_programs_cost_a_half_full_store_only_its_spare_capacity() -> None:
+def test_half_full_store_loses_only_unused_capacity() -> None:
     device = Device()
     device.resident_bytes = GIB // 4
     device.others_bytes = int(3.5 * GIB)  # with ours 93.75 %
@@ -119,19 +119,19 @@ def test_stalls_shrink_the_store_if_memory_is_short() -> None:
     first = device.read()
     assert first == GIVEN - int(BATCH * GIVEN)
     while device.now < 9.0:
-        assert device.read() == first  # the same stall, told again
+        assert device.read() == first  # The same stall is reported again.
     while device.now < 14.0:
         second = device.read()
     assert second == GIVEN - 2 * int(BATCH * GIVEN)
 
 
-def test_stalls_of_other_programs_do_not_shrink_the_store() -> None:
+def test_unrelated_stalls_do_not_shrink_store() -> None:
     device = Device()
     device.stalled_share = 0.9
     assert device.read() == GIVEN
 
 
-def test_the_store_does_not_grow_while_programs_wait_for_memory() -> None:
+def test_store_does_not_grow_during_stalls() -> None:
     device = Device()
     device.read()
     device.others_bytes = int(3.4 * GIB)
@@ -143,7 +143,7 @@ def test_the_store_does_not_grow_while_programs_wait_for_memory() -> None:
     assert device.read() > shrunk
 
 
-def test_a_size_given_by_the_user_counts_at_once() -> None:
+def test_configured_capacity_applies_immediately() -> None:
     device = Device()
     device.read()
     for given_bytes in (2 * GIB, GIB // 8):

@@ -1,4 +1,4 @@
-"""node/store/memory/readings.py: the kernel's files, as they are on several systems."""
+"""Tests for reading memory limits from procfs and cgroup files."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ def cgroup(directory: str, **files: object) -> dict[str, str]:
     return {f"sys/fs/cgroup/{directory}/{name.replace('__', '.')}": f"{text}\n" for name, text in files.items()}
 
 
-def test_the_machine_alone(tmp_path: Path) -> None:
+def test_machine_limit_is_read_without_cgroups(tmp_path: Path) -> None:
     assert system(tmp_path, {"proc/meminfo": MEMINFO}).read() == Reading([MACHINE])
 
 
-def test_a_system_without_readings_has_no_bounds(tmp_path: Path) -> None:
+def test_missing_files_yield_no_limits(tmp_path: Path) -> None:
     readings = system(tmp_path, {})
     assert readings.read() == Reading([])
     assert readings.limit_bytes is None
 
 
-def test_cgroups_of_version_2_and_their_parents_count(tmp_path: Path) -> None:
+def test_cgroup_v2_limits_include_ancestors(tmp_path: Path) -> None:
     readings = system(
         tmp_path,
         {
@@ -71,7 +71,7 @@ def test_a_container_sees_its_own_cgroup_as_the_root(tmp_path: Path) -> None:
     assert readings.read() == Reading([Bound(256 * MIB, 64 * MIB)])
 
 
-def test_cgroups_without_a_limit_are_no_bound(tmp_path: Path) -> None:
+def test_unlimited_cgroups_are_ignored(tmp_path: Path) -> None:
     readings = system(
         tmp_path,
         {
@@ -83,7 +83,7 @@ def test_cgroups_without_a_limit_are_no_bound(tmp_path: Path) -> None:
     assert readings.read() == Reading([])
 
 
-def test_cgroups_of_version_1(tmp_path: Path) -> None:
+def test_cgroup_v1_limit_is_read(tmp_path: Path) -> None:
     files = {
         "proc/self/cgroup": "9:name=systemd:/\n4:cpu,memory:/docker/abc\n0::/\n",
         **cgroup(
@@ -97,12 +97,12 @@ def test_cgroups_of_version_1(tmp_path: Path) -> None:
     assert system(tmp_path, files).read() == Reading([Bound(512 * MIB, 210 * MIB)])
 
 
-def test_version_1_spells_no_limit_as_a_number(tmp_path: Path) -> None:
+def test_cgroup_v1_unlimited_sentinel_is_ignored(tmp_path: Path) -> None:
     files = cgroup("memory", memory__limit_in_bytes=9223372036854771712, memory__usage_in_bytes=5)
     assert system(tmp_path, {"proc/self/cgroup": "4:memory:/\n", **files}).read() == Reading([])
 
 
-def test_values_that_are_no_numbers_are_ignored(tmp_path: Path) -> None:
+def test_non_numeric_values_are_ignored(tmp_path: Path) -> None:
     files = {
         "proc/meminfo": "MemTotal: lots\n\nMemAvailable\n",
         "proc/self/cgroup": "nonsense\n::\n",

@@ -1,4 +1,4 @@
-"""node/store/memory/resizing.py: a store follows readings and its owner, on virtual time."""
+"""Tests for resizing a running memory store, in virtual time."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def payload(image: int) -> Payload:
 
 
 class Device:
-    """16 MiB of memory, of which a store was given 8, and others have some."""
+    """A device with 16 MiB of memory, shared by an 8 MiB store and other processes."""
 
     def __init__(self) -> None:
         self.memory = MemoryStore(8 * MIB, LRU(), Arena(8 * MIB))
@@ -45,7 +45,7 @@ class Device:
 
 
 @in_virtual_time
-async def test_a_store_shrinks_for_other_programs_and_grows_back() -> None:
+async def test_store_shrinks_under_pressure_and_recovers() -> None:
     device = Device()
     watching = asyncio.ensure_future(device.resizing.watch())
     device.fill()
@@ -89,7 +89,7 @@ async def test_an_error_in_one_reading_does_not_stop_the_next(caplog: pytest.Log
 
 
 @in_virtual_time
-async def test_memory_of_payloads_being_sent_is_given_back_afterwards() -> None:
+async def test_pinned_memory_is_released_after_sending() -> None:
     device = Device()
     watching = asyncio.ensure_future(device.resizing.watch())
     device.fill()
@@ -106,7 +106,7 @@ async def test_memory_of_payloads_being_sent_is_given_back_afterwards() -> None:
 
 
 @in_virtual_time
-async def test_a_user_changes_the_capacity() -> None:
+async def test_configure_changes_capacity() -> None:
     device = Device()
     device.fill()
     heard: list[int] = []
@@ -118,7 +118,9 @@ async def test_a_user_changes_the_capacity() -> None:
     await device.resizing.give(12 * MIB)
     device.fill(1000)
     assert device.memory.used_bytes > 11 * MIB
-    with pytest.raises(InvalidValue, match=f"memory of {17 * MIB} bytes: must be between 1250 and {16 * MIB}"):
+    with pytest.raises(
+        InvalidValue, match=f"Memory capacity is {17 * MIB} bytes; it must be between 1250 and {16 * MIB}"
+    ):
         await device.resizing.give(17 * MIB)
     assert device.memory.capacity_bytes == 12 * MIB
 

@@ -1,4 +1,4 @@
-"""node/store/memory/shared.py: the index has what the store has, and the system's memory is what the arena says."""
+"""Tests for the shared-memory index and its page accounting."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_the_index_follows_the_store() -> None:
     memory.check()
 
 
-def test_a_full_chain_takes_no_more_entries() -> None:
+def test_full_hash_chain_rejects_entries() -> None:
     shared, memory = store()
     same = [payload((image * shared._chains).to_bytes(32, "little")) for image in range(module.CHAIN_MAX + 3)]
     assert len({chain_of(one.key.packed, shared._chains) for one in same}) == 1
@@ -70,7 +70,7 @@ def test_a_full_chain_takes_no_more_entries() -> None:
     shared.check({})
 
 
-def test_pages_that_a_program_has_made_resident_are_given_back() -> None:
+def test_pages_faulted_in_by_client_are_reclaimed() -> None:
     shared = SharedMemory(64 * MIB)
     arena = Arena(64 * MIB, shared=shared)
     slots = [arena.allocate(MIB, 64 * MIB) for _ in range(32)]
@@ -88,7 +88,7 @@ def test_pages_that_a_program_has_made_resident_are_given_back() -> None:
     assert slots[0][0] == slots[-1][-1] == 1
 
 
-def test_programs_cannot_write_to_it() -> None:
+def test_client_descriptor_is_read_only() -> None:
     shared, _ = store()
     with pytest.raises(PermissionError):
         mmap.mmap(shared.readable, 0)
@@ -96,10 +96,10 @@ def test_programs_cannot_write_to_it() -> None:
 
 
 @pytest.mark.parametrize("missing", ["processor", "addresses"])
-def test_a_system_without_such_memory_is_told(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
+def test_unsupported_system_raises_os_error(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
     if missing == "processor":
         monkeypatch.setattr(module.ordered, "can_be", lambda: False)
     else:
         monkeypatch.setattr(module, "is_charged", lambda: True)
-    with pytest.raises(OSError, match="no memory that can be shared"):
+    with pytest.raises(OSError, match="Shared memory is not supported"):
         SharedMemory(MIB)

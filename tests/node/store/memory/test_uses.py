@@ -1,4 +1,4 @@
-"""node/store/memory/uses.py: the policy hears of every use, later, and before anything goes."""
+"""Tests for the buffer that batches accesses for the eviction policy."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.node.store.memory.test_memory import SIZE, payload
 
 
 class Heard(LRU[bytes]):
-    """Remembers what it hears."""
+    """An LRU policy that records its hits."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -30,7 +30,7 @@ def filled(count: int) -> tuple[MemoryStore, Heard, list[Payload]]:
     return store, policy, payloads
 
 
-def test_a_hit_is_told_before_the_next_eviction() -> None:
+def test_accesses_are_flushed_before_eviction() -> None:
     store, policy, payloads = filled(3)
     first = payloads[0].key.packed
     assert store.get(first) is payloads[0]
@@ -42,7 +42,7 @@ def test_a_hit_is_told_before_the_next_eviction() -> None:
     store.check()
 
 
-def test_uses_of_others_count_if_the_entry_is_still_there() -> None:
+def test_only_accesses_to_stored_keys_are_recorded() -> None:
     store, policy, payloads = filled(3)
     told: list[bytes] = []
     store.uses.on_told = told.extend
@@ -52,7 +52,7 @@ def test_uses_of_others_count_if_the_entry_is_still_there() -> None:
     assert policy.heard == told == [second, first, second]
 
 
-def test_no_more_than_so_many_wait() -> None:
+def test_full_buffer_is_flushed() -> None:
     policy = Heard()
     policy.admit(b"a")
     uses = Uses(policy, {b"a"})
