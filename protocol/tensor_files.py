@@ -67,10 +67,10 @@ def npy_array(data: bytes) -> NDArray[np.floating[Any]]:
     start, length = (10, data[8:10]) if version == 1 else (12, data[8:12])
     size = int.from_bytes(length, "little")
     if size > min(NPY_HEADER_BYTES_MAX, len(data) - start):
-        raise NotATensor(f"npy: header of {size} bytes, at most {NPY_HEADER_BYTES_MAX} and the size of the body")
+        raise NotATensor(f"npy: the header ({size} bytes) exceeds the body or the limit of {NPY_HEADER_BYTES_MAX}")
     shape, fortran_order, dtype = _parse_npy_header(data[start : start + size])
     if len(shape) > _AXES_MAX or not all(map(_is_length, shape)):
-        raise NotATensor(f"npy: shape is not a tuple of at most {_AXES_MAX} lengths")
+        raise NotATensor(f"npy: shape is not a tuple of at most {_AXES_MAX} non-negative integers")
     _check_shape("npy", shape, dtype.itemsize, len(data) - start - size)
     return np.frombuffer(data, dtype, offset=start + size).reshape(shape, order="F" if fortran_order else "C")
 
@@ -106,7 +106,7 @@ def safetensors_features(data: bytes) -> tuple[Given, Note]:
     size = int.from_bytes(data[:8], "little")
     if len(data) < 8 or size > min(SAFETENSORS_HEADER_BYTES_MAX, len(data) - 8):
         raise NotATensor(
-            f"safetensors: header of {size} bytes, at most {SAFETENSORS_HEADER_BYTES_MAX} and the size of the body"
+            f"safetensors: the header ({size} bytes) exceeds the body or the limit of {SAFETENSORS_HEADER_BYTES_MAX}"
         )
     try:
         tensors = {name: _Entry(**entry) for name, entry in safetensors.deserialize(data)}  # type: ignore[no-untyped-call]
@@ -124,7 +124,7 @@ def safetensors_features(data: bytes) -> tuple[Given, Note]:
             metadata[key] = value
     for other, tensor in tensors.items():
         if tensor.dtype not in notes.TYPES:
-            raise NotATensor(f"safetensors: {_shown(other)} is {_shown(tensor.dtype)}: not supported besides features")
+            raise NotATensor(f"safetensors: {_shown(other)} is {_shown(tensor.dtype)}: not supported as metadata")
         if other in metadata:
             raise NotATensor(f"safetensors: {_shown(other)} names both a tensor and a text: rename one")
         if len(tensor.data) > notes.NOTE_BYTES_MAX:
@@ -210,7 +210,7 @@ def safetensors_entries(data: bytes) -> tuple[dict[str, str], dict[str, memoryvi
         raise NotATensor(f"safetensors: {error}") from None
     values = memoryview(data)[8 + size :]
     if not all(0 <= start <= end <= len(values) for start, end in offsets.values()):
-        raise NotATensor("safetensors: a tensor lies outside the file")
+        raise NotATensor("safetensors: a tensor extends beyond the end of the file")
     return metadata, {name: values[start:end] for name, (start, end) in offsets.items()}
 
 

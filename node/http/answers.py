@@ -47,7 +47,7 @@ def negotiated(request: web.Request, offered: type[StrEnum]) -> str:
         if qualities and qualities[0] > best_quality:
             best, best_quality = media_type.value, qualities[0]
     if best is None:
-        raise Problem(406, f"Accept: expected one of {', '.join(offered)}")
+        raise Problem(406, f"The Accept header matches no supported media type. Use one of {', '.join(offered)}.")
     return best
 
 
@@ -118,7 +118,9 @@ def readable(request: web.Request, payload: Payload) -> Payload:
         return payload
     older = for_version_1(payload)
     if older is None:
-        raise Problem(406, f"features of {payload.nbytes} bytes, too large for this old edgecache client: update it")
+        raise Problem(
+            406, f"The features ({payload.nbytes} bytes) are too large for this old client. Upgrade edgecache."
+        )
     return older
 
 
@@ -168,7 +170,9 @@ def batch_parts(
         }
     total = sum(tensor.nbytes for tensor in tensors.values())
     if total > BATCH_BYTES_MAX:
-        raise Problem(413, f"the answer would have {total} bytes, at most {BATCH_BYTES_MAX}: request fewer at once")
+        raise Problem(
+            413, f"The response would be {total} bytes; the limit is {BATCH_BYTES_MAX}. Request fewer images."
+        )
     head = safetensors_head(tensors, texts)
 
     def parts() -> Iterator[bytes | memoryview]:

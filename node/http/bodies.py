@@ -79,9 +79,7 @@ class Bodies:
                 self._room -= length
         except TimeoutError:
             reserved = self._room_max - self._room
-            detail = (
-                f"no room for a body of {length} bytes besides {reserved} bytes of others, at most {self._room_max}"
-            )
+            detail = f"Cannot buffer {length} bytes: other uploads use {reserved} of {self._room_max}. Retry later."
             raise Problem(429, detail, headers={"Retry-After": "1"}) from None
 
 
@@ -115,7 +113,7 @@ def content_type(request: web.Request) -> str:
 def check_length(request: web.Request, bytes_max: int) -> None:
     """Raise `Problem` if Content-Length exceeds `bytes_max` (413) or the body is compressed (415)."""
     if request.content_length is not None and request.content_length > bytes_max:
-        raise Problem(413, f"body of {request.content_length} bytes, at most {bytes_max}")
+        raise Problem(413, f"The body is {request.content_length} bytes; the limit is {bytes_max}.")
     coding = request.headers.get(hdrs.CONTENT_ENCODING, "identity").strip().lower()
     if coding != "identity":  # The digest is computed from the bytes as sent.
         raise Problem(415, f"Content-Encoding {coding!a}: send the body uncompressed")
@@ -143,7 +141,7 @@ async def _read(request: web.Request, bytes_max: int, grown: Callable[[int], Awa
             async for chunk in request.content.iter_any():
                 size += len(chunk)
                 if size > bytes_max:
-                    raise Problem(413, f"body of more than {bytes_max} bytes")
+                    raise Problem(413, f"The body exceeds the limit of {bytes_max} bytes.")
                 if grown is not None:
                     await grown(size)
                 timeout_s = max(BODY_TIMEOUT_S, size / BODY_BYTES_PER_S)

@@ -72,7 +72,7 @@ class ChangesApi:
             payload = stored.payload
             versions.registry.saw(payload)  # The encoder may have just been removed from the registry.
             if stored.copies == 0:
-                raise Problem(507, f"no node has room for these {payload.nbytes} bytes")
+                raise Problem(507, f"No node has space for {payload.nbytes} bytes. Increase --memory or --disk.")
             if query.durable:
                 await self._features.make_durable(stored.payload)
         encoder, version = payload.key.encoder.name, versions.registry.version_of(payload.key.encoder)
@@ -101,9 +101,9 @@ class ChangesApi:
     async def _put_link(self, digest: bytes, ask: Ask, is_fill: bool) -> web.StreamResponse:
         """Store a link that lets requests for `digest` reuse the features of `query.reused_from`."""
         if ask.reused_from is None or ask.reuse is None:
-            raise InvalidValue("a link: expected reused_from=DIGEST and reuse=COSINE, both")
+            raise InvalidValue("A link requires both reused_from=DIGEST and reuse=COSINE.")
         if ask.namespace is not None:
-            raise InvalidValue("a link within a namespace is not allowed: it would reveal which images are alike")
+            raise InvalidValue("Links are not allowed in a namespace, because they reveal which images are similar.")
         async with deadline(ask):
             encoder = await self._features.meaning.encoder(ask)
             target_stamp = await self._node.lookup.current_stamp(FeatureKey(ask.reused_from, encoder))
@@ -130,9 +130,9 @@ class ChangesApi:
             dropped = await self._node.lookup.forget(names, self._asker(request))
             is_saved = not query.durable or await self._node.lookup.flush()
             if dropped == 0:  # None means that an unreachable member may hold some and will delete them on its return.
-                raise candidates.trouble or Problem(404, f"nobody held features of {named_in(request, digest)}")
+                raise candidates.trouble or Problem(404, f"no node held features of {named_in(request, digest)}")
             if not is_saved:
-                raise Problem(507, "durable: forgotten, but this node's disk could not record it")
+                raise Problem(507, "The features were deleted, but this node's disk could not make that durable.")
         return web.Response(status=204)
 
     async def invalidate(self, request: web.Request) -> web.StreamResponse:
@@ -185,8 +185,8 @@ class ChangesApi:
             if similar_names := self._node.versions.resolver.like(name):
                 suggestion = " or ".join(similar_names)
                 raise UnknownEncoder(
-                    f"{name}: no node knows this encoder; did you mean {suggestion}? If it is a new one, use --new (over "
-                    'HTTP, leave "known" out)'
+                    f"{name}: no node knows this encoder; did you mean {suggestion}? If it is new, use --new (over "
+                    'HTTP, omit "known")'
                 ) from None
         except (Unanswered, SeveralEncoders):  # The encoder exists, or an unresponsive node may know it.
             pass
@@ -201,8 +201,8 @@ def _in_words(name: str, done: Invalidated) -> str:
     still_valid = " and ".join(f"{encoder} ({count} on this node)" for encoder, count in done.of_use.items())
     return (
         f"{name}: no node runs version {done.version} yet; the first node that runs it makes it current. Until then, "
-        f"features of {still_valid or 'the present version'} still answer requests. To drop them now, use --now (over HTTP, "
-        '"now": true). To undo this, name the version that runs'
+        f"features of {still_valid or 'the present version'} remain valid. To drop them now, use --now (over HTTP, "
+        '"now": true). To undo this, specify the running version'
     )
 
 

@@ -48,7 +48,7 @@ _OTHER_PLACE = re.compile(
 # A base64-encoded JPEG, PNG, WebP or GIF without the data URL prefix.
 _BARE_IMAGE = re.compile(r"/9j/|iVBORw0KGgo|UklGR|R0lGOD")
 _TOKENS = (
-    "numbers of a text's tokens, which mean something else to each model: send the text. LangChain does so with "
+    "token IDs are not supported, because they differ between models. Send the text instead. In LangChain, use "
     "OpenAIEmbeddings(check_embedding_ctx_length=False)"
 )
 
@@ -105,7 +105,7 @@ class EmbeddingsApi:
             raise InvalidValue(f"input {number}: {error}") from error
         payload = found.payload
         if dimensions not in (None, payload.dim):
-            raise InvalidValue(f"dimensions {dimensions}: {payload.key.encoder.name} makes {payload.dim}")
+            raise InvalidValue(f"dimensions {dimensions}: {payload.key.encoder.name} produces {payload.dim}")
         return unit(await aside(payload.nbytes, payload.mean))
 
 
@@ -114,7 +114,7 @@ def _read(body: bytes) -> tuple[api.Inputs, list[bytes]]:
 
     Raises `Problem` (400) or `InvalidValue` if the body is invalid.
     """
-    options = parsed(body, api.Inputs, '; expected {"input": "data:image/jpeg;base64,..."}, or a text there')
+    options = parsed(body, api.Inputs, '; expected {"input": "data:image/jpeg;base64,..."} or a text input')
     value, messages = options.input, options.messages
     options.input = options.messages = None
     if messages is not None:
@@ -134,7 +134,7 @@ def _of_messages(messages: Sequence[Any]) -> bytes:
         content = message.get("content") if isinstance(message, Mapping) else None
         parts += content if isinstance(content, list) else [content]
     if len(parts) != 1:
-        raise InvalidValue(f"messages: {len(parts)} pictures and texts, expected one: each has a vector of its own")
+        raise InvalidValue(f"messages: {len(parts)} images and texts, expected one. Send each separately.")
     return _file("messages", parts[0])
 
 
@@ -152,7 +152,7 @@ def _file(place: str, given: Any) -> bytes:
     if isinstance(given, list):
         raise InvalidValue(f"{place}: {_TOKENS}")
     if not isinstance(given, str) or not given.strip():
-        raise InvalidValue(f"{place}: expected a text, or a picture as data:image/jpeg;base64,...")
+        raise InvalidValue(f"{place}: expected a text, or an image as data:image/jpeg;base64,...")
     if _DATA_URL.match(given) or _OTHER_PLACE.fullmatch(given.strip()) or _BARE_IMAGE.match(given):
         return _picture(place, given)
     return file_of(given)
@@ -161,10 +161,10 @@ def _file(place: str, given: Any) -> bytes:
 def _picture(place: str, url: str) -> bytes:
     """Decode a data URL (RFC 2397). Raises `InvalidValue`, naming the input as `location`, if it is malformed."""
     if (prefix := _DATA_URL.match(url)) is None:
-        reason = "nodes open no URLs and no files"
+        reason = "nodes do not open URLs or files"
         if _BARE_IMAGE.match(url):
-            reason = "base64 needs that before it"
-        raise InvalidValue(f"{place}: {url[:40]!a}: expected a picture as data:image/jpeg;base64,..., as {reason}")
+            reason = "add that prefix to the base64 data"
+        raise InvalidValue(f"{place}: {url[:40]!a}: expected an image as data:image/jpeg;base64,...; {reason}")
     data = url[prefix.end() :].strip()
     if not prefix[1].lower().endswith(";base64"):
         return unquote_to_bytes(data)
@@ -173,7 +173,7 @@ def _picture(place: str, url: str) -> bytes:
             "".join(data.split()) if any(blank in data for blank in "\r\n ") else data, validate=True
         )
     except (binascii.Error, ValueError) as error:
-        raise InvalidValue(f"{place}: its base64 cannot be read: {error}") from None
+        raise InvalidValue(f"{place}: invalid base64: {error}") from None
 
 
 def _written(vectors: Sequence[NDArray[np.float32]], question: api.Inputs) -> bytes:

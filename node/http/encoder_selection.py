@@ -87,7 +87,7 @@ class Meaning:
             if not is_in_cloud:
                 failure = failure or self._node.lookup.doubt()
                 if failure is None and is_in_cloud is None:
-                    failure = Unanswered("the cloud does not answer which encoders it knows", is_lasting=True)
+                    failure = Unanswered("the cloud did not respond with its encoders", is_lasting=True)
                 if failure is not None:
                     raise failure from None
                 raise
@@ -96,7 +96,7 @@ class Meaning:
     async def encoder_for_image(self, ask: Ask) -> EncoderIdentity:
         """Return the encoder with which to encode an image. Raises `EncoderUnavailable` if no node runs one."""
         if ask.encoder == UNNAMED:
-            raise InvalidValue(f"encoder {UNNAMED}: names features put without an encoder, and cannot encode images")
+            raise InvalidValue(f"encoder {UNNAMED}: reserved for features without an encoder; it cannot encode images")
         if ask.encoder is None:
             await self._node.own_encoder()
         else:

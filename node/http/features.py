@@ -184,7 +184,7 @@ class FeaturesApi:
                 may_stand_in=not ask.durable,
             )
         except InvalidValue as error:  # The client's input has been validated, so this is a server error.
-            raise RuntimeError(f"the encoder made invalid features: {error}") from error
+            raise RuntimeError(f"the encoder produced invalid features: {error}") from error
         if found is None:
             raise self._nobody_holds(request, digest, key.encoder, ask)
         return found
@@ -292,7 +292,7 @@ class FeaturesApi:
 
     def _nobody_holds(self, request: web.Request, digest: bytes, encoder: EncoderIdentity, ask: Ask) -> Problem:
         """Build the 404 error for a cache miss."""
-        who = f"{self._node.name} does not hold" if ask.reach is Reach.LOCAL else "nobody holds"
+        who = f"{self._node.name} does not hold" if ask.reach is Reach.LOCAL else "no node holds"
         limit = f" with a fidelity of at least {ask.min_fidelity:g}" if ask.min_fidelity > 0 else ""
         return Problem(404, f"{who} features of {named_in(request, digest)} by {self._shown(encoder)}{limit}")
 

@@ -33,7 +33,7 @@ def check_host(request: web.Request, hosts: Sequence[str], known: frozenset[str]
     for origin in request.headers.getall(hdrs.ORIGIN, []):
         if not hosts or origin.lower() != f"{scheme}://{hosts[0].lower()}":
             raise Problem(
-                403, "pages of other sites may not send requests: let their server do so, with the node's token"
+                403, "Cross-origin requests are not allowed. Send the request from a server, with the node's token."
             )
 
 

@@ -42,7 +42,7 @@ _INSTEAD = {
     rb"[^\0-\x1f]{1,500}\.(jpe?g|png|webp|bmp|gif|tiff?|hei[cf]|avif)\s?\Z": "a file's name, without the @ before it",
     # A PNG starts with newlines and NUL bytes, and every other image format contains some early on.
     rb"\x89PNG\x1a|\xff\xd8\xff[^\0]{60}|(?=.{0,999}[\x80-\xff])[^\0\r\n]{1000}": (
-        "an image without its zeros and line ends, which curl -d removes"
+        "an image without its NUL bytes and newlines, which curl -d removes"
     ),
 }
 _INSTEAD_OF_FILES = tuple((re.compile(start, re.IGNORECASE), name) for start, name in _INSTEAD.items())

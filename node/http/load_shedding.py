@@ -38,7 +38,7 @@ class Shedding:
             if request.path in _ALWAYS:
                 return await handler(request)
             if self.is_full:
-                detail = f"{self._in_flight} requests are under way, at most {self._in_flight_max}"
+                detail = f"{self._in_flight} requests are in flight; the limit is {self._in_flight_max}. Retry later."
                 raise Problem(503, detail, headers={"Retry-After": str(RETRY_AFTER_S)})
             self._in_flight += 1
             try:

@@ -182,7 +182,7 @@ _PARAMETERS: _Json = {
     "encoder": {
         "name": "encoder",
         "in": "query",
-        "description": "The encoder that computed the features (default: the node's own). Features put without an encoder "
+        "description": "The encoder of the features (default: the node's own). Features put without an encoder "
         f"are stored as {UNNAMED!r}, and match only requests without an encoder",
         "schema": msgspec.json.schema(api.EncoderName),
     },

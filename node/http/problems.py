@@ -102,7 +102,7 @@ def problem_of(error: Exception) -> Problem | None:
         headers = {DELEGATE_HEADER: "never"} if isinstance(error, StaysHere) else {}
         return Problem(503, str(error), headers={"Retry-After": str(seconds), **headers})
     if isinstance(error, Unanswered):
-        return too_late(f"not all nodes that may hold these features have answered: {error}")
+        return too_late(f"not all nodes that may hold these features have responded: {error}")
     for kind, status in _STATUS_OF.items():
         if isinstance(error, kind):
             return Problem(status, str(error))

@@ -134,7 +134,7 @@ def whole(name: str, text: str, most: int) -> int:
     """Parse the parameter `name` as an integer from 1 to `maximum`. Raises `InvalidValue` otherwise."""
     number = int(text) if text.isascii() and text.isdigit() and len(text) <= 9 else 0
     if not 1 <= number <= most:
-        raise InvalidValue(f"{name} {_shown(text)}: expected a whole number from 1 to {most}")
+        raise InvalidValue(f"{name} {_shown(text)}: expected an integer from 1 to {most}")
     return number
 
 
@@ -202,7 +202,7 @@ async def deadline(ask: Ask) -> AsyncIterator[None]:
     except TimeoutError:
         if not timeout.expired():
             raise
-        raise too_late(f"no answer within {ask.timeout_s * 1000:.0f} ms") from None
+        raise too_late(f"the request timed out after {ask.timeout_s * 1000:.0f} ms") from None
 
 
 def since_ms(started: float) -> float:

@@ -144,7 +144,9 @@ class _Connection(web.RequestHandler):
         """Return problem details for a request that failed outside the application, and close the connection."""
         super().handle_error(request, status, exc, message)  # This logs, and raises if a response has started.
         reason = " ".join((message or "").replace("^", "").split())
-        problem = Problem(status, f"no HTTP request: {reason[:QUOTED_CHARS_MAX]}" if reason else "internal error")
+        problem = Problem(
+            status, f"malformed HTTP request: {reason[:QUOTED_CHARS_MAX]}" if reason else "internal error"
+        )
         response = problem.response()
         sign(response)
         response.force_close()

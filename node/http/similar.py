@@ -38,8 +38,8 @@ class SimilarApi:
         count = whole("k", request.query.get("k", str(COUNT_USUAL)), COUNT_MAX)
         if query.namespace is not None:
             raise InvalidValue(
-                "similar pictures are not looked for in a namespace: nodes do not know which are in it; "
-                "compare with those that you know, by edgecache similar --names DIR, or among= in Python"
+                "Similarity search is not available in a namespace, because nodes cannot list its images. "
+                "Supply the candidates with edgecache similar --names DIR, or among= in Python."
             )
         async with deadline(query):
             found, headers = await self._features.find(request, digest, query)

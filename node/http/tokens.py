@@ -34,7 +34,7 @@ def _refusal(is_wrong: bool) -> Problem:
     """Build the 401 error. WWW-Authenticate repeats the reason for clients that ignore the body (RFC 6750, 3)."""
     if is_wrong:
         reason, code = (
-            "the Authorization header does not have the token of this node's cluster key",
+            "the Authorization header does not contain the token of this node's cluster key",
             ', error="invalid_token"',
         )
     else:

@@ -72,7 +72,7 @@ async def _payload(body: bytes, digest: bytes, ask: Ask, versions: Versions) -> 
         exact_query = f"encoder={encoder.name}&version={encoder.version_with(FINGERPRINT_DIGITS_MIN)}"
         raise Problem(
             422,
-            f"payload: its {encoder} has other weights, preprocessing or shape than the one here, {known.name}@"
+            f"payload: its {encoder} differs in weights, preprocessing or shape from this node's {known.name}@"
             f"{known.version_with(FINGERPRINT_DIGITS_MIN)}; to store both, use {exact_query}",
         )
     return _fitting(payload, versions)
@@ -82,7 +82,7 @@ def _fitting(payload: Payload, versions: Versions) -> Payload:
     """Return `payload`, or raise `Problem` (422) if its encoder produces a different shape."""
     if not versions.registry.fits(payload):
         shape = (payload.tokens, payload.dim)
-        raise Problem(422, f"features of shape {shape}: {payload.key.encoder} makes {versions.registry.own_shape}")
+        raise Problem(422, f"features of shape {shape}: {payload.key.encoder} produces {versions.registry.own_shape}")
     return payload
 
 

@@ -141,7 +141,7 @@ class Delegation:
                     pause_s, name = FAILED_PAUSE_S, self._neighbourhood.peers.name(node)
                     if isinstance(outcome, EncoderUnavailable):
                         pause_s = max(BUSY_PAUSE_S, outcome.retry_after_s)
-                    reason = "does not answer" if outcome is None else f"says: {outcome}"
+                    reason = "did not respond" if outcome is None else f"reported: {outcome}"
                     last_error = EncoderUnavailable(f"{name} {reason}", retry_after_s=pause_s)
                     not_before[node] = self._now() + pause_s
                     unmeasured = [other for other in unmeasured if other != node]
@@ -287,5 +287,5 @@ class Delegation:
 def _nobody(*, is_busy: bool) -> EncoderUnavailable:
     """Build the error for an image that no member accepted."""
     if is_busy:
-        return EncoderUnavailable("the members that do have no room for the image", retry_after_s=1.0)
-    return EncoderUnavailable("nor does any member that answers", retry_after_s=NOBODY_RETRY_S)
+        return EncoderUnavailable("all members that run the encoder are at capacity", retry_after_s=1.0)
+    return EncoderUnavailable("no reachable member runs the encoder", retry_after_s=NOBODY_RETRY_S)

@@ -82,7 +82,7 @@ class Here:
         # If the key is in memory, it was found but its fidelity was too low.
         if self._store.is_lacked_by_cloud(key.packed) or self._store.peek(key.packed) is not None:
             return None
-        return Unanswered("the cloud does not answer", is_lasting=self._store.cloud_state != "ok")
+        return Unanswered("the cloud did not respond", is_lasting=self._store.cloud_state != "ok")
 
     def _found(self, payload: Payload | None, source: Source, min_fidelity: float) -> FoundFeatures | None:
         """Wrap `payload` as a result, or return None if it is missing or below `min_fidelity`."""

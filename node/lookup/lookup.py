@@ -326,11 +326,11 @@ class Lookup:
         local_reason = f"this node does not run {self._versions.registry.shown(key.encoder)}"
         unreachable = self._neighbourhood.peers.away()
         if doubt is None and not unreachable:
-            return EncoderUnavailable(f"nobody holds these features, and {local_reason}", retry_after_s=60)
+            return EncoderUnavailable(f"no node holds these features, and {local_reason}", retry_after_s=60)
         reasons = [str(doubt)] if doubt is not None else []
-        reasons += [f"away: {', '.join(unreachable[:NAMED_MAX])}"] if unreachable else []
+        reasons += [f"unreachable: {', '.join(unreachable[:NAMED_MAX])}"] if unreachable else []
         return EncoderUnavailable(
-            f"no node that answers holds these features, and {local_reason}; {'; '.join(reasons)}",
+            f"no reachable node holds these features, and {local_reason}; {'; '.join(reasons)}",
             retry_after_s=60 if doubt is None or doubt.is_lasting else RETRY_S,
         )
 

@@ -47,7 +47,7 @@ class Overwritten(Unanswered):
 def silent(names: Sequence[str]) -> Unanswered:
     """Build an error that lists the unresponsive nodes in `names`."""
     listed = ", ".join(names[:NAMED_MAX]) + (f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else "")
-    return Unanswered(f"{listed} {'does' if len(names) == 1 else 'do'} not answer")
+    return Unanswered(f"{listed} did not respond")
 
 
 async def patiently(ask: Callable[[], Awaitable[_T]], patience_s: float | None, now: Callable[[], float]) -> _T:

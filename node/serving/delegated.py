@@ -77,7 +77,7 @@ class DelegatedImages:
         if self.count >= IMAGES_MAX or len(image) > self._bytes_left:
             return refusal(
                 EncoderUnavailable(
-                    f"no room for {len(image)} bytes beside {self.count} image(s) of other members", BUSY_RETRY_S
+                    f"no capacity for {len(image)} more bytes with {self.count} delegated image(s) queued", BUSY_RETRY_S
                 )
             )
         deadline = self._now() + request.left_ms / 1000
@@ -86,7 +86,7 @@ class DelegatedImages:
         try:
             data = await aside(len(image), bytes, image)
             if await aside(len(image), digest_of, data) != request.digest:
-                raise RemoteProtocolError(f"an image of {len(image)} bytes whose digest is not the announced one")
+                raise RemoteProtocolError(f"the image ({len(image)} bytes) does not match the digest in the request")
             async with asyncio.timeout_at(deadline):
                 await self._turns.acquire()
             try:
@@ -104,9 +104,7 @@ class DelegatedImages:
             finally:
                 self._turns.release()
         except TimeoutError:
-            return refusal(
-                EncoderUnavailable("the encoder was busy with images of this node's own users", retry_after_s=1)
-            )
+            return refusal(EncoderUnavailable("the encoder was busy with local requests", retry_after_s=1))
         except RemoteProtocolError:
             raise
         except EdgeCacheError as error:

@@ -82,7 +82,7 @@ class Inbound:
             return
         self._tidy_at = now + TIDY_S
         for protocol in [p for p in self.protocols if now - p.connection.heard_at > INBOUND_IDLE_S]:
-            protocol.close("silent for too long")
+            protocol.close("idle timeout")
 
     async def stop(self) -> None:
         """Cancel in-flight responses. Connections stay open until `close`."""
@@ -138,7 +138,7 @@ class Inbound:
 
         if protocol.connection.pending_bytes > PENDING_BYTES_MAX:
             answer.close()
-            protocol.connection.answer(stream, messages.Refused("too many answers wait to be read"))
+            protocol.connection.answer(stream, messages.Refused("too many unread responses"))
             return
         self._answering.start(send_when_ready())
 

@@ -108,7 +108,7 @@ class Programs:
     def _batch(self, program: Hello, digests: Sequence[bytes], encoder: bytes | None) -> Answer:
         """Return the response to a batch lookup. Raises `RemoteProtocolError` if it has too many digests."""
         if len(digests) > messages.KEYS_MAX:
-            raise RemoteProtocolError(f"{len(digests)} digests at once, at most {messages.KEYS_MAX}")
+            raise RemoteProtocolError(f"{len(digests)} digests in one request; the limit is {messages.KEYS_MAX}")
         if encoder is None:
             return batch(program, [None] * len(digests))
         keys = [digest + encoder for digest in digests]
@@ -146,7 +146,7 @@ class Programs:
             return
         assert isinstance(event, Asked)
         if event.request.kind not in messages.TO_PROGRAMS:
-            raise RemoteProtocolError(f"{type(event.request).__name__}: this socket only answers Look and LookMany")
+            raise RemoteProtocolError(f"{type(event.request).__name__}: this socket only accepts Look and LookMany")
         assert protocol.connection.peer is not None
         assert isinstance(event.request, messages.Look | messages.LookMany)
         message, blob, blob_bytes = self.answer(protocol.connection.peer, LOCAL_STREAM, event.request)

@@ -297,7 +297,7 @@ class Responder:
             return Answer(found)
         sent = readable(found.payload, peer)
         if sent is None:
-            return Answer(refusal(EncoderUnavailable("the asking node cannot read such features", retry_after_s=60)))
+            return Answer(refusal(EncoderUnavailable("the requesting node cannot read this format", retry_after_s=60)))
         self._stats.bytes_out += sent.nbytes
         return Answer(messages.Encoded(found.node, is_new(found)), (sent.sendable,), sent.nbytes)
 
@@ -305,7 +305,7 @@ class Responder:
         """Search the local similarity index for the float32 query vector in `blob`."""
         mean = np.frombuffer(blob, "<f4") if len(blob) % 4 == 0 else np.empty(0)
         if not 1 <= len(mean) <= DIM_MAX or not np.isfinite(mean).all():
-            raise RemoteProtocolError(f"FindAlike with {len(blob)} bytes that are no mean of tokens")
+            raise RemoteProtocolError(f"the similarity query ({len(blob)} bytes) is not a valid float32 vector")
         # Half of the time is reserved for the comparison and the response.
         found = await self._likeness.to(request.key, mean.astype(np.float32), request.count, request.left_ms / 2000)
         digests, cosines = [digest for digest, _ in found.found], [max(-1.0, cosine) for _, cosine in found.found]
@@ -363,7 +363,7 @@ class Responder:
 def _checked(names: Sequence[bytes], lengths: Collection[int] = (PACKED_KEY_BYTES,)) -> Sequence[bytes]:
     """Return `names`, or raise `RemoteProtocolError` if there are too many or one has the wrong length."""
     if len(names) > messages.KEYS_MAX:
-        raise RemoteProtocolError(f"{len(names)} keys at once, at most {messages.KEYS_MAX}")
+        raise RemoteProtocolError(f"{len(names)} keys in one request; the limit is {messages.KEYS_MAX}")
     for name in names:
         if len(name) not in lengths:
             raise RemoteProtocolError(f"key of {len(name)} bytes: {' or '.join(map(str, sorted(lengths)))} expected")

@@ -87,7 +87,7 @@ async def test_a_batch_over_its_limit_says_so(client: Client, monkeypatch: pytes
     monkeypatch.setattr("edgecache.node.http.answers.BATCH_BYTES_MAX", 127)
     await client.post("/v1/features", data=PHOTO)  # 4 × 8 float32 are 128 bytes
     answer = await client.post("/v1/features:batchGet", json={"digests": [DIGEST.hex()]})
-    assert "at most 127" in await problem(answer, 413)
+    assert "the limit is 127" in await problem(answer, 413)
 
 
 async def test_bodies_without_room_get_429_and_a_time_to_retry(
@@ -100,7 +100,7 @@ async def test_bodies_without_room_get_429_and_a_time_to_retry(
     await node.encoder.called.wait()
     second = await client.post("/v1/features", data=PHOTO)
     assert second.headers["Retry-After"] == "1"
-    assert f"no room for a body of {len(PHOTO)} bytes besides {len(PHOTO)}" in await problem(second, 429)
+    assert f"Cannot buffer {len(PHOTO)} bytes: other uploads use {len(PHOTO)}" in await problem(second, 429)
     node.encoder.gate.set()
     assert (await first).status == 200
 

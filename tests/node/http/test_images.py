@@ -67,7 +67,7 @@ async def test_another_media_type_is_refused_with_advice(client: Client, kind: s
         (b"/home/me/Foto \xc3\xbc.JPG", "a file's name, without the @"),
         (npy(np.zeros((4, 4, 3), np.uint8)), "an array: to store features made elsewhere, use PUT"),
         *[
-            (start.translate(None, b"\r\n\0"), "without its zeros and line ends")
+            (start.translate(None, b"\r\n\0"), "without its NUL bytes and newlines")
             for start in (PNG, JPEG, bytes(range(256)) * 4)
         ],
     ],

@@ -77,5 +77,5 @@ def test_links_are_no_encoder_that_a_request_may_mean() -> None:
 
 async def test_no_link_tells_what_a_namespace_has_seen(connect: Connect, node: FakeNode) -> None:
     cache = await connect(node, namespace="a-secret-of-its-own")
-    with pytest.raises(Refused, match="within a namespace"):
+    with pytest.raises(Refused, match="not allowed in a namespace"):
         await cache.link(DIGEST, EARLIER)

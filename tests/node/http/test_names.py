@@ -44,7 +44,7 @@ async def test_every_call_takes_a_name(client: Client, file: bytes) -> None:
     assert json.loads(head["__metadata__"]["missing"]) == ["name:b"]
     assert (await client.delete(PATH, params=MINE)).status == 204
     missed = await client.get(PATH, params=MINE)
-    assert (missed.status, (await missed.json())["detail"]) == (404, f"nobody holds features of {NAME} by mine@1")
+    assert (missed.status, (await missed.json())["detail"]) == (404, f"no node holds features of {NAME} by mine@1")
 
 
 async def test_a_slash_must_be_written_as_2f(client: Client) -> None:

@@ -17,7 +17,7 @@ async def test_requests_beyond_the_limit_get_503_and_a_time_to_retry(node: FakeN
     encoding = asyncio.ensure_future(client.post("/v1/features", data=PHOTO))
     await asyncio.wait_for(node.encoder.called.wait(), 10)
     shed = await client.get(URL)
-    assert "1 requests are under way, at most 1" in await problem(shed, 503)
+    assert "1 requests are in flight; the limit is 1" in await problem(shed, 503)
     assert shed.headers["Retry-After"] == "1"
     for path in ("/healthz", "/metrics", "/v1/stats"):
         assert (await client.get(path)).status == 200

@@ -162,7 +162,7 @@ async def test_a_client_asks_by_digest_or_by_picture(node: FakeNode, connect: Co
     found = await cache.similar(digest("cat"), 2)
     assert [one.digest for one in found] == [digest("kitten").hex(), digest("dog").hex()]
     assert (found.compared, found.unread) == (4, 0)
-    with pytest.raises(Refused, match="nobody holds"):
+    with pytest.raises(Refused, match="no node holds"):
         await cache.similar("name:unknown")
     await cache.encode(b"a photograph")
     (nearest,) = await cache.similar(b"a photograph 2", 1)
@@ -193,7 +193,7 @@ async def test_in_a_namespace_a_program_compares_with_what_it_knows(
         await private.put(bytes([at]) * 32, np.ones((1, width)), encoder="unnamed")
     alike = await private.similar(bytes(32), among=[b"\1" * 32, b"\2" * 32], encoder="unnamed")
     assert alike == []  # nothing to compare with
-    with pytest.raises(Refused, match="nobody holds"):
+    with pytest.raises(Refused, match="no node holds"):
         await private.similar("name:unknown", among=known)
     with pytest.raises(InvalidValue, match="k 0"):
         await private.similar(digest("cat"), 0, among=known)

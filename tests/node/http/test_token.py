@@ -89,7 +89,7 @@ async def test_a_wrong_token_is_refused(given: str, client: Client, node: FakeNo
     answer = await client.post("/v1/features", data=PHOTO, headers={"Authorization": given})
     assert answer.status == 401
     assert answer.headers["WWW-Authenticate"] == 'Bearer realm="edgecache", error="invalid_token"'
-    assert "does not have the token" in (await answer.json())["detail"]
+    assert "does not contain the token" in (await answer.json())["detail"]
     assert not node.encoder.images
 
 

@@ -52,7 +52,7 @@ async def test_a_silent_holder_makes_it_504(apart: Client, method: str, params: 
     answer = await apart.request(method, f"/v1/features/{DIGEST}", params=params)
     assert (answer.status, int(answer.headers["Retry-After"]) > 0) == (504, True)
     if method == "GET":
-        assert "the kitchen does not answer" in (await answer.json())["detail"]
+        assert "the kitchen did not respond" in (await answer.json())["detail"]
 
 
 async def test_source_local_does_not_wait_for_silent_nodes(apart: Client) -> None:
@@ -110,7 +110,7 @@ async def test_a_request_does_not_wait_for_a_cloud_that_is_down(serve: Serve, mo
     async with asyncio.timeout(10.0):
         answer = await client.get(f"/v1/features/{DIGEST}")
     assert answer.status == 504
-    assert "the cloud does not answer" in (await answer.json())["detail"]
+    assert "the cloud did not respond" in (await answer.json())["detail"]
     assert (await client.get(f"/v1/features/{DIGEST}", params={"source": "cluster"})).status == 404
 
 
@@ -133,7 +133,7 @@ async def cache(node: FakeNode, connect: Connect) -> Cache:
 
 
 async def test_the_python_client_does_not_take_silence_for_a_miss(cache: Cache, node: FakeNode) -> None:
-    with pytest.raises(NoNodeAnswers, match="the kitchen does not answer"):
+    with pytest.raises(NoNodeAnswers, match="the kitchen did not respond"):
         await cache.get(DIGEST)
     with pytest.raises(NoNodeAnswers, match="does not answer"):
         await cache.has(DIGEST)
@@ -166,6 +166,6 @@ async def test_the_command_line_names_silent_nodes(node: FakeNode, run: Run) -> 
     node.peers.held["kitchen"] = {}
     node.peers.silent.add("kitchen")
     status, _, output = await run("get", OTHER)
-    assert (status, "the kitchen does not answer" in output) == (1, True)
+    assert (status, "the kitchen did not respond" in output) == (1, True)
     status, _, output = await run("get", DIGEST, OTHER)
     assert (status, "a node that may hold them does not answer" in output) == (1, True)

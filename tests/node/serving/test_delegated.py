@@ -42,7 +42,7 @@ async def test_delegated_features_are_kept_under_the_image_and_encoder(node, del
 
 
 async def test_an_image_that_does_not_match_its_digest_is_not_encoded(node, delegated) -> None:
-    with pytest.raises(RemoteProtocolError, match="digest is not the announced one"):
+    with pytest.raises(RemoteProtocolError, match="does not match the digest in the request"):
         await delegated.encode(encode(node.own), memoryview(IMAGE + b"!"))
     assert node.encoder.images == []
     assert delegated.count == 0
@@ -72,7 +72,7 @@ async def test_without_room_an_image_is_refused_at_once(node, delegated) -> None
     request = Encode(FeatureKey(digest, node.own).packed, digest, 1000)
     refused = await delegated.encode(request, memoryview(large))
     assert refused == NotEncoded(
-        0, "no room for 36 bytes beside 1 image(s) of other members", round(BUSY_RETRY_S * 1000)
+        0, "no capacity for 36 more bytes with 1 delegated image(s) queued", round(BUSY_RETRY_S * 1000)
     )
     node.encoder.gate.set()
     await first

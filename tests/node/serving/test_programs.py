@@ -80,7 +80,7 @@ def test_a_batch_contains_the_features_in_memory() -> None:
         [size, messages.NOT_HERE]
     )
     assert ask(PROGRAM, "", messages.LookMany([DIGEST], "who")).message == messages.Batch([messages.NOT_HERE])
-    with pytest.raises(Exception, match="513 digests at once, at most 512"):
+    with pytest.raises(Exception, match="513 digests in one request; the limit is 512"):
         ask(PROGRAM, "", messages.LookMany([DIGEST] * 513))
 
 

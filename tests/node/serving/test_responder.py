@@ -291,7 +291,7 @@ def test_names_of_another_length_are_refused(room: Room, name: bytes) -> None:
 def test_too_many_names_are_refused(room: Room) -> None:
     names = [bytes(64)] * (KEYS_MAX + 1)
     for request in (messages.BatchGet(names), messages.Has(names), messages.Forget(names)):
-        with pytest.raises(RemoteProtocolError, match=f"{KEYS_MAX + 1} keys at once, at most {KEYS_MAX}"):
+        with pytest.raises(RemoteProtocolError, match=f"{KEYS_MAX + 1} keys in one request; the limit is {KEYS_MAX}"):
             room.ask(request)
 
 
@@ -329,5 +329,5 @@ def test_messages_that_are_no_requests_are_refused(room: Room, message: messages
 async def test_what_is_no_mean_of_tokens_is_refused(room: Room, mean: bytes) -> None:
     answer = room.responder.answer(PEER, messages.FindAlike(bytes(64), 10, 2000), memoryview(mean))
     assert not isinstance(answer, Answer)
-    with pytest.raises(RemoteProtocolError, match=f"{len(mean)} bytes that are no mean"):
+    with pytest.raises(RemoteProtocolError, match=rf"{len(mean)} bytes\) is not a valid float32 vector"):
         await answer
