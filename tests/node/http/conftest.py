@@ -7,5 +7,5 @@ import pytest
 
 @pytest.fixture(params=[False, True], ids=["one connection", "each alone"])
 def is_each_alone(request: pytest.FixtureRequest) -> bool:
-    """With `each alone`, features in memory are answered by `Hits`, else by aiohttp."""
+    """Whether each request uses a new connection, which ensures that it reaches the fast path."""
     return bool(request.param)

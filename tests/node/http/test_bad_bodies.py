@@ -1,4 +1,4 @@
-"""Bodies that HTTP refuses: too large, too slow, of another type, or not what they say."""
+"""Tests for oversized, slow and malformed request bodies."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from .test_errors import ARRAY, DIGEST, MINE, PHOTO, URL, npy, problem, raw
 # -- 413 --------------------------------------------------------------------------------------------------------
 
 
-async def test_a_body_with_too_large_a_length_is_refused_unread(client: Client) -> None:
+async def test_oversized_content_length_is_rejected_before_reading(client: Client) -> None:
     request = b"POST /v1/features HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2147483648\r\n\r\n"
     assert (await raw(client, request)).startswith(b"HTTP/1.1 413 ")
 
@@ -78,19 +78,19 @@ async def test_json_may_begin_with_a_byte_order_mark(client: Client) -> None:
 
 
 @pytest.mark.parametrize("path", ["/v1/features:batchGet", "/v1/invalidations"])
-async def test_json_has_a_limit_of_its_own(client: Client, path: str) -> None:
+async def test_json_bodies_have_a_separate_size_limit(client: Client, path: str) -> None:
     answer = await client.post(path, data=b" " * 300_000, headers={"Content-Type": "application/json"})
     assert "262144" in await problem(answer, 413)
 
 
-async def test_a_batch_over_its_limit_says_so(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_oversized_batch_error_states_the_limit(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("edgecache.node.http.answers.BATCH_BYTES_MAX", 127)
     await client.post("/v1/features", data=PHOTO)  # 4 × 8 float32 are 128 bytes
     answer = await client.post("/v1/features:batchGet", json={"digests": [DIGEST.hex()]})
     assert "the limit is 127" in await problem(answer, 413)
 
 
-async def test_bodies_without_room_get_429_and_a_time_to_retry(
+async def test_exhausted_body_budget_returns_429_with_retry_after(
     node: FakeNode, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("edgecache.node.http.bodies.ROOM_TIMEOUT_S", 0.01)
@@ -131,7 +131,7 @@ async def test_malformed_chunks_are_400(client: Client, body: bytes) -> None:
         "???",
     ],
 )
-async def test_a_media_type_that_is_no_image_is_415(client: Client, kind: str) -> None:
+async def test_non_image_media_type_returns_415(client: Client, kind: str) -> None:
     await problem(await client.post("/v1/features", data=PHOTO, headers={"Content-Type": kind}), 415)
 
 
@@ -140,7 +140,7 @@ async def test_a_media_type_that_is_no_image_is_415(client: Client, kind: str) -
     ["image/jpeg", "IMAGE/PNG; q=1", "image/heic", "image/gif", "image/pjpeg", "image/*", "binary/octet-stream",
      "application/octet-stream", "application/x-www-form-urlencoded"],
 )  # fmt: skip
-async def test_the_media_type_of_an_image_leaves_the_choice_to_its_bytes(client: Client, kind: str) -> None:
+async def test_image_format_is_detected_from_content(client: Client, kind: str) -> None:
     assert (await client.post("/v1/features", data=PHOTO, headers={"Content-Type": kind})).status == 200
 
 
@@ -152,7 +152,7 @@ async def test_an_unsupported_image_format_is_415_before_any_lookup(
     assert (node.encoder.images, node.stats.requests) == ([], 0)
 
 
-async def test_an_empty_body_is_no_image(client: Client) -> None:
+async def test_empty_body_is_rejected(client: Client) -> None:
     await problem(await client.post("/v1/features", data=b""), 422)
 
 
@@ -170,7 +170,7 @@ async def test_a_compressed_body_is_415(client: Client) -> None:
         (ImageTooLarge("pixels"), 413),
     ],
 )
-async def test_the_answer_contains_the_encoders_error_about_an_image(
+async def test_response_includes_the_encoders_image_error(
     client: Client, node: FakeNode, error: Exception, status: int
 ) -> None:
     node.encoder.error = error
@@ -266,7 +266,7 @@ async def test_a_payload_of_another_encoder_is_422(client: Client, node: FakeNod
     await problem(answer, 422)
 
 
-async def test_a_payload_of_another_image_or_damaged_is_422(client: Client, node: FakeNode) -> None:
+async def test_mismatched_or_corrupt_payload_returns_422(client: Client, node: FakeNode) -> None:
     mine = EncoderIdentity.declared("mine", "1")
     damaged = stored(DIGEST, mine)
     damaged[-1] ^= 1
@@ -276,5 +276,5 @@ async def test_a_payload_of_another_image_or_damaged_is_422(client: Client, node
 
 
 @pytest.mark.parametrize("kind", ["text/plain", "application/json", "image/png", "multipart/form-data; boundary=x"])
-async def test_a_tensor_of_another_type_is_415(client: Client, kind: str) -> None:
+async def test_unsupported_tensor_media_type_returns_415(client: Client, kind: str) -> None:
     await problem(await client.put(URL, data=npy(ARRAY), params=MINE, headers={"Content-Type": kind}), 415)

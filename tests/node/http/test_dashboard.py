@@ -1,4 +1,4 @@
-"""The dashboard in a real browser: it shows other machines' names as text, never as markup."""
+"""Tests for the dashboard in a real browser."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def page_of(url: str, profile: Path) -> str:
 
 
 @pytest.mark.skipif(BROWSER is None, reason="no chromium or chrome on this machine")
-async def test_a_browser_elsewhere_shows_how_to_get_in(
+async def test_remote_browser_sees_the_login_form(
     node: FakeNode, serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(web.BaseRequest, "remote", "10.0.0.7")

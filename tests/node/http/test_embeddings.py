@@ -1,4 +1,4 @@
-"""Vectors as OpenAI's clients ask for them: each form of a picture, what is refused, and that nothing is made twice."""
+"""Tests for the OpenAI-compatible endpoints."""
 
 from __future__ import annotations
 
@@ -59,18 +59,18 @@ async def refusal(client: Client, status: int = 400, **body: Any) -> str:
         {"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": URL}}]}]},
     ],
 )
-async def test_a_picture_may_come_in_any_usual_form(client: Client, body: dict[str, Any]) -> None:
+async def test_common_image_input_formats_are_accepted(client: Client, body: dict[str, Any]) -> None:
     (vector,) = await vectors(client, **body)
     assert np.allclose(vector, vector_of(PHOTO), atol=0.01)
     assert np.linalg.norm(vector) == pytest.approx(1, abs=1e-6)
 
 
-async def test_base64_has_the_same_numbers(client: Client) -> None:
+async def test_base64_and_float_encodings_match(client: Client) -> None:
     (numbers,), (packed,) = await vectors(client, input=URL), await vectors(client, input=URL, encoding_format="base64")
     assert np.array_equal(np.frombuffer(base64.b64decode(packed), "<f4"), np.array(numbers, np.float32))
 
 
-async def test_a_second_request_encodes_nothing(client: Client, node: FakeNode) -> None:
+async def test_repeated_request_is_served_from_cache(client: Client, node: FakeNode) -> None:
     others = [f"data:image/jpeg;base64,{base64.b64encode(PHOTO + bytes([n])).decode()}" for n in range(20)]
     assert len(await vectors(client, input=[URL, *others, URL])) == 22
     assert await vectors(client, input=[URL, *others, URL]) == await vectors(client, input=[URL, *others, URL])
@@ -78,14 +78,14 @@ async def test_a_second_request_encodes_nothing(client: Client, node: FakeNode) 
     assert (await client.get(f"/v1/features/{digest_of(PHOTO).hex()}")).status == 200
 
 
-async def test_in_a_namespace_it_is_another_picture(client: Client, node: FakeNode) -> None:
+async def test_namespace_has_separate_entries(client: Client, node: FakeNode) -> None:
     await vectors(client, input=URL)
     ours = {"EdgeCache-Namespace": "the-secret-of-camera-1"}
     assert (await client.post("/v1/embeddings", json={"input": URL}, headers=ours)).status == 200
     assert len(node.encoder.images) == 2
 
 
-async def test_texts_have_vectors_but_are_no_similar_pictures(client: Client, node: FakeNode) -> None:
+async def test_texts_are_embedded_but_excluded_from_similarity_search(client: Client, node: FakeNode) -> None:
     (vector,) = await vectors(client, input="a photo of a cat")
     assert node.encoder.images == [file_of("a photo of a cat")]
     assert np.allclose(vector, vector_of(file_of("a photo of a cat")), atol=0.01)
@@ -94,7 +94,7 @@ async def test_texts_have_vectors_but_are_no_similar_pictures(client: Client, no
     assert (await similar.json())["compared"] == 1
 
 
-async def test_what_the_encoder_refuses_is_named_by_its_number(client: Client, node: FakeNode) -> None:
+async def test_encoder_error_names_the_input_index(client: Client, node: FakeNode) -> None:
     node.encoder.error = UnsupportedImage("a text, and this encoder knows pictures alone")
     assert "input 0: a text, and this encoder knows" in await refusal(client, input=["a cat"])
 
@@ -119,21 +119,21 @@ async def test_what_the_encoder_refuses_is_named_by_its_number(client: Client, n
         ({"input": URL, "model": "\n"}, "encoder name"),
     ],
 )
-async def test_what_is_refused_is_said_as_openai_does(client: Client, body: dict[str, Any], says: str) -> None:
+async def test_errors_use_the_openai_format(client: Client, body: dict[str, Any], says: str) -> None:
     assert says in await refusal(client, **body)
 
 
-async def test_a_picture_sent_as_it_is_gets_an_example(client: Client) -> None:
+async def test_raw_image_body_error_includes_an_example(client: Client) -> None:
     answer = await client.post("/v1/embeddings", data=PHOTO, headers={"Content-Type": ""})
     assert answer.status == 400
     assert 'expected {"input": "data:image/jpeg;base64,..."}' in (await answer.json())["error"]["message"]
 
 
-async def test_a_model_that_nobody_knows_is_404(client: Client) -> None:
+async def test_unknown_model_returns_404(client: Client) -> None:
     assert "text-embedding-3-small" in await refusal(client, 404, input=URL, model="text-embedding-3-small")
 
 
-async def test_the_models_are_the_encoders(client: Client) -> None:
+async def test_models_endpoint_lists_encoders(client: Client) -> None:
     body = await (await client.get("/v1/models")).json()
     assert body["object"] == "list"
     assert [(one["id"], one["object"]) for one in body["data"]] == [("edgecache/tiny", "model")]

@@ -1,4 +1,4 @@
-"""The errors that HTTP answers: each with problem details, without running, allocating or revealing anything."""
+"""Tests for HTTP error responses."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ async def test_unexpected_json_is_400(client: Client, path: str, body: bytes) ->
     await problem(answer, 400)
 
 
-async def test_too_many_digests_name_the_limit(client: Client) -> None:
+async def test_too_many_digests_error_states_the_limit(client: Client) -> None:
     answer = await client.post("/v1/features:batchGet", json={"digests": ["0" * 64] * 1025})
     assert "1024" in await problem(answer, 400)
 
@@ -168,7 +168,7 @@ async def test_further_host_names_can_be_allowed(node: FakeNode, serve: Serve) -
 
 
 @pytest.mark.parametrize("host_lines", [b"", b"Host: localhost\r\nHost: evil.example\r\n"], ids=["none", "two"])
-async def test_a_request_has_one_host(client: Client, host_lines: bytes) -> None:
+async def test_exactly_one_host_header_is_required(client: Client, host_lines: bytes) -> None:
     answer = await raw(client, b"GET /healthz HTTP/1.1\r\n" + host_lines + b"\r\n")
     assert b" 400 " in answer
 
@@ -191,14 +191,14 @@ async def test_http_1_0_needs_no_host(client: Client) -> None:
         ("POST", "/v1/invalidations"),
     ],
 )
-async def test_other_sites_pages_are_refused(client: Client, origin: str, method: str, path: str) -> None:
+async def test_cross_origin_requests_are_rejected(client: Client, origin: str, method: str, path: str) -> None:
     headers = {"Host": "localhost:7440", "Origin": origin}
     answer = await client.request(method, path, headers=headers, data=b"{}" if method != "GET" else None)
     await problem(answer, 403)
     assert not [name for name in answer.headers if name.lower().startswith("access-control")]
 
 
-async def test_pages_of_this_node_may_send_requests(client: Client) -> None:
+async def test_same_origin_requests_are_accepted(client: Client) -> None:
     headers = {"Host": "localhost:7440", "Origin": "http://localhost:7440"}
     assert (await client.post("/v1/features", data=PHOTO, headers=headers)).status == 200
     behind_tls = {"Host": "kiosk", "Origin": "https://kiosk", "X-Forwarded-Proto": "https"}
@@ -218,15 +218,13 @@ async def test_missing_features_are_404(client: Client, path: str) -> None:
     [("PATCH", URL, "DELETE, GET, HEAD, PUT"), ("GET", "/v1/features", "POST"), ("POST", "/v1/cluster", "GET, HEAD"),
      ("OPTIONS", "/v1/features", "POST")],
 )  # fmt: skip
-async def test_another_method_is_405_and_names_the_supported_ones(
-    client: Client, method: str, path: str, allowed: str
-) -> None:
+async def test_unsupported_method_returns_405_with_allow(client: Client, method: str, path: str, allowed: str) -> None:
     answer = await client.request(method, path)
     await problem(answer, 405)
     assert answer.headers["Allow"] == allowed
 
 
-async def test_another_version_than_the_current_is_409(client: Client) -> None:
+async def test_outdated_version_returns_409(client: Client) -> None:
     answer = await client.get(URL, params={"encoder": "edgecache/tiny", "version": "0"})
     assert "1 is current" in await problem(answer, 409)
 
@@ -234,14 +232,14 @@ async def test_another_version_than_the_current_is_409(client: Client) -> None:
 # -- 5xx --------------------------------------------------------------------------------------------------------
 
 
-async def test_an_encoder_that_cannot_answer_is_503(client: Client, node: FakeNode) -> None:
+async def test_unavailable_encoder_returns_503(client: Client, node: FakeNode) -> None:
     node.encoder.error = EncoderUnavailable("its worker died", retry_after_s=2.5)
     answer = await client.post("/v1/features", data=PHOTO)
     assert answer.headers["Retry-After"] == "3"
     assert await problem(answer, 503) == "its worker died"
 
 
-async def test_a_node_without_an_encoder_says_so(bare_node: FakeNode, serve: Serve) -> None:
+async def test_missing_encoder_is_reported(bare_node: FakeNode, serve: Serve) -> None:
     client = await serve(bare_node)
     for _ in ("no encoder is known", "one is known, of a user"):
         answer = await client.post("/v1/features", data=PHOTO + b"2")
@@ -264,7 +262,7 @@ async def test_the_encoder_is_known_once_its_model_is_loaded(bare_node: FakeNode
     assert "edgecache/tiny@1" in await problem(await client.get(URL), 404)
 
 
-async def test_hits_go_on_while_the_nodes_own_encoder_fails_to_load(client: Client, node: FakeNode) -> None:
+async def test_hits_are_served_while_the_encoder_fails_to_load(client: Client, node: FakeNode) -> None:
     node.own_error, node.versions.registry.own = EncoderUnavailable("the model cannot be read"), None
     assert node.own is not None
     node.versions.registry.forget(node.own.digest)
@@ -280,7 +278,7 @@ async def test_a_request_beyond_timeout_ms_is_504(client: Client, node: FakeNode
     node.encoder.gate.set()
 
 
-async def test_a_tensor_that_nobody_has_room_for_is_507(serve: Serve, node: FakeNode) -> None:
+async def test_put_without_free_space_returns_507(serve: Serve, node: FakeNode) -> None:
     client = await serve(node)
     node.store.memory.capacity_bytes = 100
     await problem(await client.put(URL, data=npy(ARRAY), params=MINE), 507)
@@ -301,7 +299,7 @@ async def test_internal_errors_are_logged_and_not_shown(
     assert DIGEST.hex()[:9] not in caplog.text
 
 
-async def test_an_encoder_that_makes_nan_is_an_internal_error(
+async def test_nan_encoder_output_is_an_internal_error(
     client: Client, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def encode(image: bytes) -> Any:
@@ -311,7 +309,7 @@ async def test_an_encoder_that_makes_nan_is_an_internal_error(
     await problem(await client.post("/v1/features", data=PHOTO), 500)
 
 
-async def test_no_name_can_add_a_header(client: Client, node: FakeNode) -> None:
+async def test_names_cannot_inject_headers(client: Client, node: FakeNode) -> None:
     key = FeatureKey(DIGEST, node.versions.resolver.resolve(None, None))
     node.peers.held["kitchen\r\nX-Evil: ü"] = {key.packed: payloads.encode(ARRAY, key)}
     answer = await client.get(URL)

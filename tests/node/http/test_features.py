@@ -1,4 +1,4 @@
-"""Features over HTTP: the successful answer of each call."""
+"""Tests for the endpoints that read, store and delete features."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def test_an_image_is_encoded_once_and_then_found_by_its_digest(client: Cli
     assert (array.dtype, array.shape, array.flags.c_contiguous) == (np.float32, (4, 8), True)
 
 
-async def test_an_answer_names_its_encoder_and_source(client: Client, node: FakeNode) -> None:
+async def test_response_names_encoder_and_source(client: Client, node: FakeNode) -> None:
     await client.post("/v1/features", data=PHOTO)
     headers = (await client.get(URL)).headers
     assert headers["Content-Type"] == "application/x-npy"
@@ -113,7 +113,7 @@ async def test_every_media_type_contains_the_same_array(client: Client) -> None:
     assert len({answer.headers["ETag"] for answer in (made, tensors, payload)}) == 3
 
 
-async def test_a_client_that_has_the_features_gets_304(client: Client) -> None:
+async def test_matching_etag_returns_304(client: Client) -> None:
     tag = (await client.post("/v1/features", data=PHOTO)).headers["ETag"]
     for known in (tag, f"W/{tag}", f'"other", {tag}', "*"):
         answer = await client.get(URL, headers={"If-None-Match": known})
@@ -131,14 +131,14 @@ async def test_features_from_a_peer_name_that_peer(client: Client, node: FakeNod
     assert (answer.headers["EdgeCache-Source"], answer.headers["EdgeCache-Node"]) == ("peer", "the kitchen")
 
 
-async def test_source_local_does_not_ask_the_peers(client: Client, node: FakeNode) -> None:
+async def test_source_local_skips_peers(client: Client, node: FakeNode) -> None:
     payload = stored(encoder=node.versions.resolver.resolve(None, None))
     node.peers.held["kitchen"] = {payload.key.packed: payload}
     assert (await client.get(URL, params={"source": "local"})).status == 404
     assert (await client.get(URL, params={"source": "cluster"})).status == 200
 
 
-async def test_min_fidelity_skips_a_coarser_copy(client: Client, node: FakeNode) -> None:
+async def test_min_fidelity_skips_a_low_fidelity_replica(client: Client, node: FakeNode) -> None:
     await client.post("/v1/features", data=PHOTO)
     for method in ("GET", "HEAD"):
         missed = await client.request(method, URL, params={"min_fidelity": "1"})
@@ -214,7 +214,7 @@ EXACT = np.array([[1, -1, 1], [0.5, 0.5, -0.5]], np.float32)  # INT8 and bfloat1
         ("application/vnd.edgecache.payload", bytes(stored(EXACT).data)),
     ],
 )
-async def test_features_made_elsewhere_can_be_stored(client: Client, kind: str, body: bytes, declared: bool) -> None:
+async def test_client_computed_features_can_be_stored(client: Client, kind: str, body: bytes, declared: bool) -> None:
     headers = {"Content-Type": kind if declared else "application/octet-stream"}
     query = {"encoder": "mine", "version": "1"}
     answer = await client.put(URL, data=body, params=query, headers=headers)
@@ -228,7 +228,7 @@ async def test_features_made_elsewhere_can_be_stored(client: Client, kind: str, 
     assert np.array_equal(np.load(io.BytesIO(await got.read())), EXACT)
 
 
-async def test_a_put_makes_its_encoder_known(bare_node: FakeNode, serve: Serve) -> None:
+async def test_put_registers_its_encoder(bare_node: FakeNode, serve: Serve) -> None:
     client = await serve(bare_node)
     await client.put(URL, data=npy(EXACT), params={"encoder": "mine", "version": "1"})
     assert (await client.get(URL)).status == 200  # the only encoder that this node has heard of
@@ -276,7 +276,7 @@ async def test_reads_do_not_take_durable(client: Client) -> None:
     assert "durable" in (await answer.json())["detail"]
 
 
-async def test_delete_forgets_features_of_all_encoders_or_of_one(client: Client) -> None:
+async def test_delete_applies_to_one_or_all_encoders(client: Client) -> None:
     await client.post("/v1/features", data=PHOTO)
     for name in ("mine", "yours"):
         await client.put(URL, data=npy(EXACT), params={"encoder": name, "version": "1"})
@@ -298,22 +298,22 @@ async def test_an_invalidation_outdates_other_versions(client: Client) -> None:
     assert put.status == 409
 
 
-async def test_a_mistyped_encoder_is_told_the_nearest(client: Client) -> None:
+async def test_misspelled_encoder_gets_a_suggestion(client: Client) -> None:
     answer = await client.post("/v1/invalidations", json={"encoder": "edgecache/tyni", "version": 2})
     assert (await answer.json())["detail"].endswith("no encoder of that name; did you mean edgecache/tiny?")
 
 
-async def test_a_version_that_is_a_number_means_its_digits(client: Client) -> None:
+async def test_numeric_version_is_treated_as_a_string(client: Client) -> None:
     answer = await client.post("/v1/invalidations", json={"encoder": "mine", "version": 2})
     assert await answer.json() == {"encoder": "mine", "version": "2", "forgotten": 0}
 
 
-async def test_an_invalidation_without_a_version_keeps_the_present_one(client: Client) -> None:
+async def test_invalidation_defaults_to_the_current_version(client: Client) -> None:
     answer = await client.post("/v1/invalidations", json={"encoder": "edgecache/tiny"})
     assert (await answer.json())["version"] == "1"
 
 
-async def test_images_can_be_forgotten_by_their_digests(client: Client) -> None:
+async def test_invalidation_deletes_images_by_digest(client: Client) -> None:
     await client.post("/v1/features", data=PHOTO)
     answer = await client.post("/v1/invalidations", json={"digests": [DIGEST.hex(), "00" * 32]})
     assert await answer.json() == {"digests": 2, "forgotten": 1}
@@ -378,7 +378,7 @@ async def test_converted_features_name_their_original_encoder(serve: Serve) -> N
     assert "EdgeCache-Converted-From" not in made.headers
 
 
-async def test_the_access_log_has_each_need_of_an_image_once(node: FakeNode, serve: Serve, tmp_path: Path) -> None:
+async def test_access_log_records_each_access_once(node: FakeNode, serve: Serve, tmp_path: Path) -> None:
     path = tmp_path / "access.csv"
     log = AccessLog(path, "cam", lambda: 1.0)
     client = await serve(node, access_log=log)

@@ -1,4 +1,4 @@
-"""node/http/hits.py: what it answers, byte by byte as aiohttp would, and what it leaves to aiohttp."""
+"""Tests for the HTTP fast path, whose responses must match aiohttp's byte for byte."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ OTHERS = {
 
 
 class Way:
-    """A node's server, with or without `Hits`."""
+    """A node's server, with or without the fast path."""
 
     def __init__(self, app: web.Application, address: tuple[str, int]) -> None:
         self.address = address
@@ -162,14 +162,14 @@ async def way(node: FakeNode) -> AsyncIterator[Open]:
 
 
 @pytest.mark.parametrize("said", [*HITS_OF_MEMORY.values(), *OTHERS.values()], ids=[*HITS_OF_MEMORY, *OTHERS])
-async def test_every_answer_is_as_aiohttp_gives_it(way: Open, said: str) -> None:
+async def test_fast_path_responses_match_aiohttp(way: Open, said: str) -> None:
     here, there = await way(tokens=[TOKEN]), await way(with_hits=False, tokens=[TOKEN])
     answers = [await one.say(said.encode(), END.encode()) for one in (here, there)]
     assert answers[0] == answers[1] != b""
     assert any(here.hits[:1]) == (said in HITS_OF_MEMORY.values())
 
 
-async def test_hits_are_answered_between_other_requests(way: Open, node: FakeNode) -> None:
+async def test_fast_path_resumes_after_slow_path_requests(way: Open, node: FakeNode) -> None:
     here = await way()
     requests, hits = node.stats.requests, node.stats.hits[Source.MEMORY]
     reader, writer = await asyncio.open_connection(*here.address)
@@ -191,7 +191,7 @@ async def test_hits_are_answered_between_other_requests(way: Open, node: FakeNod
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_requests_cut_anywhere_get_the_same_answers(way: Open, seed: int) -> None:
+async def test_responses_do_not_depend_on_packet_boundaries(way: Open, seed: int) -> None:
     rng = random.Random(seed)
     said = b"".join(rng.choices([get().encode(), POST, get(digest=UNKNOWN).encode()], k=6)) + END.encode()
     cuts = (
@@ -221,7 +221,7 @@ async def test_hits_are_logged_measured_and_limited(way: Open, tmp_path: Path) -
     assert b" 503 " in await full.say(get().encode(), END.encode())
 
 
-async def test_another_version_is_not_answered_from_what_was_known(way: Open, node: FakeNode) -> None:
+async def test_version_change_invalidates_parsed_requests(way: Open, node: FakeNode) -> None:
     here = await way()
     assert b" 200 " in await here.say(get().encode(), END.encode())
     await node.invalidate("edgecache/tiny", "1", at_once=True, by="a test")
@@ -229,7 +229,7 @@ async def test_another_version_is_not_answered_from_what_was_known(way: Open, no
     assert b" 404 " in await here.say(get("?source=local").encode(), END.encode())
 
 
-async def test_a_client_that_reads_nothing_is_sent_no_more_than_the_kernel_takes(way: Open) -> None:
+async def test_client_that_does_not_read_gets_backpressure(way: Open) -> None:
     here = await way()
     features, mine = npy(np.ones((196, 768), np.float32)), "?encoder=mine&version=1"
     put = f"PUT /v1/features/{DIGEST}{mine} HTTP/1.1\r\n{HOST}Content-Length: {len(features)}\r\n\r\n".encode()
@@ -243,7 +243,7 @@ async def test_a_client_that_reads_nothing_is_sent_no_more_than_the_kernel_takes
     assert 0 < sum(hit is not None for hit in here.hits) < 60
 
 
-async def test_a_silent_connection_ends_after_its_last_hit(way: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_connection_closes_after_its_last_hit(way: Open, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "KEEPALIVE_TIMEOUT_S", 0.05)
     here = await way()
     reader, writer = await asyncio.open_connection(*here.address)

@@ -1,4 +1,4 @@
-"""Which encoder a request over HTTP means, with and without names in its query."""
+"""Tests for resolving encoder names, versions and fingerprints over HTTP."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ async def test_a_batch_without_a_name_lists_the_encoder_of_each_tensor(client: C
     assert read(await named.read())[1] == {}
 
 
-async def test_the_python_client_gets_the_same_answers(node: FakeNode, connect: Connect) -> None:
+async def test_python_client_resolves_encoders_like_http(node: FakeNode, connect: Connect) -> None:
     cache = await connect(node)
     await cache.put(OTHER, ARRAY)
     await cache.encode(PHOTO)
@@ -147,7 +147,7 @@ async def test_a_name_without_a_version_is_enough(client: Client) -> None:
     assert "1, 2" in await detail(await client.get(URL, params={"encoder": "mine"}), 400)
 
 
-async def test_an_unheard_of_users_encoder_is_found_by_name_and_version(client: Client, node: FakeNode) -> None:
+async def test_unknown_declared_encoder_is_found_by_name_and_version(client: Client, node: FakeNode) -> None:
     payload = stored(EncoderIdentity.declared("mine", "7"))
     node.peers.held["kitchen"] = {payload.key.packed: payload}
     assert whose(await client.get(URL, params={"encoder": "mine", "version": "7"})) == (200, "mine@7")
@@ -159,7 +159,7 @@ async def test_an_unheard_of_users_encoder_is_found_by_name_and_version(client: 
 # -- lengths ------------------------------------------------------------------------------------------------------
 
 
-async def test_features_of_another_length_are_refused_with_advice(client: Client) -> None:
+async def test_dimension_mismatch_is_rejected_with_a_hint(client: Client) -> None:
     mine = {"encoder": "mine", "version": "1"}
     assert (await client.put(URL, data=npy(np.ones((1, 512))), params=mine)).status == 201
     words = await detail(await client.put(f"/v1/features/{OTHER}", data=npy(np.ones((2, 768))), params=mine), 409)
@@ -203,7 +203,7 @@ async def test_the_python_client_names_a_fine_tune_as_the_node_does(bare_node: F
     assert await cache.get_many([DIGEST], version="local~61616161")
 
 
-async def test_a_payload_of_other_weights_needs_its_fingerprint(client: Client, node: FakeNode) -> None:
+async def test_payload_with_different_weights_requires_its_fingerprint(client: Client, node: FakeNode) -> None:
     node.versions.registry.learn(TUNED)
     body = bytes(stored(AGAIN).data)
     words = await detail(await client.put(URL, data=body, params={"encoder": "vit", "version": "local"}), 422)
@@ -215,9 +215,7 @@ async def test_a_payload_of_other_weights_needs_its_fingerprint(client: Client, 
 
 
 @pytest.mark.parametrize("digits", ["6161616", "61616161" * 9, "g" * 8])
-async def test_a_suffix_that_is_no_fingerprint_belongs_to_the_version(
-    client: Client, node: FakeNode, digits: str
-) -> None:
+async def test_non_fingerprint_suffix_is_part_of_the_version(client: Client, node: FakeNode, digits: str) -> None:
     node.versions.registry.learn(TUNED)
     answer = await client.get(URL, params={"encoder": "vit", "version": f"local~{digits}"})
     assert answer.status == (404 if len(digits) < 64 else 400)

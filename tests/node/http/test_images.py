@@ -1,4 +1,4 @@
-"""Common mistakes when posting an image, and the command that each answer shows."""
+"""Tests for the errors and hints for bodies that are not images."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def works(client: Client) -> str:
         ("application/x-npy", npy(np.zeros(3, np.float32))),
     ],
 )
-async def test_another_media_type_is_refused_with_advice(client: Client, kind: str, body: bytes) -> None:
+async def test_wrong_media_type_is_rejected_with_a_hint(client: Client, kind: str, body: bytes) -> None:
     answer = await client.post("/v1/features", data=body, headers={"Content-Type": kind})
     assert works(client) in await problem(answer, 415)
 
@@ -72,9 +72,7 @@ async def test_another_media_type_is_refused_with_advice(client: Client, kind: s
         ],
     ],
 )
-async def test_a_body_that_is_no_image_file_is_refused_with_advice(
-    client: Client, node: FakeNode, body: bytes, what: str
-) -> None:
+async def test_non_image_body_is_rejected_with_a_hint(client: Client, node: FakeNode, body: bytes, what: str) -> None:
     detail = await problem(await client.post("/v1/features", data=body, headers={"Content-Type": ""}), 415)
     assert what in detail
     assert works(client) in detail
@@ -88,7 +86,7 @@ NOTED = JPEG[:2] + b"\xff\xfe\x0b\xba" + 3000 * b"x" + JPEG[2:]
 @pytest.mark.parametrize(
     "start", [PNG, JPEG, NOTED, b"GIF89a...", b"II*\0...", b"MM\0*...", b"\0\0\0\x20ftypheic", b"BM..."]
 )
-async def test_a_possible_image_goes_to_the_encoder(client: Client, start: bytes) -> None:
+async def test_plausible_image_reaches_the_encoder(client: Client, start: bytes) -> None:
     assert (await client.post("/v1/features", data=start)).status == 200
 
 

@@ -1,4 +1,4 @@
-"""Links to an earlier image's features, over HTTP and in the client: only requests with reuse follow them."""
+"""Tests for links that reuse an earlier image's features."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ EARLIER, DIGEST = digest_of(FIRST), digest_of(SECOND)
 URL = f"/v1/features/{DIGEST.hex()}"
 
 
-async def test_only_who_asks_for_reuse_gets_the_earlier_ones(client: Client) -> None:
+async def test_links_are_followed_only_with_the_reuse_parameter(client: Client) -> None:
     made = await client.post("/v1/features", data=FIRST)
     put = await client.put(URL, params={"reused_from": EARLIER.hex(), "reuse": "0.99"})
     assert (put.status, (await put.json())["copies"]) == (201, 1)
@@ -40,7 +40,7 @@ async def test_only_who_asks_for_reuse_gets_the_earlier_ones(client: Client) -> 
     assert "EdgeCache-Reused-From" not in found.headers
 
 
-async def test_it_goes_with_what_it_leads_to(client: Client) -> None:
+async def test_link_is_invalid_once_its_target_is_deleted(client: Client) -> None:
     await client.post("/v1/features", data=FIRST)
     await client.put(URL, params={"reused_from": EARLIER.hex(), "reuse": "0.99"})
     await client.delete(f"/v1/features/{EARLIER.hex()}")
@@ -50,11 +50,11 @@ async def test_it_goes_with_what_it_leads_to(client: Client) -> None:
 @pytest.mark.parametrize(
     "query", [{"reuse": "0.99"}, {"reused_from": EARLIER.hex()}, {"reuse": "2", "reused_from": EARLIER.hex()}]
 )
-async def test_half_a_link_is_refused(client: Client, query: dict[str, str]) -> None:
+async def test_incomplete_link_is_rejected(client: Client, query: dict[str, str]) -> None:
     assert (await client.put(URL, params=query)).status == 400
 
 
-async def test_the_client_links_and_follows(connect: Connect, node: FakeNode) -> None:
+async def test_client_stores_and_follows_links(connect: Connect, node: FakeNode) -> None:
     cache = await connect(node)
     made = await cache.encode(FIRST)
     assert await cache.link(DIGEST, EARLIER, promise=0.99) == 1
@@ -68,14 +68,14 @@ async def test_the_client_links_and_follows(connect: Connect, node: FakeNode) ->
         await cache.get(DIGEST, reuse=2)
 
 
-def test_links_are_no_encoder_that_a_request_may_mean() -> None:
+def test_links_do_not_affect_encoder_resolution() -> None:
     mine, versions = EncoderIdentity.declared("mine", "1"), Versions()
     for encoder in (mine, linker(mine)):
         versions.registry.learn(encoder)
     assert versions.resolver.resolve(None, None) == mine
 
 
-async def test_no_link_tells_what_a_namespace_has_seen(connect: Connect, node: FakeNode) -> None:
+async def test_links_are_rejected_in_a_namespace(connect: Connect, node: FakeNode) -> None:
     cache = await connect(node, namespace="a-secret-of-its-own")
     with pytest.raises(Refused, match="not allowed in a namespace"):
         await cache.link(DIGEST, EARLIER)

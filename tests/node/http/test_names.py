@@ -1,4 +1,4 @@
-"""A name of one's own in place of a digest: over HTTP, in Python, on the command line."""
+"""Tests for custom names used in place of digests."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def file() -> bytes:
     return written.getvalue()
 
 
-async def test_every_call_takes_a_name(client: Client, file: bytes) -> None:
+async def test_every_endpoint_accepts_a_name(client: Client, file: bytes) -> None:
     put = await client.put(PATH, data=file, params=MINE)
     assert (put.status, (await put.json())["digest"]) == (201, format_digest(parse_digest(NAME)))
     assert (await client.get(PATH, params=MINE)).status == 200
@@ -52,14 +52,14 @@ async def test_a_slash_must_be_written_as_2f(client: Client) -> None:
     assert (answer.status, "write each / of a name as %2F" in (await answer.json())["detail"]) == (400, True)
 
 
-async def test_a_name_in_a_namespace_is_found_with_its_secret_alone(client: Client, file: bytes) -> None:
+async def test_name_in_a_namespace_requires_the_secret(client: Client, file: bytes) -> None:
     ours = {"EdgeCache-Namespace": "the-secret-of-camera-1"}
     assert (await client.put(PATH, data=file, params=MINE, headers=ours)).status == 201
     assert (await client.get(PATH, params=MINE, headers=ours)).status == 200
     assert (await client.get(PATH, params=MINE)).status == 404
 
 
-async def test_a_client_takes_a_name(node: FakeNode, connect: Connect) -> None:
+async def test_client_accepts_a_name(node: FakeNode, connect: Connect) -> None:
     cache = await connect(node)
     await cache.put(NAME, ARRAY, **MINE)
     got = await cache.get(NAME, **MINE)
@@ -72,7 +72,7 @@ async def test_a_client_takes_a_name(node: FakeNode, connect: Connect) -> None:
         await cache.get("name:")
 
 
-async def test_what_a_node_encoded_may_get_a_name(node: FakeNode, connect: Connect) -> None:
+async def test_encoded_features_can_be_stored_under_a_name(node: FakeNode, connect: Connect) -> None:
     cache = await connect(node)
     made = await cache.encode(b"a photograph")
     await cache.put(NAME, made)
@@ -84,7 +84,7 @@ async def test_what_a_node_encoded_may_get_a_name(node: FakeNode, connect: Conne
     assert (await cache.similar(b"another")).compared == 2  # a name is no picture
 
 
-async def test_features_are_put_again_with_their_note_and_encoder(node: FakeNode, connect: Connect) -> None:
+async def test_putting_features_again_preserves_metadata_and_encoder(node: FakeNode, connect: Connect) -> None:
     cache = await connect(node)
     await cache.put("name:a", ARRAY, **MINE, note={"grid": [1, 2]})
     made = await cache.get("name:a", **MINE)
@@ -99,7 +99,7 @@ async def test_features_are_put_again_with_their_note_and_encoder(node: FakeNode
     assert await own.get("name:d") is not None
 
 
-async def test_the_command_line_takes_a_name(run: Run, tmp_path: Path, file: bytes) -> None:
+async def test_cli_accepts_a_name(run: Run, tmp_path: Path, file: bytes) -> None:
     features = tmp_path / "mine.npy"
     features.write_bytes(file)
     mine = ("--encoder", "mine", "--version", "1")
@@ -114,7 +114,7 @@ async def test_the_command_line_takes_a_name(run: Run, tmp_path: Path, file: byt
     assert (await run("rm", NAME))[:2] == (0, f"{NAME}  forgotten\n")
 
 
-async def test_the_command_line_gives_a_name(run: Run, tmp_path: Path) -> None:
+async def test_cli_assigns_a_name(run: Run, tmp_path: Path) -> None:
     photo = tmp_path / "photo.jpg"
     photo.write_bytes(b"a photograph")
     status, output, _ = await run("put", str(photo), "--name", "shelf-17/2026-12-17")

@@ -1,4 +1,4 @@
-"""Namespaces over HTTP: every call finds their features with the secret, and none without it."""
+"""Tests for namespace isolation."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def test_with_the_secret_every_call_finds_the_features(client: Client, nod
     assert node.encoder.images == [PHOTO]
 
 
-async def test_a_stranger_finds_and_forgets_nothing(client: Client, node: FakeNode) -> None:
+async def test_client_without_the_secret_cannot_read_or_delete(client: Client, node: FakeNode) -> None:
     await client.post("/v1/features", data=PHOTO, headers=OURS)
     for headers in STRANGERS:
         missed = await client.get(URL, headers=headers)
@@ -69,7 +69,7 @@ async def test_a_stranger_finds_and_forgets_nothing(client: Client, node: FakeNo
     assert (await client.get(URL, headers=OURS)).status == 200
 
 
-async def test_a_delete_forgets_only_features_in_its_namespace(client: Client) -> None:
+async def test_delete_is_limited_to_its_namespace(client: Client) -> None:
     for headers in (OURS, {}):
         await client.post("/v1/features", data=PHOTO, headers=headers)
     assert (await client.delete(URL, headers=OURS)).status == 204

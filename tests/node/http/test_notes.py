@@ -1,4 +1,4 @@
-"""Features through HTTP and back: their type, their exact bits if requested, and their notes."""
+"""Tests for metadata stored with features."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def bfloat16_file(array: NDArray[np.float32], metadata: dict[str, str]) -> bytes
     return safetensors_head(tensors, metadata) + bits.tobytes() + grid.tobytes()
 
 
-async def test_a_safetensors_file_comes_back_whole(client: Client) -> None:
+async def test_safetensors_file_round_trips(client: Client) -> None:
     sent = bfloat16_file(UNEQUAL, {"prompt": "wie groß?", "format": "pt"})
     put = await client.put(f"{WHOSE}&exact=true", data=sent)
     assert (put.status, (await put.json())["codec"]) == (201, "bfloat16")
@@ -45,7 +45,7 @@ async def test_a_safetensors_file_comes_back_whole(client: Client) -> None:
     assert await got.read() == bfloat16_file(UNEQUAL, {"prompt": "wie groß?"})
 
 
-async def test_rounded_features_keep_their_type_and_their_note(client: Client) -> None:
+async def test_quantized_features_preserve_type_and_metadata(client: Client) -> None:
     assert (await client.put(WHOSE, data=bfloat16_file(UNEQUAL, {}))).status == 201
     got = await client.get(WHOSE, headers=SAFETENSORS)
     body = await got.read()
@@ -97,7 +97,7 @@ async def test_older_clients_get_payloads_that_they_can_read(client: Client) -> 
     assert np.allclose(older.array(), newer.array(), rtol=1e-3)
 
 
-async def test_python_programs_get_all_that_they_put(connect: Connect, node: FakeNode) -> None:
+async def test_python_client_round_trips_features_and_metadata(connect: Connect, node: FakeNode) -> None:
     torch = pytest.importorskip("torch")
     features = torch.from_numpy(UNEQUAL).bfloat16()
     cache = await connect(node, encoder="vlm", version=1)
@@ -114,7 +114,7 @@ async def test_python_programs_get_all_that_they_put(connect: Connect, node: Fak
         assert got.tensor.any()
 
 
-async def test_own_encoders_may_return_tensors_and_notes(connect: Connect, node: FakeNode) -> None:
+async def test_custom_encoders_can_return_tensors_and_metadata(connect: Connect, node: FakeNode) -> None:
     torch = pytest.importorskip("torch")
     made = {"features": torch.ones(1, 3, 8).bfloat16(), "size": "640x480"}
     cache = await connect(node, encoder="vlm", version="1", encode=lambda image: made)

@@ -1,4 +1,4 @@
-"""The calls about the node itself, and the descriptions that must stay true: metrics and OpenAPI."""
+"""Tests for the status endpoints, metrics and the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -89,13 +89,13 @@ async def test_health_and_readiness_have_their_own_paths(client: Client, node: F
 
 
 @pytest.mark.parametrize("path", ["/healthz", "/readyz", "/metrics", "/", "/v1/stats", "/v1/nothing"])
-async def test_every_answer_names_the_server_and_forbids_sniffing(client: Client, path: str) -> None:
+async def test_every_response_has_server_and_nosniff_headers(client: Client, path: str) -> None:
     headers = (await client.get(path)).headers
     assert headers["X-Content-Type-Options"] == "nosniff"
     assert headers["Server"] == "edgecache"
 
 
-async def test_metrics_contain_the_present_counters(client: Client, node: FakeNode) -> None:
+async def test_metrics_report_current_counters(client: Client, node: FakeNode) -> None:
     await client.post("/v1/features", data=PHOTO)
     await client.post("/v1/features", data=PHOTO)
     node.other_members = [{"id": "2", "name": "gone", "state": "dead"}]
@@ -166,7 +166,7 @@ async def test_openapi_accepts_the_parameters_that_the_node_accepts(client: Clie
     assert (re.search(pattern, text) is None) == (answer.status == 400)
 
 
-def test_openapi_refers_only_to_what_it_defines() -> None:
+def test_openapi_has_no_dangling_references() -> None:
     described = document()
     references = set(re.findall(r"'\$ref': '#/components/(\w+)/(\w+)'", str(described)))
     assert references <= {(kind, name) for kind, parts in described["components"].items() for name in parts}
@@ -180,7 +180,7 @@ def test_openapi_refers_only_to_what_it_defines() -> None:
     assert len({operation["operationId"] for operation in operations}) == len(operations)
 
 
-async def test_the_dashboard_loads_nothing_from_elsewhere(client: Client) -> None:
+async def test_dashboard_loads_no_external_resources(client: Client) -> None:
     answer = await client.get("/")
     page = await answer.text()
     policy = answer.headers["Content-Security-Policy"]
@@ -202,7 +202,7 @@ def test_logs_shorten_digests_and_escape_control_characters(text: str, shown: st
     assert http_problems.without_digests(text) == shown
 
 
-def test_a_node_that_never_encoded_saves_what_the_others_take() -> None:
+def test_saved_time_falls_back_to_the_encode_time_of_peers() -> None:
     rows = [{"id": name} for name in ("quick", "slow", "bare", "old")]
     said = {
         "quick": Activity("edgecache/tiny@1", 5, 4, 1, 1, 0, 0, 20),

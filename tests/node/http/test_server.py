@@ -1,4 +1,4 @@
-"""HTTP connections that are too many, send nothing, or send something else than HTTP."""
+"""Tests for connection limits, timeouts and malformed HTTP."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ async def test_a_connection_stays_open_after_a_request(dial: Dial, monkeypatch: 
     assert await asked(*patient) == b"HTTP/1.1 200 OK"
 
 
-async def test_bytes_that_are_no_http_leave_no_traceback(dial: Dial, caplog: pytest.LogCaptureFixture) -> None:
+async def test_malformed_http_logs_no_traceback(dial: Dial, caplog: pytest.LogCaptureFixture) -> None:
     reader, writer = await dial()
     with caplog.at_level(logging.DEBUG):
         writer.write(b"\x16\x03\x01 this is no HTTP\r\n\r\n")
@@ -105,7 +105,7 @@ async def test_bytes_that_are_no_http_leave_no_traceback(dial: Dial, caplog: pyt
         (b"POST /v1/features HTTP/1.1\r\nHost: localhost\r\nContent-Length: -5\r\n\r\n", "Content-Length"),
     ],
 )
-async def test_bytes_that_are_no_http_get_problem_details(dial: Dial, said: bytes, answered: str) -> None:
+async def test_malformed_http_gets_problem_details(dial: Dial, said: bytes, answered: str) -> None:
     reader, writer = await dial()
     writer.write(said)
     head, _, body = (await reader.read()).partition(b"\r\n\r\n")
@@ -119,9 +119,7 @@ async def test_bytes_that_are_no_http_get_problem_details(dial: Dial, said: byte
     assert len(problem["detail"]) < 300
 
 
-async def test_a_client_that_leaves_during_its_request_causes_no_traceback(
-    dial: Dial, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_disconnect_during_request_logs_no_traceback(dial: Dial, caplog: pytest.LogCaptureFixture) -> None:
     _, writer = await dial()
     with caplog.at_level(logging.DEBUG):
         writer.write(b"POST /v1/features HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\npho")
@@ -136,7 +134,7 @@ async def test_a_client_that_leaves_during_its_request_causes_no_traceback(
     assert "Traceback" not in caplog.text
 
 
-async def test_a_client_that_leaves_before_the_answer_causes_no_traceback(
+async def test_disconnect_before_response_logs_no_traceback(
     dial: Dial, node: FakeNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     node.encoder.gate.clear()

@@ -1,4 +1,4 @@
-"""Too many requests at once: 503 with a time to retry."""
+"""Tests for load shedding."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.fixtures import Serve
 from .test_errors import PHOTO, URL, problem
 
 
-async def test_requests_beyond_the_limit_get_503_and_a_time_to_retry(node: FakeNode, serve: Serve) -> None:
+async def test_excess_requests_get_503_with_retry_after(node: FakeNode, serve: Serve) -> None:
     client: Any = await serve(node, in_flight_max=1)
     node.encoder.gate.clear()
     encoding = asyncio.ensure_future(client.post("/v1/features", data=PHOTO))

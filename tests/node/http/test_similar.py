@@ -1,4 +1,4 @@
-"""Similar pictures: over HTTP, in Python, on the command line; what came, went, or lies in a namespace."""
+"""Tests for similarity search."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ async def ask(client: Client, name: str = "cat", **query: Any) -> dict[str, Any]
     return told
 
 
-async def test_the_most_similar_come_first_without_the_picture_itself(client: Client) -> None:
+async def test_results_are_ranked_and_exclude_the_query_image(client: Client) -> None:
     told = await ask(client)
     assert told["names"] == ["kitten", "dog", "car"]
     assert (told["compared"], told["unread"], told["encoder"]) == (4, 0, OWN.name)
@@ -76,7 +76,7 @@ async def test_the_most_similar_come_first_without_the_picture_itself(client: Cl
     assert (await ask(client, k=1))["names"] == ["kitten"]
 
 
-async def test_a_later_question_knows_what_came_and_went(client: Client, node: FakeNode) -> None:
+async def test_index_tracks_added_and_deleted_entries(client: Client, node: FakeNode) -> None:
     await ask(client)
     node.store.remove(payload("kitten").key.packed)
     assert (await ask(client))["names"] == ["dog", "car"]
@@ -85,7 +85,7 @@ async def test_a_later_question_knows_what_came_and_went(client: Client, node: F
     assert (await ask(client))["names"] == ["car", "kitten", "dog"]
 
 
-async def test_pictures_on_disk_are_found_too(serve: Serve) -> None:
+async def test_images_on_disk_are_searched(serve: Serve) -> None:
     disk = FakeTier()
     node = FakeNode(disk=disk)
     for name in NAMES:
@@ -95,7 +95,7 @@ async def test_pictures_on_disk_are_found_too(serve: Serve) -> None:
     assert node.store.peek(payload("dog").key.packed) is None  # the question moved only its own picture up
 
 
-async def test_no_question_finds_a_picture_in_a_namespace(client: Client, node: FakeNode) -> None:
+async def test_namespaced_images_are_never_returned(client: Client, node: FakeNode) -> None:
     secret = {"EdgeCache-Namespace": "the-secret-of-camera-1"}
     node.store.put(payload("kitten", FeatureKey))  # as a payload of an older node, which does not tell
     assert (await ask(client))["names"] == ["dog", "car"]
@@ -107,7 +107,7 @@ async def test_no_question_finds_a_picture_in_a_namespace(client: Client, node: 
     assert (refused.status, "in a namespace" in (await refused.json())["detail"]) == (400, True)
 
 
-async def test_what_was_put_is_found_but_for_names(client: Client, connect: Connect, node: FakeNode) -> None:
+async def test_put_entries_are_searchable_unless_named(client: Client, connect: Connect, node: FakeNode) -> None:
     cache, file = await connect(node), io.BytesIO()
     np.save(file, features("cat"))
     await cache.put(b"1" * 32, features("cat"), encoder=OWN.name)
@@ -124,9 +124,7 @@ async def ask_all(client: Client) -> set[str]:
     return found - {digest(name).hex() for name in NAMES}
 
 
-async def test_the_answer_says_how_many_members_had_a_part(
-    run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_response_counts_participating_members(run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     async def alike(node: str, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float) -> Alike | None:
         assert np.allclose(mean, features("cat").mean(axis=0))
         return Alike(b"9" * 32 + digest("kitten"), [0.999, 0.95], 7, 1) if node == "b" else None
@@ -143,9 +141,7 @@ async def test_the_answer_says_how_many_members_had_a_part(
     assert "1 of 2 other members answered" in errors
 
 
-async def test_the_means_are_bounded_and_those_left_out_are_counted(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_index_is_bounded_and_reports_skipped_entries(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "VECTORS_SHARE", 2 * 8 * 4 / (1 << 20))
     told = await ask(client)
     assert (told["compared"], told["unread"]) == (2, 2)
@@ -157,7 +153,7 @@ async def test_a_wrong_count_is_refused_with_the_limit(client: Client, k: str) -
     assert (answer.status, "from 1 to 1000" in (await answer.json())["detail"]) == (400, True)
 
 
-async def test_a_client_asks_by_digest_or_by_picture(node: FakeNode, connect: Connect) -> None:
+async def test_client_searches_by_digest_or_image(node: FakeNode, connect: Connect) -> None:
     cache = await connect(node)
     found = await cache.similar(digest("cat"), 2)
     assert [one.digest for one in found] == [digest("kitten").hex(), digest("dog").hex()]
@@ -174,7 +170,7 @@ async def test_a_client_asks_by_digest_or_by_picture(node: FakeNode, connect: Co
         await cache.similar()
 
 
-async def test_in_a_namespace_a_program_compares_with_what_it_knows(
+async def test_namespaced_client_searches_among_given_candidates(
     run: Run, node: FakeNode, connect: Connect, tmp_path: Path
 ) -> None:
     secret = "the-secret-of-camera-1"
@@ -207,12 +203,12 @@ async def test_in_a_namespace_a_program_compares_with_what_it_knows(
 
 
 @pytest.mark.parametrize("words", [["a cup of tea"], ["a", "cup", "of", "tea"]])
-async def test_the_command_takes_a_text_in_quotes_or_not(run: Run, node: FakeNode, words: list[str]) -> None:
+async def test_cli_accepts_quoted_and_unquoted_text(run: Run, node: FakeNode, words: list[str]) -> None:
     assert (await run("similar", "--text", *words, "-k", "1"))[0] == 0
     assert node.encoder.images[-1] == file_of("a cup of tea")
 
 
-async def test_the_command_names_pictures_as_a_folder_does(run: Run, tmp_path: Path) -> None:
+async def test_cli_labels_results_with_file_names(run: Run, tmp_path: Path) -> None:
     for name in ("kitten", "dog"):
         (tmp_path / f"{name}.jpg").write_text(name)
     status, output, errors = await run("similar", digest("cat").hex(), "-k", "2", "--names", str(tmp_path))
@@ -225,9 +221,7 @@ async def test_the_command_names_pictures_as_a_folder_does(run: Run, tmp_path: P
     assert (await run("similar", digest("cat").hex(), "--names", str(tmp_path / "gone")))[0] == 2
 
 
-async def test_on_a_terminal_pictures_beside_the_one_that_was_named_have_names(
-    node: FakeNode, run: Run, tmp_path: Path
-) -> None:
+async def test_terminal_output_names_images_in_the_same_folder(node: FakeNode, run: Run, tmp_path: Path) -> None:
     assert (await run("status"))[0] == 0
     for name in NAMES:
         (tmp_path / f"{name}.jpg").write_text(name)
@@ -240,7 +234,7 @@ async def test_on_a_terminal_pictures_beside_the_one_that_was_named_have_names(
     os.close(there)
 
 
-def test_an_older_node_which_takes_the_path_for_a_digest_is_named_as_such() -> None:
+def test_older_node_without_similarity_search_is_reported() -> None:
     answer = Answer(
         400, {"Content-Type": "application/problem+json"}, b'{"detail": "digest \'00/similar\': expected 64"}'
     )

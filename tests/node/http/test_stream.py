@@ -1,4 +1,4 @@
-"""The stream to which a request over HTTP belongs."""
+"""Tests for the stream parameter."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.fakes import FakeNode
 PHOTO = b"\xff\xd8\xff a photograph"
 
 
-async def test_the_stream_is_named_in_the_query_or_the_clients_address(client: Any, node: FakeNode) -> None:
+async def test_stream_defaults_to_the_client_address(client: Any, node: FakeNode) -> None:
     await client.post("/v1/features?stream=gate-2", data=PHOTO)
     await client.post("/v1/features", data=PHOTO)
     await client.get(f"/v1/features/{'0' * 64}?stream=gate-2")
@@ -19,7 +19,7 @@ async def test_the_stream_is_named_in_the_query_or_the_clients_address(client: A
 
 
 @pytest.mark.parametrize("text", ["", "x" * 65, "a%0Ab"])
-async def test_a_stream_has_a_short_name(client: Any, text: str) -> None:
+async def test_stream_name_length_is_limited(client: Any, text: str) -> None:
     answer = await client.get(f"/v1/features/{'0' * 64}?stream={text}")
     assert answer.status == 400
     assert "stream" in (await answer.json())["detail"]

@@ -1,4 +1,4 @@
-"""Which requests a node with a cluster key accepts."""
+"""Tests for bearer token authentication."""
 
 from __future__ import annotations
 
@@ -32,9 +32,7 @@ def from_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1"])
-async def test_programs_on_this_machine_need_no_token(
-    address: str, client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_local_clients_need_no_token(address: str, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(web.BaseRequest, "remote", address)
     assert (await client.get("/v1/cluster")).status == 200
     assert (await client.post("/v1/features", data=PHOTO)).status == 200
@@ -53,7 +51,7 @@ async def test_other_machines_need_the_token_for_every_call(path: str, client: C
 
 
 @pytest.mark.usefixtures("from_elsewhere")
-async def test_a_browser_elsewhere_gets_the_page_that_says_how_to_get_in(client: Client, node: FakeNode) -> None:
+async def test_remote_browser_gets_the_login_page(client: Client, node: FakeNode) -> None:
     answer = await client.get("/", headers={"Accept": "text/html,*/*;q=0.8"})
     page = await answer.text()
     assert (answer.status, answer.content_type) == (200, "text/html")
@@ -63,7 +61,7 @@ async def test_a_browser_elsewhere_gets_the_page_that_says_how_to_get_in(client:
 
 @pytest.mark.usefixtures("from_elsewhere")
 @pytest.mark.parametrize("host", ["10.0.0.8:7440", "edgecache.default.svc.cluster.local"])
-async def test_a_health_probe_without_a_token_gets_one_word(host: str, client: Client, node: FakeNode) -> None:
+async def test_unauthenticated_probe_gets_only_the_status(host: str, client: Client, node: FakeNode) -> None:
     for path, word in (("/healthz", "alive"), ("/readyz", "serving")):
         answer = await client.get(path, headers={"Host": host})
         assert (answer.status, await answer.json()) == (200, {"status": word})
@@ -95,13 +93,13 @@ async def test_a_wrong_token_is_refused(given: str, client: Client, node: FakeNo
 
 @pytest.mark.usefixtures("from_elsewhere")
 @pytest.mark.parametrize("scheme", ["Bearer", "bearer", "BEARER"])
-async def test_the_token_opens_every_call(scheme: str, client: Client) -> None:
+async def test_token_authorizes_every_endpoint(scheme: str, client: Client) -> None:
     headers = {"Authorization": f"{scheme} {TOKEN}"}
     assert (await client.post("/v1/features", data=PHOTO, headers=headers)).status == 200
 
 
 @pytest.mark.usefixtures("from_elsewhere")
-async def test_both_tokens_work_while_the_key_is_changed(node: FakeNode, serve: Serve) -> None:
+async def test_both_tokens_work_during_key_rotation(node: FakeNode, serve: Serve) -> None:
     client = await serve(node, tokens=["new-token", TOKEN])
     for token, status in ((TOKEN, 200), ("new-token", 200), ("new-token," + TOKEN, 401)):
         answer = await client.get("/v1/cluster", headers={"Authorization": f"Bearer {token}"})
@@ -128,7 +126,7 @@ async def test_without_a_cluster_key_no_token_is_needed(node: FakeNode, serve: S
 
 
 @pytest.mark.usefixtures("from_elsewhere")
-async def test_the_token_is_shown_nowhere(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_token_is_never_disclosed(client: Client, caplog: pytest.LogCaptureFixture) -> None:
     headers = {"Authorization": f"Bearer {TOKEN}"}
     with caplog.at_level(logging.DEBUG):
         for path in PATHS:

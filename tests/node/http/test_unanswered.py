@@ -1,4 +1,4 @@
-"""HTTP while a node that may hold the features is silent: the answer is never "nobody holds them"."""
+"""Tests for lookups while a node or the cloud is unresponsive."""
 
 from __future__ import annotations
 
@@ -48,20 +48,20 @@ async def apart(node: FakeNode, serve: Serve) -> Client:
 
 @pytest.mark.parametrize("params", [{}, MINE, {"timeout_ms": "100"}, {"source": "cluster"}])
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_a_silent_holder_makes_it_504(apart: Client, method: str, params: dict[str, str]) -> None:
+async def test_unresponsive_replica_returns_504(apart: Client, method: str, params: dict[str, str]) -> None:
     answer = await apart.request(method, f"/v1/features/{DIGEST}", params=params)
     assert (answer.status, int(answer.headers["Retry-After"]) > 0) == (504, True)
     if method == "GET":
         assert "the kitchen did not respond" in (await answer.json())["detail"]
 
 
-async def test_source_local_does_not_wait_for_silent_nodes(apart: Client) -> None:
+async def test_source_local_ignores_unresponsive_nodes(apart: Client) -> None:
     answer = await apart.get(f"/v1/features/{DIGEST}", params={"source": "local"})
     assert answer.status == 404
     assert "camera-1 does not hold" in (await answer.json())["detail"]
 
 
-async def test_a_holder_that_answers_again_ends_the_wait(apart: Client, node: FakeNode) -> None:
+async def test_recovered_replica_ends_the_wait(apart: Client, node: FakeNode) -> None:
     made = stored(DIGEST, OWN)
     node.peers.held["kitchen"][made.key.packed] = made
     asking = asyncio.ensure_future(apart.get(f"/v1/features/{DIGEST}", params={"timeout_ms": "10000"}))
@@ -70,18 +70,18 @@ async def test_a_holder_that_answers_again_ends_the_wait(apart: Client, node: Fa
     assert (await asking).status == 200
 
 
-async def test_an_image_is_encoded_even_if_a_node_is_silent(apart: Client) -> None:
+async def test_image_is_encoded_despite_an_unresponsive_node(apart: Client) -> None:
     assert (await apart.post("/v1/features", data=b"\xff\xd8\xff a photograph")).status == 200
 
 
-async def test_unnamed_features_are_found_while_a_holder_is_silent(apart: Client, node: FakeNode) -> None:
+async def test_unnamed_features_are_found_despite_an_unresponsive_replica(apart: Client, node: FakeNode) -> None:
     unnamed = stored(DIGEST, EncoderIdentity.declared("unnamed", "1"))
     node.versions.registry.learn(unnamed.key.encoder)
     node.store.put(unnamed)
     assert (await apart.get(f"/v1/features/{DIGEST}")).status == 200
 
 
-async def test_a_batch_lists_the_images_that_silent_nodes_may_hold(apart: Client, node: FakeNode) -> None:
+async def test_batch_lists_inconclusive_digests(apart: Client, node: FakeNode) -> None:
     answer = await apart.post("/v1/features:batchGet", json={"digests": [DIGEST, OTHER]})
     assert answer.status == 504
     node.store.put(stored(DIGEST, OWN))
@@ -95,7 +95,7 @@ async def test_a_batch_lists_the_images_that_silent_nodes_may_hold(apart: Client
     )
 
 
-async def test_features_that_a_silent_member_may_hold_can_be_forgotten(apart: Client, node: FakeNode) -> None:
+async def test_delete_succeeds_despite_an_unresponsive_member(apart: Client, node: FakeNode) -> None:
     assert (await apart.delete(f"/v1/features/{DIGEST}")).status == 204
     node.peers.silent.clear()
     assert (await apart.delete(f"/v1/features/{DIGEST}")).status == 404
@@ -114,7 +114,7 @@ async def test_a_request_does_not_wait_for_a_cloud_that_is_down(serve: Serve, mo
     assert (await client.get(f"/v1/features/{DIGEST}", params={"source": "cluster"})).status == 404
 
 
-async def test_a_cut_off_node_reports_no_unknown_encoder(bare_node: FakeNode, serve: Serve) -> None:
+async def test_isolated_node_does_not_report_an_unknown_encoder(bare_node: FakeNode, serve: Serve) -> None:
     bare_node.lookup.doubt = lambda: Unanswered("no other node answers", is_lasting=True)
     client = await serve(bare_node)
     for params in ({}, {"encoder": "mine"}, MINE):
@@ -132,7 +132,7 @@ async def cache(node: FakeNode, connect: Connect) -> Cache:
     return await connect(node)
 
 
-async def test_the_python_client_does_not_take_silence_for_a_miss(cache: Cache, node: FakeNode) -> None:
+async def test_client_raises_on_an_inconclusive_miss(cache: Cache, node: FakeNode) -> None:
     with pytest.raises(NoNodeAnswers, match="the kitchen did not respond"):
         await cache.get(DIGEST)
     with pytest.raises(NoNodeAnswers, match="does not answer"):
@@ -144,7 +144,7 @@ async def test_the_python_client_does_not_take_silence_for_a_miss(cache: Cache, 
     assert (list(found), found.unanswered) == ([DIGEST], {OTHER})
 
 
-async def test_a_client_with_the_image_does_not_wait_for_silent_nodes(
+async def test_client_with_an_image_does_not_wait_for_unresponsive_nodes(
     cache: Cache, monkeypatch: pytest.MonkeyPatch, node: FakeNode
 ) -> None:
     monkeypatch.setattr(unanswered, "PATIENCE_S", 30.0)
@@ -161,7 +161,7 @@ async def test_a_client_with_its_own_encoder_never_raises(node: FakeNode, connec
     assert (await cache.get(DIGEST), await cache.get_many([DIGEST]), await cache.has(DIGEST)) == (None, {}, False)
 
 
-async def test_the_command_line_names_silent_nodes(node: FakeNode, run: Run) -> None:
+async def test_cli_names_unresponsive_nodes(node: FakeNode, run: Run) -> None:
     node.store.put(stored(DIGEST, OWN))
     node.peers.held["kitchen"] = {}
     node.peers.silent.add("kitchen")

@@ -1,4 +1,4 @@
-"""node/lookup/forecasts.py: which keys it names, what it learns, and when it stops."""
+"""Tests for the prefetch predictors and their limits."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_a_burst_of_one_key_counts_once() -> None:
     assert successors.after("1")[0] == "2"
 
 
-def test_the_table_is_bounded_and_forgets_keys_not_seen_lately() -> None:
+def test_successor_table_evicts_least_recently_seen_keys() -> None:
     successors: Successors[str] = Successors()
     for _ in range(3):
         seen(successors, "1 2")
@@ -114,7 +114,7 @@ def test_a_small_memory_remembers_fewer_successors() -> None:
         assert [key for key, forecast in named if forecast is Forecast.SEQUENCE] == remembered
 
 
-def test_a_changed_habit_is_learnt() -> None:
+def test_predictor_adapts_to_a_changed_sequence() -> None:
     successors: Successors[str] = Successors()
     for _ in range(100):
         seen(successors, "1 2 a b c")
@@ -180,7 +180,7 @@ def test_the_keys_of_an_hour_are_bounded() -> None:
 # -- whether it pays --------------------------------------------------------------------------------------------
 
 
-def test_a_tour_is_in_memory_before_its_requests() -> None:
+def test_repeated_tour_is_prefetched() -> None:
     device = Device()
     for _ in range(3):
         for view in range(50):
@@ -191,7 +191,7 @@ def test_a_tour_is_in_memory_before_its_requests() -> None:
     assert device.prefetcher.records[Forecast.SEQUENCE].used >= 45
 
 
-def test_keys_held_or_being_fetched_are_not_named() -> None:
+def test_cached_and_in_flight_keys_are_not_proposed() -> None:
     device = Device()
     for _ in range(3):
         for view in range(10):
@@ -204,7 +204,7 @@ def test_keys_held_or_being_fetched_are_not_named() -> None:
     assert device.prefetcher.seen("camera", "view 0", 101.0, 9, nothing) == []
 
 
-def test_a_key_of_both_forecasts_is_named_once() -> None:
+def test_key_from_both_predictors_is_proposed_once() -> None:
     device = Device()
     for hour in (9, 10, 9):  # in the same hour of the next day, what follows is also what that hour brings
         device.held.clear()
@@ -226,7 +226,7 @@ def misled(device: Device, rounds: int) -> None:
         device.ask(f"second {first}")
 
 
-def test_a_forecast_that_does_not_pay_is_switched_off_and_tried_at_a_trickle() -> None:
+def test_imprecise_predictor_is_disabled_and_probed() -> None:
     device = Device()
     misled(device, 3000)
     record = device.prefetcher.records[Forecast.SEQUENCE]
@@ -236,7 +236,7 @@ def test_a_forecast_that_does_not_pay_is_switched_off_and_tried_at_a_trickle() -
     assert 0 < record.issued - issued <= (record.skipped - skipped) / prefetch.TRICKLE + 1
 
 
-def test_a_forecast_that_pays_again_is_switched_on() -> None:
+def test_recovered_predictor_is_enabled_again() -> None:
     device = Device()
     misled(device, 3000)
     for _ in range(3000):
@@ -260,7 +260,7 @@ def test_fetches_that_find_nothing_count_against_a_forecast() -> None:
     assert not record.pays
 
 
-def test_link_and_memory_limit_the_fetches() -> None:
+def test_bandwidth_and_memory_limit_prefetching() -> None:
     prefetcher: Prefetcher[str] = Prefetcher(memory_bytes=100_000_000)
     for _ in range(4):
         for view in range(30):

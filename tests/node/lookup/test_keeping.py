@@ -1,4 +1,4 @@
-"""Which features a node keeps that arrive while it forgets, removes and upgrades."""
+"""Tests for admitting payloads and writes to the local store."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def made(image: bytes = b"image", encoder: EncoderIdentity = OWN, tokens: int = 
 
 
 @pytest.mark.parametrize("is_image", [False, True])
-async def test_features_forgotten_while_on_their_way_are_not_kept(node: FakeNode, is_image: bool) -> None:
+async def test_features_deleted_in_flight_are_not_stored(node: FakeNode, is_image: bool) -> None:
     payload = made()
     name = payload.key.digest if is_image else payload.key.packed
     assert node.keeping.accept(payload, age_s=0.0)
@@ -28,7 +28,7 @@ async def test_features_forgotten_while_on_their_way_are_not_kept(node: FakeNode
     assert node.keeping.accept(payload, age_s=-5.0)  # made after that
 
 
-async def test_a_peers_removal_covers_later_features_of_nodes_that_do_not_know_it(node: FakeNode) -> None:
+async def test_tombstone_rejects_later_features_from_unaware_nodes(node: FakeNode) -> None:
     payload = made()
     assert node.keeping.accept(payload, age_s=0.0)
     applied = node.keeping.apply_legacy_delete([payload.key.digest], 7, "")
@@ -37,7 +37,7 @@ async def test_a_peers_removal_covers_later_features_of_nodes_that_do_not_know_i
     assert node.keeping.accept(payload.knowing(applied.stamp), age_s=-5.0)
 
 
-async def test_only_current_versions_of_the_right_shape_are_kept(node: FakeNode) -> None:
+async def test_only_current_versions_with_the_right_shape_are_stored(node: FakeNode) -> None:
     node.versions.registry.use(OWN, SHAPE)
     assert not node.keeping.accept(made(tokens=5), age_s=0.0)
     assert node.keeping.accept(made(), age_s=0.0)
@@ -45,7 +45,7 @@ async def test_only_current_versions_of_the_right_shape_are_kept(node: FakeNode)
     assert not node.keeping.accept(made(b"another"), age_s=0.0)
 
 
-async def test_a_copy_left_in_place_of_a_holders_is_owed_to_the_holders(node: FakeNode) -> None:
+async def test_substitute_replica_is_queued_for_handoff(node: FakeNode) -> None:
     node.peers.held = {"a": {}, "b": {}, "c": {}}
     payloads_here = [made(bytes([number])) for number in range(40)]
     for payload in payloads_here:
@@ -61,7 +61,7 @@ async def test_a_copy_left_in_place_of_a_holders_is_owed_to_the_holders(node: Fa
     assert expected
 
 
-async def test_forget_from_an_older_release_does_not_block_a_stamped_put(node):
+async def test_legacy_delete_does_not_block_a_stamped_put(node):
     node.keeping.forget([made().key.packed, bytes(32)])
     assert node.keeping.apply_put(made().knowing(7), 0).count == 1
 

@@ -1,4 +1,4 @@
-"""Where prefetched features come from, and that no request waits for them."""
+"""Tests for background prefetching."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def _put(node: FakeNode, place: str, payload: Payload) -> None:
 
 
 @pytest.mark.parametrize("place", ["peer", "disk", "cloud"])
-async def test_prefetching_finds_features_anywhere_and_counts_as_no_request(place: str) -> None:
+async def test_prefetch_searches_all_tiers_without_counting_a_request(place: str) -> None:
     node = FakeNode(disk=FakeTier(), cloud=FakeTier())
     prefetching = _walk(node)
     _put(node, place, NEXT)
@@ -64,7 +64,7 @@ async def test_prefetching_finds_features_anywhere_and_counts_as_no_request(plac
     await prefetching.close()
 
 
-async def test_prefetching_does_not_bring_forgotten_features_back(node: FakeNode) -> None:
+async def test_prefetch_does_not_resurrect_deleted_features(node: FakeNode) -> None:
     prefetching = _walk(node)
     _put(node, "peer", NEXT)
     asked, may_answer, answer = asyncio.Event(), asyncio.Event(), node.peers.get
@@ -83,7 +83,7 @@ async def test_prefetching_does_not_bring_forgotten_features_back(node: FakeNode
     await prefetching.close()
 
 
-async def test_it_learns_from_the_latest_hits_in_their_order_and_before_anything_later(node: FakeNode) -> None:
+async def test_recent_hits_are_reported_in_request_order(node: FakeNode) -> None:
     for number in range(PENDING_MAX + 1):
         node.lookup.memory_reader().record_hits([NEXT.key.packed], f"camera {number}")
     assert node.streams == []

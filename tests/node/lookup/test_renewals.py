@@ -1,4 +1,4 @@
-"""node/lookup/stand_ins.py: images that wait for an idle encoder."""
+"""Tests for the re-encode queue."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_the_latest_requested_image_is_encoded_first() -> None:
     renewals.check()
 
 
-def test_an_image_that_is_popped_waits_no_longer() -> None:
+def test_pop_removes_the_image() -> None:
     renewals = Renewals()
     renewals.add(A, b"image a")
     assert A in renewals
@@ -32,7 +32,7 @@ def test_an_image_that_is_popped_waits_no_longer() -> None:
     renewals.check()
 
 
-def test_images_are_bounded_in_number_and_bytes_and_the_oldest_go(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_drops_the_oldest_images_at_its_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "IMAGES_MAX", 3)
     monkeypatch.setattr(limits, "BYTES_MAX", 20)
     renewals = Renewals()

@@ -1,4 +1,4 @@
-"""Where a node looks for one key on other nodes, and when it encodes instead."""
+"""Tests for single-key searches of peers and the cloud."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_a_key_is_found_on_a_holder_or_another_node_that_lists_it(node: Fa
     assert await searching(node).who_has(KEY) == at
 
 
-async def test_the_cloud_is_asked_last_and_only_if_the_request_allows_it() -> None:
+async def test_cloud_is_queried_last_and_only_if_allowed() -> None:
     cloud = FakeTier()
     node = FakeNode(cloud=cloud)
     others(node)
@@ -59,7 +59,7 @@ async def test_the_cloud_is_asked_last_and_only_if_the_request_allows_it() -> No
     assert (found.source, found.node) == (Source.CLOUD, node.name)
 
 
-async def test_a_payload_that_may_not_answer_is_ignored(node: FakeNode) -> None:
+async def test_unacceptable_payload_is_ignored(node: FakeNode) -> None:
     holders, _ = others(node)
     node.peers.held[holders[0]][KEY] = MADE
     asked = Question(MADE.key, lambda payload: False, Reach.ANY, time.monotonic())
@@ -73,7 +73,7 @@ async def test_a_node_with_an_encoder_encodes_if_no_node_has_the_features(node: 
     assert found.source is Source.ENCODER
 
 
-async def test_an_unused_lease_is_given_back(node: FakeNode) -> None:
+async def test_unused_lease_is_released(node: FakeNode) -> None:
     """This node alone is the owner: it grants the lease to itself, and the encoder fails."""
 
     async def fail() -> FoundFeatures:

@@ -1,4 +1,4 @@
-"""Vectors by key: the same answers as comparing all by hand, whatever came and went before."""
+"""Tests for nearest-neighbor search."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from edgecache.node.lookup import vectors as module
 from edgecache.node.lookup.vectors import Vectors, unit
 
 
-def test_the_nearest_are_those_of_a_plain_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nearest_matches_a_naive_search(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "BLOCK_ROWS", 4)
     rng, numbers = random.Random(7), np.random.default_rng(7)
     vectors, plain = Vectors(8), {}
@@ -31,7 +31,7 @@ def test_the_nearest_are_those_of_a_plain_comparison(monkeypatch: pytest.MonkeyP
         assert [cosine for _, cosine in found] == pytest.approx([cosines[key] for key in expected], abs=1e-6)
 
 
-def test_zeros_are_like_nothing() -> None:
+def test_zero_vector_has_zero_similarity() -> None:
     vectors = Vectors(2)
     assert vectors.nearest(np.ones(2, np.float32), 3) == []
     vectors.put(b"zeros", np.zeros(2, np.float32))

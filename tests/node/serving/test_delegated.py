@@ -1,4 +1,4 @@
-"""node/serving/delegated.py: what a member checks before it encodes an image for another one."""
+"""Tests for encoding on behalf of other members."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def encode(identity: EncoderIdentity) -> Encode:
     return Encode(FeatureKey(digest, identity).packed, digest, 1000)
 
 
-async def test_delegated_features_are_kept_under_the_image_and_encoder(node, delegated) -> None:
+async def test_delegated_features_are_stored_under_their_key(node, delegated) -> None:
     found = await delegated.encode(encode(node.own), memoryview(IMAGE))
     assert found.payload.key == FeatureKey(sha256(IMAGE).digest(), node.own)
     assert node.store.peek(found.payload.key.packed) is not None
@@ -61,7 +61,7 @@ async def test_an_outdated_encoder_takes_no_delegated_images(node, delegated) ->
     assert isinstance(await delegated.encode(encode(node.own), memoryview(IMAGE)), NotEncoded)
 
 
-async def test_without_room_an_image_is_refused_at_once(node, delegated) -> None:
+async def test_image_is_rejected_immediately_at_capacity(node, delegated) -> None:
     assert delegated.how_soon(node.own.digest) == Soon(0, 0, 40)
     node.encoder.gate.clear()
     first = asyncio.ensure_future(delegated.encode(encode(node.own), memoryview(IMAGE)))
@@ -79,7 +79,7 @@ async def test_without_room_an_image_is_refused_at_once(node, delegated) -> None
     assert delegated.how_soon(node.own.digest) == Soon(0, 0, 40)
 
 
-async def test_a_delegated_image_waits_no_longer_than_its_sender(node, delegated) -> None:
+async def test_delegated_image_respects_the_senders_deadline(node, delegated) -> None:
     node.encoder.gate.clear()
     mine = asyncio.ensure_future(node.lookup.get(FeatureKey(bytes(32), node.own), b"mine"))
     await node.encoder.called.wait()

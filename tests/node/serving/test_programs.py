@@ -1,4 +1,4 @@
-"""How a node answers programs: from memory, for the encoder that they name."""
+"""Tests for client lookups over the binary protocol."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def answered(versions, memory, *names, fidelity=-1.0):
     return payload.parse(bytes(answer.blob[0])).key.encoder if answer.blob else answer.message
 
 
-def test_a_program_names_an_encoder_as_over_http() -> None:
+def test_encoder_names_resolve_as_over_http() -> None:
     versions, memory = Versions(own=OWN), Memory(OWN, MINE)
     versions.registry.learn(MINE)
     assert answered(versions, memory, "", "") == OWN
@@ -84,7 +84,7 @@ def test_a_batch_contains_the_features_in_memory() -> None:
         ask(PROGRAM, "", messages.LookMany([DIGEST] * 513))
 
 
-def test_the_oldest_program_makes_room(monkeypatch) -> None:
+def test_connection_limit_closes_the_oldest_client(monkeypatch) -> None:
     monkeypatch.setattr(module, "PROGRAMS_MAX", 2)
     closed = []
 
@@ -100,7 +100,7 @@ def test_the_oldest_program_makes_room(monkeypatch) -> None:
     assert closed == protocols[:2]
 
 
-def test_nodes_are_no_programs() -> None:
+def test_node_handshake_is_not_a_client() -> None:
     assert is_program(PROGRAM)
     assert not is_program(messages.Hello(1, "c", "id", "boot", "n", "", 7441, "", 0, 0, messages.LOOKS))
     assert not is_program(messages.Hello(1, "c", "id", "boot", "an edge node", "", 0, "", 0, 0, messages.PAYLOAD_2))
@@ -140,7 +140,7 @@ def frames(*asked: tuple[int, messages.Message]) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(10))
-async def test_what_is_answered_at_once_is_what_the_connection_would_answer(seed: int, monkeypatch) -> None:
+async def test_fast_path_matches_the_regular_response(seed: int, monkeypatch) -> None:
     chance, digests = random.Random(seed), [bytes([number]) * 32 for number in range(8)]
     node = FakeNode(own=OWN, capacity=1 << 24)
     for number, digest in enumerate(digests[:-1]):
@@ -175,7 +175,7 @@ async def test_what_is_answered_at_once_is_what_the_connection_would_answer(seed
     assert sum(map(bool, at_once)) > 5
 
 
-async def test_a_request_on_a_stream_that_no_dialer_uses_is_refused_each_time() -> None:
+async def test_invalid_stream_id_is_always_rejected() -> None:
     node = FakeNode(own=OWN)
     node.store.put(payload.encode(np.ones((1, 768), np.float32), FeatureKey(DIGEST, OWN)))
     protocol = Programs(node.lookup, node.versions, lambda: PROGRAM).protocol()
@@ -186,7 +186,7 @@ async def test_a_request_on_a_stream_that_no_dialer_uses_is_refused_each_time() 
     assert protocol.was_offended
 
 
-async def test_a_hit_takes_a_node_few_calls_of_python() -> None:
+async def test_hit_stays_within_the_python_call_budget() -> None:
     """From the request to the answer, with all that the usual eviction policy does for it then or later."""
     node = FakeNode(own=OWN, policy=POLICIES[POLICY_USUAL](1 << 20))
     digests = [bytes([number]) * 32 for number in range(32)]

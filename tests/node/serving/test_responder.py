@@ -1,4 +1,4 @@
-"""How a node answers peers, and which requests it refuses."""
+"""Tests for responses to peer requests."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def test_peers_of_the_first_release_get_payloads_that_they_can_read(room: Room) 
         assert bytes(answer.blob[0]) == bytes(held.data)
 
 
-def test_a_peer_with_the_beginning_of_a_payload_gets_the_rest(room: Room) -> None:
+def test_partial_transfer_is_resumed(room: Room) -> None:
     (held,) = room.holds(b"a")
     same = bytes(held.data[: payload.SAME_BYTES])
     for ask in (
@@ -130,12 +130,12 @@ def test_a_peer_with_the_beginning_of_a_payload_gets_the_rest(room: Room) -> Non
 
 
 @pytest.mark.parametrize("key", [b"", bytes(63), bytes(64), bytes(65), b"../../etc/passwd"])
-def test_a_missing_key_is_answered_with_missing(room: Room, key: bytes) -> None:
+def test_absent_key_returns_missing(room: Room, key: bytes) -> None:
     room.holds(b"a")
     assert room.ask(messages.Get(key)) == Answer(messages.Missing())
 
 
-def test_a_batch_has_a_size_for_each_key_in_the_order_asked(room: Room) -> None:
+def test_batch_sizes_follow_request_order(room: Room) -> None:
     a, b = room.holds(b"a", b"bb")
     answer = room.ask(messages.BatchGet([b.key.packed, bytes(64), a.key.packed, b.key.packed]))
     assert answer.message == messages.Batch([b.nbytes, NOT_HERE, a.nbytes, b.nbytes])
@@ -151,7 +151,7 @@ def test_a_batch_marks_the_payloads_that_did_not_fit(room: Room, monkeypatch: py
     assert answer.message == messages.Batch([a.nbytes, b.nbytes, DID_NOT_FIT])
 
 
-async def test_a_payload_only_on_disk_is_answered_later(room: Room) -> None:
+async def test_disk_hit_is_served_asynchronously(room: Room) -> None:
     (held,) = room.holds(b"a")
     room.store.memory.remove(held.key.packed)
     answer = await room.ask_later(messages.Get(held.key.packed))
@@ -160,7 +160,7 @@ async def test_a_payload_only_on_disk_is_answered_later(room: Room) -> None:
     assert len(room.disk.reads) == 1
 
 
-async def test_a_disk_error_is_answered_with_missing(room: Room) -> None:
+async def test_disk_error_returns_missing(room: Room) -> None:
     (held,) = room.holds(b"a")
     room.store.memory.remove(held.key.packed)
     room.disk.error = OSError(5, "Input/output error")
@@ -176,9 +176,7 @@ async def test_a_batch_reads_from_disk_what_memory_lacks(room: Room) -> None:
     assert room.disk.reads == [b.key.packed]
 
 
-async def test_a_batch_reads_no_more_from_disk_than_one_answer_holds(
-    room: Room, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_batch_stops_reading_when_the_response_is_full(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     held = room.holds(*(bytes(size) for size in range(1, 6)))
     for payload_ in held:
         room.store.memory.remove(payload_.key.packed)
@@ -190,7 +188,7 @@ async def test_a_batch_reads_no_more_from_disk_than_one_answer_holds(
     assert len(room.disk.reads) == 3
 
 
-def test_held_has_a_flag_for_each_key(room: Room) -> None:
+def test_has_returns_a_flag_per_key(room: Room) -> None:
     held, on_disk = room.holds(b"a", b"bb")
     room.store.memory.remove(on_disk.key.packed)
     asked = messages.Has([bytes(64), held.key.packed, on_disk.key.packed])
@@ -207,7 +205,7 @@ def test_a_node_names_the_encoders_that_it_runs_or_may_have_features_of(room: Ro
     assert room.ask(asked) == Answer(messages.Held(bytes([RUNS | HOLDS, HOLDS, HOLDS])))
 
 
-def test_a_put_is_kept_and_its_encoder_learnt(room: Room) -> None:
+def test_put_stores_the_payload_and_registers_its_encoder(room: Room) -> None:
     theirs = EncoderIdentity("theirs", "3", bytes(32))
     given = features(b"a", theirs)
     assert room.ask(messages.Put(10), given.data) == Answer(messages.Done(1))
@@ -218,14 +216,14 @@ def test_a_put_is_kept_and_its_encoder_learnt(room: Room) -> None:
     assert room.stats.bytes_in == given.nbytes
 
 
-def test_a_put_that_was_made_before_it_was_forgotten_is_not_kept(room: Room) -> None:
+def test_put_that_predates_a_delete_is_dropped(room: Room) -> None:
     given = features(b"a")
     room.ask(messages.Forget([given.key.digest]))
     assert room.ask(messages.Put(60_000), given.data) == Answer(messages.Done(0))
     assert len(room.store.memory) == 0
 
 
-def test_a_put_of_an_outdated_version_is_not_kept(room: Room) -> None:
+def test_put_of_an_outdated_version_is_dropped(room: Room) -> None:
     given = features(b"a", EncoderIdentity("theirs", "1", bytes(32)))
     room.versions.table.make_current("theirs", "2")
     assert room.ask(messages.Put(0), given.data) == Answer(messages.Done(0))
@@ -245,7 +243,7 @@ def test_a_damaged_put_is_counted_and_refused(room: Room) -> None:
     assert len(room.store.memory) == 0
 
 
-def test_keys_and_images_are_forgotten(room: Room) -> None:
+def test_keys_and_images_are_deleted(room: Room) -> None:
     a, b, _ = room.holds(b"a", b"bb", b"ccc")
     by_another = features(b"bb", EncoderIdentity("theirs", "1", bytes(32)))
     room.store.put(by_another)
@@ -253,7 +251,7 @@ def test_keys_and_images_are_forgotten(room: Room) -> None:
     assert len(room.store.memory) == 1
 
 
-async def test_all_features_of_an_encoder_are_forgotten(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_all_features_of_an_encoder_are_deleted(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tiers, "REMOVED_TOGETHER", 1)
     theirs = EncoderIdentity("theirs", "1", bytes(32))
     kept, _ = room.holds(b"a", b"bb")
@@ -266,7 +264,7 @@ async def test_all_features_of_an_encoder_are_forgotten(room: Room, monkeypatch:
 
 
 @pytest.mark.parametrize("encoder", [b"", bytes(31), bytes(64)])
-def test_encoders_of_another_length_are_refused(room: Room, encoder: bytes) -> None:
+def test_wrong_length_encoder_digests_are_rejected(room: Room, encoder: bytes) -> None:
     with pytest.raises(RemoteProtocolError, match=f"key of {len(encoder)} bytes: 32 expected"):
         room.ask(messages.Forget([], [encoder]))
 
@@ -280,7 +278,7 @@ def test_a_cloud_node_refuses_messages_about_members(request_: messages.Message)
 
 
 @pytest.mark.parametrize("name", [b"", bytes(31), bytes(33), bytes(63), bytes(65)])
-def test_names_of_another_length_are_refused(room: Room, name: bytes) -> None:
+def test_wrong_length_keys_are_rejected(room: Room, name: bytes) -> None:
     for request in (messages.BatchGet([name]), messages.Has([name]), messages.Forget([bytes(64), name])):
         with pytest.raises(RemoteProtocolError, match=f"key of {len(name)} bytes"):
             room.ask(request)
@@ -300,7 +298,7 @@ def test_a_ping_returns_the_digest_and_the_stored_bytes(room: Room) -> None:
     assert room.ask(messages.Ping(bytes(16), 0)) == Answer(messages.Ack(room.gossip.digest(), room.store.used_bytes))
 
 
-def test_a_state_is_sent_and_taken_in(room: Room) -> None:
+def test_gossip_state_is_sent_and_received(room: Room) -> None:
     reply = room.ask(messages.GetState()).message
     assert reply == messages.State([], [messages.Encoder(OWN.name, OWN.version, OWN.fingerprint)], [])
     assert isinstance(reply, messages.State)
@@ -320,13 +318,13 @@ def test_a_state_of_many_members_with_long_names_fits_a_message(room: Room) -> N
 
 
 @pytest.mark.parametrize("message", [messages.Found(), messages.Cancel(), messages.Refused("no"), PEER])
-def test_messages_that_are_no_requests_are_refused(room: Room, message: messages.Message) -> None:
+def test_non_request_messages_are_rejected(room: Room, message: messages.Message) -> None:
     with pytest.raises(RemoteProtocolError, match="is not a request"):
         room.ask(message)
 
 
 @pytest.mark.parametrize("mean", [b"", b"123", np.array([1, np.nan], "<f4").tobytes(), bytes(4 * 65_537)])
-async def test_what_is_no_mean_of_tokens_is_refused(room: Room, mean: bytes) -> None:
+async def test_invalid_similarity_vector_is_rejected(room: Room, mean: bytes) -> None:
     answer = room.responder.answer(PEER, messages.FindAlike(bytes(64), 10, 2000), memoryview(mean))
     assert not isinstance(answer, Answer)
     with pytest.raises(RemoteProtocolError, match=rf"{len(mean)} bytes\) is not a valid float32 vector"):

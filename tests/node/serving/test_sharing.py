@@ -1,4 +1,4 @@
-"""Who may read a node's memory, and what the node hears from whoever does."""
+"""Tests for sharing the memory tier with local clients."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def until(condition) -> None:
     raise AssertionError
 
 
-async def test_the_node_hears_which_features_were_used(sharing: Shares) -> None:
+async def test_client_accesses_are_reported(sharing: Shares) -> None:
     memory, program = await attached(ADDRESS, "n1")
     memory.learn(ASK, MINE, memory.meaning)
     for key in (*KEYS, KEYS[0]):
@@ -79,7 +79,7 @@ async def test_the_node_hears_which_features_were_used(sharing: Shares) -> None:
     assert {key for _, keys in sharing.heard for key in keys} == {KEYS[1].packed}
 
 
-async def test_nonsense_in_a_programs_page_does_no_harm(sharing: Shares) -> None:
+async def test_corrupt_access_page_is_harmless(sharing: Shares) -> None:
     memory, program = await attached(ADDRESS, "n1")
     for count in (2**64 - 1, 5, 2**63, 0, 7):
         sharing.heard.clear()
@@ -90,7 +90,7 @@ async def test_nonsense_in_a_programs_page_does_no_harm(sharing: Shares) -> None
     program.close()
 
 
-def test_a_program_cannot_cut_its_page_off() -> None:
+def test_client_cannot_truncate_its_access_page() -> None:
     with module._Page().descriptor() as page, pytest.raises(PermissionError):
         os.ftruncate(page, 0)
 
@@ -104,7 +104,7 @@ def test_a_program_cannot_cut_its_page_off() -> None:
         (os.geteuid(), set(), os.geteuid(), False),  # in a container that user may be anybody
     ],
 )
-async def test_programs_of_the_nodes_user_and_of_one_group_may_read(
+async def test_only_the_nodes_user_and_configured_group_can_read(
     sharing: Shares, monkeypatch: pytest.MonkeyPatch, tmp_path, user: int, groups: set[int], unknown: int, may: bool
 ) -> None:
     (tmp_path / "overflowuid").write_text(f"{unknown}\n")
@@ -116,7 +116,7 @@ async def test_programs_of_the_nodes_user_and_of_one_group_may_read(
         found[1].close()
 
 
-async def test_only_so_many_programs_read(sharing: Shares, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_count_is_limited(sharing: Shares, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "PROGRAMS_MAX", 2)
     first, second = await attached(ADDRESS, "n1"), await attached(ADDRESS, "n1")
     assert await attached(ADDRESS, "n1") is None
