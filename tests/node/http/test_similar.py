@@ -189,7 +189,7 @@ async def test_namespaced_client_searches_among_given_candidates(
         await private.put(bytes([at]) * 32, np.ones((1, width)), encoder="unnamed")
     alike = await private.similar(bytes(32), among=[b"\1" * 32, b"\2" * 32], encoder="unnamed")
     assert alike == []  # nothing to compare with
-    with pytest.raises(Refused, match="no node holds"):
+    with pytest.raises(Refused, match="nobody holds"):
         await private.similar("name:unknown", among=known)
     with pytest.raises(InvalidValue, match="k 0"):
         await private.similar(digest("cat"), 0, among=known)
