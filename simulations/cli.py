@@ -24,7 +24,6 @@ from .consistency.checker import check_history
 from .machines.devices import DEVICES, MODELS
 from .machines.links import LINKS
 from .policies import policies, policies_report, traces
-from .progress import Progress
 from .results import measure, plan, plots, report, sweep, sweep_plots
 from .scenario import SCENARIOS, Scenario, changed, scenario_named
 from .workloads.catalogue import WORKLOADS
@@ -135,8 +134,8 @@ def run_cluster(arguments: argparse.Namespace) -> int:
         scenario = changed(Scenario(name=Path(arguments.workload).name), given)
     else:
         raise InvalidValue("expected --scenario NAME, or --workload FILE for a log of your own")
-    with Progress(scenario.name, is_shown=not arguments.quiet) as progress:
-        record = simulate(scenario, progress.show)
+    with outputs.progress_bar(scenario.name, quiet=arguments.quiet) as progress:
+        record = simulate(scenario, progress.update)
     result = measure.summary(record)
     if arguments.json is not None:
         outputs.write_json(result, arguments.json)
@@ -160,10 +159,10 @@ def run_sweep(arguments: argparse.Namespace) -> int:
     _check_files(arguments)
     scenarios = sweep.scenarios_of(arguments.grid)
     rows = {}
-    with Progress(arguments.grid.stem, is_shown=not arguments.quiet) as progress:
+    with outputs.progress_bar(arguments.grid.stem, quiet=arguments.quiet) as progress:
         for number, row in sweep.run(scenarios, arguments.out, arguments.jobs, arguments.dask):
             rows[number] = row
-            progress.show(len(rows) / len(scenarios), f"{len(rows)} of {len(scenarios)} runs")
+            progress.update(len(rows) / len(scenarios), f"{len(rows)} of {len(scenarios)} runs")
     in_order = [row for _, row in sorted(rows.items())]
     if arguments.plot is not None:
         sweep_plots.plot_sweep(in_order, arguments.plot)
@@ -204,11 +203,11 @@ def run_soak(arguments: argparse.Namespace) -> int:
         raise InvalidValue(f"--minutes {arguments.minutes:g}: expected more than 0 and at most {SOAK_MINUTES_MAX:g}")
     logging.getLogger("edgecache").setLevel(logging.CRITICAL)  # failures are intended here
     happened: Counter[str] = Counter()
-    with Progress("soak", is_shown=not arguments.quiet) as progress:
+    with outputs.progress_bar("soak", quiet=arguments.quiet) as progress:
         for number in range(arguments.seeds):
             happened.update(soak.soak(arguments.first + number, arguments.minutes))
             happened.update(check_history(arguments.first + number, rounds=max(1, round(1.5 * arguments.minutes))))
-            progress.show((number + 1) / arguments.seeds, f"{number + 1} of {arguments.seeds} seeds")
+            progress.update((number + 1) / arguments.seeds, f"{number + 1} of {arguments.seeds} seeds")
     counted = ", ".join(f"{count:,} × {what}" for what, count in happened.most_common())
     print(f"{arguments.seeds} seeds of {arguments.minutes:g} virtual minutes, no invariant broken: {counted}")
     return DONE

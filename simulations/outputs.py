@@ -7,10 +7,17 @@ import json
 from pathlib import Path
 from typing import Any
 
+from ..common.progress import ProgressBar
 from ..encoder.workbench.outputs import check_writable as check_writable
 from ..protocol.errors import InvalidValue
 
 PICTURES = (".png", ".pdf", ".svg")
+PROGRESS_LOG_INTERVAL_S = 30.0
+
+
+def progress_bar(label: str, *, quiet: bool) -> ProgressBar:
+    """Return a progress bar that prints an occasional plain line if standard error is not a terminal."""
+    return ProgressBar(label, quiet=quiet, log_interval_s=PROGRESS_LOG_INTERVAL_S)
 
 
 def check_picture(path: Path) -> None:

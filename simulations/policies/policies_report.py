@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean
 
+from ...common.columns import format_columns
 from ..outputs import require_matplotlib
-from ..results.report import aligned
 from .policies import MAKERS, Result
 
 # Twelve that are told apart, also as thin lines on white. A policy has the same one in each plot.
@@ -35,7 +35,7 @@ def table(results: Sequence[Result]) -> str:
     if "belady" in policies and all(row["belady"] for row in cells.values()):
         shares = (fmean(row[policy] / row["belady"] for row in cells.values()) for policy in policies)
         rows.append(["mean of Belady's", *(_ratio(share) for share in shares)])
-    return aligned([["", *policies], *rows])
+    return "\n".join(format_columns([["", *policies], *rows], numeric=True))
 
 
 def plot(results: Sequence[Result], path: Path) -> None:

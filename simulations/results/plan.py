@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from ...common.columns import format_columns
 from ..scenario import Scenario, entry_bytes
 from ..workloads.requests import Requests
 from ..world import requests_of, simulate
@@ -169,15 +170,14 @@ def report(found: Plan, scenario: Scenario, p95_ms: float, seeds: int = SEEDS) -
         f"the first {scenario.hours:g} h of {scenario.workload}, "
         f"{scenario.model} in {scenario.profile.encode_s[scenario.model] * 1000:g} ms, {scenario.link}, "
         f"{_seeds(scenario.seed, seeds)}; warm is after a quarter of it",
-        f"{'MiB each':>9}  copies  uplink  hit rate    p50 ms           p95 ms  seeds  p95 ≤ {p95_ms:g} ms",
     ]
+    rows = [["MiB each", "copies", "uplink", "hit rate", "p50 ms", "p95 ms", "seeds", f"p95 ≤ {p95_ms:g} ms"]]
     for run in sorted(found.tried, key=lambda run: (run.replicas, UPLINKS.index(run.uplink), run.memory_bytes)):
-        lines.append(
-            f"{run.memory_bytes / _MIB:9g}  {run.replicas:6}  {run.uplink:6}  {run.worst.hit_rate:8.1%}  "
-            f"{_milliseconds(run.worst.p50_ms):>8}  {_span(run):>15}  {len(run.runs):5}  "
-            f"{'yes' if run.is_enough else 'no'}"
-        )
-    return "\n".join(lines)
+        rows.append(
+            [f"{run.memory_bytes / _MIB:g}", str(run.replicas), run.uplink, f"{run.worst.hit_rate:.1%}",
+             _milliseconds(run.worst.p50_ms), _span(run), str(len(run.runs)), "yes" if run.is_enough else "no"]
+        )  # fmt: skip
+    return "\n".join([*lines, *format_columns(rows, numeric=True)])
 
 
 def _seeds(first: int, count: int) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from ...common.columns import format_columns
 from .measure import TIERS
 from .sweep import SETTINGS, Row, means, pareto, uplink_bytes_per_request
 
@@ -31,7 +32,7 @@ def table(result: dict[str, Any]) -> str:
     rows.append(["all", f"{result['requests']:,}", "", *_times(latency, "mean")])
     for name, title in (("always_encode", "without: always encode"), ("cloud_only", "without: in the cloud")):
         rows.append([title, "", "", *_times(result["without_cache"][name]["latency_ms"], "mean")])
-    lines += [aligned(rows), ""]
+    lines += [*format_columns(rows, numeric=True), ""]
 
     without = result["without_cache"]
     ways = (result, without["always_encode"], without["cloud_only"])
@@ -54,7 +55,7 @@ def table(result: dict[str, Any]) -> str:
         ["kJ above idle", *(_amount(each["joules"]["all"] / 1000) for each in ways)],
         ["  of it encoding", *(_amount(each["joules"].get("encoding", 0.0) / 1000) for each in ways)],
     ]  # fmt: skip
-    lines += [aligned(used), ""]
+    lines += [*format_columns(used, numeric=True), ""]
 
     rows = [["device", *TIERS, "hits", "sent", "received"]]
     for device in result["by_device"]:
@@ -64,9 +65,9 @@ def table(result: dict[str, Any]) -> str:
             [device["device"], *(f"{device[tier]:,}" for tier in TIERS), _percent(hits),
              _bytes(device["bytes_sent"]), _bytes(device["bytes_received"])]
         )  # fmt: skip
-    lines.append(aligned(_shortened(rows)))
+    lines += format_columns(_shortened(rows), numeric=True)
     if len(result["by_hour"]) > 1:
-        lines += ["", aligned(_shortened(_hours(result["by_hour"])))]
+        lines += ["", *format_columns(_shortened(_hours(result["by_hour"])), numeric=True)]
     return "\n".join(lines)
 
 
@@ -122,7 +123,8 @@ def sweep_table(rows: Sequence[Row], most: int = 24) -> str:
         if listed is every
         else f", {len(front)} settings that no other beats in hit rate, memory and uplink together"
     )
-    return f"{len(rows)} runs{what}; hit rate, its local part and p95 once warm:\n{aligned(shown)}{more}"
+    body = "\n".join(format_columns(shown, numeric=True))
+    return f"{len(rows)} runs{what}; hit rate, its local part and p95 once warm:\n{body}{more}"
 
 
 _HEADINGS = {"memory_bytes": "MiB each", "disk_bytes": "MiB disk", "replicas": "copies"}
@@ -165,13 +167,3 @@ def _bytes(count: float) -> str:
         if count >= size:
             return f"{count / size:.3g} {unit}" if count / size < 1000 else f"{count / size:.0f} {unit}"
     return f"{count:.0f} B"
-
-
-def aligned(rows: Sequence[Sequence[str]]) -> str:
-    """A table whose first column is text, and the others numbers."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = []
-    for first, *rest in rows:
-        cells = [text.rjust(width) for text, width in zip(rest, widths[1:], strict=True)]
-        lines.append("  ".join([first.ljust(widths[0]), *cells]).rstrip())
-    return "\n".join(lines)

@@ -22,10 +22,10 @@ from ...client.video.reuse import Limit
 from ...client.video.stream import Stream
 from ...client.video.view import Part, seen_by
 from ...client.video.watch import Watch
+from ...common.progress import ProgressBar
 from ...protocol.errors import InvalidValue
 from ...protocol.features import Features
-from ..outputs import check_writable
-from ..progress import Progress
+from ..outputs import check_writable, progress_bar
 from .films import SUFFIX, Film, distance_bytes, lost_bytes
 
 MINUTES_MAX = 24.0 * 60
@@ -102,7 +102,7 @@ def run(arguments: argparse.Namespace) -> int:
     if out.suffix != SUFFIX:
         raise InvalidValue(f"{out}: a film ends in {SUFFIX}")
     check_writable(out)
-    with Progress("record", is_shown=not arguments.quiet) as progress:
+    with progress_bar("record", quiet=arguments.quiet) as progress:
         film, was_interrupted = asyncio.run(_recorded(arguments, progress))
     film.write(out)
     limit = Limit()
@@ -112,10 +112,10 @@ def run(arguments: argparse.Namespace) -> int:
     return 130 if was_interrupted else 0
 
 
-async def _recorded(arguments: argparse.Namespace, progress: Progress) -> tuple[Film, bool]:
+async def _recorded(arguments: argparse.Namespace, progress: ProgressBar) -> tuple[Film, bool]:
     async with Client(arguments.url, cluster_key=os.environ.get("EDGECACHE_CLUSTER_KEY") or None) as cache:
         try:
-            return await record(cache, arguments.source, arguments.fps, arguments.minutes * 60, progress.show)
+            return await record(cache, arguments.source, arguments.fps, arguments.minutes * 60, progress.update)
         except Unreadable as error:
             raise InvalidValue(f"{error.path}: {error}") from None
 
