@@ -1,1 +1,1 @@
-"""Whole clusters of real node code on virtual time and an in-memory network, repeatable by seed."""
+"""Deterministic simulation of whole clusters: real node code on virtual time and an in-memory network."""

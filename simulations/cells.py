@@ -1,4 +1,4 @@
-"""Numbers and times as programs, people and spreadsheets write them into tables. Pure."""
+"""Parsers for the number and timestamp formats found in logs and spreadsheet exports."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import numpy as np
 from numpy.typing import NDArray
 
-# Units that a heading may give the time, as in `time_ms` or `Time (ms)`; in seconds.
+# Seconds per unit, for headers such as `time_ms` or `Time (ms)`.
 UNITS = {
     **dict.fromkeys(("s", "sec", "seconds"), 1.0),
     **dict.fromkeys(("ms", "msec", "millis", "milliseconds"), 1e-3),
@@ -20,7 +20,7 @@ UNITS = {
 }
 TIME_MAX_S = 1e11  # 3,000 years
 _NUMBER_MAX = 1e20
-# The years 2000 to 2099: in seconds since 1970, and in days as spreadsheets count them.
+# The years 2000 to 2099, as Unix times and as spreadsheet serial days.
 _EPOCH_S = (946_684_800, 4_102_444_800)
 _SHEET_DAYS = (36_526, 73_050)
 _YEAR_DAYS = 366
@@ -29,7 +29,7 @@ _ONE_GROUP = re.compile(r"[+-]?[1-9]\d{0,2}[.,]\d{3}", re.ASCII)
 _GROUPED = re.compile(r"[+-]?\d{1,3}(?:[.,]\d{3})+", re.ASCII)
 _BLANK_IN_NUMBER = re.compile(r"(?<=\d)[ \u00a0\u2009\u202f'’](?=\d{3}(?!\d))")
 _EXPONENT = re.compile(r"[+-]?\d+(?:[.,](\d*))?[eE]\+?(\d+)", re.ASCII)
-# Dates that are no ISO 8601 and mean one day all the same: a web server's, with slashes after the year, with points.
+# Unambiguous date formats other than ISO 8601: 18/Dec/2026 (access logs), 2026/12/18 and 18.12.2026.
 _SERVER_DATE = re.compile(r"(\d\d)/([A-Z][a-z]{2})/(\d{4}):([\d:]{8}) ?([+-]\d{4})", re.ASCII)
 _YEAR_FIRST = re.compile(r"(\d{4})/(\d\d)/(\d\d)(?!\d)", re.ASCII)
 _DAY_FIRST = re.compile(r"(\d{1,2})\.(\d{1,2})\.(\d{4}),? +(\d{1,2})(?=:)", re.ASCII)
@@ -38,18 +38,19 @@ _DATE_WITH_SECONDS = re.compile(r"\d{4}-?\d\d-?\d\d[T ]\d\d:?\d\d:?\d\d", re.ASC
 
 
 class Unclear(ValueError):
-    """A cell that can mean two things, or that has been rounded. The message says so."""
+    """A cell has more than one possible meaning, or has lost precision to rounding."""
 
 
 class Numbers:
-    """Reads the numbers of one file, whose decimals stand behind points or behind commas."""
+    """Parses the numbers in one file and infers whether its decimal separator is a point or a comma."""
 
     def __init__(self, separator: str) -> None:
-        self._decimal = ""  # not known yet
-        self._is_usual = separator == ","  # such files have points, until a comma says otherwise
+        self._decimal = ""  # Empty until the separator is known.
+        # Assume decimal points in a comma-separated file until a decimal comma appears.
+        self._is_usual = separator == ","
 
     def read(self, text: str) -> float:
-        """The number in `text`; ValueError, Unclear."""
+        """Parse `text` as a number. Raises `AmbiguousValue` if it is ambiguous and `ValueError` if it is invalid."""
         try:
             if self._is_usual:
                 return float(text)
@@ -60,20 +61,20 @@ class Numbers:
         return self._marked(text)
 
     def learn(self, texts: Iterable[str]) -> None:
-        """See in further numbers of the file which decimals it has: 1,234 alone does not tell."""
+        """Infer the decimal separator from sample cells, because a value such as 1,234 is ambiguous by itself."""
         for text in texts:
             with contextlib.suppress(ValueError):
                 self.read(text)
 
     def whole(self, text: str) -> int:
-        """The whole number in `text`: 120000, 120000.0 or 1.2E+5. ValueError, Unclear."""
+        """Parse an integer such as 120000, 120000.0 or 1.2E+5. Raises `ValueError` if it is invalid or ambiguous."""
         number = float(text) if text.isascii() and text.isdigit() else self._marked(text)
         if not number.is_integer():
             raise ValueError
         return int(number)
 
     def size(self, text: str, name: str, largest: int) -> int:
-        """The whole number from 1 to `largest` in a cell of the column `name`; ValueError says what is wrong."""
+        """Parse an integer from 1 to `maximum`. Raises a `ValueError` that names `column` otherwise."""
         try:
             size = self.whole(text)
         except Unclear as error:
@@ -85,43 +86,43 @@ class Numbers:
         return size
 
     def _marked(self, text: str) -> float:
-        """A number with a mark before its decimals, between its thousands, or both."""
+        """Parse a number that may contain decimal and thousands separators, and record the decimal separator."""
         text = _BLANK_IN_NUMBER.sub("", text.strip())
-        marks = [letter for letter in text if letter in ".,"]
-        if not marks:
+        separators = [char for char in text if char in ".,"]
+        if not separators:
             return float(text)
-        decimal = marks[-1]
-        if marks.count(decimal) > 1:  # 1.234.567
+        decimal = separators[-1]
+        if separators.count(decimal) > 1:  # 1.234.567
             decimal = "," if decimal == "." else "."
-        elif len(marks) == 1 and _ONE_GROUP.fullmatch(text):
+        elif len(separators) == 1 and _ONE_GROUP.fullmatch(text):
             if not self._decimal:
                 thousands = text.replace(decimal, "")
                 raise Unclear(f"{text!r} may be {text.replace(',', '.')} or {thousands}: write one of these")
             decimal = self._decimal
         if self._decimal not in ("", decimal):
             raise Unclear(f"{text[:80]!r} has other decimals than the numbers above, behind {self._decimal!r}")
-        whole, _, part = text.partition(decimal)
+        whole, _, fraction = text.partition(decimal)
         if "." in whole or "," in whole:
             if not _GROUPED.fullmatch(whole):
                 raise ValueError
             whole = whole.replace(".", "").replace(",", "")
-        number = float(f"{whole}.{part}")
+        number = float(f"{whole}.{fraction}")
         self._decimal, self._is_usual = decimal, decimal == "."
         return number
 
 
 class Times:
-    """Reads the times of one file. Which unit its numbers have is seen when all are read."""
+    """Parses the timestamps in one file. The unit of numeric timestamps is inferred after all have been read."""
 
     def __init__(self, numbers: Numbers, unit: str | None = None) -> None:
-        """`unit` is a key of UNITS, if the heading gives one."""
+        """Create a parser. `unit` is a key of `UNITS`, or None if the header does not name a unit."""
         self._numbers = numbers
         self._unit = unit
         self._are_dates: bool | None = None
         self._have_zones: bool | None = None
 
     def read(self, text: str) -> float:
-        """A time in the file's unit; ValueError says what is wrong."""
+        """Parse a date as Unix time, or a number in the file's own unit. Raises `ValueError` if `text` is invalid."""
         if self._are_dates is not True:
             try:
                 time = self._numbers.read(text)
@@ -141,7 +142,7 @@ class Times:
         return time
 
     def seconds(self, times: NDArray[np.float64]) -> NDArray[np.float64]:
-        """`times` that ascend, in seconds; Unclear says why nobody can tell."""
+        """Convert ascending `times` to seconds. Raises `AmbiguousValue` if they are rounded or the unit is unclear."""
         if self._are_dates or len(times) < 2:
             return times
         if self._unit is not None:
@@ -161,6 +162,7 @@ class Times:
         return times
 
     def _date(self, text: str) -> float:
+        """Parse a date and time as Unix time, assuming UTC if it has no time zone."""
         try:
             try:
                 date = datetime.fromisoformat(text)
@@ -180,16 +182,16 @@ class Times:
 
 
 def _iso(text: str) -> str:
-    """A date that is written in another way, as ISO 8601; what is none of those stays."""
-    if (found := _SERVER_DATE.fullmatch(text)) is not None and found[2] in _MONTHS:
-        return f"{found[3]}-{_MONTHS.index(found[2]) + 1:02}-{found[1]}T{found[4]}{found[5]}"
-    if (found := _DAY_FIRST.match(text)) is not None:
-        return f"{found[3]}-{found[2]:0>2}-{found[1]:0>2}T{found[4]:0>2}{text[found.end() :]}"
+    """Rewrite a date in one of the other supported formats as ISO 8601. Return any other text unchanged."""
+    if (match := _SERVER_DATE.fullmatch(text)) is not None and match[2] in _MONTHS:
+        return f"{match[3]}-{_MONTHS.index(match[2]) + 1:02}-{match[1]}T{match[4]}{match[5]}"
+    if (match := _DAY_FIRST.match(text)) is not None:
+        return f"{match[3]}-{match[2]:0>2}-{match[1]:0>2}T{match[4]:0>2}{text[match.end() :]}"
     return _YEAR_FIRST.sub(r"\1-\2-\3", text)
 
 
 def is_time(text: str) -> bool:
-    """Whether a row may begin with `text`, if no heading stands above it."""
+    """Return whether `text` looks like a timestamp, even an ambiguous one."""
     try:
         Times(Numbers(";")).read(text)
     except Unclear:
@@ -200,16 +202,19 @@ def is_time(text: str) -> bool:
 
 
 def _is_rounded(text: str, time: float) -> bool:
-    """Whether a number such as 1.79758E+09 ends before its seconds. 9E+2 may be all there is."""
+    """Return whether scientific notation such as 1.79758E+09 has dropped the seconds. Small values like 9E+2 pass."""
     exponent = _EXPONENT.fullmatch(text.strip())
     return exponent is not None and abs(time) >= 1e4 and int(exponent[2]) > len(exponent[1] or "")
 
 
 def _from_days(times: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Seconds of a spreadsheet's days. Unclear where they may be seconds already.
+    """Convert spreadsheet serial days to seconds.
 
-    Both may lie between 36,526 and 73,050: that is from 10 to 20 o'clock. But only the fraction of a day that stands
-    for whole milliseconds has as many decimals as that takes.
+    Values from 36,526 to 73,050 could also be seconds since midnight (about 10:00 to 20:00). They are taken as days
+    only if they have the long decimal fractions needed to express whole milliseconds.
+
+    Raises:
+        AmbiguousValue: If the values could already be seconds.
     """
     ms = times * 86_400_000
     if np.all(np.abs(ms - np.round(ms)) < 0.05) and np.any(np.abs(times * 1000 - np.round(times * 1000)) > 1e-3):

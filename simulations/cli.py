@@ -1,4 +1,4 @@
-"""`edgecache-sim`: its commands, flags and exit statuses."""
+"""The `edgecache-sim` command line."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ from .world import InvariantBroken, simulate
 DONE, FAILED, INTERRUPTED = 0, 1, 130
 JOBS_MAX = 1024
 ALONE_MAX = 1_000_000
-"""Requests that `policies` replays in one process, if it is not told how many."""
+"""Without `--jobs`, `policies` uses a single process for up to this many requests."""
 PLAN_SEEDS_MAX = 100
 SOAK_MINUTES_MAX = 24.0 * 60
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit status. SystemExit(2) for wrong usage, like argparse."""
+    """Run a command and return its exit status. Raises `SystemExit(2)` if the arguments cannot be parsed."""
     command_line.prepare_streams()
-    former = signal.signal(signal.SIGINT, _interrupted)
+    previous_handler = signal.signal(signal.SIGINT, _interrupted)
     try:
         arguments = _parser().parse_args(argv)
         status: int = arguments.run(arguments)
@@ -50,7 +50,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return _fail(WRONG_USAGE, str(error))
     except InvariantBroken as error:
         return _fail(FAILED, f"an invariant is broken: {error}")
-    except EdgeCacheError as error:  # of the node that `record` asks
+    except EdgeCacheError as error:  # Raised by the node that `record` connects to.
         return _fail(FAILED, str(error))
     except BrokenPipeError:  # `edgecache-sim policies ... | head -1`
         command_line.let_go_of_stdout()
@@ -60,17 +60,18 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         return _fail(INTERRUPTED, "interrupted")
     finally:
-        signal.signal(signal.SIGINT, former)
+        signal.signal(signal.SIGINT, previous_handler)
 
 
 def _interrupted(*_: object) -> NoReturn:
-    """End at once on Ctrl-C. Only other processes need tidying; a sweep's rows are written as they come.
+    """Exit immediately on Ctrl-C, or raise `KeyboardInterrupt` if worker processes must be stopped first.
 
-    asyncio would cancel the run instead, perhaps at a moment when a node ignores it.
+    Nothing else needs cleanup, because a sweep saves each row as it completes. asyncio's own handler would cancel the
+    run instead, possibly at a point where a node ignores the cancellation.
     """
     if multiprocessing.active_children():
         raise KeyboardInterrupt
-    # Python's own streams may be in the middle of a line.
+    # Bypass Python's streams, which may be in the middle of a write.
     os.write(2, (b"\r\x1b[K" if os.isatty(2) else b"") + b"edgecache-sim: interrupted\n")
     os._exit(INTERRUPTED)
 
@@ -78,26 +79,26 @@ def _interrupted(*_: object) -> NoReturn:
 def compare_policies(arguments: argparse.Namespace) -> int:
     """Print the hit ratios of policies on traces as a table, and write the requested files."""
     _check_files(arguments)
-    read = [traces.read(path) for path in arguments.trace]
-    # To start processes takes about as long as a policy for a million requests.
+    loaded = [traces.read(path) for path in arguments.trace]
+    # Starting worker processes takes about as long as replaying a million requests.
     sizes = 1 if arguments.lru_at else len(arguments.size)
-    requests = sum(len(trace.keys) for trace in read) * sizes * len(arguments.policy)
+    requests = sum(len(trace.keys) for trace in loaded) * sizes * len(arguments.policy)
     jobs = arguments.jobs or (os.cpu_count() or 1 if requests > ALONE_MAX else 1)
 
-    def tell(what: str) -> None:
+    def log(message: str) -> None:
         if not arguments.quiet:
-            print(what, file=sys.stderr, flush=True)
+            print(message, file=sys.stderr, flush=True)
 
     if arguments.lru_at:
-        lru_sizes = _lru_sizes(read, arguments.lru_at, jobs, tell)
-        cells = policies.cells_where(read, arguments.policy, lru_sizes)
+        lru_sizes = _lru_sizes(loaded, arguments.lru_at, jobs, log)
+        experiments = policies.cells_where(loaded, arguments.policy, lru_sizes)
     else:
-        cells = policies.cells(read, arguments.policy, arguments.size)
+        experiments = policies.cells(loaded, arguments.policy, arguments.size)
     done: dict[int, policies.Result] = {}
-    for number, result in processes.each(policies.Cell.run, cells, jobs):
-        done[number] = result
-        tell(f"[{len(done)}/{len(cells)}] {result.trace} at {result.size_fraction:.3%}, {result.policy}")
-    results = [done[number] for number in range(len(cells))]
+    for index, result in processes.each(policies.Cell.run, experiments, jobs):
+        done[index] = result
+        log(f"[{len(done)}/{len(experiments)}] {result.trace} at {result.size_fraction:.3%}, {result.policy}")
+    results = [done[index] for index in range(len(experiments))]
     if arguments.json is not None:
         rows = [dataclasses.asdict(result) for result in results]
         outputs.write_json({"results": rows}, arguments.json)
@@ -110,28 +111,31 @@ def compare_policies(arguments: argparse.Namespace) -> int:
 def _lru_sizes(
     read: Sequence[traces.Trace], hit_ratio: float, jobs: int, tell: Callable[[str], None]
 ) -> list[int | None]:
-    """The size at which LRU has `hit_ratio`, of each trace. InvalidValue if none has one."""
+    """Return the cache size at which LRU reaches `hit_ratio` on each trace, or None where it never does.
+
+    Raises `InvalidValue` if no trace reaches the ratio.
+    """
     sizes: dict[int, int | None] = {}
-    for number, size in processes.each(partial(policies.lru_size, hit_ratio=hit_ratio), read, jobs):
-        sizes[number], trace = size, read[number]
+    for index, size in processes.each(partial(policies.lru_size, hit_ratio=hit_ratio), read, jobs):
+        sizes[index], trace = size, read[index]
         if size is None:
             tell(f"{trace.name} left out: no size gives more than {1 - len(trace.sizes) / len(trace.keys):.1%}")
         else:
             tell(f"{trace.name}: LRU has {hit_ratio:.1%} at {size / sum(trace.sizes):.3%}")
     if not any(sizes.values()):
         raise InvalidValue(f"--lru-at {hit_ratio * 100:g}%: LRU never has that on any of these traces")
-    return [sizes[number] for number in range(len(read))]
+    return [sizes[index] for index in range(len(read))]
 
 
 def run_cluster(arguments: argparse.Namespace) -> int:
-    """Print the result of one scenario as a table, and write the requested files."""
+    """Simulate one scenario, print a report and write the requested files."""
     _check_files(arguments)
     names = ("workload", "device", "devices", "memory", "link", "hours", "seed", "helper", "no_encoder")
-    given = {name: value for name in names if (value := getattr(arguments, name)) is not None}
+    overrides = {name: value for name in names if (value := getattr(arguments, name)) is not None}
     if arguments.scenario is not None:
-        scenario = scenario_named(arguments.scenario, given)
+        scenario = scenario_named(arguments.scenario, overrides)
     elif arguments.workload is not None:
-        scenario = changed(Scenario(name=Path(arguments.workload).name), given)
+        scenario = changed(Scenario(name=Path(arguments.workload).name), overrides)
     else:
         raise InvalidValue("expected --scenario NAME, or --workload FILE for a log of your own")
     with outputs.progress_bar(scenario.name, quiet=arguments.quiet) as progress:
@@ -146,7 +150,7 @@ def run_cluster(arguments: argparse.Namespace) -> int:
 
 
 def _check_files(arguments: argparse.Namespace) -> None:
-    """Check before the long run that the requested files can be written."""
+    """Check that the `--json` and `--plot` files can be written, before a long run starts."""
     if (path := getattr(arguments, "json", None)) is not None:
         outputs.check_writable(path)
     if (path := getattr(arguments, "plot", None)) is not None:
@@ -154,7 +158,7 @@ def _check_files(arguments: argparse.Namespace) -> None:
 
 
 def run_sweep(arguments: argparse.Namespace) -> int:
-    """Run every combination of a grid, and write one file."""
+    """Simulate every combination in a parameter grid and write the results to one file."""
     sweep.check_out(arguments.out)
     _check_files(arguments)
     scenarios = sweep.scenarios_of(arguments.grid)
@@ -171,153 +175,176 @@ def run_sweep(arguments: argparse.Namespace) -> int:
 
 
 def run_plan(arguments: argparse.Namespace) -> int:
-    """Print the smallest cluster that keeps a promise; exit status 1 if there is none."""
+    """Print the cheapest configuration that meets the p95 latency target. Return 1 if there is none."""
     _check_files(arguments)
     if not 0 < arguments.p95_ms < math.inf:
         raise InvalidValue(f"--p95-ms {arguments.p95_ms:g}: expected more than 0 and a number")
     if not 1 <= arguments.seeds <= PLAN_SEEDS_MAX:
         raise InvalidValue(f"--seeds {arguments.seeds}: expected 1 to {PLAN_SEEDS_MAX}")
     names = ("device", "workload", "devices", "model", "link", "hours", "seed", "policy")
-    given = {name: value for name in names if (value := getattr(arguments, name)) is not None}
+    overrides = {name: value for name in names if (value := getattr(arguments, name)) is not None}
     if arguments.encode_ms is not None:
-        given["device"] = {"kind": arguments.device or "rpi5", "encode_ms": arguments.encode_ms}
-    scenario = changed(Scenario(name="plan", hours=4.0), given)
-    dataclasses.replace(scenario, seed=scenario.seed + arguments.seeds - 1)  # checked now, before hours are spent on it
+        overrides["device"] = {"kind": arguments.device or "rpi5", "encode_ms": arguments.encode_ms}
+    scenario = changed(Scenario(name="plan", hours=4.0), overrides)
+    dataclasses.replace(scenario, seed=scenario.seed + arguments.seeds - 1)  # Fail now rather than hours into the run.
 
-    def begin(what: str) -> None:
+    def log(message: str) -> None:
         if not arguments.quiet:
-            print(what, file=sys.stderr, flush=True)
+            print(message, file=sys.stderr, flush=True)
 
-    found = plan.plan(scenario, arguments.p95_ms, arguments.seeds, begin)
+    result = plan.plan(scenario, arguments.p95_ms, arguments.seeds, log)
     if arguments.json is not None:
-        outputs.write_json(plan.as_json(found), arguments.json)
-    print(plan.report(found, scenario, arguments.p95_ms, arguments.seeds))
-    return DONE if found.best is not None else FAILED
+        outputs.write_json(plan.as_json(result), arguments.json)
+    print(plan.report(result, scenario, arguments.p95_ms, arguments.seeds))
+    return DONE if result.best is not None else FAILED
 
 
 def run_soak(arguments: argparse.Namespace) -> int:
-    """Simulate random days; InvariantBroken names the first seed that fails."""
+    """Run the soak test and the history checker for each seed. Raises `InvariantViolation` at the first failure."""
     if arguments.seeds < 1:
         raise InvalidValue(f"--seeds {arguments.seeds}: expected 1 or more")
     if not 0 < arguments.minutes <= SOAK_MINUTES_MAX:
         raise InvalidValue(f"--minutes {arguments.minutes:g}: expected more than 0 and at most {SOAK_MINUTES_MAX:g}")
-    logging.getLogger("edgecache").setLevel(logging.CRITICAL)  # failures are intended here
-    happened: Counter[str] = Counter()
+    logging.getLogger("edgecache").setLevel(logging.CRITICAL)  # Failures are injected on purpose.
+    events: Counter[str] = Counter()
     with outputs.progress_bar("soak", quiet=arguments.quiet) as progress:
         for number in range(arguments.seeds):
-            happened.update(soak.soak(arguments.first + number, arguments.minutes))
-            happened.update(check_history(arguments.first + number, rounds=max(1, round(1.5 * arguments.minutes))))
+            events.update(soak.soak(arguments.first + number, arguments.minutes))
+            events.update(check_history(arguments.first + number, rounds=max(1, round(1.5 * arguments.minutes))))
             progress.update((number + 1) / arguments.seeds, f"{number + 1} of {arguments.seeds} seeds")
-    counted = ", ".join(f"{count:,} × {what}" for what, count in happened.most_common())
-    print(f"{arguments.seeds} seeds of {arguments.minutes:g} virtual minutes, no invariant broken: {counted}")
+    totals = ", ".join(f"{count:,} × {event}" for event, count in events.most_common())
+    print(f"{arguments.seeds} seeds of {arguments.minutes:g} virtual minutes, no invariant broken: {totals}")
     return DONE
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = OneLineParser(prog="edgecache-sim", description="Simulate edgecache on recorded and on invented days.")
+    parser = OneLineParser(prog="edgecache-sim", description="Simulate edgecache on recorded or synthetic workloads.")
     subparsers = parser.add_subparsers(required=True, metavar="COMMAND")
 
-    days = f"a made-up day ({', '.join(WORKLOADS)}), or your log: who needed which picture, when"
-    kinds = f"kind of device: {', '.join(DEVICES)}"
-    about = "A cluster of real nodes on virtual time: hits of each tier, latency, bytes, money and energy."
+    workload_help = (
+        f"a synthetic workload ({', '.join(WORKLOADS)}), or a request log with time, device and image columns"
+    )
+    profile_help = f"device profile: {', '.join(DEVICES)}"
+    description = "Simulate a cluster and report hits per tier, latency, traffic, cost and energy."
     scenarios = "\n".join(f"  {scenario.name:16} {scenario.about}" for scenario in SCENARIOS.values())
     cluster = subparsers.add_parser(
-        "cluster", help=about, description=about, epilog=f"scenarios:\n{scenarios}",
+        "cluster", help=description, description=description, epilog=f"scenarios:\n{scenarios}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )  # fmt: skip
     cluster.set_defaults(run=run_cluster)
     add = cluster.add_argument
-    add("--scenario", metavar="NAME|FILE.toml", help="one of those below, or your own")
-    add("--workload", metavar="NAME|FILE", help=days)
+    add("--scenario", metavar="NAME|FILE.toml", help="a built-in scenario (see below) or a scenario file")
+    add("--workload", metavar="NAME|FILE", help=workload_help)
     add("--devices", type=int, metavar="N", help="number of devices")
-    add("--profile", dest="device", metavar="NAME", help=kinds)
-    add("--memory", metavar="SIZE", help="memory for features on each, such as 128MiB")
-    add("--link", metavar="NAME", help=f"how they are connected: {', '.join(LINKS)}")
-    add("--hours", type=float, metavar="H", help="hours of requests")
-    add("--seed", type=int, metavar="S", help="the same seed gives the same run")
-    add("--helper", metavar="KIND", help=f"one more device that encodes for the others: {', '.join(DEVICES)}; none")
-    add("--no-encoder", action="store_true", default=None, help="only the helper encodes")
-    add("--json", type=Path, metavar="FILE", help="write the result there")
-    add("--plot", type=Path, metavar="FILE.png", help="draw it there")
-    add("--quiet", action="store_true", help="show no progress")
+    add("--profile", dest="device", metavar="NAME", help=profile_help)
+    add("--memory", metavar="SIZE", help="cache memory per device, such as 128MiB")
+    add("--link", metavar="NAME", help=f"network between devices: {', '.join(LINKS)}")
+    add("--hours", type=float, metavar="H", help="hours to simulate")
+    add("--seed", type=int, metavar="S", help="random seed; the same seed reproduces a run")
+    add("--helper", metavar="KIND", help=f"add a device that encodes for the others: {', '.join(DEVICES)} or none")
+    add("--no-encoder", action="store_true", default=None, help="run the encoder only on the helper")
+    add("--json", type=Path, metavar="FILE", help="write the results to this file")
+    add("--plot", type=Path, metavar="FILE.png", help="save plots to this file")
+    add("--quiet", action="store_true", help="do not show progress")
 
-    about = "The smallest memory, then the fewest copies, then the slowest uplink that keep p95 below a number."
-    planning = subparsers.add_parser("plan", help=about, description=about)
+    description = (
+        "Find the least memory, then the fewest replicas, then the slowest uplink that meet a p95 latency target."
+    )
+    planning = subparsers.add_parser("plan", help=description, description=description)
     planning.set_defaults(run=run_plan)
     add = planning.add_argument
-    add("--p95-ms", type=float, required=True, metavar="MS", help="latency limit for 95 %% of requests")
-    add("--devices", type=int, metavar="N", help="number of devices (default: 8, also for a log with another number)")
-    add("--profile", dest="device", metavar="NAME", help=f"{kinds} (default: rpi5)")
-    add("--encode-ms", type=float, metavar="MS", help="what `edgecache-encoder bench` measures there, if you have it")
-    add("--workload", metavar="NAME|FILE", help=f"{days} (default: retail)")
-    add("--model", metavar="NAME", help=f"model of their encoder: {', '.join(MODELS)} (default: vit-b16)")
-    add("--link", metavar="NAME", help=f"how they are connected: {', '.join(LINKS)} (default: wifi)")
-    add("--policy", metavar="NAME", help="eviction policy (default: that of nodes)")
+    add("--p95-ms", type=float, required=True, metavar="MS", help="target for the 95th percentile of latency")
+    add("--devices", type=int, metavar="N", help="number of devices (default: 8, even if the log has more or fewer)")
+    add("--profile", dest="device", metavar="NAME", help=f"{profile_help} (default: rpi5)")
+    add("--encode-ms", type=float, metavar="MS", help="encode time on your device, from `edgecache-encoder bench`")
+    add("--workload", metavar="NAME|FILE", help=f"{workload_help} (default: retail)")
+    add("--model", metavar="NAME", help=f"encoder model: {', '.join(MODELS)} (default: vit-b16)")
+    add("--link", metavar="NAME", help=f"network between devices: {', '.join(LINKS)} (default: wifi)")
+    add("--policy", metavar="NAME", help="eviction policy (default: same as edgecache-node)")
     add("--hours", type=float, metavar="H", help="hours to simulate (default: 4)")
     add("--seed", type=int, metavar="S", help="first seed (default: 1)")
-    seeds = f"seeds that must keep the promise, each a day of its own (default: {plan.SEEDS})"
-    add("--seeds", type=int, default=plan.SEEDS, metavar="N", help=seeds)
-    add("--json", type=Path, metavar="FILE", help="write the result there")
-    add("--quiet", action="store_true", help="show no progress")
+    seeds_help = f"number of seeds that must all meet the target (default: {plan.SEEDS})"
+    add("--seeds", type=int, default=plan.SEEDS, metavar="N", help=seeds_help)
+    add("--json", type=Path, metavar="FILE", help="write the results to this file")
+    add("--quiet", action="store_true", help="do not show progress")
 
-    about = "Runs of `cluster` for every combination of the lists in a file's [grid]; goes on where it stopped."
-    sweeping = subparsers.add_parser("sweep", help=about, description=about)
+    description = (
+        "Run `cluster` for every combination in a parameter grid. An interrupted sweep resumes where it stopped."
+    )
+    sweeping = subparsers.add_parser("sweep", help=description, description=description)
     sweeping.set_defaults(run=run_sweep)
     add = sweeping.add_argument
-    add("grid", type=Path, metavar="GRID.toml", help="settings of a scenario, and in [grid] lists of them")
+    add("grid", type=Path, metavar="GRID.toml", help="scenario settings, with lists of values to try under [grid]")
     add("--out", type=Path, default=Path("sweep.csv"), metavar="FILE", help=".csv or .parquet (default: sweep.csv)")
-    add("--plot", type=Path, metavar="FILE.png", help="draw hit rate over memory and uplink there")
-    add("--jobs", type=_jobs, default=os.cpu_count() or 1, metavar="N", help="processes (default: one a core)")
+    add("--plot", type=Path, metavar="FILE.png", help="save a plot of hit rate against memory and uplink traffic")
+    add("--jobs", type=_jobs, default=os.cpu_count() or 1, metavar="N", help="processes (default: one per core)")
     add("--dask", metavar="tcp://HOST:PORT", help="run on the workers of a Dask cluster instead")
-    add("--quiet", action="store_true", help="show no progress")
+    add("--quiet", action="store_true", help="do not show progress")
 
-    about = "What a camera shows, as numbers: how far apart its frames are. For the workload `video`."
-    recording = subparsers.add_parser("record", help=about, description=about)
+    description = "Record the distances between a video's frames, without the pixels, for the `video` workload."
+    recording = subparsers.add_parser("record", help=description, description=description)
     recording.set_defaults(run=_record)
     add = recording.add_argument
     add(
         "source",
         metavar="SOURCE",
-        help="a film or a camera; a node encodes every frame of it meanwhile",
+        help="a video file or camera; a running node encodes every sampled frame",
     )
-    add("--out", type=Path, required=True, metavar="FILE.npz", help="write it there")
-    add("--fps", type=float, default=5.0, metavar="N", help="frames a second (5)")
-    add("--minutes", type=float, default=10.0, metavar="M", help="of a camera, or of a film's beginning (10)")
-    add("--url", default=os.environ.get("EDGECACHE_URL"), help="the node to ask (EDGECACHE_URL, or as `edgecache`)")
-    add("--quiet", action="store_true", help="show no progress")
+    add("--out", type=Path, required=True, metavar="FILE.npz", help="output file")
+    add("--fps", type=float, default=5.0, metavar="N", help="frames per second (default: 5)")
+    add("--minutes", type=float, default=10.0, metavar="M", help="maximum duration (default: 10)")
+    add(
+        "--url",
+        default=os.environ.get("EDGECACHE_URL"),
+        help="node URL (default: EDGECACHE_URL, or same as `edgecache`)",
+    )
+    add("--quiet", action="store_true", help="do not show progress")
 
-    about = "Hit ratios of eviction policies on traces; each request is a look-up, and each miss is admitted."
-    compare = subparsers.add_parser("policies", help=about, description=about)
+    description = (
+        "Compare the hit ratios of eviction policies on traces. Each request is a lookup; each miss is admitted."
+    )
+    compare = subparsers.add_parser("policies", help=description, description=description)
     compare.set_defaults(run=compare_policies)
     add = compare.add_argument
     names = ", ".join(policies.MAKERS)
     add(
-        "--trace", type=Path, nargs="+", required=True, metavar="FILE", help=f"logs, or keys of 64 bits as {traces.U64}"
+        "--trace",
+        type=Path,
+        nargs="+",
+        required=True,
+        metavar="FILE",
+        help=f"request logs, or 64-bit keys in {traces.U64}",
     )
-    add("--policy", type=_policy, nargs="+", default=[*policies.MAKERS], metavar="NAME", help=f"some of {names}")
+    add("--policy", type=_policy, nargs="+", default=[*policies.MAKERS], metavar="NAME", help=f"any of: {names}")
     size = compare.add_mutually_exclusive_group().add_argument
-    size("--size", type=_sizes, default="1%,5%,10%", metavar="P%,...", help="shares of all that the trace requests")
-    size("--lru-at", type=_size, metavar="P%", help="or for each trace the size at which LRU has this hit ratio")
-    add("--json", type=Path, metavar="FILE", help="write the results there")
-    add("--plot", type=Path, metavar="FILE.png", help="draw hit ratio over size there")
-    add("--jobs", type=_jobs, metavar="N", help="processes (default: one a core, or one for short traces)")
-    add("--quiet", action="store_true", help="show no progress")
-
-    about = (
-        "Random kills, splits, joins, slow devices and invalidations; checks every promise, and names a failing seed."
+    size(
+        "--size",
+        type=_sizes,
+        default="1%,5%,10%",
+        metavar="P%,...",
+        help="cache sizes, relative to the trace's footprint",
     )
-    soaking = subparsers.add_parser("soak", help=about, description=about)
+    size("--lru-at", type=_size, metavar="P%", help="use the cache size at which LRU reaches this hit ratio")
+    add("--json", type=Path, metavar="FILE", help="write the results to this file")
+    add("--plot", type=Path, metavar="FILE.png", help="save a plot of hit ratio against cache size")
+    add("--jobs", type=_jobs, metavar="N", help="processes (default: one per core, or one for short traces)")
+    add("--quiet", action="store_true", help="do not show progress")
+
+    description = (
+        "Check invariants under random crashes, partitions, joins, delays and invalidations; report any failing seed."
+    )
+    soaking = subparsers.add_parser("soak", help=description, description=description)
     soaking.set_defaults(run=run_soak)
     add = soaking.add_argument
     add("--seeds", type=int, default=20, metavar="N", help="number of seeds (default: 20)")
     add("--first", type=int, default=0, metavar="S", help="first seed, to repeat a run")
     add("--minutes", type=float, default=2.0, metavar="M", help="virtual minutes per seed (default: 2)")
-    add("--quiet", action="store_true", help="show no progress")
+    add("--quiet", action="store_true", help="do not show progress")
     return parser
 
 
 def _record(arguments: argparse.Namespace) -> int:
-    from .workloads import recording  # the client, which nothing else here needs
+    from .workloads import recording  # Deferred: no other command needs the client.
 
     return recording.run(arguments)
 
@@ -342,6 +369,7 @@ def _sizes(text: str) -> list[float]:
 
 
 def _size(text: str) -> float:
+    """Parse a percentage such as "5%" into a fraction in (0, 1]."""
     try:
         percent = float(text.removesuffix("%")) if text.endswith("%") else 0.0
     except ValueError:
@@ -352,5 +380,6 @@ def _size(text: str) -> float:
 
 
 def _fail(status: int, why: str) -> int:
+    """Print `message` to standard error and return `status`."""
     print(f"edgecache-sim: {why}", file=sys.stderr)
     return status

@@ -39,14 +39,14 @@ from .machines.virtual_time import hour_of_the_day
 
 PEER_PORT = 7441
 EPOCH_S = 1_800_000_000  # The Unix time at which virtual time starts.
-# Devices switched on at the same moment; the others follow one by one. If a hundred start without knowing any other,
-# each calls each, which took 8.1 s to simulate instead of 5.2.
+# This many devices start together and the rest are staggered. If 100 start without knowing each other, every pair
+# connects, which took 8.1 s to simulate instead of 5.2 s.
 AT_ONCE_MAX = 32
 START_GAP_S = 0.05
 
 
 class ModelledEncoder:
-    """Takes time like an encoder, and makes features that depend only on the image (`settings.LocalEncoder`)."""
+    """A fake local encoder that sleeps for `encode_s` and returns features that depend only on the image."""
 
     def __init__(self, encode_s: float = 0.06, tokens: int = 4, dim: int = 8, version: str = "1") -> None:
         fingerprint = sha256(f"modelled {tokens}x{dim}".encode()).digest()
@@ -57,18 +57,18 @@ class ModelledEncoder:
 
     @property
     def is_finishing(self) -> bool:
-        """Always False: it stops at once."""
+        """Always False, because cancellation takes effect immediately."""
         return False
 
     async def start(self) -> None:
         """Do nothing: there is no model to load."""
 
     async def described(self) -> Description:
-        """Its description, known at once."""
+        """Return the encoder's identity and output shape without waiting."""
         return self.known
 
     async def encode(self, image: bytes) -> NDArray[np.float32]:
-        """Features (tokens, dim) drawn from the image's digest; UndecodableImage for an empty one."""
+        """Return (tokens, dim) features seeded by the image's digest. Raises `UndecodableImage` if `image` is empty."""
         if not image:
             raise UndecodableImage("an empty image")
         await asyncio.sleep(self._encode_s)
@@ -77,11 +77,15 @@ class ModelledEncoder:
         return generator.standard_normal(self._shape, dtype=np.float32)
 
     async def close(self) -> None:
-        """Do nothing: there is no process to end."""
+        """Do nothing: there is no worker process."""
 
 
 class Cluster:
-    """`nodes` members of one cluster that have met, each on its own host `n0`, `n1`, …"""
+    """A simulated cluster with one node on each of the hosts `n0`, `n1`, and so on.
+
+    Entering the context starts the nodes and waits for membership to converge. Leaving it stops them and checks their
+    internal invariants.
+    """
 
     def __init__(
         self,
@@ -106,12 +110,18 @@ class Cluster:
         can_move: bool = False,
         **settings: Any,
     ) -> None:
-        """The nodes have `ids`, or random ones. The functions get a device's number and return its part.
+        """Configure a cluster of `size` nodes.
 
-        With `can_move`, each listens on every address, as a device must that gets others. `settings` go to `Settings`.
+        Each callable takes a device index and returns that device's component.
 
-        `memory_bytes` sizes the usual memory tier. The usual `abilities` exclude coding: it takes processor time, which
-        virtual time does not show. `is_secured` is only what the nodes are told: nothing is encrypted.
+        Args:
+            ids: The node IDs. Missing ones are random.
+            memory_bytes: The capacity of the default memory tier.
+            is_secured: Whether the nodes believe that their connections are secure. Nothing is encrypted.
+            abilities: The peer protocol capabilities. The default omits compression, because virtual time does not
+                account for its CPU cost.
+            can_move: Listen on all addresses, which `change_address` requires.
+            settings: Passed on to `Settings`.
         """
         self.network = InMemoryNetwork(seed=seed)
         self.nodes: list[Node] = []
@@ -168,7 +178,7 @@ class Cluster:
         discovery: bool = True,
         seeds: Sequence[Address] = (),
     ) -> Node:
-        """Start another node, and return without waiting until it has met the others."""
+        """Start and return an additional node without waiting for it to discover the others."""
         index = len(self.nodes)
         self.encoders.append(self._encoder(index))
         node_id = node_id or f"{self._rng.getrandbits(128):032x}"
@@ -176,20 +186,20 @@ class Cluster:
         return self.nodes[-1]
 
     async def restart(self, index: int) -> Node:
-        """Restart a crashed node with its id, its disk and an empty memory."""
+        """Restart a stopped node with the same ID and disk and an empty memory tier."""
         self.nodes[index] = await self._start(index, self.nodes[index].id)
         self._down.discard(index)
         return self.nodes[index]
 
     async def crash(self, index: int) -> None:
-        """Kill the node like kill -9."""
+        """Kill a node abruptly, as SIGKILL would."""
         self._down.add(index)
         self._lan.leave(self.network.host(f"n{index}"))
         self.network.crash(f"n{index}")
         await self.nodes[index].stop()
 
     def move(self, index: int) -> None:
-        """Give the device an address that no device has had yet; only in a cluster that `can_move`."""
+        """Give a device a previously unused address. The cluster must have been created with `can_move`."""
         assert self._can_move
         self._moves += 1
         host = self.network.host(f"n{index}")
@@ -197,7 +207,7 @@ class Cluster:
         self._lan.moved(host)
 
     async def leave(self, index: int) -> None:
-        """Stop the node like SIGTERM: it hands over sole copies first."""
+        """Shut a node down gracefully, as SIGTERM would. It first hands off entries that have no other replica."""
         self._down.add(index)
         await self.nodes[index].leave()
 
@@ -250,7 +260,7 @@ class Cluster:
         return node
 
     def has_met(self) -> bool:
-        """Whether every running node knows all others, and none believes that a stopped one is alive."""
+        """Return whether every running node sees exactly the other running nodes as alive."""
         running = [node for index, node in enumerate(self.nodes) if self.is_running(index)]
         ids = {node.id for node in running}
         return all(node.membership.size == len(running) for node in running) and all(
@@ -258,34 +268,34 @@ class Cluster:
         )
 
     def has_found(self) -> bool:
-        """Whether every running node calls each other one where it is."""
+        """Return whether every running node has the current address of every member of its ring."""
         running = [node for index, node in enumerate(self.nodes) if self.is_running(index)]
-        at = {node.id: self.network.host(node.name).address for node in running}
-        return all(member.peer[0] == at[member.id] for node in running for member in node.membership.in_ring())
+        addresses = {node.id: self.network.host(node.name).address for node in running}
+        return all(member.peer[0] == addresses[member.id] for node in running for member in node.membership.in_ring())
 
     def has_told(self) -> bool:
-        """Whether every running node knows exactly the keys of each node that it follows."""
+        """Return whether every running node's directory matches the keys stored on each peer that it follows."""
         running = [node for index, node in enumerate(self.nodes) if self.is_running(index)]
         keys = {node.id: node.store.keys() for node in running}
-        held = {id: array("I", sorted({fingerprint(key) for key in mine})) for id, mine in keys.items()}
+        fingerprints = {id: array("I", sorted({fingerprint(key) for key in stored})) for id, stored in keys.items()}
         return all(
-            node.directory.fingerprints(other.id) == held[other.id]
+            node.directory.fingerprints(other.id) == fingerprints[other.id]
             for node in running
             for other in running
             if node is not other and node.directory.is_followed(other.id, len(running))
         )
 
     def is_running(self, index: int) -> bool:
-        """Whether the device's node has neither crashed nor left."""
+        """Return whether the device's node has neither crashed nor shut down."""
         return index not in self._down
 
     def key(self, image: bytes) -> FeatureKey:
-        """The key of an image's features from the modelled encoder."""
-        own = next(encoder for encoder in self.encoders if encoder is not None)
-        return FeatureKey(digest_of(image), own.known.identity)
+        """Return the cache key of `image` under the cluster's first encoder."""
+        first = next(encoder for encoder in self.encoders if encoder is not None)
+        return FeatureKey(digest_of(image), first.known.identity)
 
     async def until(self, condition: Callable[[], bool], timeout_s: float = 60.0) -> float:
-        """Let time pass until `condition` holds, and return the seconds that took. TimeoutError."""
+        """Wait until `condition` is true and return the elapsed seconds. Raises `TimeoutError` after `timeout_s`."""
         loop = asyncio.get_running_loop()
         started = loop.time()
         while not condition():

@@ -1,7 +1,7 @@
-"""Faults of a run, one function each, readable as a sentence.
+"""The fault schedules that a scenario can enable.
 
-`world.py` checks all the time that each answer is right, of the right version, and in time. At the end all nodes must
-agree on members and ring, and hold nothing outdated.
+While they run, `World` checks every response for the correct content, version and latency. Afterward all nodes must
+agree on the membership and the ring, and store no invalidated entries.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class FaultTarget(Protocol):
 
 
 async def churn(world: FaultTarget) -> None:
-    """Every few minutes a device dies, and returns a minute later with empty memory."""
+    """Crash a random device every few minutes and restart it a minute later with an empty memory tier."""
     while True:
         await world.wait(minutes=world.rng.uniform(1, 4))
         device = await world.any_running_device()
@@ -44,7 +44,7 @@ async def churn(world: FaultTarget) -> None:
 
 
 async def partition(world: FaultTarget) -> None:
-    """Twice, the two halves of the devices are cut off from each other for ten minutes, or a tenth of a shorter run."""
+    """Split the cluster in half twice, each time for ten minutes or a tenth of the run, whichever is shorter."""
     minutes = min(10.0, world.minutes / 10)
     for _ in range(2):
         await world.wait(minutes=world.minutes / 5)
@@ -54,13 +54,13 @@ async def partition(world: FaultTarget) -> None:
 
 
 async def slow_device(world: FaultTarget) -> None:
-    """From a third of the run on, all messages to and from one device take 300 ms more."""
+    """Add 300 ms to all messages to and from one device, starting a third of the way into the run."""
     await world.wait(minutes=world.minutes / 3)
     world.slow_down(await world.any_running_device(), 0.3)
 
 
 async def cloud_outage(world: FaultTarget) -> None:
-    """The cloud is unreachable for the second third of the run."""
+    """Make the cloud unreachable for the middle third of the run."""
     await world.wait(minutes=world.minutes / 3)
     world.cut_cloud()
     await world.wait(minutes=world.minutes / 3)
@@ -68,7 +68,7 @@ async def cloud_outage(world: FaultTarget) -> None:
 
 
 async def rolling_upgrade(world: FaultTarget) -> None:
-    """From mid-run on, one device a minute restarts with version 2 of the encoder; then version 1 is invalidated."""
+    """Upgrade one device per minute to encoder version 2, starting mid-run, and then invalidate version 1."""
     await world.wait(minutes=world.minutes / 2)
     for device in range(world.devices):
         await world.leave(device)

@@ -1,4 +1,4 @@
-"""Reads logs whose lines say what is what: JSON, an object a line, and web servers' access logs. Pure."""
+"""Parsers for JSON Lines logs and web server access logs."""
 
 from __future__ import annotations
 
@@ -9,47 +9,50 @@ from collections.abc import Iterable, Iterator
 from ..client.images.files import looks_like_a_picture
 
 WEB_COLUMNS = ("time", "device", "image", "bytes")
-# The combined format of nginx and Apache, and what begins like it; Apache may put the site's name before it.
+# Matches the start of the nginx and Apache combined log format. Apache may prepend the virtual host.
 _WEB = re.compile(
     r"(?:\S+:\d+ )?(?P<device>\S+) \S+ [^\[]*\[(?P<time>\d\d/[A-Z][a-z]{2}/\d{4}:[\d:]{8} [+-]\d{4})\] "
     r'"(?:(?P<method>[A-Z]+) (?P<url>\S+)[^"]*|[^"]*)" (?P<status>\d{3}) (?P<bytes>\d+|-)',
     re.ASCII,
 )
-# Sent, sent in part, and still the same in the browser's own cache: each time somebody looked at the picture.
+# OK, Partial Content and Not Modified all mean that someone viewed the image.
 _SEEN = ("200", "206", "304")
 
 
 def is_json(line: str) -> bool:
-    """Whether a file that begins with `line` is JSON."""
+    """Return whether a file whose first line is `line` looks like JSON."""
     return line.lstrip().startswith(("{", "["))
 
 
 def is_web(line: str) -> bool:
-    """Whether a file that begins with `line` is a web server's access log."""
+    """Return whether `line` is in the format of a web server access log."""
     return _WEB.match(line) is not None
 
 
 def json_objects(lines: Iterable[str]) -> Iterator[tuple[int, dict[str, object]]]:
-    """The number and the object of each line; also of an array that has each on a line of its own. ValueError."""
+    """Yield the line number and parsed object for each line. A JSON array with one object per line also works.
+
+    Raises `ValueError` if a line is not a JSON object.
+    """
     for number, line in enumerate(lines, 1):
         text = line.strip().rstrip(",")
         if text in ("", "[", "]"):
             continue
         try:
-            found = json.loads(text)
+            parsed = json.loads(text)
         except (ValueError, RecursionError):
-            found = None
-        if not isinstance(found, dict):
+            parsed = None
+        if not isinstance(parsed, dict):
             raise ValueError(f"line {number}: {text[:80]!r} is no JSON object: jq -c '.[]' FILE writes one a line")
-        yield number, found
+        yield number, parsed
 
 
 def web_requests(lines: Iterable[str]) -> Iterator[tuple[int, tuple[str, ...]]]:
-    """The number and WEB_COLUMNS of each line by which a picture was got."""
+    """Yield the line number and the `ACCESS_LOG_COLUMNS` values of each successful GET of an image."""
     for number, line in enumerate(lines, 1):
-        found = _WEB.match(line)
-        if found is None or found["method"] != "GET" or found["status"] not in _SEEN:
+        match = _WEB.match(line)
+        if match is None or match["method"] != "GET" or match["status"] not in _SEEN:
             continue
-        if looks_like_a_picture(found["url"].partition("?")[0]):
-            size = found["bytes"] if found["status"] == "200" else ""
-            yield number, (found["time"], found["device"], found["url"], "" if size in ("0", "-") else size)
+        if looks_like_a_picture(match["url"].partition("?")[0]):
+            size = match["bytes"] if match["status"] == "200" else ""
+            yield number, (match["time"], match["device"], match["url"], "" if size in ("0", "-") else size)

@@ -1,4 +1,4 @@
-"""Checks before a long run that its results can be written, and writes them."""
+"""Progress display and result files for the simulator's commands."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def progress_bar(label: str, *, quiet: bool) -> ProgressBar:
 
 
 def check_picture(path: Path) -> None:
-    """InvalidValue if the file name is not a picture's."""
+    """Raise `InvalidValue` unless `path` is writable, has a supported suffix and matplotlib is installed."""
     if path.suffix.lower() not in PICTURES:
         raise InvalidValue(f"{path}: a picture ends in {', '.join(PICTURES)}")
     check_writable(path)
@@ -29,7 +29,7 @@ def check_picture(path: Path) -> None:
 
 
 def require_matplotlib() -> None:
-    """Load matplotlib for drawing into files, without a screen. InvalidValue if it is not installed."""
+    """Load matplotlib with a headless backend. Raises `InvalidValue` if it is not installed."""
     try:
         importlib.import_module("matplotlib").use("Agg")
     except ImportError as error:
@@ -37,7 +37,7 @@ def require_matplotlib() -> None:
 
 
 def write_json(result: dict[str, Any], path: Path) -> None:
-    """Write the result as JSON. OSError that names the file."""
+    """Write `result` to `path` as JSON. Any `OSError` raised includes the file name."""
     try:
         path.write_text(json.dumps(result, indent=1) + "\n")
     except OSError as error:

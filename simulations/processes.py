@@ -1,4 +1,4 @@
-"""Does many long pieces of work at once, in processes that end when this one is told to."""
+"""A parallel map whose worker processes are terminated when the parent is interrupted."""
 
 from __future__ import annotations
 
@@ -13,30 +13,32 @@ _Result = TypeVar("_Result")
 
 
 def each(run: Callable[[_Work], _Result], work: Sequence[_Work], jobs: int) -> Iterator[tuple[int, _Result]]:
-    """Yield each piece's number and what `run` made of it, as it ends; in this process if `jobs` or the pieces are 1.
+    """Apply `function` to `items` in up to `jobs` processes, yielding (index, result) in completion order.
 
-    `run` is a function of a module, so that other processes find it.
+    A single job or item runs in the current process. `function` must be picklable.
     """
     jobs = min(jobs, len(work))
     if jobs <= 1:
-        for number, piece in enumerate(work):
-            yield number, run(piece)
+        for index, item in enumerate(work):
+            yield index, run(item)
         return
-    others = active_children()
+    existing_children = active_children()
     with ProcessPoolExecutor(jobs, get_context("spawn")) as pool:
         try:
-            # Ctrl-C reaches every process of a terminal. The workers ignore it: this process ends them, also when it
-            # came while they were started, and is raised as soon as it may be.
-            former = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+            # Ctrl-C reaches the whole process group. The workers inherit a blocked SIGINT, and the parent terminates
+            # them. A signal that arrives during startup is raised as soon as the mask is restored.
+            previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
             try:
-                futures: dict[Future[_Result], int] = {pool.submit(run, piece): at for at, piece in enumerate(work)}
+                futures: dict[Future[_Result], int] = {
+                    pool.submit(run, item): position for position, item in enumerate(work)
+                }
             finally:
-                signal.pthread_sigmask(signal.SIG_SETMASK, former)
+                signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
             for future in as_completed(futures):
                 yield futures[future], future.result()
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
             for process in active_children():
-                if process not in others:
+                if process not in existing_children:
                     process.terminate()
             raise

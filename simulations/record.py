@@ -1,4 +1,4 @@
-"""The record of a run: the source and latency of each answer, and the meters at the end of each hour."""
+"""The raw measurements of a run: the outcome and latency of each request, and hourly meter readings."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .workloads.requests import Requests
 
 
 class Answer(IntEnum):
-    """The source of an answer."""
+    """The tier that served a request, or the reason why none did."""
 
     MEMORY = 0
     DISK = 1
@@ -21,51 +21,51 @@ class Answer(IntEnum):
     CLOUD = 3
     ENCODER = 4
     FAILED = 5
-    """No answer: the encoder had too much to do."""
+    """The encoder was overloaded."""
     DOWN = 6
-    """No request: the device was off, and with it the program that would ask."""
+    """The request was not sent, because the device and its client were powered off."""
 
 
 @dataclass(frozen=True, slots=True)
 class Meter:
-    """Totals since the first request."""
+    """Cumulative resource usage since the first request."""
 
     encodes: int = 0
     lan_sent: int = 0
-    """Bytes between devices."""
+    """Bytes sent between devices."""
     lan_received: int = 0
     uplink_up: int = 0
     """Bytes from the site to the cloud."""
     uplink_down: int = 0
     store_usd: float = 0.0
-    """Paid for the cloud's object store."""
+    """Object store charges."""
     helper_encodes: int = 0
-    """Those of `encodes` that the helper made."""
+    """How many of `encodes` ran on the helper device."""
 
     def since(self, before: Meter) -> Meter:
-        """The difference to an earlier reading."""
+        """Return the usage since the earlier reading `before`."""
         return Meter(*(getattr(self, name) - getattr(before, name) for name in Meter.__slots__))
 
 
 @dataclass(slots=True, eq=False)
 class Record:
-    """All requests of a run with their answers, and the meters. Times are seconds since the first request."""
+    """The requests, outcomes and resource usage of one run. Times are in seconds since the first request."""
 
     scenario: Scenario
     requests: Requests
     answers: NDArray[np.int8]
     latencies: NDArray[np.float64]
     encodes: NDArray[np.int64] = field(default_factory=lambda: np.zeros(0, np.int64))
-    """Encodes by device."""
+    """The number of images that each device encoded."""
     bytes_sent: NDArray[np.int64] = field(default_factory=lambda: np.zeros(0, np.int64))
-    """By device, to other devices."""
+    """The bytes that each device sent to its peers."""
     bytes_received: NDArray[np.int64] = field(default_factory=lambda: np.zeros(0, np.int64))
     meters: list[Meter] = field(default_factory=list)
-    """Readings at the end of each hour, and of the run."""
+    """One reading at the end of each hour, and one at the end of the run."""
     delegated: int = 0
-    """Images that devices had the helper, or each other, encode."""
+    """The number of images sent to another device for encoding."""
     evictions: int = 0
     fetched_ahead: int = 0
-    """Features that devices fetched ahead of requests since their last start (`node/lookup/forecasts.py`)."""
+    """The number of entries that the devices have prefetched since they last started."""
     fetched_in_time: int = 0
-    """Those of them that were requested later."""
+    """How many of the prefetched entries were later requested."""

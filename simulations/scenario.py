@@ -1,4 +1,4 @@
-"""A scenario: devices, their network, their requests and their faults."""
+"""Scenarios, which define the devices, network, workload and faults of a simulation."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from .tables import is_path
 from .workloads.catalogue import WORKLOADS, workload
 from .workloads.log import IMAGE_BYTES_MAX
 
-HEADER_BYTES = 192  # of a payload, if the encoder's name is as short as a modelled one's
+HEADER_BYTES = 192  # The payload header size for a short encoder name, such as the modeled encoder's.
 DEVICES_MAX = MEMBERS_MAX
-SEED_MAX = 2**53 - 1  # the largest that JSON and table readers keep exact
-SIZE_MAX = 2**50  # bytes of a memory or disk
+SEED_MAX = 2**53 - 1  # The largest integer that JSON and table readers represent exactly.
+SIZE_MAX = 2**50  # The largest memory or disk capacity, in bytes.
 REPLICAS_MAX = 16
 HOURS_MAX = 24.0 * 366
 _MIB = 1024**2
@@ -39,39 +39,39 @@ class Scenario:
     name: str = "custom"
     about: str = ""
     workload: str = "retail"
-    """A name from workloads/catalogue.py, or the path of a log."""
+    """A key of `WORKLOADS`, or the path of a request log."""
     parameters: Mapping[str, Any] = field(default_factory=dict)
     """Parameters of the workload."""
     devices: int = 8
     hours: float = 24.0
-    """Duration of the requests; a log may end earlier."""
+    """The duration of the workload. A log may end earlier."""
     seed: int = 1
     device: str = "rpi5"
     device_numbers: Mapping[str, float] = field(default_factory=dict)
-    """Measured numbers of your own devices, instead of those in machines/devices.py."""
+    """Measurements that override those in the device profile."""
     helper: str = ""
-    """The kind of one more device, which asks for nothing and encodes for the others; none if empty."""
+    """The profile of an extra device that sends no requests and encodes for the others. Empty means no helper."""
     no_encoder: bool = False
-    """Whether the devices cannot encode, so that only the helper does."""
+    """Whether only the helper has an encoder."""
     model: str = "vit-b16"
     link: str = "wifi"
-    """The devices' network."""
+    """The network between the devices."""
     uplink: str = "wan"
     """The site's connection to the cloud."""
     cloud: bool = False
-    """Whether there is a cloud tier; the comparison with encoding in the cloud is always made."""
+    """Whether the nodes have a cloud tier. The cloud inference baseline is reported either way."""
     memory_bytes: int = 0
-    """Bytes for features on each device; 0 for the device's usual share."""
+    """The memory tier's capacity per device. 0 selects the profile's default."""
     disk_bytes: int = 0
-    """Bytes of disk for features; 0 for no disk."""
+    """The disk tier's capacity per device. 0 disables the tier."""
     policy: str = POLICY_USUAL
     replicas: int = 2
     image_bytes: int = 120_000
-    """Size of an image sent to the cloud, unless a log gives each: a JPEG of 640 × 480."""
+    """The upload size of an image, unless a log provides it. The default is a 640 × 480 JPEG."""
     faults: tuple[str, ...] = ()
 
     def checked(self) -> Scenario:
-        """This scenario, if it can run; InvalidValue names the problem."""
+        """Validate the scenario and return it. Raises `InvalidValue` for the first invalid setting."""
         model_named(self.model)
         measured(device_named(self.device), self.model, self.device_numbers)
         if self.helper:
@@ -101,11 +101,11 @@ class Scenario:
         if not 0 < self.hours <= HOURS_MAX:
             raise InvalidValue(f"hours = {self.hours:g}: expected more than 0 and at most {HOURS_MAX:g}")
         smallest = entry_bytes(self.model)
-        for what, size in (("memory", self.memory_bytes), ("disk", self.disk_bytes)):
+        for tier, size in (("memory", self.memory_bytes), ("disk", self.disk_bytes)):
             if size and size < smallest:
-                raise InvalidValue(f"{what} of {size} bytes: the features of one image have {smallest}")
+                raise InvalidValue(f"{tier} of {size} bytes: the features of one image have {smallest}")
             if size > SIZE_MAX:
-                raise InvalidValue(f"{what} of {size} bytes: at most {SIZE_MAX}")
+                raise InvalidValue(f"{tier} of {size} bytes: at most {SIZE_MAX}")
         return self
 
     @property
@@ -115,27 +115,27 @@ class Scenario:
 
     @property
     def memory(self) -> int:
-        """Bytes for features on each device."""
+        """The effective capacity of each device's memory tier, in bytes."""
         return self.memory_bytes or self.profile.memory_bytes
 
     @property
     def nodes(self) -> int:
-        """The number of its devices, the helper included."""
+        """The number of nodes, including the helper."""
         return self.devices + bool(self.helper)
 
     def profile_of(self, index: int) -> Device:
-        """The kind of the device with that index; the helper comes last."""
+        """Return the hardware profile of device `index`. The helper has the last index."""
         return self.profile if index < self.devices else device_named(self.helper)
 
     @property
     def profile(self) -> Device:
-        """The kind of its devices, with your own numbers if given."""
+        """The devices' hardware profile, with `device_numbers` applied."""
         device = device_named(self.device)
         return measured(device, self.model, self.device_numbers) if self.device_numbers else device
 
 
 def entry_bytes(model: str) -> int:
-    """The store's bytes for one image's features."""
+    """Return the cache space that one image's features from `model` occupy, including overhead."""
     tokens, dim = model_named(model)
     return HEADER_BYTES + Codec.INT8.body_bytes(tokens, dim) + ENTRY_OVERHEAD_BYTES
 
@@ -149,31 +149,31 @@ SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
                      cloud=True, memory_bytes=_SMALL),
             Scenario("warehouse", "robots on the same routes", "warehouse", devices=12, hours=8,
                      device="jetson-orin-nano", memory_bytes=_SMALL),
-            Scenario("street", "cameras along a street hand vehicles on", "street", devices=10, hours=12, link="lan",
+            Scenario("street", "cameras along a street track vehicles", "street", devices=10, hours=12, link="lan",
                      uplink="4g", memory_bytes=_SMALL),
-            Scenario("kiosks", "a fleet of kiosks shows pictures from a catalogue", "kiosks", devices=16, hours=12,
+            Scenario("kiosks", "a fleet of kiosks shows images from a catalog", "kiosks", devices=16, hours=12,
                      device="x86-mini-pc", link="lan", cloud=True, memory_bytes=128 * _MIB),
-            Scenario("drones", "drones survey neighbouring strips of ground", "drones", devices=6, hours=4,
+            Scenario("drones", "drones survey adjacent strips of ground", "drones", devices=6, hours=4,
                      device="jetson-orin-nano", link="5g", uplink="5g", memory_bytes=512 * _MIB),
-            Scenario("video", "cameras that encode a frame only where something has changed", "video",
+            Scenario("video", "cameras that encode a frame only when something has changed", "video",
                      {"frames_per_s": 5.0}, devices=8, hours=0.5, model="vit-s16", memory_bytes=_SMALL),
             Scenario("cameras", "a site's cameras, whose scenes recur by the hour", "cameras", devices=6, hours=12,
                      device="x86-mini-pc", link="lan", memory_bytes=128 * _MIB),
-            Scenario("chat", "people talk with a vision-language model about pictures", "chat", devices=6, hours=8,
+            Scenario("chat", "users chat about images with a vision-language model", "chat", devices=6, hours=8,
                      device="x86-mini-pc", model="smolvlm-256m", memory_bytes=128 * _MIB),
-            Scenario("flash-crowd", "in the middle of the day everybody asks for the same five pictures", "flash-crowd",
+            Scenario("flash-crowd", "a mid-run traffic spike for the same five images", "flash-crowd",
                      devices=16, hours=4, device="rpi5", cloud=True, memory_bytes=_SMALL),
-            Scenario("jetson", "one Jetson encodes for eight cameras, which are slow at it", "cameras", devices=8,
+            Scenario("jetson", "one Jetson encodes for eight slow cameras", "cameras", devices=8,
                      hours=4, helper="jetson-orin-nano", memory_bytes=_SMALL),
-            Scenario("churn", "devices die and come back, every few minutes another", "kiosks", devices=10, hours=4,
+            Scenario("churn", "a device crashes and restarts every few minutes", "kiosks", devices=10, hours=4,
                      device="rpi5", memory_bytes=_SMALL, faults=("churn",)),
-            Scenario("partition", "the network falls into two halves for a while, twice", "kiosks", devices=10, hours=2,
+            Scenario("partition", "the network splits in half twice", "kiosks", devices=10, hours=2,
                      device="rpi5", memory_bytes=_SMALL, faults=("partition",)),
-            Scenario("slow-device", "one device is 300 ms slow", "kiosks", devices=10, hours=2,
+            Scenario("slow-device", "one device has 300 ms of extra latency", "kiosks", devices=10, hours=2,
                      device="rpi5", memory_bytes=_SMALL, faults=("slow-device",)),
-            Scenario("cloud-outage", "the cloud is out of reach for a third of the run", "retail", devices=8, hours=6,
+            Scenario("cloud-outage", "the cloud is unreachable for a third of the run", "retail", devices=8, hours=6,
                      cloud=True, memory_bytes=_SMALL, faults=("cloud-outage",)),
-            Scenario("rolling-upgrade", "one device after the other gets a new version of the encoder", "retail",
+            Scenario("rolling-upgrade", "devices upgrade their encoder one at a time", "retail",
                      devices=8, hours=6, memory_bytes=_SMALL, faults=("rolling-upgrade",)),
         )
     }
@@ -181,7 +181,7 @@ SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
 
 
 def scenario_named(text: str, changes: Mapping[str, Any]) -> Scenario:
-    """The scenario of that name or `.toml` file, with `changes` to its fields; InvalidValue."""
+    """Load a built-in scenario or a `.toml` file and apply `overrides`. Raises `InvalidValue` if either is invalid."""
     if text.lower().endswith(".toml"):
         scenario = _from_file(Path(text))
     elif text in SCENARIOS:
@@ -194,7 +194,7 @@ def scenario_named(text: str, changes: Mapping[str, Any]) -> Scenario:
 
 
 def preset(name: object) -> Scenario:
-    """One of SCENARIOS; InvalidValue lists them."""
+    """Return the built-in scenario `name`. Raises `InvalidValue` if it is unknown."""
     if not isinstance(name, str) or name not in SCENARIOS:
         raise InvalidValue(
             f"there is no scenario {name!r}; choose from {', '.join(SCENARIOS)}{nearest(name, SCENARIOS)}"
@@ -203,30 +203,35 @@ def preset(name: object) -> Scenario:
 
 
 def changed(scenario: Scenario, changes: Mapping[str, Any]) -> Scenario:
-    """`scenario` with other values, typed as in a file or on a command line; InvalidValue."""
-    read: dict[str, Any] = {}
+    """Return a validated copy of `scenario` with settings from a TOML file or the command line applied.
+
+    Raises `InvalidValue` for an unknown key or an invalid value.
+    """
+    parsed: dict[str, Any] = {}
     parameters = dict(scenario.parameters)
-    # The workload first: other keys may be its parameters.
+    # Apply the workload first, because other keys may be its parameters.
     for key, value in sorted(changes.items(), key=lambda change: change[0] != "workload"):
         if key == "workload" and isinstance(value, Mapping):
-            parameters = {name: given for name, given in value.items() if name != "kind"}
-            read["workload"] = _text("workload.kind", value.get("kind", scenario.workload))
+            parameters = {name: setting for name, setting in value.items() if name != "kind"}
+            parsed["workload"] = _text("workload.kind", value.get("kind", scenario.workload))
         elif key == "workload":
-            read["workload"], parameters = _text(key, value), {}
+            parsed["workload"], parameters = _text(key, value), {}
         elif key == "device":
             table = value if isinstance(value, Mapping) else {"kind": value}
-            read["device"] = _text(key, table.get("kind", scenario.device))
-            read["device_numbers"] = {name: _number(name, given) for name, given in table.items() if name != "kind"}
-        elif key in ("overlap", *_parameters_of(read.get("workload", scenario.workload))):
+            parsed["device"] = _text(key, table.get("kind", scenario.device))
+            parsed["device_numbers"] = {
+                name: _number(name, setting) for name, setting in table.items() if name != "kind"
+            }
+        elif key in ("overlap", *_parameters_of(parsed.get("workload", scenario.workload))):
             parameters[key] = value
         elif key in _READERS:
-            name, reader = _READERS[key]
-            read[name] = reader(key, value)
+            name, parse = _READERS[key]
+            parsed[name] = parse(key, value)
         else:
             raise InvalidValue(
                 f"{key}: no such setting; there are {', '.join(sorted(_SETTINGS))}{nearest(key, _SETTINGS)}"
             )
-    return replace(scenario, parameters=parameters, **read).checked()
+    return replace(scenario, parameters=parameters, **parsed).checked()
 
 
 def _from_file(path: Path) -> Scenario:
@@ -254,6 +259,7 @@ def _text(key: str, value: object) -> str:
 
 
 def _helper(key: str, value: object) -> str:
+    """Parse the helper's profile name, mapping "none" to an empty string."""
     return "" if value == "none" else _text(key, value)
 
 
@@ -283,6 +289,7 @@ def _memory(key: str, value: object) -> int:
 
 
 def _size(key: str, value: object) -> int:
+    """Parse a non-negative byte count, given as an integer or as text such as "512MiB"."""
     if not isinstance(value, str):
         size = _whole(key, value)
     else:

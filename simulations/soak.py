@@ -1,14 +1,14 @@
-"""Random days of a cluster: faults of all kinds at once, with the promises checked all the time.
+"""A randomized soak test that injects overlapping faults into a cluster and checks these invariants:
 
-    A wrong answer        only features of the requested image, encoder and version count
-    An old entry          no node keeps a version that it knows to be outdated
-    A call that hangs     every call ends by its deadline, even if nodes are dead, cut off, slow or stopped
-    A lasting dispute     some time after the last fault all agree on members, ring, versions and removals, each knows
-                          where the others are and which keys they hold, none holds outdated or removed features, every
-                          node answers what was acknowledged as durable, and an image that all want at once costs one
-                          lease at most
+- Correctness: a response contains the features of the requested image, encoder and version.
+- Invalidation: no node stores a version that it knows to be outdated.
+- Liveness: every call meets its deadline, even if nodes are dead, partitioned, slow or paused.
+- Convergence: after the last fault, all nodes eventually agree on members, addresses, the ring, versions, tombstones
+  and each other's keys. None stores invalidated or deleted features.
+- Durability: every node then serves every write that was acknowledged as durable.
+- Single-flight: an image that all nodes then request concurrently has at most one encode lease.
 
-The seed decides everything, so a failing seed is a bug report.
+Runs are deterministic, so a failing seed is a complete bug report.
 """
 
 from __future__ import annotations
@@ -45,22 +45,22 @@ ENCODE_S = 0.05
 IMAGES = 40
 ASK_EVERY_S = 0.05
 FAULT_EVERY_S = 4.0
-# With an image, waiting for others takes a share of an encode; a put allows 0.5 s for each hanging device; without an
-# image peers have 2 s.
+# A get with an image waits for peers for a fraction of the encode time, and a get without one for up to 2 s. A put
+# allows 0.5 s per hung device.
 DEADLINE_S = 2.5 + DEVICES_MAX * 0.5
 CONVERGES_WITHIN_S = 90.0
 USERS_ENCODER, KEPT_ENCODER = "mine", "kept"
-DISK_BYTES = 8 * 1024 * 1024  # large enough that nothing is evicted
+DISK_BYTES = 8 * 1024 * 1024  # Large enough that nothing is evicted.
 LEASED_IMAGES = 10
 
 
 def soak(seed: int, minutes: float = 2.0) -> dict[str, int]:
-    """Run one random day, and return the number of each kind of event. InvariantBroken names the seed."""
+    """Run one soak test and return its event counts. Raises `InvariantViolation`, with the seed, on failure."""
     return virtual_time.run(Soak(seed, minutes).run())
 
 
 class Soak:
-    """One random day: its requests, its faults and its checks."""
+    """Generates the requests and faults for one seed and checks the invariants."""
 
     def __init__(self, seed: int, minutes: float) -> None:
         self._seed = seed
@@ -79,7 +79,7 @@ class Soak:
         self._cluster = Cluster(
             self._rng.randint(DEVICES_MIN, DEVICES_MAX - 2),
             seed=seed,
-            memory_bytes=self._rng.choice([20_000, 200_000, 2_000_000]),  # some stores evict all the time, some never
+            memory_bytes=self._rng.choice([20_000, 200_000, 2_000_000]),  # From constant eviction to none.
             encoder=lambda index: DeviceEncoder(self._model, ENCODE_S),
             disk=self._disk,
             can_move=True,
@@ -100,9 +100,12 @@ class Soak:
         return disk
 
     async def run(self) -> dict[str, int]:
-        """Send a request every 50 ms and cause a fault every few seconds; then stop the faults, and check the rest."""
+        """Send a request every 50 ms and inject a fault every few seconds, then heal the cluster and check it.
+
+        Returns the event counts. Raises `InvariantViolation` for the first violation.
+        """
         async with self._cluster as cluster:
-            asking = asyncio.ensure_future(self._ask_again_and_again())
+            load = asyncio.ensure_future(self._ask_again_and_again())
             faults: list[Callable[[], Coroutine[Any, Any, None]]] = [
                 self._crash, self._crash, self._split, self._cut_one_way, self._slow_down, self._stop, self._leave,
                 self._join, self._invalidate, self._invalidate, self._forget, self._move, self._sleep,
@@ -112,7 +115,7 @@ class Soak:
                 await asyncio.sleep(self._rng.uniform(0, 2 * FAULT_EVERY_S))
                 self._mending.start(self._rng.choice(faults)())
             await asyncio.gather(*self._mending)
-            asking.cancel()
+            load.cancel()
             await asyncio.gather(*self._calls)
             cluster.network.heal()
             await self._check_agreement()
@@ -127,15 +130,16 @@ class Soak:
     async def _ask_again_and_again(self) -> None:
         while True:
             await asyncio.sleep(self._rng.expovariate(1 / ASK_EVERY_S))
-            question = self._rng.choice(
+            operation = self._rng.choice(
                 [self._get, self._get, self._get_by_hash, self._put, self._get_of_users, self._put_durably]
             )
             if (index := self._any_running()) is not None:
-                self._calls.start(self._within_deadline(question, index, self._rng.randrange(IMAGES)))
+                self._calls.start(self._within_deadline(operation, index, self._rng.randrange(IMAGES)))
 
     async def _within_deadline(
         self, question: Callable[[int, bytes], Awaitable[None]], index: int, number: int
     ) -> None:
+        """Run `operation` on node `index` and record a violation if the node stays up but misses the deadline."""
         node, name = self._cluster.nodes[index], question.__name__.strip("_")
         try:
             async with asyncio.timeout(DEADLINE_S):
@@ -146,6 +150,7 @@ class Soak:
                 self._break(f"n{index} did not end {name} within {DEADLINE_S} s")
 
     async def _get(self, index: int, image: bytes) -> None:
+        """Request features through node `index`, supplying the image, and verify the response."""
         try:
             found = await self._cluster.nodes[index].lookup.get(
                 self._model.key(digest_of(image)), image, stream=PROGRAM
@@ -158,17 +163,20 @@ class Soak:
             self._break(f"n{index} answered {found.payload.key} for {image!r}, or other features than its")
 
     async def _get_by_hash(self, index: int, image: bytes) -> None:
+        """Request features through node `index` by digest only, and verify any hit."""
         found = await _found(self._cluster.nodes[index], self._model.key(digest_of(image)))
         if found is not None and not self._model.made(found.payload, digest_of(image)):
             self._break(f"n{index} answered {found.payload.key} for {image!r} by its hash, or other features")
 
     async def _put(self, index: int, image: bytes) -> None:
-        version = self._rng.choice([self._version, self._version, max(1, self._version - 1)])  # some users are behind
+        """Put client-computed features through node `index` and track whether they were replicated."""
+        version = self._rng.choice([self._version, self._version, max(1, self._version - 1)])  # Some clients lag.
         stored = await self._cluster.nodes[index].lookup.put(_made_elsewhere(image, version), stream=PROGRAM)
         if stored.copies > 1:
             self._copied.add(stored.payload.key.packed)
 
     async def _put_durably(self, index: int, image: bytes) -> None:
+        """Put a new entry durably and, if it is acknowledged, save it for the final check."""
         node = self._cluster.nodes[index]
         if not self._has_disks or not node.lasting.has_recalled.is_set():
             return
@@ -177,45 +185,48 @@ class Soak:
         stored = await node.lookup.put(_made_elsewhere(b"kept %d" % number, 1, KEPT_ENCODER))
         is_durable = await node.lookup.make_durable(stored.payload)
         if is_durable and self._cluster.nodes[index] is node and self._cluster.is_running(index):
-            self._durable.append(stored.payload)  # the caller got its acknowledgement
+            self._durable.append(stored.payload)  # The client received the acknowledgment.
 
     async def _get_of_users(self, index: int, image: bytes) -> None:
+        """Read client-computed features, checking their content and that invalidated versions are gone."""
         node, version = self._cluster.nodes[index], max(1, self._version - self._rng.randrange(2))
-        wanted = _made_elsewhere(image, version)
+        expected = _made_elsewhere(image, version)
         try:
-            node.versions.table.check_current(USERS_ENCODER, str(version))  # like the HTTP face
+            node.versions.table.check_current(USERS_ENCODER, str(version))  # As the HTTP API does.
         except AnotherVersionIsCurrent:
-            packed = wanted.key.packed
-            # The disk knows encoders by digest only. Those of one that the node has not heard of go when read.
+            packed = expected.key.packed
+            # The disk identifies encoders only by digest, so entries of an unknown encoder are dropped when read.
             if node.store.peek(packed) or (
-                packed in node.store and wanted.key.encoder in node.versions.registry.known()
+                packed in node.store and expected.key.encoder in node.versions.registry.known()
             ):
-                self._break(f"n{index} holds {wanted.key}, though it knows a newer version")
+                self._break(f"n{index} holds {expected.key}, though it knows a newer version")
             return
-        found = await _found(node, wanted.key)
-        if found is not None and found.payload.knowing(0).data != wanted.data:
-            self._break(f"n{index} answered {found.payload.key} for {wanted.key}, or other features")
+        found = await _found(node, expected.key)
+        if found is not None and found.payload.knowing(0).data != expected.data:
+            self._break(f"n{index} answered {found.payload.key} for {expected.key}, or other features")
 
     # -- faults -------------------------------------------------------------------------------------------------
 
     async def _crash(self) -> None:
+        """Crash and later restart a random node, provided that at least two others are running."""
         if (index := self._any_running(spare=2)) is not None:
             self._count("crash")
             await self._crash_and_restart(index)
 
     async def _crash_and_restart(self, index: int, *, is_moving: bool = False) -> None:
-        if (directory := self._directories.get(index)) is not None:  # as it is now: unwritten data is lost
+        if (directory := self._directories.get(index)) is not None:  # Snapshot the disk: queued writes are lost.
             is_power_cut = self._rng.random() < 0.5
-            left = directory.after_power_cut(self._rng) if is_power_cut else directory.reopened()
+            snapshot = directory.after_power_cut(self._rng) if is_power_cut else directory.reopened()
         await self._cluster.crash(index)
         if directory is not None:
-            self._directories[index] = left
+            self._directories[index] = snapshot
         if is_moving:
             self._cluster.move(index)
         await asyncio.sleep(self._rng.expovariate(1 / 5))
         await self._cluster.restart(index)
 
     async def _leave(self) -> None:
+        """Shut down a random node gracefully and restart it after a random delay."""
         if (index := self._any_running(spare=2)) is not None:
             self._count("leave")
             await self._cluster.leave(index)
@@ -225,11 +236,13 @@ class Soak:
             await self._cluster.restart(index)
 
     async def _join(self) -> None:
+        """Add a node, unless the cluster is at its maximum size."""
         if len(self._cluster.nodes) < DEVICES_MAX:
             self._count("join")
             await self._cluster.join()
 
     async def _split(self) -> None:
+        """Split the cluster into random halves for a random duration."""
         self._count("split")
         names = [node.name for node in self._cluster.nodes]
         left = self._rng.sample(names, len(names) // 2)
@@ -241,6 +254,7 @@ class Soak:
         self._cluster.network.heal()
 
     async def _cut_one_way(self) -> None:
+        """Block one direction between two random nodes for a random duration."""
         self._count("one-way cut")
         one, other = self._rng.sample([node.name for node in self._cluster.nodes], 2)
         self._cluster.network.cut_one_way(one, other)
@@ -248,6 +262,7 @@ class Soak:
         self._cluster.network.heal()
 
     async def _slow_down(self) -> None:
+        """Add 300 ms of latency to a random node for a random duration."""
         self._count("slow device")
         name = self._rng.choice(self._cluster.nodes).name
         self._cluster.network.slow_down(name, 0.3)
@@ -255,6 +270,7 @@ class Soak:
         self._cluster.network.slow_down(name, 0.0)
 
     async def _stop(self) -> None:
+        """Pause a random node for a random duration, as SIGSTOP would."""
         self._count("stopped process")
         name = self._rng.choice(self._cluster.nodes).name
         self._cluster.network.freeze(name)
@@ -262,7 +278,7 @@ class Soak:
         self._cluster.network.thaw(name)
 
     async def _move(self) -> None:
-        """Another address, with or without a restart."""
+        """Give a random node a new address, with or without a restart."""
         if (index := self._any_running(spare=2)) is None:
             return
         if self._rng.random() < 0.5:
@@ -273,7 +289,7 @@ class Soak:
             await self._crash_and_restart(index, is_moving=True)
 
     async def _sleep(self) -> None:
-        """Suspended and resumed, perhaps on another network."""
+        """Suspend a random device and later resume it, possibly at a new address."""
         if (index := self._any_running(spare=2)) is None:
             return
         self._count("sleep")
@@ -285,6 +301,7 @@ class Soak:
         self._cluster.network.wake(name)
 
     async def _invalidate(self) -> None:
+        """Advance the external encoder's version through a random node."""
         if (index := self._any_running()) is not None:
             self._count("invalidation")
             self._version += 1
@@ -296,28 +313,32 @@ class Soak:
             await self._cluster.nodes[index].lookup.forget([digest_of(b"image %d" % self._rng.randrange(IMAGES))])
 
     def _any_running(self, spare: int = 0) -> int | None:
+        """Return the index of a random running node, or None unless at least `spare` others are running."""
         running = [index for index in range(len(self._cluster.nodes)) if self._cluster.is_running(index)]
         return self._rng.choice(running) if len(running) > spare else None
 
     # -- final checks -------------------------------------------------------------------------------------------
 
     async def _check_agreement(self) -> None:
+        """Wait for cluster state, rebalancing and directories to converge, and check that no stale entry remains."""
         nodes = self._cluster.nodes
         try:
             await self._cluster.until(self._agree, CONVERGES_WITHIN_S)
         except TimeoutError:
             alive = {n.name: sum(m.state is State.ALIVE for m in n.membership.all()) + 1 for n in nodes}
-            known = {n.name: {e: str(c.version) for e, c in n.versions.table.current().items()} for n in nodes}
-            self._break(f"no agreement {CONVERGES_WITHIN_S:g} s after the last fault: {alive} alive, versions {known}")
+            versions = {n.name: {e: str(c.version) for e, c in n.versions.table.current().items()} for n in nodes}
+            self._break(
+                f"no agreement {CONVERGES_WITHIN_S:g} s after the last fault: {alive} alive, versions {versions}"
+            )
         for node in nodes:
-            for held in [await node.store.read(key) for key in node.store.keys()]:  # noqa: SIM118
-                if held is None:
+            for payload in [await node.store.read(key) for key in node.store.keys()]:  # noqa: SIM118
+                if payload is None:
                     continue
-                if not node.versions.table.is_current(held.key.encoder):
-                    self._break(f"{node.name} still holds {held.key}")
-                if any(not other.order.allows(held) for other in nodes):
-                    self._break(f"{node.name} still holds {held.key}, which was removed")
-        await asyncio.sleep(2 * HOUSEKEEPING_S)  # so that each node notices the final ring
+                if not node.versions.table.is_current(payload.key.encoder):
+                    self._break(f"{node.name} still holds {payload.key}")
+                if any(not other.order.allows(payload) for other in nodes):
+                    self._break(f"{node.name} still holds {payload.key}, which was removed")
+        await asyncio.sleep(2 * HOUSEKEEPING_S)  # Let every node notice the final ring.
         try:
             await self._cluster.until(lambda: all(node.moving.is_done for node in nodes), CONVERGES_WITHIN_S)
         except TimeoutError:
@@ -329,47 +350,50 @@ class Soak:
         self._check_holders()
 
     def _check_holders(self) -> None:
-        """Check that owner and replica hold each key, if no device had to evict any.
+        """Check that every key is stored on all of its owners. The check is skipped if any node evicted entries.
 
-        A key on one device only may lack copies: its maker may have crashed while sending them.
+        A key that was never replicated is exempt, because its writer may have crashed while sending the replicas.
         """
         nodes = {node.id: node for node in self._cluster.nodes}
         if any(node.store.memory.evicted["capacity"] for node in nodes.values()):
             return
         self._count("check of every key's holders")
-        held = Counter(key for node in nodes.values() for key in node.store.keys())  # noqa: SIM118
+        replica_counts = Counter(key for node in nodes.values() for key in node.store.keys())  # noqa: SIM118
         for node in nodes.values():
             for key in node.store.keys():  # noqa: SIM118
-                if held[key] == 1 and key not in self._copied:
+                if replica_counts[key] == 1 and key not in self._copied:
                     continue
-                for holder in node.ring().holders(key):
-                    if key not in nodes[holder].store:
-                        self._break(f"{node.name} holds {key[:4].hex()}, and its holder {nodes[holder].name} does not")
+                for owner in node.ring().holders(key):
+                    if key not in nodes[owner].store:
+                        self._break(f"{node.name} holds {key[:4].hex()}, and its holder {nodes[owner].name} does not")
 
     async def _check_what_is_durable(self) -> None:
+        """Check that every node serves every write that was acknowledged as durable."""
         for node in self._cluster.nodes:
-            for kept in self._durable:
-                found = await node.lookup.get(kept.key)
-                if found is None or found.payload.data != kept.data:
-                    self._break(f"{node.name} does not answer {kept.key}, which was acknowledged as durable")
+            for payload in self._durable:
+                found = await node.lookup.get(payload.key)
+                if found is None or found.payload.data != payload.data:
+                    self._break(f"{node.name} does not answer {payload.key}, which was acknowledged as durable")
 
     async def _check_leases(self) -> None:
+        """Request new images on all nodes concurrently and check that at most one lease exists at a time."""
         nodes = self._cluster.nodes
         for number in range(LEASED_IMAGES):
             image = b"image that all want %d" % number
             key = self._model.key(digest_of(image))
-            asking = asyncio.gather(*(node.lookup.get(key, image) for node in nodes))
-            while not asking.done():
+            requests = asyncio.gather(*(node.lookup.get(key, image) for node in nodes))
+            while not requests.done():
                 if (leases := sum(node.desk.is_leased(key.packed) for node in nodes)) > 1:
                     self._break(f"{leases} leases to encode one image")
                 await asyncio.sleep(0.002)
-            await asking
+            await requests
             digest = digest_of(image)
             encoded = sum(digest in encoder.encoded for encoder in self._cluster.encoders if encoder is not None)
             self._count("image that all want at once")
             self._count("encode of such an image", encoded)
 
     def _agree(self) -> bool:
+        """Return whether all nodes agree on the ring, versions, tombstones, members and addresses."""
         nodes = self._cluster.nodes
         rings = {tuple(sorted(node.cluster()["ring"]["virtual_nodes"].items())) for node in nodes}
         current = {
@@ -382,20 +406,21 @@ class Soak:
         self._happened[what] = self._happened.get(what, 0) + times
 
     def _break(self, what: str) -> None:
+        """Record an invariant violation with the time and seed. Only the first one is reported."""
         if self._broken is None:
             now = asyncio.get_running_loop().time()
             self._broken = InvariantBroken(f"{what}, at {now:.3f} s (seed {self._seed})")
 
 
 async def _found(node: Node, key: FeatureKey) -> FoundFeatures | None:
-    """The features of `key` if `node` finds them at once; None also when some that may have them are silent."""
+    """Look up `key` without waiting for unresponsive peers. Return None on a miss, even an inconclusive one."""
     with contextlib.suppress(Unanswered):
         return await node.lookup.get(key, stream=PROGRAM, patience_s=0.0)
     return None
 
 
 def _made_elsewhere(image: bytes, version: int, encoder: str = USERS_ENCODER) -> payloads.Payload:
-    """A user's own features of an image, different for each version."""
+    """Return a deterministic payload, different for each version, that stands for client-computed features."""
     key = FeatureKey(digest_of(image), EncoderIdentity.declared(encoder, str(version)))
     digest = digest_of(image + b" %d" % version)
     return payloads.encode(np.frombuffer(digest, np.uint8).astype(np.float32).reshape(4, 8) + 1, key)

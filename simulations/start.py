@@ -1,4 +1,4 @@
-"""The start of `edgecache-sim`, before its imports."""
+"""The `edgecache-sim` entry point, which handles Ctrl-C while the simulator is being imported."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from ..common.interrupts import ending_at_once
 
 
 def main() -> int:
-    """Run the command line; 130 if Ctrl-C interrupts the imports."""
+    """Run the command line and return its exit status. Ctrl-C during the imports exits with status 130."""
     with ending_at_once():
         from .cli import main as run
     return run()

@@ -1,4 +1,4 @@
-"""Reads the columns of a table as programs, people and spreadsheets save it: CSV, JSON, web servers' logs, Parquet."""
+"""Reads named columns from CSV, JSON Lines, Parquet and web server access logs."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from .cells import UNITS, Numbers, Times, is_time
 
 SEPARATORS = (",", ";", "\t", "|")
 HEAD_LINES = 50
-"""A heading is among the first so many lines: titles, and what a program says of its export, may stand above it."""
-# What others call a column, the likeliest first; without blanks, underscores and capitals.
+"""The number of lines to search for a header, since an export may begin with a title or other preamble."""
+# Alternative column names in order of preference, normalized to lowercase without separators.
 _ALSO_CALLED = {
     "time": ("timestamp", "ts", "@timestamp", "datetime", "timelocal", "timeiso8601"),
     "device": (
@@ -44,32 +44,35 @@ Row = tuple[int, Sequence[str]]
 
 
 def is_path(text: str) -> bool:
-    """Whether `text` names a file, and no workload."""
+    """Return whether `text` looks like a file path rather than a workload name."""
     return "." in text or "/" in text or "\\" in text
 
 
 class Table:
-    """The columns `required` and, where there are any, `optional` of a file; the first one is the time.
+    """Reads the `required` and `optional` columns of a file. The first required column is the timestamp.
 
-    A heading names them, in any order and among others. Without one they stand in this order.
+    A header may list the columns in any order and include others. Without a header they must be in the given order.
     """
 
     def __init__(self, path: Path, required: Sequence[str], optional: Sequence[str]) -> None:
         self.path = path
         self.names = (*required, *optional)
         self.called: Sequence[str] = self.names
-        """What the file calls each column, "" for one that it lacks; as `names` if it has no heading."""
+        """Each column's name in the file, or "" if it is absent. Equal to `names` if there is no header."""
         self.numbers = Numbers(",")
         self.times = Times(self.numbers)
         self.first_line = 0
-        """The line of the first row, once it is read."""
+        """The line number of the first data row, once it has been read."""
         self._required = len(required)
         self._shown = ",".join(required) + "".join(f"[,{name}]" for name in optional)
 
     def rows(self) -> Iterator[Row]:
-        """The line of each row and its cells, "" where there is none. InvalidValue names the file and the line.
+        """Yield the line number and cells of each row, with "" for missing cells.
 
-        `numbers` and `times` read the cells from the first row on.
+        The `numbers` and `times` parsers are configured for the file before the first row is yielded.
+
+        Raises:
+            InvalidValue: If the file is unreadable or malformed. The message includes the file and line.
         """
         try:
             rows = self._parquet() if self.path.name.lower().endswith(".parquet") else self._text()
@@ -81,15 +84,15 @@ class Table:
             raise InvalidValue(f"{self.path}: {getattr(error, 'strerror', None) or error}") from error
 
     def _text(self) -> Iterator[Row]:
-        """What the first line looks like decides, since logs have names of any kind."""
+        """Yield the rows of a plain or gzipped text file. The format is detected from the content, not the name."""
         with self.path.open("rb") as start:
             magic = start.read(4)
         if magic == _WORKBOOK:
             raise InvalidValue(f"{self.path}: a workbook or an archive: save the table as CSV")
-        opened: Any = gzip.open if magic.startswith(_GZIP) else open
-        with opened(self.path, "rb") as start:
+        open_file: Any = gzip.open if magic.startswith(_GZIP) else open
+        with open_file(self.path, "rb") as start:
             encoding = encoding_of(start.read(4))
-        with opened(self.path, "rt", newline="", encoding=encoding, errors=errors_of(encoding)) as file:
+        with open_file(self.path, "rt", newline="", encoding=encoding, errors=errors_of(encoding)) as file:
             head = list(itertools.islice(file, HEAD_LINES))
             file.seek(0)
             first = next(filter(str.strip, head), "")
@@ -100,21 +103,21 @@ class Table:
             else:
                 yield from self._csv(file, head)
 
-    # -- Lines that say what is what ------------------------------------------------------------------------------
+    # -- JSON Lines and access logs - ------------------------------------------------------------------------------
 
     def _json(self, file: TextIO) -> Iterator[Row]:
-        """An object without all required columns is no request: programs log other things, too."""
+        """Yield rows from JSON Lines. Objects that lack a required column are skipped as unrelated log events."""
         pickers: dict[tuple[str, ...], Any] = {}
         try:
-            for line, found in log_lines.json_objects(file):
-                if (keys := tuple(found)) not in pickers:
-                    places = self._places(keys)
-                    is_request = -1 not in places[: self._required]
+            for line, event in log_lines.json_objects(file):
+                if (keys := tuple(event)) not in pickers:
+                    indices = self._places(keys)
+                    is_request = -1 not in indices[: self._required]
                     if is_request and not any(pickers.values()):
-                        self._read_cells(",", keys[places[0]])
-                    pickers[keys] = itemgetter(*places) if is_request else None
+                        self._read_cells(",", keys[indices[0]])
+                    pickers[keys] = itemgetter(*indices) if is_request else None
                 if (pick := pickers[keys]) is not None:
-                    yield line, ["" if cell is None else str(cell) for cell in pick((*found.values(), None))]
+                    yield line, ["" if cell is None else str(cell) for cell in pick((*event.values(), None))]
         except ValueError as error:
             raise error if isinstance(error, InvalidValue) else InvalidValue(f"{self.path}, {error}") from None
         if pickers and not any(pickers.values()):
@@ -133,89 +136,100 @@ class Table:
     # -- CSV ------------------------------------------------------------------------------------------------------
 
     def _csv(self, file: TextIO, head: Sequence[str]) -> Iterator[Row]:
-        separator, heading_line, places = self._layout(head)
+        separator, header_line, indices = self._layout(head)
         first = next(filter(str.strip, head), "").strip()
-        if first and not heading_line and not any(map(str.isdigit, first)):  # no row is without a time
-            shown = self._shown.replace("digest", "image")  # which takes both
-            raise InvalidValue(f"{self.path}: its heading is {first[:80]!r}: call the columns {shown}")
+        if first and not header_line and not any(map(str.isdigit, first)):  # A data row would have a timestamp.
+            expected = self._shown.replace("digest", "image")  # An image column accepts names and digests.
+            raise InvalidValue(f"{self.path}: its heading is {first[:80]!r}: call the columns {expected}")
         reader = csv.reader(file, delimiter=separator)
         try:
-            yield from self._cells(reader, heading_line, places)
+            yield from self._cells(reader, header_line, indices)
         except csv.Error as error:
             raise InvalidValue(f"{self.path}, line {reader.line_num}: {error}") from None
 
     def _layout(self, head: Sequence[str]) -> tuple[str, int, list[int]]:
-        """The separator, the line of the heading, 0 if there is none, and the place of each column."""
-        without = ",", 0, list(range(len(self.names)))
+        """Return the CSV separator, the header's line number (0 if there is none) and the index of each column."""
+        headerless = ",", 0, list(range(len(self.names)))
         for separator in SEPARATORS:
             reader = csv.reader(head, delimiter=separator)
             try:
                 for number, row in enumerate(filter(_has_text, reader)):
-                    if (places := self._heading(row)) is not None:
+                    if (indices := self._heading(row)) is not None:
                         line = reader.line_num
-                        self._read_cells(separator, row[places[0]])
+                        self._read_cells(separator, row[indices[0]])
                         if separator != ",":
-                            self.numbers.learn(below[places[0]] for below in reader if len(below) > places[0])
-                        return separator, line, places
+                            self.numbers.learn(sample[indices[0]] for sample in reader if len(sample) > indices[0])
+                        return separator, line, indices
                     if number == 0 and separator != "," and len(row) >= self._required and is_time(row[0]):
-                        without = separator, 0, without[2]
-            except csv.Error:  # it is told when the rows are read
+                        headerless = separator, 0, headerless[2]
+            except csv.Error:  # Reported later, when the rows are read.
                 continue
-        self._read_cells(without[0], "")
-        return without
+        self._read_cells(headerless[0], "")
+        return headerless
 
     def _read_cells(self, separator: str, time: str) -> None:
+        """Create the number and time parsers for the file's separator and the unit in its time column's name."""
         self.numbers = Numbers(separator)
         self.times = Times(self.numbers, _unit_of(time)[1])
 
     def _heading(self, row: Sequence[str]) -> list[int] | None:
-        """The place of each column, -1 for none, if `row` names them; else None. InvalidValue for half a heading."""
-        places = self._places(row)
-        if -1 in places[: self._required]:
-            if len(places) - places.count(-1) > 1:
+        """Return the index of each column (-1 if absent), or None if `row` is not a header.
+
+        Raises `InvalidValue` if `row` names several known columns but lacks a required one.
+        """
+        indices = self._places(row)
+        if -1 in indices[: self._required]:
+            if len(indices) - indices.count(-1) > 1:
                 self._lacks(row)
             return None
-        return places
+        return indices
 
     def _places(self, row: Sequence[str]) -> list[int]:
-        """The place of each column in a heading, -1 for one that it lacks. InvalidValue if two are called alike."""
+        """Return the index of each column in `row` (-1 if absent), and set `header_names` if all required ones exist.
+
+        Raises `InvalidValue` if a column appears more than once.
+        """
         cells = [_plain(cell) for cell in row]
-        places = []
+        indices = []
         for name in self.names:
-            named = [_plain(_unit_of(cell)[0]) for cell in row] if name == self.names[0] else cells
-            called = next((one for one in (name, *_ALSO_CALLED.get(name, ())) if one in named), None)
-            if called is not None and named.count(called) > 1:
-                raise InvalidValue(f"{self.path}: {named.count(called)} columns are called {called}")
-            places.append(-1 if called is None else named.index(called))
-        if -1 not in places[: self._required]:
-            self.called = ["" if place < 0 else cells[place] for place in places]
-        return places
+            candidates = [_plain(_unit_of(cell)[0]) for cell in row] if name == self.names[0] else cells
+            matched = next((alias for alias in (name, *_ALSO_CALLED.get(name, ())) if alias in candidates), None)
+            if matched is not None and candidates.count(matched) > 1:
+                raise InvalidValue(f"{self.path}: {candidates.count(matched)} columns are called {matched}")
+            indices.append(-1 if matched is None else candidates.index(matched))
+        if -1 not in indices[: self._required]:
+            self.called = ["" if index < 0 else cells[index] for index in indices]
+        return indices
 
     def _lacks(self, row: Sequence[str]) -> NoReturn:
-        places = self._places(row)
-        missing = next(name for name, place in zip(self.names, places, strict=True) if place < 0)
-        there = ", ".join(" ".join(cell.split()) for cell in row if cell.strip())
-        raise InvalidValue(f"{self.path}: there is no column {missing}; it has {there[:200]}")
+        indices = self._places(row)
+        missing = next(name for name, index in zip(self.names, indices, strict=True) if index < 0)
+        available = ", ".join(" ".join(cell.split()) for cell in row if cell.strip())
+        raise InvalidValue(f"{self.path}: there is no column {missing}; it has {available[:200]}")
 
     def _cells(self, reader: Any, heading_line: int, places: list[int]) -> Iterator[Row]:
-        heading: list[str] = []
+        """Yield the cells at `indices` from each CSV row after the header.
+
+        Raises `InvalidValue` for a malformed row.
+        """
+        header: list[str] = []
         while reader.line_num < heading_line:
-            heading = next(reader)
-        width = len(heading) or len(self.names)
-        first, least = places[0], max(places[: self._required]) + 1
-        pick = itemgetter(*places)  # from a row with one more cell, an empty one, for a column that is not there
+            header = next(reader)
+        width = len(header) or len(self.names)
+        first, width_min = places[0], max(places[: self._required]) + 1
+        pick = itemgetter(*places)  # Index -1 selects the empty cell appended to each row below.
         for row in reader:
             if len(row) != width or not row[first] or row[first].isspace():
                 if not _has_text(row):
                     continue
                 while len(row) > width and not row[-1].strip():
                     row.pop()
-                if not least <= len(row) <= width:
-                    shown = ",".join(row)[:80]
-                    expected = f"not the {width} cells of the heading" if heading else f"not {self._shown}"
-                    raise InvalidValue(f"{self.path}, line {reader.line_num}: {shown!r} is {expected}")
+                if not width_min <= len(row) <= width:
+                    excerpt = ",".join(row)[:80]
+                    expected = f"not the {width} cells of the heading" if header else f"not {self._shown}"
+                    raise InvalidValue(f"{self.path}, line {reader.line_num}: {excerpt!r} is {expected}")
                 row += [""] * (width - len(row))
-            if row == heading:  # again, where files were joined
+            if row == header:  # Concatenated files repeat the header.
                 continue
             row.append("")
             yield reader.line_num, pick(row)
@@ -223,7 +237,7 @@ class Table:
     # -- Parquet --------------------------------------------------------------------------------------------------
 
     def _parquet(self) -> Iterator[Row]:
-        """Rows count as lines, from 1. Cells may be numbers, dates, texts or bytes."""
+        """Yield the rows of a Parquet file, numbered from 1, with every cell converted to a string."""
         try:
             arrow: Any = importlib.import_module("pyarrow")
             parquet: Any = importlib.import_module("pyarrow.parquet")
@@ -233,16 +247,16 @@ class Table:
             ) from error
         try:
             file = parquet.ParquetFile(self.path)
-            there = file.schema_arrow.names
-            places = self._heading(there) or self._lacks(there)
-            self._read_cells(",", there[places[0]])
+            header = file.schema_arrow.names
+            indices = self._heading(header) or self._lacks(header)
+            self._read_cells(",", header[indices[0]])
             line = 0
-            for batch in file.iter_batches(columns=[there[place] for place in places if place >= 0]):
-                columns = [_texts(arrow, batch.column(there[place])) if place >= 0 else None for place in places]
+            for batch in file.iter_batches(columns=[header[index] for index in indices if index >= 0]):
+                columns = [_texts(arrow, batch.column(header[index])) if index >= 0 else None for index in indices]
                 for cells in zip(*(column or [""] * len(batch) for column in columns), strict=True):
                     line += 1
                     yield line, cells
-        except ValueError as error:  # pyarrow raises it if the file is not Parquet, or damaged
+        except ValueError as error:  # Raised by pyarrow for a corrupt or non-Parquet file.
             raise error if isinstance(error, InvalidValue) else InvalidValue(f"{self.path}: {error}") from None
 
 
@@ -255,13 +269,13 @@ def _plain(cell: str) -> str:
 
 
 def _unit_of(cell: str) -> tuple[str, str | None]:
-    """A column's name without its unit, and the unit: `time_ms`, `Time (ms)`."""
+    """Split a header such as `time_ms` or `Time (ms)` into its name and its unit, which may be None."""
     name = " ".join(cell.lower().split())
-    found = _UNIT.fullmatch(name)
-    return (found[1], found[2]) if found is not None else (name, None)
+    match = _UNIT.fullmatch(name)
+    return (match[1], match[2]) if match is not None else (name, None)
 
 
 def _texts(arrow: Any, column: Any) -> list[str]:
-    if arrow.types.is_timestamp(column.type):  # Python's dates end at microseconds
+    if arrow.types.is_timestamp(column.type):  # `datetime` has only microsecond resolution.
         column = column.cast(arrow.timestamp("us", column.type.tz), safe=False)
     return ["" if cell is None else cell.hex() if isinstance(cell, bytes) else str(cell) for cell in column.to_pylist()]

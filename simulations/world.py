@@ -1,4 +1,4 @@
-"""One run of a scenario on real nodes, with requests, faults, and a check of every answer."""
+"""Runs a scenario on real nodes, injecting faults and verifying every response."""
 
 from __future__ import annotations
 
@@ -37,16 +37,16 @@ from .workloads.catalogue import workload
 from .workloads.log import read_log
 from .workloads.requests import HOUR_S, Requests
 
-# With an image, waiting for others takes a share of an encode (`node/peers/cost.py`); without one, peers have 2 s. A
-# device that takes longer than this besides encoding hangs.
+# A request counts as hung after this long, not including encoding. A get with an image waits for peers for a fraction
+# of the encode time, and a get without one for up to 2 s.
 DEADLINE_S = 4.0
 CONVERGES_WITHIN_S = 90.0
-# Each device has one program that sends its requests: the stream that HTTP assumes for them (`docs/eviction.md`).
+# Each device has one local client. This is the stream ID that the HTTP API would give it (see `docs/eviction.md`).
 PROGRAM = "127.0.0.1"
 
 
 class InvariantBroken(EdgeCacheError):
-    """A promise was broken."""
+    """A simulated cluster violated one of its guarantees."""
 
 
 _ANSWERS = {
@@ -60,12 +60,15 @@ _ANSWERS = {
 
 def simulate(
     scenario: Scenario,
-    progress: Callable[[float, str], None] = lambda share, what: None,
+    progress: Callable[[float, str], None] = lambda fraction, status: None,
     requests: Requests | None = None,
 ) -> Record:
-    """Run `scenario` and report to `progress`. InvariantBroken names the seed.
+    """Run `scenario` on virtual time and return its measurements.
 
-    `requests` replace those of the scenario.
+    `progress` receives the completed fraction and a status text. If given, `requests` replaces the scenario's workload.
+
+    Raises:
+        InvariantViolation: If a check fails. The message includes the seed.
     """
     give_buffers_no_used_memory()
     world = World(scenario, requests_of(scenario) if requests is None else requests, progress)
@@ -75,7 +78,7 @@ def simulate(
 
 @contextmanager
 def _logging_nothing() -> Iterator[None]:
-    """Silence the nodes' log: failures are intended here."""
+    """Suppress the nodes' log messages, since failures are injected on purpose."""
     logger = logging.getLogger("edgecache")
     before = logger.level
     logger.setLevel(logging.CRITICAL)
@@ -86,30 +89,30 @@ def _logging_nothing() -> Iterator[None]:
 
 
 def requests_of(scenario: Scenario) -> Requests:
-    """The requests of the scenario's devices."""
+    """Generate the scenario's synthetic requests, or read them from its log."""
     if not scenario.is_log:
-        made = workload(scenario.workload, scenario.parameters)
-        return made.requests(scenario.devices, scenario.hours, np.random.default_rng([scenario.seed, 1]))
+        generator = workload(scenario.workload, scenario.parameters)
+        return generator.requests(scenario.devices, scenario.hours, np.random.default_rng([scenario.seed, 1]))
     recorded = read_log(Path(scenario.workload))
     is_within = recorded.times < scenario.hours * HOUR_S
-    # If a log has more devices than the scenario, several of them share one.
-    of = recorded.devices[is_within] % scenario.devices
-    return replace(recorded, times=recorded.times[is_within], devices=of, images=recorded.images[is_within])
+    # If the log has more devices than the scenario, map several of them to each node.
+    device_ids = recorded.devices[is_within] % scenario.devices
+    return replace(recorded, times=recorded.times[is_within], devices=device_ids, images=recorded.images[is_within])
 
 
 class World:
-    """The cluster, its site's cloud, the requests, and the actions that faults may take."""
+    """A running simulation: the cluster, its cloud, its workload and the operations that faults use."""
 
     def __init__(
         self,
         scenario: Scenario,
         requests: Requests,
-        progress: Callable[[float, str], None] = lambda share, what: None,
+        progress: Callable[[float, str], None] = lambda fraction, status: None,
         *,
         device: Device | None = None,
         ids: Sequence[str] = (),
     ) -> None:
-        """`device` and `ids` can be those of real nodes, for a comparison."""
+        """Set up a simulation. Pass the `device` profile and `ids` of real nodes to compare it with a real cluster."""
         if not len(requests):
             raise InvalidValue(f"{scenario.workload} has no request within {scenario.hours:g} h")
         self.devices = scenario.nodes
@@ -137,7 +140,7 @@ class World:
             pack=lambda index: self._model(self._versions[index]).pack,
             delegate=Delegate.ALWAYS if scenario.helper else Delegate.NEVER,
         )
-        # An image is its own digest here. One that may travel has its size, too.
+        # A simulated image is just its digest. Pad it to a realistic size if it may be sent to the helper.
         self._rest_of_image = bytes(max(0, scenario.image_bytes - DIGEST_BYTES)) if scenario.helper else b""
         count = len(requests)
         self.record = Record(scenario, requests, np.full(count, -1, np.int8), np.zeros(count))
@@ -150,7 +153,7 @@ class World:
     # -- the run ------------------------------------------------------------------------------------------------
 
     async def run(self) -> Record:
-        """Answer all requests, and wait until the faults have ended."""
+        """Replay the workload with the scenario's faults, check recovery, and return the measurements."""
         async with self.cluster as cluster:
             for index in range(self.devices):
                 cluster.network.host(f"n{index}").access.extra_delay_s = self._kind(index).message_s
@@ -170,25 +173,26 @@ class World:
         return self.record
 
     async def _ask_all(self) -> None:
-        """Send each request at its time, even if earlier ones wait."""
+        """Send each request at its scheduled time without waiting for earlier responses (open-loop load)."""
         loop = asyncio.get_running_loop()
         times = self._requests.times.tolist()
-        asking: Tasks[None] = Tasks()
-        for number, at in enumerate(times):
+        in_flight: Tasks[None] = Tasks()
+        for index, at in enumerate(times):
             wait_s = self._started_at + at - loop.time()
             if wait_s > 0:
                 await asyncio.sleep(wait_s)
             if self._broken is not None:
                 raise self._broken
-            asking.start(self._ask(number))
-            if number % 256 == 0:
-                self._progress(at / times[-1] if times[-1] else 1.0, f"{at / HOUR_S:.1f} h, {number:,} requests")
-        while asking:
-            await asyncio.wait(tuple(asking))
+            in_flight.start(self._ask(index))
+            if index % 256 == 0:
+                self._progress(at / times[-1] if times[-1] else 1.0, f"{at / HOUR_S:.1f} h, {index:,} requests")
+        while in_flight:
+            await asyncio.wait(tuple(in_flight))
         if self._broken is not None:
             raise self._broken
 
     async def _ask(self, number: int) -> None:
+        """Send request `index` of the workload, verify the response, and record its outcome and latency."""
         device = int(self._requests.devices[number])
         if not self.cluster.is_running(device):
             self.record.answers[number] = Answer.DOWN
@@ -197,27 +201,27 @@ class World:
         key = self._key(int(self._requests.images[number]), version)
         loop = asyncio.get_running_loop()
         sent_at = loop.time()
-        answer = Answer.FAILED
+        outcome = Answer.FAILED
         found, failure = None, None
         try:
             found = await node.lookup.get(key, key.digest + self._rest_of_image, stream=PROGRAM)
         except EncoderUnavailable:
             pass
-        except Exception as error:  # any error must name the seed
+        except Exception as error:  # Report every error together with the seed.
             failure = error
-        took_s = loop.time() - sent_at
+        elapsed_s = loop.time() - sent_at
         if self.cluster.nodes[device] is not node or not self.cluster.is_running(device):
             self.record.answers[number] = Answer.DOWN
             return
         if failure is not None:
             self._break(f"device {device} raised {failure!r}")
         if found is not None:
-            answer = _ANSWERS[found.source]
+            outcome = _ANSWERS[found.source]
             self._check(found, key, version)
-        if took_s > DEADLINE_S + (WAITING_IMAGES_MAX + 1) * self._device.encode_s[self._scenario.model]:
-            self._break(f"device {device} waited {took_s:.2f} s for an answer")
-        self.record.answers[number] = answer
-        self.record.latencies[number] = took_s + self._device.answer_s
+        if elapsed_s > DEADLINE_S + (WAITING_IMAGES_MAX + 1) * self._device.encode_s[self._scenario.model]:
+            self._break(f"device {device} waited {elapsed_s:.2f} s for an answer")
+        self.record.answers[number] = outcome
+        self.record.latencies[number] = elapsed_s + self._device.answer_s
 
     async def _sample(self) -> None:
         while True:
@@ -225,6 +229,7 @@ class World:
             self._read_meter()
 
     def _read_meter(self) -> None:
+        """Append the current resource usage totals to the record."""
         hosts = self._hosts()
         self.record.meters.append(
             Meter(
@@ -242,11 +247,12 @@ class World:
         return [self.cluster.network.host(f"n{index}") for index in range(self.devices)]
 
     def _encodes(self) -> list[int]:
-        """Encodes by device, those of earlier boots included."""
-        now = [len(encoder.encoded) if encoder is not None else 0 for encoder in self.cluster.encoders]
-        return [before + made for before, made in zip(self._encoded_before, now, strict=True)]
+        """Return the number of images that each device has encoded, including before upgrades."""
+        current = [len(encoder.encoded) if encoder is not None else 0 for encoder in self.cluster.encoders]
+        return [before + count for before, count in zip(self._encoded_before, current, strict=True)]
 
     async def _end(self, faults: list[asyncio.Task[None]]) -> None:
+        """Cancel the fault tasks, record their errors, and restore the network and all devices."""
         for name, fault in zip(self._scenario.faults, faults, strict=True):
             if fault.done() and (error := fault.exception()) is not None:
                 self._break(f"{name} raised {error!r}")
@@ -266,23 +272,24 @@ class World:
         self.record.bytes_received = np.array([host.bytes_received for host in hosts], np.int64)
         self.record.delegated = sum(node.stats.delegated_out for node in self.cluster.nodes)
         self.record.evictions = sum(node.store.memory.evictions for node in self.cluster.nodes)
-        ahead = [it for node in self.cluster.nodes for it in node.counters()["prefetch"].values()]
-        self.record.fetched_ahead = sum(it["issued"] for it in ahead)
-        self.record.fetched_in_time = sum(it["used"] for it in ahead)
+        prefetch = [counts for node in self.cluster.nodes for counts in node.counters()["prefetch"].values()]
+        self.record.fetched_ahead = sum(counts["issued"] for counts in prefetch)
+        self.record.fetched_in_time = sum(counts["used"] for counts in prefetch)
 
     def _key(self, image: int, version: str) -> FeatureKey:
+        """Return the cache key of image number `image` under an encoder version, memoizing the result."""
         key = self._keys.get((image, version))
         if key is None:
             key = self._keys[image, version] = self._model(version).key(self._requests.digest(image))
         return key
 
     def _model(self, version: str) -> FeatureModel:
+        """Return the feature model for an encoder version, creating it on first use."""
         if version not in self._models:
             self._models[version] = FeatureModel(*MODELS[self._scenario.model], version=version)
         return self._models[version]
 
     def _kind(self, index: int) -> Device:
-        """The kind of the device with that index."""
         return self._device if index < self._scenario.devices else self._scenario.profile_of(index)
 
     def _encoder(self, index: int) -> DeviceEncoder | None:
@@ -303,12 +310,14 @@ class World:
     # -- invariants ---------------------------------------------------------------------------------------------
 
     def _check(self, found: FoundFeatures, key: FeatureKey, version: str) -> None:
+        """Record a violation unless `found` has the requested key and the expected features."""
         if found.payload.key != key:
             self._break(f"{found.node} answered {found.payload.key} for {key}")
         elif not self._model(version).made(found.payload, key.digest):
             self._break(f"{found.node} answered other features than those of {key}")
 
     async def _check_convergence(self) -> None:
+        """Raise `InvariantViolation` unless the nodes agree on members and ring and store no invalidated entries."""
         try:
             await self.cluster.until(self.cluster.has_met, CONVERGES_WITHIN_S)
         except TimeoutError:
@@ -317,65 +326,66 @@ class World:
         if len(rings) != 1:
             self._break(f"{len(rings)} different rings after the last fault")
         for node in self.cluster.nodes:
-            for held in node.store.memory:
-                if not node.versions.table.is_current(held.key.encoder):
-                    self._break(f"{node.name} still holds {held.key}")
+            for payload in node.store.memory:
+                if not node.versions.table.is_current(payload.key.encoder):
+                    self._break(f"{node.name} still holds {payload.key}")
         if self._broken is not None:
             raise self._broken
 
     def _break(self, what: str) -> None:
+        """Record an invariant violation with the time and seed. Only the first one is reported."""
         if self._broken is None:
             seed = self._scenario.seed
             self._broken = InvariantBroken(f"{what}, {self._now():.3f} s after the start (--seed {seed})")
 
-    # -- actions of faults --------------------------------------------------------------------------------------
+    # -- fault injection -- --------------------------------------------------------------------------------------
 
     async def wait(self, *, minutes: float) -> None:
-        """Let time pass."""
+        """Sleep for `minutes` of virtual time."""
         await asyncio.sleep(minutes * 60)
 
     async def any_running_device(self) -> int:
-        """A running device, as soon as there is one."""
+        """Return the index of a random running device, waiting for one if all are down."""
         while not (running := [index for index in range(self.devices) if self.cluster.is_running(index)]):
             await self.wait(minutes=0.1)
         return self.rng.choice(running)
 
     async def crash(self, device: int) -> None:
-        """Cut the device's power; another fault may have done so before."""
+        """Cut the device's power, unless it is already down."""
         if self.cluster.is_running(device):
             await self.cluster.crash(device)
 
     async def leave(self, device: int) -> None:
-        """Shut the device down if it is on."""
+        """Shut the device down gracefully, unless it is already down."""
         if self.cluster.is_running(device):
             await self.cluster.leave(device)
 
     async def restart(self, device: int) -> None:
-        """Switch the device on again."""
+        """Start the device, unless it is already running."""
         if not self.cluster.is_running(device):
             await self.cluster.restart(device)
 
     def upgrade(self, device: int, version: str) -> None:
-        """Give the device, which is off, another version of the encoder."""
-        former = self.cluster.encoders[device]
-        self._encoded_before[device] += len(former.encoded) if former is not None else 0
+        """Install another encoder version on a device that is down."""
+        previous = self.cluster.encoders[device]
+        self._encoded_before[device] += len(previous.encoded) if previous is not None else 0
         self._versions[device] = version
         self.cluster.encoders[device] = self._encoder(device)
 
     async def invalidate_all_but(self, version: str) -> None:
-        """Declare on one node that only this version of the encoder is valid."""
+        """Invalidate every encoder version except `version`, through a random node."""
         device = await self.any_running_device()
         await self.cluster.nodes[device].invalidate(self._model(version).identity.name, version)
 
     def cut_into_halves(self) -> None:
-        """Cut the two halves of the devices off from each other."""
+        """Partition the devices into two random halves."""
         shuffled = self.rng.sample(range(self.devices), self.devices)
         for one in shuffled[: self.devices // 2]:
             for other in shuffled[self.devices // 2 :]:
                 self.cluster.network.cut(f"n{one}", f"n{other}")
 
     def heal(self) -> None:
-        """Let all devices reach each other again."""
+        """End all network partitions."""
         self.cluster.network.heal()
 
     def slow_down(self, device: int, extra_delay_s: float) -> None:

@@ -1,1 +1,1 @@
-"""Features in an object store: the names of its objects, and packs of many features."""
+"""Object storage for features: backends, object naming and the pack file format."""

@@ -1,8 +1,8 @@
-"""Settings for Amazon S3 that the library lacks: the profiles in ~/.aws, and the region that a bucket is in.
+"""AWS profile support and bucket region discovery, which obstore lacks.
 
-The library (obstore) itself reads all settings in the environment: keys, endpoint, region, roles of containers and of
-the machine. It knows no profiles. This module reads a profile that has keys, and leaves one that signs in (SSO), takes
-on a role or runs a program for its keys to boto3.
+obstore reads keys, endpoints, regions and container or instance roles from the environment, but ignores ~/.aws. This
+module reads profiles with static keys and delegates those that use SSO, an assumed role or a credential process to
+boto3.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from obstore.store import S3Config, S3Credential
 
 PROFILE_USUAL = "default"
-# The library asks for new credentials when theirs have less than 5 min left. So it uses each for 5 min, and then gets
-# what some tool has renewed in the file by now, or boto3 by SSO (15 min before its end).
+# obstore refreshes credentials that expire within 5 minutes, so this TTL causes a refresh every 5 minutes. That picks
+# up keys rotated in the file and SSO credentials, which boto3 renews 15 minutes before they expire.
 CREDENTIALS_LAST_S = 600
 REGION_TIMEOUT_S = 5.0
 
@@ -35,46 +35,50 @@ _KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _ROLES = ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI")
 _ENDPOINTS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _REGIONS = ("AWS_REGION", "AWS_DEFAULT_REGION")
-_AMAZON = "https://s3.us-east-1.amazonaws.com"  # knows the region of every bucket
-# A profile with one of these needs more than keys.
+_AMAZON = "https://s3.us-east-1.amazonaws.com"  # Reports the region of any bucket.
+# A profile with any of these settings requires boto3.
 _SIGNS_IN = ("role_arn", "sso_session", "sso_start_url", "credential_process", "login_session")
 
 _log = logging.getLogger(__name__)
 
 
 def s3_options(environment: Mapping[str, str]) -> tuple[S3Config, Callable[[], S3Credential] | None]:
-    """The library's settings beside the environment, and a source of credentials; None if the library has its own.
+    """Return the S3 settings and credential provider from the AWS profile. A provider of None selects obstore's own.
 
-    A profile counts if AWS_PROFILE names it, or if it is the default one and the environment has no credentials.
-    InvalidValue if there can be none.
+    The profile is the one named by AWS_PROFILE, or the default profile if the environment has no credentials.
+
+    Raises:
+        InvalidValue: If a setting is malformed or no source of credentials is available.
     """
     _check(environment)
     has_keys = any(map(environment.get, _KEYS)) or _is_true(environment, "AWS_SKIP_SIGNATURE")
-    has_any = has_keys or any(map(environment.get, _ROLES))
-    named = environment.get("AWS_PROFILE") or environment.get("AWS_DEFAULT_PROFILE")
-    if named is None and has_any:
+    has_credentials = has_keys or any(map(environment.get, _ROLES))
+    explicit_name = environment.get("AWS_PROFILE") or environment.get("AWS_DEFAULT_PROFILE")
+    if explicit_name is None and has_credentials:
         return {}, None
-    profile = _profile(environment, named or PROFILE_USUAL)
-    if named is not None and not profile and not has_any:
-        raise InvalidValue(f"AWS_PROFILE: no profile {named[:80]!a} in {' or '.join(map(str, _files(environment)))}")
-    provider = None if has_keys else _provider(environment, profile, named)
-    if not has_any and provider is None and _is_true(environment, "AWS_EC2_METADATA_DISABLED"):
+    profile = _profile(environment, explicit_name or PROFILE_USUAL)
+    if explicit_name is not None and not profile and not has_credentials:
+        raise InvalidValue(
+            f"AWS_PROFILE: no profile {explicit_name[:80]!a} in {' or '.join(map(str, _files(environment)))}"
+        )
+    provider = None if has_keys else _provider(environment, profile, explicit_name)
+    if not has_credentials and provider is None and _is_true(environment, "AWS_EC2_METADATA_DISABLED"):
         raise InvalidValue("no credentials for S3: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE")
-    return _place(environment, profile) if named is not None or provider is not None else {}, provider
+    return _place(environment, profile) if explicit_name is not None or provider is not None else {}, provider
 
 
 def region_of(bucket: str, endpoint: str | None, environment: Mapping[str, str]) -> str | None:
-    """The region of `bucket`, which S3 gives to anybody who asks; None if it does not. Blocks.
+    """Look up the region of `bucket` with a blocking, unsigned HEAD request. Return None if that fails.
 
-    `endpoint` is that of a profile; None means the environment's, or Amazon's own.
+    If `endpoint` is None, the request goes to the endpoint in the environment, or else to Amazon S3.
     """
     endpoint = endpoint or next(filter(None, map(environment.get, _ENDPOINTS)), _AMAZON)
     request = urllib.request.Request(f"{endpoint.rstrip('/')}/{bucket}", method="HEAD")
     try:
-        trusted = ssl.create_default_context(cafile=environment.get("AWS_CA_BUNDLE"))
-        with urllib.request.urlopen(request, timeout=REGION_TIMEOUT_S, context=trusted) as answer:
-            headers = answer.headers
-    except urllib.error.HTTPError as error:  # as expected, since the request is not signed
+        context = ssl.create_default_context(cafile=environment.get("AWS_CA_BUNDLE"))
+        with urllib.request.urlopen(request, timeout=REGION_TIMEOUT_S, context=context) as response:
+            headers = response.headers
+    except urllib.error.HTTPError as error:  # Expected for an unsigned request.
         headers = error.headers
     except (OSError, ValueError):
         return None
@@ -86,7 +90,7 @@ def region_of(bucket: str, endpoint: str | None, environment: Mapping[str, str])
 
 
 class _KeysInFile:
-    """Reads the keys of a profile from its file at each call."""
+    """A credential provider that rereads a profile's static keys on every call."""
 
     def __init__(self, environment: Mapping[str, str], name: str) -> None:
         self._environment = environment
@@ -105,15 +109,15 @@ class _KeysInFile:
 
 
 class _BySession:
-    """Gets a profile's credentials from boto3, which signs in at the first call: the network may come later."""
+    """A credential provider backed by boto3. It signs in on first use, because the network may be down at startup."""
 
     def __init__(self, name: str) -> None:
-        """ModuleNotFoundError without boto3."""
+        """Prepare a session for the profile `name`. Raises `ModuleNotFoundError` if boto3 is not installed."""
         import boto3
-        from obstore.auth import boto3 as by_boto3
+        from obstore.auth import boto3 as obstore_boto3
 
         self._begin = partial(boto3.Session, profile_name=name)
-        self._provider_of = partial(by_boto3.Boto3CredentialProvider, ttl=timedelta(seconds=CREDENTIALS_LAST_S))
+        self._provider_of = partial(obstore_boto3.Boto3CredentialProvider, ttl=timedelta(seconds=CREDENTIALS_LAST_S))
         self._provider: Callable[[], S3Credential] | None = None
 
     def __call__(self) -> S3Credential:
@@ -124,16 +128,20 @@ class _BySession:
 def _provider(
     environment: Mapping[str, str], profile: Mapping[str, str], named: str | None
 ) -> Callable[[], S3Credential] | None:
+    """Return a credential provider for `profile`, or None if it has no usable credentials.
+
+    Raises `InvalidValue` if an explicitly named profile requires boto3 and boto3 is not installed.
+    """
     name = named or PROFILE_USUAL
     if not any(key in profile for key in _SIGNS_IN):
         return _KeysInFile(environment, name) if _has_keys(profile) else None
     try:
         return _BySession(name)
     except ModuleNotFoundError:
-        missing = f"AWS profile {name!a} takes more than keys, and boto3 is not installed: pip install 'edgecache[aws]'"
+        message = f"AWS profile {name!a} takes more than keys, and boto3 is not installed: pip install 'edgecache[aws]'"
         if named is not None:
-            raise InvalidValue(missing) from None
-        _log.warning("%s; trying this machine's role instead", missing)
+            raise InvalidValue(message) from None
+        _log.warning("%s; trying this machine's role instead", message)
         return None
 
 
@@ -142,7 +150,7 @@ def _has_keys(profile: Mapping[str, str]) -> bool:
 
 
 def _place(environment: Mapping[str, str], profile: Mapping[str, str]) -> S3Config:
-    """The region and endpoint of a profile, unless the environment has others."""
+    """Return the profile's region and endpoint, omitting any that the environment overrides."""
     config: S3Config = {}
     if "region" in profile and not any(map(environment.get, _REGIONS)):
         config["region"] = profile["region"]
@@ -153,11 +161,11 @@ def _place(environment: Mapping[str, str], profile: Mapping[str, str]) -> S3Conf
 
 
 def _check(environment: Mapping[str, str]) -> None:
-    """InvalidValue for a setting that would make the library fail in each request."""
+    """Raise `InvalidValue` for a malformed AWS variable that would make every request fail."""
     for name in filter(environment.get, _ENDPOINTS):
         _checked_endpoint(name, environment[name])
     for name in filter(environment.get, (*_KEYS, "AWS_SESSION_TOKEN", *_REGIONS)):
-        if not (environment[name].isascii() and environment[name].isprintable()):  # not shown: it may be a secret
+        if not (environment[name].isascii() and environment[name].isprintable()):  # Never echo a possible secret.
             raise InvalidValue(f"{name} has characters that cannot belong to it, such as another system's line ends")
 
 
@@ -168,7 +176,7 @@ def _checked_endpoint(name: str, url: str) -> str:
 
 
 def _files(environment: Mapping[str, str]) -> tuple[Path, Path]:
-    """The file with the settings of all profiles, and the file with their keys."""
+    """Return the paths of the AWS config file and the shared credentials file."""
     return (
         Path(os.path.expanduser(environment.get("AWS_CONFIG_FILE") or "~/.aws/config")),
         Path(os.path.expanduser(environment.get("AWS_SHARED_CREDENTIALS_FILE") or "~/.aws/credentials")),
@@ -176,11 +184,14 @@ def _files(environment: Mapping[str, str]) -> tuple[Path, Path]:
 
 
 def _profile(environment: Mapping[str, str], name: str) -> dict[str, str]:
-    """All settings of a profile, from both files; those beside the keys win. Empty if neither file has the profile."""
+    """Return a profile's merged settings, or an empty dict if it does not exist.
+
+    The credentials file takes priority.
+    """
     settings, keys = map(_read, _files(environment))
     profile = settings.get(f"profile {name}") or (settings.get(name) if name == PROFILE_USUAL else None) or {}
-    own_service = settings.get(f"services {profile.get('services')}", {}).get("s3", "")
-    for line in own_service.splitlines():  # indented below `s3 =`
+    s3_section = settings.get(f"services {profile.get('services')}", {}).get("s3", "")
+    for line in s3_section.splitlines():  # The lines nested under `s3 =`.
         key, _, value = line.partition("=")
         if key.strip() == "endpoint_url":
             profile = {**profile, "endpoint_url": value.strip()}
@@ -188,6 +199,7 @@ def _profile(environment: Mapping[str, str], name: str) -> dict[str, str]:
 
 
 def _read(path: Path) -> dict[str, dict[str, str]]:
+    """Return the sections of an INI file, or an empty dict if it is missing or unreadable."""
     parser = configparser.RawConfigParser(strict=False, default_section="")
     try:
         parser.read_string(path.read_text())

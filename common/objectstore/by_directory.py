@@ -1,9 +1,9 @@
-"""Objects in a directory, which may be on a NAS: while that is not mounted, another directory is in its place.
+"""An object store in a directory, with protection against unmounted volumes such as a NAS.
 
-An empty mount point looks like a directory that nobody has used yet, and files that are written there fill the device's
-own card. So edgecache leaves a marker in each directory that it uses. Once a node has seen the marker, it takes the
-directory for unreachable while the marker is missing, like a bucket without a network. This does not help with a
-directory that is new to a node: the node uses an empty one; it refuses one that does not exist, and never makes it.
+An empty mount point looks like an unused directory, and writing to it would fill the device's own storage. edgecache
+therefore puts a marker file in every directory that it uses. Once a node has seen the marker, it treats the store as
+unreachable whenever the marker is missing. This cannot protect a directory on first use: a node accepts an empty
+directory, but rejects a missing one and never creates it.
 """
 
 from __future__ import annotations
@@ -29,24 +29,28 @@ _log = logging.getLogger(__name__)
 
 
 def opened(path: Path, *, was_used: bool) -> DirectoryObjects:
-    """Open the objects in `path`; blocks. InvalidValue if it is no directory, unless it `was_used`: that may return."""
-    objects = DirectoryObjects(path, was_used=was_used)
+    """Open the store in `path`. This call blocks.
+
+    Raises `InvalidValue` if `path` is not a usable directory. If the node has used it before (`was_used`), a warning is
+    logged instead, because the volume may be mounted later.
+    """
+    store = DirectoryObjects(path, was_used=was_used)
     try:
         if not was_used and not path.is_dir():
-            is_there = path.exists()
+            exists = path.exists()
             raise InvalidValue(
-                f"{path} is no directory" if is_there else f"{path} does not exist: make it, or mount what it is on"
+                f"{path} is no directory" if exists else f"{path} does not exist: make it, or mount what it is on"
             )
-        objects.look()
+        store.look()
     except OSError as error:
         if not was_used:
             raise InvalidValue(f"{path} cannot be used: {error.strerror or error}") from None
         _log.warning("degraded: %s", error)
-    return objects
+    return store
 
 
 def is_marked(path: Path) -> bool:
-    """Whether a directory has the marker, so that a node that has used it can see later whether it is there."""
+    """Return whether `path` contains the marker file that lets a node detect an unmounted volume."""
     try:
         return (path / MARKER).exists()
     except OSError:
@@ -54,39 +58,39 @@ def is_marked(path: Path) -> bool:
 
 
 def make(path: Path) -> None:
-    """Make a directory, if need be, for a user who begins something new there. InvalidValue.
+    """Create `path` and its parents for a new store, unless it already exists.
 
-    Refuses if the last existing part of its path is an empty directory: an unmounted disk looks like that.
+    Raises `InvalidValue` if that fails, or if the nearest existing ancestor is empty and so may be an unmounted volume.
     """
-    there = next(parent for parent in path.parents if parent.exists())
+    ancestor = next(parent for parent in path.parents if parent.exists())
     try:
-        if path.exists() or any(there.iterdir()):
+        if path.exists() or any(ancestor.iterdir()):
             path.mkdir(parents=True, exist_ok=True)
             return
     except OSError as error:
         raise InvalidValue(f"{path} cannot be made: {error.strerror}") from None
-    raise InvalidValue(f"{path} does not exist, and {there} is empty: mount what it is on, or make it")
+    raise InvalidValue(f"{path} does not exist, and {ancestor} is empty: mount what it is on, or make it")
 
 
 def is_of_the_device(path: Path) -> bool:
-    """Whether a directory is on the same disk as the system."""
+    """Return whether `path` is on the same file system as the root directory."""
     return path.stat().st_dev == os.stat("/").st_dev
 
 
 class DirectoryObjects:
-    """`Objects` in a directory, as long as the node finds the directory that it knows there."""
+    """An `ObjectStore` in a directory. Operations raise `ObjectStoreError` while its volume is not mounted."""
 
     def __init__(self, path: Path, *, was_used: bool) -> None:
-        """`was_used`: the node has seen the marker there before."""
+        """Create a store for `path`. `was_used` means that this node has seen the marker there before."""
         self._path = path
         self._is_marked = was_used
-        self._is_known = was_used  # by its marker, or by its features if it cannot be written
+        self._is_known = was_used  # Recognized by its marker or, if it is read-only, by its features.
         self._objects: ObstoreObjects | None = None
 
     def look(self) -> ObstoreObjects:
-        """Open the directory, and write the marker if it has none yet; blocks.
+        """Verify the directory, create its marker if necessary, and return the underlying store. This call blocks.
 
-        ObjectStoreError if the directory is not there, or another is in its place.
+        Raises `ObjectStoreError` if the directory is missing, is not mounted, or is both empty and unwritable.
         """
         marker = self._path / MARKER
         if not marker.exists():
@@ -96,7 +100,7 @@ class DirectoryObjects:
                     "to begin anew in this directory, create that file"
                 )
             try:
-                with contextlib.suppress(FileExistsError), marker.open("xb") as file:  # another node may be faster
+                with contextlib.suppress(FileExistsError), marker.open("xb") as file:  # Another node may win the race.
                     file.write(MARKER_TEXT)
             except OSError as error:
                 if not self._has_features():
@@ -110,12 +114,12 @@ class DirectoryObjects:
         return self._objects
 
     def _is_it_unmarked(self) -> bool:
-        """Whether a directory without a marker is the right one nevertheless.
+        """Return whether the directory is the real store even though it has no marker.
 
-        It is if it has features, and this node has never seen a marker there. If the node has seen one, an older
-        version, which leaves none, may have made the features, on a disk that was mounted after this node began in the
-        empty mount point. But features on the device's own disk are then what such a version wrote while the other disk
-        was not mounted.
+        It must contain features, which is sufficient if this node has never seen a marker there. Otherwise the node may
+        have marked an empty mount point, over which a volume from an older release without markers was then mounted. In
+        that case features on the root file system do not count: the older release wrote them while the volume was
+        unmounted.
         """
         return self._has_features() and not (self._is_marked and is_of_the_device(self._path))
 
@@ -123,31 +127,32 @@ class DirectoryObjects:
         return any((self._path / kind).is_dir() for kind in (FEATURES, PACKS))
 
     async def _opened(self) -> ObstoreObjects:
+        """Return the underlying store, opening it in a thread on first use."""
         if self._objects is not None:
             return self._objects
         return await asyncio.to_thread(self.look)
 
     async def _check(self) -> None:
-        """Return if the directory is the right one; otherwise raise ObjectStoreError."""
+        """Raise `ObjectStoreError` unless the expected directory is mounted."""
         if not self._is_marked or await (await self._opened()).size(MARKER) is None:
             await asyncio.to_thread(self.look)
 
     async def open(self, name: str, start: int = 0, end: int | None = None, etag: str | None = None) -> Part | None:
-        """As `Objects`."""
+        """Start reading a byte range. Return None only if the object is missing and the volume is mounted."""
         part = await (await self._opened()).open(name, start, end, etag)
         if part is None:
             await self._check()
         return part
 
     async def size(self, name: str) -> int | None:
-        """As `Objects`."""
+        """Return an object's size in bytes, or None if it is missing and the volume is mounted."""
         size = await (await self._opened()).size(name)
         if size is None:
             await self._check()
         return size
 
     async def put(self, name: str, data: Buffer) -> None:
-        """As `Objects`. AccessDenied if the directory can only be read."""
+        """Check that the volume is mounted and write an object. Raises `AccessDenied` if the directory is read-only."""
         await self._check()
         try:
             await (await self._opened()).put(name, data)
@@ -157,12 +162,12 @@ class DirectoryObjects:
             raise AccessDenied(str(error)) from None
 
     async def delete(self, names: Sequence[str]) -> None:
-        """As `Objects`."""
+        """Delete objects, then check that the volume is mounted."""
         await (await self._opened()).delete(names)
         await self._check()
 
     async def list(self, prefix: str) -> AsyncIterator[tuple[str, int]]:
-        """As `Objects`."""
+        """Yield the name and size of each object under `prefix`, then check that the volume is mounted."""
         async for entry in (await self._opened()).list(prefix):
             yield entry
         await self._check()

@@ -1,4 +1,4 @@
-"""`Objects` by the library obstore, with its errors turned into ours. Imported only if there is a URL."""
+"""Object store backends built on obstore. This module is imported only when a store URL is configured."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ _log = logging.getLogger(__name__)
 
 
 def in_memory() -> ObstoreObjects:
-    """Objects in this process's memory."""
+    """Return an empty store in this process's memory."""
     return ObstoreObjects(MemoryStore(), CALLS_MAX)
 
 
 def in_directory(path: Path) -> ObstoreObjects:
-    """Objects as files below `path`. ObjectStoreError if there is no such directory."""
+    """Return a store of the files under `path`. Raises `ObjectStoreError` if the directory does not exist."""
     try:
         return ObstoreObjects(LocalStore(path), DIRECTORY_CALLS_MAX)
     except (exceptions.BaseError, OSError, ValueError) as error:
@@ -59,7 +59,7 @@ def in_directory(path: Path) -> ObstoreObjects:
 
 
 def in_cloud(url: str, split: SplitResult, environment: Mapping[str, str]) -> ObstoreObjects:
-    """Objects in a bucket or container. InvalidValue if the URL or the credentials cannot be used."""
+    """Return a store for a cloud bucket or container. Raises `InvalidValue` if the URL or credentials are unusable."""
     try:
         if split.scheme == "s3":
             return _in_s3(url, split.netloc, environment)
@@ -71,33 +71,34 @@ def in_cloud(url: str, split: SplitResult, environment: Mapping[str, str]) -> Ob
 
 
 def _in_s3(url: str, bucket: str, environment: Mapping[str, str]) -> ObstoreObjects:
+    """Return an S3 store that uses the AWS profile and follows redirects to the bucket's region."""
     config, provider = s3_options(environment)
     client_options = _client_options(environment.get("AWS_CA_BUNDLE"))
 
-    def store(config: S3Config) -> ObjectStore:
+    def create_store(config: S3Config) -> ObjectStore:
         return S3Store.from_url(
             url, config=config, client_options=client_options, retry_config=_RETRIES, credential_provider=provider
         )
 
-    async def elsewhere(known: str) -> ObjectStore | None:
-        """The bucket's store in the right region: `known` from the refusal, or else from S3."""
-        region: str | None = known
+    async def reopen_in_region(region_hint: str) -> ObjectStore | None:
+        """Return a store in the bucket's region, looking it up if `region_hint` is empty, or None if it is unknown."""
+        region: str | None = region_hint
         if not region:
             region = await asyncio.to_thread(region_of, bucket, config.get("endpoint"), environment)
         if not region:
             return None
         _log.info("the bucket %s is in the region %s: set AWS_REGION=%s to save a request", bucket, region, region)
-        return store({**config, "region": region})
+        return create_store({**config, "region": region})
 
-    return ObstoreObjects(store(config), CALLS_MAX, elsewhere)
+    return ObstoreObjects(create_store(config), CALLS_MAX, reopen_in_region)
 
 
 def _client_options(trusted: str | None = None) -> ClientConfig:
-    """`trusted`: a file with certificates of authorities, for a store on the local network that has its own."""
+    """Return obstore's HTTP client options. `ca_bundle` is the certificate file for a store with a private CA."""
     options: ClientConfig = {
         "timeout": f"{REQUEST_TIMEOUT_S}s",
         "connect_timeout": f"{CONNECT_TIMEOUT_S}s",
-        # For an http:// endpoint that the user names, such as a local MinIO; the clouds' own use https.
+        # Permit a user-configured http:// endpoint, such as a local MinIO. The public clouds use HTTPS.
         "allow_http": True,
     }
     if trusted is not None:
@@ -109,7 +110,7 @@ def _client_options(trusted: str | None = None) -> ClientConfig:
 
 
 class ObstoreObjects:
-    """`Objects` by the library obstore."""
+    """Wraps an obstore store, limiting concurrency and translating its errors to `ObjectStoreError`."""
 
     def __init__(
         self,
@@ -117,14 +118,18 @@ class ObstoreObjects:
         calls_max: int,
         elsewhere: Callable[[str], Awaitable[ObjectStore | None]] | None = None,
     ) -> None:
-        """`elsewhere` opens a bucket that is in another region; it gets the region's name, or "" if that is unknown."""
+        """Wrap `store`, allowing up to `calls_max` concurrent calls.
+
+        After a wrong-region error, `reopen_in_region` is called with the bucket's region ("" if unknown) and returns a
+        replacement store.
+        """
         self._store = store
         self._places = asyncio.Semaphore(calls_max)
         self._elsewhere = elsewhere
         self._moving = asyncio.Lock()
 
     async def open(self, name: str, start: int = 0, end: int | None = None, etag: str | None = None) -> Part | None:
-        """As `Objects`."""
+        """Start reading a byte range, or return None if the object does not exist."""
         options: obstore.GetOptions = {}
         if end is not None:
             options["range"] = (start, end)
@@ -133,20 +138,20 @@ class ObstoreObjects:
         if etag is not None:
             options["if_match"] = etag
         try:
-            got = await self._call(lambda: obstore.get_async(self._store, name, options=options))
+            result = await self._call(lambda: obstore.get_async(self._store, name, options=options))
         except FileNotFoundError:
             return None
-        return Part(got.meta["e_tag"], got.meta["size"], self._chunks(got))
+        return Part(result.meta["e_tag"], result.meta["size"], self._chunks(result))
 
     async def size(self, name: str) -> int | None:
-        """As `Objects`."""
+        """Return an object's size in bytes, or None if it does not exist."""
         try:
             return (await self._call(lambda: obstore.head_async(self._store, name)))["size"]
         except FileNotFoundError:
             return None
 
     async def put(self, name: str, data: Buffer) -> None:
-        """As `Objects`."""
+        """Write an object, using a multipart upload if it is larger than `PART_BYTES`."""
         is_large = len(data) > PART_BYTES
         try:
             await self._call(
@@ -156,20 +161,20 @@ class ObstoreObjects:
             raise ObjectStoreError(understood(str(error)).said) from None
 
     async def delete(self, names: Sequence[str]) -> None:
-        """As `Objects`."""
+        """Delete objects, ignoring any that do not exist."""
         try:
             await self._call(lambda: obstore.delete_async(self._store, list(names)))
-        except FileNotFoundError:  # in a directory the first missing object ends the call
+        except FileNotFoundError:  # A local store stops at the first missing object.
             for name in names if len(names) > 1 else ():
                 await self.delete([name])
 
     async def list(self, prefix: str) -> AsyncIterator[tuple[str, int]]:
-        """As `Objects`."""
+        """Yield the name and size of each object under `prefix`."""
         batches: Any = None
 
         async def next_batch() -> Any:
             nonlocal batches
-            if batches is None:  # also after a first request to the wrong region
+            if batches is None:  # Also restarts the listing after a wrong-region error.
                 batches = obstore.list(self._store, prefix.rstrip("/"))
             try:
                 return await anext(batches, None)
@@ -190,19 +195,22 @@ class ObstoreObjects:
             yield chunk
 
     async def _call(self, call: Callable[[], Awaitable[_T]], *, may_move: bool = True) -> _T:
-        """The library's answer to `call`. Its errors become ours, on one line, but FileNotFoundError stays."""
+        """Await `call` under the concurrency limit, retrying once if the bucket is in another region.
+
+        Raises `FileNotFoundError` for a missing object and `ObjectStoreError` for any other failure.
+        """
         store = self._store
         try:
             async with self._places:
                 return await call()
-        except Exception as error:  # of many kinds: a panic of the library is one too
-            refusal = understood(str(error))
-            if not (refusal.kind is Kind.REGION and may_move and await self._has_moved(store, refusal)):
-                raise _translated(error, refusal) from None
+        except Exception as error:  # obstore raises many types, including for panics.
+            diagnosis = understood(str(error))
+            if not (diagnosis.kind is Kind.REGION and may_move and await self._has_moved(store, diagnosis)):
+                raise _translated(error, diagnosis) from None
         return await self._call(call, may_move=False)
 
     async def _has_moved(self, store: ObjectStore, refusal: Refusal) -> bool:
-        """Whether `store` has been replaced by one in the region where the bucket is."""
+        """Replace `store` with one in the bucket's region. Return whether this or a concurrent call replaced it."""
         async with self._moving:
             if self._store is store and self._elsewhere is not None:
                 self._store = await self._elsewhere(refusal.region) or store
@@ -210,7 +218,7 @@ class ObstoreObjects:
 
 
 def _translated(error: Exception, refusal: Refusal) -> Exception:
-    """Turn an error of the library into one of ours; FileNotFoundError for a missing object."""
+    """Convert an obstore error to an `ObjectStoreError`, or to `FileNotFoundError` for a missing or archived object."""
     if isinstance(error, exceptions.PreconditionError):
         return ObjectChanged(refusal.said)
     match refusal.kind:
@@ -218,6 +226,6 @@ def _translated(error: Exception, refusal: Refusal) -> Exception:
             return AccessDenied(refusal.said, right=refusal.right)
         case Kind.CREDENTIALS | Kind.BUCKET | Kind.REGION:
             return Refused(refusal.said)
-        case Kind.ARCHIVED:  # as good as deleted: an encoder makes the features sooner than they come from there
+        case Kind.ARCHIVED:  # Treat it as a miss: encoding again is faster than restoring from an archive.
             return FileNotFoundError(refusal.said)
     return error if isinstance(error, FileNotFoundError) else ObjectStoreError(refusal.said)

@@ -1,16 +1,16 @@
-"""The names of the objects in an object store.
+"""The naming scheme of the objects in a store.
 
-    features/ENCODER/IMAGE      one payload of format version 1
-    features/2/ENCODER/IMAGE    one of format version 2: nodes of the first release would take it for damaged, and
-                                delete it
-    packs/ENCODER/PACK          many payloads of one encoder (pack.py)
-    encoders/ENCODER.json       name, version and fingerprint of an encoder
-    removed/ENCODER/IMAGE       an empty object: do not read this feature from a pack any more
-    edgecache-cloud.txt         the marker: in a directory it distinguishes the right one from an empty mount point
-                                (by_directory.py), in a bucket it proves the right to read (rights.py)
+    features/ENCODER/IMAGE      A payload in format version 1.
+    features/2/ENCODER/IMAGE    A payload in format version 2. It has a separate prefix because nodes of the first
+                                release would delete it as corrupt.
+    packs/ENCODER/PACK          Many payloads from one encoder (see pack.py).
+    encoders/ENCODER.json       An encoder's name, version and fingerprint.
+    removed/ENCODER/IMAGE       An empty tombstone that hides the entry in any pack.
+    edgecache-cloud.txt         The marker. It distinguishes a directory from an empty mount point (directory_store.py)
+                                and is used to verify read permission on a bucket (permissions.py).
 
-ENCODER is the digest of an encoder's whole identity and IMAGE that of an image, 64 hexadecimal digits each. So a packed
-key is enough to name an object, no name is ever shortened, and none contains text that a user chose.
+ENCODER and IMAGE are the digests of the encoder's identity and of the image, as 64 hexadecimal digits. Names can
+therefore be derived from a packed key, are never truncated and contain no user-supplied text.
 """
 
 from __future__ import annotations
@@ -34,55 +34,55 @@ _DIGITS = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 
 def feature(key: bytes) -> str:
-    """The name of the payload of a packed key, in format version 1."""
+    """Return the object name for a packed key's payload in format version 1."""
     return _of_key(FEATURES, key)
 
 
 def feature_2(key: bytes) -> str:
-    """The name of the payload of a packed key, in format version 2."""
+    """Return the object name for a packed key's payload in format version 2."""
     return _of_key(FEATURES_2, key)
 
 
 def removed(key: bytes) -> str:
-    """The name of the object that marks `key` as removed, though packs with it may remain."""
+    """Return the name of the tombstone that marks `key` as deleted while packs may still contain it."""
     return _of_key(REMOVED, key)
 
 
 def pack(encoder: bytes, digest: bytes) -> str:
-    """The name of a pack of features of the encoder whose identity has the digest `encoder`."""
+    """Return the object name of a pack, given the encoder's digest and the pack's own digest."""
     return f"{PACKS}{encoder.hex()}/{digest.hex()}"
 
 
 def encoder(digest: bytes) -> str:
-    """The name of the object that describes the encoder whose identity has that digest."""
+    """Return the name of the JSON object that describes the encoder with this digest."""
     return f"{ENCODERS}{digest.hex()}.json"
 
 
 def of_encoder(kind: str, encoder: bytes) -> str:
-    """The beginning of the names of all objects of one encoder and kind (FEATURES, FEATURES_2, PACKS, REMOVED)."""
+    """Return the prefix of an encoder's objects under `kind`: `FEATURES`, `FEATURES_2`, `PACKS` or `REMOVED`."""
     return f"{kind}{encoder.hex()}/"
 
 
 def last_digest(name: str) -> bytes | None:
-    """The digest that `name` ends with; None for a name that is not ours."""
+    """Parse the last path component of `name` as a digest, or return None if it is not one."""
     last = name.rpartition("/")[2]
     return bytes.fromhex(last) if _DIGITS.fullmatch(last) else None
 
 
 def described(identity: EncoderIdentity) -> bytes:
-    """The content of `encoder(identity.digest)`: for nodes that do not know the encoder, and for expiry rules."""
+    """Serialize an encoder's identity as JSON, for nodes that do not know the encoder and for lifecycle rules."""
     fields = {"name": identity.name, "version": identity.version, "fingerprint": identity.fingerprint.hex()}
     return json.dumps(fields).encode()
 
 
 def identity(description: bytes, digest: bytes) -> EncoderIdentity | None:
-    """The encoder in `description`; None if that does not describe the encoder whose identity has this digest."""
+    """Parse the output of `serialize_identity`. Return None if it is malformed or does not match `digest`."""
     try:
         fields = json.loads(description)
-        described = EncoderIdentity(fields["name"], fields["version"], bytes.fromhex(fields["fingerprint"]))
+        parsed = EncoderIdentity(fields["name"], fields["version"], bytes.fromhex(fields["fingerprint"]))
     except (ValueError, TypeError, KeyError, RecursionError, InvalidValue):
         return None
-    return described if described.digest == digest else None
+    return parsed if parsed.digest == digest else None
 
 
 def _of_key(kind: str, key: bytes) -> str:

@@ -1,4 +1,4 @@
-"""The interface and the errors of every object store, and the parts of its URL. `opening.py` opens one."""
+"""The object store interface, its exceptions and URL parsing. Use `factory.py` to open a store."""
 
 from __future__ import annotations
 
@@ -14,47 +14,47 @@ from ...protocol.errors import EdgeCacheError, InvalidValue
 SCHEMES = ("s3", "gs", "az", "file", "memory")
 URL_CHARS_MAX = 1024
 
-# A larger upload goes in parts, several at once; a part that fails is sent again, not the whole.
+# Larger objects use a concurrent multipart upload, so that only failed parts are retried.
 PART_BYTES = 8 * 1024 * 1024
-# The time to connect. After that `download` and each caller watch whether bytes move.
+# Once connected, `download` and other callers detect stalled transfers themselves.
 CONNECT_TIMEOUT_S = 5
 REQUEST_TIMEOUT_S = 300
-# The library's own retries, and the time for all of them. After those, a caller may try again.
+# The number and total duration of obstore's internal retries. Callers may retry on top of these.
 RETRIES_MAX = 2
 RETRY_TIMEOUT_S = 10
-# Calls under way at a time. For a directory each call takes a thread or a few of the library's, which stay and have 10
-# to 40 KB each; elsewhere it takes a connection.
+# Concurrency limits. A directory call occupies one or more obstore threads, which persist and use 10 to 40 KB each. A
+# cloud call occupies a connection.
 DIRECTORY_CALLS_MAX, CALLS_MAX = 4, 64
-# Bytes that a download passes on at a time; a break loses fewer than that.
+# The download chunk size. A broken connection loses less than one chunk.
 CHUNK_BYTES = 64 * 1024
 
 Buffer = bytes | bytearray | memoryview
 
 
 class ObjectStoreError(EdgeCacheError, OSError):
-    """The object store did not do what a caller asked, for a reason that may pass."""
+    """An object store operation failed, possibly for a transient reason."""
 
 
 class Refused(ObjectStoreError):
-    """The object store answers, but refuses these credentials or this clock, or has no such bucket."""
+    """The store is reachable but rejected the credentials or the device's clock, or the bucket does not exist."""
 
 
 class AccessDenied(Refused):
-    """The store knows these credentials, and they have no right to do that."""
+    """The credentials are valid but lack permission for the operation."""
 
     def __init__(self, said: str, *, right: str = "") -> None:
-        """`right`: the missing one, if the cloud named it."""
+        """Create the error. `permission` is the missing permission, if the provider reported it."""
         super().__init__(said)
         self.right = right
 
 
 class ObjectChanged(ObjectStoreError):
-    """The object has changed since a download of it began."""
+    """The object was modified during a download."""
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """An object from some byte on: its version, the size of the whole, and its bytes as they come."""
+    """A streaming read of a byte range. `etag` and `size` describe the whole object."""
 
     etag: str | None
     size: int
@@ -62,45 +62,48 @@ class Part:
 
 
 class Objects(Protocol):
-    """Objects by name. Every method may raise ObjectStoreError."""
+    """An asynchronous store of named blobs. Every method may raise `ObjectStoreError`."""
 
     async def open(self, name: str, start: int = 0, end: int | None = None, etag: str | None = None) -> Part | None:
-        """The object from `start` to `end`; None if there is none. ObjectChanged if it is not the version `etag`."""
+        """Start reading bytes `start` to `end` of an object, or return None if it does not exist.
+
+        Raises `ObjectChanged` if `etag` is given and no longer matches.
+        """
 
     async def size(self, name: str) -> int | None:
-        """The size of an object in bytes; None if there is none."""
+        """Return an object's size in bytes, or None if it does not exist."""
 
     async def put(self, name: str, data: Buffer) -> None:
-        """Write an object, whole or not at all, in place of any older one."""
+        """Atomically create or replace an object."""
 
     async def delete(self, names: Sequence[str]) -> None:
-        """Delete objects; one that does not exist counts as deleted."""
+        """Delete objects, ignoring any that do not exist."""
 
     def list(self, prefix: str) -> AsyncIterator[tuple[str, int]]:
-        """Name and size of every object whose name begins with `prefix`, which ends with a slash."""
+        """Yield the name and size of each object under `prefix`, which must end with a slash."""
 
 
 def directory_of(split: SplitResult) -> Path:
-    """The directory that a file:// URL names."""
+    """Return the normalized local path of a parsed file:// URL."""
     return Path(os.path.normpath(unquote(split.path)))
 
 
 def checked_url(url: str) -> SplitResult:
-    """The parts of `url`; InvalidValue if it is not the URL of an object store."""
+    """Validate and split an object store URL. Raises `InvalidValue` if it is malformed or unsupported."""
     if len(url) > URL_CHARS_MAX or not url.isprintable():
         raise InvalidValue(
             f"{url[:80]!a}: expected a URL of at most {URL_CHARS_MAX} printable characters, ASCII or not"
         )
-    split = urlsplit(url)
-    if split.scheme not in SCHEMES:
+    parts = urlsplit(url)
+    if parts.scheme not in SCHEMES:
         raise InvalidValue(f"{url[:80]!a}: expected {', '.join(f'{scheme}://' for scheme in SCHEMES)}")
-    if "@" in split.netloc or split.query or split.fragment:
-        # Not shown: it may hold a secret.
+    if "@" in parts.netloc or parts.query or parts.fragment:
+        # Omit the URL from the message, because it may contain a secret.
         raise InvalidValue(
-            f"{split.scheme}:// URL with a user, query or fragment: credentials come from the environment"
+            f"{parts.scheme}:// URL with a user, query or fragment: credentials come from the environment"
         )
-    if split.scheme == "file" and (split.netloc or not split.path.strip("/")):
+    if parts.scheme == "file" and (parts.netloc or not parts.path.strip("/")):
         raise InvalidValue(f"{url[:80]!a}: expected file:/// and an absolute path to a directory")
-    if split.scheme not in ("file", "memory") and not split.netloc:
-        raise InvalidValue(f"{url[:80]!a}: expected a bucket or container after {split.scheme}://")
-    return split
+    if parts.scheme not in ("file", "memory") and not parts.netloc:
+        raise InvalidValue(f"{url[:80]!a}: expected a bucket or container after {parts.scheme}://")
+    return parts

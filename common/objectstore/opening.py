@@ -1,7 +1,7 @@
-"""Opens an object store by its URL. The library behind it (obstore) is imported only if there is a URL.
+"""Opens an object store from its URL, importing obstore on first use.
 
-Credentials come from the environment and the machine, where the cloud's own tools find them too, never from the URL:
-URLs end up in process lists and logs.
+Credentials come from the same places that the providers' own tools use. They are never taken from the URL, because URLs
+appear in process lists and logs.
 """
 
 from __future__ import annotations
@@ -15,28 +15,32 @@ _VARIABLES = ("AWS_", "GOOGLE_", "AZURE_")
 
 
 def open_objects(url: str, *, was_used: bool = False, may_make: bool = False) -> Objects:
-    """Open the object store at `url`. InvalidValue if it is no such URL, or if a package or an account is missing.
+    """Open and return the object store at `url`.
 
-    Refuses a directory that does not exist, unless it `was_used`, and so may come back, or this function `may_make` it,
-    and no disk is missing in its place (by_directory.py).
+    Args:
+        was_used: Accept a missing directory, because this node has used it before and it may be mounted later.
+        create: Create a missing directory, unless it appears to be on an unmounted volume.
+
+    Raises:
+        InvalidValue: If the URL is invalid, or if the directory, the credentials or a required package is missing.
     """
-    split = checked_url(url)
-    # The clouds' own tools treat an empty variable as missing; the library does not.
+    url_parts = checked_url(url)
+    # The providers' tools treat an empty variable as unset, but obstore does not.
     for name in [name for name, value in os.environ.items() if not value and name.startswith(_VARIABLES)]:
         del os.environ[name]
     try:
         from . import by_obstore
     except ModuleNotFoundError:
         raise InvalidValue("obstore is not installed: pip install 'edgecache[cloud]'") from None
-    if split.scheme == "memory":
+    if url_parts.scheme == "memory":
         return by_obstore.in_memory()
-    if split.scheme == "file":
+    if url_parts.scheme == "file":
         from . import by_directory
 
-        path = directory_of(split)
+        path = directory_of(url_parts)
         if may_make:
             by_directory.make(path)
         return by_directory.opened(path, was_used=was_used)
     from .rights import EntitledObjects
 
-    return EntitledObjects(by_obstore.in_cloud(url, split, os.environ), split.scheme)
+    return EntitledObjects(by_obstore.in_cloud(url, url_parts, os.environ), url_parts.scheme)

@@ -1,15 +1,15 @@
-"""Packs many payloads of one encoder into one object; a reader gets each of them alone by a range.
+"""The pack format, which stores many payloads from one encoder in a single object that is read by byte range.
 
-Ten thousand small objects cost ten thousand requests to write and to list; a pack costs one. Layout, little-endian:
+Writing and listing 10,000 small objects takes 10,000 requests, whereas a pack takes one. The layout is little-endian:
 
      0  magic "ECPK"   4  format version u32   8  zeros
     64  payloads, each at a multiple of 64
-     …  index: 48 bytes an entry, by ascending digest: image digest 32, start u64, bytes u32, zeros 4
+     …  index: 48 bytes per entry, sorted by digest: image digest 32, start u64, bytes u32, zeros 4
    -64  magic "ECPX"   4  format version u32   8  start of the index u64   16  entries u32   20  zeros 4
         24  checksum of the index u64: xxh3    32  digest of the encoder's identity 32
 
-The index is at the end, so that a pack is written from front to back and is there whole or not at all. It has the place
-of each payload and nothing else: a reader still has to check that a payload is the one that it wants.
+The index comes last so that a pack is written sequentially and is valid only when complete. It records only the
+location of each payload, so readers must still verify the payload's key.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from ...protocol.payload import PAYLOAD_BYTES_MAX
 
 FORMAT_VERSION = 1
 ENTRIES_MAX = 65_536
-# The most that an interrupted writer loses; 440 features of 151 KB, read as one object in 5 s at 100 Mbit/s.
+# Bounds the work that an interrupted writer loses. It fits 440 entries of 151 KB and downloads in 5 s at 100 Mbit/s.
 PACK_BYTES_USUAL = 64 * 1024 * 1024
 PACK_BYTES_MAX = PACK_BYTES_USUAL + PAYLOAD_BYTES_MAX + (1 << 20)
 FOOTER_BYTES = 64
@@ -42,10 +42,10 @@ _ALIGNMENT = 64
 
 
 class PackWriter:
-    """Collects payloads in memory; `finish` returns the whole object."""
+    """Builds a pack in memory."""
 
     def __init__(self, encoder: bytes) -> None:
-        """`encoder`: the digest of the identity of the encoder that made all payloads."""
+        """Start an empty pack. `encoder` is the digest of the encoder that produced all of its payloads."""
         self.encoder = encoder
         self._data = bytearray(_HEAD.pack(_MAGIC, FORMAT_VERSION))
         self._entries: dict[bytes, tuple[int, int]] = {}
@@ -55,11 +55,11 @@ class PackWriter:
 
     @property
     def is_full(self) -> bool:
-        """Whether the writer should finish this pack, and begin another."""
+        """Whether the pack has reached its target size or its entry limit."""
         return len(self._data) >= PACK_BYTES_USUAL or len(self._entries) >= ENTRIES_MAX
 
     def add(self, digest: bytes, payload: bytes | memoryview) -> None:
-        """Add the features of the image `digest`; only the first ones for it count."""
+        """Append the payload for an image digest, unless the pack already has one."""
         if digest in self._entries:
             return
         self._entries[digest] = (len(self._data), len(payload))
@@ -67,7 +67,7 @@ class PackWriter:
         self._data += bytes(-len(self._data) % _ALIGNMENT)
 
     def finish(self) -> tuple[bytes, bytearray]:
-        """The pack's own digest, which is that of its index, and the object's bytes."""
+        """Append the index and footer, and return the pack's digest (the SHA-256 of its index) and its content."""
         index = b"".join(_ENTRY.pack(digest, *self._entries[digest]) for digest in sorted(self._entries))
         start = len(self._data)
         checksum = xxhash.xxh3_64_intdigest(index)
@@ -78,7 +78,7 @@ class PackWriter:
 
 @dataclass(frozen=True, slots=True)
 class Footer:
-    """The end of a pack: where its index is."""
+    """The trailer of a pack, which locates and checksums the index."""
 
     index_at: int
     entries: int
@@ -86,29 +86,34 @@ class Footer:
 
     @property
     def index_bytes(self) -> int:
-        """The size of the index."""
         return self.entries * ENTRY_BYTES
 
     @classmethod
     def parse(cls, tail: bytes | memoryview, size: int, encoder: bytes) -> Footer:
-        """Read the last FOOTER_BYTES of a pack of `size` bytes; CorruptPayload if it is no pack of `encoder`."""
+        """Parse `tail`, the last `FOOTER_BYTES` of a pack of `size` bytes.
+
+        Raises `CorruptPayload` if the footer is invalid or belongs to another encoder.
+        """
         if len(tail) != FOOTER_BYTES:
             raise CorruptPayload(f"pack of {size} bytes: its footer alone has {FOOTER_BYTES}")
-        magic, version, start, entries, checksum, maker = _FOOTER.unpack(tail)
+        magic, version, start, entries, checksum, actual_encoder = _FOOTER.unpack(tail)
         if magic != _FOOTER_MAGIC or version != FORMAT_VERSION:
             raise CorruptPayload(f"pack ends with {magic!r} version {version}, expected version {FORMAT_VERSION}")
-        if maker != encoder:
-            raise CorruptPayload(f"pack of encoder {maker.hex()[:8]}…, expected {encoder.hex()[:8]}…")
+        if actual_encoder != encoder:
+            raise CorruptPayload(f"pack of encoder {actual_encoder.hex()[:8]}…, expected {encoder.hex()[:8]}…")
         if entries > ENTRIES_MAX or start + entries * ENTRY_BYTES + FOOTER_BYTES != size:
             raise CorruptPayload(f"pack of {size} bytes, its footer says {start} + {entries} entries")
         return cls(start, entries, checksum)
 
 
 class PackIndex:
-    """The place of each payload in a pack. Takes 48 bytes an entry: it searches the index in the form that was read."""
+    """Maps image digests to byte ranges in a pack by binary search of the raw index, using 48 bytes per entry."""
 
     def __init__(self, footer: Footer, index: bytes | bytearray | memoryview) -> None:
-        """CorruptPayload if `index` does not match the footer, or points outside of the pack."""
+        """Validate and wrap `index`.
+
+        Raises `CorruptPayload` if it fails its checksum, is unsorted or is out of bounds.
+        """
         view = memoryview(index).toreadonly()
         if len(view) != footer.index_bytes or xxhash.xxh3_64_intdigest(view) != footer.checksum:
             raise CorruptPayload("index of a pack does not match its checksum")
@@ -123,20 +128,20 @@ class PackIndex:
         return len(self._view) // ENTRY_BYTES
 
     def __iter__(self) -> Iterator[bytes]:
-        """The image digests, ascending."""
+        """Iterate over the image digests in ascending order."""
         return (digest for digest, _, _ in _ENTRY.iter_unpack(self._view))
 
     @property
     def nbytes(self) -> int:
-        """The memory that the index takes."""
+        """The size of the index in memory."""
         return len(self._view)
 
     def find(self, digest: bytes) -> tuple[int, int] | None:
-        """Start and length of the payload of the image `digest`; None if the pack has none."""
-        at = bisect_left(range(len(self)), digest, key=self._digest) * ENTRY_BYTES
-        if at == len(self._view):
+        """Return the offset and length of the payload for an image digest, or None if it is not in the pack."""
+        offset = bisect_left(range(len(self)), digest, key=self._digest) * ENTRY_BYTES
+        if offset == len(self._view):
             return None
-        found, start, length = _ENTRY.unpack_from(self._view, at)
+        found, start, length = _ENTRY.unpack_from(self._view, offset)
         return (start, length) if found == digest else None
 
     def _digest(self, entry: int) -> bytes:

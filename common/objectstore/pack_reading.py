@@ -1,4 +1,4 @@
-"""Reads the index of a pack in an object store, by two small reads at most."""
+"""Fetches a pack's index from an object store with at most two range requests."""
 
 from __future__ import annotations
 
@@ -12,24 +12,29 @@ from .pack import ENTRIES_MAX, ENTRY_BYTES, FOOTER_BYTES, PACK_BYTES_MAX, Footer
 if TYPE_CHECKING:
     from .objects import Objects
 
-_TAIL_BYTES = 16 * 1024  # the footer, and with it the index of a usual pack: 340 entries
+_TAIL_BYTES = 16 * 1024  # Covers the footer and a typical index of up to 340 entries.
 
 
 async def read_index(objects: Objects, name: str, size: int, encoder: bytes) -> PackIndex | None:
-    """The index of the pack `name` of `size` bytes; None if the pack is gone. CorruptPayload, ObjectStoreError."""
+    """Download the index of the pack `name`, which is `size` bytes long. Return None if the pack no longer exists.
+
+    Raises:
+        CorruptPayload: If the pack is invalid or does not belong to `encoder`.
+        ObjectStoreError: If the download fails or the pack is still being written.
+    """
     if not FOOTER_BYTES <= size <= PACK_BYTES_MAX + ENTRIES_MAX * ENTRY_BYTES:
         raise CorruptPayload(f"pack of {size} bytes")
-    tail_at = max(0, size - _TAIL_BYTES)
-    tail = await download(objects, name, tail_at, size, bytes_max=_TAIL_BYTES)
+    tail_offset = max(0, size - _TAIL_BYTES)
+    tail = await download(objects, name, tail_offset, size, bytes_max=_TAIL_BYTES)
     if tail is None:
         return None
-    if len(tail) < size - tail_at:
+    if len(tail) < size - tail_offset:
         raise ObjectStoreError(f"{name}: it is being written")
     view = memoryview(tail)
     footer = Footer.parse(view[-FOOTER_BYTES:], size, encoder)
-    if footer.index_at >= tail_at:
-        at = footer.index_at - tail_at
-        return PackIndex(footer, bytes(view[at : at + footer.index_bytes]))
+    if footer.index_at >= tail_offset:
+        offset = footer.index_at - tail_offset
+        return PackIndex(footer, bytes(view[offset : offset + footer.index_bytes]))
     end = footer.index_at + footer.index_bytes
     index = await download(objects, name, footer.index_at, end, bytes_max=ENTRIES_MAX * ENTRY_BYTES)
     return PackIndex(footer, index) if index is not None else None

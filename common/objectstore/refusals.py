@@ -1,8 +1,7 @@
-"""Explains an error of an object store on one plain line. Pure.
+"""Classifies obstore errors and reduces them to one-line messages.
 
-An error of the library (obstore) has two parts: a sentence that ends with the server's answer, as XML for all three
-clouds, and below it what the library knows of the cause. A user needs neither, but one plain reason, such as a wrong
-clock.
+An obstore error consists of a summary that ends with the server's response (XML for all three providers), followed by a
+debug dump of its causes. Users need only the reason, such as an incorrect clock.
 """
 
 from __future__ import annotations
@@ -15,36 +14,36 @@ SAID_CHARS_MAX = 300
 
 
 class Kind(StrEnum):
-    """What the node or its user can do about it."""
+    """The category of a failure, which determines how it is handled."""
 
     WEATHER = "weather"
-    """Try again: the store did not answer, is busy, or gave an error that we do not know."""
+    """The store is unreachable, is throttling requests or returned an unrecognized error. Retrying may help."""
     CREDENTIALS = "credentials"
-    """The credentials are missing, unknown or out of date; or the clock is wrong, which is part of every signature."""
+    """The credentials are missing, unknown or expired, or clock skew has invalidated the request signature."""
     RIGHT = "right"
-    """The store knows the credentials, and they have no right to that."""
+    """The credentials are valid but lack a permission."""
     BUCKET = "bucket"
-    """There is no such bucket."""
+    """The bucket does not exist."""
     REGION = "region"
     """The bucket is in another region."""
     ARCHIVED = "archived"
-    """A rule has moved the object to storage from which reading takes hours."""
+    """A lifecycle rule has moved the object to archival storage, from which a restore takes hours."""
 
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """What went wrong at a store, or on the way to it."""
+    """The parsed cause of a failed object store request."""
 
     kind: Kind
     said: str
-    """The reason for a user, on one line."""
+    """A one-line explanation for the user."""
     right: str = ""
-    """The missing right, if the cloud names it."""
+    """The missing permission, if the provider reported it."""
     region: str = ""
-    """The region of the bucket, if the cloud says that it is in another one."""
+    """The bucket's actual region, if the provider reported it."""
 
 
-# By the codes of the clouds: Amazon's, which others use too, and Google's; then Azure's.
+# Error codes of S3, compatible stores and Google Cloud Storage, followed by those of Azure.
 _MEANINGS = {
     "AccessDenied": (Kind.RIGHT, "these credentials have no right to that"),
     "InvalidAccessKeyId": (Kind.CREDENTIALS, "the access key is not known there"),
@@ -71,72 +70,73 @@ _MEANINGS = {
     "BlobArchived": (Kind.ARCHIVED, "the object is archived"),
 }
 _KINDS = {"401": Kind.CREDENTIALS, "403": Kind.RIGHT}
-_UNEXPLAINED = {**_KINDS, "400": Kind.CREDENTIALS}  # for answers to HEAD: only a GET gets an explanation
+_UNEXPLAINED = {**_KINDS, "400": Kind.CREDENTIALS}  # Responses to HEAD have no body and so no error code.
 
 _STATUS = re.compile(r"non-2xx status code: (\d{3})")
-_CODE = re.compile(r"<Code>\s*(\w+)\s*</Code>|\(code: (\w+)\)")  # the latter for one of many objects to delete
+_CODE = re.compile(r"<Code>\s*(\w+)\s*</Code>|\(code: (\w+)\)")  # The second form is from bulk deletes.
 _MESSAGE = re.compile(r"<Message>\s*([^<\n]+)")
 _REGION = re.compile(r"<Region>\s*([a-z0-9-]{1,40})\s*</Region>|expecting '([a-z0-9-]{1,40})'")
 # `… is not authorized to perform: s3:ListBucket on …`, `… does not have storage.objects.get access to …`
 _RIGHT = re.compile(r"to perform: ([\w:]+)|does not have ([\w.]+) access")
 _SERVER = re.compile(r"Error performing [A-Z]+ (\w+://[^/\s]+)")
 _CAUSE = re.compile(r'(?:message|error): "([^"]+)"|InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)')
-# How a connection ended of which the system has no message.
+# Connection failures that come without a message from the operating system.
 _ENDS = {
     "TimedOut": "no answer in time",
     "IncompleteMessage": "it broke off the connection",
     "IncompleteBody": "it broke off the connection",
 }
 _END = re.compile(rf"\b({'|'.join(_ENDS)})\b")
-# For an answer that no object store gives, such as the web page of a console, or one that is no HTTP.
+# Matches responses that are not from an object store, such as a web console's page or non-HTTP data.
 _NO_STORE = re.compile(r"Header missing from response|Got invalid \w+ response|hyper::Error\(\s*Parse\(")
-# Where a machine in each cloud gets the credentials of its own role: elsewhere nobody answers there.
+# The paths of each provider's instance metadata service, which is unreachable outside that cloud.
 _OF_THE_MACHINE = re.compile(r"latest/(?:api/token|meta-data)|computeMetadata/|metadata/identity/")
 _PROVIDER = re.compile(r"credential provider: (?:\w+: )?([^\n]+)")
 
 
 def understood(text: str) -> Refusal:
-    """Explain an error of the library by its whole text."""
-    sentence, _, causes = text.partition("\n\nDebug source:")
-    if _OF_THE_MACHINE.search(sentence):
-        none = "no credentials: none are in the environment, and this machine has no role that gives it some"
-        return Refusal(Kind.CREDENTIALS, none)
-    if (reason := _first(_PROVIDER, sentence)) is not None:
+    """Classify the full text of an obstore error and extract a one-line message from it."""
+    summary, _, causes = text.partition("\n\nDebug source:")
+    if _OF_THE_MACHINE.search(summary):
+        no_credentials = "no credentials: none are in the environment, and this machine has no role that gives it some"
+        return Refusal(Kind.CREDENTIALS, no_credentials)
+    if (reason := _first(_PROVIDER, summary)) is not None:
         return Refusal(Kind.CREDENTIALS, _plain(f"no credentials: {reason}"))
-    code = "PermanentRedirect" if "redirect without LOCATION" in sentence else _first(_CODE, sentence)
-    status = _first(_STATUS, sentence)
+    code = "PermanentRedirect" if "redirect without LOCATION" in summary else _first(_CODE, summary)
+    status = _first(_STATUS, summary)
     if code is None and status is None:
-        return Refusal(Kind.WEATHER, _plain(_unanswered(sentence, causes)))
+        return Refusal(Kind.WEATHER, _plain(_unanswered(summary, causes)))
     if code is None:
-        said = f"HTTP status {status}{': it asks for fewer requests' if status in ('429', '503') else ''}"
-        return Refusal(_UNEXPLAINED.get(status or "", Kind.WEATHER), said)
-    usual = _KINDS.get(status or "", Kind.WEATHER)
-    kind, meaning = _MEANINGS.get(code, (usual, _first(_MESSAGE, sentence) or f"HTTP status {status}"))
-    right, region = _first(_RIGHT, sentence) or "", _first(_REGION, sentence) or ""
-    return Refusal(kind, _plain(f"{code}: {meaning}"), right, region)
+        message = f"HTTP status {status}{': it asks for fewer requests' if status in ('429', '503') else ''}"
+        return Refusal(_UNEXPLAINED.get(status or "", Kind.WEATHER), message)
+    default_kind = _KINDS.get(status or "", Kind.WEATHER)
+    kind, explanation = _MEANINGS.get(code, (default_kind, _first(_MESSAGE, summary) or f"HTTP status {status}"))
+    permission, region = _first(_RIGHT, summary) or "", _first(_REGION, summary) or ""
+    return Refusal(kind, _plain(f"{code}: {explanation}"), permission, region)
 
 
 def _unanswered(sentence: str, causes: str) -> str:
-    """Why no object store has answered."""
-    server, found = _first(_SERVER, sentence), _CAUSE.findall(causes)
+    """Return the reason for a failure that has no HTTP status, such as a timeout or a TLS error."""
+    server, matches = _first(_SERVER, sentence), _CAUSE.findall(causes)
     if _NO_STORE.search(sentence + causes):
         return "what answers there is no object store: is it the right address and port?"
-    if not found and (end := _first(_END, causes)) is not None:
-        return f"{server or 'the object store'}: {_ENDS[end]}"
-    if server is None or not found:
+    if not matches and (failure := _first(_END, causes)) is not None:
+        return f"{server or 'the object store'}: {_ENDS[failure]}"
+    if server is None or not matches:
         return sentence.partition("\n")[0]
-    message, certificate = found[-1]
+    message, certificate = matches[-1]
     return (
         f"{server}: {message or f'its certificate is not trusted ({certificate}): AWS_CA_BUNDLE names its authority'}"
     )
 
 
 def _first(pattern: re.Pattern[str], text: str) -> str | None:
-    """The first group of the first match that has one."""
+    """Return the first non-empty group of the first match of `pattern`, or None if there is none."""
     match = pattern.search(text)
     return None if match is None else next((group for group in match.groups() if group), None)
 
 
 def _plain(text: str) -> str:
-    shown = "".join(c if c.isprintable() else " " for c in text)
-    return shown if len(shown) <= SAID_CHARS_MAX else f"{shown[:SAID_CHARS_MAX]}…"
+    """Replace unprintable characters with spaces and truncate the text to `MESSAGE_CHARS_MAX`."""
+    printable = "".join(c if c.isprintable() else " " for c in text)
+    return printable if len(printable) <= SAID_CHARS_MAX else f"{printable[:SAID_CHARS_MAX]}…"

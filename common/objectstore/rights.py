@@ -1,9 +1,9 @@
-"""An object store for credentials that may not do everything there.
+"""Support for credentials with restricted permissions.
 
-To credentials that may not list, a store answers for a missing object as for a forbidden one: 403, access denied
-(Amazon S3 and compatible stores, Google Cloud Storage; Azure answers 404). So a 403 is a miss, once it is proven that
-these credentials may read: they can read another object that is sure to be there, the marker. Without that proof a
-wrong policy would make a cache that never has anything, and nobody would notice.
+Without list permission, a request for a missing object returns 403, just like a request for a forbidden one. This
+applies to Amazon S3, compatible stores and Google Cloud Storage; Azure returns 404. A 403 is treated as a miss only
+after read permission has been verified on an object that is known to exist, such as the marker. Otherwise a
+misconfigured policy would silently turn every lookup into a miss.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from .objects import AccessDenied, Refused
 if TYPE_CHECKING:
     from .objects import Buffer, Objects, Part
 
-# A policy may change while a node runs; until the next proof, a forbidden object looks like a miss.
+# A policy can change while a node runs. Until the next verification, a forbidden object looks like a miss.
 PROOF_LASTS_S = 300.0
 
-# The name of each right where users grant it.
+# Each provider's name for the permission that an operation requires.
 RIGHTS = {
     "s3": {"read": "s3:GetObject", "write": "s3:PutObject", "delete": "s3:DeleteObject", "list": "s3:ListBucket"},
     "gs": {
@@ -44,7 +44,7 @@ _log = logging.getLogger(__name__)
 
 
 class EntitledObjects:
-    """`Objects` for credentials that may not list, or only read. Logs each missing right once."""
+    """Wraps an `ObjectStore` to distinguish misses from denied reads, and logs each missing permission once."""
 
     def __init__(self, objects: Objects, scheme: str) -> None:
         self._objects = objects
@@ -52,15 +52,15 @@ class EntitledObjects:
         self._missed: set[str] = set()
         self._proven_at = -math.inf
         self._read_last = names.MARKER
-        self._denied = ""  # the right that was missing the last time; it may be the one to a decryption key
+        self._denied = ""  # The permission last reported missing, which may be for a decryption key.
         self._proving = asyncio.Lock()
 
     async def open(self, name: str, start: int = 0, end: int | None = None, etag: str | None = None) -> Part | None:
-        """As `Objects`. Refused if these credentials can read nothing at all."""
+        """Start reading a byte range, or return None on a miss. Raises `RequestRejected` without read permission."""
         try:
             part = await self._objects.open(name, start, end, etag)
         except AccessDenied as error:
-            # Amazon checks the right to read first: if it names the right to list, the object does not exist.
+            # S3 checks read permission first, so an error that names the list permission means the object is missing.
             if error.right != self._rights["list"]:
                 await self._prove_reading()
             return None
@@ -69,29 +69,29 @@ class EntitledObjects:
         return part
 
     async def size(self, name: str) -> int | None:
-        """As `Objects`. Refused if these credentials can read nothing at all."""
+        """Return an object's size in bytes, or None on a miss. Raises `RequestRejected` without read permission."""
         try:
             return await self._objects.size(name)
-        except Refused:  # a server explains this for a GET, but never for a HEAD
+        except Refused:  # Retry with GET, because a response to HEAD has no error details.
             part = await self.open(name, 0, 1)
             return None if part is None else part.size
 
     async def put(self, name: str, data: Buffer) -> None:
-        """As `Objects`. AccessDenied if these credentials may not write."""
+        """Write an object. Raises `AccessDenied` without write permission."""
         try:
             await self._objects.put(name, data)
         except AccessDenied as error:
             raise self._without("write", error) from None
 
     async def delete(self, names: Sequence[str]) -> None:
-        """As `Objects`. AccessDenied if these credentials may not delete."""
+        """Delete objects. Raises `AccessDenied` without delete permission."""
         try:
             await self._objects.delete(names)
         except AccessDenied as error:
             raise self._without("delete", error) from None
 
     async def list(self, prefix: str) -> AsyncIterator[tuple[str, int]]:
-        """As `Objects`. AccessDenied if these credentials may read, but not list."""
+        """Yield the name and size of each object under `prefix`. Raises `AccessDenied` if only reading is permitted."""
         try:
             async for entry in self._objects.list(prefix):
                 yield entry
@@ -100,19 +100,22 @@ class EntitledObjects:
             raise self._without("list", error) from None
 
     async def _prove_reading(self) -> None:
-        """Return if these credentials can read objects that exist; otherwise raise Refused, which names the right."""
-        async with self._proving:  # callers that come meanwhile share the proof
+        """Raise `RequestRejected` unless an existing object can be read. Success is cached for `READ_CHECK_TTL_S`."""
+        async with self._proving:  # Single-flight: concurrent callers share one successful check.
             if _now() - self._proven_at < PROOF_LASTS_S:
                 return
             if not await self._reads_any(self._read_last, names.MARKER):
-                there = await self._something_there()
-                if there is not None and not await self._reads_any(there):
-                    right = self._denied or self._rights["read"]
-                    raise Refused(f"these credentials may not read there: {right} is missing")
+                probe = await self._something_there()
+                if probe is not None and not await self._reads_any(probe):
+                    permission = self._denied or self._rights["read"]
+                    raise Refused(f"these credentials may not read there: {permission} is missing")
             self._proven_at = _now()
 
     async def _something_there(self) -> str | None:
-        """The name of an object to read: the marker, written now, or any other; None if the store has none."""
+        """Write the marker, or else list the store, and return the name of an existing object (None if it is empty).
+
+        Raises `RequestRejected` if both operations are denied.
+        """
         try:
             await self._objects.put(names.MARKER, names.MARKER_TEXT)
             return names.MARKER
@@ -127,21 +130,22 @@ class EntitledObjects:
         return None
 
     async def _reads_any(self, *candidates: str) -> bool:
+        """Try to read each of `candidates` and return whether any read was permitted."""
         for name in dict.fromkeys(candidates):
             try:
                 await self._objects.open(name, 0, 1)
-                return True  # also if there is no such object: only credentials that may read and list learn that
+                return True  # A 404 also counts, because it requires both read and list permission.
             except AccessDenied as error:
                 self._denied = error.right
         return False
 
     def _without(self, kind: str, error: AccessDenied) -> AccessDenied:
-        """`error` with the name of the missing right; the first one of each kind is logged as well."""
-        right = error.right or self._rights[kind]
+        """Return an `AccessDenied` that names the missing permission, logging a warning once per operation."""
+        permission = error.right or self._rights[kind]
         if kind not in self._missed:
             self._missed.add(kind)
-            _log.warning("the credentials for the cloud lack %s: %s", right, _LOST[kind])
-        return AccessDenied(f"these credentials may not {kind} there: {right} is missing", right=right)
+            _log.warning("the credentials for the cloud lack %s: %s", permission, _LOST[kind])
+        return AccessDenied(f"these credentials may not {kind} there: {permission} is missing", right=permission)
 
 
 def _now() -> float:

@@ -49,21 +49,23 @@ def check_history(seed: int, rounds: int = 3, faults: Sequence[str] = FAULTS) ->
 
 
 def numbered_key(number: int) -> FeatureKey:
+    """Return a deterministic cache key for `number`."""
     return FeatureKey(digest_of(b"key %d" % number), _ENCODER)
 
 
 def numbered_payload(key: FeatureKey, value: int) -> payloads.Payload:
-    """Return features whose raw bytes spell `value`. Odd values have a note, which selects payload format 2."""
+    """Return features whose raw bytes spell `value`. Odd values have metadata, which selects payload format 2."""
     array = np.frombuffer(b"value=%010d" % value, np.float32).reshape(1, 4)
     return payloads.encode(array, key, exact=True, note={"parity": "odd"} if value % 2 else {})
 
 
 def value_of(payload: payloads.Payload) -> int:
+    """Return the value that `numbered_payload` stored in `payload`."""
     return int(payload.array().tobytes().removeprefix(b"value="))
 
 
 class Checker:
-    """One run. Odd seeds have a cloud tier, and every third seed has tables small enough to overflow."""
+    """Generates and checks one history. Odd seeds have a cloud tier; every third seed has tables that overflow."""
 
     def __init__(self, seed: int, faults: Sequence[str]) -> None:
         self._seed = seed
@@ -89,6 +91,10 @@ class Checker:
         self._violations: list[str] = []
 
     async def run(self, rounds: int) -> dict[str, int]:
+        """Run `rounds` rounds of load and faults and return the event counts.
+
+        Raises `InvariantViolation` on failure.
+        """
         async with self._cluster:
             for _ in range(rounds):
                 load = asyncio.ensure_future(self._generate_load())
@@ -126,6 +132,7 @@ class Checker:
                     await self._read(device, key)
 
     async def _write(self, device: int, number: int, value: int | None) -> None:
+        """Put `value` under key `number`, or delete the key if it is None, and record the write in the history."""
         node, key = self._cluster.nodes[device], numbered_key(number)
         write = Write(value, device, _now())
         self._histories[number].writes.append(write)
@@ -151,6 +158,7 @@ class Checker:
                 write.replicas.add(other)
 
     async def _read(self, device: int, number: int) -> int | None:
+        """Read key `number` through `device`, check the result against the history, and return it (None on a miss)."""
         lookup, key, started_at = self._cluster.nodes[device].lookup, numbered_key(number), _now()
         found = await lookup.get(key) if self._rng.random() < 0.8 else (await lookup.get_many([key])).get(key)
         self._events["checked read"] += 1
@@ -166,6 +174,7 @@ class Checker:
     # Faults
 
     async def _inject(self, fault: str) -> None:
+        """Apply the named fault after a random delay, with a random victim and duration."""
         await asyncio.sleep(self._rng.uniform(0, 4))
         if not (available := self._available()):
             return
@@ -198,6 +207,7 @@ class Checker:
                 bucket.denies_deletes = True
 
     async def _restart(self, device: int, downtime_s: float, *, is_clean: bool = False) -> None:
+        """Stop `device` for `downtime_s`. Unless `is_clean`, crash it and allow it to lose its unsynced writes."""
         with self._separated(device):
             if is_clean:
                 await self._cluster.leave(device)
@@ -215,6 +225,7 @@ class Checker:
 
     @contextmanager
     def _separated(self, *devices: int) -> Iterator[None]:
+        """Record that `devices` are unreachable during the block and for `RECONNECT_S` afterward."""
         side = frozenset((*devices, -1 - len(self._separations)))  # The negative number keeps equal sides apart.
         self._separations[side] = math.inf
         yield
@@ -226,6 +237,7 @@ class Checker:
     # Checks after each round
 
     async def _check_settled(self) -> None:
+        """Check every key on the healed cluster, and check that no file or object still contains a replaced value."""
         for device, node in enumerate(self._cluster.nodes):
             if self._overflows and (missed := node.order.missed.pack()) != self._missed.get(device, [0]):
                 self._missed[device] = missed
@@ -238,6 +250,7 @@ class Checker:
                 self._violations.append(f"not erased: {name} still contains value {min(replaced)}")
 
     async def _check_key(self, number: int) -> int | None:
+        """Read key `number` through every device, check that they agree on a legal value, and return that value."""
         try:
             values = [await self._read(device, number) for device in self._devices]
         except Unanswered as error:

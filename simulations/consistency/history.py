@@ -1,6 +1,6 @@
 """Records the writes to one key and decides which read results are legal.
 
-The rules use only what a client could observe, plus the injected faults. They know nothing about stamps.
+The rules use only what a client could observe, plus the injected faults. They know nothing about write stamps.
 """
 
 from __future__ import annotations
@@ -63,4 +63,5 @@ class History:
         return None
 
     def _successors(self, write: Write) -> Iterator[Write]:
+        """Iterate over the writes that must win over `write`, newest first."""
         return filter(write.precedes, reversed(self.writes))

@@ -1,1 +1,1 @@
-"""Devices, networks and disks on virtual time."""
+"""Simulated devices, networks and storage that run on virtual time."""

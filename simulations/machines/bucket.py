@@ -22,7 +22,7 @@ class Bucket:
 
 
 class BucketClient:
-    """One process's connection to a `Bucket`. Implements `protocol.cloud.objects.Objects`."""
+    """One process's connection to a `Bucket`. Implements `ObjectStore`."""
 
     def __init__(self, bucket: Bucket) -> None:
         self.is_connected = True

@@ -1,4 +1,4 @@
-"""A cloud in memory: an object store behind a site's uplink, with latency, price and outages."""
+"""A simulated object store behind a site's uplink, with latency, pricing and outages."""
 
 from __future__ import annotations
 
@@ -16,28 +16,28 @@ from .modelled import Bodies
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
 
-# After a pause a connection starts with ten packets, and doubles them each round trip (RFC 6928, RFC 9293).
+# TCP slow start: an idle connection restarts with ten packets and doubles them each round trip (RFC 6928, RFC 9293).
 _FIRST_WINDOW_BYTES = 10 * PACKET_BYTES
 
 
 @dataclass(frozen=True, slots=True)
 class CloudService:
-    """An object store, and an encoder for devices that send their images instead."""
+    """The latencies and prices of a cloud object store and a cloud inference service."""
 
     first_byte_s: tuple[float, float] = (0.1, 0.2)
-    """Seconds from a request's arrival, anything between: Amazon S3 says 100 to 200 ms for small objects."""
+    """The range of the uniformly distributed time to first byte. Amazon S3 quotes 100 to 200 ms for small objects."""
     encode_s: float = 0.02
-    """Seconds per image on a shared GPU with its queue; estimated."""
+    """The estimated time per image on a shared GPU, including queueing."""
     price_per_get: float = 0.4e-6
     """In USD: Amazon S3 Standard, us-east-1."""
     price_per_put: float = 5e-6
     price_per_byte_out: float = 0.09e-9
     price_per_encode: float = 10e-6
-    """Estimated: an hour of a small GPU at USD 0.5 for 50,000 images, since it is never fully used."""
+    """An estimate: a small, partly utilized GPU costs USD 0.50 per hour and encodes 50,000 images in that time."""
 
 
 class Site:
-    """A place whose devices share one uplink to the cloud."""
+    """The uplink and object store that all devices at one location share."""
 
     def __init__(self, uplink: Link, service: CloudService, bodies: Bodies, seed: object) -> None:
         self.uplink = uplink
@@ -48,8 +48,8 @@ class Site:
         self.bytes_down = 0
         self._objects = Held(bodies)
         self._rng = random.Random(f"{seed}:cloud")
-        access, middle = Access(uplink), Access(_DATA_CENTRE)
-        self._up, self._down = Path(access, middle, self._rng), Path(middle, access, self._rng)
+        access, data_center = Access(uplink), Access(_DATA_CENTRE)
+        self._up, self._down = Path(access, data_center, self._rng), Path(data_center, access, self._rng)
         self._is_reachable = asyncio.Event()
         self._is_reachable.set()
 
@@ -65,7 +65,7 @@ class Site:
         return key in self._objects
 
     def store_price(self) -> float:
-        """The cost of the store so far, in USD: its requests, and bytes that leave it."""
+        """Return the object store's request and egress charges so far, in USD."""
         return (
             self.gets * self.service.price_per_get
             + self.puts * self.service.price_per_put
@@ -73,23 +73,23 @@ class Site:
         )
 
     async def get(self, key: bytes) -> bytes | None:
-        """The object's bytes, or None; takes the time of both ways."""
+        """Download an object with simulated latency. Return None if it does not exist."""
         await self._is_reachable.wait()
         loop = asyncio.get_running_loop()
         self.gets += 1
-        await asyncio.sleep(self._up.carry(loop.time(), 600) - loop.time())  # the headers of a signed request
+        await asyncio.sleep(self._up.carry(loop.time(), 600) - loop.time())  # The headers of a signed request.
         await asyncio.sleep(self._rng.uniform(*self.service.first_byte_s))
         data = self._objects.get(key)
         size = len(data) if data is not None else 0
         self.bytes_up += 600
         self.bytes_down += size + 600
-        arrives = self._down.carry(loop.time(), size + 600)
-        stands_still_s = slow_start_s(size, self.uplink.down_bytes_per_s, self.uplink.round_trip_s)
-        await asyncio.sleep(arrives + stands_still_s - loop.time())
+        arrives_at = self._down.carry(loop.time(), size + 600)
+        stall_s = slow_start_s(size, self.uplink.down_bytes_per_s, self.uplink.round_trip_s)
+        await asyncio.sleep(arrives_at + stall_s - loop.time())
         return data
 
     async def has(self, key: bytes) -> bool:
-        """Whether there is an object; takes the time of a request."""
+        """Return whether an object exists, after the latency of one request."""
         await self._is_reachable.wait()
         loop = asyncio.get_running_loop()
         self.gets += 1
@@ -97,12 +97,12 @@ class Site:
         self.bytes_down += 600
         await asyncio.sleep(self._up.carry(loop.time(), 600) - loop.time())
         await asyncio.sleep(self._rng.uniform(*self.service.first_byte_s))
-        is_there = key in self._objects
+        exists = key in self._objects
         await asyncio.sleep(self._down.carry(loop.time(), 600) - loop.time())
-        return is_there
+        return exists
 
     async def put(self, key: bytes, data: memoryview) -> None:
-        """Store an object; takes the time of the upload."""
+        """Store an object after the simulated upload time."""
         await self._is_reachable.wait()
         loop = asyncio.get_running_loop()
         self.puts += 1
@@ -111,73 +111,73 @@ class Site:
         self._objects.put(key, data)
 
     async def has_encoder(self, encoder: bytes) -> bool:
-        """Whether there is an object of an encoder; takes the time of a request."""
+        """Return whether any object belongs to `encoder`, after the latency of one request."""
         await self.has(encoder)
         return self._objects.count_of(encoder) > 0
 
     def remove(self, key: bytes) -> bool:
-        """Forget an object."""
+        """Delete an object and return whether it existed."""
         return self._objects.remove(key)
 
     def remove_image(self, digest: bytes) -> int:
-        """Forget every object of an image."""
+        """Delete all objects for an image digest and return how many there were."""
         return sum(self._objects.remove(key) for key in self._objects.keys_of_image(digest))
 
     def remove_encoder(self, encoder: bytes) -> int:
-        """Forget every object of an encoder."""
+        """Delete all objects for an encoder digest and return how many there were."""
         return sum(self._objects.remove(key) for key in list(self._objects) if key.endswith(encoder))
 
 
 class SiteRemote:
-    """A site's cloud as the remote of a node's cloud tier (`store.cloud.Remote`)."""
+    """Adapts a `Site` to the backend interface of a node's cloud tier."""
 
     def __init__(self, site: Site) -> None:
         self._site = site
 
     def is_known(self, key: bytes) -> bool:
-        """Always False: other nodes write to the site's cloud too."""
+        """Return False: nothing is known without a request, because other nodes also write to the store."""
         return False
 
     async def get(self, key: bytes) -> bytes | None:
-        """The bytes of `key`."""
+        """Download the payload for `key`, or return None if there is none."""
         return await self._site.get(key)
 
     async def has(self, key: bytes) -> bool:
-        """Whether `key` is there, for the price of a small request."""
+        """Return whether `key` exists, at the cost of one small request."""
         return await self._site.has(key)
 
     async def encoders(self) -> list[EncoderIdentity]:
-        """Always empty: no simulated node needs the list."""
+        """Return an empty list, because simulated nodes never need the store's encoders."""
         return []
 
     async def has_encoder(self, encoder: bytes) -> bool:
-        """Whether the cloud has features of an encoder, for the price of a small request."""
+        """Return whether the store has features from `encoder`, at the cost of one small request."""
         return await self._site.has_encoder(encoder)
 
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
-        """Send the data, unless it is there."""
+        """Upload `data` if `key` is absent or must be replaced, and return whether it was uploaded."""
         if not must_replace and await self._site.has(key):
             return False
         await self._site.put(key, data)
         return True
 
     async def remove(self, keys: Sequence[bytes]) -> int:
-        """Forget keys, and return the number found."""
+        """Delete `keys` and return how many existed."""
         return sum(self._site.remove(key) for key in keys)
 
     async def remove_image(self, digest: bytes) -> int:
-        """Forget every object of an image."""
+        """Delete all objects for an image digest and return how many there were."""
         return self._site.remove_image(digest)
 
     async def remove_encoder(self, encoder: bytes) -> int:
-        """Forget all objects of an encoder."""
+        """Delete all objects for an encoder digest and return how many there were."""
         return self._site.remove_encoder(encoder)
 
     async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
         """Do nothing, because there is only one entry per key."""
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
-        """Remove all objects of a cleared encoder. Expiry is not modelled."""
+        """Delete all objects of a cleared encoder and return the count. Expiry is not modeled."""
         return await self.remove_encoder(encoder) if is_obsolete(Label()) else 0
 
     async def close(self) -> None:
@@ -185,9 +185,9 @@ class SiteRemote:
 
 
 def slow_start_s(size: int, bytes_per_s: float, round_trip_s: float) -> float:
-    """How long a sender stands still before the last of `size` bytes, waiting for acknowledgements.
+    """Return the time that TCP slow start adds to a transfer of `size` bytes.
 
-    They double what it may have under way, until that fills the link.
+    The sender stalls for acknowledgments, and its window doubles each round trip until it saturates the link.
     """
     window, waits_s = _FIRST_WINDOW_BYTES, 0.0
     while size > window and window < bytes_per_s * round_trip_s:
@@ -197,5 +197,5 @@ def slow_start_s(size: int, bytes_per_s: float, round_trip_s: float) -> float:
     return waits_s
 
 
-# Far faster than any uplink, and so near the internet's middle that only the uplink's delay counts.
-_DATA_CENTRE = Link("data centre", 0.0, 0.0, 10e9, 10e9, 0.0, False, 0.0, 0.0, 0.0, "never the bottleneck")
+# Much faster than any uplink and close to the backbone, so only the uplink contributes delay.
+_DATA_CENTRE = Link("data center", 0.0, 0.0, 10e9, 10e9, 0.0, False, 0.0, 0.0, 0.0, "never the bottleneck")

@@ -1,4 +1,4 @@
-"""Datagrams in memory: delayed, reordered, and lost at the links' rate."""
+"""Simulated UDP, with the delay, reordering and packet loss of the underlying links."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .links import Access
 from .virtual_time import running_loop
 
 IP_HEADERS_BYTES = 28
-# Linux keeps 208 KB for a process that does not read; a small datagram counts as about 800 bytes.
+# Linux buffers 208 KB for a process that is not reading, and charges about 800 bytes per small datagram.
 UNREAD_MAX = 256
 
 
@@ -42,7 +42,7 @@ class DatagramHost(Protocol):
 
 
 class InMemoryDatagrams:
-    """One host's socket (`Datagrams`)."""
+    """A simulated UDP socket."""
 
     def __init__(
         self, host: DatagramHost, port: int, receive: Callable[[bytes, Address], None], rng: random.Random
@@ -56,7 +56,7 @@ class InMemoryDatagrams:
         self._unread: list[tuple[bytes, Address]] = []
 
     def send(self, data: bytes, address: Address) -> None:
-        """Send one; it is silently lost on a cut path, without a receiver, or by chance."""
+        """Send a datagram. It is silently dropped if the path is cut, nothing is listening or the link loses it."""
         network, source = self._network, self._host
         if source.sockets.get(self._port) is not self:
             return
@@ -69,11 +69,12 @@ class InMemoryDatagrams:
         target = network.at(address[0])
         if target is None:
             return
-        at = source.access.carry_packet(self._loop.time(), size + IP_HEADERS_BYTES, target.access, self._rng)
-        if at is not None:
-            self._loop.post_at(at, self._arrive, data, target, address[1])
+        arrives_at = source.access.carry_packet(self._loop.time(), size + IP_HEADERS_BYTES, target.access, self._rng)
+        if arrives_at is not None:
+            self._loop.post_at(arrives_at, self._arrive, data, target, address[1])
 
     def _arrive(self, data: bytes, target: DatagramHost, port: int) -> None:
+        """Deliver a datagram to `target`. Buffer it if the process is frozen, and drop it if the path is cut."""
         socket = target.sockets.get(port)
         if socket is None:
             return
@@ -89,12 +90,12 @@ class InMemoryDatagrams:
         socket._receive(data, (self._host.address, self._port))
 
     def read(self) -> None:
-        """Deliver the datagrams that came while the process was stopped."""
+        """Deliver the datagrams that were buffered while the process was frozen."""
         unread, self._unread = self._unread, []
         for data, address in unread:
             self._receive(data, address)
 
     def close(self) -> None:
-        """Neither send nor receive any more."""
+        """Unbind the socket so that it stops sending and receiving."""
         if self._host.sockets.get(self._port) is self:
             del self._host.sockets[self._port]

@@ -1,4 +1,4 @@
-"""Devices and models: the time and energy of an encode, and the speed of the rest of the device."""
+"""Hardware profiles and model shapes: inference time, power draw, disk speed and per-request overhead."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from ...protocol.errors import InvalidValue
 
 _MB, _GIB = 10**6, 1024**3
 
-# (tokens, dim) of each model's features, for an image of 224 × 224. The tower of SmolVLM-256M, a vision-language model,
-# sees one of 1,024 × 768 as five crops, which take 1,070 GFLOP by its configuration. These are 31 times those of
-# ViT-B/16, and so are its times below.
+# The (tokens, dim) output of each model for a 224 × 224 image. The vision tower of SmolVLM-256M instead splits a 1,024
+# × 768 image into five crops, which take 1,070 GFLOP according to its configuration. That is 31 times ViT-B/16, and its
+# timings below are scaled accordingly.
 MODELS: Mapping[str, tuple[int, int]] = MappingProxyType(
     {"clip-b32": (50, 768), "vit-s16": (197, 384), "vit-b16": (197, 768), "smolvlm-256m": (320, 576)}
 )
@@ -21,26 +21,26 @@ MODELS: Mapping[str, tuple[int, int]] = MappingProxyType(
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """One kind of device; `sources` gives the origin of each number."""
+    """The performance figures of one type of device. `sources` cites the origin of each figure."""
 
     name: str
     encode_s: Mapping[str, float]
-    """Seconds per image, by model; one image at a time."""
+    """The inference time of each model at batch size 1."""
     encode_watts: float
     """Power above idle while encoding."""
     memory_bytes: int
-    """Memory for features: a quarter of the RAM, a node's default."""
+    """The memory tier's capacity. As on a real node, the default is a quarter of the RAM."""
     disk_seek_s: float
     disk_read_bytes_per_s: float
     disk_write_bytes_per_s: float
     answer_s: float
-    """Time of an HTTP request for features in memory."""
+    """The latency of a memory hit over HTTP."""
     message_s: float
-    """Processor time to send or understand a message between nodes."""
+    """The CPU time to send or parse one peer message."""
     sources: Mapping[str, str]
 
     def joules_per_encode(self, model: str) -> float:
-        """Energy of one encode with `model`, above idle."""
+        """Return the energy above idle that it takes to encode one image with `model`."""
         return self.encode_watts * self.encode_s[model]
 
 
@@ -112,7 +112,7 @@ DEVICES: Mapping[str, Device] = MappingProxyType(
                     "encode_s": "CLIP's image encoders on an iPhone 12 Pro Max: 5.9 ms (B/32) and 11.5 ms (B/16), "
                     "MobileCLIP (arXiv 2311.17049); ViT-S/16 estimated from its FLOP",
                     "encode_watts": "estimated",
-                    "memory_bytes": "a quarter of 4 GiB: a phone's programs get no more",
+                    "memory_bytes": "a quarter of 4 GiB: the most that a phone app gets",
                     "disk": "estimated: UFS 2",
                     "answer_s, message_s": _ANSWERS.format("2"),
                 },
@@ -123,20 +123,20 @@ DEVICES: Mapping[str, Device] = MappingProxyType(
 
 
 def device_named(name: str) -> Device:
-    """The device of that name; InvalidValue lists them."""
+    """Return the device profile `name`. Raises `InvalidValue` if it is unknown."""
     if name not in DEVICES:
         raise InvalidValue(f"there is no device {name!r}; choose from {', '.join(DEVICES)}{nearest(name, DEVICES)}")
     return DEVICES[name]
 
 
-# Numbers that you can replace by your own: an encode as `edgecache-encoder bench` measures it, watts above idle while
-# encoding, an answer from memory over HTTP, and processor time of a message between nodes.
+# The figures that users can override: encode time (from `edgecache-encoder bench`), power above idle while encoding,
+# latency of a memory hit over HTTP, and CPU time per peer message.
 NUMBERS = ("encode_ms", "encode_watts", "answer_ms", "message_ms")
 NUMBER_MAX = 1e6
 
 
 def measured(device: Device, model: str, numbers: Mapping[str, float]) -> Device:
-    """`device` with numbers of your own; InvalidValue names a wrong one, and lists the possible ones."""
+    """Return a copy of `device` with `measurements` applied. Raises `InvalidValue` for an invalid name or value."""
     for name, value in numbers.items():
         if name not in NUMBERS:
             raise InvalidValue(f"a device has no number {name!r}; choose from {', '.join(NUMBERS)}")
@@ -155,7 +155,7 @@ def measured(device: Device, model: str, numbers: Mapping[str, float]) -> Device
 
 
 def model_named(name: str) -> tuple[int, int]:
-    """(tokens, dim) of the model of that name; InvalidValue lists them."""
+    """Return the (tokens, dim) output shape of model `name`. Raises `InvalidValue` if it is unknown."""
     if name not in MODELS:
         raise InvalidValue(f"there is no model {name!r}; choose from {', '.join(MODELS)}{nearest(name, MODELS)}")
     return MODELS[name]

@@ -1,4 +1,4 @@
-"""mDNS for nodes on one in-memory network: each hears of all others a second later."""
+"""Simulated mDNS: nodes on the same in-memory network discover each other after one second."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class InMemoryDiscovery:
-    """One node's discovery (`sightings.Discovery`)."""
+    """One node's simulated mDNS announcer and browser."""
 
     DELAY_S = 1.0
 
@@ -23,11 +23,11 @@ class InMemoryDiscovery:
         self._host = host
 
     async def start(self, me: Announcement, found: Callable[[Sighting], None]) -> None:
-        """Announce `me`, and hear the others."""
+        """Announce this node and report every other node to the callback."""
         self._lan.join(self._host, Sighting(me.id, me.boot, me.name, (self._host.address, me.peer_port)), found)
 
     async def stop(self) -> None:
-        """Say goodbye."""
+        """Withdraw this node's announcement."""
         self._lan.leave(self._host)
 
 
@@ -38,19 +38,19 @@ class Lan:
         self._heard: dict[str, tuple[Sighting, Callable[[Sighting], None]]] = {}
 
     def join(self, host: Host, me: Sighting, found: Callable[[Sighting], None]) -> None:
-        """Announce `me` to all others, and report them to it."""
+        """Announce a node to all others, and report each of them to `on_discovered`."""
         loop = asyncio.get_running_loop()
-        for name, (other, tell) in self._heard.items():
+        for name, (other, notify) in self._heard.items():
             if name != host.name:
                 loop.call_later(InMemoryDiscovery.DELAY_S, found, other)
-                loop.call_later(InMemoryDiscovery.DELAY_S, tell, me)
+                loop.call_later(InMemoryDiscovery.DELAY_S, notify, me)
         self._heard[host.name] = (me, found)
 
     def moved(self, host: Host) -> None:
         """Announce the node on `host` at its new address."""
-        if (heard := self._heard.get(host.name)) is not None:
-            me, found = heard
-            self.join(host, replace(me, address=(host.address, me.address[1])), found)
+        if (entry := self._heard.get(host.name)) is not None:
+            announcement, on_discovered = entry
+            self.join(host, replace(announcement, address=(host.address, announcement.address[1])), on_discovered)
 
     def leave(self, host: Host) -> None:
         """Stop announcing `host`."""

@@ -1,4 +1,4 @@
-"""A device's disk in memory, with the device's size and speed; the least recently used entry goes first."""
+"""A simulated disk tier with LRU eviction and the speed of a device profile."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from .devices import Device
 from .links import Channel
 from .modelled import Bodies
 
-_BODY_AT = struct.Struct("<I")  # at byte 16 of a payload
+_BODY_AT = struct.Struct("<I")  # The body offset, stored at byte 16 of a payload.
 
 
 class Held:
-    """Payloads by key whose bodies are shared."""
+    """Maps keys to serialized payloads in LRU order, storing identical bodies only once."""
 
     def __init__(self, bodies: Bodies) -> None:
         self._bodies = bodies
@@ -35,7 +35,7 @@ class Held:
         return iter(tuple(self._parts))
 
     def get(self, key: bytes) -> bytes | None:
-        """The bytes of `key`; counts as a use."""
+        """Return the payload for `key` and mark it as recently used, or return None if it is absent."""
         parts = self._parts.get(key)
         if parts is None:
             return None
@@ -43,45 +43,46 @@ class Held:
         return b"".join(parts)
 
     def label_of(self, key: bytes) -> Label | None:
+        """Return the label from the payload's header without counting an access, or None if `key` is absent."""
         parts = self._parts.get(key)
         return None if parts is None else read_label(parts[0])
 
     def touch(self, key: bytes) -> None:
-        """Count a use of `key`, if it is held."""
+        """Mark `key` as recently used if it is present."""
         if key in self._parts:
             self._parts.move_to_end(key)
 
     def put(self, key: bytes, data: memoryview) -> None:
-        """Hold `data` under `key`."""
+        """Store `data` under `key`, replacing any existing entry."""
         self.remove(key)
         self._parts[key] = self._bodies.split(data, _BODY_AT.unpack_from(data, 16)[0])
         self._encoders[key[DIGEST_BYTES:]] += 1
         self.used_bytes += len(data)
 
     def remove(self, key: bytes) -> bool:
-        """Forget `key`, and return whether it was there."""
+        """Delete `key` and return whether it existed."""
         parts = self._parts.pop(key, None)
         self.used_bytes -= sum(map(len, parts or ()))
         self._encoders[key[DIGEST_BYTES:]] -= parts is not None
         return parts is not None
 
     def count_of(self, encoder: bytes) -> int:
-        """The number of entries of an encoder, by the digest of its identity."""
+        """Return the number of entries for an encoder digest."""
         return self._encoders[encoder]
 
     def remove_oldest(self) -> bytes:
-        """Forget the least recently used entry, and return its key."""
+        """Evict the least recently used entry and return its key."""
         oldest = next(iter(self._parts))
         self.remove(oldest)
         return oldest
 
     def keys_of_image(self, digest: bytes) -> list[bytes]:
-        """The keys of the image."""
+        """Return all stored keys for an image digest."""
         return [key for key in self._parts if key[:DIGEST_BYTES] == digest]
 
 
 class ModelledDisk:
-    """A node's disk (`tier.DiskTier`). It outlives the node, and evicts the least recently used entry."""
+    """An in-memory `DiskTier` with simulated latency and LRU eviction. Its contents survive node restarts."""
 
     def __init__(self, capacity_bytes: int, device: Device, bodies: Bodies) -> None:
         self.capacity_bytes = capacity_bytes
@@ -97,12 +98,12 @@ class ModelledDisk:
 
     @property
     def used_bytes(self) -> int:
-        """Bytes of its entries."""
+        """The total size of the stored entries."""
         return self._held.used_bytes
 
     @property
     def file_bytes(self) -> int:
-        """Bytes of its entries: this disk has no files."""
+        """The same as `used_bytes`, because file overhead is not modeled."""
         return self._held.used_bytes
 
     def __len__(self) -> int:
@@ -115,18 +116,19 @@ class ModelledDisk:
         return iter(self._held)
 
     def count_of(self, encoder: bytes) -> int:
-        """The number of entries of an encoder, by the digest of its identity."""
+        """Return the number of entries for an encoder digest."""
         return self._held.count_of(encoder)
 
     def keys_of_image(self, digest: bytes) -> list[bytes]:
-        """The keys of the image."""
+        """Return all stored keys for an image digest."""
         return self._held.keys_of_image(digest)
 
     def label_of(self, key: bytes) -> Label | None:
+        """Return the label from the payload's header, or None if `key` is absent."""
         return self._held.label_of(key)
 
     async def get(self, key: bytes) -> bytes | None:
-        """The bytes of `key`, after the time of a seek and a read."""
+        """Return the payload for `key` after the simulated seek and read time, or None if it is absent."""
         data = self._held.get(key)
         if data is None:
             return None
@@ -135,16 +137,16 @@ class ModelledDisk:
         return data
 
     def put(self, key: bytes, data: memoryview) -> bool:
-        """Take `data` now, and write it in the background."""
+        """Store `data` immediately and simulate a background write. Return False if it exceeds the disk's capacity."""
         size = len(data)
         if size > self.capacity_bytes:
             return False
         self._held.put(key, data)
         while self._held.used_bytes > self.capacity_bytes:
-            gone = self._held.remove_oldest()
+            evicted = self._held.remove_oldest()
             self.evictions += 1
             if self.on_drop is not None:
-                self.on_drop(gone)
+                self.on_drop(evicted)
         self.queued_bytes += size
         self.written_bytes += size
         loop = asyncio.get_running_loop()
@@ -155,30 +157,30 @@ class ModelledDisk:
         self.queued_bytes -= size
 
     def remove(self, key: bytes) -> bool:
-        """Forget `key`."""
+        """Delete `key` and return whether it existed."""
         return self._held.remove(key)
 
     def remove_image(self, digest: bytes) -> int:
-        """Forget every key of an image."""
+        """Delete all entries for an image digest and return how many there were."""
         return sum(self._held.remove(key) for key in self._held.keys_of_image(digest))
 
     async def ready(self) -> None:
-        """Return at once: the contents are known."""
+        """Return immediately, because there is no index to load."""
 
     def touch(self, key: bytes) -> None:
-        """Count a use of `key`."""
+        """Mark `key` as recently used."""
         self._held.touch(key)
 
     def by_worth(self) -> list[bytes]:
-        """The keys, the latest use first."""
+        """Return the keys from most to least recently used."""
         return list(self._held)[::-1]
 
     def uses(self) -> Iterator[bytes]:
-        """The keys, the oldest use first."""
+        """Iterate over the keys from least to most recently used."""
         return iter(list(self._held))
 
     async def flush(self, key: bytes | None = None) -> bool:
-        """Wait until everything is written."""
+        """Wait for pending writes. Return False if `key` is given and is not stored."""
         loop = asyncio.get_running_loop()
         await asyncio.sleep(self._writing.carry(loop.time(), 0) - loop.time() if self.queued_bytes else 0)
         return key is None or key in self._held

@@ -1,7 +1,7 @@
-"""A device's access to the network: delay, jitter, bandwidth, loss, and the cost of a byte.
+"""Network link models: delay, jitter, bandwidth, packet loss and cost per byte.
 
-A path between two devices is one's access and then the other's. It carries a byte stream, so a lost packet is a late
-one: TCP sends it again, and everything behind it waits.
+A path between two devices crosses both of their access links. It carries a TCP stream, so a lost packet shows up as
+retransmission delay and head-of-line blocking.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from types import MappingProxyType
 from ...common.command_line import nearest
 from ...protocol.errors import InvalidValue
 
-PACKET_BYTES = 1448  # of data, in an Ethernet frame of 1,500 bytes
+PACKET_BYTES = 1448  # The TCP payload of a 1,500-byte Ethernet frame.
 MEGABIT = 1e6 / 8
-# Linux sends again after one round trip if later packets reveal the loss (RFC 6675). A loss at the end of a flight
-# takes two and a delayed acknowledgement (tail loss probe, RFC 8985), or 200 ms if the probe is lost too.
+# Linux retransmits after one round trip if later packets reveal the loss (RFC 6675). A loss at the end of a flight
+# takes two round trips plus a delayed ACK (tail loss probe, RFC 8985), or 200 ms if the probe is also lost.
 DELAYED_ACK_S = 0.04
 RETRANSMIT_TIMEOUT_S = 0.2
 _TAIL_PACKETS = 3
@@ -27,19 +27,19 @@ _TAIL_PACKETS = 3
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Link:
-    """One kind of access. `source` gives the origin of its numbers."""
+    """The characteristics of one type of access link. `source` cites the origin of the figures."""
 
     name: str
     delay_s: float
-    """From the device to the middle of the network, one way, without queueing."""
+    """The one-way delay from the device to the network core, excluding queueing."""
     jitter_s: float
     """Mean of the additional delay, exponentially distributed."""
     up_bytes_per_s: float
     down_bytes_per_s: float
     loss: float
-    """Share of lost packets."""
+    """The fraction of packets that are lost."""
     is_shared: bool
-    """Whether all devices share one channel: on Wi-Fi each byte between two of them is sent twice."""
+    """Whether all devices share one channel, as on Wi-Fi, where traffic between two devices crosses it twice."""
     joules_per_byte_sent: float
     joules_per_byte_received: float
     price_per_byte: float
@@ -48,13 +48,13 @@ class Link:
 
     @property
     def round_trip_s(self) -> float:
-        """To the middle of the network and back, with the mean jitter."""
+        """The round-trip time to the network core, including the mean jitter."""
         return 2 * (self.delay_s + self.jitter_s)
 
 
 @lru_cache(64)
 def _way(one: Link, other: Link) -> tuple[float, tuple[float, ...], float]:
-    """The way of a packet between devices on two links: delay, means of the additional delays, and loss."""
+    """Return the total delay, the mean jitters and the loss probability of a path across two links."""
     jitters_s = tuple(link.jitter_s for link in (one, other) if link.jitter_s)
     return one.delay_s + other.delay_s, jitters_s, 1 - (1 - one.loss) * (1 - other.loss)
 
@@ -91,7 +91,7 @@ LINKS: Mapping[str, Link] = MappingProxyType(
             ),
             Link(
                 "wan", 0.008, 0.002, 38 * MEGABIT, 84 * MEGABIT, 0.0002, False, 4e-9, 4e-9, 0.0,
-                "84 down and 38 Mbit/s up: median of fixed broadband, Ookla, Q3 2023; 20 ms to a near data centre and "
+                "84 down and 38 Mbit/s up: median of fixed broadband, Ookla, Q3 2023; 20 ms to a near data center and "
                 "back estimated; flat rate; energy at the device is that of its Ethernet",
             ),
         )
@@ -100,14 +100,14 @@ LINKS: Mapping[str, Link] = MappingProxyType(
 
 
 def link_named(name: str) -> Link:
-    """The link of that name; InvalidValue lists them."""
+    """Return the link type `name`. Raises `InvalidValue` if it is unknown."""
     if name not in LINKS:
         raise InvalidValue(f"there is no link {name!r}; choose from {', '.join(LINKS)}{nearest(name, LINKS)}")
     return LINKS[name]
 
 
 class Channel:
-    """A channel whose bytes queue in order of arrival."""
+    """A FIFO queue with a fixed bandwidth."""
 
     __slots__ = ("_bytes_per_s", "_free_at")
 
@@ -116,23 +116,23 @@ class Channel:
         self._free_at = 0.0
 
     def carry(self, now: float, size: int) -> float:
-        """The time when the last of `size` bytes that come now is through.
+        """Queue `size` bytes at time `now` and return the time at which their transmission completes.
 
-        A single packet does not wait for others: queues are fair to sparse flows (fq_codel, RFC 8290, Linux's default).
-        Otherwise a ping would wait for every payload of every other connection.
+        A single packet skips the queue, because Linux's default fq_codel (RFC 8290) prioritizes sparse flows. Otherwise
+        a ping would wait behind the payloads of every other connection.
         """
-        took_s = size / self._bytes_per_s
-        self._free_at = (self._free_at if self._free_at > now else now) + took_s
-        return now + took_s if size <= PACKET_BYTES else self._free_at
+        duration_s = size / self._bytes_per_s
+        self._free_at = (self._free_at if self._free_at > now else now) + duration_s
+        return now + duration_s if size <= PACKET_BYTES else self._free_at
 
 
 class Access:
-    """A device's way to the network, or a site's way to the cloud."""
+    """The upstream and downstream channels that connect a device to the network, or a site to the cloud."""
 
     __slots__ = ("down", "extra_delay_s", "link", "up")
 
     def __init__(self, link: Link, channel: Channel | None = None) -> None:
-        """`channel`: the channel that all devices share, if the link has one."""
+        """Create the channels for `link`. On a shared medium, pass the `channel` that all devices use."""
         self.link = link
         self.up = channel or Channel(link.up_bytes_per_s)
         self.down = channel or Channel(link.down_bytes_per_s)
@@ -140,7 +140,7 @@ class Access:
         """Additional delay of a slow device."""
 
     def carry_packet(self, now: float, size: int, target: Access, rng: random.Random) -> float | None:
-        """The arrival at `target` of a single packet of `size` bytes sent now; None if it is lost."""
+        """Send one packet at time `now` and return its arrival time at `target`, or None if it is lost."""
         delay_s, jitters_s, loss = _way(self.link, target.link)
         if loss and rng.random() < loss:
             return None
@@ -152,7 +152,7 @@ class Access:
 
 
 class Path:
-    """The way from one access to another for one direction of a connection: bytes stay in order."""
+    """One direction of a TCP connection between two access links. Bytes arrive in order."""
 
     __slots__ = ("_arrived_at", "_delay_s", "_jitters_s", "_loss", "_rng", "_round_trip_s", "_source", "_target")
 
@@ -165,10 +165,10 @@ class Path:
         self._arrived_at = 0.0
 
     def carry(self, now: float, size: int) -> float:
-        """The arrival of the last of `size` bytes sent now."""
+        """Send `size` bytes at time `now` and return the arrival time of the last byte."""
         source, target = self._source, self._target
-        # Packets go on as they come, so the slower channel decides. If both are one, as on Wi-Fi, it is used twice: to
-        # the access point, and then by it.
+        # Packets are forwarded as they arrive, so the slower channel is the bottleneck. A shared channel such as Wi-Fi
+        # is used twice: to the access point and from it.
         up_at, down_at = source.up.carry(now, size), target.down.carry(now, size)
         at = (up_at if up_at > down_at else down_at) + self._delay_s + source.extra_delay_s + target.extra_delay_s
         for jitter_s in self._jitters_s:
@@ -180,17 +180,17 @@ class Path:
         return self._arrived_at
 
     def _sent_again_s(self, size: int) -> float:
-        """The delay from lost packets; mostly 0."""
+        """Sample the delay that packet loss adds to a transfer of `size` bytes. It is usually 0."""
         packets = max(1, math.ceil(size / PACKET_BYTES))
         is_lost = self._rng.random() < 1 - (1 - self._loss) ** packets
         if not is_lost:
             return 0.0
         if self._rng.random() < min(1.0, _TAIL_PACKETS / packets):
-            late_s = 2 * self._round_trip_s + DELAYED_ACK_S
+            delay_s = 2 * self._round_trip_s + DELAYED_ACK_S
         else:
-            late_s = self._round_trip_s
+            delay_s = self._round_trip_s
         timeout_s = RETRANSMIT_TIMEOUT_S
-        while self._rng.random() < self._loss:  # the repeated packet may be lost too
-            late_s += timeout_s
+        while self._rng.random() < self._loss:  # The retransmission may be lost too.
+            delay_s += timeout_s
             timeout_s *= 2
-        return late_s
+        return delay_s

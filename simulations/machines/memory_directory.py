@@ -1,8 +1,8 @@
-"""A directory in memory that fails like a disk (`node.store.disk.files.Directory`).
+"""An in-memory file system for the disk store, with fault injection.
 
-It knows which data is synced. `after_power_cut` gives a directory as a restart might find it: all synced data, and of
-every later write the whole, nothing, or some sectors, in any order; files made, renamed or removed since the last sync
-may be in either state. Tests set faults from outside: `free_bytes`, `error`.
+It tracks which data has been synced. After a simulated power cut, synced data survives, while each later write is
+applied fully, partly (by sector) or not at all, in any order. Files created, renamed or deleted since the last sync may
+be in either state. Tests inject other faults by setting `free_bytes`, `error` or `read_error`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ SECTOR_BYTES = 512
 
 
 class MemoryFile:
-    """A file's bytes, and its writes that are not synced."""
+    """A fixed-size in-memory file that tracks its unsynced writes."""
 
     def __init__(self, directory: MemoryDirectory, content: bytearray) -> None:
         self.nbytes = len(content)
@@ -26,12 +26,12 @@ class MemoryFile:
         self._directory = directory
 
     def read(self, nbytes: int, offset: int) -> bytes:
-        """The bytes at `offset`."""
+        """Return up to `nbytes` bytes starting at `offset`."""
         self._directory.raise_read_error()
         return bytes(self.content[offset : offset + nbytes])
 
     def write(self, parts: Sequence[bytes | memoryview], offset: int) -> None:
-        """Write now; durable after `sync`."""
+        """Write the concatenated `parts` at `offset`. The data is not durable until `sync` is called."""
         self._directory.raise_error()
         written = b"".join(parts)
         assert offset + len(written) <= self.nbytes, "a record beyond its segment"
@@ -46,19 +46,19 @@ class MemoryFile:
         self.unsynced.clear()
 
     def after_power_cut(self, rng: random.Random) -> bytearray:
-        """The content as a restart might find it."""
-        found = bytearray(self.durable)
+        """Return the content after a power cut, with unsynced writes randomly applied, torn or lost."""
+        content = bytearray(self.durable)
         for offset, written in rng.sample(self.unsynced, len(self.unsynced)):
             fate = rng.choice(("whole", "nothing", "torn"))
             for at in range(0, len(written), SECTOR_BYTES) if fate != "nothing" else ():
                 if fate == "whole" or rng.random() < 0.5:
                     sector = written[at : at + SECTOR_BYTES]
-                    found[offset + at : offset + at + len(sector)] = sector
-        return found
+                    content[offset + at : offset + at + len(sector)] = sector
+        return content
 
 
 class MemoryDirectory:
-    """The files of one store."""
+    """The in-memory files of one disk store."""
 
     def __init__(self, files: dict[str, bytearray] | None = None) -> None:
         self.free_bytes: int | None = None
@@ -71,21 +71,21 @@ class MemoryDirectory:
         self._durable = dict(self._files)
 
     def raise_error(self) -> None:
-        """Raise `error` if it is set."""
+        """Raise the injected write error, if there is one."""
         if self.error is not None:
             raise OSError(self.error, os.strerror(self.error))
 
     def raise_read_error(self) -> None:
-        """Raise the error for reads if it is set."""
+        """Raise the injected read error, if there is one."""
         if self.read_error is not None:
             raise OSError(self.read_error, os.strerror(self.read_error))
 
     def names(self) -> list[str]:
-        """The names of the files, sorted."""
+        """Return the file names in sorted order."""
         return sorted(self._files)
 
     def create(self, name: str, nbytes: int) -> MemoryFile:
-        """A new file of zeros."""
+        """Create and return a zero-filled file. Raises `OSError` if it exists or there is not enough free space."""
         self.raise_error()
         if name in self._files:
             raise FileExistsError(errno.EEXIST, name)
@@ -97,18 +97,18 @@ class MemoryDirectory:
         return self._files[name]
 
     def open(self, name: str) -> MemoryFile:
-        """An existing file."""
+        """Return an existing file. Raises `FileNotFoundError` if it does not exist."""
         self.size(name)
         return self._files[name]
 
     def size(self, name: str) -> int:
-        """The file's size."""
+        """Return a file's size in bytes. Raises `FileNotFoundError` if it does not exist."""
         if name not in self._files:
             raise FileNotFoundError(errno.ENOENT, name)
         return self._files[name].nbytes
 
     def rename(self, old: str, new: str) -> None:
-        """Rename a file, replacing one of the new name."""
+        """Rename a file, replacing any file already named `new`."""
         self.raise_error()
         self._files[new] = self._files.pop(old)
 
@@ -129,11 +129,11 @@ class MemoryDirectory:
         """Do nothing: there are no descriptors."""
 
     def reopened(self) -> MemoryDirectory:
-        """The directory after kill -9: all written data is there."""
+        """Return a copy of the directory as it would be after SIGKILL, with all writes intact."""
         return MemoryDirectory({name: bytearray(file.content) for name, file in self._files.items()})
 
     def after_power_cut(self, rng: random.Random) -> MemoryDirectory:
-        """The directory as a restart might find it."""
+        """Return a copy of the directory in which unsynced changes are randomly applied, torn or lost."""
         names = [name for name in self._files if name in self._durable or rng.random() < 0.5]
         names += [name for name in self._durable if name not in self._files and rng.random() < 0.5]
         files = {name: self._files.get(name) or self._durable[name] for name in names}

@@ -1,8 +1,8 @@
-"""Modelled encoding: features of the right size, bound to image and version, that take an encoder's time.
+"""Synthetic features with realistic sizes and encode times, derived from the image digest and encoder version.
 
-A simulated day has millions of features. To fit into memory, all images share most of their body: only the first
-token's scale differs. A store keeps each payload's head and that scale, and rebuilds the rest for each read. Nodes
-still send each other whole payloads, and check them as usual.
+A simulated day produces millions of entries. To fit them in memory, all payloads have the same body except for the
+first token's scale. A store saves only the header and that scale, and reassembles the payload on each read. Nodes still
+exchange and validate complete payloads.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from ...protocol.payload import Codec, Label, Payload, read_label
 from ...protocol.quantization import CODE_MAX
 
-WAITING_IMAGES_MAX = 64  # as in encoder/worker/worker.py
+WAITING_IMAGES_MAX = 64  # The same as the real encoder worker's queue limit.
 _SCALE, _CHECKSUM = struct.Struct("<f"), struct.Struct("<Q")
 _CHECKSUM_AT, _CHECKED_FROM, _DIGEST_AT = 8, 16, 64
 
 
 @dataclass(frozen=True, slots=True)
 class Description:
-    """A modelled encoder's description of itself."""
+    """The identity and output shape of a modeled encoder."""
 
     identity: EncoderIdentity
     shape: tuple[int, int]
 
 
 class FeatureModel:
-    """Makes features (tokens, dim) that depend only on image and version."""
+    """Generates (tokens, dim) features that depend only on the image digest and the encoder version."""
 
     def __init__(self, tokens: int, dim: int, *, name: str = "modelled", version: str = "1") -> None:
         fingerprint = sha256(f"modelled {tokens}x{dim}".encode()).digest()
         self.description = Description(EncoderIdentity(name, version, fingerprint), (tokens, dim))
-        # Whole numbers with ±127 in each token are their own INT8 codes, whatever the scale: so all images share the
-        # codes, and lz4 cannot compress them, like real features.
+        # A token of integers whose maximum is 127 quantizes to the same INT8 codes at any scale, so all images share
+        # the codes. Like real features, they are incompressible by LZ4.
         codes = np.random.default_rng(1).integers(-CODE_MAX, CODE_MAX + 1, (tokens, dim)).astype(np.float32)
         codes[:, 0] = CODE_MAX
         self._array = codes
@@ -53,38 +53,40 @@ class FeatureModel:
 
     @property
     def identity(self) -> EncoderIdentity:
-        """The encoder's identity."""
         return self.description.identity
 
     def key(self, digest: bytes) -> FeatureKey:
-        """The key of an image's features."""
+        """Return the cache key for an image digest under this model."""
         return FeatureKey(digest, self.identity)
 
     @property
     def blank(self) -> NDArray[np.float32]:
-        """An array of the right shape for `pack`; do not change it."""
+        """A shared array of the right shape to pass to `pack`. Do not modify it."""
         return self._array
 
     def array(self, digest: bytes) -> NDArray[np.float32]:
-        """The features of an image, float32 (tokens, dim)."""
+        """Return the float32 (tokens, dim) features for an image digest."""
         array = self._array.copy()
         array[0] *= np.float32(self._first_scale(digest))
         return array
 
     def pack(self, array: NDArray[np.float32], key: FeatureKey, *, min_fidelity: float = 0.0) -> Payload:
-        """The result of `payload.encode` for `array(key.digest)`, without the 2 ms of quantising."""
+        """Return the payload for `key` by patching a template, which saves 2 ms of quantization.
+
+        The `array` argument is ignored. The result equals `payload.encode(self.array(key.digest), key)`.
+        """
         if self._packed is None:
             self._packed = payloads.encode(self._array, key, min_fidelity=min_fidelity)
-        packed = self._packed
-        data = bytearray(packed.data)  # replace digest, scale and checksum: docs/protocol.md
+        template = self._packed
+        data = bytearray(template.data)  # Patch the digest, scale and checksum (see docs/protocol.md).
         data[_DIGEST_AT : _DIGEST_AT + len(key.digest)] = key.digest
-        _SCALE.pack_into(data, packed.body_at, self._first_scale(key.digest))
+        _SCALE.pack_into(data, template.body_at, self._first_scale(key.digest))
         checksum = xxhash.xxh3_64_intdigest(memoryview(data)[_CHECKED_FROM:])
         _CHECKSUM.pack_into(data, _CHECKSUM_AT, checksum)
-        return replace(packed, held=memoryview(data), key=key, checksum=checksum)
+        return replace(template, held=memoryview(data), key=key, checksum=checksum)
 
     def made(self, payload: Payload, digest: bytes) -> bool:
-        """Whether `payload`, by key and body, is what this model makes of that image."""
+        """Return whether the key and body of `payload` match this model's output for the image `digest`."""
         if payload.key.digest != digest or payload.key.encoder != self.identity or payload.codec is not Codec.INT8:
             return False
         first = payload.head[-_SCALE.size :] if isinstance(payload, HeadOnly) else payload.data[payload.body_at :]
@@ -92,30 +94,30 @@ class FeatureModel:
         return abs(scale - self._first_scale(digest)) < 1e-6
 
     def _first_scale(self, digest: bytes) -> float:
-        """The scale of the first token, between 1 and 2."""
-        drawn = sha256(digest + self.identity.version.encode()).digest()
-        return 1 + int.from_bytes(drawn[:4], "little") / 2**32
+        """Derive the first token's scale, between 1 and 2, from the image digest and the encoder version."""
+        hashed = sha256(digest + self.identity.version.encode()).digest()
+        return 1 + int.from_bytes(hashed[:4], "little") / 2**32
 
 
 class Bodies:
-    """The bodies that images share, without their first scale, one per size; for all stores of a simulation."""
+    """Interns one payload body per size, excluding its first scale, for all stores in a simulation."""
 
     def __init__(self) -> None:
         self._tails: dict[int, bytes] = {}
 
     def split(self, data: memoryview, body_at: int) -> tuple[bytes, bytes]:
-        """A payload's bytes as its own head, and a tail that is shared if all images have it."""
+        """Split a payload into its unique head and its tail, returning the interned tail if the two are equal."""
         at = body_at + _SCALE.size
         tail = data[at:]
         shared = self._tails.get(len(tail))
         if shared is None:
             shared = self._tails[len(tail)] = bytes(tail)
-        # Comparing with a memoryview by `==` takes ten times as long as copying it; this compares in place.
+        # `startswith` compares in place. `==` on a memoryview takes ten times as long as copying it.
         return bytes(data[:at]), shared if shared.startswith(tail) else bytes(tail)
 
 
 class HeadOnly(Payload):
-    """A payload whose body is rebuilt for each read."""
+    """A payload that stores only its head and is reassembled from a shared body on each read."""
 
     __slots__ = ("_nbytes", "_tail", "head")
     head: bytes
@@ -124,7 +126,7 @@ class HeadOnly(Payload):
 
     @classmethod
     def of(cls, payload: Payload, bodies: Bodies) -> HeadOnly:
-        """`payload` with a shared body."""
+        """Return a copy of `payload` whose body is interned in `bodies`."""
         head, tail = bodies.split(payload.data, payload.body_at)
         self = object.__new__(cls)
         for name in ("key", "codec", "compression", "tokens", "dim", "fidelity", "checksum", "body_at", "knows"):
@@ -136,7 +138,7 @@ class HeadOnly(Payload):
 
     @property
     def held(self) -> memoryview:
-        """The whole payload."""
+        """The complete serialized payload, reassembled on each access."""
         return memoryview(self.head + self._tail)
 
     @property
@@ -150,19 +152,19 @@ class HeadOnly(Payload):
 
 
 class HeadsStore(MemoryStore):
-    """A memory tier that counts whole payloads and keeps only heads."""
+    """A memory tier that accounts for full payload sizes but stores shared bodies only once."""
 
     def __init__(self, capacity_bytes: int, policy: EvictionPolicy[bytes], bodies: Bodies) -> None:
         super().__init__(capacity_bytes, policy)
         self._bodies = bodies
 
     def put(self, payload: Payload, facts: Facts = NO_FACTS) -> bool:
-        """Keep `payload`; the store's copy shares its body with others."""
+        """Store `payload` in compact form and return whether it was admitted."""
         return super().put(payload if isinstance(payload, HeadOnly) else HeadOnly.of(payload, self._bodies), facts)
 
 
 class DeviceEncoder:
-    """Encodes one image at a time, each in `encode_s` (`settings.LocalEncoder`)."""
+    """A simulated local encoder that processes a bounded queue of images serially, taking `encode_s` for each."""
 
     def __init__(
         self,
@@ -172,37 +174,39 @@ class DeviceEncoder:
         *,
         is_packed_later: bool = False,
     ) -> None:
-        """`digest` computes an image's digest; without pictures, images can be their own digests.
+        """Create an encoder that returns the features of `model`.
 
-        `is_packed_later`: the features go through `FeatureModel.pack`, which needs no array.
+        Args:
+            digest: Computes an image's digest. Simulations use the digest itself as the image.
+            is_packed_later: Return a placeholder array, because the caller uses `FeatureModel.pack`.
         """
         self.model = model
         self._is_packed_later = is_packed_later
         self.encode_s = encode_s
-        self.encoded: list[bytes] = []  # digests of images
+        self.encoded: list[bytes] = []  # Image digests.
         self._digest = digest
         self._turn = asyncio.Lock()
         self._waiting = 0
 
     @property
     def known(self) -> Description:
-        """Its description."""
+        """The encoder's identity and output shape."""
         return self.model.description
 
     @property
     def is_finishing(self) -> bool:
-        """Always False: it stops at once, like a torch model between two operations."""
+        """Always False, because cancellation is immediate, as it is between the operations of a torch model."""
         return False
 
     async def start(self) -> None:
         """Do nothing: there is no model to load."""
 
     async def described(self) -> Description:
-        """Its description, known at once."""
+        """Return the encoder's identity and output shape without waiting."""
         return self.known
 
     async def encode(self, image: bytes) -> NDArray[np.float32]:
-        """Features (tokens, dim) of the image; EncoderUnavailable if too many images wait."""
+        """Return the (tokens, dim) features of `image`. Raises `EncoderUnavailable` if the queue is full."""
         if self._waiting >= WAITING_IMAGES_MAX:
             raise EncoderUnavailable(f"{WAITING_IMAGES_MAX} images wait already", retry_after_s=1)
         self._waiting += 1
@@ -215,4 +219,4 @@ class DeviceEncoder:
         return self.model.blank if self._is_packed_later else self.model.array(self._digest(image))
 
     async def close(self) -> None:
-        """Do nothing: there is no process to end."""
+        """Do nothing: there is no worker process."""

@@ -1,8 +1,7 @@
-"""A network in memory: hosts, their links, and faults.
+"""An in-memory network with fault injection.
 
-Gives a node what TCP gives it: ordered bytes between two protocols, refused, hanging and broken connections, and
-senders that must pause; and what UDP gives it (`datagrams.py`). Everything follows the running loop's clock, so on
-virtual time it is repeatable.
+It models UDP (see `datagrams.py`) and TCP, including ordered delivery, backpressure, and refused, hung or reset
+connections. All timing follows the event loop's clock, so it is deterministic on virtual time.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ class InMemoryNetwork:
     """All hosts and the paths between them."""
 
     def __init__(self, link: Link = LINKS["lan"], *, seed: object = 0) -> None:
-        """`link`: the link of hosts that name no other."""
+        """Create an empty network. `link` is the default link type for its hosts."""
         self.bytes_sent = 0
         self._link = link
         self.seed = seed
         self.hosts: dict[str, Host] = {}
-        self._at: dict[str, Host | None] = {}  # by address; None where a host was before it moved
+        self._at: dict[str, Host | None] = {}  # An address maps to None after its host has moved away.
         self._asleep: set[str] = set()
         self._channels: dict[str, Channel] = {}
         self._cut: set[tuple[str, str]] = set()
@@ -40,17 +39,17 @@ class InMemoryNetwork:
         self.is_whole = True
 
     def host(self, name: str, link: Link | None = None) -> Host:
-        """The host of that name, created if missing."""
+        """Return the host called `name`, creating it if necessary."""
         if name not in self.hosts:
             self.hosts[name] = self._at[name] = Host(self, name, self._access(link or self._link))
         return self.hosts[name]
 
     def at(self, address: str) -> Host | None:
-        """The host at `address`, which is its name until it moves."""
+        """Return the host at `address`, or None if it has moved away. A host's initial address is its name."""
         return self._at[address] if address in self._at else self.host(address)
 
     def path(self, source: str, target: str) -> Path:
-        """A path from one host to another, for one of their connections."""
+        """Create a path from `source` to `target` for one direction of a connection."""
         return Path(self.host(source).access, self.host(target).access, self.host(source).rng)
 
     def _access(self, link: Link) -> Access:
@@ -62,17 +61,17 @@ class InMemoryNetwork:
     # -- faults -------------------------------------------------------------------------------------------------
 
     def cut(self, a: str, b: str) -> None:
-        """Let nothing pass between `a` and `b`; data waits, as TCP would send it again."""
+        """Block traffic between `a` and `b`. Stream data is queued until `heal`, as TCP would retransmit it."""
         self._cut |= {(a, b), (b, a)}
         self.is_whole = False
 
     def cut_one_way(self, source: str, target: str) -> None:
-        """Let nothing pass from `source` to `target`; the other direction works."""
+        """Block traffic from `source` to `target` only."""
         self._cut.add((source, target))
         self.is_whole = False
 
     def heal(self) -> None:
-        """Let everything pass again."""
+        """End all partitions and deliver the queued data."""
         self._cut.clear()
         self._release()
 
@@ -82,79 +81,80 @@ class InMemoryNetwork:
         self.is_whole = False
 
     def thaw(self, host: str) -> None:
-        """Continue the process on `host`, like SIGCONT."""
+        """Resume the process on `host`, as SIGCONT would."""
         self._frozen.discard(host)
         self._release()
         for socket in tuple(self.host(host).sockets.values()):
             socket.read()
 
     def move(self, host: str, address: str) -> None:
-        """Give `host` another address: its connections lead nowhere any more, and neither side is told."""
-        moving = self.host(host)
-        if self._at.get(moving.address) is moving:
-            self._at[moving.address] = None
-        self._at[address] = moving
-        moving.address = address
-        for transport in moving.transports.values():
+        """Change the address of `host`. Its open connections are black-holed without notifying either end."""
+        target = self.host(host)
+        if self._at.get(target.address) is target:
+            self._at[target.address] = None
+        self._at[address] = target
+        target.address = address
+        for transport in target.transports.values():
             transport.leads_nowhere = transport.other.leads_nowhere = True
 
     def put_to_sleep(self, host: str) -> None:
-        """Suspend the device: it neither hears nor says anything until `wake`."""
+        """Suspend `host` so that it neither sends nor receives until `wake` is called."""
         self._asleep.add(host)
         self.is_whole = False
 
     def wake(self, host: str) -> None:
-        """Resume the device."""
+        """Resume a suspended host and deliver its queued data."""
         self._asleep.discard(host)
         self._release()
 
     def slow_down(self, host: str, extra_delay_s: float) -> None:
-        """Delay everything to and from `host` by `extra_delay_s`; 0 ends that."""
+        """Add `extra_delay_s` to all traffic to and from `host`. Pass 0 to remove the delay."""
         self.host(host).access.extra_delay_s = extra_delay_s
 
     def crash(self, host: str) -> None:
-        """End the process on `host`: its connections break, its ports refuse."""
+        """Kill the process on `host`, resetting its connections and closing its ports."""
         self.host(host).crash()
 
     # -- for hosts and connections ------------------------------------------------------------------------------
 
     def passes(self, source: str, target: str) -> bool:
-        """Whether bytes pass from one host to the other now."""
+        """Return whether data can currently be delivered from `source` to `target`."""
         return not self.is_cut(source, target) and not self._frozen & {source, target}
 
     def deliver(self, source: str, target: str, action: Callable[[], None]) -> None:
-        """Do `action` now, or in order once bytes pass from `source` to `target` again."""
+        """Call `action` now, or queue it in order until `source` can reach `target` again."""
         if self.is_whole:
             action()
             return
-        held = self._held.setdefault((source, target), deque())
-        if held or not self.passes(source, target):
-            held.append(action)
+        pending = self._held.setdefault((source, target), deque())
+        if pending or not self.passes(source, target):
+            pending.append(action)
         else:
             action()
 
     def is_cut(self, source: str, target: str) -> bool:
-        """Whether the way from one host to the other is cut, or one of them asleep."""
+        """Return whether traffic from `source` to `target` is blocked by a partition or a suspended host."""
         return (source, target) in self._cut or not self._asleep.isdisjoint((source, target))
 
     def is_frozen(self, host: str) -> bool:
-        """Whether the host's process is stopped."""
+        """Return whether the process on `host` has been paused by `freeze`."""
         return host in self._frozen
 
     def listener(self, address: Address) -> Callable[[], asyncio.BaseProtocol] | None:
-        """The protocol factory that accepts connections at `address`; None if there is none."""
+        """Return the protocol factory listening at `address`, or None if there is none."""
         host = self._at.get(address[0])
         return host.listeners.get(address[1]) if host is not None else None
 
     def _release(self) -> None:
-        for (source, target), held in self._held.items():
-            while held and self.passes(source, target):
-                held.popleft()()
+        """Run the queued deliveries whose paths are no longer blocked."""
+        for (source, target), pending in self._held.items():
+            while pending and self.passes(source, target):
+                pending.popleft()()
         self.is_whole = not (self._cut or self._frozen or self._asleep or any(self._held.values()))
 
 
 class Host:
-    """One device's network (`Network`)."""
+    """One device's simulated network stack. Implements `Network`."""
 
     def __init__(self, network: InMemoryNetwork, name: str, access: Access) -> None:
         self.network = network
@@ -162,7 +162,7 @@ class Host:
         self.address = name
         self.access = access
         self.bytes_sent = 0
-        """On connections and in datagrams."""
+        """Includes both stream and datagram traffic."""
         self.bytes_received = 0
         self.listeners: dict[int, Callable[[], asyncio.BaseProtocol]] = {}
         self.transports: dict[int, InMemoryTransport] = {}
@@ -172,15 +172,18 @@ class Host:
         self._free_ports = itertools.count(49152)
 
     async def connect(self, protocol_factory: Callable[[], _P], address: Address) -> _P:
-        """A connection to `address`: made or refused after a round trip, or never answered."""
+        """Connect to `address` after one round trip and return the protocol instance.
+
+        The call hangs while the address is unreachable. Raises `ConnectionRefusedError` if nothing is listening.
+        """
         loop = asyncio.get_running_loop()
         network, remote = self.network, self.network.at(address[0])
         if remote is None:
-            await loop.create_future()  # nobody is there to refuse it
+            await loop.create_future()  # Hang forever: there is no host to refuse the connection.
             raise AssertionError
-        there, back = network.path(self.name, remote.name), network.path(remote.name, self.name)
-        await asyncio.sleep(back.carry(there.carry(loop.time(), 0), 0) - loop.time())
-        if not (network.is_whole or network.is_frozen(remote.name)):  # the kernel of a stopped process accepts
+        outbound, inbound = network.path(self.name, remote.name), network.path(remote.name, self.name)
+        await asyncio.sleep(inbound.carry(outbound.carry(loop.time(), 0), 0) - loop.time())
+        if not (network.is_whole or network.is_frozen(remote.name)):  # The kernel accepts for a frozen process.
             reachable: asyncio.Future[None] = loop.create_future()
 
             def arrive() -> None:
@@ -192,16 +195,16 @@ class Host:
         accept = network.listener(address)
         if accept is None:
             raise ConnectionRefusedError(f"nothing listens at {address[0]}:{address[1]}")
-        near, far = protocol_factory(), accept()
-        ours = InMemoryTransport(self, remote, there, near, address[1])
-        theirs = InMemoryTransport(remote, self, back, far, 0)
-        ours.other, theirs.other = theirs, ours
-        far.connection_made(theirs)
-        near.connection_made(ours)
-        return near
+        client, server = protocol_factory(), accept()
+        client_transport = InMemoryTransport(self, remote, outbound, client, address[1])
+        server_transport = InMemoryTransport(remote, self, inbound, server, 0)
+        client_transport.other, server_transport.other = server_transport, client_transport
+        server.connection_made(server_transport)
+        client.connection_made(client_transport)
+        return client
 
     async def listen(self, protocol_factory: Callable[[], asyncio.BaseProtocol], address: Address) -> Listener:
-        """Accept connections at `address`, port 0 for a free one."""
+        """Listen on `address`. Port 0 selects a free port. Raises `OSError` if the port is in use."""
         port = address[1] or next(self._free_ports)
         if port in self.listeners:
             raise OSError(98, f"port {port} of {self.name} is in use")
@@ -209,13 +212,13 @@ class Host:
         return Listener(self, (address[0], port))
 
     async def datagrams(self, receive: Callable[[bytes, Address], None], address: Address) -> InMemoryDatagrams:
-        """Receive datagrams at `address`, and send from there."""
+        """Bind and return a datagram socket that passes incoming datagrams to the callback."""
         rng = random.Random(f"{self.network.seed}:{self.name}:datagrams")
         self.sockets[address[1]] = InMemoryDatagrams(self, address[1], receive, rng)
         return self.sockets[address[1]]
 
     def crash(self) -> None:
-        """Break all connections and free all ports."""
+        """Reset all connections and release all ports."""
         self.listeners.clear()
         self.sockets.clear()
         for transport in tuple(self.transports.values()):
@@ -223,12 +226,12 @@ class Host:
 
 
 class Listener:
-    """A port of a host that accepts connections."""
+    """A simulated listening socket."""
 
     def __init__(self, host: Host, address: Address) -> None:
         self._host = host
         self.address = address
 
     def close(self) -> None:
-        """Accept no more connections."""
+        """Stop accepting connections."""
         self._host.listeners.pop(self.address[1], None)

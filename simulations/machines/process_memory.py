@@ -1,6 +1,6 @@
-"""Tunes the memory of a simulation's process, which holds hundreds of nodes.
+"""Allocator and garbage collector tuning for a process that simulates hundreds of nodes.
 
-The result of a run stays the same; on platforms without these functions it is slower, or larger.
+None of it affects the results. On platforms that lack these features, a run takes more time or memory.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ from ...protocol.frames import CHUNK_BYTES
 _M_MMAP_THRESHOLD = -3  # malloc.h
 _MADV_COLLAPSE = 25  # asm-generic/mman-common.h, Linux 6.1 and later
 _HUGE_BYTES = 2 * 1024 * 1024
-_GARBAGE_AFTER = 50_000  # objects; Python's default of 700 is reached by a few requests
-# Young collections per full one. Starting nodes make no garbage; later each closed connection leaves some, and with
-# Python's default of 10 garbage would fill memory before it is found.
+_GARBAGE_AFTER = 50_000  # Allocations. A few requests would reach Python's default of 700.
+# Young collections per full collection. Startup creates no garbage, but later every closed connection leaves some. With
+# Python's default of 10, it would fill memory before being collected.
 _FULL_LOOK_EVERY_AT_START, _FULL_LOOK_EVERY = 1000, 2
 _REGION = re.compile(r"^([0-9a-f]+)-([0-9a-f]+) rw-p \S+ 00:00 0 +(?:\[heap\])?$")
 
 
 def give_buffers_no_used_memory() -> None:
-    """Let glibc map each connection's receive buffer anew, so that only received bytes take memory.
+    """Make glibc allocate each receive buffer with a fresh mmap, so that only the pages written to use memory.
 
-    By default the buffers soon reuse memory of freed features, and a few received bytes keep whole pages of it.
+    By default the buffers reuse memory freed by features, so a few received bytes pin whole resident pages.
     """
-    with contextlib.suppress(OSError, AttributeError):  # not glibc
+    with contextlib.suppress(OSError, AttributeError):  # The C library is not glibc.
         ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, CHUNK_BYTES)
 
 
 @contextlib.contextmanager
 def garbage_looked_for_seldom() -> Iterator[None]:
-    """Let Python search less often for cyclic garbage, since nodes make little.
+    """Run the cyclic garbage collector less often within the block.
 
-    With hundreds of idle nodes most of the time would go into searching all their data.
+    Nodes create few cycles, and with hundreds of idle nodes most of the run time would go to scanning their data.
     """
     thresholds = gc.get_threshold()
     gc.set_threshold(_GARBAGE_AFTER, thresholds[1], _FULL_LOOK_EVERY_AT_START)
@@ -49,10 +49,10 @@ def garbage_looked_for_seldom() -> Iterator[None]:
 
 
 def settle() -> None:
-    """Keep present objects out of garbage collection, and let Linux keep them in pages of 2 MB.
+    """Exclude all existing objects from garbage collection and ask Linux to back them with 2 MB pages.
 
-    Each second of virtual time reads all that all nodes know, and much of the wait is for address translation.
-    docs/simulations.md has the remaining cost, with its command.
+    Every simulated second touches the state of every node, so address translation is a large part of the run time. See
+    docs/simulations.md for measurements.
     """
     gc.freeze()
     gc.set_threshold(*gc.get_threshold()[:2], _FULL_LOOK_EVERY)
@@ -60,17 +60,18 @@ def settle() -> None:
 
 
 def _use_huge_pages() -> None:
+    """Collapse mostly resident anonymous memory into transparent huge pages. This has no effect outside Linux."""
     try:
         madvise = ctypes.CDLL(None).madvise
         regions = Path("/proc/self/smaps").read_text()
-    except (OSError, AttributeError):  # not Linux
+    except (OSError, AttributeError):  # Not Linux.
         return
     start = end = 0
     for line in regions.splitlines():
         if (region := _REGION.match(line)) is not None:
             start, end = (int(address, 16) for address in region.groups())
         elif line.startswith("Rss:"):
-            # mostly untouched memory would only grow
+            # Skip mostly untouched regions, where huge pages would only increase memory use.
             first, last = -(-start // _HUGE_BYTES), end // _HUGE_BYTES
             if int(line.split()[1]) * 1024 > (end - start) // 2:
                 for page in range(first, last):

@@ -1,7 +1,7 @@
-"""An encoder for real nodes with a modelled one's speed: `module:edgecache.simulations.machines.sleeping:encoder`.
+"""A fake encoder for real nodes, loaded with `module:edgecache.simulations.machines.sleeping:encoder`.
 
-`EDGECACHE_MODELLED=vit-b16:0.05` selects its model and the seconds per image. It makes a cluster of real processes
-comparable with a simulated one, and lets any machine play a fleet of slow devices.
+`EDGECACHE_MODELLED=vit-b16:0.05` selects the model and the seconds per image. Use it to compare a real cluster with a
+simulated one, or to emulate a fleet of slow devices on any machine.
 """
 
 from __future__ import annotations
@@ -30,22 +30,21 @@ class SleepingEncoder:
 
     @property
     def identity(self) -> EncoderIdentity:
-        """The modelled encoder's identity."""
         return self._model.identity
 
     @property
     def shape(self) -> tuple[int, int]:
-        """(tokens, dim) of all features."""
+        """The (tokens, dim) shape of the output."""
         return self._model.description.shape
 
     def encode_batch(self, images: Sequence[bytes]) -> list[NDArray[np.float32]]:
-        """The features of each image, without decoding any."""
+        """Sleep for the batch's encode time and return synthetic features without decoding the images."""
         time.sleep(self._encode_s * len(images))
         return [self._model.array(digest_of(image)) for image in images]
 
 
 def encoder() -> SleepingEncoder:
-    """The encoder that the variable describes; InvalidValue."""
+    """Create the encoder configured by `EDGECACHE_MODELLED`. Raises `InvalidValue` if the value is malformed."""
     text = os.environ.get(VARIABLE, "vit-b16:0.05")
     name, _, seconds = text.partition(":")
     try:

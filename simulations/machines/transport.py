@@ -1,4 +1,4 @@
-"""One end of a connection in memory: asyncio's TCP transport without a socket."""
+"""An asyncio transport for one end of a simulated TCP connection."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ class StreamHost(Protocol):
 
 
 class InMemoryTransport(asyncio.Transport):
-    """Hands written buffers to the other end, by reference, when the path has carried them.
+    """Delivers written buffers to the other end by reference, after the path's simulated delay.
 
-    So a written buffer must not change. Nodes keep to that: they write payloads and frames.
+    A buffer must not be modified after it is written. Nodes write only payloads and frames, which never change.
     """
 
     def __init__(
         self, host: StreamHost, remote: StreamHost, path: Path, protocol: asyncio.BaseProtocol, port: int
     ) -> None:
-        """`port`: of the other end."""
+        """Create the end of a connection on `host`. `port` is the remote port."""
         super().__init__({"sockname": (host.address, 0), "peername": (remote.address, port)})
         self.number = next(_numbers)
         self.other: InMemoryTransport
@@ -56,26 +56,26 @@ class InMemoryTransport(asyncio.Transport):
         self._protocol = cast(asyncio.BufferedProtocol, protocol)
         self._loop = running_loop()
         self._network = host.network
-        self._underway: deque[Callable[[], None] | Any] = deque()  # buffers, and the end
+        self._underway: deque[Callable[[], None] | Any] = deque()  # Buffers, followed by a close or reset callback.
         self._in_flight = 0
         self._high = 64 * 1024
         self._is_paused = False
         self._is_reading = True
-        self._unread: list[Any] = []  # mostly empty
+        self._unread: list[Any] = []  # Usually empty.
         self._is_closing = False
         self._is_over = False
         self.leads_nowhere = False
-        """Whether one of its ends has another address now."""
+        """Whether all data is silently dropped because one end has changed its address."""
         host.transports[self.number] = self
 
-    # -- for protocols ------------------------------------------------------------------------------------------
+    # -- asyncio.Transport--------------------------------------------------------------------------------------
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Set how much may be under way before the protocol must pause."""
+        """Set the number of bytes in flight above which the protocol is paused. `low` is ignored."""
         self._high = 64 * 1024 if high is None else high
 
     def is_closing(self) -> bool:
-        """Whether the transport is closed for writing."""
+        """Return whether the transport is closing or closed."""
         return self._is_closing
 
     def write(self, data: Any) -> None:
@@ -98,36 +98,38 @@ class InMemoryTransport(asyncio.Transport):
             self.write(data)
 
     def pause_reading(self) -> None:
-        """Hold received data back for now."""
+        """Buffer incoming data until `resume_reading` is called."""
         self._is_reading = False
 
     def resume_reading(self) -> None:
-        """Deliver held and new data."""
+        """Deliver the buffered data and resume normal delivery."""
         self._is_reading = True
         while self._unread and self._is_reading:
             self._give(self._unread.pop(0))
 
     def close(self) -> None:
-        """End the connection after the written data."""
+        """Close the connection. The other end receives EOF after all data written so far."""
         if not self._is_closing:
             self._is_closing = True
             self._last(self.other._ended)
             self._loop.call_soon(self._over, None)
 
     def abort(self) -> None:
-        """End the connection at once."""
+        """Reset the connection. The other end receives `ConnectionResetError`."""
         if not self._is_over:
             self._is_closing = True
             self._last(lambda: self.other._broken(ConnectionResetError("connection reset by peer")))
             self._loop.call_soon(self._over, None)
 
-    # -- on the way, and at the other end -----------------------------------------------------------------------
+    # -- delivery ------------------------ -----------------------------------------------------------------------
 
     def _last(self, action: Callable[[], None]) -> None:
+        """Schedule `action`, an EOF or a reset, to reach the other end after all data in flight."""
         self._underway.append(action)
         self._loop.post_at(self._path.carry(self._loop.time(), 0), self._arrive)
 
     def _arrive(self) -> None:
+        """Pass the oldest in-flight item to the other end, subject to the current network faults."""
         item = self._underway.popleft()
         if self.leads_nowhere:
             return
@@ -139,6 +141,7 @@ class InMemoryTransport(asyncio.Transport):
         self._network.deliver(self._host.name, self._remote.name, item)
 
     def _receive(self, data: Any) -> None:
+        """Pass incoming data to the protocol, or buffer it while reading is paused."""
         if self._is_over or self._is_closing:
             return
         self._host.bytes_received += len(data)
@@ -148,9 +151,10 @@ class InMemoryTransport(asyncio.Transport):
             self._unread.append(data)
 
     def _give(self, data: Any) -> None:
+        """Copy `data` into the protocol's receive buffers and acknowledge it to the sender."""
         size = len(data)
         buffer = cast(memoryview, self._protocol.get_buffer(size))
-        if len(buffer) >= size:  # the usual case
+        if len(buffer) >= size:  # The common case.
             buffer[:size] = data
             self._protocol.buffer_updated(size)
         else:
@@ -164,6 +168,7 @@ class InMemoryTransport(asyncio.Transport):
         self.other._was_read(size)
 
     def _was_read(self, size: int) -> None:
+        """Account for `size` bytes read by the other end, and resume writing at the low-water mark."""
         self._in_flight -= size
         if self._is_paused and self._in_flight <= self._high // 4 and not self._is_over:
             self._is_paused = False
@@ -179,6 +184,7 @@ class InMemoryTransport(asyncio.Transport):
         self._over(error)
 
     def _over(self, error: Exception | None) -> None:
+        """Unregister the transport and call `connection_lost`, at most once."""
         if not self._is_over:
             self._is_over = True
             self._host.transports.pop(self.number, None)

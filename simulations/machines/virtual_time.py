@@ -1,4 +1,4 @@
-"""An event loop on virtual time: a wait takes no time, and the same program always runs the same way."""
+"""A deterministic asyncio event loop that advances a virtual clock instead of sleeping."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, ParamSpec, TypeVar, TypeVarTuple, Unpack
 
-# Timers are sorted one 64th of a second at a time; later ones wait unsorted in the slot of their 64th.
+# Timers are grouped into slots of 1/64 s, and only the current slot is sorted.
 _SLOTS_PER_S = 64
-_LATEST_S = 1e9  # all later timers share one slot
-_CANCELLED_MIN = 1000  # cancelled timers; fewer are not worth a search
-_WHEN, _CALLBACK, _ARGS, _LOOP = 0, 2, 3, 5  # positions in a handle
+_LATEST_S = 1e9  # All later timers share one slot.
+_CANCELLED_MIN = 1000  # Fewer canceled timers than this are not worth purging.
+_WHEN, _CALLBACK, _ARGS, _LOOP = 0, 2, 3, 5  # Indices into a handle.
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
@@ -23,19 +23,19 @@ _Ts = TypeVarTuple("_Ts")
 
 
 class NothingWillHappen(RuntimeError):
-    """Every task waits, and no timer will wake any."""
+    """Every task is blocked and no timer is pending."""
 
 
 class _Handle(list[Any]):
-    """A waiting callback: time, number, callback, arguments, context, and the loop if it is a timer.
+    """A scheduled callback: [time, sequence number, callback, arguments, context, loop (timers only)].
 
-    It is its own entry in the loop's heap, which compares lists: by time, and then by number.
+    As a list, it serves as its own heap entry and sorts by time and then by sequence number.
     """
 
     __slots__ = ()
 
     def cancel(self) -> None:
-        """Prevent the call."""
+        """Cancel the callback, and purge the loop's canceled timers if too many have accumulated."""
         if self[_CALLBACK] is not None:
             self[_CALLBACK] = self[_ARGS] = None
             if (loop := self[_LOOP]) is not None:
@@ -44,44 +44,46 @@ class _Handle(list[Any]):
                     loop.drop_cancelled()
 
     def cancelled(self) -> bool:
-        """Whether it will not be called; also True after the call."""
+        """Return whether the callback has been canceled."""
         return self[_CALLBACK] is None
 
     def when(self) -> float:
-        """The virtual time of the call."""
+        """Return the virtual time for which the callback is scheduled."""
         return float(self[_WHEN])
 
 
 class VirtualTimeLoop(asyncio.BaseEventLoop):
-    """`time()` starts at 0 and moves only when every task waits, to the next timer. No sockets, no processes.
+    """An event loop whose clock starts at 0 and jumps to the next timer whenever every task is blocked.
 
-    asyncio's own loop would take half of a simulation's time: it polls sockets in every round, compares timers in
-    Python, and gives each callback a context of its own. This loop keeps its own timers, and fires those due at one
-    time in the order of their creation. It overrides what `BaseEventLoop` leaves to subclasses, its round, and the
-    making of handles, tasks and futures. Callbacks without a context run in the loop's; tasks have their own.
+    Sockets and subprocesses are not supported. Timers with the same deadline fire in creation order. Callbacks without
+    a context run in the loop's context, and tasks have their own.
 
-    A single heap of all timers of hundreds of nodes does not fit into the processor's caches, so each step down in it
-    waits for memory. So the heap holds the timers of one 64th of a second, a few dozen; the others wait by their 64th.
+    The standard loop would take half of a simulation's time, because it polls sockets in every iteration, compares
+    timers in Python and copies a context for each callback. This class therefore replaces the loop iteration and the
+    creation of handles, tasks and futures, in addition to the hooks of `BaseEventLoop`.
+
+    Timers are stored in a calendar queue. One heap for hundreds of nodes would not fit in the CPU caches, so the heap
+    contains only the few dozen timers of the current 1/64 s. Later timers wait in unsorted slots.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self._now = 0.0
-        self._near: list[list[Any]] = []  # a heap of all timers before `_near_until`
+        self._near: list[list[Any]] = []  # All timers due before `_heap_until`.
         self._near_until = 0.0
-        self._later: dict[int, list[list[Any]]] = {}  # the others, by slot
-        self._slots: list[int] = []  # a heap of these slots
+        self._later: dict[int, list[list[Any]]] = {}  # The remaining timers.
+        self._slots: list[int] = []  # A heap of slot numbers.
         self._soon: deque[_Handle] = deque()
         self._numbers = itertools.count()
         self.cancelled = 0
-        """Cancelled timers, most of which still wait."""
+        """The number of timers canceled since the last purge. Most of them are still queued."""
         self.cancelled_max = _CANCELLED_MIN
-        """Above this number `drop_cancelled` is due."""
+        """The number of canceled timers above which they are purged."""
         if not self.get_debug():
-            self.get_debug = bool  # type: ignore[method-assign]  # False, as each new future asks
+            self.get_debug = bool  # type: ignore[method-assign]  # A fast False; every new future calls it.
 
     def time(self) -> float:
-        """Seconds of virtual time."""
+        """Return the virtual time in seconds."""
         return self._now
 
     def call_at(
@@ -107,7 +109,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
         """Call `callback` after `delay` seconds."""
-        when = self._now + delay  # not `call_at`: here each function call counts
+        when = self._now + delay  # `call_at` is inlined, because this is a hot path.
         timer = _Handle((when, next(self._numbers), callback, args, context, self))
         if when < self._near_until:
             heapq.heappush(self._near, timer)
@@ -116,7 +118,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         return timer  # type: ignore[return-value]
 
     def post_at(self, when: float, callback: Callable[[Unpack[_Ts]], object], *args: *_Ts) -> None:
-        """Like `call_at` for a third of the cost, without a way to cancel: for data on its way."""
+        """Schedule a callback that cannot be canceled, such as an arrival, at a third of the cost of `call_at`."""
         timer = [when, next(self._numbers), callback, args, None, None]
         if when < self._near_until:
             heapq.heappush(self._near, timer)
@@ -124,6 +126,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
             self._put_off(when, timer)
 
     def _put_off(self, when: float, timer: list[Any]) -> None:
+        """Add a timer to the unsorted future slot that covers `when`."""
         slot = int((when if when < _LATEST_S else _LATEST_S) * _SLOTS_PER_S)
         timers = self._later.get(slot)
         if timers is None:
@@ -133,7 +136,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
             timers.append(timer)
 
     def _come_near(self) -> None:
-        """Sort the timers of the next slot into the heap; there must be one."""
+        """Move the timers of the earliest slot into the heap. At least one slot must exist."""
         slot = heapq.heappop(self._slots)
         self._near += [timer for timer in self._later.pop(slot) if timer[_CALLBACK] is not None]
         heapq.heapify(self._near)
@@ -145,7 +148,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         *args: *_Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.Handle:
-        """Call `callback` after the calls already waiting."""
+        """Schedule `callback` to run after the callbacks that are already queued."""
         handle = _Handle((0.0, 0, callback, args, context, None))
         self._soon.append(handle)
         return handle  # type: ignore[return-value]
@@ -156,43 +159,41 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         *args: *_Ts,
         context: contextvars.Context | None = None,
     ) -> asyncio.Handle:
-        """Like `call_soon`: there are no threads, but a signal's handler may call this."""
+        """Delegate to `call_soon`. There are no threads, but signal handlers may call this method."""
         return self.call_soon(callback, *args, context=context)
 
-    def create_task(self, coro: Coroutine[Any, Any, _T], **how: Any) -> asyncio.Task[_T]:  # type: ignore[override]
-        """A task that runs `coro`."""
-        return asyncio.Task(coro, loop=self, **how)
+    def create_task(self, coro: Coroutine[Any, Any, _T], **kw: Any) -> asyncio.Task[_T]:  # type: ignore[override]
+        return asyncio.Task(coro, loop=self, **kw)
 
     def create_future(self) -> asyncio.Future[Any]:
-        """A new future of this loop."""
         return asyncio.Future(loop=self)
 
     def run_in_executor(self, executor: object, func: Callable[[Unpack[_Ts]], _T], *args: *_Ts) -> asyncio.Future[_T]:
-        """Do a thread's work at once, in no virtual time."""
-        done: asyncio.Future[_T] = self.create_future()
+        """Run `func` inline, taking no virtual time, and return a completed future."""
+        future: asyncio.Future[_T] = self.create_future()
         try:
-            done.set_result(func(*args))
+            future.set_result(func(*args))
         except Exception as error:
-            done.set_exception(error)
-        return done
+            future.set_exception(error)
+        return future
 
     def drop_cancelled(self) -> None:
-        """Drop the cancelled timers."""
-        kept = 0
+        """Purge canceled timers from the heap and from all slots."""
+        remaining = 0
         for timers in (self._near, *self._later.values()):
             timers[:] = [timer for timer in timers if timer[_CALLBACK] is not None]
-            kept += len(timers)
+            remaining += len(timers)
         heapq.heapify(self._near)
-        self.cancelled, self.cancelled_max = 0, max(_CANCELLED_MIN, kept)
+        self.cancelled, self.cancelled_max = 0, max(_CANCELLED_MIN, remaining)
 
     def _run_once(self) -> None:
-        """Run callbacks until the loop is stopped; `run_forever` checks for that only between such rounds."""
-        near, soon, pop = self._near, self._soon, heapq.heappop
+        """Run callbacks until the loop is stopped. Raises `DeadlockError` if nothing is left to run."""
+        heap, soon, pop = self._near, self._soon, heapq.heappop
         while not self._stopping:  # type: ignore[attr-defined]
             if soon:
                 _, _, callback, args, context, _ = soon.popleft()
-            elif near:
-                when, _, callback, args, context, _ = pop(near)
+            elif heap:
+                when, _, callback, args, context, _ = pop(heap)
                 if callback is not None and when > self._now:
                     self._now = when
             elif self._slots:
@@ -220,25 +221,25 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
 
 
 def running_loop() -> VirtualTimeLoop:
-    """The running loop, which must be on virtual time."""
+    """Return the running event loop, which must be a `VirtualTimeLoop`."""
     loop = asyncio.get_running_loop()
     assert isinstance(loop, VirtualTimeLoop)
     return loop
 
 
 def hour_of_the_day() -> int:
-    """The hour of the running loop's day, which begins when its time is 0."""
+    """Return the simulated hour from 0 to 23, where loop time 0 is midnight."""
     return int(asyncio.get_running_loop().time() // 3600) % 24
 
 
 def run(main: Coroutine[Any, Any, _T]) -> _T:
-    """`asyncio.run` on virtual time."""
+    """Run a coroutine on a new `VirtualTimeLoop` and return its result, like `asyncio.run`."""
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         return runner.run(main)
 
 
 def in_virtual_time(test: Callable[_P, Coroutine[Any, Any, None]]) -> Callable[_P, None]:
-    """Let a test that is a coroutine function run on virtual time."""
+    """Decorate an async test so that it runs on virtual time."""
 
     @functools.wraps(test)
     def wrapper(*args: _P.args, **kwargs: _P.kwargs) -> None:

@@ -1,1 +1,1 @@
-"""Eviction policies on recorded traces."""
+"""Trace-driven evaluation of eviction policies and prefetching."""

@@ -1,4 +1,4 @@
-"""Hit ratios on traces of the node's own eviction policies, and of Belady's for comparison."""
+"""Measures the hit ratios of the node's eviction policies on traces, with Belady's algorithm as a reference."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ...node.eviction.policy import EvictionPolicy
 from ...node.eviction.published.belady import Belady
 from .traces import Trace
 
-# Makes a policy from its capacity and the list of all uses to come; only Belady reads the list.
+# Each factory takes the capacity and the sequence of future accesses, which only Belady's algorithm uses.
 MAKERS: Mapping[str, Callable[[int, Sequence[int]], EvictionPolicy[int]]] = MappingProxyType(
     {name: (lambda capacity, uses, make=make: make(capacity)) for name, make in POLICIES.items()}
     | {"belady": lambda capacity, uses: Belady(uses)}
@@ -21,7 +21,7 @@ MAKERS: Mapping[str, Callable[[int, Sequence[int]], EvictionPolicy[int]]] = Mapp
 
 @dataclass(frozen=True)
 class Result:
-    """One policy on one trace at one size; `size` is in the unit of the trace's sizes."""
+    """The result of one experiment. `size` is the cache capacity, in the same unit as the trace's entry sizes."""
 
     trace: str
     policy: str
@@ -35,7 +35,7 @@ class Result:
 
 @dataclass(frozen=True)
 class Cell:
-    """One run to be made: a policy on a trace, with a store of `size`."""
+    """A combination of trace, eviction policy and cache size to evaluate."""
 
     trace: Trace
     policy: str
@@ -43,7 +43,7 @@ class Cell:
     size: int
 
     def run(self) -> Result:
-        """Replay the trace."""
+        """Replay the trace and return the hit ratio and the CPU time per request."""
         hits, seconds = replay(self.trace, self.policy, self.size)
         return Result(
             trace=self.trace.name,
@@ -58,7 +58,7 @@ class Cell:
 
 
 def cells(traces: Iterable[Trace], policies: Sequence[str], size_fractions: Sequence[float]) -> list[Cell]:
-    """Every policy on every trace at every share of its total size."""
+    """Return an experiment for each trace, policy and cache size. Sizes are fractions of the trace's footprint."""
     return [
         Cell(trace, policy, fraction, max(1, round(fraction * sum(trace.sizes))))
         for trace in traces
@@ -68,7 +68,7 @@ def cells(traces: Iterable[Trace], policies: Sequence[str], size_fractions: Sequ
 
 
 def cells_where(traces: Sequence[Trace], policies: Sequence[str], lru_sizes: Sequence[int | None]) -> list[Cell]:
-    """Every policy on every trace at its `lru_size`; traces without one are left out."""
+    """Return an experiment for each trace and policy at the trace's size in `lru_sizes`, skipping sizes of None."""
     return [
         Cell(trace, policy, size / sum(trace.sizes), size)
         for trace, size in zip(traces, lru_sizes, strict=True)
@@ -78,7 +78,7 @@ def cells_where(traces: Sequence[Trace], policies: Sequence[str], lru_sizes: Seq
 
 
 def lru_size(trace: Trace, hit_ratio: float) -> int | None:
-    """The smallest size, to 0.1 %, at which LRU reaches `hit_ratio`; None if there is none."""
+    """Return the smallest cache size, to within 0.1%, at which LRU reaches `hit_ratio`, or None if it never does."""
     needed = hit_ratio * len(trace.keys)
     low, high = 0, sum(trace.sizes)
     if len(trace.keys) - len(trace.sizes) < needed:
@@ -93,29 +93,29 @@ def lru_size(trace: Trace, hit_ratio: float) -> int | None:
 
 
 def replay(trace: Trace, policy: str, capacity: int) -> tuple[int, float]:
-    """The number of requests that a store of `capacity` answers, and the seconds of processor time.
+    """Replay `trace` against a cache of `capacity` and return the number of hits and the CPU seconds used.
 
-    Each request is a look-up, and each miss is admitted, unless it is larger than the whole store.
+    Every miss is admitted unless the entry is larger than the whole cache.
     """
     sizes = trace.sizes
-    fitting = trace.keys if max(sizes) <= capacity else [key for key in trace.keys if sizes[key] <= capacity]
-    order = MAKERS[policy](capacity, fitting)
-    hit, admit, evict = order.hit, order.admit, order.evict
-    is_held = bytearray(len(sizes))
+    keys = trace.keys if max(sizes) <= capacity else [key for key in trace.keys if sizes[key] <= capacity]
+    eviction = MAKERS[policy](capacity, keys)
+    hit, admit, evict = eviction.hit, eviction.admit, eviction.evict
+    is_cached = bytearray(len(sizes))
     free = capacity
     hits = 0
     start = time.thread_time()
-    for key in fitting:
-        if is_held[key]:
+    for key in keys:
+        if is_cached[key]:
             hits += 1
             hit(key)
             continue
         size = sizes[key]
         while free < size:
             victim = evict()
-            is_held[victim] = 0
+            is_cached[victim] = 0
             free += sizes[victim]
         admit(key, size)
-        is_held[key] = 1
+        is_cached[key] = 1
         free -= size
     return hits, time.thread_time() - start

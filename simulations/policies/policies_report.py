@@ -12,19 +12,22 @@ from ...common.columns import format_columns
 from ..outputs import require_matplotlib
 from .policies import MAKERS, Result
 
-# Twelve that are told apart, also as thin lines on white. A policy has the same one in each plot.
+# Twelve colors that are distinguishable as thin lines on white. Each policy has the same color in every plot.
 _COLOURS = (
     *("#9e9e9e", "#1f77b4", "#8c564b", "#17becf", "#bcbd22", "#2ca02c"),
     *("#e377c2", "#00695c", "#ff7f0e", "#9467bd", "#283593", "#d62728"),
 )
 COLOURS = {"belady": "black"} | dict(zip([name for name in MAKERS if name != "belady"], _COLOURS, strict=True))
 
-_COLUMNS_MAX = 3  # plots side by side
-_NAMES_BELOW = 3  # policies named side by side below each
+_COLUMNS_MAX = 3  # Subplots per row.
+_NAMES_BELOW = 3
 
 
 def table(results: Sequence[Result]) -> str:
-    """A line per trace and size, a column per policy; means below, also as shares of Belady's if included."""
+    """Format hit ratios with a row per trace and size and a column per policy.
+
+    The last rows show each policy's mean and, if Belady's algorithm was run, its mean relative to that.
+    """
     policies = list(dict.fromkeys(result.policy for result in results))
     cells: dict[str, dict[str, float]] = {}
     for result in results:
@@ -39,7 +42,7 @@ def table(results: Sequence[Result]) -> str:
 
 
 def plot(results: Sequence[Result], path: Path) -> None:
-    """Plot hit ratio over size: one plot per trace, one line per policy. InvalidValue without matplotlib."""
+    """Save a plot of hit ratio against cache size for each trace. Raises `InvalidValue` if matplotlib is missing."""
     require_matplotlib()
     pyplot = importlib.import_module("matplotlib.pyplot")
     traces = list(dict.fromkeys(result.trace for result in results))
@@ -47,8 +50,8 @@ def plot(results: Sequence[Result], path: Path) -> None:
     rows = math.ceil(len(traces) / columns)
     policies = list(dict.fromkeys(result.policy for result in results))
     legend_rows = math.ceil(len(policies) / (_NAMES_BELOW * columns))
-    below, height = 0.2 + 0.24 * legend_rows, 3.4 * rows  # in inches
-    figure, axes = pyplot.subplots(rows, columns, figsize=(4.2 * columns, height + below), squeeze=False)
+    legend_height, height = 0.2 + 0.24 * legend_rows, 3.4 * rows  # Inches.
+    figure, axes = pyplot.subplots(rows, columns, figsize=(4.2 * columns, height + legend_height), squeeze=False)
     for axis, trace in zip(axes.flat, traces, strict=False):
         for policy in policies:
             points = sorted((r.size_fraction, r.hit_ratio) for r in results if (r.trace, r.policy) == (trace, policy))
@@ -59,14 +62,14 @@ def plot(results: Sequence[Result], path: Path) -> None:
         axis.set_xlabel("size, share of all requested entries")
         axis.set_ylabel("hit ratio")
         axis.grid(alpha=0.3)
-        shown = sorted({result.size_fraction for result in results})
-        axis.set_xticks(shown, [f"{fraction * 100:g} %" for fraction in shown])
+        ticks = sorted({result.size_fraction for result in results})
+        axis.set_xticks(ticks, [f"{fraction * 100:g} %" for fraction in ticks])
         axis.minorticks_off()
     for axis in axes.flat[len(traces) :]:
         axis.set_visible(False)
-    names = math.ceil(len(policies) / legend_rows)
-    figure.legend(*axes.flat[0].get_legend_handles_labels(), loc="lower center", ncols=names, frameon=False)
-    figure.tight_layout(rect=(0, below / (height + below), 1, 1))
+    legend_columns = math.ceil(len(policies) / legend_rows)
+    figure.legend(*axes.flat[0].get_legend_handles_labels(), loc="lower center", ncols=legend_columns, frameon=False)
+    figure.tight_layout(rect=(0, legend_height / (height + legend_height), 1, 1))
     figure.savefig(path, dpi=150)
     pyplot.close(figure)
 

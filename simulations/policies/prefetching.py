@@ -1,7 +1,7 @@
-"""Simulates a memory tier with prefetching on the requests of an edge-vision site.
+"""Simulates a memory tier with prefetching on the edge vision workload.
 
-After its first request an entry lies in a tier below, on disk, at a peer or in the cloud, and can be fetched into
-memory before the next. A hit is a request that memory answers.
+After its first request, an entry is stored in a lower tier (disk, peer or cloud), from which it can be prefetched. Only
+requests served from memory count as hits.
 """
 
 from __future__ import annotations
@@ -15,26 +15,26 @@ from ..workloads.edge_vision import HOUR_S, HOURS_PER_DAY, Look
 
 
 class Outcome(NamedTuple):
-    """The counts of one run."""
+    """The request, hit and prefetch counts of one run."""
 
     looks: int
     hits: int
     by_prefetch: dict[Forecast, int]
-    """Hits that were the first use of a prefetched entry."""
+    """Hits that were the first access to a prefetched entry."""
     issued: dict[Forecast, int]
     fetched_bytes: int
 
     @property
     def hit_ratio(self) -> float:
-        """The share of requests that memory answered."""
+        """The fraction of requests served from memory."""
         return self.hits / self.looks
 
 
 def run(
     looks: Iterable[Look], capacity_bytes: int, policy: EvictionPolicy[str], prefetcher: Prefetcher[str] | None = None
 ) -> Outcome:
-    """Answer or admit every request in turn, and then fetch what the prefetcher names."""
-    sizes: dict[str, int] = {}  # entries in a lower tier
+    """Replay `requests` and return the counts. Misses are admitted, and predicted keys are prefetched instantly."""
+    sizes: dict[str, int] = {}  # The entries that exist in a lower tier.
     used_bytes = fetched_bytes = count = hits = 0
 
     def admit(key: str, camera: int, time_s: float) -> None:
@@ -47,21 +47,21 @@ def run(
     for time_s, camera, key, size in looks:
         count += 1
         hour = int(time_s / HOUR_S) % HOURS_PER_DAY
-        named = prefetcher.seen(camera, key, time_s, hour, policy.__contains__) if prefetcher is not None else []
+        predictions = prefetcher.seen(camera, key, time_s, hour, policy.__contains__) if prefetcher is not None else []
         sizes[key] = size
         if key in policy:
             hits += 1
             policy.hit(key)
         else:
             admit(key, camera, time_s)
-        for one, forecast in named:
+        for predicted, forecast in predictions:
             assert prefetcher is not None
-            if one not in policy:
-                prefetcher.begun(one, forecast)
-                prefetcher.came(one, sizes.get(one, 0), time_s)
-                if one in sizes:
-                    admit(one, camera, time_s)
-                    fetched_bytes += sizes[one]
+            if predicted not in policy:
+                prefetcher.begun(predicted, forecast)
+                prefetcher.came(predicted, sizes.get(predicted, 0), time_s)
+                if predicted in sizes:
+                    admit(predicted, camera, time_s)
+                    fetched_bytes += sizes[predicted]
     records = prefetcher.records if prefetcher is not None else {}
     return Outcome(
         count,

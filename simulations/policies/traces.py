@@ -15,12 +15,12 @@ from ..tables import Table
 
 U64 = ".u64.gz"
 SIZE_MAX = 10**15
-"""Largest entry, in bytes or the trace's own unit: floats hold sums of such sizes well."""
+"""The largest entry size, in bytes or the trace's own unit. Sums of such sizes remain accurate as floats."""
 
 
 @dataclass(frozen=True)
 class Trace:
-    """Requests in order. Keys are numbered from 0; `sizes[key]` is the entry's size, 1 if the file gives none."""
+    """A sequence of requested keys, numbered from 0. `sizes[key]` is the entry's size, which defaults to 1."""
 
     name: str
     keys: list[int]
@@ -28,7 +28,7 @@ class Trace:
 
 
 def read(path: Path) -> Trace:
-    """The trace in `path`. InvalidValue names the problem and its line."""
+    """Read a trace from a log or a `.u64.gz` file. Raises `InvalidValue` if it is unreadable, malformed or empty."""
     is_u64 = path.name.lower().endswith(U64)
     name = Path(path.stem if path.suffix.lower() == ".gz" else path).stem
     trace = _read_u64(name, path) if is_u64 else _read_table(name, path)
@@ -38,6 +38,7 @@ def read(path: Path) -> Trace:
 
 
 def _read_u64(name: str, path: Path) -> Trace:
+    """Read a trace stored as gzipped little-endian 64-bit keys."""
     try:
         data = gzip.decompress(path.read_bytes())
     except (OSError, EOFError, zlib.error) as error:
@@ -49,26 +50,26 @@ def _read_u64(name: str, path: Path) -> Trace:
 
 
 def _read_table(name: str, path: Path) -> Trace:
-    """Keys are numbered by first use; the first size of a key stays. Times give the order alone."""
+    """Read a tabular trace and sort it by time. Each key gets its number and size from its first occurrence."""
     table = Table(path, ("time", "key"), ("size",))
-    numbers: dict[str, int] = {}
+    key_ids: dict[str, int] = {}
     keys: list[int] = []
     sizes: list[int] = []
     times, has_sizes = array("d"), False
-    for line, (clock, key, size) in table.rows():
+    for line, (timestamp, key, size) in table.rows():
         try:
-            times.append(table.times.read(clock))
+            times.append(table.times.read(timestamp))
             if not keys:
                 has_sizes = bool(size)
-            if (number := numbers.get(key)) is None:
-                number = numbers[key] = numbers.setdefault(_key(key), len(sizes))
-                if number == len(sizes):
+            if (key_id := key_ids.get(key)) is None:
+                key_id = key_ids[key] = key_ids.setdefault(_key(key), len(sizes))
+                if key_id == len(sizes):
                     sizes.append(table.numbers.size(size, "size", SIZE_MAX) if has_sizes else 1)
         except ValueError as error:
             raise InvalidValue(f"{path}, line {line}: {error}") from None
-        keys.append(number)
-    in_order = np.argsort(np.array(times, np.float64), kind="stable")
-    return Trace(name, np.array(keys, np.int64)[in_order].tolist(), sizes)
+        keys.append(key_id)
+    order = np.argsort(np.array(times, np.float64), kind="stable")
+    return Trace(name, np.array(keys, np.int64)[order].tolist(), sizes)
 
 
 def _key(cell: str) -> str:

@@ -1,4 +1,4 @@
-"""The energy and money that a run costs, link by link, with and without the cache."""
+"""Estimates the energy use and monetary cost of a run, with and without the cache."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ CLOUD = CloudService()
 
 
 def with_cache(scenario: Scenario, meter: Meter) -> dict[str, Any]:
-    """The costs of a run by its meter: encoding, bytes between devices (`lan`), the uplink, and the cloud's store."""
+    """Return the energy and price of the usage in `meter`, broken down by encoding, LAN, uplink and object store."""
     link, uplink = LINKS[scenario.link], LINKS[scenario.uplink]
-    moved = meter.lan_sent + meter.lan_received
+    lan_bytes = meter.lan_sent + meter.lan_received
     return {
         "joules": _summed(
             encoding=_encoding_joules(scenario, meter),
@@ -23,7 +23,7 @@ def with_cache(scenario: Scenario, meter: Meter) -> dict[str, Any]:
             uplink=_uplink_joules(link, uplink, meter.uplink_up, meter.uplink_down),
         ),
         "price_usd": _summed(
-            lan=moved * link.price_per_byte,
+            lan=lan_bytes * link.price_per_byte,
             uplink=_uplink_price(link, uplink, meter.uplink_up + meter.uplink_down),
             store=meter.store_usd,
         ),
@@ -38,7 +38,7 @@ def _encoding_joules(scenario: Scenario, meter: Meter) -> float:
 
 
 def always_encoding(scenario: Scenario, requests: int) -> dict[str, Any]:
-    """The costs if each device encoded all its requests."""
+    """Return the energy and price of encoding every request on its own device, without a cache."""
     return {
         "joules": _summed(encoding=requests * scenario.profile.joules_per_encode(scenario.model)),
         "price_usd": _summed(),
@@ -46,7 +46,7 @@ def always_encoding(scenario: Scenario, requests: int) -> dict[str, Any]:
 
 
 def in_the_cloud(scenario: Scenario, requests: int, up: int, down: int) -> dict[str, Any]:
-    """The costs if each request's image were encoded in the cloud."""
+    """Return the energy, price and traffic of encoding every request in the cloud, without a cache."""
     link, uplink = LINKS[scenario.link], LINKS[scenario.uplink]
     return {
         "joules": _summed(uplink=_uplink_joules(link, uplink, up, down)),
@@ -60,22 +60,23 @@ def in_the_cloud(scenario: Scenario, requests: int, up: int, down: int) -> dict[
 
 
 def rounded(value: float) -> float:
-    """Six digits: more than the accuracy, and the same on every machine."""
+    """Round to six significant digits, which exceeds the model's accuracy and is reproducible across machines."""
     return float(f"{value:.6g}")
 
 
 def _uplink_joules(link: Link, uplink: Link, up: int, down: int) -> float:
-    return sum(up * each.joules_per_byte_sent + down * each.joules_per_byte_received for each in _way(link, uplink))
+    return sum(up * hop.joules_per_byte_sent + down * hop.joules_per_byte_received for hop in _way(link, uplink))
 
 
 def _uplink_price(link: Link, uplink: Link, moved: int) -> float:
-    return sum(moved * each.price_per_byte for each in _way(link, uplink))
+    return sum(moved * hop.price_per_byte for hop in _way(link, uplink))
 
 
 def _way(link: Link, uplink: Link) -> list[Link]:
-    """The links that a byte to the cloud takes: the device's own, unless that is the uplink, and the uplink."""
+    """Return the links that cloud traffic crosses. A device link that is also the uplink counts once."""
     return [uplink] if link is uplink else [link, uplink]
 
 
 def _summed(**parts: float) -> dict[str, float]:
+    """Return the rounded `parts` together with their sum under the key "all"."""
     return {name: rounded(value) for name, value in {**parts, "all": sum(parts.values())}.items()}

@@ -1,4 +1,4 @@
-"""Finds the smallest memory, then the fewest copies, then the slowest uplink that keep a promise."""
+"""Capacity planning: finds the least memory, then fewest replicas, then slowest uplink that meet a latency target."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ..workloads.requests import Requests
 from ..world import requests_of, simulate
 from .measure import summary
 
-SEEDS = 3  # near the limit one seed fails and the next does not
+SEEDS = 3  # Near the target, one seed may fail while the next passes.
 UPLINKS = ("none", "4g", "5g", "wan")
 REPLICAS = (1, 2)
 _MIB = 1024**2
@@ -23,28 +23,28 @@ _MIB = 1024**2
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """The result of one run."""
+    """The hit rate and latency of one simulation after warmup."""
 
     hit_rate: float
     p50_ms: float | None
-    """None if no request was answered."""
+    """None if no request was served."""
     p95_ms: float | None
     is_enough: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Tried:
-    """One kind of cluster, and whether it kept the promise with every seed.
+    """A cluster configuration and its results for each seed.
 
-    A device bought by this plan must keep the promise on any day, so the worst seed decides, and after a failure the
-    others are skipped.
+    Hardware bought from a plan must meet the target on any day, so the worst seed decides. The remaining seeds are
+    skipped after a failure.
     """
 
     memory_bytes: int
     replicas: int
     uplink: str
     runs: tuple[Run, ...]
-    """At least one, from the scenario's seed on."""
+    """One or more runs with consecutive seeds, starting at the scenario's seed."""
 
     @property
     def worst(self) -> Run:
@@ -53,30 +53,30 @@ class Tried:
 
     @property
     def is_enough(self) -> bool:
-        """Whether all runs kept the promise."""
+        """Whether every run met the latency target."""
         return all(run.is_enough for run in self.runs)
 
     @property
     def cost(self) -> tuple[int, int, int]:
-        """A sort key: less is better."""
+        """A sort key that orders configurations from cheapest to most expensive."""
         return self.memory_bytes, self.replicas, UPLINKS.index(self.uplink)
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The result, and all attempts; `best` is None if nothing is enough."""
+    """The recommended configuration and all evaluated candidates. `best` is None if none met the target."""
 
     best: Tried | None
     tried: list[Tried]
     never_seen: float
-    """The share of requests, once warm, for images never requested before: those must be encoded."""
+    """The fraction of requests after warmup that are for new images, which no cache can serve."""
     requests: int
     asking: int
-    """Devices that send requests; a log may have fewer than the cluster."""
+    """The number of devices that send requests. A log may have fewer devices than the cluster."""
 
 
 def ladder(scenario: Scenario) -> list[int]:
-    """Memory sizes to try: doubled from 4 MiB, or from 8 images, up to what the device has."""
+    """Return the memory sizes to try: powers of two from 4 MiB (and at least 8 entries) up to the device's capacity."""
     size = 4 * _MIB
     while size < 8 * entry_bytes(scenario.model):
         size *= 2
@@ -88,57 +88,61 @@ def ladder(scenario: Scenario) -> list[int]:
 
 
 def plan(
-    scenario: Scenario, p95_ms: float, seeds: int = SEEDS, begin: Callable[[str], None] = lambda what: None
+    scenario: Scenario, p95_ms: float, seeds: int = SEEDS, begin: Callable[[str], None] = lambda description: None
 ) -> Plan:
-    """Find the cluster that answers 95 % of the requests within `p95_ms`, after the first quarter, with each seed.
+    """Find the cheapest configuration whose p95 latency is at most `p95_ms` for every seed.
 
-    More memory never hurts, so bisection finds the least that is enough for each kind of cluster. A kind that needs as
-    much as the best so far is dropped at once.
+    The first quarter of each run is warmup. More memory never hurts, so the minimum for each combination of replicas
+    and uplink is found by bisection. A combination is dropped as soon as it needs as much memory as the best so far.
+    `on_candidate` receives a description of each candidate before it is simulated.
     """
     sizes = ladder(scenario)
-    tried: list[Tried] = []
+    candidates: list[Tried] = []
 
-    def is_enough(memory: int, replicas: int, uplink: str) -> bool:
+    def try_candidate(memory: int, replicas: int, uplink: str) -> bool:
         begin(f"{memory / _MIB:g} MiB, --replicas {replicas}, uplink {uplink}")
-        tried.append(_try(scenario, memory, replicas, uplink, p95_ms, seeds))
-        return tried[-1].is_enough
+        candidates.append(_try(scenario, memory, replicas, uplink, p95_ms, seeds))
+        return candidates[-1].is_enough
 
-    below = len(sizes)  # only sizes[:below] would beat the best so far
+    best_index = len(sizes)  # Only smaller indices can beat the best so far.
     for replicas in REPLICAS:
         for uplink in UPLINKS:
-            if below == 0 or not is_enough(sizes[below - 1], replicas, uplink):
+            if best_index == 0 or not try_candidate(sizes[best_index - 1], replicas, uplink):
                 continue
-            low, high = 0, below - 1  # sizes[high] is enough
+            low, high = 0, best_index - 1  # Invariant: sizes[high] meets the target.
             while low < high:
                 middle = (low + high) // 2
-                if is_enough(sizes[middle], replicas, uplink):
+                if try_candidate(sizes[middle], replicas, uplink):
                     high = middle
                 else:
                     low = middle + 1
-            below = high
-    best = min((run for run in tried if run.is_enough), key=lambda run: run.cost, default=None)
+            best_index = high
+    best = min((run for run in candidates if run.is_enough), key=lambda run: run.cost, default=None)
     requests = requests_of(scenario)
-    return Plan(best, tried, _never_seen(requests), len(requests), len(np.unique(requests.devices)))
+    return Plan(best, candidates, _never_seen(requests), len(requests), len(np.unique(requests.devices)))
 
 
 def _try(scenario: Scenario, memory: int, replicas: int, uplink: str, p95_ms: float, seeds: int) -> Tried:
-    changed = replace(scenario, memory_bytes=memory, replicas=replicas, cloud=uplink != "none")
+    """Simulate one configuration with up to `seeds` seeds, stopping at the first that misses the target."""
+    variant = replace(scenario, memory_bytes=memory, replicas=replicas, cloud=uplink != "none")
     if uplink != "none":
-        changed = replace(changed, uplink=uplink)
+        variant = replace(variant, uplink=uplink)
     runs: list[Run] = []
     while len(runs) < seeds and all(run.is_enough for run in runs):
-        runs.append(_run(replace(changed, seed=scenario.seed + len(runs)), p95_ms))
+        runs.append(_run(replace(variant, seed=scenario.seed + len(runs)), p95_ms))
     return Tried(memory, replicas, uplink, tuple(runs))
 
 
 def _run(scenario: Scenario, p95_ms: float) -> Run:
+    """Simulate `scenario` once and check that no request failed and that the warm p95 is at most `p95_ms`."""
     result = summary(simulate(scenario))
     warm = result["latency_ms"]["warm"]
-    is_enough = not result["failed"] and warm["p95"] <= p95_ms  # without answers there is a failure, but no percentile
-    return Run(result["hit_rate_warm"], warm["p50"], warm["p95"], is_enough)
+    meets_target = not result["failed"] and warm["p95"] <= p95_ms  # p95 is None if every request failed.
+    return Run(result["hit_rate_warm"], warm["p50"], warm["p95"], meets_target)
 
 
 def _never_seen(requests: Requests) -> float:
+    """Return the fraction of requests after warmup that are the first for their image."""
     first = np.zeros(len(requests), bool)
     first[np.unique(requests.images, return_index=True)[1]] = True
     warm = requests.times >= 0.25 * requests.times[-1]
@@ -146,7 +150,7 @@ def _never_seen(requests: Requests) -> float:
 
 
 def report(found: Plan, scenario: Scenario, p95_ms: float, seeds: int = SEEDS) -> str:
-    """The recommendation and the runs behind it."""
+    """Format the recommendation, followed by a table of the evaluated candidates."""
     lines = []
     if found.best is None:
         lines.append(f"nothing up to {scenario.profile.memory_bytes / _MIB:g} MiB each keeps p95 below {p95_ms:g} ms")
@@ -187,11 +191,11 @@ def _seeds(first: int, count: int) -> str:
 
 
 def _span(tried: Tried) -> str:
-    """The p95 from the best seed's to the worst one's; empty without answers."""
+    """Format the range of p95 latencies across seeds. Return "" if a run served no requests."""
     if tried.worst.p95_ms is None:
         return ""
-    least = min(run.p95_ms for run in tried.runs if run.p95_ms is not None)
-    return f"{least:.1f}-{tried.worst.p95_ms:.1f}" if len(tried.runs) > 1 else f"{least:.1f}"
+    lowest = min(run.p95_ms for run in tried.runs if run.p95_ms is not None)
+    return f"{lowest:.1f}-{tried.worst.p95_ms:.1f}" if len(tried.runs) > 1 else f"{lowest:.1f}"
 
 
 def _milliseconds(value: float | None) -> str:
@@ -199,7 +203,7 @@ def _milliseconds(value: float | None) -> str:
 
 
 def as_json(found: Plan) -> dict[str, Any]:
-    """The plan as JSON."""
+    """Return the plan as a JSON-serializable dict."""
 
     def row(run: Tried) -> dict[str, Any]:
         return {

@@ -1,4 +1,4 @@
-"""Pictures of a run for a talk: sources of the answers over time, latency, devices and links."""
+"""Presentation-ready plots of a run: serving tiers over time, latency, per-device load and network traffic."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from ..workloads.requests import HOUR_S
 from .measure import TIERS, always_cloud, always_encode
 from .report import counted
 
-# From near and quick to far and slow; these colours also differ in grey and for the colour-blind (Okabe and Ito).
+# Ordered from fastest to slowest. The Okabe-Ito palette works in grayscale and for color-blind readers.
 COLOURS = {"memory": "#009E73", "disk": "#56B4E9", "peer": "#0072B2", "cloud": "#CC79A7", "encoder": "#D55E00"}
 _GREY = "#555555"
-_BINS_MIN, _BINS_MAX, _REQUESTS_IN_A_BIN, _REQUESTS_MIN = 12, 96, 150, 60  # fewer would show chance
+_BINS_MIN, _BINS_MAX, _REQUESTS_IN_A_BIN, _REQUESTS_MIN = 12, 96, 150, 60  # Smaller bins would be noisy.
 _SIDE = 7.2
-"""Inches of a panel: four make a page of slides whose 12-point text can be read from the last row."""
+"""Four panels of this width fill a slide on which 12-point text is legible from the back of a room."""
 
 
 def plot(record: Record, result: dict[str, Any], path: Path) -> None:
-    """Write four pictures of a run into one file. InvalidValue without matplotlib."""
+    """Save a four-panel figure of a run to `path`. Raises `InvalidValue` if matplotlib is missing."""
     require_matplotlib()
     pyplot = importlib.import_module("matplotlib.pyplot")
     with pyplot.rc_context({"font.size": 12, "axes.spines.top": False, "axes.spines.right": False}):
@@ -53,37 +53,37 @@ def _headline(result: dict[str, Any]) -> str:
 
 
 def _who_answered(axis: Any, record: Record) -> None:
-    answered = record.answers <= Answer.ENCODER
-    times, answers = record.requests.times[answered] / HOUR_S, record.answers[answered]
+    served = record.answers <= Answer.ENCODER
+    times, outcomes = record.requests.times[served] / HOUR_S, record.answers[served]
     end = max(float(times[-1]), 1e-9)
     edges = _edges(times, end)
-    counts = np.array([np.histogram(times[answers == number], edges)[0] for number in range(len(TIERS))])
+    counts = np.array([np.histogram(times[outcomes == number], edges)[0] for number in range(len(TIERS))])
     totals = counts.sum(axis=0)
     shares = np.where(totals > 0, counts / np.maximum(totals, 1), np.nan) * 100
-    shown = [number for number in range(len(TIERS)) if counts[number].any()]
+    active_tiers = [number for number in range(len(TIERS)) if counts[number].any()]
     bottom = np.zeros(len(totals))
-    for number in shown:
+    for number in active_tiers:
         axis.bar(edges[:-1], shares[number], np.diff(edges), bottom, align="edge",
                  color=COLOURS[TIERS[number]], label=TIERS[number], linewidth=0)  # fmt: skip
         bottom = bottom + np.nan_to_num(shares[number])
     axis.set(xlim=(0, end), ylim=(0, 100), xlabel="hours since the start", ylabel="% of requests", title="Who answered")
-    _legend_below(axis, columns=len(shown))
+    _legend_below(axis, columns=len(active_tiers))
 
 
 def _edges(times: NDArray[np.float64], end: float) -> NDArray[np.float64]:
-    """The edges of bars of equal width; a bar with too few requests, as at night, joins the next."""
+    """Return equal-width histogram bin edges, merging each sparse bin (at night, for example) into the next."""
     bins = min(_BINS_MAX, max(_BINS_MIN, len(times) // _REQUESTS_IN_A_BIN))
     equal = np.linspace(0, end, bins + 1)
-    enough = min(_REQUESTS_MIN, len(times) // bins)
-    edges, inside = [0.0], 0
+    count_min = min(_REQUESTS_MIN, len(times) // bins)
+    edges, accumulated = [0.0], 0
     for edge, count in zip(equal[1:], np.histogram(times, equal)[0], strict=True):
-        inside += count
-        if inside >= enough:
+        accumulated += count
+        if accumulated >= count_min:
             edges.append(float(edge))
-            inside = 0
+            accumulated = 0
     if len(edges) == 1:
         return np.array([0.0, end])
-    edges[-1] = end  # the rest joins the last bar
+    edges[-1] = end  # Merge the remainder into the last bin.
     return np.array(edges)
 
 
@@ -93,16 +93,16 @@ def _legend_below(axis: Any, columns: int) -> None:
 
 
 def _how_fast(axis: Any, record: Record) -> None:
-    answered = record.answers <= Answer.ENCODER
+    served = record.answers <= Answer.ENCODER
     curves = {
-        "with the cache": (record.latencies[answered], COLOURS["memory"], "-", 3.0),
-        "always encode": (always_encode(record)[answered], COLOURS["encoder"], "--", 2.2),
-        "in the cloud": (always_cloud(record)[answered], COLOURS["cloud"], ":", 2.6),
+        "with the cache": (record.latencies[served], COLOURS["memory"], "-", 3.0),
+        "always encode": (always_encode(record)[served], COLOURS["encoder"], "--", 2.2),
+        "in the cloud": (always_cloud(record)[served], COLOURS["cloud"], ":", 2.6),
     }
-    for label, (latencies, colour, style, width) in curves.items():
+    for label, (latencies, color, style, width) in curves.items():
         values, shares = _distribution(latencies)
         mean = f"{label}, mean {float(latencies.mean()) * 1000:.3g} ms"
-        axis.plot(values, shares, style, color=colour, linewidth=width, label=mean)
+        axis.plot(values, shares, style, color=color, linewidth=width, label=mean)
     axis.set_xscale("log")
     axis.xaxis.set_major_formatter("{x:g}")
     axis.set(ylim=(0, 101), xlabel="milliseconds", ylabel="% of requests answered by then", title="How fast")
@@ -111,7 +111,7 @@ def _how_fast(axis: Any, record: Record) -> None:
 
 
 def _distribution(latencies: NDArray[np.float64]) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Some points of the cumulative distribution, enough for a plot: values in ms, shares in %."""
+    """Return 1,001 points of the latency CDF, as milliseconds and percentiles."""
     shares = np.linspace(0, 100, 1001)
     values: NDArray[np.float64] = np.percentile(latencies, shares) * 1000
     return values, shares
@@ -134,27 +134,27 @@ def _by_device(axis: Any, result: dict[str, Any]) -> None:
 
 
 def _over_the_links(axis: Any, result: dict[str, Any], end: float) -> None:
-    """Plot bytes by hour; the last hour may be partial, since the run ends at `end` hours."""
+    """Plot the hourly traffic on each link. The run ends at `end` hours, so the last hour may be partial."""
     rows = result["by_hour"]
     edges = np.array([*(float(row["hour"]) for row in rows), max(end, rows[-1]["hour"] + 1 / 60)])
-    without = result["without_cache"]["cloud_only"]["bytes"]
+    baseline = result["without_cache"]["cloud_only"]["bytes"]
     requests = max(1, result["requests"])
     curves = {
         "between devices": ([row["bytes"]["lan"] for row in rows], COLOURS["peer"], "-"),
         "up to the cloud": ([row["bytes"]["uplink_up"] for row in rows], COLOURS["cloud"], "-"),
         "down from it": ([row["bytes"]["uplink_down"] for row in rows], COLOURS["disk"], "-"),
         "up, if all were encoded in the cloud":
-            ([row["requests"] * without["uplink_up"] / requests for row in rows], _GREY, ":"),
+            ([row["requests"] * baseline["uplink_up"] / requests for row in rows], _GREY, ":"),
     }  # fmt: skip
-    for label, (values, colour, style) in curves.items():
+    for label, (values, color, style) in curves.items():
         if any(values):
-            shown = np.array(values, float) / 1e6 / np.diff(edges)
-            axis.stairs(np.where(shown > 0, shown, np.nan), edges, baseline=None, linestyle=style, color=colour,
+            rates = np.array(values, float) / 1e6 / np.diff(edges)
+            axis.stairs(np.where(rates > 0, rates, np.nan), edges, baseline=None, linestyle=style, color=color,
                         linewidth=2, label=label)  # fmt: skip
     axis.set_yscale("log")
     axis.yaxis.set_major_formatter("{x:g}")
     low, high = axis.get_ylim()
-    axis.yaxis.set_minor_formatter("{x:g}" if high < 10 * low else "")  # the axis may contain no power of ten
+    axis.yaxis.set_minor_formatter("{x:g}" if high < 10 * low else "")  # The range may contain no power of ten.
     axis.set(xlim=(0, edges[-1]), xlabel="hours since the start", ylabel="MB per hour", title="Over the links")
     axis.grid(alpha=0.25)
     _legend_below(axis, columns=2)

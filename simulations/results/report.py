@@ -11,7 +11,7 @@ from .sweep import SETTINGS, Row, means, pareto, uplink_bytes_per_request
 
 
 def table(result: dict[str, Any]) -> str:
-    """A run in some lines: sources of the answers, latency with and without the cache, and costs."""
+    """Format a run's summary as text tables: latency by tier, costs against the baselines, devices and hours."""
     scenario, latency = result["scenario"], result["latency_ms"]
     requests, always = max(1, result["requests"]), result["without_cache"]["always_encode"]["latency_ms"]
     lines = [
@@ -34,9 +34,9 @@ def table(result: dict[str, Any]) -> str:
         rows.append([title, "", "", *_times(result["without_cache"][name]["latency_ms"], "mean")])
     lines += [*format_columns(rows, numeric=True), ""]
 
-    without = result["without_cache"]
-    ways = (result, without["always_encode"], without["cloud_only"])
-    used = [
+    baselines = result["without_cache"]
+    variants = (result, baselines["always_encode"], baselines["cloud_only"])
+    usage = [
         ["", "with the cache", "always encode", "in the cloud"],
         ["hit rate", _percent(result["hit_rate"]), "", ""],
         ["  once warm", _percent(result["hit_rate_warm"]), "", ""],
@@ -47,20 +47,20 @@ def table(result: dict[str, Any]) -> str:
         ["fetched ahead", f"{result['fetched_ahead']['all']:,}", "", ""],
         ["  and requested", f"{result['fetched_ahead']['in_time']:,}", "", ""],
         ["bytes between devices", _bytes(result["bytes"]["lan"]), "0", "0"],
-        ["bytes up", _bytes(result["bytes"]["uplink_up"]), "0", _bytes(without["cloud_only"]["bytes"]["uplink_up"])],
+        ["bytes up", _bytes(result["bytes"]["uplink_up"]), "0", _bytes(baselines["cloud_only"]["bytes"]["uplink_up"])],
         ["bytes down", _bytes(result["bytes"]["uplink_down"]), "0",
-         _bytes(without["cloud_only"]["bytes"]["uplink_down"])],
-        ["USD", *(_amount(each["price_usd"]["all"]) for each in ways)],
-        ["  of it for links", *(_amount(_for_links(each["price_usd"])) for each in ways)],
-        ["kJ above idle", *(_amount(each["joules"]["all"] / 1000) for each in ways)],
-        ["  of it encoding", *(_amount(each["joules"].get("encoding", 0.0) / 1000) for each in ways)],
+         _bytes(baselines["cloud_only"]["bytes"]["uplink_down"])],
+        ["USD", *(_amount(each["price_usd"]["all"]) for each in variants)],
+        ["  of it for links", *(_amount(_for_links(each["price_usd"])) for each in variants)],
+        ["kJ above idle", *(_amount(each["joules"]["all"] / 1000) for each in variants)],
+        ["  of it encoding", *(_amount(each["joules"].get("encoding", 0.0) / 1000) for each in variants)],
     ]  # fmt: skip
-    lines += [*format_columns(used, numeric=True), ""]
+    lines += [*format_columns(usage, numeric=True), ""]
 
     rows = [["device", *TIERS, "hits", "sent", "received"]]
     for device in result["by_device"]:
-        answered = sum(device[tier] for tier in TIERS)
-        hits = (answered - device["encoder"]) / answered if answered else None
+        served = sum(device[tier] for tier in TIERS)
+        hits = (served - device["encoder"]) / served if served else None
         rows.append(
             [device["device"], *(f"{device[tier]:,}" for tier in TIERS), _percent(hits),
              _bytes(device["bytes_sent"]), _bytes(device["bytes_received"])]
@@ -72,6 +72,7 @@ def table(result: dict[str, Any]) -> str:
 
 
 def _helped(scenario: dict[str, Any]) -> str:
+    """Return the part of the report's title that describes the helper device, or "" if there is none."""
     if scenario["helper"] == "none":
         return ""
     return f"{' without encoders' if scenario['no_encoder'] else ''} and 1 × {scenario['helper']}"
@@ -82,49 +83,52 @@ def _hours(by_hour: Sequence[dict[str, Any]]) -> list[list[str]]:
         ["hour", "requests", *TIERS, "hits", "p50 ms", "p95 ms", "p99 ms", "saved", "LAN", "up", "down", "kJ", "USD"]
     ]
     for hour in by_hour:
-        moved = hour["bytes"]
+        traffic = hour["bytes"]
         rows.append(
             [str(hour["hour"]), f"{hour['requests']:,}", *(f"{hour['answers'][tier]:,}" for tier in TIERS),
              _percent(hour["hit_rate"]), *_times(hour["latency_ms"]), f"{hour['encodes_saved']:,}",
-             *(_bytes(moved[link]) for link in ("lan", "uplink_up", "uplink_down")),
+             *(_bytes(traffic[link]) for link in ("lan", "uplink_up", "uplink_down")),
              _amount(hour["joules"]["all"] / 1000), _amount(hour["price_usd"]["all"])]
         )  # fmt: skip
     return rows
 
 
 def _for_links(price: dict[str, float]) -> float:
+    """Return the LAN and uplink portion of a price breakdown."""
     return price.get("lan", 0.0) + price.get("uplink", 0.0)
 
 
 def counted(setting: str, value: float) -> str:
-    """A number of copies, devices or hours, with its noun."""
-    one, more = {"replicas": ("copy", "copies"), "devices": ("device", "devices"), "hours": ("hour", "hours")}[setting]
-    return f"{value:g} {one if value == 1 else more}"
+    """Format the value of the replicas, devices or hours setting with its singular or plural noun."""
+    singular, plural = {"replicas": ("copy", "copies"), "devices": ("device", "devices"), "hours": ("hour", "hours")}[
+        setting
+    ]
+    return f"{value:g} {singular if value == 1 else plural}"
 
 
 def sweep_table(rows: Sequence[Row], most: int = 24) -> str:
-    """Means over the seeds: of all runs if they are few, else of the Pareto front of hit rate, memory and uplink."""
-    every = means(rows)
-    front = pareto(every)
-    listed = every if len(every) <= most else front
+    """Format sweep results averaged over seeds. If there are more than `rows_max`, list only the Pareto front."""
+    averages = means(rows)
+    front = pareto(averages)
+    listed = averages if len(averages) <= most else front
     varying = [name for name in SETTINGS if name != "seed" and len({str(row[name]) for row in rows}) > 1]
     settings = list(dict.fromkeys(["memory_bytes", *varying]))
-    shown = [[*(_HEADINGS.get(name, name) for name in settings), "hit rate", "local", "mean ms", "p95 ms",
+    cells = [[*(_HEADINGS.get(name, name) for name in settings), "hit rate", "local", "mean ms", "p95 ms",
               "uplink/request", "runs", "front"]]  # fmt: skip
     for row in listed[:most]:
-        shown.append(
+        cells.append(
             [*(_setting(name, row[name]) for name in settings), _percent(row["hit_rate_warm"]),
              _percent(row["local_hit_rate_warm"]), _milliseconds(row["mean_ms"]), _milliseconds(row["p95_warm_ms"]),
              _bytes(round(uplink_bytes_per_request(row))), str(row["runs"]), "yes" if row in front else ""]
         )  # fmt: skip
     more = f"\nand {len(listed) - most} more" if len(listed) > most else ""
-    what = (
+    front_note = (
         ""
-        if listed is every
+        if listed is averages
         else f", {len(front)} settings that no other beats in hit rate, memory and uplink together"
     )
-    body = "\n".join(format_columns(shown, numeric=True))
-    return f"{len(rows)} runs{what}; hit rate, its local part and p95 once warm:\n{body}{more}"
+    body = "\n".join(format_columns(cells, numeric=True))
+    return f"{len(rows)} runs{front_note}; hit rate, its local part and p95 once warm:\n{body}{more}"
 
 
 _HEADINGS = {"memory_bytes": "MiB each", "disk_bytes": "MiB disk", "replicas": "copies"}
@@ -137,14 +141,15 @@ def _setting(name: str, value: Any) -> str:
 
 
 def _shortened(rows: list[list[str]], most: int = 24) -> list[list[str]]:
-    """The heading and the first rows; for a large fleet the JSON has the rest."""
+    """Truncate a long table and append the number of omitted rows. The JSON output contains them all."""
     if len(rows) <= most + 1:
         return rows
     return [*rows[:most], [f"and {len(rows) - most} more", *[""] * (len(rows[0]) - 1)]]
 
 
-def _times(latency: dict[str, float | None], *more: str) -> list[str]:
-    return [_milliseconds(latency[name]) for name in (*more, "p50", "p95", "p99")]
+def _times(latency: dict[str, float | None], *extra: str) -> list[str]:
+    """Format the `extra` statistics of `latency`, followed by p50, p95 and p99."""
+    return [_milliseconds(latency[name]) for name in (*extra, "p50", "p95", "p99")]
 
 
 def _milliseconds(value: float | None) -> str:
@@ -156,7 +161,7 @@ def _percent(share: float | None) -> str:
 
 
 def _amount(value: float) -> str:
-    """Three digits, so that a short run has an energy and a price too."""
+    """Format a cost with at least three significant digits, so that short runs do not round to zero."""
     if 0 < value < 0.0001:
         return "< 0.0001"
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"

@@ -1,4 +1,4 @@
-"""Runs every combination of a grid, on all cores or a Dask cluster, and continues where it stopped."""
+"""Resumable parameter sweeps that run on local processes or a Dask cluster."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ Row = dict[str, Any]
 
 
 def scenarios_of(path: Path) -> list[Scenario]:
-    """Every combination of the lists in the file's `[grid]`, over its other settings. InvalidValue."""
+    """Return a scenario for every combination of the values under `[grid]` in a TOML file.
+
+    The file's other settings apply to all of them. Raises `InvalidValue` if the file is invalid.
+    """
     table = read_toml(path)
     grid = table.pop("grid", None)
     if not isinstance(grid, dict) or not grid:
@@ -47,12 +50,12 @@ def scenarios_of(path: Path) -> list[Scenario]:
 
 
 def row_of(scenario: Scenario) -> Row:
-    """Run one scenario: its settings and results. InvariantBroken lists all settings of the run."""
+    """Simulate `scenario` and return a row of settings and results. An `InvariantViolation` includes the settings."""
     try:
         result = summary(simulate(scenario))
     except InvariantBroken as error:
         raise InvariantBroken(f"{error}, in a run of {json.dumps(described(scenario))}") from error
-    answers, requests = result["answers"], max(1, result["requests"])
+    by_tier, requests = result["answers"], max(1, result["requests"])
     return {
         **settings_of(scenario),
         "requests": result["requests"],
@@ -60,7 +63,7 @@ def row_of(scenario: Scenario) -> Row:
         "hit_rate": result["hit_rate"],
         "hit_rate_warm": result["hit_rate_warm"],
         "local_hit_rate_warm": result["local_hit_rate_warm"],
-        **{f"{tier}_share": round(answers[tier] / requests, 6) for tier in TIERS},
+        **{f"{tier}_share": round(by_tier[tier] / requests, 6) for tier in TIERS},
         **{f"{name}_ms": result["latency_ms"][name] for name in ("mean", "p50", "p95", "p99")},
         "p95_warm_ms": result["latency_ms"]["warm"]["p95"],
         "encodes": result["encodes"],
@@ -72,7 +75,7 @@ def row_of(scenario: Scenario) -> Row:
 
 
 def settings_of(scenario: Scenario) -> Row:
-    """The settings that distinguish runs, as columns."""
+    """Return the settings that identify a run, flattened into table columns."""
     settings = described(scenario)
     settings["faults"] = " ".join(settings["faults"]) or "none"
     for table in ("parameters", "device_numbers"):
@@ -84,34 +87,37 @@ def settings_of(scenario: Scenario) -> Row:
 
 
 def run(scenarios: Sequence[Scenario], out: Path, jobs: int, dask: str | None) -> Iterator[tuple[int, Row]]:
-    """Yield each run's number and row as it ends; finished ones from `out` or the file beside it come first.
+    """Run the scenarios that have no saved result and yield (index, row) for all of them, saved results first.
 
-    Each row is saved at once in a file beside `out`; `out` is written at the end, in the grid's order. Rows of other
-    grids in these files stay, after this grid's: runs take long.
+    Each new row is appended to a checkpoint file next to `out`, and `out` is written in grid order at the end. Rows
+    from other grids are expensive to recompute, so they are preserved after this grid's rows.
     """
-    aside = _aside(out)
-    known = {_identity(row): row for row in [*(_read(out) if out.exists() else []), *_read_lines(aside)]}
-    wanted = [_identity(settings_of(scenario)) for scenario in scenarios]
-    rows: list[Row | None] = [known.get(identity) for identity in wanted]
-    for number, row in enumerate(rows):
+    checkpoint = _aside(out)
+    saved = {_identity(row): row for row in [*(_read(out) if out.exists() else []), *_read_lines(checkpoint)]}
+    run_keys = [_identity(settings_of(scenario)) for scenario in scenarios]
+    rows: list[Row | None] = [saved.get(identity) for identity in run_keys]
+    for index, row in enumerate(rows):
         if row is not None:
-            yield number, row
-    missing = [number for number, row in enumerate(rows) if row is None]
-    work = [scenarios[number] for number in missing]
-    with aside.open("a") as file:
-        for at, row in processes.each(row_of, work, jobs) if dask is None else _on_dask(work, dask):
-            number = missing[at]
+            yield index, row
+    missing = [index for index, row in enumerate(rows) if row is None]
+    work = [scenarios[index] for index in missing]
+    with checkpoint.open("a") as file:
+        for position, row in processes.each(row_of, work, jobs) if dask is None else _on_dask(work, dask):
+            index = missing[position]
             file.write(json.dumps(row) + "\n")
             file.flush()
-            rows[number] = row
-            yield number, row
-    others = known.keys() - wanted
-    write([row for row in rows if row is not None] + [row for key, row in known.items() if key in others], out)
-    aside.unlink(missing_ok=True)
+            rows[index] = row
+            yield index, row
+    others = saved.keys() - run_keys
+    write([row for row in rows if row is not None] + [row for key, row in saved.items() if key in others], out)
+    checkpoint.unlink(missing_ok=True)
 
 
 def _on_dask(work: Sequence[Scenario], address: str) -> Iterator[tuple[int, Row]]:
-    """Run on the workers of a Dask cluster, which need edgecache installed. InvalidValue if it does not answer."""
+    """Run scenarios on a Dask cluster and yield (index, row) in completion order.
+
+    The workers need edgecache installed. Raises `InvalidValue` if Dask is missing or the scheduler is unreachable.
+    """
     try:
         distributed = importlib.import_module("distributed")
     except ImportError as error:
@@ -132,7 +138,7 @@ def _on_dask(work: Sequence[Scenario], address: str) -> Iterator[tuple[int, Row]
 
 
 def check_out(out: Path) -> None:
-    """InvalidValue if rows cannot be written there."""
+    """Raise `InvalidValue` if results cannot be written to `out`, or if it holds something other than sweep results."""
     if out.suffix not in SUFFIXES:
         raise InvalidValue(f"{out}: results end in {' or '.join(SUFFIXES)}")
     if not out.parent.is_dir():
@@ -146,21 +152,21 @@ def check_out(out: Path) -> None:
 
 
 def write(rows: Sequence[Row], out: Path) -> None:
-    """Write all rows to one file; an interruption leaves the former file or the whole new one."""
-    new = out.with_name(out.name + ".new")
+    """Atomically write `rows` to a CSV or Parquet file."""
+    temporary = out.with_name(out.name + ".new")
     if out.suffix == ".parquet":
         pyarrow, parquet = _parquet(out)
-        parquet.write_table(pyarrow.Table.from_pylist(list(rows)), new)
+        parquet.write_table(pyarrow.Table.from_pylist(list(rows)), temporary)
     else:
-        with new.open("w", newline="") as file:
+        with temporary.open("w", newline="") as file:
             writer = csv.DictWriter(file, list(rows[0]) if rows else [])
             writer.writeheader()
             writer.writerows(rows)
-    new.replace(out)
+    temporary.replace(out)
 
 
 def _read(out: Path) -> list[Row]:
-    """The rows that a sweep has written; InvalidValue for any other file, which must not be lost."""
+    """Read the results of an earlier sweep. Raises `InvalidValue` for any other file so that it is not overwritten."""
     try:
         if out.suffix == ".parquet":
             rows: list[Row] = _parquet(out)[1].read_table(out).to_pylist()
@@ -181,7 +187,7 @@ def _aside(out: Path) -> Path:
 
 
 def _read_lines(aside: Path) -> list[Row]:
-    """The rows of an interrupted sweep; its last line may be torn."""
+    """Read the rows saved by an interrupted sweep, ignoring a truncated last line."""
     rows = []
     for line in aside.read_text().splitlines() if aside.exists() else []:
         try:
@@ -192,6 +198,7 @@ def _read_lines(aside: Path) -> list[Row]:
 
 
 def _value(text: str) -> Any:
+    """Convert a CSV cell to a bool, int or float if possible. An empty cell becomes None."""
     if text in ("True", "False"):
         return text == "True"
     for kind in (int, float):
@@ -203,17 +210,18 @@ def _value(text: str) -> Any:
 
 
 SETTINGS = tuple(settings_of(Scenario()))
-# Those that files of the first release lack, and what they were in its runs.
+# The values of settings that result files from the first release do not have.
 _LATER_SETTINGS: Row = {"helper": "none", "no_encoder": False}
 
 
 def _identity(row: Mapping[str, Any]) -> str:
-    """The settings of a row as text, equal for equal runs in any file."""
+    """Return a canonical string of the row's settings that is the same in every file format."""
     values = [row.get(name) for name in SETTINGS]
     return json.dumps(["" if value is None else float(value) if isinstance(value, int) else value for value in values])
 
 
 def _parquet(out: Path) -> tuple[Any, Any]:
+    """Import and return `pyarrow` and `pyarrow.parquet`. Raises `InvalidValue` if they are not installed."""
     try:
         return importlib.import_module("pyarrow"), importlib.import_module("pyarrow.parquet")
     except ImportError as error:
@@ -224,14 +232,15 @@ def _parquet(out: Path) -> tuple[Any, Any]:
 
 
 def means(rows: Iterable[Row]) -> list[Row]:
-    """One row for runs that differ only in their seed: the mean of each result, and the number of `runs`."""
-    together: dict[str, list[Row]] = {}
+    """Merge rows that differ only in their seed, averaging each result and adding a `runs` count."""
+    groups: dict[str, list[Row]] = {}
     for row in rows:
-        together.setdefault(_identity({**row, "seed": 0}), []).append(row)
-    return [{**{name: _mean(name, same) for name in same[0]}, "runs": len(same)} for same in together.values()]
+        groups.setdefault(_identity({**row, "seed": 0}), []).append(row)
+    return [{**{name: _mean(name, group) for name in group[0]}, "runs": len(group)} for group in groups.values()]
 
 
 def _mean(name: str, rows: Sequence[Row]) -> Any:
+    """Return the mean of column `name`, ignoring None. For a setting, return the first row's value."""
     if name in SETTINGS:
         return rows[0][name]
     values = [row[name] for row in rows if row[name] is not None]
@@ -239,23 +248,23 @@ def _mean(name: str, rows: Sequence[Row]) -> Any:
 
 
 def uplink_bytes_per_request(row: Row) -> float:
-    """Up and down together, which makes fleets of different sizes comparable."""
-    share: float = row["uplink_bytes"] / max(1, row["requests"])
-    return share
+    """Return the uplink traffic per request in both directions, which is comparable across fleet sizes."""
+    per_request: float = row["uplink_bytes"] / max(1, row["requests"])
+    return per_request
 
 
 def pareto(rows: Iterable[Row]) -> list[Row]:
-    """The rows that no other beats in hit rate, total memory and uplink bytes per request together."""
+    """Return the rows that are Pareto-optimal in hit rate, total memory and uplink bytes per request."""
     points = [
         (-(row["hit_rate_warm"] or 0.0), row["memory_bytes"] * row["devices"], uplink_bytes_per_request(row), row)
         for row in rows
     ]
     front = []
-    for *mine, row in points:
-        beaten = any(
-            other != mine and all(theirs <= ours for theirs, ours in zip(other, mine, strict=True))
+    for *point, row in points:
+        is_dominated = any(
+            other != point and all(theirs <= ours for theirs, ours in zip(other, point, strict=True))
             for *other, _ in points
         )
-        if not beaten:
+        if not is_dominated:
             front.append(row)
     return sorted(front, key=lambda row: (row["memory_bytes"] * row["devices"], uplink_bytes_per_request(row)))

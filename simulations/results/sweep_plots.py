@@ -1,4 +1,4 @@
-"""Plots a sweep: hit rate over memory, number of devices, and bytes on the uplink."""
+"""Plots a sweep's hit rate against memory, device count and uplink traffic."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ _MARKERS = "osD^vPX"
 _GREY = "#555555"
 _BEST = "Pareto front"
 _LEGEND_LETTERS = 52
-"""Labels that fit side by side below a panel."""
+"""The number of legend characters that fit across one panel."""
 _POINTS_MIN = 10.0
-"""Least range of an axis of hit rates, in percentage points, so that chance does not look like an effect."""
+"""The minimum range of the hit rate axis in percentage points, so that noise does not look like an effect."""
 
 
 @dataclass(frozen=True)
@@ -33,32 +33,37 @@ class _Panel:
 
 
 def plot_sweep(rows: Sequence[Row], path: Path) -> None:
-    """Plot means over the seeds; a ring marks those that no other beats. InvalidValue without matplotlib."""
+    """Save a plot of hit rates averaged over seeds, with the Pareto front circled.
+
+    Raises `InvalidValue` if matplotlib is missing.
+    """
     require_matplotlib()
     pyplot = importlib.import_module("matplotlib.pyplot")
-    shown = [row for row in means(rows) if row["hit_rate_warm"] is not None]
-    panels = _panels(shown)
+    averages = [row for row in means(rows) if row["hit_rate_warm"] is not None]
+    panels = _panels(averages)
     with pyplot.rc_context({"font.size": 12, "axes.spines.top": False, "axes.spines.right": False}):
-        below = 0.4 + 0.2 * max(
-            math.ceil(len(labels) / _columns(labels)) for labels in map(partial(_labels, shown), panels)
+        legend_height = 0.4 + 0.2 * max(
+            math.ceil(len(labels) / _columns(labels)) for labels in map(partial(_labels, averages), panels)
         )
         figure, axes = pyplot.subplots(
-            1, len(panels), figsize=(5.4 * len(panels) + 1, 4.6 + below), squeeze=False, sharey=True,
+            1, len(panels), figsize=(5.4 * len(panels) + 1, 4.6 + legend_height), squeeze=False, sharey=True,
             layout="constrained",
         )  # fmt: skip
         for axis, panel in zip(axes[0], panels, strict=True):
-            _draw(axis, panel, shown)
+            _draw(axis, panel, averages)
         axes[0][0].set_ylabel("hit rate once warm, %")
         _cover(axes[0][0])
-        runs = f", means of {seeds} seeds" if (seeds := max(row["runs"] for row in shown)) > 1 else ""
-        what = " and ".join([", ".join(names[:-1]), names[-1]] if len(names := [p.name for p in panels]) > 1 else names)
-        figure.suptitle(f"{rows[0]['name']}: hit rate over {what}{runs}", fontsize=14, fontweight="bold")
+        runs = f", means of {seeds} seeds" if (seeds := max(row["runs"] for row in averages)) > 1 else ""
+        variables = " and ".join(
+            [", ".join(names[:-1]), names[-1]] if len(names := [p.name for p in panels]) > 1 else names
+        )
+        figure.suptitle(f"{rows[0]['name']}: hit rate over {variables}{runs}", fontsize=14, fontweight="bold")
         figure.savefig(path, dpi=150)
         pyplot.close(figure)
 
 
 def _panels(rows: Sequence[Row]) -> list[_Panel]:
-    """One panel for each of the three that vary, or for the latency if none does."""
+    """Return a panel for each of memory, device count and uplink traffic that varies, or else a latency panel."""
     panels = []
     if len({row["memory_bytes"] for row in rows}) > 1:
         memory = "memory of each device, MiB"
@@ -88,7 +93,7 @@ def _draw(axis: Any, panel: _Panel, rows: Sequence[Row]) -> None:
         axis.minorticks_off()
     else:
         axis.xaxis.set_major_formatter("{x:g}")
-        if values[-1] < 10 * values[0]:  # the axis may contain no major tick
+        if values[-1] < 10 * values[0]:  # The range may contain no major tick.
             axis.xaxis.set_minor_formatter("{x:g}")
             axis.tick_params(axis="x", which="minor", labelsize=9)
         else:
@@ -108,15 +113,15 @@ def _columns(labels: Sequence[str]) -> int:
 
 
 def _cover(axis: Any) -> None:
-    """Show at least _POINTS_MIN percentage points, none of them below 0 or above 100."""
+    """Widen the y axis toward `_Y_RANGE_MIN` percentage points, clamped to the range of valid hit rates."""
     low, high = axis.get_ylim()
-    more = max(0.0, _POINTS_MIN - (high - low)) / 2
-    low, high = max(0.0, low - more), min(100.5, high + more)
+    padding = max(0.0, _POINTS_MIN - (high - low)) / 2
+    low, high = max(0.0, low - padding), min(100.5, high + padding)
     axis.set_ylim(low, high)
 
 
 def _series(rows: Sequence[Row], across: str | None) -> dict[str, list[Row]]:
-    """Rows that differ only in `across`, by their other settings."""
+    """Group the rows that differ only in `x_setting`, keyed by a legend label built from their other settings."""
     varying = [name for name in SETTINGS if name not in ("seed", across) and len({str(row[name]) for row in rows}) > 1]
     series: dict[str, list[Row]] = {}
     for row in rows:

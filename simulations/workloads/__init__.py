@@ -1,1 +1,1 @@
-"""Invented days of requests, modelled on real ones."""
+"""Synthetic workloads modeled on real deployments, and readers for recorded ones."""

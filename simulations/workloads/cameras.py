@@ -1,4 +1,4 @@
-"""The cameras of one site, with scenes that recur by the hour (`edge_vision.py`), as requests of devices."""
+"""Adapts the `EdgeVision` model, whose scenes recur by the hour, to a cluster workload."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from .requests import HOUR_S, Requests, bounded, in_order
 
 @dataclass(frozen=True)
 class Cameras:
-    """`EdgeVision`, which explains its parameters; those listed here can be changed.
+    """A workload that exposes some parameters of `EdgeVision`, where they are documented.
 
-    A run of less than a day begins at 8 o'clock, in daytime.
+    A run shorter than a day starts at the hour `begins`, which defaults to 08:00.
     """
 
     overlap: float = 0.3
@@ -25,23 +25,23 @@ class Cameras:
     begins: float = 8.0
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
-        """Requests with one camera per device."""
+        """Generate requests with one camera per device."""
         bounded(devices * hours * self.things_per_hour / (1 - EdgeVision.again))
-        begins_s = (self.begins if hours < HOURS_PER_DAY else 0.0) * HOUR_S
+        start_s = (self.begins if hours < HOURS_PER_DAY else 0.0) * HOUR_S
         site = EdgeVision(
             cameras=devices,
-            days=int(np.ceil((begins_s / HOUR_S + hours) / HOURS_PER_DAY)),
+            days=int(np.ceil((start_s / HOUR_S + hours) / HOURS_PER_DAY)),
             things_per_scene=self.things_per_scene,
             things_per_hour=self.things_per_hour,
             overlap=self.overlap,
             zipf=self.exponent,
         )
-        looks = takewhile(lambda look: look.time_s < begins_s + hours * HOUR_S, site.looks(int(rng.integers(2**31))))
-        numbers: dict[str, int] = {}
+        events = takewhile(lambda event: event.time_s < start_s + hours * HOUR_S, site.looks(int(rng.integers(2**31))))
+        image_ids: dict[str, int] = {}
         rows = [
-            (look.time_s - begins_s, look.camera, numbers.setdefault(look.key, len(numbers)))
-            for look in looks
-            if look.time_s >= begins_s
+            (event.time_s - start_s, event.camera, image_ids.setdefault(event.key, len(image_ids)))
+            for event in events
+            if event.time_s >= start_s
         ]
-        times, of, images = zip(*rows, strict=True) if rows else ((), (), ())
-        return in_order(np.array(times, np.float64), np.array(of, np.int64), np.array(images, np.int64))
+        times, device_ids, images = zip(*rows, strict=True) if rows else ((), (), ())
+        return in_order(np.array(times, np.float64), np.array(device_ids, np.int64), np.array(images, np.int64))

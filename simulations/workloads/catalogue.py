@@ -1,4 +1,4 @@
-"""Workloads by name."""
+"""The registry of synthetic workloads, and validation of their parameters."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ WORKLOADS: Mapping[str, type[Any]] = MappingProxyType(
 )
 _SHARES = ("overlap", "novel", "still", "regulars", "changed", "returns")
 ITEMS_MAX = 2**20
-"""Products, pictures, tiles or waypoints: more than any site has."""
-# Parameters that may be 0, and limits of the others; those without one may go up to ITEMS_MAX.
+"""The limit on products, images, tiles or waypoints, which is more than any site has."""
+# All other parameters must be positive. The default upper limit is `ITEMS_MAX`.
 _MAY_BE_ZERO = (*_SHARES, "opens", "begins", "pause_s")
 _MOST = MappingProxyType(
     dict.fromkeys(_SHARES, 1) | {"exponent": 10, "opens": 24, "closes": 24, "begins": 24, "promise": 1}
@@ -43,25 +43,25 @@ _MOST = MappingProxyType(
 
 
 def workload(name: str, parameters: Mapping[str, Any]) -> Workload:
-    """The workload of that name with these parameters; InvalidValue names a wrong one, and lists the possible ones."""
+    """Create the workload `name` with `parameters`. Raises `InvalidValue` if the name or a parameter is invalid."""
     if name not in WORKLOADS:
-        known = f"{', '.join(WORKLOADS)}, or the file of a log"
-        raise InvalidValue(f"there is no workload {name!r}; choose from {known}{nearest(name, WORKLOADS)}")
-    kinds = {field.name: field.default for field in fields(WORKLOADS[name])}
+        choices = f"{', '.join(WORKLOADS)}, or the file of a log"
+        raise InvalidValue(f"there is no workload {name!r}; choose from {choices}{nearest(name, WORKLOADS)}")
+    defaults = {field.name: field.default for field in fields(WORKLOADS[name])}
     for key, value in parameters.items():
-        if key not in kinds:
+        if key not in defaults:
             raise InvalidValue(
-                f"workload {name} has no parameter {key!r}; choose from {', '.join(kinds)}{nearest(key, kinds)}"
+                f"workload {name} has no parameter {key!r}; choose from {', '.join(defaults)}{nearest(key, defaults)}"
             )
-        if isinstance(kinds[key], str):
+        if isinstance(defaults[key], str):
             if not isinstance(value, str):
                 raise InvalidValue(f"{key} = {value!r} of workload {name}: expected the name of a file")
             continue
-        if isinstance(value, bool) or not isinstance(value, int if isinstance(kinds[key], int) else (int, float)):
-            raise InvalidValue(f"{key} = {value!r} of workload {name}: expected a number such as {kinds[key]}")
-        most, least = _MOST.get(key, ITEMS_MAX), "from 0" if key in _MAY_BE_ZERO else "above 0"
-        if not (0 <= value <= most and (value or key in _MAY_BE_ZERO)):
-            what = "a share" if key in _SHARES else "a number"
-            raise InvalidValue(f"{key} = {value!r} of workload {name}: expected {what} {least} to {most}")
-    made: Workload = WORKLOADS[name](**parameters)
-    return made
+        if isinstance(value, bool) or not isinstance(value, int if isinstance(defaults[key], int) else (int, float)):
+            raise InvalidValue(f"{key} = {value!r} of workload {name}: expected a number such as {defaults[key]}")
+        maximum, lower_bound = _MOST.get(key, ITEMS_MAX), "from 0" if key in _MAY_BE_ZERO else "above 0"
+        if not (0 <= value <= maximum and (value or key in _MAY_BE_ZERO)):
+            expected = "a share" if key in _SHARES else "a number"
+            raise InvalidValue(f"{key} = {value!r} of workload {name}: expected {expected} {lower_bound} to {maximum}")
+    instance: Workload = WORKLOADS[name](**parameters)
+    return instance

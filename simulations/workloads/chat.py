@@ -1,4 +1,4 @@
-"""Chats about pictures with a vision-language model, which is sent the whole conversation at each turn."""
+"""A workload of chats with a vision-language model that receives the whole conversation on every turn."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from .requests import HOUR_S, Requests, arrivals, bounded, in_order, numbered, z
 
 @dataclass(frozen=True)
 class Chat:
-    """People at each device begin `per_hour` chats; each turn needs the features of every picture so far.
+    """Each device starts `per_hour` chats per hour, and each turn requests the features of every image so far.
 
-    The first turn brings a picture and each one after it another, until there are `pictures`: so five turns about two
-    pictures need features nine times (`tests/bench/chat.py` has that chat with a real model). With probability
-    `overlap` a picture is one of `catalogue` that all devices know, by Zipf's law; else nobody has seen it before. With
-    probability `returns` the chat is taken up again, `returns_h` later on average, for as many turns.
+    Each turn adds an image until there are `pictures`, so five turns about two images make nine requests.
+    `tests/bench/chat.py` runs the same chat with a real model. With probability `overlap`, an image is drawn from a
+    shared, Zipf-distributed set of `catalogue` images; otherwise it is new. With probability `returns`, the chat
+    resumes for another `turns` turns after a mean of `returns_h` hours.
     """
 
     per_hour: float = 10.0
@@ -35,24 +35,24 @@ class Chat:
             raise InvalidValue(f"pictures = {self.pictures}, turns = {self.turns}: a turn brings one picture at most")
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
-        """Requests around the clock; those of one turn come at once."""
+        """Generate requests at a constant rate. The requests of one turn are simultaneous."""
         bounded(devices * hours * self.per_hour * self.turns * self.pictures * (1 + self.returns))
-        begins, of = arrivals(rng, devices, hours, lambda hour: self.per_hour)
-        shape = len(begins), self.pictures
-        common = numbered(0, 0, zipf(rng, self.catalogue, self.exponent, begins.size * self.pictures)).reshape(shape)
-        own = numbered(1, 0, np.arange(begins.size * self.pictures)).reshape(shape)
-        pictures = np.where(rng.random(shape) < self.overlap, common, own)
-        is_again = rng.random(len(begins)) < self.returns
-        again = begins + self.turns * self.turn_s + rng.exponential(self.returns_h * HOUR_S, len(begins))
-        turn, place = np.divmod(np.arange(self.turns * self.pictures), self.pictures)
-        times, devices_of, images = [], [], []
-        for begin, device, about, is_there in (
-            (begins, of, pictures, place <= turn),
-            (again[is_again], of[is_again], pictures[is_again], place <= self.turns),
+        starts, chat_devices = arrivals(rng, devices, hours, lambda hour: self.per_hour)
+        shape = len(starts), self.pictures
+        common = numbered(0, 0, zipf(rng, self.catalogue, self.exponent, starts.size * self.pictures)).reshape(shape)
+        unique = numbered(1, 0, np.arange(starts.size * self.pictures)).reshape(shape)
+        chat_images = np.where(rng.random(shape) < self.overlap, common, unique)
+        is_resumed = rng.random(len(starts)) < self.returns
+        resumes = starts + self.turns * self.turn_s + rng.exponential(self.returns_h * HOUR_S, len(starts))
+        turn, slot = np.divmod(np.arange(self.turns * self.pictures), self.pictures)
+        times, device_ids, images = [], [], []
+        for start, device, image_ids, is_included in (
+            (starts, chat_devices, chat_images, slot <= turn),
+            (resumes[is_resumed], chat_devices[is_resumed], chat_images[is_resumed], slot <= self.turns),
         ):
-            times.append(np.add.outer(begin, turn[is_there] * self.turn_s).ravel())
-            devices_of.append(np.repeat(device, is_there.sum()))
-            images.append(about[:, place[is_there]].ravel())
-        time, source, image = np.concatenate(times), np.concatenate(devices_of), np.concatenate(images)
+            times.append(np.add.outer(start, turn[is_included] * self.turn_s).ravel())
+            device_ids.append(np.repeat(device, is_included.sum()))
+            images.append(image_ids[:, slot[is_included]].ravel())
+        time, source, image = np.concatenate(times), np.concatenate(device_ids), np.concatenate(images)
         is_within = time < hours * HOUR_S
         return in_order(time[is_within], source[is_within], image[is_within])

@@ -1,13 +1,18 @@
-"""A site's cameras over some days: scenes recur by the hour, and the cameras look at things in them.
+"""A multi-day model of a site's cameras, which observe objects in scenes that recur by the hour.
 
-Each look requests the features of one thing: a crop from a detector, or a keyframe of a view. A key is a name that
-stands for its digest. One thing has one key, as if a tracker passed on its best crop, or a camera kept to a still view;
-near-duplicates are another workload.
+Each request is for the features of one object: a detector's crop or the key frame of a view. Keys are names that stand
+for digests. An object always has the same key, as if a tracker reused its best crop or the camera were static.
+Near-duplicates are covered by another workload.
 
-Five things happen, as often as the parameters say. A thing comes into view and gets one look or a burst. A person
-passes and is never seen again. A camera turns through its tour of views. The hour changes, and with it the scene. A
-camera is turned away from its scene for a while. The reasons for the parameters stand beside them; they were chosen as
-plausible before any policy had run on them.
+The model has five kinds of events:
+
+- An object comes into view and causes one request or a burst.
+- A passerby appears once and never returns.
+- A camera cycles through its tour of preset views.
+- The scene changes with the hour.
+- A camera is temporarily pointed at another scene.
+
+The parameters were chosen for plausibility before any policy was evaluated. The rationale is next to each one.
 """
 
 from __future__ import annotations
@@ -25,16 +30,16 @@ from ...protocol.errors import InvalidValue
 
 HOUR_S = 3600.0
 HOURS_PER_DAY = 24
-LATE = range(7)  # the hours with few people about
+LATE = range(7)  # The hours with little activity.
 
-# Bytes of a thing's features: tokens of a 768-wide encoder in INT8 with a scale each, after a header. A whole view has
-# the 14 × 14 tokens of a ViT-B/16 at 224 pixels; merging leaves a half, a quarter or an eighth of those of a crop.
+# An entry is a header plus 768-dimensional INT8 tokens with one scale each. A full view has the 14 × 14 tokens of
+# ViT-B/16 at 224 pixels. Token merging reduces a crop to a half, a quarter or an eighth of that.
 TOKENS_OF_VIEW, TOKENS_OF_CROP = 196, (98, 49, 24)
 BYTES_PER_TOKEN, BYTES_OF_HEADER = 772, 192
 
 
 class Look(NamedTuple):
-    """`camera` requests the features of `key` at `time_s`; they have `size` bytes."""
+    """A request by `camera` at `time_s` for the features of `key`, which occupy `size` bytes."""
 
     time_s: float
     camera: int
@@ -44,25 +49,25 @@ class Look(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class EdgeVision:
-    """The parameters of a site. InvalidValue for impossible ones."""
+    """Generates the requests of one site. Raises `InvalidValue` if a parameter is out of range."""
 
-    cameras: int = 4  # a shop floor, a corridor, a small warehouse
-    days: int = 2  # the fewest in which an hour recurs
-    scenes: int = 6  # delivery, opening, quiet, busy, cleaning, closed: the parts of a day
-    things_per_scene: int = 1500  # products on some shelves, or parts on a line, in each camera's view of a scene
-    zipf: float = 0.9  # popularity by rank; 0.6 to 1.0 is what web and video requests have (Breslau et al., 1999)
-    things_per_hour: float = 360.0  # one every 10 s per camera in daytime
-    late_share: float = 0.2  # of that at night
-    again: float = 0.4  # chance that another look follows: three of five things get one look, the others 2.7 on average
-    again_after_s: float = 5.0  # between the looks of a burst: a tracker's next good crop
-    passers_by: float = 0.15  # share of things never seen again: customers, vehicles
-    overlap: float = 0.3  # share of a scene's things that all cameras know, by the same key; the rest belong to one
-    restocked: float = 0.1  # share of things replaced by the next day
-    tour_every_s: float = 1800.0  # a pan-tilt camera, or the robot that carries it, makes a round twice an hour
-    tour_views: int = 100  # always in the same order; common cameras store up to 256 presets
-    view_s: float = 3.0  # on each view
-    away_per_day: float = 4.0  # times that an operator or an event turns a camera to another scene
-    away_s: float = 600.0  # mean duration of that
+    cameras: int = 4  # A shop floor, a corridor or a small warehouse.
+    days: int = 2  # The minimum for an hour to recur.
+    scenes: int = 6  # Delivery, opening, quiet, busy, cleaning and closed.
+    things_per_scene: int = 1500  # The products on shelves, or parts on a line, that one camera sees in a scene.
+    zipf: float = 0.9  # Web and video requests have exponents of 0.6 to 1.0 (Breslau et al., 1999).
+    things_per_hour: float = 360.0  # One object every 10 s per camera during the day.
+    late_share: float = 0.2  # The night rate as a fraction of the day rate.
+    again: float = 0.4  # The probability of a repeat: 60% of objects get one request, and the rest average 2.7.
+    again_after_s: float = 5.0  # The mean gap within a burst, until a tracker has its next good crop.
+    passers_by: float = 0.15  # The fraction of objects that never return, such as customers and vehicles.
+    overlap: float = 0.3  # The fraction of a scene's objects that all cameras share. The rest are per camera.
+    restocked: float = 0.1  # The fraction of objects replaced overnight.
+    tour_every_s: float = 1800.0  # A pan-tilt camera, or the robot that carries it, tours twice an hour.
+    tour_views: int = 100  # Visited in a fixed order. Common cameras store up to 256 presets.
+    view_s: float = 3.0  # The dwell time per view.
+    away_per_day: float = 4.0  # How often an operator or an event points a camera at another scene.
+    away_s: float = 600.0  # The mean duration of such a diversion.
 
     def __post_init__(self) -> None:
         for name in ("cameras", "days", "scenes", "things_per_scene"):
@@ -80,70 +85,70 @@ class EdgeVision:
         )
 
     def looks(self, seed: int) -> Iterator[Look]:
-        """Every look of every camera in order of time; the same for the same seed, whatever PYTHONHASHSEED says."""
-        program = self._program(seed)
-        yield from heapq.merge(*(self._camera(seed, camera, program) for camera in range(self.cameras)))
+        """Yield the requests of all cameras in time order. The result depends on `seed` but not on PYTHONHASHSEED."""
+        schedule = self._program(seed)
+        yield from heapq.merge(*(self._camera(seed, camera, schedule) for camera in range(self.cameras)))
 
     def _program(self, seed: int) -> list[int]:
-        """The scene of each hour, the same every day: scene 0 late at night, by day some that last or recur."""
+        """Return the scene for each hour of the day: scene 0 at night, and random scenes during the day."""
         rng = random.Random(f"{seed}:program")
         by_day = [rng.randrange(1, self.scenes) if self.scenes > 1 else 0 for _ in range(HOURS_PER_DAY)]
         return [0 if hour in LATE else scene for hour, scene in enumerate(by_day)]
 
     def _camera(self, seed: int, camera: int, program: list[int]) -> Iterator[Look]:
-        """The looks of one camera: things that come into view, merged with its tours."""
-        whereabouts = self._whereabouts(seed, camera, program)
-        yield from heapq.merge(self._encounters(seed, camera, whereabouts), self._tours(seed, camera, whereabouts))
+        """Yield one camera's object and tour requests in time order."""
+        timeline = self._whereabouts(seed, camera, program)
+        yield from heapq.merge(self._encounters(seed, camera, timeline), self._tours(seed, camera, timeline))
 
     def _whereabouts(self, seed: int, camera: int, program: list[int]) -> list[tuple[float, int]]:
-        """The scenes that the camera sees, with their start times: the program's, unless it is turned away."""
+        """Return a camera's (start time, scene) pairs, which follow `schedule` except during random diversions."""
         rng = random.Random(f"{seed}:{camera}:whereabouts")
         end = self.days * HOURS_PER_DAY * HOUR_S
-        away: list[tuple[float, float, int]] = []
+        diversions: list[tuple[float, float, int]] = []
         now = 0.0
         while self.away_per_day and (now := now + rng.expovariate(self.away_per_day / (HOURS_PER_DAY * HOUR_S))) < end:
             until = now + rng.expovariate(1 / self.away_s)
-            away.append((now, until, rng.randrange(self.scenes)))
+            diversions.append((now, until, rng.randrange(self.scenes)))
             now = until
-        turns = {hour * HOUR_S for hour in range(self.days * HOURS_PER_DAY)} | {
-            turn for start, until, _ in away for turn in (start, until)
+        changes = {hour * HOUR_S for hour in range(self.days * HOURS_PER_DAY)} | {
+            change for start, until, _ in diversions for change in (start, until)
         }
-        seen = []
-        for turn in sorted(turns):
-            elsewhere = next((scene for start, until, scene in away if start <= turn < until), None)
-            by_program = program[int(turn // HOUR_S) % HOURS_PER_DAY]
-            seen.append((turn, by_program if elsewhere is None else elsewhere))
-        return seen
+        timeline = []
+        for change in sorted(changes):
+            diverted = next((scene for start, until, scene in diversions if start <= change < until), None)
+            scheduled = program[int(change // HOUR_S) % HOURS_PER_DAY]
+            timeline.append((change, scheduled if diverted is None else diverted))
+        return timeline
 
     def _encounters(self, seed: int, camera: int, whereabouts: list[tuple[float, int]]) -> Iterator[Look]:
-        """Looks at things of the scene and at passers-by, each in a burst; bursts overlap."""
+        """Yield possibly overlapping bursts of requests for scene objects and passersby, in time order."""
         rng = random.Random(f"{seed}:{camera}:encounters")
-        catalogue = _Catalogue(self, seed, camera)
-        waiting: list[Look] = []  # the rest of each burst under way
+        catalog = _Catalogue(self, seed, camera)
+        pending: list[Look] = []  # A heap of the remaining requests of active bursts.
         end = self.days * HOURS_PER_DAY * HOUR_S
         now = 0.0
         for number in itertools.count():
-            is_late = int(now // HOUR_S) % HOURS_PER_DAY in LATE
-            now += rng.expovariate(self.things_per_hour * (self.late_share if is_late else 1.0) / HOUR_S)
+            is_night = int(now // HOUR_S) % HOURS_PER_DAY in LATE
+            now += rng.expovariate(self.things_per_hour * (self.late_share if is_night else 1.0) / HOUR_S)
             if now >= end:
                 break
-            while waiting and waiting[0].time_s <= now:
-                yield heapq.heappop(waiting)
+            while pending and pending[0].time_s <= now:
+                yield heapq.heappop(pending)
             if rng.random() < self.passers_by:
                 key = f"passer-by/{camera}/{number}"
             else:
-                key = catalogue.thing(_at(whereabouts, now), int(now // (HOURS_PER_DAY * HOUR_S)), rng.random())
+                key = catalog.thing(_at(whereabouts, now), int(now // (HOURS_PER_DAY * HOUR_S)), rng.random())
             size = _bytes(TOKENS_OF_CROP[crc32(key.encode()) % len(TOKENS_OF_CROP)])
-            look = Look(now, camera, key, size)
-            yield look
+            request = Look(now, camera, key, size)
+            yield request
             while rng.random() < self.again:
-                look = look._replace(time_s=look.time_s + rng.expovariate(1 / self.again_after_s))
-                heapq.heappush(waiting, look)
-        while waiting and waiting[0].time_s < end:
-            yield heapq.heappop(waiting)
+                request = request._replace(time_s=request.time_s + rng.expovariate(1 / self.again_after_s))
+                heapq.heappush(pending, request)
+        while pending and pending[0].time_s < end:
+            yield heapq.heappop(pending)
 
     def _tours(self, seed: int, camera: int, whereabouts: list[tuple[float, int]]) -> Iterator[Look]:
-        """Rounds through all views, one after the other. Each camera starts at its own minute."""
+        """Yield the requests of periodic tours through all preset views. Each camera starts at a random offset."""
         start = random.Random(f"{seed}:{camera}:tours").random() * self.tour_every_s
         for round_ in itertools.count():
             for view in range(self.tour_views):
@@ -157,7 +162,7 @@ class EdgeVision:
 
 
 class _Catalogue:
-    """A camera's things, by scene and rank; all cameras know some of them, and some are replaced from day to day."""
+    """One camera's objects by scene and popularity rank. Some are shared by all cameras, and some change daily."""
 
     def __init__(self, site: EdgeVision, seed: int, camera: int) -> None:
         self._site = site
@@ -168,14 +173,14 @@ class _Catalogue:
         self._names: dict[tuple[int, int], list[str]] = {}
 
     def thing(self, scene: int, day: int, chance: float) -> str:
-        """The key of a thing in `scene`; `chance` from 0 to 1 draws it by popularity."""
+        """Return the key of the object at `quantile` (0 to 1) of the scene's popularity distribution."""
         names = self._names.get((scene, day))
         if names is None:
             names = self._names[scene, day] = self._named(scene, day)
         return names[bisect(self._popularity, chance * self._popularity[-1])]
 
     def _named(self, scene: int, day: int) -> list[str]:
-        """The key of each rank. The site draws once which things are shared or replaced, for all cameras."""
+        """Return the object keys by rank. All cameras agree on which objects are shared and which are replaced."""
         ranks = range(self._site.things_per_scene)
         shared = random.Random(f"{self._seed}:{scene}:shared")
         owners = ["site" if shared.random() < self._site.overlap else str(self._camera) for _ in ranks]
@@ -195,5 +200,6 @@ def _bytes(tokens: int) -> int:
 
 
 def _require(is_so: bool, name: str, value: float, what: str) -> None:
+    """Raise `InvalidValue` for the parameter `name` unless `condition` is true."""
     if not is_so:
         raise InvalidValue(f"edge-vision: {name} is {value:g}, but must be {what}")

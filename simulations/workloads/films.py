@@ -1,6 +1,6 @@
-"""Films without pictures: how far apart their frames are, and the features of these.
+"""Video traces: the distances between frames and between their features, without any pixels.
 
-That is all that the rule by which cameras reuse features needs to know (`client/video/reuse.py`).
+A trace contains everything needed to replay the client's decisions about reusing a frame's features.
 """
 
 from __future__ import annotations
@@ -19,16 +19,19 @@ from ...client.video.reuse import KEY_FRAMES, Limit
 from ...protocol.errors import InvalidValue
 
 SUFFIX = ".npz"
-# A distance takes a byte: in steps of a 200th, and all above 1.27 is as far as any. The rule looks at none above 1.25.
+# Frame distances are quantized to a byte in steps of 1/200 and saturate above 1.27. Reuse ignores those above 1.25.
 _DISTANCES = np.arange(256, dtype=np.float32) / 200
-# So does what two frames' features lack to a cosine of 1: from a 100,000th on, 14 steps to each doubling.
+# Cosine distances between features are quantized to a byte on a log scale from 1e-5, with 14 steps per doubling.
 _LOST_LEAST, _LOST_STEPS = 1e-5, 14
 _COSINES = 1 - np.where(np.arange(256) > 0, _LOST_LEAST * 2 ** (np.arange(256) / _LOST_STEPS), 0)
 
 
 @dataclass(frozen=True, eq=False)
 class Film:
-    """Row i tells of frame i: column k compares it with the frame k + 1 before it. Both arrays have bytes, as above."""
+    """The quantized frame distances (`distances`) and feature cosine distances (`lost`) of a video.
+
+    Element [i, k] of each array compares frame i with frame i - k - 1.
+    """
 
     fps: float
     distances: NDArray[np.uint8]
@@ -38,40 +41,49 @@ class Film:
         return len(self.distances)
 
     def shown(self, frames: Iterable[int], limit: Limit) -> list[int]:
-        """Whose features each of `frames` has: its own if it is encoded, or those of one before."""
-        keys: deque[int] = deque(maxlen=KEY_FRAMES)
-        given = []
+        """Replay the reuse decisions and return, for each of `frames`, the index of the frame whose features it uses.
+
+        A frame that is encoded maps to itself, and `limit` is updated from its distances.
+        """
+        key_frames: deque[int] = deque(maxlen=KEY_FRAMES)
+        sources = []
         for frame in frames:
-            while keys and frame - keys[0] > self.distances.shape[1]:
-                keys.popleft()
-            before = frame - 1 - np.array(keys, np.int64)
-            distances = _DISTANCES[self.distances[frame, before]]
+            while key_frames and frame - key_frames[0] > self.distances.shape[1]:
+                key_frames.popleft()
+            columns = frame - 1 - np.array(key_frames, np.int64)
+            distances = _DISTANCES[self.distances[frame, columns]]
             choice = limit.choose(distances)
             if choice.nearest is None:
-                limit.learn(distances, _COSINES[self.lost[frame, before]], is_check=choice.is_check)
-                keys.append(frame)
-                given.append(frame)
+                limit.learn(distances, _COSINES[self.lost[frame, columns]], is_check=choice.is_check)
+                key_frames.append(frame)
+                sources.append(frame)
             else:
-                given.append(keys[choice.nearest])
-        return given
+                sources.append(key_frames[choice.nearest])
+        return sources
 
     def write(self, path: Path) -> None:
-        """Write it to a file that `read` takes; an interruption leaves the former file or the whole new one."""
-        new = path.with_name(path.name + ".new")
-        with new.open("wb") as file:
+        """Atomically save the trace to `path` as a compressed `.npz` file."""
+        temporary = path.with_name(path.name + ".new")
+        with temporary.open("wb") as file:
             np.savez_compressed(file, fps=self.fps, distances=self.distances, lost=self.lost)
-        new.replace(path)
+        temporary.replace(path)
 
 
 @functools.cache
 def read(path: Path) -> Film:
-    """The film in `path`. InvalidValue if there is none."""
+    """Load a video trace, caching the result. Raises `InvalidValue` if the file is unreadable or malformed."""
     try:
         with np.load(path, allow_pickle=False) as file:
-            film = Film(float(file["fps"]), file["distances"], file["lost"])
-        shape, kinds = film.distances.shape, {film.distances.dtype, film.lost.dtype}
-        if film.fps > 0 and len(shape) == 2 and all(shape) and film.lost.shape == shape and kinds == {np.dtype("u1")}:
-            return film
+            trace = Film(float(file["fps"]), file["distances"], file["lost"])
+        shape, dtypes = trace.distances.shape, {trace.distances.dtype, trace.lost.dtype}
+        if (
+            trace.fps > 0
+            and len(shape) == 2
+            and all(shape)
+            and trace.lost.shape == shape
+            and dtypes == {np.dtype("u1")}
+        ):
+            return trace
     except OSError as error:
         raise InvalidValue(f"{path}: {error.strerror or error}") from None
     except (ValueError, KeyError, TypeError, IndexError, EOFError, AttributeError, zipfile.BadZipFile):
@@ -80,12 +92,12 @@ def read(path: Path) -> Film:
 
 
 def distance_bytes(distances: NDArray[np.float64]) -> NDArray[np.uint8]:
-    """Distances as a film has them."""
+    """Quantize frame distances to one byte each on a linear scale."""
     return _bytes(distances * 200)
 
 
 def lost_bytes(cosines: NDArray[np.float64]) -> NDArray[np.uint8]:
-    """Cosines as a film has them."""
+    """Quantize cosine similarities to one byte each, using a log scale of their distance from 1."""
     steps = _LOST_STEPS * np.log2(np.maximum(1 - cosines, _LOST_LEAST) / _LOST_LEAST)
     return _bytes(steps)
 

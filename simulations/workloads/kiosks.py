@@ -1,4 +1,4 @@
-"""A fleet of kiosks that show pictures from a catalogue; and a day when everybody wants to see the same ones."""
+"""Workloads of kiosks that display catalog images, with and without a flash crowd."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from .requests import HOUR_S, Requests, arrivals, in_order, numbered, zipf
 
 @dataclass(frozen=True)
 class Kiosks:
-    """Independent visitors choose from a catalogue by Zipf's law.
+    """Independent visitors choose images from a catalog with Zipf-distributed popularity.
 
-    Each picture is replaced after `lifetime_h` on average. With probability `overlap` a visitor chooses from the common
-    catalogue, else from the kiosk's own (offers of this shop), a tenth as large. The exponent is an estimate, like
-    retail's.
+    Each image is replaced after `lifetime_h` hours on average. With probability `overlap`, a visitor uses the shared
+    catalog; otherwise they use the kiosk's catalog of local offers, which is a tenth of the size. As in `Retail`, the
+    exponent is an estimate.
     """
 
     per_hour: float = 240.0
@@ -27,29 +27,30 @@ class Kiosks:
     lifetime_h: float = 48.0
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
-        """Requests around the clock."""
-        times, of = arrivals(rng, devices, hours, lambda hour: self.per_hour)
-        return in_order(times, of, self._choose(times, of, devices, rng))
+        """Generate Poisson requests at a constant rate."""
+        times, device_ids = arrivals(rng, devices, hours, lambda hour: self.per_hour)
+        return in_order(times, device_ids, self._choose(times, device_ids, devices, rng))
 
     def _choose(
         self, times: NDArray[np.float64], of: NDArray[np.int64], devices: int, rng: np.random.Generator
     ) -> NDArray[np.int64]:
-        count, own = len(times), max(1, self.catalogue // 10)
+        """Return a random image ID for each arrival, from the shared or the local catalog."""
+        count, local_size = len(times), max(1, self.catalogue // 10)
         is_common = rng.random(count) < self.overlap
         rank = np.where(
-            is_common, zipf(rng, self.catalogue, self.exponent, count), zipf(rng, own, self.exponent, count)
+            is_common, zipf(rng, self.catalogue, self.exponent, count), zipf(rng, local_size, self.exponent, count)
         )
-        place = np.where(is_common, 0, of + 1)
+        catalog_id = np.where(is_common, 0, of + 1)
         phase = rng.random((devices + 1, self.catalogue)) * self.lifetime_h
-        edition = ((times / HOUR_S + phase[place, rank]) // self.lifetime_h).astype(np.int64)
-        return numbered(place, rank, edition)
+        revision = ((times / HOUR_S + phase[catalog_id, rank]) // self.lifetime_h).astype(np.int64)
+        return numbered(catalog_id, rank, revision)
 
 
 @dataclass(frozen=True)
 class FlashCrowd(Kiosks):
-    """Kiosks on a day when everybody wants `crowd_images` pictures, for `crowd_minutes` from the middle of the run.
+    """The kiosk workload plus a spike of requests for `crowd_images` images, as after a goal, news or a discount.
 
-    All kiosks then get `crowd_factor` times as many requests: a goal, a message, a discount.
+    The spike starts mid-run, lasts `crowd_minutes` and multiplies every kiosk's request rate by `crowd_factor`.
     """
 
     crowd_minutes: float = 10.0
@@ -61,14 +62,14 @@ class FlashCrowd(Kiosks):
             raise InvalidValue(f"crowd_factor = {self.crowd_factor:g}: expected 1 or more")
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
-        """A usual day, with the crowd's requests added."""
-        times, of = arrivals(rng, devices, hours, lambda hour: self.per_hour)
-        images = self._choose(times, of, devices, rng)
+        """Generate the normal kiosk requests and add those of the spike."""
+        times, device_ids = arrivals(rng, devices, hours, lambda hour: self.per_hour)
+        images = self._choose(times, device_ids, devices, rng)
         crowd_h = min(self.crowd_minutes / 60, hours / 2)
-        since, source = arrivals(rng, devices, crowd_h, lambda hour: self.per_hour * (self.crowd_factor - 1))
-        wanted = numbered(devices + 1, 0, rng.integers(0, self.crowd_images, len(since)))
+        offsets, source = arrivals(rng, devices, crowd_h, lambda hour: self.per_hour * (self.crowd_factor - 1))
+        hot_images = numbered(devices + 1, 0, rng.integers(0, self.crowd_images, len(offsets)))
         return in_order(
-            np.concatenate([times, hours / 2 * HOUR_S + since]),
-            np.concatenate([of, source]),
-            np.concatenate([images, wanted]),
+            np.concatenate([times, hours / 2 * HOUR_S + offsets]),
+            np.concatenate([device_ids, source]),
+            np.concatenate([images, hot_images]),
         )

@@ -1,4 +1,4 @@
-"""Reads your own log: which device needed which image, when."""
+"""Reads a user's request log as a workload."""
 
 from __future__ import annotations
 
@@ -16,27 +16,29 @@ from ..tables import Table
 from .requests import REQUESTS_MAX, Requests
 
 COLUMNS = ("time", "device", "digest")
-IMAGE_BYTES_MAX = 10**10 - 1  # 10 GB: longer files are no images, and sums of 10^8 of them still fit 64 bits
+IMAGE_BYTES_MAX = 10**10 - 1  # 10 GB exceeds any image, and the sum of 10^8 such sizes still fits in 64 bits.
 _DIGEST = re.compile(r"(?:sha256:)?([0-9a-fA-F]{64})", re.ASCII)
 _DIGEST_COLUMNS = ("digest", "sha256")
-_AROUND = " \t\u00a0\"'=`"  # a spreadsheet keeps ="12" as text, and people copy quotes
+_AROUND = " \t\u00a0\"'=`"  # Spreadsheets write ="12" to force text, and pasted values may include quotes.
 
 
 def read_log(path: Path) -> Requests:
-    """The requests in a file that `Table` reads, with the columns time, device, digest and perhaps bytes.
+    """Read requests from a table with the columns time, device, digest and, optionally, bytes.
 
-    Instead of the digest there may be anything else that names an image. `bytes` is the size of its file; the first one
-    given for an image counts. Devices are numbered by first use, and time starts at the first request. InvalidValue
-    names a wrong line.
+    Any other image identifier may replace the digest. `bytes` is the image's file size, and the first value given for
+    an image is used. Devices are numbered in order of appearance, and times are relative to the first request.
+
+    Raises:
+        InvalidValue: If the log is unreadable, empty or malformed. The message includes the offending line.
     """
     table = Table(path, COLUMNS, ("bytes",))
-    times, of, what = array("d"), array("q"), array("q")
+    times, device_ids, image_ids = array("d"), array("q"), array("q")
     devices: dict[str, int] = {}
     images: dict[bytes, int] = {}
     sizes: list[int] = []
-    for line, (clock, device, digest, size) in table.rows():
+    for line, (timestamp, device, digest, size) in table.rows():
         try:
-            time = table.times.read(clock)
+            time = table.times.read(timestamp)
             if (number := devices.get(device)) is None:
                 number = devices[device] = _device(device, devices)
             image = images.setdefault(_digest(digest, table.called[2]), len(images))
@@ -49,27 +51,27 @@ def read_log(path: Path) -> Requests:
         if len(times) == REQUESTS_MAX:
             raise InvalidValue(f"{path}, line {line}: more than {REQUESTS_MAX:,} requests")
         times.append(time)
-        of.append(number)
-        what.append(image)
+        device_ids.append(number)
+        image_ids.append(image)
     if not times:
         raise InvalidValue(f"{path}: there is no request in it")
-    in_order = np.argsort(
-        np.array(times, np.float64), kind="stable"
-    )  # servers write late answers late; files are joined
+    # Servers log slow responses out of order, and logs may have been concatenated.
+    order = np.argsort(np.array(times, np.float64), kind="stable")
     try:
-        at = table.times.seconds(np.array(times, np.float64)[in_order])
+        times_s = table.times.seconds(np.array(times, np.float64)[order])
     except Unclear as error:
         raise InvalidValue(f"{path}, from line {table.first_line}: {error}") from None
     return Requests(
-        at - at[0],
-        np.array(of, np.int64)[in_order],
-        np.array(what, np.int64)[in_order],
+        times_s - times_s[0],
+        np.array(device_ids, np.int64)[order],
+        np.array(image_ids, np.int64)[order],
         list(images),
         np.array(sizes, np.int64) if any(sizes) else None,
     )
 
 
 def _device(cell: str, known: dict[str, int]) -> int:
+    """Return the index of the device named in `cell`, adding it to `known` if it is new."""
     name = cell.strip()
     if not name:
         raise ValueError("there is no device")
@@ -77,14 +79,18 @@ def _device(cell: str, known: dict[str, int]) -> int:
 
 
 def _digest(cell: str, column: str) -> bytes:
+    """Parse a hexadecimal SHA-256 digest, or hash any other image identifier.
+
+    Raises `ValueError` if the cell is empty, or if `column` is a digest column and the cell is not a digest.
+    """
     try:
         if len(digest := bytes.fromhex(cell)) == DIGEST_BYTES:
             return digest
     except ValueError:
         pass
     name = cell.strip(_AROUND)
-    if (marked := _DIGEST.fullmatch(name)) is not None:
-        return bytes.fromhex(marked[1])
+    if (match := _DIGEST.fullmatch(name)) is not None:
+        return bytes.fromhex(match[1])
     if not name:
         raise ValueError("there is no image")
     if column in _DIGEST_COLUMNS:

@@ -1,4 +1,4 @@
-"""`edgecache-sim record`: how far apart a camera's frames are, and the features that a node makes of them."""
+"""The `edgecache-sim record` command, which builds a video trace using a running node's encoder."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from .films import SUFFIX, Film, distance_bytes, lost_bytes
 
 MINUTES_MAX = 24.0 * 60
 FRAMES_MAX = 200_000
-"""A recording ends there: it takes 100 MB."""
+"""Recording stops at this many frames, which take 100 MB."""
 _COMPARED, _COMPARED_BYTES = 256, 256 << 20
-"""Each frame is compared with so many before it, or fewer if their features are large."""
+"""Limits on the window of preceding frames with which each frame is compared."""
 
 
 class Recorder:
-    """Compares each frame with those before it."""
+    """Builds a video trace by comparing each frame with a sliding window of earlier frames."""
 
     def __init__(self) -> None:
         self._seen: deque[tuple[Thumbnail, NDArray[np.float32]]] = deque()
@@ -47,12 +47,12 @@ class Recorder:
         return len(self._distances)
 
     def add(self, thumbnail: Thumbnail, features: NDArray[np.float32]) -> None:
-        """Take in the next frame, with its features (tokens, dim)."""
-        lengths = np.linalg.norm(features, axis=1, keepdims=True)
-        tokens = (features / np.maximum(lengths, 1e-12)).ravel()
+        """Append a frame, given its thumbnail and its (tokens, dim) features."""
+        norms = np.linalg.norm(features, axis=1, keepdims=True)
+        tokens = (features / np.maximum(norms, 1e-12)).ravel()
         if self._seen and (self._seen[0][0].kind, self._seen[0][1].shape) != (thumbnail.kind, tokens.shape):
             self._seen.clear()
-        distances = Gallery([seen for seen, _ in self._seen]).distances(thumbnail) if self._seen else np.zeros(0)
+        distances = Gallery([earlier for earlier, _ in self._seen]).distances(thumbnail) if self._seen else np.zeros(0)
         cosines = np.array([other @ tokens for _, other in self._seen], np.float64) / len(features)
         self._distances.append(distance_bytes(distances))
         self._lost.append(lost_bytes(cosines))
@@ -61,7 +61,7 @@ class Recorder:
             self._seen.pop()
 
     def film(self, fps: float) -> Film:
-        """What there is."""
+        """Return a trace of the frames added so far. Pairs that were not compared get the maximum distance."""
         shape = len(self), max(1, *(len(row) for row in self._distances))
         distances, lost = np.full(shape, 255, np.uint8), np.full(shape, 255, np.uint8)
         for number, (row, other) in enumerate(zip(self._distances, self._lost, strict=True)):
@@ -70,7 +70,7 @@ class Recorder:
 
 
 class _Whole(Stream):
-    """Has every frame encoded, and keeps the latest one's thumbnail."""
+    """A stream that encodes every frame without reuse and exposes the latest thumbnail."""
 
     def __init__(self, encode: Callable[[ImageLike], Awaitable[Features]]) -> None:
         super().__init__(encode)
@@ -79,7 +79,7 @@ class _Whole(Stream):
         self.thumbnail: Thumbnail | None = None
 
     async def begin(self) -> None:
-        """Find out which part of a frame the encoder sees."""
+        """Detect which region of a frame the encoder uses."""
         self._sees = await seen_by(self._made)
 
     async def features_of(
@@ -88,12 +88,13 @@ class _Whole(Stream):
         image: Callable[[], ImageLike],
         is_unchanged: Callable[[], bool] = lambda: True,
     ) -> Features:
+        """Save the frame's thumbnail, then encode the frame and return its features."""
         self.thumbnail = await thumbnail(self._sees)
         return await self._made(image())
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Write the film; 130 if Ctrl-C ended it, with what there was until then."""
+    """Record and save a video trace, and return the exit status. Ctrl-C saves the partial trace and returns 130."""
     if not 0 < arguments.minutes <= MINUTES_MAX:
         raise InvalidValue(f"--minutes {arguments.minutes:g}: expected more than 0 and at most {MINUTES_MAX:g}")
     if Path(arguments.source).is_dir():
@@ -103,12 +104,12 @@ def run(arguments: argparse.Namespace) -> int:
         raise InvalidValue(f"{out}: a film ends in {SUFFIX}")
     check_writable(out)
     with progress_bar("record", quiet=arguments.quiet) as progress:
-        film, was_interrupted = asyncio.run(_recorded(arguments, progress))
-    film.write(out)
+        trace, was_interrupted = asyncio.run(_recorded(arguments, progress))
+    trace.write(out)
     limit = Limit()
-    film.shown(range(len(film)), limit)
-    reused = limit.stats.reused / len(film)
-    print(f"{out}: {len(film):,} frames, {film.fps:.3g} a second, of which {reused:.0%} would be reused")
+    trace.shown(range(len(trace)), limit)
+    reused = limit.stats.reused / len(trace)
+    print(f"{out}: {len(trace):,} frames, {trace.fps:.3g} a second, of which {reused:.0%} would be reused")
     return 130 if was_interrupted else 0
 
 
@@ -125,30 +126,33 @@ async def record(
     source: str,
     fps: float,
     seconds: float,
-    tell: Callable[[float, str], None] = lambda share, what: None,
+    tell: Callable[[float, str], None] = lambda fraction, status: None,
 ) -> tuple[Film, bool]:
-    """The film of what `source` shows, and whether Ctrl-C ended it early. Raises what `Client.watch` does."""
-    recorder, began, last, was_interrupted = Recorder(), math.nan, math.nan, False
+    """Record up to `seconds` of `source` and return the trace and whether Ctrl-C interrupted it.
+
+    Raises `InvalidValue` if the frames are too few or deeper than 8 bits, as well as any error of `Client.watch`.
+    """
+    recorder, first, last, was_interrupted = Recorder(), math.nan, math.nan, False
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGINT, task.cancel)
     stream = _Whole(cache.encode)
-    watched = Watch(source, fps, stream)
+    frames = Watch(source, fps, stream)
     try:
         await stream.begin()
-        async for frame in watched:
+        async for frame in frames:
             if stream.thumbnail is None:
-                raise InvalidValue(f"{watched.name}: frames of more than 8 bits are not compared")
-            began = frame.time if math.isnan(began) else began
-            if frame.time - began > seconds or len(recorder) == FRAMES_MAX:
+                raise InvalidValue(f"{frames.name}: frames of more than 8 bits are not compared")
+            first = frame.time if math.isnan(first) else first
+            if frame.time - first > seconds or len(recorder) == FRAMES_MAX:
                 break
             last = frame.time
             recorder.add(stream.thumbnail, frame.features.array)
-            tell((last - began) / seconds, f"{len(recorder):,} frames")
+            tell((last - first) / seconds, f"{len(recorder):,} frames")
     except asyncio.CancelledError:
         was_interrupted = True
     finally:
-        watched.close()
-    if len(recorder) < 2 or last <= began:
-        raise InvalidValue(f"{watched.name}: too few frames ({len(recorder)})")
-    return recorder.film((len(recorder) - 1) / (last - began)), was_interrupted
+        frames.close()
+    if len(recorder) < 2 or last <= first:
+        raise InvalidValue(f"{frames.name}: too few frames ({len(recorder)})")
+    return recorder.film((len(recorder) - 1) / (last - first)), was_interrupted

@@ -1,4 +1,4 @@
-"""Requests in order of time, and the building blocks of workloads."""
+"""The request sequence that workloads produce, and helpers for generating one."""
 
 from __future__ import annotations
 
@@ -14,39 +14,39 @@ from ...protocol.errors import InvalidValue
 
 HOUR_S = 3600.0
 REQUESTS_MAX = 20_000_000
-"""Most requests of one run: their arrays take a gigabyte, and answering them takes days."""
+"""The limit per run. At this size the arrays take a gigabyte and the simulation takes days."""
 _PART_BITS = 26
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Requests:
-    """At `times[i]` seconds, ascending, device `devices[i]` needs the features of image `images[i]`."""
+    """Requests in time order: at `times[i]` seconds, device `devices[i]` requests the features of image `images[i]`."""
 
     times: NDArray[np.float64]
     devices: NDArray[np.int64]
     images: NDArray[np.int64]
     digests: Sequence[bytes] | None = field(default=None)
-    """The digest of each image, if known; else they are invented."""
+    """The digest of each image, or None to use synthetic digests."""
     sizes: NDArray[np.int64] | None = field(default=None)
-    """The size of each image's file, 0 if unknown; None if none is known."""
+    """The file size of each image (0 if unknown), or None if no sizes are known."""
 
     def __len__(self) -> int:
         return len(self.times)
 
     def digest(self, image: int) -> bytes:
-        """The SHA-256 digest of an image."""
+        """Return the recorded or synthetic SHA-256 digest for an image ID."""
         return self.digests[image] if self.digests is not None else sha256(b"image %d" % image).digest()
 
 
 class Workload(Protocol):
-    """An invented day; its fields are the parameters."""
+    """A generator of synthetic requests. Implementations are dataclasses whose fields are the parameters."""
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
-        """The requests of `devices` in `hours`; equal random numbers give equal requests."""
+        """Generate `hours` of requests for `devices` devices. The result is determined by the state of `rng`."""
 
 
 def in_order(times: NDArray[np.float64], devices: NDArray[np.int64], images: NDArray[np.int64]) -> Requests:
-    """Requests sorted by time, then device; images numbered from 0 by first use."""
+    """Sort requests by time and then device, and renumber the images from 0 in order of first access."""
     order = np.lexsort((devices, times))
     _, first, numbers = np.unique(images[order], return_index=True, return_inverse=True)
     by_first_use = np.empty(len(first), np.int64)
@@ -57,42 +57,42 @@ def in_order(times: NDArray[np.float64], devices: NDArray[np.int64], images: NDA
 def arrivals(
     rng: np.random.Generator, devices: int, hours: float, per_hour: Callable[[float], float]
 ) -> tuple[NDArray[np.float64], NDArray[np.int64]]:
-    """Times and devices of Poisson arrivals, unsorted; `per_hour(hour)` is the mean per device."""
-    times, of = [], []
+    """Return the unsorted times and device IDs of Poisson arrivals. `per_hour(hour)` is the mean rate per device."""
+    times, device_ids = [], []
     lengths_h = [min(1.0, hours - hour) for hour in range(int(np.ceil(hours)))]
     bounded(devices * sum(per_hour(hour) * length_h for hour, length_h in enumerate(lengths_h)))
     for hour, length_h in enumerate(lengths_h):
         counts = rng.poisson(per_hour(hour) * length_h, devices)
-        of.append(np.repeat(np.arange(devices), counts))
+        device_ids.append(np.repeat(np.arange(devices), counts))
         times.append((hour + rng.random(int(counts.sum())) * length_h) * HOUR_S)
-    return np.concatenate(times), np.concatenate(of)
+    return np.concatenate(times), np.concatenate(device_ids)
 
 
 def zipf(rng: np.random.Generator, items: int, exponent: float, count: int) -> NDArray[np.int64]:
-    """`count` of the ranks 0 to `items` - 1, rank r with a weight of 1 / (r + 1) ^ exponent."""
-    shares = np.cumsum(1 / np.arange(1, items + 1) ** exponent)
-    ranks: NDArray[np.int64] = np.searchsorted(shares, rng.random(count) * shares[-1]).astype(np.int64)
+    """Sample `count` ranks from 0 to `items` - 1, where rank r has the weight 1 / (r + 1) ** exponent."""
+    cumulative = np.cumsum(1 / np.arange(1, items + 1) ** exponent)
+    ranks: NDArray[np.int64] = np.searchsorted(cumulative, rng.random(count) * cumulative[-1]).astype(np.int64)
     return ranks
 
 
 def opening_hours(per_hour: float, opens: float, closes: float) -> Callable[[float], float]:
-    """`per_hour` in opening hours, a fiftieth of that at night; hours start at 0 o'clock and repeat daily."""
+    """Return a function from hours since midnight to the request rate: `per_hour` when open, 2% of it when closed."""
     return lambda hour: per_hour if opens <= hour % 24 < closes else per_hour / 50
 
 
 def bounded(requests: float) -> None:
-    """InvalidValue if a workload would make too many requests."""
+    """Raise `InvalidValue` if `requests` exceeds `REQUESTS_MAX`."""
     if requests > REQUESTS_MAX:
         raise InvalidValue(f"{requests:,.0f} requests, at most {REQUESTS_MAX:,}: reduce devices, hours or the rate")
 
 
 def numbered(*parts: NDArray[np.int64] | int) -> NDArray[np.int64]:
-    """One number for each combination of up to three parts. InvalidValue if two would share one."""
-    number = np.asarray(parts[0], np.int64)
+    """Pack up to three integers or arrays into unique 63-bit IDs. Raises `InvalidValue` if a part is out of range."""
+    packed = np.asarray(parts[0], np.int64)
     bits = 63 - _PART_BITS * (len(parts) - 1)
-    for part, below in zip(parts, (2**bits, *[2**_PART_BITS] * (len(parts) - 1)), strict=True):
-        if np.size(part) and not 0 <= np.min(part) <= np.max(part) < below:
-            raise InvalidValue(f"more than {below:,} things of one kind: two would get one number")
+    for part, limit in zip(parts, (2**bits, *[2**_PART_BITS] * (len(parts) - 1)), strict=True):
+        if np.size(part) and not 0 <= np.min(part) <= np.max(part) < limit:
+            raise InvalidValue(f"more than {limit:,} things of one kind: two would get one number")
     for part in parts[1:]:
-        number = number * 2**_PART_BITS + part
-    return number
+        packed = packed * 2**_PART_BITS + part
+    return packed

@@ -12,20 +12,20 @@ from .requests import HOUR_S, Requests, arrivals, in_order, numbered, opening_ho
 
 @dataclass(frozen=True)
 class Retail:
-    """Devices see the shop's products, common to all, and the scenes of their own corner.
+    """Devices request product photos, which they all share, and scenes from their own part of the shop.
 
-    Raw sensor data never repeats bit for bit, but key frames do: a change detector sends the stored picture of a scene
-    that it recognises, and product photographs are files. So a request is for one of these:
+    Raw sensor data never repeats bit for bit, but these images do: product photos are files, and a change detector
+    resends the stored key frame of a scene that it recognizes. Each request is for one of the following:
 
-    - with probability `overlap` a product photograph, the same for all devices, by Zipf's law with exponent 0.9
-      (requests for web pages follow exponents of 0.6 to 1.03: Krashakov et al., cs/0404010);
-    - else one of the device's own scenes. Those depend on the hour and recur the next day, like light, stock and
-      visitors; 24 × 10 in all, of which those of the hour and its neighbours are likely;
-    - with probability `novel` something never seen before.
+    - With probability `novel`, a new image.
+    - Otherwise, with probability `overlap`, a product photo drawn from a Zipf distribution with exponent 0.9. Web
+      requests have exponents of 0.6 to 1.03 (Krashakov et al., cs/0404010).
+    - Otherwise, one of the device's 24 × 10 scenes, most likely from the current or an adjacent hour. Scenes recur
+      daily, as lighting, stock and visitors do.
     """
 
     per_hour: float = 360.0
-    """Requests of each device in opening hours: one every ten seconds."""
+    """The request rate per device during opening hours. The default is one every ten seconds."""
     overlap: float = 0.5
     products: int = 3000
     exponent: float = 0.9
@@ -39,14 +39,14 @@ class Retail:
             raise InvalidValue(f"opens = {self.opens:g}, closes = {self.closes:g}: expected it to close after it opens")
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
-        """Requests from 0 o'clock on, or from opening time if the run is shorter than a day."""
-        begins = 0.0 if hours >= 24 else self.opens
+        """Generate requests starting at midnight, or at opening time if the run is shorter than a day."""
+        start_hour = 0.0 if hours >= 24 else self.opens
         rate = opening_hours(self.per_hour, self.opens, self.closes)
-        times, of = arrivals(rng, devices, hours, lambda hour: rate(begins + hour))
+        times, device_ids = arrivals(rng, devices, hours, lambda hour: rate(start_hour + hour))
         count = len(times)
         products = numbered(0, 0, zipf(rng, self.products, self.exponent, count))
-        hour = (np.floor(begins + times / HOUR_S + rng.normal(0, 0.7, count)) % 24).astype(np.int64)
-        scenes = numbered(1, of, hour * self.scenes_per_hour + zipf(rng, self.scenes_per_hour, 0.8, count))
+        hour = (np.floor(start_hour + times / HOUR_S + rng.normal(0, 0.7, count)) % 24).astype(np.int64)
+        scenes = numbered(1, device_ids, hour * self.scenes_per_hour + zipf(rng, self.scenes_per_hour, 0.8, count))
         images = np.where(rng.random(count) < self.overlap, products, scenes)
         novel = numbered(2, 0, np.arange(count))
-        return in_order(times, of, np.where(rng.random(count) < self.novel, novel, images))
+        return in_order(times, device_ids, np.where(rng.random(count) < self.novel, novel, images))

@@ -1,4 +1,4 @@
-"""Cameras whose frames are encoded only where something has changed, by the rule of `edgecache watch`."""
+"""A workload of cameras that encode a frame only when it has changed, as `edgecache watch` does."""
 
 from __future__ import annotations
 
@@ -12,19 +12,18 @@ from ...client.video.reuse import PROMISE, Limit
 from .films import Film, read
 from .requests import HOUR_S, Requests, bounded, in_order, numbered, zipf
 
-# Recorded by `edgecache-sim record`; docs/simulations.md says of what.
+# Traces from `edgecache-sim record`. Their sources are listed in docs/simulations.md.
 _STILL, _MOVING = ("bottles", "road"), ("hands", "driving")
 
 
 @dataclass(frozen=True)
 class Video:
-    """Cameras at a steady rate; a frame like an earlier one needs the features of that one again.
+    """Cameras run at a fixed frame rate, and a frame that resembles an earlier one requests that frame's features.
 
-    Which frames do, the reuse rule itself decides, which learns a limit for each camera while it goes. It is told how
-    far apart recorded frames are. A share `still` of the cameras hang still, the others move; or all see `film`, your
-    own. A film is seen again and again, each time as something new: live frames never recur bit for bit. Only with less
-    than 1 for `novel` some are recordings that are looked at again: one of `scenes`, of which the share `overlap` are
-    the neighbours', too.
+    The client's real reuse logic makes each decision from recorded frame distances and learns a threshold per camera. A
+    fraction `still` of the cameras are static and the rest move, unless `film` names a trace for all of them. Traces
+    loop, and each pass counts as new footage because live frames never repeat bit for bit. If `novel` is below 1, some
+    passes instead replay one of `scenes` recordings, which is shared between cameras with probability `overlap`.
     """
 
     frames_per_s: float = 0.5
@@ -37,23 +36,24 @@ class Video:
 
     def __post_init__(self) -> None:
         if self.film:
-            read(Path(self.film))  # what is wrong with it is told before the run
+            read(Path(self.film))  # Report an invalid file before the run starts.
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
-        """Requests of cameras that are not in step."""
+        """Generate one request per frame, with a random phase for each camera."""
         bounded(devices * hours * HOUR_S * self.frames_per_s)
-        films = self._films(devices)
-        times, of, images = [], [], []
+        traces = self._films(devices)
+        times, device_ids, images = [], [], []
         count = int(hours * HOUR_S * self.frames_per_s)
-        for device, film in enumerate(films):
+        for device, trace in enumerate(traces):
             times.append((np.arange(count) + rng.random()) / self.frames_per_s)
-            of.append(np.full(count, device, np.int64))
-            images.append(self._seen(film, device, devices, count, rng))
-        time, source, image = np.concatenate(times), np.concatenate(of), np.concatenate(images)
+            device_ids.append(np.full(count, device, np.int64))
+            images.append(self._seen(trace, device, devices, count, rng))
+        time, source, image = np.concatenate(times), np.concatenate(device_ids), np.concatenate(images)
         is_within = time < hours * HOUR_S
         return in_order(time[is_within], source[is_within], image[is_within])
 
     def _films(self, devices: int) -> list[Film]:
+        """Return the video trace for each device: the user's file, or a bundled static or moving trace."""
         if self.film:
             return [read(Path(self.film))] * devices
         still = round(self.still * devices)
@@ -61,16 +61,16 @@ class Video:
         return [read(Path(__file__).with_name(f"{name}.npz")) for name in names]
 
     def _seen(self, film: Film, device: int, devices: int, count: int, rng: np.random.Generator) -> NDArray[np.int64]:
-        """The picture whose features each of a camera's `count` frames needs."""
+        """Return the image ID that each of a camera's `count` frames requests."""
         limit = Limit(self.promise)
         step = max(1, round(film.fps / self.frames_per_s))
-        seen, number = [np.zeros(0, np.int64)], 0
+        image_ids, number = [np.zeros(0, np.int64)], 0
         while count > 0:
-            source, recording, begins = device, self.scenes + number, int(rng.integers(min(step, len(film))))
+            source, recording, start = device, self.scenes + number, int(rng.integers(min(step, len(film))))
             if rng.random() >= self.novel:
                 source = devices if rng.random() < self.overlap else device
-                recording, begins = int(zipf(rng, self.scenes, 0.8, 1)[0]), 0
-            frames = film.shown(range(begins, len(film), step), limit)[:count]
-            seen.append(numbered(source, recording, np.array(frames, np.int64)))
+                recording, start = int(zipf(rng, self.scenes, 0.8, 1)[0]), 0
+            frames = film.shown(range(start, len(film), step), limit)[:count]
+            image_ids.append(numbered(source, recording, np.array(frames, np.int64)))
             count, number = count - len(frames), number + 1
-        return np.concatenate(seen)
+        return np.concatenate(image_ids)

@@ -1,4 +1,4 @@
-"""A warehouse whose robots drive the same routes and find their position by what they see."""
+"""A workload of warehouse robots that use visual localization along shared routes."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from .requests import HOUR_S, Requests, bounded, in_order, numbered
 
 @dataclass(frozen=True)
 class Warehouse:
-    """Robots drive in a circle, one behind the other, and need the features of each waypoint's key frame.
+    """Robots follow each other around a loop and request the features of each waypoint's key frame.
 
-    A robot needs a key frame every `step_s` (2 m at 0.7 m/s). A share `overlap` of its round are main aisles, which all
-    drive; the rest are its own. The view at a waypoint changes when pallets are moved, every `changes_h` on average,
-    between `looks` states that recur; `novel` is the share of views with a person or a fork lift in them. A round is
-    longer than a small memory: LRU's worst case, and real.
+    A robot reaches a waypoint every `step_s` (2 m at 0.7 m/s). A fraction `overlap` of its route consists of main
+    aisles that all robots share. As pallets move, each view cycles through `looks` states, changing every `changes_h`
+    hours on average. A fraction `novel` of the views are unique because they contain a person or a forklift. The loop
+    does not fit in a small cache, which makes it a realistic worst case for LRU.
     """
 
     waypoints: int = 600
@@ -27,10 +27,10 @@ class Warehouse:
     novel: float = 0.02
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
-        """Requests of robots spread over the round, each at its own pace, up to 5 % faster or slower."""
+        """Generate requests for robots that are spread evenly over the loop and vary in speed by up to 5%."""
         bounded(devices * hours * HOUR_S / self.step_s)
         shared = round(self.waypoints * self.overlap)
-        times, of, images = [], [], []
+        times, device_ids, images = [], [], []
         phases = rng.random(self.waypoints * (devices + 1)) * self.changes_h
         for device in range(devices):
             step_s = self.step_s * (1 + rng.uniform(-0.05, 0.05))
@@ -39,10 +39,10 @@ class Warehouse:
             waypoint = (np.arange(count) + device * self.waypoints // max(devices, 1)) % self.waypoints
             is_own = waypoint >= shared
             place = np.where(is_own, waypoint + self.waypoints * (device + 1), waypoint)
-            look = ((at / HOUR_S + phases[place]) // self.changes_h).astype(np.int64) % self.looks
-            image = numbered(0, place, look)
+            state = ((at / HOUR_S + phases[place]) // self.changes_h).astype(np.int64) % self.looks
+            image = numbered(0, place, state)
             novel = numbered(1, device, np.arange(count))
             times.append(at)
-            of.append(np.full(count, device, np.int64))
+            device_ids.append(np.full(count, device, np.int64))
             images.append(np.where(rng.random(count) < self.novel, novel, image))
-        return in_order(np.concatenate(times), np.concatenate(of), np.concatenate(images))
+        return in_order(np.concatenate(times), np.concatenate(device_ids), np.concatenate(images))
