@@ -82,7 +82,7 @@ class Numbers:
         except ValueError:
             size = 0
         if not 1 <= size <= largest:
-            raise ValueError(f"{name} {text[:80]!r} is not a whole number from 1 to {largest}")
+            raise ValueError(f"{name} {text[:80]!r} is not an integer from 1 to {largest}")
         return size
 
     def _marked(self, text: str) -> float:
@@ -97,10 +97,12 @@ class Numbers:
         elif len(separators) == 1 and _ONE_GROUP.fullmatch(text):
             if not self._decimal:
                 thousands = text.replace(decimal, "")
-                raise Unclear(f"{text!r} may be {text.replace(',', '.')} or {thousands}: write one of these")
+                raise Unclear(
+                    f"{text!r} is ambiguous: it may be {text.replace(',', '.')} or {thousands}. Write one of these instead."
+                )
             decimal = self._decimal
         if self._decimal not in ("", decimal):
-            raise Unclear(f"{text[:80]!r} has other decimals than the numbers above, behind {self._decimal!r}")
+            raise Unclear(f"{text[:80]!r} conflicts with the earlier decimal separator {self._decimal!r}")
         whole, _, fraction = text.partition(decimal)
         if "." in whole or "," in whole:
             if not _GROUPED.fullmatch(whole):
@@ -129,7 +131,7 @@ class Times:
                 if not abs(time) <= _NUMBER_MAX:
                     raise ValueError
                 if ("E" in text or "e" in text) and _is_rounded(text, time):
-                    raise Unclear(f"{text[:80]!r} has lost its seconds: a spreadsheet has rounded it")
+                    raise Unclear(f"{text[:80]!r} has lost its seconds to spreadsheet rounding. Export all digits.")
                 self._are_dates = False
                 return time
             except Unclear as error:
@@ -151,13 +153,13 @@ class Times:
         for unit in (1.0, 1e-3, 1e-6, 1e-9):
             if _EPOCH_S[0] <= first * unit and last * unit < _EPOCH_S[1]:
                 if not np.any(np.round(times * unit, 3) % 1000):
-                    raise Unclear("all times end in 000: a spreadsheet has rounded them")
+                    raise Unclear("all times end in 000, so a spreadsheet has rounded them. Export all digits.")
                 return times * unit
         if _SHEET_DAYS[0] <= first and last < _SHEET_DAYS[1] and last - first <= _YEAR_DAYS:
             return _from_days(times)
         if max(-first, last) > TIME_MAX_S:
             raise Unclear(
-                f"times from {first:g} to {last:g} have no unit that fits: name it in a heading, as in time_ms"
+                f"times from {first:g} to {last:g} fit no known unit. Put the unit in the header, as in time_ms."
             )
         return times
 
@@ -173,10 +175,10 @@ class Times:
                 f"time {text[:80]!r} is not a number of seconds, or a date such as 2026-12-18T09:00:00Z"
             ) from None
         if not _DATE_WITH_SECONDS.match(text):
-            raise Unclear(f"time {text!r} has no seconds: give them to the column before you save it as CSV")
+            raise Unclear(f"time {text!r} has no seconds. Format the column with seconds before exporting it.")
         has_zone = date.tzinfo is not None
         if self._have_zones not in (None, has_zone):
-            raise Unclear(f"time {text!r}: some have a time zone and some have none")
+            raise Unclear(f"time {text!r}: either all times or none must have a time zone")
         self._have_zones = has_zone
         return (date if has_zone else date.replace(tzinfo=UTC)).timestamp()
 
@@ -219,6 +221,4 @@ def _from_days(times: NDArray[np.float64]) -> NDArray[np.float64]:
     ms = times * 86_400_000
     if np.all(np.abs(ms - np.round(ms)) < 0.05) and np.any(np.abs(times * 1000 - np.round(times * 1000)) > 1e-3):
         return np.round(ms) / 1000
-    raise Unclear(
-        "times may be seconds, or days as spreadsheets count them, perhaps rounded: name the column time_s or time_days"
-    )
+    raise Unclear("times may be seconds or (possibly rounded) spreadsheet days. Name the column time_s or time_days.")

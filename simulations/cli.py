@@ -49,7 +49,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except InvalidValue as error:
         return _fail(WRONG_USAGE, str(error))
     except InvariantBroken as error:
-        return _fail(FAILED, f"an invariant is broken: {error}")
+        return _fail(FAILED, f"invariant violated: {error}")
     except EdgeCacheError as error:  # Raised by the node that `record` connects to.
         return _fail(FAILED, str(error))
     except BrokenPipeError:  # `edgecache-sim policies ... | head -1`
@@ -119,11 +119,13 @@ def _lru_sizes(
     for index, size in processes.each(partial(policies.lru_size, hit_ratio=hit_ratio), read, jobs):
         sizes[index], trace = size, read[index]
         if size is None:
-            tell(f"{trace.name} left out: no size gives more than {1 - len(trace.sizes) / len(trace.keys):.1%}")
+            tell(f"{trace.name} skipped: its hit ratio cannot exceed {1 - len(trace.sizes) / len(trace.keys):.1%}")
         else:
             tell(f"{trace.name}: LRU has {hit_ratio:.1%} at {size / sum(trace.sizes):.3%}")
     if not any(sizes.values()):
-        raise InvalidValue(f"--lru-at {hit_ratio * 100:g}%: LRU never has that on any of these traces")
+        raise InvalidValue(
+            f"--lru-at {hit_ratio * 100:g}%: LRU never reaches this hit ratio on these traces. Lower it."
+        )
     return [sizes[index] for index in range(len(read))]
 
 
@@ -137,7 +139,7 @@ def run_cluster(arguments: argparse.Namespace) -> int:
     elif arguments.workload is not None:
         scenario = changed(Scenario(name=Path(arguments.workload).name), overrides)
     else:
-        raise InvalidValue("expected --scenario NAME, or --workload FILE for a log of your own")
+        raise InvalidValue("expected --scenario NAME, or --workload FILE for a request log")
     with outputs.progress_bar(scenario.name, quiet=arguments.quiet) as progress:
         record = simulate(scenario, progress.update)
     result = measure.summary(record)
@@ -178,7 +180,7 @@ def run_plan(arguments: argparse.Namespace) -> int:
     """Print the cheapest configuration that meets the p95 latency target. Return 1 if there is none."""
     _check_files(arguments)
     if not 0 < arguments.p95_ms < math.inf:
-        raise InvalidValue(f"--p95-ms {arguments.p95_ms:g}: expected more than 0 and a number")
+        raise InvalidValue(f"--p95-ms {arguments.p95_ms:g}: expected more than 0 and a finite value")
     if not 1 <= arguments.seeds <= PLAN_SEEDS_MAX:
         raise InvalidValue(f"--seeds {arguments.seeds}: expected 1 to {PLAN_SEEDS_MAX}")
     names = ("device", "workload", "devices", "model", "link", "hours", "seed", "policy")
@@ -213,7 +215,7 @@ def run_soak(arguments: argparse.Namespace) -> int:
             events.update(check_history(arguments.first + number, rounds=max(1, round(1.5 * arguments.minutes))))
             progress.update((number + 1) / arguments.seeds, f"{number + 1} of {arguments.seeds} seeds")
     totals = ", ".join(f"{count:,} × {event}" for event, count in events.most_common())
-    print(f"{arguments.seeds} seeds of {arguments.minutes:g} virtual minutes, no invariant broken: {totals}")
+    print(f"{arguments.seeds} seeds of {arguments.minutes:g} virtual minutes, no invariant violated: {totals}")
     return DONE
 
 
@@ -352,7 +354,7 @@ def _record(arguments: argparse.Namespace) -> int:
 def _policy(name: str) -> str:
     if name not in policies.MAKERS:
         raise argparse.ArgumentTypeError(
-            f"there is no policy {name!r}; choose from {', '.join(policies.MAKERS)}{nearest(name, policies.MAKERS)}"
+            f"unknown policy {name!r}; choose from {', '.join(policies.MAKERS)}{nearest(name, policies.MAKERS)}"
         )
     return name
 
@@ -360,7 +362,7 @@ def _policy(name: str) -> str:
 def _jobs(text: str) -> int:
     jobs = int(text) if text.isascii() and text.isdigit() and len(text) < 10 else 0
     if not 1 <= jobs <= JOBS_MAX:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number from 1 to {JOBS_MAX}")
+        raise argparse.ArgumentTypeError(f"{text!r} is not an integer from 1 to {JOBS_MAX}")
     return jobs
 
 
@@ -375,7 +377,7 @@ def _size(text: str) -> float:
     except ValueError:
         percent = 0.0
     if not 0 < percent <= 100:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a share above 0 % and up to 100 %, such as 5%")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a percentage above 0% and up to 100%, such as 5%")
     return percent / 100
 
 

@@ -70,7 +70,7 @@ class ModelledEncoder:
     async def encode(self, image: bytes) -> NDArray[np.float32]:
         """Return (tokens, dim) features seeded by the image's digest. Raises `UndecodableImage` if `image` is empty."""
         if not image:
-            raise UndecodableImage("an empty image")
+            raise UndecodableImage("the image is empty")
         await asyncio.sleep(self._encode_s)
         self.encoded.append(image)
         generator = np.random.default_rng(int.from_bytes(digest_of(image)[:8], "little"))
@@ -300,6 +300,6 @@ class Cluster:
         started = loop.time()
         while not condition():
             if loop.time() - started > timeout_s:
-                raise TimeoutError(f"not within {timeout_s} s (seed {self._seed})")
+                raise TimeoutError(f"condition not met within {timeout_s} s (seed {self._seed})")
             await asyncio.sleep(0.01)
         return loop.time() - started

@@ -43,7 +43,7 @@ def json_objects(lines: Iterable[str]) -> Iterator[tuple[int, dict[str, object]]
         except (ValueError, RecursionError):
             parsed = None
         if not isinstance(parsed, dict):
-            raise ValueError(f"line {number}: {text[:80]!r} is no JSON object: jq -c '.[]' FILE writes one a line")
+            raise ValueError(f"line {number}: {text[:80]!r} is not a JSON object. Convert with: jq -c '.[]' FILE")
         yield number, parsed
 
 

@@ -23,7 +23,7 @@ def progress_bar(label: str, *, quiet: bool) -> ProgressBar:
 def check_picture(path: Path) -> None:
     """Raise `InvalidValue` unless `path` is writable, has a supported suffix and matplotlib is installed."""
     if path.suffix.lower() not in PICTURES:
-        raise InvalidValue(f"{path}: a picture ends in {', '.join(PICTURES)}")
+        raise InvalidValue(f"{path}: a plot file must end in one of {', '.join(PICTURES)}")
     check_writable(path)
     require_matplotlib()
 

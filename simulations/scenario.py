@@ -77,21 +77,19 @@ class Scenario:
         if self.helper:
             device_named(self.helper)
         elif self.no_encoder:
-            raise InvalidValue(f"no_encoder: nobody encodes without a helper; choose from {', '.join(DEVICES)}")
+            raise InvalidValue(f"no_encoder requires a helper; choose from {', '.join(DEVICES)}")
         link_named(self.link)
         link_named(self.uplink)
         for fault in self.faults:
             if fault not in FAULTS:
-                raise InvalidValue(
-                    f"there is no fault {fault!r}; choose from {', '.join(FAULTS)}{nearest(fault, FAULTS)}"
-                )
+                raise InvalidValue(f"unknown fault {fault!r}; choose from {', '.join(FAULTS)}{nearest(fault, FAULTS)}")
         if self.policy not in POLICIES:
             raise InvalidValue(
-                f"there is no policy {self.policy!r}; choose from {', '.join(POLICIES)}{nearest(self.policy, POLICIES)}"
+                f"unknown policy {self.policy!r}; choose from {', '.join(POLICIES)}{nearest(self.policy, POLICIES)}"
             )
         if self.is_log:
             if self.parameters:
-                raise InvalidValue(f"a log has no parameters such as {next(iter(self.parameters))!r}")
+                raise InvalidValue(f"a log takes no workload parameters; remove {next(iter(self.parameters))!r}")
         else:
             workload(self.workload, self.parameters)
         _between("devices", self.devices, 1, DEVICES_MAX - bool(self.helper))
@@ -103,9 +101,9 @@ class Scenario:
         smallest = entry_bytes(self.model)
         for tier, size in (("memory", self.memory_bytes), ("disk", self.disk_bytes)):
             if size and size < smallest:
-                raise InvalidValue(f"{tier} of {size} bytes: the features of one image have {smallest}")
+                raise InvalidValue(f"{tier} of {size} bytes is too small: one entry needs {smallest}")
             if size > SIZE_MAX:
-                raise InvalidValue(f"{tier} of {size} bytes: at most {SIZE_MAX}")
+                raise InvalidValue(f"{tier} of {size} bytes is too large: the limit is {SIZE_MAX}")
         return self
 
     @property
@@ -188,7 +186,7 @@ def scenario_named(text: str, changes: Mapping[str, Any]) -> Scenario:
         scenario = SCENARIOS[text]
     else:
         raise InvalidValue(
-            f"there is no scenario {text!r}; choose from {', '.join(SCENARIOS)}, or FILE.toml{nearest(text, SCENARIOS)}"
+            f"unknown scenario {text!r}; choose from {', '.join(SCENARIOS)}, or FILE.toml{nearest(text, SCENARIOS)}"
         )
     return changed(scenario, changes)
 
@@ -196,9 +194,7 @@ def scenario_named(text: str, changes: Mapping[str, Any]) -> Scenario:
 def preset(name: object) -> Scenario:
     """Return the built-in scenario `name`. Raises `InvalidValue` if it is unknown."""
     if not isinstance(name, str) or name not in SCENARIOS:
-        raise InvalidValue(
-            f"there is no scenario {name!r}; choose from {', '.join(SCENARIOS)}{nearest(name, SCENARIOS)}"
-        )
+        raise InvalidValue(f"unknown scenario {name!r}; choose from {', '.join(SCENARIOS)}{nearest(name, SCENARIOS)}")
     return SCENARIOS[name]
 
 
@@ -229,7 +225,7 @@ def changed(scenario: Scenario, changes: Mapping[str, Any]) -> Scenario:
             parsed[name] = parse(key, value)
         else:
             raise InvalidValue(
-                f"{key}: no such setting; there are {', '.join(sorted(_SETTINGS))}{nearest(key, _SETTINGS)}"
+                f"{key}: unknown setting; choose from {', '.join(sorted(_SETTINGS))}{nearest(key, _SETTINGS)}"
             )
     return replace(scenario, parameters=parameters, **parsed).checked()
 
@@ -265,7 +261,7 @@ def _helper(key: str, value: object) -> str:
 
 def _whole(key: str, value: object) -> int:
     if isinstance(value, bool) or not isinstance(value, int):
-        raise InvalidValue(f"{key} = {value!r}: expected a whole number")
+        raise InvalidValue(f"{key} = {value!r}: expected an integer")
     return value
 
 
@@ -284,7 +280,7 @@ def _flag(key: str, value: object) -> bool:
 def _memory(key: str, value: object) -> int:
     size = _size(key, value)
     if size <= 0:
-        raise InvalidValue(f"{key} = {value!r}: a device without memory holds nothing")
+        raise InvalidValue(f"{key} = {value!r}: expected a positive size such as 128MiB")
     return size
 
 

@@ -147,7 +147,7 @@ class Soak:
             self._count(name)
         except TimeoutError:
             if self._cluster.nodes[index] is node and self._cluster.is_running(index):
-                self._break(f"n{index} did not end {name} within {DEADLINE_S} s")
+                self._break(f"n{index} did not finish {name} within {DEADLINE_S} s")
 
     async def _get(self, index: int, image: bytes) -> None:
         """Request features through node `index`, supplying the image, and verify the response."""
@@ -158,15 +158,15 @@ class Soak:
         except EncoderUnavailable:
             return
         if found is None:
-            self._break(f"n{index} has no answer for an image at hand")
+            self._break(f"n{index} returned a miss although the request included the image")
         elif not self._model.made(found.payload, digest_of(image)):
-            self._break(f"n{index} answered {found.payload.key} for {image!r}, or other features than its")
+            self._break(f"n{index} returned {found.payload.key} for {image!r}: wrong key or content")
 
     async def _get_by_hash(self, index: int, image: bytes) -> None:
         """Request features through node `index` by digest only, and verify any hit."""
         found = await _found(self._cluster.nodes[index], self._model.key(digest_of(image)))
         if found is not None and not self._model.made(found.payload, digest_of(image)):
-            self._break(f"n{index} answered {found.payload.key} for {image!r} by its hash, or other features")
+            self._break(f"n{index} returned {found.payload.key} for {image!r} by digest: wrong key or content")
 
     async def _put(self, index: int, image: bytes) -> None:
         """Put client-computed features through node `index` and track whether they were replicated."""
@@ -203,7 +203,7 @@ class Soak:
             return
         found = await _found(node, expected.key)
         if found is not None and found.payload.knowing(0).data != expected.data:
-            self._break(f"n{index} answered {found.payload.key} for {expected.key}, or other features")
+            self._break(f"n{index} returned {found.payload.key} for {expected.key}: wrong key or content")
 
     # -- faults -------------------------------------------------------------------------------------------------
 
@@ -342,11 +342,11 @@ class Soak:
         try:
             await self._cluster.until(lambda: all(node.moving.is_done for node in nodes), CONVERGES_WITHIN_S)
         except TimeoutError:
-            self._break(f"keys still move {CONVERGES_WITHIN_S:g} s after all agree")
+            self._break(f"still rebalancing {CONVERGES_WITHIN_S:g} s after convergence")
         try:
             await self._cluster.until(self._cluster.has_told, CONVERGES_WITHIN_S)
         except TimeoutError:
-            self._break(f"some directory is still wrong {CONVERGES_WITHIN_S:g} s after the last change")
+            self._break(f"a key directory is still stale {CONVERGES_WITHIN_S:g} s after the last change")
         self._check_holders()
 
     def _check_holders(self) -> None:
@@ -357,7 +357,7 @@ class Soak:
         nodes = {node.id: node for node in self._cluster.nodes}
         if any(node.store.memory.evicted["capacity"] for node in nodes.values()):
             return
-        self._count("check of every key's holders")
+        self._count("replica check")
         replica_counts = Counter(key for node in nodes.values() for key in node.store.keys())  # noqa: SIM118
         for node in nodes.values():
             for key in node.store.keys():  # noqa: SIM118
@@ -365,7 +365,7 @@ class Soak:
                     continue
                 for owner in node.ring().holders(key):
                     if key not in nodes[owner].store:
-                        self._break(f"{node.name} holds {key[:4].hex()}, and its holder {nodes[owner].name} does not")
+                        self._break(f"{node.name} holds {key[:4].hex()}, but its owner {nodes[owner].name} does not")
 
     async def _check_what_is_durable(self) -> None:
         """Check that every node serves every write that was acknowledged as durable."""
@@ -373,7 +373,7 @@ class Soak:
             for payload in self._durable:
                 found = await node.lookup.get(payload.key)
                 if found is None or found.payload.data != payload.data:
-                    self._break(f"{node.name} does not answer {payload.key}, which was acknowledged as durable")
+                    self._break(f"{node.name} does not serve {payload.key}, which was acknowledged as durable")
 
     async def _check_leases(self) -> None:
         """Request new images on all nodes concurrently and check that at most one lease exists at a time."""
@@ -389,8 +389,8 @@ class Soak:
             await requests
             digest = digest_of(image)
             encoded = sum(digest in encoder.encoded for encoder in self._cluster.encoders if encoder is not None)
-            self._count("image that all want at once")
-            self._count("encode of such an image", encoded)
+            self._count("concurrently requested image")
+            self._count("encode of a concurrently requested image", encoded)
 
     def _agree(self) -> bool:
         """Return whether all nodes agree on the ring, versions, tombstones, members and addresses."""

@@ -88,7 +88,7 @@ class Table:
         with self.path.open("rb") as start:
             magic = start.read(4)
         if magic == _WORKBOOK:
-            raise InvalidValue(f"{self.path}: a workbook or an archive: save the table as CSV")
+            raise InvalidValue(f"{self.path}: a workbook or ZIP archive cannot be read. Save the table as CSV.")
         open_file: Any = gzip.open if magic.startswith(_GZIP) else open
         with open_file(self.path, "rb") as start:
             encoding = encoding_of(start.read(4))
@@ -129,9 +129,7 @@ class Table:
         for line, cells in log_lines.web_requests(file):
             yield line, pick((*cells, ""))
         if not line:
-            raise InvalidValue(
-                f"{self.path}: nobody gets a picture in it: an address that ends in .jpg, .png or the like"
-            )
+            raise InvalidValue(f"{self.path}: no image requests found; expected URLs that end in .jpg, .png or similar")
 
     # -- CSV ------------------------------------------------------------------------------------------------------
 
@@ -140,7 +138,7 @@ class Table:
         first = next(filter(str.strip, head), "").strip()
         if first and not header_line and not any(map(str.isdigit, first)):  # A data row would have a timestamp.
             expected = self._shown.replace("digest", "image")  # An image column accepts names and digests.
-            raise InvalidValue(f"{self.path}: its heading is {first[:80]!r}: call the columns {expected}")
+            raise InvalidValue(f"{self.path}: unrecognized header {first[:80]!r}; name the columns {expected}")
         reader = csv.reader(file, delimiter=separator)
         try:
             yield from self._cells(reader, header_line, indices)
@@ -195,7 +193,9 @@ class Table:
             candidates = [_plain(_unit_of(cell)[0]) for cell in row] if name == self.names[0] else cells
             matched = next((alias for alias in (name, *_ALSO_CALLED.get(name, ())) if alias in candidates), None)
             if matched is not None and candidates.count(matched) > 1:
-                raise InvalidValue(f"{self.path}: {candidates.count(matched)} columns are called {matched}")
+                raise InvalidValue(
+                    f"{self.path}: {candidates.count(matched)} columns are called {matched}; rename all but one"
+                )
             indices.append(-1 if matched is None else candidates.index(matched))
         if -1 not in indices[: self._required]:
             self.called = ["" if index < 0 else cells[index] for index in indices]
@@ -205,7 +205,7 @@ class Table:
         indices = self._places(row)
         missing = next(name for name, index in zip(self.names, indices, strict=True) if index < 0)
         available = ", ".join(" ".join(cell.split()) for cell in row if cell.strip())
-        raise InvalidValue(f"{self.path}: there is no column {missing}; it has {available[:200]}")
+        raise InvalidValue(f"{self.path}: missing column {missing}; found {available[:200]}")
 
     def _cells(self, reader: Any, heading_line: int, places: list[int]) -> Iterator[Row]:
         """Yield the cells at `indices` from each CSV row after the header.
@@ -226,7 +226,7 @@ class Table:
                     row.pop()
                 if not width_min <= len(row) <= width:
                     excerpt = ",".join(row)[:80]
-                    expected = f"not the {width} cells of the heading" if header else f"not {self._shown}"
+                    expected = f"not the {width} cells of the header" if header else f"not {self._shown}"
                     raise InvalidValue(f"{self.path}, line {reader.line_num}: {excerpt!r} is {expected}")
                 row += [""] * (width - len(row))
             if row == header:  # Concatenated files repeat the header.
@@ -242,9 +242,7 @@ class Table:
             arrow: Any = importlib.import_module("pyarrow")
             parquet: Any = importlib.import_module("pyarrow.parquet")
         except ImportError as error:
-            raise InvalidValue(
-                f"{self.path}: reading it needs pyarrow: pip install 'edgecache[simulations]'"
-            ) from error
+            raise InvalidValue(f"{self.path}: Parquet needs pyarrow: pip install 'edgecache[simulations]'") from error
         try:
             file = parquet.ParquetFile(self.path)
             header = file.schema_arrow.names

@@ -159,11 +159,11 @@ class World:
                 cluster.network.host(f"n{index}").access.extra_delay_s = self._kind(index).message_s
             settle()
             self._started_at = asyncio.get_running_loop().time()
-            self._progress(0.0, f"{self.devices} devices have met")
+            self._progress(0.0, f"{self.devices} devices connected")
             faults = [asyncio.ensure_future(FAULTS[name](self)) for name in self._scenario.faults]
             sampler = asyncio.ensure_future(self._sample())
             await self._ask_all()
-            self._progress(1.0, "all requests are answered")
+            self._progress(1.0, "all requests completed")
             await asyncio.sleep(max(0.0, self.minutes * 60 - self._now() if faults else 0.0))
             sampler.cancel()
             await self._end(faults)
@@ -219,7 +219,7 @@ class World:
             outcome = _ANSWERS[found.source]
             self._check(found, key, version)
         if elapsed_s > DEADLINE_S + (WAITING_IMAGES_MAX + 1) * self._device.encode_s[self._scenario.model]:
-            self._break(f"device {device} waited {elapsed_s:.2f} s for an answer")
+            self._break(f"device {device} waited {elapsed_s:.2f} s for a response")
         self.record.answers[number] = outcome
         self.record.latencies[number] = elapsed_s + self._device.answer_s
 
@@ -312,9 +312,9 @@ class World:
     def _check(self, found: FoundFeatures, key: FeatureKey, version: str) -> None:
         """Record a violation unless `found` has the requested key and the expected features."""
         if found.payload.key != key:
-            self._break(f"{found.node} answered {found.payload.key} for {key}")
+            self._break(f"{found.node} returned {found.payload.key} for {key}")
         elif not self._model(version).made(found.payload, key.digest):
-            self._break(f"{found.node} answered other features than those of {key}")
+            self._break(f"{found.node} returned the wrong features for {key}")
 
     async def _check_convergence(self) -> None:
         """Raise `InvariantViolation` unless the nodes agree on members and ring and store no invalidated entries."""

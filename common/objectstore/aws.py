@@ -99,7 +99,7 @@ class _KeysInFile:
     def __call__(self) -> S3Credential:
         profile = _profile(self._environment, self._name)
         if not _has_keys(profile):
-            raise ValueError(f"profile {self._name} has no keys any more")
+            raise ValueError(f"profile {self._name} no longer has access keys")
         return {
             "access_key_id": profile["aws_access_key_id"],
             "secret_access_key": profile["aws_secret_access_key"],
@@ -138,7 +138,7 @@ def _provider(
     try:
         return _BySession(name)
     except ModuleNotFoundError:
-        message = f"AWS profile {name!a} takes more than keys, and boto3 is not installed: pip install 'edgecache[aws]'"
+        message = f"AWS profile {name!a} requires boto3, which is not installed: pip install 'edgecache[aws]'"
         if named is not None:
             raise InvalidValue(message) from None
         _log.warning("%s; trying this machine's role instead", message)
@@ -166,7 +166,7 @@ def _check(environment: Mapping[str, str]) -> None:
         _checked_endpoint(name, environment[name])
     for name in filter(environment.get, (*_KEYS, "AWS_SESSION_TOKEN", *_REGIONS)):
         if not (environment[name].isascii() and environment[name].isprintable()):  # Never echo a possible secret.
-            raise InvalidValue(f"{name} has characters that cannot belong to it, such as another system's line ends")
+            raise InvalidValue(f"{name} contains non-ASCII or control characters. Check for Windows line endings.")
 
 
 def _checked_endpoint(name: str, url: str) -> str:

@@ -39,7 +39,7 @@ def opened(path: Path, *, was_used: bool) -> DirectoryObjects:
         if not was_used and not path.is_dir():
             exists = path.exists()
             raise InvalidValue(
-                f"{path} is no directory" if exists else f"{path} does not exist: make it, or mount what it is on"
+                f"{path} is not a directory" if exists else f"{path} does not exist. Create it or mount its volume."
             )
         store.look()
     except OSError as error:
@@ -68,8 +68,8 @@ def make(path: Path) -> None:
             path.mkdir(parents=True, exist_ok=True)
             return
     except OSError as error:
-        raise InvalidValue(f"{path} cannot be made: {error.strerror}") from None
-    raise InvalidValue(f"{path} does not exist, and {ancestor} is empty: mount what it is on, or make it")
+        raise InvalidValue(f"{path} cannot be created: {error.strerror}") from None
+    raise InvalidValue(f"{path} does not exist, and {ancestor} is empty. Mount the volume or create the directory.")
 
 
 def is_of_the_device(path: Path) -> bool:
@@ -96,8 +96,8 @@ class DirectoryObjects:
         if not marker.exists():
             if self._is_known and not self._is_it_unmarked():
                 raise ObjectStoreError(
-                    f"{self._path} is not mounted, or was emptied: {MARKER} is missing, which edgecache left there; "
-                    "to begin anew in this directory, create that file"
+                    f"{self._path} is not mounted, or was emptied: {MARKER} is missing. "
+                    "Mount the volume, or create that marker file to start over in this directory."
                 )
             try:
                 with contextlib.suppress(FileExistsError), marker.open("xb") as file:  # Another node may win the race.
@@ -106,7 +106,7 @@ class DirectoryObjects:
                 if not self._has_features():
                     raise ObjectStoreError(f"{self._path} cannot be written: {error.strerror}") from None
                 if not self._is_known:
-                    _log.warning("%s cannot be written (%s): its features are used", self._path, error.strerror)
+                    _log.warning("%s cannot be written (%s); using it read-only", self._path, error.strerror)
         self._is_marked |= marker.exists()
         self._is_known = True
         if self._objects is None:

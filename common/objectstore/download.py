@@ -34,7 +34,7 @@ async def download(
             etag = stream.etag
             expected = (stream.size if end is None else min(end, stream.size)) - start
             if expected > bytes_max:
-                raise ObjectStoreError(f"{expected} bytes, at most {bytes_max}")
+                raise ObjectStoreError(f"download is {expected} bytes; the limit is {bytes_max}")
             chunks = aiter(stream.chunks)
             while True:
                 async with asyncio.timeout(STALL_S):
@@ -43,7 +43,7 @@ async def download(
                     break
                 received += chunk
             if len(received) < expected:
-                raise ObjectStoreError(f"{len(received)} bytes came of {expected}")
+                raise ObjectStoreError(f"received only {len(received)} of {expected} bytes")
         except ObjectChanged as error:
             received, etag, expected = bytearray(), None, None
             attempts += 1
@@ -56,6 +56,6 @@ async def download(
         else:
             break
         if attempts >= ATTEMPTS_MAX or (expected is not None and expected > bytes_max):
-            raise ObjectStoreError(str(failure) or f"nothing came for {STALL_S:g} s") from failure
+            raise ObjectStoreError(str(failure) or f"no data received for {STALL_S:g} s") from failure
         await asyncio.sleep(PAUSE_S * 2 ** (attempts - 1))
     return received

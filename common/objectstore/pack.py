@@ -95,14 +95,14 @@ class Footer:
         Raises `CorruptPayload` if the footer is invalid or belongs to another encoder.
         """
         if len(tail) != FOOTER_BYTES:
-            raise CorruptPayload(f"pack of {size} bytes: its footer alone has {FOOTER_BYTES}")
+            raise CorruptPayload(f"pack of {size} bytes is truncated: the footer alone needs {FOOTER_BYTES}")
         magic, version, start, entries, checksum, actual_encoder = _FOOTER.unpack(tail)
         if magic != _FOOTER_MAGIC or version != FORMAT_VERSION:
             raise CorruptPayload(f"pack ends with {magic!r} version {version}, expected version {FORMAT_VERSION}")
         if actual_encoder != encoder:
             raise CorruptPayload(f"pack of encoder {actual_encoder.hex()[:8]}…, expected {encoder.hex()[:8]}…")
         if entries > ENTRIES_MAX or start + entries * ENTRY_BYTES + FOOTER_BYTES != size:
-            raise CorruptPayload(f"pack of {size} bytes, its footer says {start} + {entries} entries")
+            raise CorruptPayload(f"pack of {size} bytes does not match its footer: {entries} entries at offset {start}")
         return cls(start, entries, checksum)
 
 
@@ -116,12 +116,12 @@ class PackIndex:
         """
         view = memoryview(index).toreadonly()
         if len(view) != footer.index_bytes or xxhash.xxh3_64_intdigest(view) != footer.checksum:
-            raise CorruptPayload("index of a pack does not match its checksum")
+            raise CorruptPayload("pack index does not match its checksum")
         self._view = view
         last = b""
         for digest, start, length in _ENTRY.iter_unpack(view):
             if digest <= last or start < _HEAD.size or length > PAYLOAD_BYTES_MAX or start + length > footer.index_at:
-                raise CorruptPayload(f"index of a pack: entry of {length} bytes at {start}")
+                raise CorruptPayload(f"pack index has an invalid entry of {length} bytes at {start}")
             last = digest
 
     def __len__(self) -> int:

@@ -23,13 +23,13 @@ async def read_index(objects: Objects, name: str, size: int, encoder: bytes) -> 
         ObjectStoreError: If the download fails or the pack is still being written.
     """
     if not FOOTER_BYTES <= size <= PACK_BYTES_MAX + ENTRIES_MAX * ENTRY_BYTES:
-        raise CorruptPayload(f"pack of {size} bytes")
+        raise CorruptPayload(f"pack of {size} bytes is too small or too large to be valid")
     tail_offset = max(0, size - _TAIL_BYTES)
     tail = await download(objects, name, tail_offset, size, bytes_max=_TAIL_BYTES)
     if tail is None:
         return None
     if len(tail) < size - tail_offset:
-        raise ObjectStoreError(f"{name}: it is being written")
+        raise ObjectStoreError(f"{name}: the pack is still being written")
     view = memoryview(tail)
     footer = Footer.parse(view[-FOOTER_BYTES:], size, encoder)
     if footer.index_at >= tail_offset:

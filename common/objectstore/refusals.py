@@ -45,28 +45,28 @@ class Refusal:
 
 # Error codes of S3, compatible stores and Google Cloud Storage, followed by those of Azure.
 _MEANINGS = {
-    "AccessDenied": (Kind.RIGHT, "these credentials have no right to that"),
-    "InvalidAccessKeyId": (Kind.CREDENTIALS, "the access key is not known there"),
-    "SignatureDoesNotMatch": (Kind.CREDENTIALS, "the secret key is not that of the access key"),
+    "AccessDenied": (Kind.RIGHT, "these credentials lack permission for this operation"),
+    "InvalidAccessKeyId": (Kind.CREDENTIALS, "the access key is not recognized"),
+    "SignatureDoesNotMatch": (Kind.CREDENTIALS, "the secret key does not match the access key"),
     "InvalidToken": (Kind.CREDENTIALS, "the session token is not valid"),
     "ExpiredToken": (Kind.CREDENTIALS, "the session token has expired"),
     "TokenRefreshRequired": (Kind.CREDENTIALS, "the session token has expired"),
     "RequestTimeTooSkewed": (Kind.CREDENTIALS, "the clock of this device is wrong"),
     "RequestExpired": (Kind.CREDENTIALS, "the clock of this device is wrong"),
-    "AccountProblem": (Kind.CREDENTIALS, "something is wrong with the account"),
+    "AccountProblem": (Kind.CREDENTIALS, "there is a problem with the account"),
     "NotSignedUp": (Kind.CREDENTIALS, "the account has no object store"),
     "NoSuchBucket": (Kind.BUCKET, "there is no such bucket"),
-    "PermanentRedirect": (Kind.REGION, "the bucket is in another region: AWS_REGION names it"),
-    "AuthorizationHeaderMalformed": (Kind.REGION, "the bucket is in another region: AWS_REGION names it"),
-    "SlowDown": (Kind.WEATHER, "it asks for fewer requests"),
+    "PermanentRedirect": (Kind.REGION, "the bucket is in another region: set AWS_REGION"),
+    "AuthorizationHeaderMalformed": (Kind.REGION, "the bucket is in another region: set AWS_REGION"),
+    "SlowDown": (Kind.WEATHER, "the store is throttling requests"),
     "InvalidObjectState": (Kind.ARCHIVED, "the object is archived"),
     "AuthenticationFailed": (
         Kind.CREDENTIALS,
         "the account's key is wrong, its token has expired, or the clock of this device is wrong",
     ),
-    "AuthorizationPermissionMismatch": (Kind.RIGHT, "these credentials have no right to that"),
+    "AuthorizationPermissionMismatch": (Kind.RIGHT, "these credentials lack permission for this operation"),
     "ContainerNotFound": (Kind.BUCKET, "there is no such container"),
-    "ServerBusy": (Kind.WEATHER, "it asks for fewer requests"),
+    "ServerBusy": (Kind.WEATHER, "the store is throttling requests"),
     "BlobArchived": (Kind.ARCHIVED, "the object is archived"),
 }
 _KINDS = {"401": Kind.CREDENTIALS, "403": Kind.RIGHT}
@@ -82,9 +82,9 @@ _SERVER = re.compile(r"Error performing [A-Z]+ (\w+://[^/\s]+)")
 _CAUSE = re.compile(r'(?:message|error): "([^"]+)"|InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)')
 # Connection failures that come without a message from the operating system.
 _ENDS = {
-    "TimedOut": "no answer in time",
-    "IncompleteMessage": "it broke off the connection",
-    "IncompleteBody": "it broke off the connection",
+    "TimedOut": "the request timed out",
+    "IncompleteMessage": "the connection closed unexpectedly",
+    "IncompleteBody": "the connection closed unexpectedly",
 }
 _END = re.compile(rf"\b({'|'.join(_ENDS)})\b")
 # Matches responses that are not from an object store, such as a web console's page or non-HTTP data.
@@ -98,7 +98,7 @@ def understood(text: str) -> Refusal:
     """Classify the full text of an obstore error and extract a one-line message from it."""
     summary, _, causes = text.partition("\n\nDebug source:")
     if _OF_THE_MACHINE.search(summary):
-        no_credentials = "no credentials: none are in the environment, and this machine has no role that gives it some"
+        no_credentials = "no credentials: none are set in the environment, and this machine has no instance role"
         return Refusal(Kind.CREDENTIALS, no_credentials)
     if (reason := _first(_PROVIDER, summary)) is not None:
         return Refusal(Kind.CREDENTIALS, _plain(f"no credentials: {reason}"))
@@ -107,7 +107,7 @@ def understood(text: str) -> Refusal:
     if code is None and status is None:
         return Refusal(Kind.WEATHER, _plain(_unanswered(summary, causes)))
     if code is None:
-        message = f"HTTP status {status}{': it asks for fewer requests' if status in ('429', '503') else ''}"
+        message = f"HTTP status {status}{': the store is throttling requests' if status in ('429', '503') else ''}"
         return Refusal(_UNEXPLAINED.get(status or "", Kind.WEATHER), message)
     default_kind = _KINDS.get(status or "", Kind.WEATHER)
     kind, explanation = _MEANINGS.get(code, (default_kind, _first(_MESSAGE, summary) or f"HTTP status {status}"))
@@ -119,15 +119,13 @@ def _unanswered(sentence: str, causes: str) -> str:
     """Return the reason for a failure that has no HTTP status, such as a timeout or a TLS error."""
     server, matches = _first(_SERVER, sentence), _CAUSE.findall(causes)
     if _NO_STORE.search(sentence + causes):
-        return "what answers there is no object store: is it the right address and port?"
+        return "the server is not an object store. Check the address and port."
     if not matches and (failure := _first(_END, causes)) is not None:
         return f"{server or 'the object store'}: {_ENDS[failure]}"
     if server is None or not matches:
         return sentence.partition("\n")[0]
     message, certificate = matches[-1]
-    return (
-        f"{server}: {message or f'its certificate is not trusted ({certificate}): AWS_CA_BUNDLE names its authority'}"
-    )
+    return f"{server}: {message or f'its certificate is not trusted ({certificate}): set AWS_CA_BUNDLE to its CA file'}"
 
 
 def _first(pattern: re.Pattern[str], text: str) -> str | None:

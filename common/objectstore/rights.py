@@ -37,7 +37,7 @@ RIGHTS = {
 _LOST = {
     "write": "nothing is uploaded",
     "delete": "removed features are overwritten instead",
-    "list": "features are kept there and found, except those in packs",
+    "list": "reads and writes work, but features in packs cannot be found",
 }
 
 _log = logging.getLogger(__name__)
@@ -144,7 +144,7 @@ class EntitledObjects:
         permission = error.right or self._rights[kind]
         if kind not in self._missed:
             self._missed.add(kind)
-            _log.warning("the credentials for the cloud lack %s: %s", permission, _LOST[kind])
+            _log.warning("the cloud credentials lack %s: %s", permission, _LOST[kind])
         return AccessDenied(f"these credentials may not {kind} there: {permission} is missing", right=permission)
 
 

@@ -125,7 +125,7 @@ DEVICES: Mapping[str, Device] = MappingProxyType(
 def device_named(name: str) -> Device:
     """Return the device profile `name`. Raises `InvalidValue` if it is unknown."""
     if name not in DEVICES:
-        raise InvalidValue(f"there is no device {name!r}; choose from {', '.join(DEVICES)}{nearest(name, DEVICES)}")
+        raise InvalidValue(f"unknown device {name!r}; choose from {', '.join(DEVICES)}{nearest(name, DEVICES)}")
     return DEVICES[name]
 
 
@@ -139,7 +139,7 @@ def measured(device: Device, model: str, numbers: Mapping[str, float]) -> Device
     """Return a copy of `device` with `measurements` applied. Raises `InvalidValue` for an invalid name or value."""
     for name, value in numbers.items():
         if name not in NUMBERS:
-            raise InvalidValue(f"a device has no number {name!r}; choose from {', '.join(NUMBERS)}")
+            raise InvalidValue(f"unknown device measurement {name!r}; choose from {', '.join(NUMBERS)}")
         if not (0 <= value <= NUMBER_MAX and (value or name == "encode_watts")):
             raise InvalidValue(
                 f"{name} = {value:g} of device {device.name}: expected more than 0, at most {NUMBER_MAX:g}"
@@ -157,5 +157,5 @@ def measured(device: Device, model: str, numbers: Mapping[str, float]) -> Device
 def model_named(name: str) -> tuple[int, int]:
     """Return the (tokens, dim) output shape of model `name`. Raises `InvalidValue` if it is unknown."""
     if name not in MODELS:
-        raise InvalidValue(f"there is no model {name!r}; choose from {', '.join(MODELS)}{nearest(name, MODELS)}")
+        raise InvalidValue(f"unknown model {name!r}; choose from {', '.join(MODELS)}{nearest(name, MODELS)}")
     return MODELS[name]

@@ -102,7 +102,7 @@ LINKS: Mapping[str, Link] = MappingProxyType(
 def link_named(name: str) -> Link:
     """Return the link type `name`. Raises `InvalidValue` if it is unknown."""
     if name not in LINKS:
-        raise InvalidValue(f"there is no link {name!r}; choose from {', '.join(LINKS)}{nearest(name, LINKS)}")
+        raise InvalidValue(f"unknown link {name!r}; choose from {', '.join(LINKS)}{nearest(name, LINKS)}")
     return LINKS[name]
 
 

@@ -34,7 +34,7 @@ class MemoryFile:
         """Write the concatenated `parts` at `offset`. The data is not durable until `sync` is called."""
         self._directory.raise_error()
         written = b"".join(parts)
-        assert offset + len(written) <= self.nbytes, "a record beyond its segment"
+        assert offset + len(written) <= self.nbytes, "write extends past the end of the segment"
         self.content[offset : offset + len(written)] = written
         self.unsynced.append((offset, written))
 

@@ -208,7 +208,7 @@ class DeviceEncoder:
     async def encode(self, image: bytes) -> NDArray[np.float32]:
         """Return the (tokens, dim) features of `image`. Raises `EncoderUnavailable` if the queue is full."""
         if self._waiting >= WAITING_IMAGES_MAX:
-            raise EncoderUnavailable(f"{WAITING_IMAGES_MAX} images wait already", retry_after_s=1)
+            raise EncoderUnavailable(f"the encoder queue is full ({WAITING_IMAGES_MAX} images)", retry_after_s=1)
         self._waiting += 1
         try:
             async with self._turn:

@@ -200,7 +200,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
                 self._come_near()
                 continue
             else:
-                raise NothingWillHappen("every task waits, and no timer will ever wake one")
+                raise NothingWillHappen("deadlock: every task is blocked and no timer is pending")
             if callback is None:
                 continue
             try:

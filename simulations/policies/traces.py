@@ -33,7 +33,7 @@ def read(path: Path) -> Trace:
     name = Path(path.stem if path.suffix.lower() == ".gz" else path).stem
     trace = _read_u64(name, path) if is_u64 else _read_table(name, path)
     if not trace.keys:
-        raise InvalidValue(f"{path}: there is no request in it")
+        raise InvalidValue(f"{path}: the file contains no requests")
     return trace
 
 
@@ -44,7 +44,7 @@ def _read_u64(name: str, path: Path) -> Trace:
     except (OSError, EOFError, zlib.error) as error:
         raise InvalidValue(f"{path}: {getattr(error, 'strerror', None) or error}") from error
     if len(data) % 8:
-        raise InvalidValue(f"{path}: {len(data)} bytes are no whole number of 64-bit keys")
+        raise InvalidValue(f"{path}: {len(data)} bytes is not a whole number of 64-bit keys")
     unique, keys = np.unique(np.frombuffer(data, "<u8"), return_inverse=True)
     return Trace(name, keys.tolist(), [1] * len(unique))
 
@@ -74,5 +74,5 @@ def _read_table(name: str, path: Path) -> Trace:
 
 def _key(cell: str) -> str:
     if not (key := cell.strip()):
-        raise ValueError("there is no key")
+        raise ValueError("missing key")
     return key

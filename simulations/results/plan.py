@@ -158,7 +158,7 @@ def report(found: Plan, scenario: Scenario, p95_ms: float, seeds: int = SEEDS) -
         if found.never_seen > 0.05 and encode_ms > p95_ms:
             lines.append(
                 f"{found.never_seen:.1%} of the requests are for images never seen before, and encoding one "
-                f"takes {encode_ms:g} ms: no memory helps, a faster device or model does"
+                f"takes {encode_ms:g} ms: more memory will not help; use a faster device or model"
             )
     else:
         best = found.best
@@ -173,7 +173,7 @@ def report(found: Plan, scenario: Scenario, p95_ms: float, seeds: int = SEEDS) -
         f"{found.requests:,} requests of {found.asking} devices, "
         f"the first {scenario.hours:g} h of {scenario.workload}, "
         f"{scenario.model} in {scenario.profile.encode_s[scenario.model] * 1000:g} ms, {scenario.link}, "
-        f"{_seeds(scenario.seed, seeds)}; warm is after a quarter of it",
+        f"{_seeds(scenario.seed, seeds)}; the first quarter is warmup",
     ]
     rows = [["MiB each", "copies", "uplink", "hit rate", "p50 ms", "p95 ms", "seeds", f"p95 ≤ {p95_ms:g} ms"]]
     for run in sorted(found.tried, key=lambda run: (run.replicas, UPLINKS.index(run.uplink), run.memory_bytes)):

@@ -20,12 +20,12 @@ def table(result: dict[str, Any]) -> str:
         f"{scenario['hours']:g} h, {scenario['policy']}, {counted('replicas', scenario['replicas'])}, "
         f"seed {scenario['seed']}",
         f"{result['requests']:,} requests for {result['unique_images']:,} images"
-        + (f", {result['not_asked']:,} not asked (device off)" if result["not_asked"] else "")
+        + (f", {result['not_asked']:,} not sent (device off)" if result["not_asked"] else "")
         + (f", {result['failed']:,} failed (encoder overloaded)" if result["failed"] else ""),
-        f"a request takes {_milliseconds(latency['mean'])} ms on average, {_milliseconds(always['mean'])} ms without",
+        f"a request takes {_milliseconds(latency['mean'])} ms on average, {_milliseconds(always['mean'])} ms uncached",
         "",
     ]
-    rows = [["answered by", "requests", "share", "mean ms", "p50 ms", "p95 ms", "p99 ms"]]
+    rows = [["served by", "requests", "share", "mean ms", "p50 ms", "p95 ms", "p99 ms"]]
     for tier in TIERS:
         count = result["answers"][tier]
         rows.append([tier, f"{count:,}", f"{count / requests:.1%}", *_times(latency[tier], "mean")])
@@ -40,20 +40,20 @@ def table(result: dict[str, Any]) -> str:
         ["", "with the cache", "always encode", "in the cloud"],
         ["hit rate", _percent(result["hit_rate"]), "", ""],
         ["  once warm", _percent(result["hit_rate_warm"]), "", ""],
-        ["  of it local", _percent(result["local_hit_rate_warm"]), "", ""],
-        ["encodes", f"{result['encodes']:,}", f"{result['requests']:,}", f"{result['requests']:,} there"],
+        ["  local only", _percent(result["local_hit_rate_warm"]), "", ""],
+        ["encodes", f"{result['encodes']:,}", f"{result['requests']:,}", f"{result['requests']:,} remote"],
         ["  saved", f"{result['encodes_saved']:,}", "", ""],
-        ["  for others", f"{result['delegated']:,}", "", ""],
-        ["fetched ahead", f"{result['fetched_ahead']['all']:,}", "", ""],
-        ["  and requested", f"{result['fetched_ahead']['in_time']:,}", "", ""],
+        ["  delegated", f"{result['delegated']:,}", "", ""],
+        ["prefetched", f"{result['fetched_ahead']['all']:,}", "", ""],
+        ["  later used", f"{result['fetched_ahead']['in_time']:,}", "", ""],
         ["bytes between devices", _bytes(result["bytes"]["lan"]), "0", "0"],
         ["bytes up", _bytes(result["bytes"]["uplink_up"]), "0", _bytes(baselines["cloud_only"]["bytes"]["uplink_up"])],
         ["bytes down", _bytes(result["bytes"]["uplink_down"]), "0",
          _bytes(baselines["cloud_only"]["bytes"]["uplink_down"])],
         ["USD", *(_amount(each["price_usd"]["all"]) for each in variants)],
-        ["  of it for links", *(_amount(_for_links(each["price_usd"])) for each in variants)],
+        ["  network only", *(_amount(_for_links(each["price_usd"])) for each in variants)],
         ["kJ above idle", *(_amount(each["joules"]["all"] / 1000) for each in variants)],
-        ["  of it encoding", *(_amount(each["joules"].get("encoding", 0.0) / 1000) for each in variants)],
+        ["  encoding only", *(_amount(each["joules"].get("encoding", 0.0) / 1000) for each in variants)],
     ]  # fmt: skip
     lines += [*format_columns(usage, numeric=True), ""]
 
@@ -125,7 +125,7 @@ def sweep_table(rows: Sequence[Row], most: int = 24) -> str:
     front_note = (
         ""
         if listed is averages
-        else f", {len(front)} settings that no other beats in hit rate, memory and uplink together"
+        else f", {len(front)} configurations on the Pareto front of hit rate, memory and uplink"
     )
     body = "\n".join(format_columns(cells, numeric=True))
     return f"{len(rows)} runs{front_note}; hit rate, its local part and p95 once warm:\n{body}{more}"

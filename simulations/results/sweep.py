@@ -33,7 +33,7 @@ def scenarios_of(path: Path) -> list[Scenario]:
     table = read_toml(path)
     grid = table.pop("grid", None)
     if not isinstance(grid, dict) or not grid:
-        raise InvalidValue(f"{path}: there is no [grid] with lists of values, such as memory = ['32MiB', '64MiB']")
+        raise InvalidValue(f"{path}: expected a [grid] with lists of values, such as memory = ['32MiB', '64MiB']")
     for name, values in grid.items():
         if not isinstance(values, list) or not values:
             raise InvalidValue(f"{path}: grid.{name} = {values!r}: expected a list of values")
@@ -41,7 +41,7 @@ def scenarios_of(path: Path) -> list[Scenario]:
     for values in grid.values():
         runs *= len(values)
     if runs > RUNS_MAX:
-        raise InvalidValue(f"{path}: {runs:,} combinations, at most {RUNS_MAX:,}")
+        raise InvalidValue(f"{path}: {runs:,} combinations; the limit is {RUNS_MAX:,}")
     try:
         base = changed(preset(table.pop("scenario", "retail")), table)
         return [changed(base, dict(zip(grid, values, strict=True))) for values in itertools.product(*grid.values())]
@@ -127,7 +127,7 @@ def _on_dask(work: Sequence[Scenario], address: str) -> Iterator[tuple[int, Row]
     except ValueError as error:
         raise InvalidValue(f"--dask {address}: {error}; expected tcp://HOST:PORT") from None
     except OSError as error:
-        raise InvalidValue(f"--dask {address}: no scheduler answers there within {DASK_WITHIN_S} s") from error
+        raise InvalidValue(f"--dask {address}: no response from the scheduler within {DASK_WITHIN_S} s") from error
     with client:
         futures = {client.submit(row_of, scenario, pure=False): number for number, scenario in enumerate(work)}
         for future in distributed.as_completed(futures):
@@ -140,7 +140,7 @@ def _on_dask(work: Sequence[Scenario], address: str) -> Iterator[tuple[int, Row]
 def check_out(out: Path) -> None:
     """Raise `InvalidValue` if results cannot be written to `out`, or if it holds something other than sweep results."""
     if out.suffix not in SUFFIXES:
-        raise InvalidValue(f"{out}: results end in {' or '.join(SUFFIXES)}")
+        raise InvalidValue(f"{out}: the output file must end in {' or '.join(SUFFIXES)}")
     if not out.parent.is_dir():
         raise InvalidValue(f"{out}: there is no directory {out.parent}")
     if out.suffix == ".parquet":
@@ -174,11 +174,11 @@ def _read(out: Path) -> list[Row]:
             with out.open(newline="") as file:
                 rows = [{name: _value(text or "") for name, text in row.items()} for row in csv.DictReader(file)]
     except (OSError, ValueError, TypeError, csv.Error) as error:
-        raise InvalidValue(f"{out}: not the results of a sweep: {getattr(error, 'strerror', None) or error}") from None
+        raise InvalidValue(f"{out}: not a sweep result file: {getattr(error, 'strerror', None) or error}") from None
     rows = [{**_LATER_SETTINGS, **row} for row in rows]
     for name in SETTINGS:
         if rows and name not in rows[0]:
-            raise InvalidValue(f"{out}: not the results of this version's sweeps: there is no column {name!r}")
+            raise InvalidValue(f"{out}: not a sweep result file of this version: missing column {name!r}")
     return rows
 
 

@@ -45,8 +45,8 @@ _MOST = MappingProxyType(
 def workload(name: str, parameters: Mapping[str, Any]) -> Workload:
     """Create the workload `name` with `parameters`. Raises `InvalidValue` if the name or a parameter is invalid."""
     if name not in WORKLOADS:
-        choices = f"{', '.join(WORKLOADS)}, or the file of a log"
-        raise InvalidValue(f"there is no workload {name!r}; choose from {choices}{nearest(name, WORKLOADS)}")
+        choices = f"{', '.join(WORKLOADS)}, or a log file"
+        raise InvalidValue(f"unknown workload {name!r}; choose from {choices}{nearest(name, WORKLOADS)}")
     defaults = {field.name: field.default for field in fields(WORKLOADS[name])}
     for key, value in parameters.items():
         if key not in defaults:
@@ -55,13 +55,13 @@ def workload(name: str, parameters: Mapping[str, Any]) -> Workload:
             )
         if isinstance(defaults[key], str):
             if not isinstance(value, str):
-                raise InvalidValue(f"{key} = {value!r} of workload {name}: expected the name of a file")
+                raise InvalidValue(f"{key} = {value!r} of workload {name}: expected a file name")
             continue
         if isinstance(value, bool) or not isinstance(value, int if isinstance(defaults[key], int) else (int, float)):
             raise InvalidValue(f"{key} = {value!r} of workload {name}: expected a number such as {defaults[key]}")
         maximum, lower_bound = _MOST.get(key, ITEMS_MAX), "from 0" if key in _MAY_BE_ZERO else "above 0"
         if not (0 <= value <= maximum and (value or key in _MAY_BE_ZERO)):
-            expected = "a share" if key in _SHARES else "a number"
+            expected = "a fraction" if key in _SHARES else "a number"
             raise InvalidValue(f"{key} = {value!r} of workload {name}: expected {expected} {lower_bound} to {maximum}")
     instance: Workload = WORKLOADS[name](**parameters)
     return instance

@@ -32,7 +32,7 @@ class Chat:
 
     def __post_init__(self) -> None:
         if self.pictures > self.turns:
-            raise InvalidValue(f"pictures = {self.pictures}, turns = {self.turns}: a turn brings one picture at most")
+            raise InvalidValue(f"pictures = {self.pictures}, turns = {self.turns}: pictures must not exceed turns")
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
         """Generate requests at a constant rate. The requests of one turn are simultaneous."""

@@ -73,9 +73,9 @@ class EdgeVision:
         for name in ("cameras", "days", "scenes", "things_per_scene"):
             _require(getattr(self, name) >= 1, name, getattr(self, name), "at least 1")
         for name in ("late_share", "passers_by", "overlap", "restocked"):
-            _require(0 <= getattr(self, name) <= 1, name, getattr(self, name), "a share from 0 to 1")
+            _require(0 <= getattr(self, name) <= 1, name, getattr(self, name), "a fraction from 0 to 1")
         for name in ("zipf", "tour_views", "away_per_day"):
-            _require(getattr(self, name) >= 0, name, getattr(self, name), "not below 0")
+            _require(getattr(self, name) >= 0, name, getattr(self, name), "at least 0")
         for name in ("things_per_hour", "again_after_s", "tour_every_s", "view_s", "away_s"):
             _require(getattr(self, name) > 0, name, getattr(self, name), "above 0")
         _require(0 <= self.again < 1, "again", self.again, "from 0 to below 1")

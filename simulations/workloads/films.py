@@ -88,7 +88,7 @@ def read(path: Path) -> Film:
         raise InvalidValue(f"{path}: {error.strerror or error}") from None
     except (ValueError, KeyError, TypeError, IndexError, EOFError, AttributeError, zipfile.BadZipFile):
         pass
-    raise InvalidValue(f"{path}: not a film that `edgecache-sim record` has written")
+    raise InvalidValue(f"{path}: not a video trace. Create one with `edgecache-sim record`.")
 
 
 def distance_bytes(distances: NDArray[np.float64]) -> NDArray[np.uint8]:

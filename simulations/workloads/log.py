@@ -54,7 +54,7 @@ def read_log(path: Path) -> Requests:
         device_ids.append(number)
         image_ids.append(image)
     if not times:
-        raise InvalidValue(f"{path}: there is no request in it")
+        raise InvalidValue(f"{path}: the file contains no requests")
     # Servers log slow responses out of order, and logs may have been concatenated.
     order = np.argsort(np.array(times, np.float64), kind="stable")
     try:
@@ -74,7 +74,7 @@ def _device(cell: str, known: dict[str, int]) -> int:
     """Return the index of the device named in `cell`, adding it to `known` if it is new."""
     name = cell.strip()
     if not name:
-        raise ValueError("there is no device")
+        raise ValueError("missing device")
     return known.setdefault(name, len(set(known.values())))
 
 
@@ -92,7 +92,7 @@ def _digest(cell: str, column: str) -> bytes:
     if (match := _DIGEST.fullmatch(name)) is not None:
         return bytes.fromhex(match[1])
     if not name:
-        raise ValueError("there is no image")
+        raise ValueError("missing image")
     if column in _DIGEST_COLUMNS:
-        raise ValueError(f"digest {cell[:80]!r} is not 64 hexadecimal digits: call the column image if it has names")
+        raise ValueError(f"digest {cell[:80]!r} is not 64 hexadecimal digits. For names, call the column image.")
     return sha256(name.encode(errors="surrogateescape")).digest()

@@ -98,10 +98,10 @@ def run(arguments: argparse.Namespace) -> int:
     if not 0 < arguments.minutes <= MINUTES_MAX:
         raise InvalidValue(f"--minutes {arguments.minutes:g}: expected more than 0 and at most {MINUTES_MAX:g}")
     if Path(arguments.source).is_dir():
-        raise InvalidValue(f"{arguments.source}: a folder has no steady rate; expected a film or a camera")
+        raise InvalidValue(f"{arguments.source}: a folder has no frame rate; expected a video file or a camera")
     out: Path = arguments.out
     if out.suffix != SUFFIX:
-        raise InvalidValue(f"{out}: a film ends in {SUFFIX}")
+        raise InvalidValue(f"{out}: a video trace must end in {SUFFIX}")
     check_writable(out)
     with progress_bar("record", quiet=arguments.quiet) as progress:
         trace, was_interrupted = asyncio.run(_recorded(arguments, progress))
@@ -109,7 +109,7 @@ def run(arguments: argparse.Namespace) -> int:
     limit = Limit()
     trace.shown(range(len(trace)), limit)
     reused = limit.stats.reused / len(trace)
-    print(f"{out}: {len(trace):,} frames, {trace.fps:.3g} a second, of which {reused:.0%} would be reused")
+    print(f"{out}: {len(trace):,} frames, {trace.fps:.3g} per second, of which {reused:.0%} would be reused")
     return 130 if was_interrupted else 0
 
 
@@ -142,7 +142,7 @@ async def record(
         await stream.begin()
         async for frame in frames:
             if stream.thumbnail is None:
-                raise InvalidValue(f"{frames.name}: frames of more than 8 bits are not compared")
+                raise InvalidValue(f"{frames.name}: frames with more than 8 bits per channel are not supported")
             first = frame.time if math.isnan(first) else first
             if frame.time - first > seconds or len(recorder) == FRAMES_MAX:
                 break
@@ -154,5 +154,5 @@ async def record(
     finally:
         frames.close()
     if len(recorder) < 2 or last <= first:
-        raise InvalidValue(f"{frames.name}: too few frames ({len(recorder)})")
+        raise InvalidValue(f"{frames.name}: too few frames ({len(recorder)}); at least 2 are required")
     return recorder.film((len(recorder) - 1) / (last - first)), was_interrupted

@@ -92,7 +92,7 @@ def numbered(*parts: NDArray[np.int64] | int) -> NDArray[np.int64]:
     bits = 63 - _PART_BITS * (len(parts) - 1)
     for part, limit in zip(parts, (2**bits, *[2**_PART_BITS] * (len(parts) - 1)), strict=True):
         if np.size(part) and not 0 <= np.min(part) <= np.max(part) < limit:
-            raise InvalidValue(f"more than {limit:,} things of one kind: two would get one number")
+            raise InvalidValue(f"more than {limit:,} items of one kind would cause ID collisions. Shrink the workload.")
     for part in parts[1:]:
         packed = packed * 2**_PART_BITS + part
     return packed

@@ -36,7 +36,7 @@ class Retail:
 
     def __post_init__(self) -> None:
         if not self.opens < self.closes:
-            raise InvalidValue(f"opens = {self.opens:g}, closes = {self.closes:g}: expected it to close after it opens")
+            raise InvalidValue(f"opens = {self.opens:g}, closes = {self.closes:g}: closes must be later than opens")
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
         """Generate requests starting at midnight, or at opening time if the run is shorter than a day."""

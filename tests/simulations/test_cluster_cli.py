@@ -111,31 +111,31 @@ def test_checking_that_a_file_can_be_written_keeps_it(tmp_path: Path) -> None:
         ("devices = 1025", "devices = 1025: expected 1 to 1024"),
         ("seed = -1", "seed = -1: expected 0 to 9007199254740991"),
         ('disk = "9000TiB"', "disk of 9895604649984000 bytes: at most 1125899906842624"),
-        ('scenario = ["retail"]', "there is no scenario ['retail']; choose from retail"),
-        ("devices = 2.5", "devices = 2.5: expected a whole number"),
+        ('scenario = ["retail"]', "unknown scenario ['retail']; choose from retail"),
+        ("devices = 2.5", "devices = 2.5: expected an integer"),
         ("hours = 0", "hours = 0: expected more than 0"),
         ("hours = nan", "hours = nan: expected more than 0"),
-        ("memory = 0", "memory = 0: a device without memory holds nothing"),
-        ('memory = "1KiB"', "memory of 1024 bytes: the features of one image have"),
-        ("memory = 1e9", "memory = 1000000000.0: expected a whole number"),
+        ("memory = 0", "memory = 0: expected a positive size such as 128MiB"),
+        ('memory = "1KiB"', "memory of 1024 bytes is too small: one entry needs"),
+        ("memory = 1e9", "memory = 1000000000.0: expected an integer"),
         ('memory = "lots"', "memory: 'lots': expected a size such as 512MiB or 4GiB"),
-        ('policy = "magic"', "there is no policy 'magic'; choose from fifo, lru"),
+        ('policy = "magic"', "unknown policy 'magic'; choose from fifo, lru"),
         (
             "[device]\nwheels = 4",
-            "a device has no number 'wheels'; choose from encode_ms, encode_watts, answer_ms, message_ms",
+            "unknown device measurement 'wheels'; choose from encode_ms, encode_watts, answer_ms, message_ms",
         ),
         ("[device]\nencode_ms = 0", "encode_ms = 0 of device rpi5: expected more than 0, at most 1e+06"),
         ("[device]\nencode_ms = nan", "encode_ms = nan of device rpi5: expected more than 0"),
         ('[device]\nencode_ms = "fast"', "encode_ms = 'fast': expected a number"),
-        ('device = "toaster"', "there is no device 'toaster'; choose from rpi4, rpi5"),
-        ('model = "eye"', "there is no model 'eye'; choose from clip-b32"),
-        ('link = "pigeon"', "there is no link 'pigeon'; choose from lan, loopback"),
-        ('faults = ["flood"]', "there is no fault 'flood'; choose from churn, partition"),
+        ('device = "toaster"', "unknown device 'toaster'; choose from rpi4, rpi5"),
+        ('model = "eye"', "unknown model 'eye'; choose from clip-b32"),
+        ('link = "pigeon"', "unknown link 'pigeon'; choose from lan, loopback"),
+        ('faults = ["flood"]', "unknown fault 'flood'; choose from churn, partition"),
         ('faults = "churn"', "faults = 'churn': expected a list of names"),
-        ('workload = "carnival"', "there is no workload 'carnival'; choose from retail"),
-        ("overlap = 2", "overlap = 2 of workload retail: expected a share from 0 to 1"),
-        ("colour = 3", "colour: no such setting; there are"),
-        ('scenario = "moon"', "there is no scenario 'moon'; choose from retail"),
+        ('workload = "carnival"', "unknown workload 'carnival'; choose from retail"),
+        ("overlap = 2", "overlap = 2 of workload retail: expected a fraction from 0 to 1"),
+        ("colour = 3", "colour: unknown setting; choose from"),
+        ('scenario = "moon"', "unknown scenario 'moon'; choose from retail"),
         ("devices = ", "shop.toml: "),
     ],
 )
@@ -153,14 +153,14 @@ def test_an_error_in_a_file_is_named(
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (["--scenario", "moon"], f"there is no scenario 'moon'; choose from {', '.join(SCENARIOS)}, or FILE.toml"),
+        (["--scenario", "moon"], f"unknown scenario 'moon'; choose from {', '.join(SCENARIOS)}, or FILE.toml"),
         (["--scenario", "nowhere.toml"], "nowhere.toml: No such file"),
         (["--scenario", "retail", "--devices", "-1"], "devices = -1: expected 1 to"),
         (["--scenario", "retail", "--hours", "1e-9"], "retail has no request within 1e-09 h"),
         (["--scenario", "retail", "--seed", "-1"], "seed = -1: expected 0 to"),
         (["--scenario", "retail", "--json", "nowhere/run.json"], "there is no directory nowhere"),
         (["--scenario", "retail", "--json", "/"], "/: cannot be written: Is a directory"),
-        (["--scenario", "retail", "--plot", "run.xyz"], "run.xyz: a picture ends in .png, .pdf, .svg"),
+        (["--scenario", "retail", "--plot", "run.xyz"], "run.xyz: a plot file must end in one of .png, .pdf, .svg"),
     ],
 )
 def test_wrong_usage_is_explained(arguments: list[str], reason: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -172,7 +172,7 @@ def test_an_empty_log_and_a_malformed_one_are_explained(tmp_path: Path, capsys: 
     log, scenario = tmp_path / "log.csv", tmp_path / "mine.toml"
     scenario.write_text(f'workload = "{log}"\ndevices = 2')
     for text, reason in (
-        ("", "there is no request in it"),
+        ("", "the file contains no requests"),
         (f"1,a,{'a' * 64}\nnoon,a,{'a' * 64}\n", "line 2: time 'noon' is not a number"),
     ):
         log.write_text(text)

@@ -165,7 +165,7 @@ async def test_an_encoder_that_fails_is_no_reason_to_give_up() -> None:
 @in_virtual_time
 async def test_what_is_no_image_is_refused_as_at_home() -> None:
     async with Cluster(2, encoder=devices(0.06, None)) as cluster:
-        with pytest.raises(UndecodableImage, match="an empty image"):
+        with pytest.raises(UndecodableImage, match="the image is empty"):
             await cluster.nodes[1].lookup.get(cluster.key(b""), b"")
 
 

@@ -46,17 +46,17 @@ def test_wrong_features_are_noticed_and_the_seed_is_named(
 
     monkeypatch.setattr(Lookup, "get", wrong)
     assert cli.main(["soak", "--seeds", "3", "--first", "11", "--minutes", "0.2", "--quiet"]) == 1
-    assert "an invariant is broken: " in (shown := capsys.readouterr().err)
+    assert "invariant violated: " in (shown := capsys.readouterr().err)
     assert "(seed 11)" in shown
 
 
 def test_a_call_that_hangs_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(soak, "DEADLINE_S", 0.02)  # less than an encode takes
-    with pytest.raises(InvariantBroken, match=r"did not end get within 0\.02 s"):
+    with pytest.raises(InvariantBroken, match=r"did not finish get within 0\.02 s"):
         soak.soak(1, 0.2)
 
 
 def test_the_command_prints_the_events(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert cli.main(["soak", "--seeds", "1", "--minutes", "0.2", "--quiet"]) == 0
-    assert "1 seeds of 0.2 virtual minutes, no invariant broken: " in capsys.readouterr().out
+    assert "1 seeds of 0.2 virtual minutes, no invariant violated: " in capsys.readouterr().out
     assert cli.main(["soak", "--seeds", "0"]) == 2

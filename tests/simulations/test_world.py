@@ -62,7 +62,7 @@ def test_a_helper_encodes_for_devices_that_cannot() -> None:
     assert sum(helper[tier] for tier in measure.TIERS) == 0  # it asks for nothing itself
     assert result["latency_ms"]["encoder"]["p50"] < 150
     assert result["joules"]["encoding"] == pytest.approx(result["encodes"] * 8 * 0.017, rel=1e-3)
-    with pytest.raises(InvalidValue, match="nobody encodes without a helper"):
+    with pytest.raises(InvalidValue, match="no_encoder requires a helper"):
         short("jetson", no_encoder=True, helper="none")
 
 
@@ -181,7 +181,7 @@ def test_the_faults_of_a_log_happen_while_it_lasts(tmp_path: Path) -> None:
 
 def test_a_hanging_answer_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(world, "DEADLINE_S", -100.0)
-    with pytest.raises(InvariantBroken, match=r"device . waited 0\.\d+ s for an answer"):
+    with pytest.raises(InvariantBroken, match=r"device . waited 0\.\d+ s for a response"):
         simulate(short("kiosks"))
 
 

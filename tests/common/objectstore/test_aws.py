@@ -153,5 +153,5 @@ async def test_a_bucket_in_another_region_is_found_there(s3: S3, caplog: pytest.
 
 async def test_a_bucket_in_an_unknown_region_is_an_error(s3: S3, monkeypatch: pytest.MonkeyPatch) -> None:
     s3.region = ""
-    with pytest.raises(ObjectStoreError, match="another region: AWS_REGION names it"):
+    with pytest.raises(ObjectStoreError, match="another region: set AWS_REGION"):
         await opened().put("a", b"features")

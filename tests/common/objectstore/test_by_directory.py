@@ -52,14 +52,14 @@ async def read(objects: Objects, name: str) -> bytes | None:
 
 @pytest.mark.parametrize("url", ["{}/nowhere", "{}/nowhere/at/all", "{}/nas/../nowhere/"])
 def test_a_directory_that_does_not_exist_is_refused_and_not_made(nas: Path, url: str) -> None:
-    with pytest.raises(InvalidValue, match=r"nowhere.* does not exist: make it, or mount what it is on"):
+    with pytest.raises(InvalidValue, match=r"nowhere.* does not exist. Create it or mount its volume."):
         open_objects("file://" + url.format(nas.parent))
     assert list(nas.parent.iterdir()) == [nas]
 
 
 def test_a_file_is_no_directory(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(InvalidValue, match="file is no directory"):
+    with pytest.raises(InvalidValue, match="file is not a directory"):
         opened(tmp_path / "file")
 
 
@@ -158,7 +158,7 @@ async def test_a_directory_that_can_only_be_read_is_read(
     objects = opened(nas)
     assert await read(objects, "packs/a") == b"features"
     assert await objects.size("packs/b") is None
-    assert caplog.text.count("cannot be written (Permission denied): its features are used") == 1
+    assert caplog.text.count("cannot be written (Permission denied); using it read-only") == 1
     (nas / "features").touch()  # so that nothing can be put below it
     with pytest.raises(AccessDenied):
         await objects.put("features/a", b"more")
@@ -168,7 +168,7 @@ async def test_a_directory_that_can_only_be_read_is_read(
 
 
 def test_a_new_directory_may_be_made_unless_a_disk_is_missing(nas: Path) -> None:
-    with pytest.raises(InvalidValue, match=f"{nas}/library does not exist, and {nas} is empty: mount what it is on"):
+    with pytest.raises(InvalidValue, match=f"{nas}/library does not exist, and {nas} is empty. Mount the volume"):
         open_objects(f"file://{nas}/library", may_make=True)
     (nas / "photos").mkdir()
     open_objects(f"file://{nas}/library/of/photos", may_make=True)

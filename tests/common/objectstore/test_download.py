@@ -54,7 +54,7 @@ async def test_a_download_ends_when_nothing_more_comes(objects: FaultyObjects) -
 async def test_a_store_that_hangs_is_given_up(objects: FaultyObjects, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "STALL_S", 0.01)
     objects.hangs = True
-    with pytest.raises(ObjectStoreError, match=r"nothing came for 0\.01 s"):
+    with pytest.raises(ObjectStoreError, match=r"no data received for 0\.01 s"):
         await download(objects, NAME, bytes_max=1 << 20)
     assert objects.count("open") == module.ATTEMPTS_MAX
 

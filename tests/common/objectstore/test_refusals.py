@@ -26,7 +26,7 @@ def connecting(cause: str) -> str:
         (answered("403 Forbidden", "RequestTimeTooSkewed", "…"), Kind.CREDENTIALS, "the clock of this device is wrong"),
         (answered("400 Bad Request", "ExpiredToken", "…"), Kind.CREDENTIALS, "the session token has expired"),
         (answered("404 Not Found", "NoSuchBucket", "…"), Kind.BUCKET, "there is no such bucket"),
-        (answered("503 Service Unavailable", "SlowDown", "…"), Kind.WEATHER, "it asks for fewer requests"),
+        (answered("503 Service Unavailable", "SlowDown", "…"), Kind.WEATHER, "the store is throttling requests"),
         (answered("403 Forbidden", "InvalidObjectState", "…"), Kind.ARCHIVED, "the object is archived"),
         (answered("403 Forbidden", "Quota", "Pay first\nRequestId:1"), Kind.RIGHT, "Quota: Pay first"),
         (answered("400 Bad Request", "EntityTooLarge", "It is"), Kind.WEATHER, "EntityTooLarge: It is"),
@@ -34,7 +34,7 @@ def connecting(cause: str) -> str:
         (
             f"{ASKED} - Received redirect without LOCATION, this normally indicates …",
             Kind.REGION,
-            "AWS_REGION names it",
+            "set AWS_REGION",
         ),
         (f"{ASKED} - Server returned non-2xx status code: 403 Forbidden: ", Kind.RIGHT, "HTTP status 403"),
         (f"{ASKED} - Server returned non-2xx status code: 400 Bad Request: ", Kind.CREDENTIALS, "HTTP status 400"),
@@ -51,7 +51,7 @@ def connecting(cause: str) -> str:
         (
             "Error performing PUT http://nowhere/latest/api/token in 1s - HTTP error: error sending request",
             Kind.CREDENTIALS,
-            "no credentials: none are in the environment, and this machine has no role",
+            "no credentials: none are set in the environment, and this machine has no instance role",
         ),
         (
             connecting('ConnectError("tcp connect error", Os { code: 111, message: "Connection refused" })'),
@@ -63,23 +63,27 @@ def connecting(cause: str) -> str:
             Kind.WEATHER,
             "http://nas:9000: its certificate is not trusted (UnknownIssuer): AWS_CA_BUNDLE",
         ),
-        (connecting("source: reqwest::Error { source: TimedOut }"), Kind.WEATHER, "http://nas:9000: no answer in time"),
+        (
+            connecting("source: reqwest::Error { source: TimedOut }"),
+            Kind.WEATHER,
+            "http://nas:9000: the request timed out",
+        ),
         (
             connecting("hyper::Error(\n    IncompleteMessage,\n)"),
             Kind.WEATHER,
-            "http://nas:9000: it broke off the connection",
+            "http://nas:9000: the connection closed unexpectedly",
         ),
         (
             "Generic S3 error: Error getting list response body: …\n\nDebug source:\n{ error: IncompleteBody }",
             Kind.WEATHER,
-            "the object store: it broke off the connection",
+            "the object store: the connection closed unexpectedly",
         ),
         (
             connecting("hyper::Error(\n    Parse(\n    Version,\n))"),
             Kind.WEATHER,
-            "what answers there is no object store",
+            "the server is not an object store",
         ),
-        ("Generic S3 error: Got invalid list response: no XML", Kind.WEATHER, "what answers there is no object store"),
+        ("Generic S3 error: Got invalid list response: no XML", Kind.WEATHER, "the server is not an object store"),
         ("Generic LocalFileSystem error: Unable to copy data\n\nDebug source: …", Kind.WEATHER, "Unable to copy data"),
     ],
 )

@@ -52,7 +52,7 @@ async def test_each_missing_right_is_logged_once(s3: S3, objects: Objects, caplo
         with pytest.raises(AccessDenied, match="s3:ListBucket is missing"):
             [name async for name in objects.list("packs/a/")]
     assert [record.getMessage() for record in caplog.records] == [
-        "the credentials for the cloud lack s3:ListBucket: features are kept there and found, except those in packs"
+        "the cloud credentials lack s3:ListBucket: reads and writes work, but features in packs cannot be found"
     ]
 
 

@@ -101,6 +101,6 @@ async def test_an_image_is_refused_if_too_many_wait() -> None:
     encoder = DeviceEncoder(FeatureModel(4, 8), 0.1)
     waiting = [asyncio.ensure_future(encoder.encode(b"%d" % number)) for number in range(WAITING_IMAGES_MAX)]
     await asyncio.sleep(0)
-    with pytest.raises(EncoderUnavailable, match="64 images wait already"):
+    with pytest.raises(EncoderUnavailable, match=r"queue is full \(64 images\)"):
         await encoder.encode(b"one more")
     await asyncio.gather(*waiting)

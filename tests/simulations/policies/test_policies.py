@@ -131,11 +131,11 @@ def test_quiet_prints_only_the_table(street: Path, capsys: pytest.CaptureFixture
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (["--policy", "clairvoyance"], "there is no policy 'clairvoyance'; choose from fifo, lru, lfu, lru-2"),
-        (["--size", "5"], "'5' is not a share above 0 % and up to 100 %, such as 5%"),
-        (["--size", "0%"], "'0%' is not a share"),
-        (["--size", "1%,nan%"], "'nan%' is not a share"),
-        (["--size", "101%"], "'101%' is not a share"),
+        (["--policy", "clairvoyance"], "unknown policy 'clairvoyance'; choose from fifo, lru, lfu, lru-2"),
+        (["--size", "5"], "'5' is not a percentage above 0% and up to 100%, such as 5%"),
+        (["--size", "0%"], "'0%' is not a percentage"),
+        (["--size", "1%,nan%"], "'nan%' is not a percentage"),
+        (["--size", "101%"], "'101%' is not a percentage"),
         (["--json", "nowhere/results.json"], "nowhere/results.json: there is no directory nowhere"),
     ],
 )
@@ -188,8 +188,8 @@ def test_policies_are_compared_at_the_size_for_an_lru_hit_ratio(
     lru, belady = json.loads(out.read_text())["results"]
     assert 0.5 <= lru["hit_ratio"] < 0.51 < belady["hit_ratio"]
     assert lru["size"] == belady["size"] == policies.lru_size(traces.read(street), 0.5)
-    assert "left out" not in capsys.readouterr().err
+    assert "skipped" not in capsys.readouterr().err
     assert cli.main(["policies", "--trace", str(street), "--lru-at", "99%"]) == 2
     errors = capsys.readouterr().err
-    assert "street left out" in errors
+    assert "street skipped" in errors
     assert "--lru-at 99" in errors

@@ -65,15 +65,15 @@ def test_entries_without_a_size_count_as_one(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        ("2,c", "size '' is not a whole number from 1 to 1000000000000000"),
+        ("2,c", "size '' is not an integer from 1 to 1000000000000000"),
         ("2,c,3,4", "'2,c,3,4' is not time,key[,size]"),
         ("noon,c,3", "time 'noon' is not a number"),
         ("nan,c,3", "time 'nan' is not a number"),
-        ("2,,3", "there is no key"),
-        ("2,c,0", "size '0' is not a whole number from 1 to 1000000000000000"),
-        ("2,c,-1", "size '-1' is not a whole number from 1 to 1000000000000000"),
-        ("2,c,1000000000000001", "size '1000000000000001' is not a whole number from 1 to 1000000000000000"),
-        ("2,c,many", "size 'many' is not a whole number from 1 to 1000000000000000"),
+        ("2,,3", "missing key"),
+        ("2,c,0", "size '0' is not an integer from 1 to 1000000000000000"),
+        ("2,c,-1", "size '-1' is not an integer from 1 to 1000000000000000"),
+        ("2,c,1000000000000001", "size '1000000000000001' is not an integer from 1 to 1000000000000000"),
+        ("2,c,many", "size 'many' is not an integer from 1 to 1000000000000000"),
     ],
 )
 def test_a_malformed_line_is_named(tmp_path: Path, line: str, reason: str) -> None:
@@ -86,12 +86,12 @@ def test_a_malformed_line_is_named(tmp_path: Path, line: str, reason: str) -> No
 @pytest.mark.parametrize(
     ("name", "content", "reason"),
     [
-        ("street.txt", b"", "there is no request in it"),
-        ("street.u64.gz", compressed(b"123456789"), "9 bytes are no whole number of 64-bit keys"),
-        ("street.u64.gz", compressed(b""), "there is no request in it"),
+        ("street.txt", b"", "the file contains no requests"),
+        ("street.u64.gz", compressed(b"123456789"), "9 bytes is not a whole number of 64-bit keys"),
+        ("street.u64.gz", compressed(b""), "the file contains no requests"),
         ("street.u64.gz", b"12345678", "Not a gzipped file (b'12')"),
         ("street.u64.gz", compressed(b"12345678")[:-9], "Compressed file ended before"),
-        ("street.csv", b"time,key\n", "there is no request in it"),
+        ("street.csv", b"time,key\n", "the file contains no requests"),
         ("street.csv", b"1,a\n\xff\xfe,b\n", r"line 2: time '\udcff\udcfe' is not a number"),
     ],
 )

@@ -53,7 +53,7 @@ def test_without_a_solution_the_report_says_why(monkeypatch: pytest.MonkeyPatch)
     assert len(found.tried) == len(plan.REPLICAS) * len(plan.UPLINKS)
     shown = plan.report(found, scenario, 80.0)
     assert "nothing up to 2048 MiB each keeps p95 below 80 ms" in shown
-    assert "encoding one takes 430 ms: no memory helps" in shown
+    assert "encoding one takes 430 ms: more memory will not help" in shown
 
 
 def test_every_seed_must_keep_the_promise(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,8 +113,8 @@ def test_a_log_gets_its_plan(tmp_path: Path, capsys: pytest.CaptureFixture[str])
         (["--p95-ms", "inf"], "--p95-ms inf: expected more than 0"),
         (["--p95-ms", "80", "--seeds", "0"], "--seeds 0: expected 1 to 100"),
         (["--p95-ms", "80", "--encode-ms", "-3"], "encode_ms = -3 of device rpi5: expected more than 0"),
-        (["--p95-ms", "80", "--profile", "toaster"], "there is no device 'toaster'"),
-        (["--p95-ms", "80", "--workload", "carnival"], "there is no workload 'carnival'"),
+        (["--p95-ms", "80", "--profile", "toaster"], "unknown device 'toaster'"),
+        (["--p95-ms", "80", "--workload", "carnival"], "unknown workload 'carnival'"),
         (["--p95-ms", "80", "--workload", "nowhere.csv"], "nowhere.csv: No such file"),
     ],
 )

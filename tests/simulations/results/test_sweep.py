@@ -184,7 +184,7 @@ def test_runs_that_differ_in_their_seed_alone_become_their_mean(grid: Path, tmp_
     table = report.sweep_table(rows)
     assert all(line.split("B")[1].split()[0] == "2" for line in table.splitlines()[2:])
     few = report.sweep_table(rows, most=1).splitlines()
-    assert "settings that no other beats" in few[0]
+    assert "configurations on the Pareto front" in few[0]
 
 
 @pytest.mark.skipif(importlib.util.find_spec("matplotlib") is None, reason="needs matplotlib")
@@ -211,13 +211,13 @@ def test_a_picture_has_a_panel_for_each_varying_setting(varied: list[str], panel
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("devices = 2", "there is no [grid] with lists of values"),
+        ("devices = 2", "expected a [grid] with lists of values"),
         ("[grid]\nmemory = '2MiB'", "grid.memory = '2MiB': expected a list of values"),
         ("[grid]\nmemory = []", "grid.memory = []: expected a list of values"),
-        ("[grid]\nmemory = ['2MiB', 0]", "memory = 0: a device without memory holds nothing"),
-        ("[grid]\npolicy = ['lru', 'luck']", "there is no policy 'luck'"),
-        ("scenario = 'moon'\n[grid]\ndevices = [1]", "there is no scenario 'moon'"),
-        (f"[grid]\nseed = {[*range(400)]}\nhours = {[*range(1, 300)]}", "119,600 combinations, at most 100,000"),
+        ("[grid]\nmemory = ['2MiB', 0]", "memory = 0: expected a positive size such as 128MiB"),
+        ("[grid]\npolicy = ['lru', 'luck']", "unknown policy 'luck'"),
+        ("scenario = 'moon'\n[grid]\ndevices = [1]", "unknown scenario 'moon'"),
+        (f"[grid]\nseed = {[*range(400)]}\nhours = {[*range(1, 300)]}", "119,600 combinations; the limit is 100,000"),
     ],
 )
 def test_a_wrong_grid_is_explained(tmp_path: Path, text: str, reason: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -234,11 +234,11 @@ def test_an_unwritable_result_is_an_error_before_the_first_run(
     (tmp_path / "accounts.csv").write_text("date,amount\n1,2\n")
     (tmp_path / "text.parquet").write_text("no parquet")
     for out, reason in (
-        ("out.txt", "results end in .csv or .parquet"),
-        ("nowhere/out.csv", "there is no directory"),
+        ("out.txt", "the output file must end in .csv or .parquet"),
+        ("nowhere/out.csv", "there is not a directory"),
         ("directory.csv", "directory.csv: cannot be written: Is a directory"),
-        ("accounts.csv", "not the results of this version's sweeps: there is no column 'name'"),
-        ("text.parquet", "text.parquet: not the results of a sweep"),
+        ("accounts.csv", "not a sweep result file of this version: missing column 'name'"),
+        ("text.parquet", "text.parquet: not a sweep result file"),
     ):
         assert cli.main(["sweep", str(grid), "--out", str(tmp_path / out)]) == 2
         assert reason in capsys.readouterr().err
@@ -247,9 +247,9 @@ def test_an_unwritable_result_is_an_error_before_the_first_run(
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (["--jobs", "0"], "'0' is not a whole number from 1 to 1024"),
-        (["--jobs", "-1"], "'-1' is not a whole number from 1 to 1024"),
-        (["--plot", "front.xyz"], "front.xyz: a picture ends in .png, .pdf, .svg"),
+        (["--jobs", "0"], "'0' is not an integer from 1 to 1024"),
+        (["--jobs", "-1"], "'-1' is not an integer from 1 to 1024"),
+        (["--plot", "front.xyz"], "front.xyz: a plot file must end in one of .png, .pdf, .svg"),
     ],
 )
 def test_wrong_usage_is_explained(
@@ -269,7 +269,7 @@ def test_wrong_usage_is_explained(
     [
         ("here", "--dask here: missing port number in address 'here'; expected tcp://HOST:PORT"),
         ("http://here:1", "--dask http://here:1: unknown address scheme 'http'"),
-        ("tcp://127.0.0.1:1", "--dask tcp://127.0.0.1:1: no scheduler answers there within 0.2 s"),
+        ("tcp://127.0.0.1:1", "--dask tcp://127.0.0.1:1: no response from the scheduler within 0.2 s"),
     ],
 )
 def test_a_missing_dask_cluster_is_an_error(

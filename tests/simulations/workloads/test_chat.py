@@ -49,5 +49,5 @@ def test_a_chat_that_returns_asks_for_its_pictures_again() -> None:
 
 
 def test_more_pictures_than_turns_are_refused() -> None:
-    with pytest.raises(InvalidValue, match="pictures = 6, turns = 5: a turn brings one picture at most"):
+    with pytest.raises(InvalidValue, match="pictures = 6, turns = 5: pictures must not exceed turns"):
         Chat(pictures=6)

@@ -121,7 +121,7 @@ def test_a_camera_is_turned_away_and_back() -> None:
     ("parameters", "reason"),
     [
         ({"cameras": 0}, "edge-vision: cameras is 0, but must be at least 1"),
-        ({"overlap": 1.5}, "edge-vision: overlap is 1.5, but must be a share from 0 to 1"),
+        ({"overlap": 1.5}, "edge-vision: overlap is 1.5, but must be a fraction from 0 to 1"),
         ({"again": 1.0}, "edge-vision: again is 1, but must be from 0 to below 1"),
         ({"view_s": 0.0}, "edge-vision: view_s is 0, but must be above 0"),
         ({"tour_every_s": 60.0}, "edge-vision: tour_every_s is 60, but must be no shorter than the tour, 300 s"),

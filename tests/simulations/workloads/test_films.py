@@ -68,13 +68,13 @@ def test_what_is_no_film_is_refused(tmp_path: Path, capsys: pytest.CaptureFixtur
     (tmp_path / "text.npz").write_text("a film")
     np.savez(tmp_path / "other.npz", fps=5, distances=np.zeros((3, 2), np.uint8), lost=np.zeros((2, 2), np.uint8))
     for name in ("text.npz", "other.npz"):
-        with pytest.raises(InvalidValue, match=f"{name}: not a film that `edgecache-sim record` has written"):
+        with pytest.raises(InvalidValue, match=f"{name}: not a video trace. Create one with `edgecache-sim record`."):
             films.read(tmp_path / name)
     with pytest.raises(InvalidValue, match=r"none\.npz: No such file or directory"):
         films.read(tmp_path / "none.npz")
     assert cli.main(["record", "camera.mp4", "--out", "camera.mp4"]) == 2
-    assert capsys.readouterr().err == "edgecache-sim: camera.mp4: a film ends in .npz\n"
+    assert capsys.readouterr().err == "edgecache-sim: camera.mp4: a video trace must end in .npz\n"
     assert cli.main(["record", str(tmp_path), "--out", "camera.npz"]) == 2
-    assert "a folder has no steady rate; expected a film or a camera" in capsys.readouterr().err
+    assert "a folder has no frame rate; expected a video file or a camera" in capsys.readouterr().err
     assert cli.main(["record", "camera.mp4", "--out", "camera.npz", "--minutes", "nan"]) == 2
     assert "--minutes nan: expected more than 0 and at most 1440" in capsys.readouterr().err

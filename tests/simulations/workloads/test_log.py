@@ -46,7 +46,7 @@ def test_a_missing_log_and_a_workbook_are_named(tmp_path: Path) -> None:
     with pytest.raises(InvalidValue, match="No such file"):
         read_log(path)
     path.write_bytes(b"PK\x03\x04 and more")
-    with pytest.raises(InvalidValue, match="a workbook or an archive: save the table as CSV"):
+    with pytest.raises(InvalidValue, match=r"a workbook or ZIP archive cannot be read. Save the table as CSV."):
         read_log(path)
 
 
@@ -130,26 +130,29 @@ def test_the_heading_names_the_columns(tmp_path: Path) -> None:
         (f"1,cam,{A}\nnan,cam,{A}\n", "line 2: time 'nan' is not a number"),
         (f"1,cam,{A}\n2026-01-01,cam,{A}\n", "line 2: time '2026-01-01' is not a number"),
         (f"1e300,cam,{A}\n", "line 1: time '1e300' is not a number of seconds"),
-        (f"1,,{A}\n", "line 1: there is no device"),
+        (f"1,,{A}\n", "line 1: missing device"),
         (f"1,cam,{A}\n2,cam,{'x' * 200_000}\n", "line 2: field larger than field limit"),
         ("1,cam,cafe\n", "line 1: digest 'cafe' is not 64 hexadecimal digits"),
-        (f"1,cam,{A},-3\n", "line 1: bytes '-3' is not a whole number from 1 to 9999999999"),
-        (f"1,cam,{A},0\n", "line 1: bytes '0' is not a whole number from 1 to 9999999999"),
-        (f"1,cam,{A},{10**10}\n", "line 1: bytes '10000000000' is not a whole number from 1 to 9999999999"),
-        ("", "there is no request in it"),
-        ("time,device,digest\n", "there is no request in it"),
+        (f"1,cam,{A},-3\n", "line 1: bytes '-3' is not an integer from 1 to 9999999999"),
+        (f"1,cam,{A},0\n", "line 1: bytes '0' is not an integer from 1 to 9999999999"),
+        (f"1,cam,{A},{10**10}\n", "line 1: bytes '10000000000' is not an integer from 1 to 9999999999"),
+        ("", "the file contains no requests"),
+        ("time,device,digest\n", "the file contains no requests"),
         (
             log(lambda second: f"{1797584400 + second:.5E}"),
-            r"line 2: time '1.79758E\+09' has lost its seconds: a spreads",
+            r"line 2: time '1.79758E\+09' has lost its seconds to spreadsheet rounding",
         ),
-        (log(lambda _: "1797580000"), "from line 2: all times end in 000: a spreadsheet has rounded them"),
+        (
+            log(lambda _: "1797580000"),
+            "from line 2: all times end in 000, so a spreadsheet has rounded them. Export all digits.",
+        ),
         (
             log(lambda second: f"{day(second):.2f}"),
-            "from line 2: times may be seconds, or days as .* name the column time_s",
+            "from line 2: times may be seconds or .* spreadsheet days. Name the column time_s",
         ),
         (
             log(lambda _: "2026-12-18 09:00"),
-            "line 2: time '2026-12-18 09:00' has no seconds: give them to the column",
+            "line 2: time '2026-12-18 09:00' has no seconds. Format the column with seconds",
         ),
         (
             log(lambda _: "01/02/2026 09:00"),
@@ -160,14 +163,14 @@ def test_the_heading_names_the_columns(tmp_path: Path) -> None:
             "line 2: time '1,000' may be 1.000 or 1000",
         ),
         (log(str).replace(",512", ",120.000"), "line 2: bytes '120.000' may be 120.000 or 120000"),
-        (log(str).replace("0.0,", "0,0,"), "line 2: '0,0,till-0,.*' is not the 4 cells of the heading"),
-        (log(str, heading="time,device,what,bytes"), "there is no column digest; it has time, device, what, bytes"),
+        (log(str).replace("0.0,", "0,0,"), "line 2: '0,0,till-0,.*' is not the 4 cells of the header"),
+        (log(str, heading="time,device,what,bytes"), "missing column digest; it has time, device, what, bytes"),
         (
             log(str, ";", heading="Zeit,Kasse,Bild,Bytes"),
-            r"its heading is 'Zeit;Kasse;Bild;Bytes': call the columns time,device,image\[,bytes\]",
+            r"unrecognized header 'Zeit;Kasse;Bild;Bytes'; name the columns time,device,image\[,bytes\]",
         ),
         (log(str, heading="time,device,digest,time"), "2 columns are called time"),
-        (log(lambda second: 5e12 + second), "from line 2: times from 5e.12 to 5e.12 have no unit that fits"),
+        (log(lambda second: 5e12 + second), "from line 2: times from 5e.12 to 5e.12 fit no known unit"),
     ],
 )
 def test_a_wrong_line_is_named(tmp_path: Path, text: str, reason: str) -> None:
@@ -209,7 +212,7 @@ def test_a_web_servers_log_has_the_pictures_that_were_got(tmp_path: Path, site: 
     assert requests.sizes.tolist() == [512, 7]
     assert requests.digest(0) == sha256(b"/a.jpg?w=300").digest()
     path.write_text(WEB.splitlines()[1])
-    with pytest.raises(InvalidValue, match="nobody gets a picture in it"):
+    with pytest.raises(InvalidValue, match="no image requests found"):
         read_log(path)
 
 
@@ -228,8 +231,8 @@ def test_json_lines_name_a_picture_as_they_like(tmp_path: Path) -> None:
         assert requests.sizes is not None
         assert requests.sizes.tolist() == [512, 0]
     for text, reason in (
-        (lines[0], "there is no column time; it has level, msg"),
-        (lines[1] + "\n{", r"line 2: '{' is no JSON object: jq -c '\.\[\]' FILE writes one a line"),
+        (lines[0], "missing column time; it has level, msg"),
+        (lines[1] + "\n{", r"line 2: '{' is not a JSON object. Convert with: jq -c '\.\[\]' FILE"),
     ):
         with pytest.raises(InvalidValue, match=reason):
             read_log(written(tmp_path, text))
@@ -259,7 +262,7 @@ def test_parquet_is_read_as_csv_is(tmp_path: Path) -> None:
     with pytest.raises(InvalidValue, match="line 2: digest 'b' is not 64"):
         read_log(path)
     parquet.write_table(pyarrow.table({"time": [2.0]}), path)
-    with pytest.raises(InvalidValue, match="there is no column device; it has time"):
+    with pytest.raises(InvalidValue, match="missing column device; it has time"):
         read_log(path)
     path.write_bytes(b"no parquet")
     with pytest.raises(InvalidValue, match=r"log\.parquet"):

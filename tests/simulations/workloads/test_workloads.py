@@ -91,7 +91,7 @@ def test_a_camera_asks_anew_only_where_the_reuse_rule_has_a_frame_encoded() -> N
 def test_no_two_things_get_one_number() -> None:
     most = 2**26 - 1
     assert len(set(numbered(1, np.array([0, most, 0, most]), np.array([0, 0, most, most])).tolist())) == 4
-    with pytest.raises(InvalidValue, match="more than 67,108,864 things of one kind"):
+    with pytest.raises(InvalidValue, match="more than 67,108,864 items of one kind"):
         numbered(1, 0, np.array([most + 1]))
 
 
@@ -103,9 +103,9 @@ def test_invented_digests_differ() -> None:
 @pytest.mark.parametrize(
     ("name", "parameters", "reason"),
     [
-        ("carnival", {}, "there is no workload 'carnival'; choose from retail, warehouse, street"),
+        ("carnival", {}, "unknown workload 'carnival'; choose from retail, warehouse, street"),
         ("retail", {"shelves": 3}, "workload retail has no parameter 'shelves'; choose from per_hour, overlap"),
-        ("retail", {"overlap": 1.5}, "overlap = 1.5 of workload retail: expected a share from 0 to 1"),
+        ("retail", {"overlap": 1.5}, "overlap = 1.5 of workload retail: expected a fraction from 0 to 1"),
         ("retail", {"per_hour": 0}, "per_hour = 0 of workload retail: expected a number above 0"),
         (
             "retail",
@@ -119,11 +119,11 @@ def test_invented_digests_differ() -> None:
         ),
         ("retail", {"products": 2**21}, "products = 2097152 of workload retail: expected a number above 0 to 1048576"),
         ("retail", {"opens": 25}, "opens = 25 of workload retail: expected a number from 0 to 24"),
-        ("retail", {"opens": 20, "closes": 6}, "opens = 20, closes = 6: expected it to close after it opens"),
+        ("retail", {"opens": 20, "closes": 6}, "opens = 20, closes = 6: closes must be later than opens"),
         ("flash-crowd", {"crowd_factor": 0.5}, "crowd_factor = 0.5: expected 1 or more"),
         ("drones", {"pause_s": -1200}, "pause_s = -1200 of workload drones: expected a number from 0 to 1048576"),
         ("retail", {"products": "many"}, "products = 'many' of workload retail: expected a number such as 3000"),
-        ("video", {"film": 3}, "film = 3 of workload video: expected the name of a file"),
+        ("video", {"film": 3}, "film = 3 of workload video: expected a file name"),
         ("video", {"film": "nowhere.npz"}, "nowhere.npz: No such file or directory"),
         ("video", {"promise": 0}, "promise = 0 of workload video: expected a number above 0 to 1"),
         ("retail", {"products": 2.5}, "products = 2.5 of workload retail: expected a number such as 3000"),
