@@ -1,4 +1,4 @@
-"""Real nodes on virtual time, as users of a cluster see them."""
+"""End-to-end cluster behavior of real nodes on virtual time."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def copies(cluster: Cluster, key: FeatureKey, *, without: int | None = None) -> 
 
 
 @in_virtual_time
-async def test_a_new_node_exchanges_calls_with_few_others() -> None:
+async def test_new_node_contacts_few_peers() -> None:
     async with Cluster(60) as cluster:
         dialled = sum(node.counters()["peer_connections"] for node in cluster.nodes) // 2
         assert dialled < 60 * 12  # of the 59 others that each has met
@@ -48,7 +48,7 @@ async def test_a_new_node_exchanges_calls_with_few_others() -> None:
 
 
 @in_virtual_time
-async def test_every_node_answers_by_hash_after_one_encode() -> None:
+async def test_every_node_serves_by_digest_after_one_encode() -> None:
     async with Cluster(5) as cluster:
         for image in IMAGES:
             made = await encoded_on(cluster.nodes[0], cluster, image)
@@ -62,7 +62,7 @@ async def test_every_node_answers_by_hash_after_one_encode() -> None:
 
 
 @in_virtual_time
-async def test_an_answer_from_a_peer_is_kept_in_memory() -> None:
+async def test_peer_hit_is_cached_in_memory() -> None:
     async with Cluster(4, copies=1) as cluster:
         key = (await encoded_on(cluster.nodes[0], cluster, IMAGES[0])).payload.key
         asker = next(node for node in cluster.nodes if key.packed not in node.store)
@@ -75,7 +75,7 @@ async def test_an_answer_from_a_peer_is_kept_in_memory() -> None:
 
 
 @in_virtual_time
-async def test_features_that_nobody_holds_are_none_and_no_error() -> None:
+async def test_miss_returns_none() -> None:
     async with Cluster(3) as cluster:
         assert await cluster.nodes[0].lookup.get(cluster.key(b"never seen")) is None
         assert cluster.nodes[0].stats.misses == 1
@@ -92,7 +92,7 @@ async def test_a_hundred_requests_for_one_image_cost_one_encode() -> None:
 
 
 @in_virtual_time
-async def test_a_caller_that_gives_up_does_not_stop_others() -> None:
+async def test_canceled_caller_does_not_affect_others() -> None:
     async with Cluster(2) as cluster:
         impatient = asyncio.ensure_future(encoded_on(cluster.nodes[0], cluster, IMAGES[0]))
         patient = asyncio.ensure_future(encoded_on(cluster.nodes[0], cluster, IMAGES[0]))
@@ -102,7 +102,7 @@ async def test_a_caller_that_gives_up_does_not_stop_others() -> None:
 
 
 @in_virtual_time
-async def test_a_local_request_asks_nobody() -> None:
+async def test_local_request_contacts_no_peers() -> None:
     async with Cluster(3, copies=1) as cluster:
         key = (await encoded_on(cluster.nodes[0], cluster, IMAGES[0])).payload.key
         asker = next(node for node in cluster.nodes if key.packed not in node.store)
@@ -110,7 +110,7 @@ async def test_a_local_request_asks_nobody() -> None:
 
 
 @in_virtual_time
-async def test_features_below_the_wanted_fidelity_are_made_again() -> None:
+async def test_low_fidelity_features_are_reencoded() -> None:
     async with Cluster(2) as cluster:
         coarse = await encoded_on(cluster.nodes[0], cluster, IMAGES[0])
         key = coarse.payload.key
@@ -121,7 +121,7 @@ async def test_features_below_the_wanted_fidelity_are_made_again() -> None:
 
 
 @in_virtual_time
-async def test_a_batch_lacks_only_features_that_nobody_holds() -> None:
+async def test_batch_omits_only_cluster_wide_misses() -> None:
     async with Cluster(5, copies=1) as cluster:
         for number, image in enumerate(IMAGES):
             await encoded_on(cluster.nodes[number % 5], cluster, image)
@@ -135,7 +135,7 @@ async def test_a_batch_lacks_only_features_that_nobody_holds() -> None:
 
 
 @in_virtual_time
-async def test_a_batch_skips_copies_below_the_wanted_fidelity() -> None:
+async def test_batch_skips_low_fidelity_replicas() -> None:
     async with Cluster(3, copies=1) as cluster:
         coarse = await encoded_on(cluster.nodes[0], cluster, IMAGES[0])
         key = coarse.payload.key
@@ -150,7 +150,7 @@ async def test_a_batch_skips_copies_below_the_wanted_fidelity() -> None:
 
 
 @in_virtual_time
-async def test_a_users_encoder_is_known_to_all_before_its_first_acknowledgement() -> None:
+async def test_external_encoder_propagates_before_first_ack() -> None:
     async with Cluster(5) as cluster:
         mine = EncoderIdentity.declared("mine", "1")
         await cluster.nodes[0].introduce(mine)
@@ -212,7 +212,7 @@ def made_elsewhere(image: bytes, value: float, version: str = "1") -> payloads.P
 
 
 @in_virtual_time
-async def test_a_users_own_features_are_shared_without_an_encoder() -> None:
+async def test_external_features_are_shared_without_encoder() -> None:
     async with Cluster(4, encoder=lambda index: None) as cluster:
         given = made_elsewhere(IMAGES[0], 1.5)
         assert (await cluster.nodes[0].lookup.put(given)).copies >= 2
@@ -240,7 +240,7 @@ async def test_a_second_put_replaces_old_features_on_every_node() -> None:
 
 
 @in_virtual_time
-async def test_features_forgotten_on_one_node_are_gone_on_all() -> None:
+async def test_delete_propagates_to_all_nodes() -> None:
     async with Cluster(4) as cluster:
         key = (await encoded_on(cluster.nodes[0], cluster, IMAGES[0])).payload.key
         for node in cluster.nodes:
@@ -251,7 +251,7 @@ async def test_features_forgotten_on_one_node_are_gone_on_all() -> None:
 
 
 @in_virtual_time
-async def test_an_image_forgotten_during_its_encode_is_not_kept() -> None:
+async def test_image_deleted_during_encode_is_not_stored() -> None:
     async with Cluster(3) as cluster:
         encoding = asyncio.ensure_future(encoded_on(cluster.nodes[0], cluster, IMAGES[0]))
         await asyncio.sleep(0.03)
@@ -294,7 +294,7 @@ async def test_an_invalidation_reaches_a_node_that_was_cut_off() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_after_a_kill_all_acknowledged_features_are_answered(seed: int) -> None:
+def test_acknowledged_features_survive_node_crash(seed: int) -> None:
     @in_virtual_time
     async def story() -> None:
         async with Cluster(5, seed=seed) as cluster:
@@ -330,7 +330,7 @@ async def test_a_hanging_member_costs_one_short_wait() -> None:
 
 
 @in_virtual_time
-async def test_a_put_leaves_two_copies_although_a_member_hangs() -> None:
+async def test_put_creates_two_replicas_despite_hung_member() -> None:
     async with Cluster(5) as cluster:
         cluster.network.freeze("n1")
         for image in IMAGES[:10]:
@@ -339,7 +339,7 @@ async def test_a_put_leaves_two_copies_although_a_member_hangs() -> None:
 
 
 @in_virtual_time
-async def test_a_leaving_node_hands_over_its_sole_copies() -> None:
+async def test_leaving_node_hands_off_unreplicated_entries() -> None:
     async with Cluster(4, copies=1) as cluster:
         made = [await encoded_on(cluster.nodes[0], cluster, image) for image in IMAGES]
         for leaving in (0, 1):
@@ -361,7 +361,7 @@ async def test_a_restarted_node_is_back_within_seconds() -> None:
 
 
 @in_virtual_time
-async def test_two_halves_find_each_other_again() -> None:
+async def test_cluster_merges_after_partition() -> None:
     async with Cluster(5) as cluster:
         for left in ("n0", "n1"):
             for right in ("n2", "n3", "n4"):
@@ -376,7 +376,7 @@ async def test_two_halves_find_each_other_again() -> None:
 
 
 @in_virtual_time
-async def test_two_halves_find_each_other_after_hours_without_an_announcement() -> None:
+async def test_cluster_merges_after_long_partition_without_mdns() -> None:
     async with Cluster(4) as cluster:
         for left in ("n0", "n1"):
             for right in ("n2", "n3"):
@@ -388,7 +388,7 @@ async def test_two_halves_find_each_other_after_hours_without_an_announcement() 
 
 
 @in_virtual_time
-async def test_without_announcements_members_meet_through_others() -> None:
+async def test_members_discover_each_other_through_peers() -> None:
     async with Cluster(1) as cluster:
         for _ in range(3):
             await cluster.join(discovery=False, seeds=[("n0", 7441)])
@@ -396,7 +396,7 @@ async def test_without_announcements_members_meet_through_others() -> None:
 
 
 @in_virtual_time
-async def test_of_two_nodes_with_one_id_the_newer_gets_the_error() -> None:
+async def test_newer_node_reports_duplicate_id() -> None:
     async with Cluster(2) as cluster:
         clone = await cluster.join(node_id=cluster.nodes[0].id)
         await cluster.until(clone.twin.is_set)

@@ -1,4 +1,4 @@
-"""`edgecache-sim cluster`: from the command line to a table, JSON and a picture."""
+"""The `edgecache-sim cluster` command and its report, JSON and plot output."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ def test_the_table_lists_each_hour_of_a_longer_run(capsys: pytest.CaptureFixture
     assert [line.split()[0] for line in shown[-2:]] == ["0", "1"]
 
 
-def test_intended_failures_are_not_logged(capfd: pytest.CaptureFixture[str]) -> None:
+def test_injected_failures_are_not_logged(capfd: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["cluster", "--scenario", "cloud-outage", *SHORT]) == 0
     assert capfd.readouterr().err == ""
 
 
 @pytest.mark.skipif(importlib.util.find_spec("matplotlib") is None, reason="needs matplotlib")
-def test_a_picture_is_drawn(tmp_path: Path) -> None:
+def test_plot_is_saved(tmp_path: Path) -> None:
     path = tmp_path / "run.png"
     assert cli.main(["cluster", "--scenario", "kiosks", *SHORT, "--plot", str(path)]) == 0
     assert path.read_bytes().startswith(b"\x89PNG")
@@ -79,7 +79,7 @@ def test_the_same_day_is_simulated_on_other_hardware(capsys: pytest.CaptureFixtu
     assert "memory: 'lots': expected a size such as 512MiB" in capsys.readouterr().err
 
 
-def test_a_file_is_a_scenario(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_scenario_loads_from_toml(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "shop.toml"
     path.write_text(
         'scenario = "kiosks"\ndevices = 2\nhours = 0.1\nmemory = "8MiB"\npolicy = "s3-fifo"\nlink = "lan"\n'
@@ -89,13 +89,13 @@ def test_a_file_is_a_scenario(tmp_path: Path, capsys: pytest.CaptureFixture[str]
     assert capsys.readouterr().out.startswith("shop: 2 × x86-mini-pc, 8 MiB each, vit-b16, lan, 0.1 h, s3-fifo")
 
 
-def test_a_parameter_may_stand_before_its_workload(tmp_path: Path) -> None:
+def test_parameter_may_precede_workload_key(tmp_path: Path) -> None:
     path = tmp_path / "shop.toml"
     path.write_text('overlap = 0.9\n[workload]\nkind = "kiosks"\ncatalogue = 50\n')
     assert scenario_named(str(path), {}).parameters == {"overlap": 0.9, "catalogue": 50}
 
 
-def test_checking_that_a_file_can_be_written_keeps_it(tmp_path: Path) -> None:
+def test_writability_check_preserves_existing_file(tmp_path: Path) -> None:
     there, new = tmp_path / "there.json", tmp_path / "new.json"
     there.write_text("{}")
     outputs.check_writable(there)
@@ -139,7 +139,7 @@ def test_checking_that_a_file_can_be_written_keeps_it(tmp_path: Path) -> None:
         ("devices = ", "shop.toml: "),
     ],
 )
-def test_an_error_in_a_file_is_named(
+def test_invalid_scenario_file_is_reported(
     tmp_path: Path, text: str, reason: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "shop.toml"

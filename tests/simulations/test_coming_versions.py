@@ -1,4 +1,4 @@
-"""A new version of an encoder that nodes run becomes current when the first node runs it, and a mistyped one never."""
+"""A pending encoder version becomes current only when a node starts running it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def upgrade(cluster: Cluster, index: int) -> None:
 
 
 @in_virtual_time
-async def test_a_mistyped_version_costs_nothing() -> None:
+async def test_mistyped_version_invalidates_nothing() -> None:
     async with Cluster(3) as cluster:
         for image in IMAGES:
             await cluster.nodes[0].lookup.get(cluster.key(image), image)
@@ -44,7 +44,7 @@ async def test_a_mistyped_version_costs_nothing() -> None:
 
 
 @in_virtual_time
-async def test_the_first_node_that_runs_a_coming_version_makes_it_current_everywhere() -> None:
+async def test_pending_version_activates_when_first_node_runs_it() -> None:
     async with Cluster(4) as cluster:
         await cluster.nodes[0].lookup.get(cluster.key(IMAGES[0]), IMAGES[0])
         cluster.network.cut("n0", "n3")
@@ -62,7 +62,7 @@ async def test_the_first_node_that_runs_a_coming_version_makes_it_current_everyw
 
 
 @in_virtual_time
-async def test_during_an_announced_upgrade_every_node_answers_new_images() -> None:
+async def test_all_nodes_serve_new_images_during_announced_upgrade() -> None:
     async with Cluster(3) as cluster:
         await cluster.nodes[0].invalidate(OLD.name, "2")
         await upgrade(cluster, 0)
@@ -74,7 +74,7 @@ async def test_during_an_announced_upgrade_every_node_answers_new_images() -> No
 
 
 @in_virtual_time
-async def test_a_version_that_a_node_runs_already_or_that_must_be_now_is_current_at_once() -> None:
+async def test_running_or_forced_version_activates_immediately() -> None:
     async with Cluster(3) as cluster:
         await upgrade(cluster, 2)
         await cluster.until(cluster.has_met)
@@ -84,7 +84,7 @@ async def test_a_version_that_a_node_runs_already_or_that_must_be_now_is_current
 
 
 @in_virtual_time
-async def test_a_version_of_which_only_features_are_left_is_not_run() -> None:
+async def test_stored_features_do_not_make_a_version_count_as_running() -> None:
     async with Cluster(2) as cluster:
         await cluster.nodes[0].lookup.get(cluster.key(IMAGES[0]), IMAGES[0])
         for index in range(2):
@@ -96,7 +96,7 @@ async def test_a_version_of_which_only_features_are_left_is_not_run() -> None:
         assert currents(cluster) == {None}
 
 
-def test_the_log_of_every_node_names_who_asked(caplog: pytest.LogCaptureFixture) -> None:
+def test_every_node_logs_the_requester(caplog: pytest.LogCaptureFixture) -> None:
     @in_virtual_time
     async def story() -> None:
         async with Cluster(3) as cluster:
@@ -112,7 +112,7 @@ def test_the_log_of_every_node_names_who_asked(caplog: pytest.LogCaptureFixture)
         assert len([line for line in lines if f"requested by {asker} at n0" in line]) == 3, lines
 
 
-def test_a_users_encoder_changes_at_once() -> None:
+def test_external_encoder_version_changes_immediately() -> None:
     @in_virtual_time
     async def story() -> None:
         async with Cluster(2) as cluster:

@@ -1,4 +1,4 @@
-"""After an upgrade, old features answer through a map until the new ones are encoded."""
+"""After an upgrade, converted old features are served until the image is encoded again."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def is_true(found: FoundFeatures | None, image: bytes) -> bool:
 
 
 @in_virtual_time
-async def test_old_features_answer_by_hash_and_are_not_kept() -> None:
+async def test_converted_features_are_served_by_digest_but_not_stored() -> None:
     device = Device([map_of()])
     async with device.cluster:
         await device.filled()
@@ -106,7 +106,7 @@ async def test_old_features_answer_by_hash_and_are_not_kept() -> None:
 
 
 @in_virtual_time
-async def test_without_a_good_map_old_features_do_not_answer() -> None:
+async def test_old_features_are_not_served_without_good_conversion() -> None:
     for conversions, fidelity in (([], -1.0), ([map_of()], 0.98), ([map_of(0.9)], 0.95)):
         device = Device(conversions)
         async with device.cluster:
@@ -120,7 +120,7 @@ async def test_without_a_good_map_old_features_do_not_answer() -> None:
 
 
 @pytest.mark.parametrize("with_image", [True, False])
-def test_a_second_request_is_encoded_at_once(with_image: bool) -> None:
+def test_second_request_triggers_immediate_encode(with_image: bool) -> None:
     @in_virtual_time
     async def story() -> None:
         device = Device([map_of()])
@@ -144,7 +144,7 @@ def test_a_second_request_is_encoded_at_once(with_image: bool) -> None:
 
 
 @in_virtual_time
-async def test_an_idle_encoder_replaces_stand_ins_the_latest_first() -> None:
+async def test_idle_encoder_replaces_newest_conversions_first() -> None:
     device = Device([map_of()])
     async with device.cluster:
         await device.filled()
@@ -166,7 +166,7 @@ async def test_an_idle_encoder_replaces_stand_ins_the_latest_first() -> None:
 
 
 @in_virtual_time
-async def test_a_stand_in_is_not_shared_and_settles_no_lease() -> None:
+async def test_converted_result_is_not_shared_and_completes_no_lease() -> None:
     device = Device([map_of()], size=3)
     async with device.cluster as cluster:
         await device.filled()
@@ -189,7 +189,7 @@ async def test_a_stand_in_is_not_shared_and_settles_no_lease() -> None:
 
 
 @in_virtual_time
-async def test_removed_features_do_not_stand_in() -> None:
+async def test_deleted_features_are_not_converted() -> None:
     device = Device([map_of()])
     async with device.cluster:
         await device.filled()
@@ -201,7 +201,7 @@ async def test_removed_features_do_not_stand_in() -> None:
 
 
 @in_virtual_time
-async def test_old_features_on_disk_stand_in_too() -> None:
+async def test_old_features_on_disk_are_converted() -> None:
     device = Device([map_of()], has_disk=True)
     async with device.cluster as cluster:
         await device.filled()
@@ -222,7 +222,7 @@ async def test_old_features_on_disk_stand_in_too() -> None:
 
 
 @in_virtual_time
-async def test_a_caller_can_insist_on_real_features() -> None:
+async def test_caller_can_opt_out_of_conversion() -> None:
     device = Device([map_of()])
     async with device.cluster:
         await device.filled()

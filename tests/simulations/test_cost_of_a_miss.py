@@ -1,4 +1,4 @@
-"""Memory's policy gets the time that each entry took to obtain, which a miss would cost again."""
+"""The eviction policy receives each entry's miss cost: the time that it took to obtain."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Heard(LRU[bytes]):
 
 
 @in_virtual_time
-async def test_features_cost_their_encode_or_their_transfer() -> None:
+async def test_miss_cost_is_encode_or_transfer_time() -> None:
     heard = [Heard(), Heard(), Heard()]
     model = FeatureModel(4, 16)
     async with Cluster(

@@ -1,4 +1,4 @@
-"""Real nodes on virtual time: a member encodes what another one cannot, or would take much longer for."""
+"""Nodes with a slow encoder, or none, delegate encoding to their peers."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def let_know(cluster: Cluster, *indices: int) -> None:
 
 
 @in_virtual_time
-async def test_a_node_without_an_encoder_has_its_first_image_encoded_by_its_neighbour() -> None:
+async def test_node_without_encoder_delegates_first_image() -> None:
     async with Cluster(2, encoder=devices(0.06, None)) as cluster:
         found = await put(cluster, 1)
         assert (found.source, found.node) == (Source.ENCODER, "n0")
@@ -63,14 +63,14 @@ async def test_a_node_without_an_encoder_has_its_first_image_encoded_by_its_neig
 
 
 @in_virtual_time
-async def test_the_quickest_member_gets_the_image() -> None:
+async def test_fastest_member_is_chosen() -> None:
     async with Cluster(4, encoder=devices(None, 0.5, 0.02, 0.1)) as cluster:
         await let_know(cluster, 1, 2, 3)
         assert [(await put(cluster, 0, b"photo %d" % number)).node for number in range(5)] == ["n2"] * 5
 
 
 @in_virtual_time
-async def test_many_images_at_once_are_spread() -> None:
+async def test_concurrent_images_are_spread_across_members() -> None:
     async with Cluster(3, encoder=one_by_one(None, 0.1, 0.1)) as cluster:
         await let_know(cluster, 1, 2)
         before = encodes(cluster)
@@ -81,7 +81,7 @@ async def test_many_images_at_once_are_spread() -> None:
 
 
 @in_virtual_time
-async def test_one_image_on_all_nodes_is_one_encode() -> None:
+async def test_image_requested_on_all_nodes_is_encoded_once() -> None:
     async with Cluster(6, encoder=devices(None, None, None, None, 0.06, 0.06)) as cluster:
         await let_know(cluster, 4, 5)
         before = sum(encodes(cluster))
@@ -91,7 +91,7 @@ async def test_one_image_on_all_nodes_is_one_encode() -> None:
 
 
 @in_virtual_time
-async def test_one_image_is_encoded_once_even_while_models_are_read() -> None:
+async def test_image_is_encoded_once_while_models_load() -> None:
     class Cold(ModelledEncoder):
         async def encode(self, image: bytes):
             await asyncio.sleep(0.0 if self.encoded else 4.0)
@@ -132,7 +132,7 @@ def test_an_image_that_the_member_is_encoding_already_is_encoded_once(order: tup
 
 
 @pytest.mark.parametrize("trouble", ["hangs", "crashes"])
-def test_when_the_quickest_fails_the_next_one_encodes(trouble: str) -> None:
+def test_delegation_fails_over_to_next_fastest_member(trouble: str) -> None:
     @in_virtual_time
     async def story() -> None:
         async with Cluster(3, encoder=devices(None, 0.2, 0.5)) as cluster:
@@ -152,7 +152,7 @@ def test_when_the_quickest_fails_the_next_one_encodes(trouble: str) -> None:
 
 
 @in_virtual_time
-async def test_an_encoder_that_fails_is_no_reason_to_give_up() -> None:
+async def test_delegation_continues_after_encoder_failure() -> None:
     class Broken(ModelledEncoder):
         async def encode(self, image: bytes):
             raise EncoderUnavailable("its model is gone", retry_after_s=30)
@@ -163,14 +163,14 @@ async def test_an_encoder_that_fails_is_no_reason_to_give_up() -> None:
 
 
 @in_virtual_time
-async def test_what_is_no_image_is_refused_as_at_home() -> None:
+async def test_invalid_image_raises_same_error_as_local_encode() -> None:
     async with Cluster(2, encoder=devices(0.06, None)) as cluster:
         with pytest.raises(UndecodableImage, match="the image is empty"):
             await cluster.nodes[1].lookup.get(cluster.key(b""), b"")
 
 
 @in_virtual_time
-async def test_a_busy_member_takes_so_many_and_the_others_wait() -> None:
+async def test_requests_beyond_member_capacity_wait() -> None:
     async with Cluster(4, encoder=one_by_one(0.1, None, None, None)) as cluster:
         await let_know(cluster, 0)
         photos = [asyncio.ensure_future(put(cluster, 1 + n % 3, b"photo %d" % n)) for n in range(3 * IMAGES_MAX)]
@@ -183,7 +183,7 @@ async def test_a_busy_member_takes_so_many_and_the_others_wait() -> None:
 
 
 @in_virtual_time
-async def test_a_node_encodes_for_its_own_users_first() -> None:
+async def test_local_requests_take_priority() -> None:
     async with Cluster(2, encoder=one_by_one(0.1, None)) as cluster:
         await let_know(cluster, 0)
         theirs = [asyncio.ensure_future(put(cluster, 1, b"photo %d" % number)) for number in range(12)]
@@ -197,7 +197,7 @@ async def test_a_node_encodes_for_its_own_users_first() -> None:
 
 
 @in_virtual_time
-async def test_nobody_there_who_could_is_said_at_once() -> None:
+async def test_request_fails_fast_if_no_member_can_encode() -> None:
     async with Cluster(3, encoder=devices(0.06, None, None)) as cluster:
         key = cluster.key(PHOTO)
         await cluster.leave(0)
@@ -206,7 +206,7 @@ async def test_nobody_there_who_could_is_said_at_once() -> None:
 
 
 @in_virtual_time
-async def test_images_stay_where_they_may_not_leave() -> None:
+async def test_images_are_not_sent_when_delegation_is_disallowed() -> None:
     async with Cluster(2, encoder=devices(0.06, None), delegate=Delegate.NEVER) as cluster:
         with pytest.raises(EncoderUnavailable, match="--delegate never keeps images on this node"):
             await put(cluster, 1)
@@ -224,7 +224,7 @@ async def test_nodes_of_the_first_release_are_not_sent_images() -> None:
 
 
 @in_virtual_time
-async def test_an_image_in_a_namespace_keeps_its_salted_name() -> None:
+async def test_namespaced_image_keeps_salted_digest() -> None:
     async with Cluster(3, encoder=devices(0.06, None, None)) as cluster:
         plain = cluster.key(PHOTO)
         salted = FeatureKey(Namespace("a-secret-of-sixteen").salted(plain.digest), plain.encoder)
@@ -246,7 +246,7 @@ async def test_an_image_in_a_namespace_keeps_its_salted_name() -> None:
         ("never", True, False),
     ],
 )
-def test_a_slow_device_hands_images_to_a_quick_one(delegate: Delegate, is_secured: bool, is_handed: bool) -> None:
+def test_slow_device_delegates_to_fast_device(delegate: Delegate, is_secured: bool, is_handed: bool) -> None:
     @in_virtual_time
     async def story() -> None:
         async with Cluster(
@@ -268,7 +268,7 @@ def test_a_slow_device_hands_images_to_a_quick_one(delegate: Delegate, is_secure
 
 
 @in_virtual_time
-async def test_a_quick_device_that_nobody_has_used_yet_is_found() -> None:
+async def test_unused_fast_device_is_discovered() -> None:
     async with Cluster(3, encoder=one_by_one(0.4, 0.4, 0.02), delegate=Delegate.ALWAYS) as cluster:
         await let_know(cluster, 0, 1)
         makers = [(await put(cluster, number % 2, b"photo %d" % number)).node for number in range(10)]
@@ -296,7 +296,7 @@ async def test_a_device_whose_encoder_fails_is_not_sent_every_image() -> None:
 
 
 @in_virtual_time
-async def test_a_slow_device_encodes_itself_when_the_quick_one_hangs() -> None:
+async def test_slow_device_encodes_locally_when_delegate_hangs() -> None:
     async with Cluster(3, encoder=one_by_one(0.4, 0.4, 0.02), delegate=Delegate.ALWAYS) as cluster:
         await let_know(cluster, 0, 1, 2)
         await put(cluster, 0, b"first")

@@ -1,4 +1,4 @@
-"""Real nodes on a slow link send a stream's features as differences, exact to the byte."""
+"""Lossless delta encoding of a stream's features over slow links."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def followed(cluster: Cluster, made: Sequence[Payload]) -> int:
 
 
 @pytest.mark.parametrize(("abilities", "share"), [(CUT | ZSTD, 1.0), (CUT | ZSTD | DELTA, 0.7)])
-def test_on_a_slow_link_a_following_node_gets_only_differences(abilities: int, share: float) -> None:
+def test_follower_on_slow_link_receives_only_deltas(abilities: int, share: float) -> None:
     @in_virtual_time
     async def story() -> None:
         made = frames()
@@ -63,7 +63,7 @@ def test_on_a_slow_link_a_following_node_gets_only_differences(abilities: int, s
 
 
 @in_virtual_time
-async def test_features_that_cannot_be_rebuilt_are_requested_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_delta_falls_back_to_full_payload(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(base: Payload, changes: bytes) -> bytes:
         raise CorruptPayload("as if both held another base")
 

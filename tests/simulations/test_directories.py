@@ -1,4 +1,4 @@
-"""Real nodes learn which keys the others hold."""
+"""Synchronization of key directories between nodes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def _hold(node: Node, numbers: range) -> None:
     assert all(node.store.put(_features(number)) for number in numbers)
 
 
-def test_others_know_a_nodes_keys_after_two_rounds_of_probes() -> None:
+def test_keys_propagate_within_two_probe_rounds() -> None:
     async def day() -> None:
         async with Cluster(5) as cluster:
             await asyncio.sleep(25.0)
@@ -48,7 +48,7 @@ def test_others_know_a_nodes_keys_after_two_rounds_of_probes() -> None:
     run(day())
 
 
-def test_new_neighbours_soon_know_each_others_keys() -> None:
+def test_new_peers_exchange_directories() -> None:
     async def day() -> None:
         async with Cluster(50) as cluster:  # a round of probes takes 49 s
 
@@ -65,7 +65,7 @@ def test_new_neighbours_soon_know_each_others_keys() -> None:
     run(day())
 
 
-def test_lists_of_keys_survive_lost_datagrams_restarts_and_splits() -> None:
+def test_directories_survive_packet_loss_restarts_and_partitions() -> None:
     async def day() -> None:
         async with Cluster(6, link=lambda index: LOSSY) as cluster:
             for index, node in enumerate(cluster.nodes):
@@ -121,7 +121,7 @@ def _requests_of(cluster: Cluster) -> list[tuple[str, str]]:
     return requests
 
 
-def test_a_copy_is_found_by_its_holders_list() -> None:
+def test_replica_is_located_through_directory() -> None:
     async def day() -> None:
         async with Cluster(6, copies=1, encoder=lambda index: None) as cluster:
             held = next(
@@ -153,7 +153,7 @@ def test_a_copy_is_found_by_its_holders_list() -> None:
     run(day())
 
 
-def test_a_new_node_asks_members_whose_lists_it_lacks() -> None:
+def test_new_node_queries_peers_without_synced_directory() -> None:
     async def day() -> None:
         async with Cluster(5, copies=1, encoder=lambda index: None) as cluster:
             made = [_features(number) for number in range(200)]

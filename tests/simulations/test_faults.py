@@ -1,4 +1,4 @@
-"""Faults of a network and its devices on virtual time, one at a time (docs/trust.md names the row of each)."""
+"""Individual network and device faults from the table in docs/trust.md."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def large(version: str = "1") -> payloads.Payload:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_holder_killed_while_it_sends_causes_no_error(seed: int) -> None:
+def test_peer_crash_during_transfer_causes_no_error(seed: int) -> None:
     @in_virtual_time
     async def story() -> None:
         async with Cluster(4, seed=seed, encoder=lambda index: None) as cluster:
@@ -49,7 +49,7 @@ def test_a_holder_killed_while_it_sends_causes_no_error(seed: int) -> None:
 
 
 @in_virtual_time
-async def test_if_the_last_holder_dies_the_encoder_answers() -> None:
+async def test_encoder_takes_over_when_last_replica_dies() -> None:
     made = ModelledEncoder(tokens=2000, dim=1000)
     async with Cluster(2, copies=1, encoder=lambda index: made) as cluster:
         key = cluster.key(IMAGE)
@@ -68,7 +68,7 @@ async def test_if_the_last_holder_dies_the_encoder_answers() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_cut_of_one_direction_declares_nobody_dead(seed: int) -> None:
+def test_one_way_partition_marks_no_node_dead(seed: int) -> None:
     @in_virtual_time
     async def story() -> None:
         async with Cluster(5, seed=seed) as cluster:
@@ -93,7 +93,7 @@ def test_a_cut_of_one_direction_declares_nobody_dead(seed: int) -> None:
 
 
 @in_virtual_time
-async def test_features_outdated_on_their_way_are_not_kept() -> None:
+async def test_features_invalidated_in_flight_are_not_stored() -> None:
     async with Cluster(3) as cluster:
         key = cluster.key(IMAGE)
         encoding = asyncio.ensure_future(cluster.nodes[0].lookup.get(key, IMAGE))
@@ -105,7 +105,7 @@ async def test_features_outdated_on_their_way_are_not_kept() -> None:
 
 
 @in_virtual_time
-async def test_a_late_answer_of_an_outdated_version_is_not_kept() -> None:
+async def test_late_response_with_outdated_version_is_not_stored() -> None:
     async with Cluster(3, copies=1, encoder=lambda index: None) as cluster:
         given = large()
         await cluster.nodes[0].lookup.put(given)
@@ -119,7 +119,7 @@ async def test_a_late_answer_of_an_outdated_version_is_not_kept() -> None:
 
 
 @in_virtual_time
-async def test_a_lossy_link_costs_no_feature_and_no_member() -> None:
+async def test_lossy_link_loses_no_entries_or_members() -> None:
     from dataclasses import replace
 
     lossy = replace(LINKS["lan"], loss=0.05)

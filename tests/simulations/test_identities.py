@@ -1,4 +1,4 @@
-"""Nodes agree on encoders: their lengths, which still run, and when to forget one."""
+"""Nodes agree on each encoder's feature dimension, liveness and eviction from the registry."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def lengths(cluster: Cluster) -> set[int]:
 
 
 @in_virtual_time
-async def test_the_first_length_of_a_users_features_holds_on_all_nodes() -> None:
+async def test_first_external_dimension_applies_cluster_wide() -> None:
     async with Cluster(5, strict_width=True) as cluster:
         await put(cluster.nodes[0], b"first", 512)
         for node in cluster.nodes:
@@ -46,7 +46,7 @@ async def test_the_first_length_of_a_users_features_holds_on_all_nodes() -> None
 
 
 @in_virtual_time
-async def test_all_nodes_keep_one_of_two_simultaneous_first_lengths() -> None:
+async def test_concurrent_first_dimensions_converge() -> None:
     async with Cluster(5) as cluster:
         one, other = cluster.nodes[:2]
         keys = await asyncio.gather(put(one, b"one", 512), put(other, b"other", 768))
@@ -59,7 +59,7 @@ async def test_all_nodes_keep_one_of_two_simultaneous_first_lengths() -> None:
 
 
 @in_virtual_time
-async def test_halves_that_settled_different_lengths_agree_when_they_meet_again() -> None:
+async def test_conflicting_dimensions_converge_after_partition() -> None:
     async with Cluster(4) as cluster:
         for left in ("n0", "n1"):
             for right in ("n2", "n3"):
@@ -74,7 +74,7 @@ async def test_halves_that_settled_different_lengths_agree_when_they_meet_again(
 
 
 @in_virtual_time
-async def test_a_removed_encoders_name_takes_another_length_at_once() -> None:
+async def test_deleted_encoder_name_accepts_new_dimension() -> None:
     async with Cluster(5, strict_width=True) as cluster:
         key = await put(cluster.nodes[0], b"first", 512)
         await cluster.nodes[1].lookup.forget([key.digest])
@@ -85,7 +85,7 @@ async def test_a_removed_encoders_name_takes_another_length_at_once() -> None:
 
 
 @in_virtual_time
-async def test_a_node_that_is_cut_off_settles_no_other_length() -> None:
+async def test_isolated_node_does_not_set_conflicting_dimension() -> None:
     async with Cluster(5, strict_width=True) as cluster:
         key = await put(cluster.nodes[0], b"first", 512)
         alone = next(node for node in cluster.nodes if key.packed not in node.store)
@@ -98,7 +98,7 @@ async def test_a_node_that_is_cut_off_settles_no_other_length() -> None:
 
 
 @in_virtual_time
-async def test_an_invalidation_frees_the_versions_that_it_leaves_behind() -> None:
+async def test_invalidation_frees_superseded_versions() -> None:
     async with Cluster(3) as cluster:
         await put(cluster.nodes[0], b"first", 512)
         await cluster.nodes[1].invalidate("mine", "2")
@@ -108,7 +108,7 @@ async def test_an_invalidation_frees_the_versions_that_it_leaves_behind() -> Non
 
 
 @in_virtual_time
-async def test_only_encoders_that_nobody_runs_or_has_are_forgotten() -> None:
+async def test_only_unused_encoders_are_evicted() -> None:
     async with Cluster(5) as cluster:
         key = await put(cluster.nodes[0], b"first", 512)
         await asyncio.sleep(20 * LOOK_S)
@@ -123,7 +123,7 @@ async def test_only_encoders_that_nobody_runs_or_has_are_forgotten() -> None:
 
 
 @in_virtual_time
-async def test_the_encoder_of_a_dead_device_is_not_forgotten() -> None:
+async def test_encoder_of_dead_device_is_retained() -> None:
     async with Cluster(3, copies=1) as cluster:
         key = await put(cluster.nodes[0], b"first", 512)
         holders = [index for index, node in enumerate(cluster.nodes) if key.packed in node.store]
@@ -136,7 +136,7 @@ async def test_the_encoder_of_a_dead_device_is_not_forgotten() -> None:
 
 
 @in_virtual_time
-async def test_the_running_one_of_two_fine_tunes_with_one_name_counts() -> None:
+async def test_ambiguous_name_resolves_to_running_fine_tune() -> None:
     tuned, again = ModelledEncoder(dim=8), ModelledEncoder(dim=16)  # one name, one version
     async with Cluster(3, encoder=lambda index: (tuned, again, None)[index]) as cluster:
         one, other = tuned.known.identity, again.known.identity

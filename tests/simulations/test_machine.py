@@ -1,4 +1,4 @@
-"""A node uses the parts of the machine that it gets."""
+"""A node uses the components injected into it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Devices that get other addresses, sleep, and wake up elsewhere: real nodes on virtual time."""
+"""Devices that change address, or suspend and resume."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Turns:
 
 @pytest.mark.parametrize("size", [3, 12])
 @in_virtual_time
-async def test_a_running_device_with_another_address_is_found_there_at_once(size: int) -> None:
+async def test_address_change_is_discovered_immediately(size: int) -> None:
     async with Cluster(size, can_move=True) as cluster:
         await asyncio.sleep(5)
         turns = Turns(cluster, 0)
@@ -50,7 +50,7 @@ async def test_a_running_device_with_another_address_is_found_there_at_once(size
 
 
 @in_virtual_time
-async def test_a_device_that_starts_again_elsewhere_gets_its_copies_at_once() -> None:
+async def test_device_restarted_at_new_address_receives_replicas() -> None:
     async with Cluster(3, can_move=True) as cluster:
         cluster.network.put_to_sleep("n0")
         await asyncio.sleep(4)
@@ -68,7 +68,7 @@ async def test_a_device_that_starts_again_elsewhere_gets_its_copies_at_once() ->
 
 
 @in_virtual_time
-async def test_two_devices_that_swap_their_addresses_are_not_mistaken() -> None:
+async def test_swapped_addresses_do_not_confuse_identities() -> None:
     async with Cluster(4, can_move=True) as cluster:
         await asyncio.sleep(5)
         cluster.network.move("n0", "between")

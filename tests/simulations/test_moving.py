@@ -1,4 +1,4 @@
-"""Real nodes move keys when members come and go."""
+"""Rebalancing and replica repair after membership changes."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def _ask_all_the_while(cluster: Cluster, asked_on: Sequence[int]) -> None:
 
 
 @pytest.mark.parametrize("copies", [1, 2])
-def test_a_new_member_gets_its_share_and_every_key_stays_found(copies: int) -> None:
+def test_new_member_receives_its_share_without_misses(copies: int) -> None:
     async def day() -> None:
         async with _cluster(4, copies) as cluster:
             await asyncio.sleep(2 * SETTLED_S)
@@ -94,7 +94,7 @@ def test_a_new_member_gets_its_share_and_every_key_stays_found(copies: int) -> N
     run(day())
 
 
-def test_after_a_death_there_are_soon_two_copies_again() -> None:
+def test_replicas_are_restored_after_node_failure() -> None:
     async def day() -> None:
         async with _cluster(5, 2) as cluster:
             await asyncio.sleep(2 * SETTLED_S)
@@ -110,7 +110,7 @@ def test_after_a_death_there_are_soon_two_copies_again() -> None:
     run(day())
 
 
-def test_a_change_while_keys_move_sends_nothing_twice() -> None:
+def test_ring_change_during_rebalance_sends_no_duplicates() -> None:
     async def day() -> None:
         async with _cluster(3, 2) as cluster:
             await asyncio.sleep(2 * SETTLED_S)
@@ -148,7 +148,7 @@ def test_a_restarted_node_gets_back_only_what_it_lost() -> None:
 
 
 @pytest.mark.parametrize("maker_dies", [False, True])
-def test_after_a_short_absence_a_holder_gets_the_missed_puts(maker_dies: bool) -> None:
+def test_owner_receives_missed_puts_after_short_outage(maker_dies: bool) -> None:
     async def day() -> None:
         async with _cluster(4, 2) as cluster:
             await asyncio.sleep(2 * SETTLED_S)
@@ -170,7 +170,7 @@ def test_after_a_short_absence_a_holder_gets_the_missed_puts(maker_dies: bool) -
 
 
 @pytest.mark.parametrize("is_owner_silent", [False, True])
-def test_an_owed_copy_is_brought_even_by_a_node_without_its_own(is_owner_silent: bool) -> None:
+def test_backlog_is_delivered_by_node_without_local_replica(is_owner_silent: bool) -> None:
     """This happens if the nodes that owe the copy evict it, or drop it for a put through an older release."""
 
     async def story() -> None:
@@ -195,7 +195,7 @@ def test_an_owed_copy_is_brought_even_by_a_node_without_its_own(is_owner_silent:
     run(story())
 
 
-def test_a_stand_in_brings_copies_to_a_holder_that_returns() -> None:
+def test_fallback_node_hands_replicas_to_returning_owner() -> None:
     async def story() -> None:
         async with _cluster(5, 2) as cluster:
             made = MADE[0]
@@ -212,7 +212,7 @@ def test_a_stand_in_brings_copies_to_a_holder_that_returns() -> None:
     run(story())
 
 
-def test_a_copy_stays_owed_to_a_holder_that_returns_in_time() -> None:
+def test_backlog_is_retained_for_owner_that_returns_in_time() -> None:
     async def story() -> None:
         async with _cluster(5, 2) as cluster:
             made = MADE[0]
@@ -230,7 +230,7 @@ def test_a_copy_stays_owed_to_a_holder_that_returns_in_time() -> None:
     run(story())
 
 
-def test_keys_move_within_the_rate_and_the_most_valuable_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rebalancing_is_rate_limited_and_ordered_by_value(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "BYTES_PER_S", 1000)
 
     async def day() -> None:

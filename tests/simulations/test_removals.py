@@ -1,4 +1,4 @@
-"""Removed features stay removed, even if nodes were cut off, restarted or late; on virtual time."""
+"""Deleted features stay deleted across partitions, restarts and delays."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def holders(cluster: Cluster, key: FeatureKey) -> list[str]:
 
 
 @in_virtual_time
-async def test_a_removal_reaches_a_node_that_was_cut_off() -> None:
+async def test_delete_reaches_partitioned_node() -> None:
     async with Cluster(5, encoder=lambda index: None) as cluster:
         for node in cluster.nodes:
             node.store.put(given(1.0))
@@ -49,7 +49,7 @@ async def test_a_removal_reaches_a_node_that_was_cut_off() -> None:
 
 
 @in_virtual_time
-async def test_only_puts_after_the_removal_stay() -> None:
+async def test_only_puts_after_delete_survive() -> None:
     async with Cluster(4, encoder=lambda index: None) as cluster:
         cut(cluster, 2, 3)
         await asyncio.sleep(20)
@@ -66,7 +66,7 @@ async def test_only_puts_after_the_removal_stay() -> None:
 
 
 @in_virtual_time
-async def test_an_old_copy_is_not_taken_from_an_uninformed_node() -> None:
+async def test_deleted_entry_from_stale_peer_is_rejected() -> None:
     async with Cluster(2, encoder=lambda index: None) as cluster:
         cluster.nodes[1].store.put(given(1.0))
         cluster.nodes[0].order.record([(digest_of(IMAGE), 7)])
@@ -100,7 +100,7 @@ async def test_a_restarted_node_drops_removed_features_from_its_disk() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_after_any_splits_and_removals_all_nodes_agree(seed: int) -> None:
+def test_nodes_converge_after_random_partitions_and_deletes(seed: int) -> None:
     @in_virtual_time
     async def story() -> None:
         rng = random.Random(seed)

@@ -1,7 +1,7 @@
-"""One seed, one run: to the time of each arrival, and wherever in memory tasks and connections happen to lie.
+"""A seed determines every arrival time, regardless of where objects are allocated.
 
-`hash` of those is by default their address, which differs between runs, Pythons and machines; and walking a set of them
-follows it. Here the hash is drawn, so that two runs differ if any order depends on it.
+Tasks and connections hash by memory address, so set iteration order varies between runs, Python versions and machines.
+These tests randomize the hashes to expose any dependence on that order.
 """
 
 from __future__ import annotations
@@ -76,5 +76,5 @@ def test_a_scenario_does_not_depend_on_addresses_in_memory(fault: str) -> None:
     assert _arrivals(run, 1) == _arrivals(run, 2) == _arrivals(run, 3)
 
 
-def test_a_random_day_does_not_depend_on_addresses_in_memory() -> None:
+def test_soak_does_not_depend_on_memory_addresses() -> None:
     assert _arrivals(lambda: soak(7, 0.5), 1) == _arrivals(lambda: soak(7, 0.5), 2)

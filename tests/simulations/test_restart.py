@@ -1,4 +1,4 @@
-"""Real nodes with disk tiers on virtual time: a restarted node keeps its features, and answers no outdated ones."""
+"""A node with a disk tier retains its features across restarts and never serves stale ones."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def encoded(cluster: Cluster, node: Node) -> None:
 
 
 @in_virtual_time
-async def test_a_node_alone_has_everything_back_in_memory() -> None:
+async def test_single_node_reloads_memory_tier() -> None:
     devices = Devices(1)
     async with devices.cluster as cluster:
         await encoded(cluster, cluster.nodes[0])
@@ -76,7 +76,7 @@ async def test_an_invalidation_reaches_a_node_that_was_off() -> None:
 
 @pytest.mark.parametrize("by", [0, 1])  # 1 has not had the former ones
 @in_virtual_time
-async def test_features_put_again_replace_the_former_ones_of_a_device_that_was_off(by: int) -> None:
+async def test_overwrite_replaces_entry_on_device_that_was_offline(by: int) -> None:
     async with Devices(3).cluster as cluster:
         old, new = made_elsewhere(IMAGES[0], 1.0), made_elsewhere(IMAGES[0], 2.0)
         await cluster.nodes[0].lookup.put(old)
@@ -94,7 +94,7 @@ async def test_features_put_again_replace_the_former_ones_of_a_device_that_was_o
 
 
 @in_virtual_time
-async def test_without_other_nodes_a_disk_soon_answers() -> None:
+async def test_disk_serves_soon_without_peers() -> None:
     devices = Devices(2)
     async with devices.cluster as cluster:
         await encoded(cluster, cluster.nodes[0])
@@ -107,7 +107,7 @@ async def test_without_other_nodes_a_disk_soon_answers() -> None:
 
 
 @in_virtual_time
-async def test_features_forgotten_before_a_crash_stay_forgotten() -> None:
+async def test_delete_survives_crash() -> None:
     devices = Devices(1)
     async with devices.cluster as cluster:
         node = cluster.nodes[0]
@@ -122,7 +122,7 @@ async def test_features_forgotten_before_a_crash_stay_forgotten() -> None:
 
 
 @in_virtual_time
-async def test_a_disk_in_trouble_is_shown_and_the_node_goes_on() -> None:
+async def test_disk_failure_is_reported_and_node_keeps_serving() -> None:
     devices = Devices(1)
     async with devices.cluster as cluster:
         node = cluster.nodes[0]
@@ -141,7 +141,7 @@ async def test_a_disk_in_trouble_is_shown_and_the_node_goes_on() -> None:
 
 
 @in_virtual_time
-async def test_damaged_entries_on_disk_are_counted_and_encoded_anew() -> None:
+async def test_corrupt_disk_entries_are_counted_and_reencoded() -> None:
     devices = Devices(1)
     async with devices.cluster as cluster:
         await encoded(cluster, cluster.nodes[0])

@@ -1,4 +1,4 @@
-"""Broken transfers between real nodes continue where they stopped, from any holder."""
+"""Interrupted peer transfers resume from any replica."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def sent(cluster: Cluster, index: int) -> int:
 
 
 @in_virtual_time
-async def test_a_transfer_goes_on_at_another_holder_when_the_first_dies() -> None:
+async def test_transfer_resumes_from_another_replica_after_crash() -> None:
     large = made(1)
     async with three(large) as (cluster, peers, first, second):
         before = sent(cluster, 1), sent(cluster, 2)
@@ -62,7 +62,7 @@ async def test_a_transfer_goes_on_at_another_holder_when_the_first_dies() -> Non
 
 
 @in_virtual_time
-async def test_a_transfer_out_of_time_goes_on_at_the_next_request() -> None:
+async def test_timed_out_transfer_resumes_on_next_request() -> None:
     large = made(1)
     async with three(large) as (_, peers, first, second):
         assert await peers.get(first.id, large.key.packed, 0.4) is None
@@ -77,7 +77,7 @@ async def test_a_transfer_out_of_time_goes_on_at_the_next_request() -> None:
 
 
 @in_virtual_time
-async def test_a_false_beginning_costs_one_more_request() -> None:
+async def test_corrupt_prefix_costs_one_extra_request() -> None:
     large = made(1)
     async with three(large) as (_, peers, first, _):
         key = large.key.packed
@@ -95,7 +95,7 @@ async def test_a_false_beginning_costs_one_more_request() -> None:
 
 
 @in_virtual_time
-async def test_two_holders_that_both_send_the_rest_are_both_right() -> None:
+async def test_concurrent_resumes_from_two_replicas_are_both_valid() -> None:
     large = made(1)
     async with three(large) as (_, peers, first, second):
         peers._partials.keep(asyncio.get_running_loop().time(), large.key.packed, 0, large.data[:1_000_000])
@@ -105,7 +105,7 @@ async def test_two_holders_that_both_send_the_rest_are_both_right() -> None:
 
 
 @in_virtual_time
-async def test_a_rest_without_a_beginning_ends_the_connection() -> None:
+async def test_unsolicited_partial_payload_closes_connection() -> None:
     large = made(1)
     async with three(large) as (_, peers, first, _):
         answer = Answer(messages.Found(7), (large.data,), large.nbytes)
@@ -115,7 +115,7 @@ async def test_a_rest_without_a_beginning_ends_the_connection() -> None:
 
 
 @in_virtual_time
-async def test_a_broken_batch_keeps_its_whole_payloads() -> None:
+async def test_interrupted_batch_retains_complete_payloads() -> None:
     several = [made(image, rows=250) for image in range(8)]  # 1 MB each
     keys = [each.key.packed for each in several]
     async with three(*several) as (cluster, peers, first, second):

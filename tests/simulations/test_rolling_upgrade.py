@@ -1,4 +1,4 @@
-"""A new encoder reaches one device after another on virtual time, and versions never mix."""
+"""Encoder versions never mix during a rolling upgrade."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def expected(array: NDArray[np.float32], version: str) -> NDArray[np.float32]:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_every_answer_has_the_version_that_its_node_runs(seed: int) -> None:
+def test_every_response_matches_version_of_its_node(seed: int) -> None:
     @in_virtual_time
     async def story() -> None:
         rng = random.Random(seed)

@@ -1,4 +1,4 @@
-"""Every path, be it memory, a peer or the encoder, gives the same array for an image."""
+"""Memory, peers and the encoder all return the same array for an image."""
 
 from __future__ import annotations
 

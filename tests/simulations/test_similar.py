@@ -1,4 +1,4 @@
-"""Real nodes on virtual time: pictures like one are found wherever they are."""
+"""Cluster-wide similarity search."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def similar(cluster: Cluster, reach: Reach = Reach.ANY, count: int = 10) -
 
 
 @in_virtual_time
-async def test_each_member_looks_through_its_own_pictures() -> None:
+async def test_each_member_searches_its_own_images() -> None:
     async with Cluster(4, copies=1, encoder=lambda index: None, abilities=CUT | ALIKE) as cluster:
         for at, node in enumerate(cluster.nodes):
             node.store.put(payload(at))
@@ -45,7 +45,7 @@ async def test_each_member_looks_through_its_own_pictures() -> None:
 
 
 @in_virtual_time
-async def test_members_that_are_old_or_hang_do_not_take_part_and_delay_little() -> None:
+async def test_old_or_hung_members_are_skipped_with_little_delay() -> None:
     async with Cluster(3, copies=1, encoder=lambda index: None, abilities=CUT | ALIKE) as cluster:
         cluster._abilities = CUT
         await cluster.join()

@@ -1,4 +1,4 @@
-"""simulations/soak.py: random days with all faults at once."""
+"""The randomized soak test and the `edgecache-sim soak` command."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ def _quiet() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_random_day_breaks_no_promise(seed: int) -> None:
+def test_soak_violates_no_invariant(seed: int) -> None:
     happened = soak.soak(seed, minutes=0.6)
     assert happened["get"] > 100
     assert len(happened) > 7
 
 
-def test_a_day_is_repeated_by_its_seed() -> None:
+def test_soak_is_deterministic() -> None:
     assert soak.soak(3, 0.5) == soak.soak(3, 0.5)
 
 
-def test_wrong_features_are_noticed_and_the_seed_is_named(
+def test_wrong_features_are_reported_with_seed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     right = Lookup.get
@@ -50,7 +50,7 @@ def test_wrong_features_are_noticed_and_the_seed_is_named(
     assert "(seed 11)" in shown
 
 
-def test_a_call_that_hangs_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_call_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(soak, "DEADLINE_S", 0.02)  # less than an encode takes
     with pytest.raises(InvariantBroken, match=r"did not finish get within 0\.02 s"):
         soak.soak(1, 0.2)

@@ -1,4 +1,4 @@
-"""Real nodes with disk and cloud: the tier that answers a user, and a peer."""
+"""Lookup order across memory, disk, peers, cloud and encoder."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Devices:
 
 
 @in_virtual_time
-async def test_the_disk_answers_before_the_peers() -> None:
+async def test_disk_is_tried_before_peers() -> None:
     devices = Devices(2)
     async with devices.cluster as cluster:
         node, key = cluster.nodes[0], cluster.key(IMAGE)
@@ -53,7 +53,7 @@ async def test_the_disk_answers_before_the_peers() -> None:
 
 
 @in_virtual_time
-async def test_a_peer_is_answered_from_disk() -> None:
+async def test_peer_request_is_served_from_disk() -> None:
     devices = Devices(3)
     async with devices.cluster as cluster:
         key = cluster.key(IMAGE)
@@ -69,7 +69,7 @@ async def test_a_peer_is_answered_from_disk() -> None:
 
 
 @in_virtual_time
-async def test_one_request_for_many_uses_all_tiers_and_peers() -> None:
+async def test_batch_uses_all_tiers_and_peers() -> None:
     devices = Devices(2)
     images = [b"in memory", b"on disk", b"with a peer", b"in the cloud", b"nowhere"]
     async with devices.cluster as cluster:
@@ -95,7 +95,7 @@ async def test_one_request_for_many_uses_all_tiers_and_peers() -> None:
 
 
 @in_virtual_time
-async def test_the_cloud_answers_after_peers_and_before_the_encoder() -> None:
+async def test_cloud_is_tried_after_peers_and_before_encoder() -> None:
     devices = Devices(2)
     async with devices.cluster as cluster:
         node, key = cluster.nodes[0], cluster.key(IMAGE)
@@ -111,7 +111,7 @@ async def test_the_cloud_answers_after_peers_and_before_the_encoder() -> None:
 
 
 @in_virtual_time
-async def test_a_cloud_that_hangs_costs_an_encode_little_and_a_miss_its_timeout() -> None:
+async def test_hung_cloud_barely_delays_encode_and_times_out_on_miss() -> None:
     devices = Devices(1)
     loop = asyncio.get_running_loop()
     async with devices.cluster as cluster:
@@ -144,7 +144,7 @@ async def test_a_hanging_disk_costs_a_peer_half_a_second() -> None:
 
 
 @in_virtual_time
-async def test_features_are_forgotten_on_every_disk_and_in_the_cloud() -> None:
+async def test_delete_reaches_every_disk_and_cloud() -> None:
     devices = Devices(3)
     async with devices.cluster as cluster:
         key = cluster.key(IMAGE)
@@ -155,7 +155,7 @@ async def test_features_are_forgotten_on_every_disk_and_in_the_cloud() -> None:
 
 
 @in_virtual_time
-async def test_outdated_versions_are_forgotten_on_disk() -> None:
+async def test_outdated_versions_are_deleted_from_disk() -> None:
     devices = Devices(2)
     async with devices.cluster as cluster:
         key = cluster.key(IMAGE)
@@ -167,7 +167,7 @@ async def test_outdated_versions_are_forgotten_on_disk() -> None:
 
 
 @in_virtual_time
-async def test_a_leaving_node_hands_over_its_disk_too() -> None:
+async def test_leaving_node_hands_off_disk_entries() -> None:
     devices = Devices(3)
     async with devices.cluster as cluster:
         leaving, *staying = cluster.nodes

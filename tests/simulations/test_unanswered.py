@@ -1,4 +1,4 @@
-"""Real nodes on virtual time: "nobody holds it" is said only when all that may hold it have answered."""
+"""A miss is conclusive only after every node that might store the key has responded."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def without_encoder(size: int, disks: list[SlowDisk] | None = None, copies: int 
 
 
 @in_virtual_time
-async def test_where_all_answer_a_miss_takes_a_moment() -> None:
+async def test_miss_is_fast_when_all_peers_respond() -> None:
     async with without_encoder(3) as cluster:
         await asyncio.sleep(1)
         asking = asyncio.ensure_future(cluster.nodes[0].lookup.get(features(b"unknown").key))
@@ -73,7 +73,7 @@ async def test_where_all_answer_a_miss_takes_a_moment() -> None:
 
 @pytest.mark.parametrize("reach", Reach)
 @in_virtual_time
-async def test_after_a_start_a_node_answers_for_what_lies_on_its_disk(reach: Reach) -> None:
+async def test_restarted_node_serves_its_disk_entries(reach: Reach) -> None:
     disks = [SlowDisk()]
     async with without_encoder(1, disks) as cluster:
         made = features(b"kept")
@@ -95,7 +95,7 @@ async def test_after_a_start_a_node_answers_for_what_lies_on_its_disk(reach: Rea
 
 
 @in_virtual_time
-async def test_a_peer_hears_from_a_node_whose_disk_opens_when_it_has_opened() -> None:
+async def test_peer_request_waits_for_disk_to_open() -> None:
     disks = [SlowDisk(), SlowDisk(), SlowDisk()]
     async with without_encoder(3, disks, copies=1) as cluster:
         asker = cluster.nodes[0]
@@ -118,7 +118,7 @@ async def test_a_peer_hears_from_a_node_whose_disk_opens_when_it_has_opened() ->
 
 
 @in_virtual_time
-async def test_a_holder_that_hangs_is_waited_for_as_long_as_the_request_allows() -> None:
+async def test_hung_replica_is_awaited_until_request_timeout() -> None:
     async with without_encoder(4, copies=1) as cluster:
         asker = cluster.nodes[0]
         made, (holder,) = held_by(cluster, without=asker)
@@ -136,7 +136,7 @@ async def test_a_holder_that_hangs_is_waited_for_as_long_as_the_request_allows()
 
 
 @in_virtual_time
-async def test_a_batch_has_in_time_what_was_found() -> None:
+async def test_batch_returns_partial_results_by_deadline() -> None:
     async with without_encoder(4, copies=1) as cluster:
         asker = cluster.nodes[0]
         made, (holder,) = held_by(cluster, without=asker)
@@ -151,7 +151,7 @@ async def test_a_batch_has_in_time_what_was_found() -> None:
 
 
 @in_virtual_time
-async def test_a_member_that_has_died_slows_nobody() -> None:
+async def test_dead_member_adds_no_latency() -> None:
     async with without_encoder(4) as cluster:
         asker = cluster.nodes[0]
         made, (holder, _) = held_by(cluster, without=asker)
@@ -166,7 +166,7 @@ async def test_a_member_that_has_died_slows_nobody() -> None:
 
 
 @in_virtual_time
-async def test_a_node_that_is_offline_never_says_that_nobody_holds_it() -> None:
+async def test_offline_node_never_reports_conclusive_miss() -> None:
     async with without_encoder(5, copies=1) as cluster:
         alone, others = cluster.nodes[0], cluster.nodes[1:]
         made, _ = held_by(cluster, without=alone)
@@ -187,7 +187,7 @@ async def test_a_node_that_is_offline_never_says_that_nobody_holds_it() -> None:
 
 
 @in_virtual_time
-async def test_after_a_start_a_node_has_time_to_meet_those_that_it_knows() -> None:
+async def test_restarted_node_waits_for_known_peers() -> None:
     async with without_encoder(3, copies=1) as cluster:
         known = cluster.nodes[0].membership.all()
         made, (holder,) = held_by(cluster, without=cluster.nodes[0])
@@ -207,7 +207,7 @@ async def test_after_a_start_a_node_has_time_to_meet_those_that_it_knows() -> No
 
 
 @in_virtual_time
-async def test_of_two_the_one_whose_network_leads_nowhere_is_offline() -> None:
+async def test_only_the_disconnected_node_of_a_pair_is_offline() -> None:
     async with without_encoder(2) as cluster:
         alone = cluster.nodes[0]
         cluster.network.cut("n0", "n1")
@@ -221,7 +221,7 @@ async def test_of_two_the_one_whose_network_leads_nowhere_is_offline() -> None:
 
 @pytest.mark.parametrize("pause_s", [0.0, 30.0])
 @in_virtual_time
-async def test_who_is_left_when_the_others_were_switched_off_is_not_offline(pause_s: float) -> None:
+async def test_last_running_node_is_not_offline(pause_s: float) -> None:
     async with without_encoder(3) as cluster:
         await cluster.nodes[0].lookup.get(features(b"unknown").key)  # has connections
         for index in (1, 2):
@@ -235,7 +235,7 @@ async def test_who_is_left_when_the_others_were_switched_off_is_not_offline(paus
 
 
 @in_virtual_time
-async def test_features_are_forgotten_where_they_cannot_be_seen_yet() -> None:
+async def test_delete_covers_entries_that_are_not_yet_visible() -> None:
     async with without_encoder(4, copies=1) as cluster:
         asker = cluster.nodes[0]
         made, (holder,) = held_by(cluster, without=asker)

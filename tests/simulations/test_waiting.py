@@ -1,4 +1,4 @@
-"""Real nodes on virtual time: one encode per cluster, and no wait longer than an encode."""
+"""Cluster-wide single-flight encoding, and bounds on the time spent waiting for peers."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def owned_by(cluster: Cluster, index: int, *, replica: int | None = None) -> byt
 
 
 @pytest.mark.parametrize("is_warm", [False, True])
-def test_a_thousand_gets_of_one_image_on_five_nodes_are_one_encode(is_warm: bool) -> None:
+def test_thousand_concurrent_gets_on_five_nodes_encode_once(is_warm: bool) -> None:
     @in_virtual_time
     async def story() -> None:
         async with Cluster(5) as cluster:
@@ -77,7 +77,7 @@ def test_a_thousand_gets_of_one_image_on_five_nodes_are_one_encode(is_warm: bool
 
 
 @pytest.mark.parametrize("holder", ["owner", "replica", "other"])
-def test_a_node_that_dies_while_it_encodes_is_replaced_at_once(holder: str) -> None:
+def test_crashed_lease_holder_is_replaced_immediately(holder: str) -> None:
     @in_virtual_time
     async def story() -> None:
         async with Cluster(5) as cluster:
@@ -102,7 +102,7 @@ def test_a_node_that_dies_while_it_encodes_is_replaced_at_once(holder: str) -> N
 
 
 @pytest.mark.parametrize("hanging", ["the encoding node", "the owner"])
-def test_a_node_that_hangs_while_it_encodes_is_soon_replaced(hanging: str) -> None:
+def test_hung_lease_holder_is_replaced(hanging: str) -> None:
     slow_s = 10 * ENCODE_S  # a camera's, long beside what a silence is
 
     @in_virtual_time
@@ -123,7 +123,7 @@ def test_a_node_that_hangs_while_it_encodes_is_soon_replaced(hanging: str) -> No
 
 
 @in_virtual_time
-async def test_a_late_encoder_may_still_be_first() -> None:
+async def test_late_encoder_can_still_win() -> None:
     class Moody(ModelledEncoder):
         is_slow = False
 
@@ -145,7 +145,7 @@ async def test_a_late_encoder_may_still_be_first() -> None:
 
 
 @pytest.mark.parametrize("silent", ["the encoding node", "the owner"])
-def test_an_encoder_taken_for_lost_may_still_be_first(silent: str) -> None:
+def test_encoder_presumed_lost_can_still_win(silent: str) -> None:
     slow_s = 10 * ENCODE_S
 
     @in_virtual_time
@@ -170,7 +170,7 @@ def test_an_encoder_taken_for_lost_may_still_be_first(silent: str) -> None:
 
 
 @in_virtual_time
-async def test_a_node_that_cannot_encode_gives_the_lease_back() -> None:
+async def test_node_that_cannot_encode_releases_lease() -> None:
     class Broken(ModelledEncoder):
         async def encode(self, image: bytes) -> NDArray[np.float32]:
             await asyncio.sleep(0.01)
@@ -188,7 +188,7 @@ async def test_a_node_that_cannot_encode_gives_the_lease_back() -> None:
 
 
 @in_virtual_time
-async def test_an_image_that_ends_one_encoder_comes_from_another_node() -> None:
+async def test_image_that_crashes_one_encoder_is_served_by_another() -> None:
     class Refusing(ModelledEncoder):
         async def encode(self, image: bytes) -> NDArray[np.float32]:
             if image.startswith(b"owned"):
@@ -206,7 +206,7 @@ async def test_an_image_that_ends_one_encoder_comes_from_another_node() -> None:
 
 
 @in_virtual_time
-async def test_a_node_that_finds_the_features_gives_its_lease_back() -> None:
+async def test_lease_is_released_on_cache_hit() -> None:
     async with Cluster(5, copies=2) as cluster:
         await warm_up(cluster)
         image = owned_by(cluster, 0, replica=1)
@@ -228,7 +228,7 @@ async def slowest(cluster: Cluster, images: list[bytes]) -> float:
 
 
 @in_virtual_time
-async def test_a_hanging_member_costs_no_more_than_promised() -> None:
+async def test_hung_member_adds_bounded_latency() -> None:
     async with Cluster(5) as cluster:
         await warm_up(cluster)
         cluster.network.freeze("n1")
@@ -236,7 +236,7 @@ async def test_a_hanging_member_costs_no_more_than_promised() -> None:
 
 
 @in_virtual_time
-async def test_a_slow_member_costs_no_more_than_promised() -> None:
+async def test_slow_member_adds_bounded_latency() -> None:
     async with Cluster(5) as cluster:
         await warm_up(cluster)
         cluster.network.slow_down("n1", 0.3)
@@ -249,7 +249,7 @@ async def test_a_slow_member_costs_no_more_than_promised() -> None:
 
 
 @in_virtual_time
-async def test_a_cut_costs_no_more_than_promised() -> None:
+async def test_partition_adds_bounded_latency() -> None:
     async with Cluster(5) as cluster:
         await warm_up(cluster)
         for left in ("n0", "n1"):
@@ -259,7 +259,7 @@ async def test_a_cut_costs_no_more_than_promised() -> None:
 
 
 @in_virtual_time
-async def test_a_slow_peer_that_beats_the_encoder_frees_it() -> None:
+async def test_late_peer_hit_frees_encoder() -> None:
     async with Cluster(2) as cluster:
         await warm_up(cluster)
         key = cluster.key(IMAGES[0])
@@ -296,7 +296,7 @@ async def test_with_a_busy_encoder_a_slow_peer_is_awaited() -> None:
 
 
 @in_virtual_time
-async def test_slow_copies_follow_after_the_answer() -> None:
+async def test_slow_replication_finishes_after_response() -> None:
     async with Cluster(2) as cluster:
         await warm_up(cluster)
         cluster.network.slow_down("n1", 0.05)
@@ -308,7 +308,7 @@ async def test_slow_copies_follow_after_the_answer() -> None:
 
 
 @in_virtual_time
-async def test_a_batch_does_not_wait_for_a_holder_that_hangs() -> None:
+async def test_batch_does_not_wait_for_hung_replica() -> None:
     async with Cluster(4) as cluster:
         for image in IMAGES:
             await timed(cluster.nodes[0], cluster, image)
@@ -322,7 +322,7 @@ async def test_a_batch_does_not_wait_for_a_holder_that_hangs() -> None:
 
 
 @in_virtual_time
-async def test_an_outdated_version_is_not_taken_from_an_uninformed_peer() -> None:
+async def test_outdated_version_from_stale_peer_is_rejected() -> None:
     async with Cluster(2, encoder=lambda index: None) as cluster:
         key = FeatureKey(digest_of(IMAGES[0]), EncoderIdentity.declared("mine", "1"))
         cluster.nodes[1].store.put(payloads.encode(np.ones((2, 4), np.float32), key))

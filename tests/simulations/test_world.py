@@ -1,4 +1,4 @@
-"""simulations/world.py, results/measure.py: a run of real nodes, its counts, and the failures it notices."""
+"""Scenario runs, their statistics and their invariant checks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def kiosks() -> Record:
     return simulate(short("kiosks", disk="64MiB", memory="4MiB", per_hour=900.0))
 
 
-def test_every_request_is_answered_and_counted_once(kiosks: Record) -> None:
+def test_every_request_is_served_and_counted_once(kiosks: Record) -> None:
     result = measure.summary(kiosks)
     assert result["requests"] == len(kiosks.requests) == sum(result["answers"].values())
     assert result["failed"] == result["not_asked"] == 0
@@ -46,7 +46,7 @@ def test_every_request_is_answered_and_counted_once(kiosks: Record) -> None:
     assert result["hit_rate"] == pytest.approx(1 - result["answers"]["encoder"] / result["requests"], abs=1e-6)
 
 
-def test_each_tier_answers_and_the_nearer_the_sooner(kiosks: Record) -> None:
+def test_nearer_tiers_have_lower_latency(kiosks: Record) -> None:
     latency = measure.summary(kiosks)["latency_ms"]
     assert all(measure.counts(kiosks.answers)[tier] > 0 for tier in ("memory", "disk", "peer", "encoder"))
     assert latency["memory"]["p50"] < latency["disk"]["p50"] < latency["encoder"]["p50"]
@@ -76,7 +76,7 @@ def test_without_a_cache_each_request_pays_for_an_encode(kiosks: Record) -> None
     assert measure.always_cloud(kiosks).min() > 120_000 / (38e6 / 8)
 
 
-def test_devices_may_have_numbers_of_their_own() -> None:
+def test_device_measurements_override_profile() -> None:
     result = measure.summary(simulate(short("retail", device={"kind": "rpi4", "encode_ms": 50.0, "answer_ms": 2.0})))
     assert result["scenario"]["device_numbers"] == {"answer_ms": 2.0, "encode_ms": 50.0}
     assert result["without_cache"]["always_encode"]["latency_ms"]["p50"] == 52.0
@@ -84,7 +84,7 @@ def test_devices_may_have_numbers_of_their_own() -> None:
     assert result["joules"]["encoding"] == pytest.approx(result["encodes"] * 0.05 * 3.7)
 
 
-def test_images_go_to_the_cloud_with_their_size_in_the_log(tmp_path: Path) -> None:
+def test_cloud_baseline_uses_image_sizes_from_log(tmp_path: Path) -> None:
     digests = [f"{number:064x}" for number in range(3)]
     log = tmp_path / "log.csv"
     log.write_text(f"0,cam,{digests[0]},1000000\n10,cam,{digests[1]},\n20,cam,{digests[0]},\n3600,cam,{digests[2]},5\n")
@@ -99,7 +99,7 @@ def test_images_go_to_the_cloud_with_their_size_in_the_log(tmp_path: Path) -> No
     assert first > 1_000_000 / LINKS[scenario.uplink].up_bytes_per_s > second
 
 
-def test_a_seed_gives_one_result_and_another_seed_another() -> None:
+def test_seed_determines_result() -> None:
     one, same, other = (measure.summary(simulate(short("retail", seed=seed))) for seed in (3, 3, 4))
     assert one == same
     assert one != other
@@ -127,7 +127,7 @@ def test_each_scenario_runs(name: str) -> None:
     assert result["hit_rate"] > 0
 
 
-def test_a_wrong_answer_is_noticed_and_the_seed_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrong_response_is_reported_with_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     right = Lookup.get
     first: list[Any] = []
 
@@ -141,7 +141,7 @@ def test_a_wrong_answer_is_noticed_and_the_seed_named(monkeypatch: pytest.Monkey
         simulate(short("kiosks", seed=7))
 
 
-def test_an_error_of_a_node_is_noticed_and_the_seed_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_error_is_reported_with_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def broken(self: Lookup, *arguments: Any, **named: Any) -> Any:
         raise KeyError("lost")
 
@@ -150,7 +150,7 @@ def test_an_error_of_a_node_is_noticed_and_the_seed_named(monkeypatch: pytest.Mo
         simulate(short("kiosks", seed=7))
 
 
-def test_an_error_of_a_fault_is_noticed_and_the_seed_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fault_error_is_reported_with_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def broken(self: World, device: int) -> None:
         raise KeyError("lost")
 
@@ -159,33 +159,33 @@ def test_an_error_of_a_fault_is_noticed_and_the_seed_named(monkeypatch: pytest.M
         simulate(short("churn", seed=7))
 
 
-def test_a_node_that_keeps_outdated_features_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retained_outdated_features_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Tiers, "remove_outdated", lambda *arguments: 0)
     with pytest.raises(InvariantBroken, match=r"still holds .* \(--seed 1\)"):
         simulate(short("rolling-upgrade"))
 
 
 @pytest.mark.parametrize("devices", [1, 2])
-def test_everything_may_go_wrong_with_very_few_devices(devices: int) -> None:
+def test_all_faults_work_with_very_few_devices(devices: int) -> None:
     faults = ["churn", "churn", "partition", "slow-device", "cloud-outage", "rolling-upgrade"]
     record = simulate(changed(Scenario(), {"workload": "kiosks", "devices": devices, "hours": 0.5, "faults": faults}))
     assert (record.answers == Answer.MEMORY).any()
 
 
-def test_the_faults_of_a_log_happen_while_it_lasts(tmp_path: Path) -> None:
+def test_faults_are_scheduled_within_log_duration(tmp_path: Path) -> None:
     log = tmp_path / "log.csv"
     log.write_text("".join(f"{number * 10},cam-{number % 3},{number % 20:064x}\n" for number in range(61)))
     scenario = changed(Scenario(), {"workload": str(log), "devices": 3, "faults": ["cloud-outage"], "cloud": True})
     assert world.World(scenario, world.requests_of(scenario)).minutes == 10.0
 
 
-def test_a_hanging_answer_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_request_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(world, "DEADLINE_S", -100.0)
     with pytest.raises(InvariantBroken, match=r"device . waited 0\.\d+ s for a response"):
         simulate(short("kiosks"))
 
 
-def test_a_log_of_more_devices_shares_the_existing_ones(tmp_path: Any) -> None:
+def test_extra_log_devices_share_nodes(tmp_path: Any) -> None:
     log = tmp_path / "log.csv"
     log.write_text("".join(f"{number * 10},cam-{number % 7},{number % 20:064x}\n" for number in range(60)))
     record = simulate(changed(Scenario(), {"workload": str(log), "devices": 3, "hours": 1.0}))
@@ -194,7 +194,7 @@ def test_a_log_of_more_devices_shares_the_existing_ones(tmp_path: Any) -> None:
     assert measure.summary(record)["unique_images"] == 20
 
 
-def test_a_device_on_a_fixed_round_gets_the_next_fetched_ahead(tmp_path: Path) -> None:
+def test_fixed_route_is_prefetched(tmp_path: Path) -> None:
     log = tmp_path / "log.csv"
     rounds = [number % 20 for number in range(160)]  # its memory holds 14
     log.write_text("".join(f"{at},robot,{image:064x}\n" for at, image in enumerate(rounds)))

@@ -1,4 +1,4 @@
-"""An S3 on loopback, where this process finds it as it would find the real one."""
+"""Fixtures that point the AWS environment variables at a fake S3 server on loopback."""
 
 from __future__ import annotations
 

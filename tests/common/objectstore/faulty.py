@@ -1,4 +1,4 @@
-"""An object store in memory that fails on command, and counts its calls."""
+"""An in-memory object store with fault injection and call counts."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A small S3 on loopback, as strict about keys, regions and rights as the real one, and as terse.
+"""A fake S3 server on loopback that enforces keys, regions and permissions with the real service's terse errors.
 
-Google Cloud Storage answers in the same words, so it is one of those too.
+It also stands in for Google Cloud Storage, which uses the same error format.
 """
 
 from __future__ import annotations

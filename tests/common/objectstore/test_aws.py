@@ -1,4 +1,4 @@
-"""Credentials, regions and endpoints from AWS's own settings. Every request goes to a server on loopback."""
+"""AWS profiles, credentials, regions and endpoints, tested against a server on loopback."""
 
 from __future__ import annotations
 
@@ -52,16 +52,16 @@ async def test_keys_region_and_endpoint_of_a_profile_are_used(
     assert without_keys.held == {"prefix/a": b"features"}
 
 
-async def test_keys_in_the_environment_come_before_a_profile(
-    s3: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_environment_keys_override_profile(s3: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     credentials(tmp_path, "robots", "AKPROFILE")
     monkeypatch.setenv("AWS_PROFILE", "robots")
     await opened().put("a", b"features")
     assert s3.names() == ["prefix/a"]
 
 
-async def test_an_empty_variable_is_none(without_keys: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_empty_variable_counts_as_unset(
+    without_keys: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in (*KEYS, "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_PROFILE"):
         monkeypatch.setenv(name, "")
     credentials(tmp_path, "default", "AKIDEVICE")
@@ -78,7 +78,7 @@ def test_a_token_that_is_renewed_in_the_file_is_used(without_keys: S3, tmp_path:
     assert (provider()["access_key_id"], provider()["token"]) == ("AKSECOND", "second")
 
 
-async def test_a_profile_that_runs_a_program_for_its_keys_is_left_to_boto3(
+async def test_credential_process_is_delegated_to_boto3(
     without_keys: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("boto3")
@@ -91,7 +91,7 @@ async def test_a_profile_that_runs_a_program_for_its_keys_is_left_to_boto3(
     assert without_keys.tokens == {"token"}
 
 
-async def test_a_profile_that_can_no_longer_sign_in_is_one_line(
+async def test_sign_in_failure_is_reported_on_one_line(
     without_keys: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("boto3")
@@ -102,7 +102,7 @@ async def test_a_profile_that_can_no_longer_sign_in_is_one_line(
     assert "\n" not in str(raised.value)
 
 
-def test_without_boto3_such_a_profile_names_what_is_missing(
+def test_missing_boto3_is_reported(
     without_keys: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setitem(sys.modules, "boto3", None)
@@ -115,7 +115,7 @@ def test_without_boto3_such_a_profile_names_what_is_missing(
         opened()
 
 
-def test_a_profile_that_does_not_exist_and_no_credentials_at_all_are_refused(
+def test_missing_profile_or_credentials_are_rejected(
     without_keys: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(InvalidValue, match="no credentials for S3: set AWS_ACCESS_KEY_ID"):
@@ -132,7 +132,7 @@ def test_a_profile_that_does_not_exist_and_no_credentials_at_all_are_refused(
         ("AWS_SECRET_ACCESS_KEY", "secret\r", "AWS_SECRET_ACCESS_KEY has characters"),
     ],
 )
-def test_a_variable_that_cannot_be_used_is_named(
+def test_malformed_variable_is_reported(
     s3: S3, monkeypatch: pytest.MonkeyPatch, name: str, value: str, why: str
 ) -> None:
     monkeypatch.setenv(name, value)
@@ -141,7 +141,7 @@ def test_a_variable_that_cannot_be_used_is_named(
     assert "secret" not in str(raised.value)
 
 
-async def test_a_bucket_in_another_region_is_found_there(s3: S3, caplog: pytest.LogCaptureFixture) -> None:
+async def test_region_redirect_is_followed(s3: S3, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO")
     s3.region = "eu-central-1"
     objects = opened()

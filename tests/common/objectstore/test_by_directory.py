@@ -1,4 +1,4 @@
-"""A directory that may be on a NAS: a node never makes it, never writes beside it, and uses it once it is back."""
+"""The directory store detects unmounted volumes and recovers when they return."""
 
 from __future__ import annotations
 
@@ -51,27 +51,27 @@ async def read(objects: Objects, name: str) -> bytes | None:
 
 
 @pytest.mark.parametrize("url", ["{}/nowhere", "{}/nowhere/at/all", "{}/nas/../nowhere/"])
-def test_a_directory_that_does_not_exist_is_refused_and_not_made(nas: Path, url: str) -> None:
+def test_missing_directory_is_rejected_and_not_created(nas: Path, url: str) -> None:
     with pytest.raises(InvalidValue, match=r"nowhere.* does not exist. Create it or mount its volume."):
         open_objects("file://" + url.format(nas.parent))
     assert list(nas.parent.iterdir()) == [nas]
 
 
-def test_a_file_is_no_directory(tmp_path: Path) -> None:
+def test_regular_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(InvalidValue, match="file is not a directory"):
         opened(tmp_path / "file")
 
 
 @pytest.mark.parametrize("name", ["my photos", "Büro", "100% & +"])
-async def test_a_directory_has_any_name(tmp_path: Path, name: str) -> None:
+async def test_unusual_directory_names_work(tmp_path: Path, name: str) -> None:
     (tmp_path / name).mkdir()
     await open_objects(f"file://{tmp_path}/{quote(name)}").put("a/b", b"features")
     await open_objects(f"file://{tmp_path}/{name.replace('%', '%25')}").put("a/c", b"features")
     assert sorted(path.name for path in (tmp_path / name / "a").iterdir()) == ["b", "c"]
 
 
-async def test_a_node_writes_nothing_beside_an_unmounted_disk_and_loses_nothing(nas: Path) -> None:
+async def test_unmounted_volume_gets_no_writes_and_loses_no_data(nas: Path) -> None:
     objects = opened(nas)
     await objects.put("features/a/b", b"features")
     disk = unmount(nas)
@@ -93,7 +93,7 @@ async def test_a_node_writes_nothing_beside_an_unmounted_disk_and_loses_nothing(
 
 
 @pytest.mark.parametrize("is_there", [True, False])
-async def test_a_disk_that_is_mounted_after_the_start_is_waited_for(
+async def test_volume_mounted_after_startup_is_used(
     nas: Path, caplog: pytest.LogCaptureFixture, is_there: bool
 ) -> None:
     await opened(nas).put("features/a/b", b"features")
@@ -124,7 +124,7 @@ async def test_a_directory_of_an_earlier_version_gets_a_marker(nas: Path) -> Non
 
 
 @pytest.mark.parametrize("is_on_card", [True, False])
-async def test_an_earlier_versions_disk_is_accepted_over_a_marked_mount_point(
+async def test_legacy_volume_is_accepted_over_marked_mount_point(
     nas: Path, monkeypatch: pytest.MonkeyPatch, is_on_card: bool
 ) -> None:
     objects = opened(nas)  # not mounted yet, and new to this node
@@ -142,7 +142,7 @@ async def test_an_earlier_versions_disk_is_accepted_over_a_marked_mount_point(
         assert (nas / MARKER).exists()
 
 
-async def test_a_directory_that_can_only_be_read_is_read(
+async def test_read_only_directory_serves_reads(
     nas: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     (nas / "packs").mkdir()
@@ -167,7 +167,7 @@ async def test_a_directory_that_can_only_be_read_is_read(
         await objects.size("packs/b")
 
 
-def test_a_new_directory_may_be_made_unless_a_disk_is_missing(nas: Path) -> None:
+def test_directory_is_created_unless_volume_is_unmounted(nas: Path) -> None:
     with pytest.raises(InvalidValue, match=f"{nas}/library does not exist, and {nas} is empty. Mount the volume"):
         open_objects(f"file://{nas}/library", may_make=True)
     (nas / "photos").mkdir()

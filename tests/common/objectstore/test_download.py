@@ -1,4 +1,4 @@
-"""Downloads over lines that break, on virtual time."""
+"""Resumable downloads over unreliable connections, on virtual time."""
 
 from __future__ import annotations
 
@@ -28,30 +28,30 @@ async def objects() -> FaultyObjects:
     return made
 
 
-async def test_a_broken_download_goes_on_where_it_broke(objects: FaultyObjects) -> None:
+async def test_interrupted_download_resumes(objects: FaultyObjects) -> None:
     objects.breaks_after = [4000, 3000, 2000]
     assert await download(objects, NAME, bytes_max=1 << 20) == DATA
     assert objects.count("open") == 4  # 4000, 3000, 2000, and the 1500 that are left
 
 
-async def test_a_broken_download_of_a_range_goes_on_too(objects: FaultyObjects) -> None:
+async def test_interrupted_range_download_resumes(objects: FaultyObjects) -> None:
     objects.breaks_after = [1000, 1000]
     assert await download(objects, NAME, 2000, 7000, bytes_max=1 << 20) == DATA[2000:7000]
 
 
-async def test_many_breaks_do_no_harm_while_something_comes(objects: FaultyObjects) -> None:
+async def test_retries_continue_while_there_is_progress(objects: FaultyObjects) -> None:
     objects.breaks_after = [1000] * 10
     assert await download(objects, NAME, bytes_max=1 << 20) == DATA
 
 
-async def test_a_download_ends_when_nothing_more_comes(objects: FaultyObjects) -> None:
+async def test_download_fails_without_progress(objects: FaultyObjects) -> None:
     objects.breaks_after = [4000, 0, 0, 0]
     with pytest.raises(ObjectStoreError, match="connection reset"):
         await download(objects, NAME, bytes_max=1 << 20)
     assert objects.count("open") == 1 + module.ATTEMPTS_MAX - 1
 
 
-async def test_a_store_that_hangs_is_given_up(objects: FaultyObjects, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_download_times_out(objects: FaultyObjects, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "STALL_S", 0.01)
     objects.hangs = True
     with pytest.raises(ObjectStoreError, match=r"no data received for 0\.01 s"):
@@ -74,7 +74,7 @@ async def test_two_versions_of_an_object_are_never_mixed(objects: FaultyObjects)
     assert await download(objects, NAME, bytes_max=1 << 20) == newer
 
 
-async def test_an_object_larger_than_wanted_is_not_read(objects: FaultyObjects) -> None:
+async def test_oversized_object_is_rejected(objects: FaultyObjects) -> None:
     with pytest.raises(ObjectStoreError, match="10500 bytes, at most 10000"):
         await download(objects, NAME, bytes_max=10_000)
     assert objects.count("open") == 1

@@ -1,4 +1,4 @@
-"""The names of objects."""
+"""The object naming scheme."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ DIGEST = digest_of(b"a photograph")
 
 
 @pytest.mark.parametrize("name", ["..", "../../etc/passwd", "a/b", "%2e%2e", "con", "~"])
-def test_an_objects_name_contains_no_text_of_a_user(name: str) -> None:
+def test_object_name_contains_no_user_text(name: str) -> None:
     identity = EncoderIdentity(name, name, digest_of(b"weights"))
     key = FeatureKey(DIGEST, identity).packed
     for made in (names.feature(key), names.removed(key), names.pack(identity.digest, DIGEST)):
@@ -31,7 +31,7 @@ def test_encoders_that_differ_in_any_part_have_their_own_objects() -> None:
     assert len({names.feature(FeatureKey(DIGEST, identity).packed) for identity in identities}) == 4
 
 
-def test_a_name_has_its_digest_and_other_names_are_ignored() -> None:
+def test_trailing_digest_is_parsed_and_foreign_names_are_ignored() -> None:
     key = FeatureKey(DIGEST, EncoderIdentity("a", "1", digest_of(b"weights"))).packed
     assert names.last_digest(names.feature(key)) == DIGEST
     assert names.feature(key).startswith(names.of_encoder(names.FEATURES, key[32:]))

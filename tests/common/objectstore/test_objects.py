@@ -1,4 +1,4 @@
-"""Object stores by URL: what all of them do, in a directory and in memory, and the errors for a wrong URL."""
+"""The behavior shared by object store backends, and URL validation."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def listed(objects: Objects, prefix: str) -> dict[str, int]:
     return {name: size async for name, size in objects.list(prefix)}
 
 
-async def test_an_object_is_there_until_it_is_deleted(objects: Objects) -> None:
+async def test_object_exists_until_deleted(objects: Objects) -> None:
     data = bytes(range(256)) * 1000
     await objects.put("features/a/b", data)
     assert await objects.size("features/a/b") == len(data)
@@ -48,23 +48,21 @@ async def test_an_object_is_there_until_it_is_deleted(objects: Objects) -> None:
     assert await download(objects, "features/a/b", bytes_max=1 << 20) is None
 
 
-async def test_an_empty_object_is_there(objects: Objects) -> None:
+async def test_empty_object_exists(objects: Objects) -> None:
     await objects.put("removed/a/b", b"")
     assert await objects.size("removed/a/b") == 0
     assert await listed(objects, "removed/a/") == {"removed/a/b": 0}
     assert await download(objects, "removed/a/b", bytes_max=0) == b""
 
 
-async def test_a_prefix_lists_what_is_below_it_and_nothing_else(objects: Objects) -> None:
+async def test_list_returns_only_objects_under_prefix(objects: Objects) -> None:
     for name in ("packs/a/1", "packs/a/2", "packs/ab/3", "features/a/1"):
         await objects.put(name, name.encode())
     assert await listed(objects, "packs/a/") == {"packs/a/1": 9, "packs/a/2": 9}
     assert await listed(objects, "nothing/") == {}
 
 
-async def test_few_calls_to_a_directory_are_under_way_at_a_time(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_directory_concurrency_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     head, under_way, most = obstore.head_async, 0, 0
 
     async def counted(*args: Any) -> Any:
@@ -83,21 +81,21 @@ async def test_few_calls_to_a_directory_are_under_way_at_a_time(
     assert most == module.DIRECTORY_CALLS_MAX
 
 
-async def test_many_objects_are_deleted_at_once_whether_they_exist_or_not(objects: Objects) -> None:
+async def test_bulk_delete_ignores_missing_objects(objects: Objects) -> None:
     await objects.put("features/a/1", b"1")
     await objects.put("features/a/3", b"3")
     await objects.delete(["features/a/1", "features/a/2", "features/a/3"])
     assert await listed(objects, "features/") == {}
 
 
-async def test_a_large_object_goes_up_in_parts(tmp_path: Path) -> None:
+async def test_large_object_uses_multipart_upload(tmp_path: Path) -> None:
     objects = open_objects(f"file://{tmp_path}")
     data = bytes(range(256)) * (module.PART_BYTES // 256 * 2 + 5)
     await objects.put("packs/a/b", data)
     assert await download(objects, "packs/a/b", bytes_max=1 << 30) == data
 
 
-async def test_an_object_that_changes_between_two_reads_is_noticed(objects: Objects) -> None:
+async def test_object_change_between_reads_is_detected(objects: Objects) -> None:
     await objects.put("features/a/b", b"first state")
     part = await objects.open("features/a/b")
     assert part is not None
@@ -106,7 +104,7 @@ async def test_an_object_that_changes_between_two_reads_is_noticed(objects: Obje
         await objects.open("features/a/b", 3, etag=part.etag)
 
 
-async def test_a_local_object_store_may_speak_http(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_local_endpoint_may_use_plain_http(monkeypatch: pytest.MonkeyPatch) -> None:
     held: dict[str, bytes] = {}
 
     async def answer(request: web.Request) -> web.Response:
@@ -158,7 +156,7 @@ async def test_a_directory_that_cannot_be_written_is_an_error_on_one_line(tmp_pa
         ("az://container", "Account must be specified"),
     ],
 )
-def test_a_wrong_url_is_refused_and_says_what_was_expected(url: str, why: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_url_is_rejected_with_reason(url: str, why: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for variable in ("AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_ACCOUNT"):
         monkeypatch.delenv(variable, raising=False)
     with pytest.raises(InvalidValue, match=why):
@@ -166,13 +164,13 @@ def test_a_wrong_url_is_refused_and_says_what_was_expected(url: str, why: str, m
 
 
 @pytest.mark.parametrize("url", ["s3://key:secret@bucket/x", "s3://bucket/x?secret=1", "az://c/x#secret"])
-def test_credentials_in_a_url_are_refused_and_not_repeated(url: str) -> None:
+def test_url_credentials_are_rejected_and_not_echoed(url: str) -> None:
     with pytest.raises(InvalidValue, match="from the environment") as raised:
         checked_url(url)
     assert "secret" not in str(raised.value)
 
 
-def test_without_the_library_the_error_says_how_to_get_it_and_nothing_else_needs_it() -> None:
+def test_obstore_is_optional_and_error_suggests_installing_it() -> None:
     program = (
         "import sys; sys.modules['obstore'] = None\n"
         "import edgecache.node.process, edgecache.common.objectstore.download\n"

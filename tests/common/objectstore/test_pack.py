@@ -1,4 +1,4 @@
-"""Packs: what goes in is found again, and damage is noticed."""
+"""Pack round trips and corruption detection."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def index_of(data: bytes) -> PackIndex:
 
 
 @given(st.dictionaries(DIGESTS, st.binary(max_size=200), max_size=20), DIGESTS)
-def test_every_payload_is_found_where_the_index_says_and_no_other(payloads: dict[bytes, bytes], other: bytes) -> None:
+def test_index_locates_exactly_the_packed_payloads(payloads: dict[bytes, bytes], other: bytes) -> None:
     data = packed(payloads)
     index = index_of(data)
     assert list(index) == sorted(payloads)
@@ -42,14 +42,14 @@ def test_every_payload_is_found_where_the_index_says_and_no_other(payloads: dict
         assert index.find(other) is None
 
 
-def test_equal_features_make_equal_packs() -> None:
+def test_packs_are_deterministic() -> None:
     writers = [PackWriter(ENCODER) for _ in range(2)]
     for writer in writers:
         writer.add(b"a" * 32, b"features")
     assert writers[0].finish() == writers[1].finish()
 
 
-def test_the_first_payload_of_an_image_counts() -> None:
+def test_first_payload_for_an_image_wins() -> None:
     writer = PackWriter(ENCODER)
     writer.add(b"a" * 32, b"first")
     writer.add(b"a" * 32, b"second")
@@ -75,7 +75,7 @@ GOOD = packed({bytes([n]) * 32: bytes([n]) * 100 for n in range(5)})
 
 
 @pytest.mark.parametrize("at", range(len(GOOD) - FOOTER_BYTES - 5 * ENTRY_BYTES, len(GOOD)))
-def test_a_flipped_bit_in_index_or_footer_is_noticed(at: int) -> None:
+def test_bit_flip_in_index_or_footer_is_detected(at: int) -> None:
     if len(GOOD) - FOOTER_BYTES + 20 <= at < len(GOOD) - FOOTER_BYTES + 24:
         return  # padding
     bad = bytearray(GOOD)
@@ -85,7 +85,7 @@ def test_a_flipped_bit_in_index_or_footer_is_noticed(at: int) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 63, 64, len(GOOD) - 1])
-def test_a_pack_that_was_cut_is_noticed(size: int) -> None:
+def test_truncated_pack_is_detected(size: int) -> None:
     with pytest.raises(CorruptPayload):
         index_of(GOOD[:size])
 
@@ -103,7 +103,7 @@ def test_a_footer_cannot_make_a_reader_read_past_the_end() -> None:
 
 
 @pytest.mark.parametrize(("start", "length"), [(0, 10), (64, 1 << 30), (1 << 40, 10)])
-def test_an_index_that_points_out_of_its_pack_is_refused(start: int, length: int) -> None:
+def test_out_of_bounds_index_is_rejected(start: int, length: int) -> None:
     import xxhash
 
     entry = struct.pack("<32sQI4x", b"a" * 32, start, length & 0xFFFFFFFF)
@@ -112,7 +112,7 @@ def test_an_index_that_points_out_of_its_pack_is_refused(start: int, length: int
         PackIndex(footer, entry)
 
 
-def test_an_index_out_of_order_is_refused() -> None:
+def test_unsorted_index_is_rejected() -> None:
     import xxhash
 
     entries = b"".join(struct.pack("<32sQI4x", name * 32, 64, 10) for name in (b"b", b"a"))

@@ -1,4 +1,4 @@
-"""Errors of the clouds, as the library reports them: each becomes one plain line, and a kind."""
+"""obstore errors are classified and reduced to one-line messages."""
 
 from __future__ import annotations
 
@@ -87,14 +87,14 @@ def connecting(cause: str) -> str:
         ("Generic LocalFileSystem error: Unable to copy data\n\nDebug source: …", Kind.WEATHER, "Unable to copy data"),
     ],
 )
-def test_an_error_gets_a_plain_reason_and_a_kind(text: str, kind: Kind, said: str) -> None:
+def test_error_is_classified_and_summarized(text: str, kind: Kind, said: str) -> None:
     refusal = understood(text)
     assert refusal.kind is kind
     assert said in refusal.said
     assert refusal.said.isprintable()
 
 
-def test_the_missing_right_and_the_region_are_read_from_the_error() -> None:
+def test_permission_and_region_are_extracted() -> None:
     amazon = "User: arn:aws:iam::1:user/robot is not authorized to perform: s3:ListBucket on resource: …"
     assert understood(answered("403 Forbidden", "AccessDenied", amazon)).right == "s3:ListBucket"
     google = "<Details>robot@home does not have storage.objects.get access to the object.</Details>"
@@ -105,7 +105,7 @@ def test_the_missing_right_and_the_region_are_read_from_the_error() -> None:
     assert understood(answered("400 Bad Request", "AuthorizationHeaderMalformed", malformed)).region == "eu-west-1"
 
 
-def test_a_long_error_or_one_with_escapes_is_shortened() -> None:
+def test_message_is_sanitized_and_truncated() -> None:
     said = understood(answered("500 Internal Server Error", "Odd", "\x1b[31m" + 1000 * "a")).said
     assert said.isprintable()
     assert len(said) == SAID_CHARS_MAX + 1

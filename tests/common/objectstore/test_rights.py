@@ -1,4 +1,4 @@
-"""Objects for credentials that may not do everything: against an S3 on loopback that says no as the real one does."""
+"""Restricted credentials, tested against a fake S3 server that enforces permissions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def objects(s3: S3) -> Objects:
     return open_objects("s3://bucket/my prefix/")
 
 
-async def test_without_the_right_to_list_a_refused_object_is_a_miss(s3: S3, objects: Objects) -> None:
+async def test_403_is_a_miss_without_list_permission(s3: S3, objects: Objects) -> None:
     s3.rights = OBJECTS_ONLY
     assert await download(objects, "features/a", bytes_max=9) is None
     assert await objects.size("features/a") is None
@@ -29,7 +29,7 @@ async def test_without_the_right_to_list_a_refused_object_is_a_miss(s3: S3, obje
     assert [name for _, name in s3.calls].count(f"my prefix/{MARKER}") == 3, "missing, written, read: once"
 
 
-async def test_googles_refusals_are_understood_like_amazons(
+async def test_gcs_denials_are_handled_like_s3_denials(
     s3: S3, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     for name, value in s3.google_environment().items():
@@ -46,7 +46,9 @@ async def test_googles_refusals_are_understood_like_amazons(
     assert s3.names() == [f"prefix/{MARKER}"]
 
 
-async def test_each_missing_right_is_logged_once(s3: S3, objects: Objects, caplog: pytest.LogCaptureFixture) -> None:
+async def test_each_missing_permission_is_logged_once(
+    s3: S3, objects: Objects, caplog: pytest.LogCaptureFixture
+) -> None:
     s3.rights = OBJECTS_ONLY
     for _ in range(2):
         with pytest.raises(AccessDenied, match="s3:ListBucket is missing"):
@@ -64,7 +66,7 @@ async def test_each_missing_right_is_logged_once(s3: S3, objects: Objects, caplo
         (EVERYTHING - {"GetObject"}, "s3:GetObject is missing"),
     ],
 )
-async def test_without_the_right_to_read_there_is_no_miss(
+async def test_missing_read_permission_is_an_error(
     s3: S3, objects: Objects, granted: frozenset[str], missing: str
 ) -> None:
     s3.rights = granted
@@ -76,7 +78,7 @@ async def test_without_the_right_to_read_there_is_no_miss(
 
 
 @pytest.mark.parametrize("code", ["InvalidAccessKeyId", "SignatureDoesNotMatch", "RequestTimeTooSkewed"])
-async def test_wrong_credentials_are_no_miss_either(s3: S3, objects: Objects, code: str) -> None:
+async def test_invalid_credentials_are_an_error(s3: S3, objects: Objects, code: str) -> None:
     s3.rights = OBJECTS_ONLY
     assert await objects.size("features/a") is None
     s3.refuses = Refusal(403, code)  # from one moment to the next
@@ -86,9 +88,7 @@ async def test_wrong_credentials_are_no_miss_either(s3: S3, objects: Objects, co
         await download(objects, "features/a", bytes_max=9)
 
 
-async def test_credentials_that_may_only_read_can_read(
-    s3: S3, objects: Objects, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_read_only_credentials_can_read(s3: S3, objects: Objects, caplog: pytest.LogCaptureFixture) -> None:
     s3.held["my prefix/packs/a/b"] = b"features"
     s3.rights = frozenset({"GetObject", "ListBucket"})
     assert [entry async for entry in objects.list("packs/a/")] == [("packs/a/b", 8)]
@@ -102,7 +102,7 @@ async def test_credentials_that_may_only_read_can_read(
 
 
 @pytest.mark.parametrize("is_empty", [True, False])
-async def test_with_the_right_to_list_a_prefix_a_refused_object_is_a_miss(
+async def test_403_is_a_miss_with_prefix_scoped_list_permission(
     s3: S3, objects: Objects, monkeypatch: pytest.MonkeyPatch, is_empty: bool
 ) -> None:
     s3.rights, s3.lists_by_prefix = frozenset({"GetObject", "ListBucket"}), True
@@ -118,11 +118,11 @@ async def test_with_the_right_to_list_a_prefix_a_refused_object_is_a_miss(
             await objects.size("features/a")
 
 
-async def test_a_missing_bucket_is_an_error_and_no_miss(s3: S3) -> None:
+async def test_missing_bucket_is_an_error(s3: S3) -> None:
     with pytest.raises(Refused, match="NoSuchBucket: there is no such bucket"):
         await download(open_objects("s3://buckte/prefix"), "features/a", bytes_max=9)
 
 
-async def test_an_archived_object_is_as_good_as_deleted(s3: S3, objects: Objects) -> None:
+async def test_archived_object_is_a_miss(s3: S3, objects: Objects) -> None:
     s3.refuses = Refusal(403, "InvalidObjectState", "The operation is not valid for the object's storage class")
     assert await download(objects, "features/a", bytes_max=9) is None

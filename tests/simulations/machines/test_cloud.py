@@ -1,4 +1,4 @@
-"""simulations/machines/cloud.py: how long the way to a cloud takes."""
+"""The latency model of the simulated cloud."""
 
 from __future__ import annotations
 
@@ -17,5 +17,5 @@ WINDOW = 14_480  # ten packets
         (10**8, 3 * 0.1 - 7 * 0.01448),  # eighty packets fill 1 MB/s for 0.1 s
     ],
 )
-def test_a_sender_stands_still_until_acknowledgements_let_it_fill_the_link(size: int, waits_s: float) -> None:
+def test_slow_start_stalls_until_window_fills_link(size: int, waits_s: float) -> None:
     assert slow_start_s(size, bytes_per_s=1e6, round_trip_s=0.1) == pytest.approx(waits_s)

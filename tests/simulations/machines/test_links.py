@@ -1,4 +1,4 @@
-"""simulations/machines/links.py: when bytes arrive."""
+"""Arrival times in the network link model."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def path(source: Access, target: Access, seed: int = 1) -> Path:
     return Path(source, target, random.Random(seed))
 
 
-def test_bytes_take_the_slower_channels_time_and_both_delays() -> None:
+def test_transfer_takes_bottleneck_time_plus_both_delays() -> None:
     assert path(Access(PLAIN), Access(PLAIN)).carry(5.0, 100_000) == pytest.approx(5.0 + 0.1 + 0.02)
 
 
@@ -59,7 +59,7 @@ def test_jitter_has_its_mean_and_never_reorders() -> None:
     assert sum(delays) / len(delays) == pytest.approx(0.025, rel=0.05)
 
 
-def test_a_lost_packet_is_a_late_one() -> None:
+def test_packet_loss_adds_retransmission_delay() -> None:
     lossy = replace(PLAIN, loss=0.1)
     one = path(Access(lossy), Access(PLAIN))
     late = [at - second - 0.02 for second in range(4000) if (at := one.carry(float(second), 100)) > second + 0.021]
@@ -74,6 +74,6 @@ def test_a_slow_device_is_slow_in_both_directions() -> None:
     assert path(slow, Access(PLAIN)).carry(0.0, 0) == path(Access(PLAIN), slow).carry(0.0, 0) == pytest.approx(0.32)
 
 
-def test_an_unknown_link_is_an_error_that_lists_them() -> None:
+def test_unknown_link_error_lists_choices() -> None:
     with pytest.raises(InvalidValue, match="unknown link 'token-ring'; choose from lan, loopback, wifi, 4g, 5g, wan"):
         link_named("token-ring")

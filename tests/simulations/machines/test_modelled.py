@@ -1,4 +1,4 @@
-"""simulations/machines/modelled.py: features bound to their image, and stores that hold only heads."""
+"""Synthetic features, the compact memory store and the simulated encoder."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ONE, OTHER = digest_of(b"one"), digest_of(b"other")
 
 
 @pytest.mark.parametrize("shape", MODELS.values())
-def test_a_modelled_payload_has_the_size_of_a_real_one_and_no_loss(shape: tuple[int, int]) -> None:
+def test_modeled_payload_is_lossless_and_has_realistic_size(shape: tuple[int, int]) -> None:
     model = FeatureModel(*shape)
     made = payloads.encode(model.array(ONE), model.key(ONE))
     assert made.compression is payloads.Compression.NONE
@@ -35,7 +35,7 @@ def test_a_modelled_payload_has_the_size_of_a_real_one_and_no_loss(shape: tuple[
 
 
 @pytest.mark.parametrize("shape", MODELS.values())
-def test_packing_directly_equals_quantising(shape: tuple[int, int]) -> None:
+def test_template_packing_equals_quantization(shape: tuple[int, int]) -> None:
     model = FeatureModel(*shape)
     for image in (ONE, OTHER, ONE):
         packed = model.pack(model.blank, model.key(image))
@@ -45,7 +45,7 @@ def test_packing_directly_equals_quantising(shape: tuple[int, int]) -> None:
         assert np.allclose(packed.array(), made.array(), rtol=1e-6)
 
 
-def test_it_knows_its_image_and_its_version() -> None:
+def test_payload_matches_only_its_image_and_version() -> None:
     model, newer = FeatureModel(4, 8), FeatureModel(4, 8, version="2")
     made = payloads.encode(model.array(ONE), model.key(ONE))
     assert model.made(made, ONE)
@@ -55,7 +55,7 @@ def test_it_knows_its_image_and_its_version() -> None:
         assert not model.made(payloads.encode(wrong, model.key(ONE)), ONE)
 
 
-def test_a_store_of_heads_returns_whole_payloads() -> None:
+def test_compact_store_returns_complete_payloads() -> None:
     model, bodies = FeatureModel(197, 768), Bodies()
     stores = [HeadsStore(10**7, LRU(), bodies) for _ in range(2)]
     tails = set()
@@ -97,7 +97,7 @@ async def test_a_device_encodes_one_image_at_a_time() -> None:
 
 
 @in_virtual_time
-async def test_an_image_is_refused_if_too_many_wait() -> None:
+async def test_full_queue_rejects_image() -> None:
     encoder = DeviceEncoder(FeatureModel(4, 8), 0.1)
     waiting = [asyncio.ensure_future(encoder.encode(b"%d" % number)) for number in range(WAITING_IMAGES_MAX)]
     await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""simulations/machines/process_memory.py: changes to collector and pages end with the run."""
+"""Garbage collector and huge page tuning have no lasting side effects."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from edgecache.simulations.machines.process_memory import garbage_looked_for_seldom, settle
 
 
-def test_a_run_leaves_the_collector_as_it_was() -> None:
+def test_run_restores_gc_settings() -> None:
     before = gc.get_threshold()
     with garbage_looked_for_seldom():
         settle()
@@ -21,7 +21,7 @@ def test_a_run_leaves_the_collector_as_it_was() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has this call")
-def test_settling_keeps_memory_as_it_is() -> None:
+def test_freeze_heap_preserves_memory_contents() -> None:
     kept = [bytes([number]) * 100_000 for number in range(200)]
     before = _resident_bytes()
     with garbage_looked_for_seldom():

@@ -1,4 +1,4 @@
-"""simulations/machines/virtual_time.py: a clock that jumps."""
+"""The virtual time event loop."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from edgecache.simulations.machines.virtual_time import (
 
 
 @in_virtual_time
-async def test_a_year_passes_at_once() -> None:
+async def test_sleeping_for_a_year_returns_immediately() -> None:
     started, loop = time.perf_counter(), asyncio.get_running_loop()
     await asyncio.sleep(365 * 86400)
     assert loop.time() == pytest.approx(365 * 86400)
@@ -35,7 +35,7 @@ async def test_timers_fire_in_their_order() -> None:
 
 
 @in_virtual_time
-async def test_timers_fire_by_time_and_then_by_age() -> None:
+async def test_timers_fire_by_deadline_then_creation_order() -> None:
     fired: list[tuple[float, int]] = []
     rng, loop = random.Random(1), running_loop()
     delays = [rng.choice((0.0, 0.001, 0.5, 1 / 64, 1.0, 60.0, 7200.0)) * rng.randint(1, 3) for _ in range(500)]
@@ -49,7 +49,7 @@ async def test_timers_fire_by_time_and_then_by_age() -> None:
 
 
 @in_virtual_time
-async def test_cancelled_timers_do_not_fire_and_do_not_stay() -> None:
+async def test_canceled_timers_are_skipped_and_purged() -> None:
     fired: list[int] = []
     loop = running_loop()
     for number in range(10_000):
@@ -61,7 +61,7 @@ async def test_cancelled_timers_do_not_fire_and_do_not_stay() -> None:
     assert fired == list(range(0, 10_000, 1000))
 
 
-def test_waiting_for_ever_is_an_error_and_not_a_hang() -> None:
+def test_deadlock_raises_instead_of_hanging() -> None:
     async def wait() -> None:
         await asyncio.Event().wait()
 

@@ -1,4 +1,4 @@
-"""simulations/policies/policies.py and `edgecache-sim policies`: hit ratios on traces."""
+"""Trace replay and the `edgecache-sim policies` command."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ def trace(keys: str, **sizes: int) -> Trace:
     return Trace("letters", [numbers[key] for key in keys], [sizes.get(key, 1) for key in numbers])
 
 
-def test_every_miss_admits() -> None:
+def test_every_miss_is_admitted() -> None:
     assert policies.replay(trace("abcabc"), "lru", 3)[0] == 3
     assert policies.replay(trace("abcabc"), "lru", 2)[0] == 0
     assert policies.replay(trace("abcabc"), "belady", 2)[0] == 2
 
 
-def test_a_large_entry_takes_the_room_of_several() -> None:
+def test_large_entry_evicts_several_small_ones() -> None:
     assert policies.replay(trace("abcabL" + "abc", L=3), "lru", 3)[0] == 2
 
 
@@ -95,7 +95,7 @@ def test_the_results_are_the_same_in_several_processes(
 
 
 @pytest.mark.parametrize("jobs", ["1", "2"])
-def test_ctrl_c_ends_it_at_once_with_a_plain_line(tmp_path: Path, jobs: str) -> None:
+def test_ctrl_c_exits_immediately_with_short_message(tmp_path: Path, jobs: str) -> None:
     path = tmp_path / "long.u64.gz"
     path.write_bytes(gzip.compress(random.Random(1).randbytes(8 * 200_000), 1))
     program = "import sys; from edgecache.simulations.cli import main; sys.exit(main())"
@@ -116,7 +116,7 @@ def test_ctrl_c_ends_it_at_once_with_a_plain_line(tmp_path: Path, jobs: str) -> 
     assert b"Traceback" not in errors
 
 
-def test_each_policy_has_a_colour_of_its_own() -> None:
+def test_each_policy_has_distinct_color() -> None:
     assert policies_report.COLOURS.keys() == policies.MAKERS.keys()
     assert len(set(policies_report.COLOURS.values())) == len(policies.MAKERS)
 
@@ -157,7 +157,7 @@ def test_a_malformed_trace_is_explained(tmp_path: Path, capsys: pytest.CaptureFi
     assert capsys.readouterr().err == f"edgecache-sim: {path}, line 2: 'b' is not time,key[,size]\n"
 
 
-def test_a_plot_is_drawn_or_the_missing_package_named(
+def test_plot_is_saved_or_missing_matplotlib_is_reported(
     street: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     plot = tmp_path / "street.png"

@@ -1,4 +1,4 @@
-"""Fetching ahead: by a real node below requests, and on the edge-vision workload."""
+"""Prefetching on real nodes and on the edge vision workload."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def toured(cluster: Cluster) -> list[Source]:
 
 
 @in_virtual_time
-async def test_memorys_policy_gets_the_stream_and_the_hour(
+async def test_eviction_policy_receives_stream_and_hour(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with Cluster(1) as cluster:
@@ -60,7 +60,7 @@ def forget_in_memory(cluster: Cluster) -> None:
 
 
 @in_virtual_time
-async def test_a_tour_is_fetched_ahead_from_disk() -> None:
+async def test_tour_is_prefetched_from_disk() -> None:
     disk = FakeTier()
     async with Cluster(1, disk=lambda index: disk) as cluster:
         for _ in range(3):
@@ -73,7 +73,7 @@ async def test_a_tour_is_fetched_ahead_from_disk() -> None:
 
 
 @in_virtual_time
-async def test_a_tour_is_fetched_ahead_from_its_holders() -> None:
+async def test_tour_is_prefetched_from_peers() -> None:
     async with Cluster(3) as cluster:
         for _ in range(3):
             await toured(cluster)
@@ -84,7 +84,7 @@ async def test_a_tour_is_fetched_ahead_from_its_holders() -> None:
 
 
 @in_virtual_time
-async def test_forgotten_features_are_not_fetched_ahead() -> None:
+async def test_deleted_features_are_not_prefetched() -> None:
     disk = FakeTier()
     async with Cluster(1, disk=lambda index: disk) as cluster:
         for _ in range(3):
@@ -99,7 +99,7 @@ async def test_forgotten_features_are_not_fetched_ahead() -> None:
 
 
 @in_virtual_time
-async def test_a_request_does_not_wait_for_fetches_ahead() -> None:
+async def test_request_does_not_wait_for_prefetches() -> None:
     disk = FakeTier()
     async with Cluster(1, disk=lambda index: disk, encoder=lambda index: ModelledEncoder(encode_s=0.0)) as cluster:
         for _ in range(3):

@@ -1,4 +1,4 @@
-"""simulations/policies/traces.py: requests from files, and errors in a file."""
+"""Trace file parsing and its error messages."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_the_access_log_of_a_node_is_a_trace(tmp_path: Path) -> None:
     assert traces.read(written(tmp_path / "log.csv", f"time,device,digest\n{rows}")).keys == [0, 1, 0]
 
 
-def test_a_byte_order_mark_is_no_part_of_the_heading(tmp_path: Path) -> None:
+def test_byte_order_mark_is_ignored(tmp_path: Path) -> None:
     assert traces.read(written(tmp_path / "street.csv", "\ufefftime,key\n0,a\n")).keys == [0]
 
 
@@ -54,11 +54,11 @@ def test_a_byte_order_mark_is_no_part_of_the_heading(tmp_path: Path) -> None:
         "time,key,size\n2026-12-18T09:00:00Z,a,100\n2026-12-18T09:00:00.5Z,b,7\n2026-12-18T09:00:01Z,a,100\n",
     ],
 )
-def test_a_trace_is_read_however_it_was_saved(tmp_path: Path, text: str) -> None:
+def test_trace_is_read_in_every_export_format(tmp_path: Path, text: str) -> None:
     assert traces.read(written(tmp_path / "street.CSV", text)) == Trace("street", [0, 1, 0], [100, 7])
 
 
-def test_entries_without_a_size_count_as_one(tmp_path: Path) -> None:
+def test_entry_size_defaults_to_one(tmp_path: Path) -> None:
     assert traces.read(written(tmp_path / "street.csv", "0,a\n1,b\n")).sizes == [1, 1]
 
 
@@ -76,7 +76,7 @@ def test_entries_without_a_size_count_as_one(tmp_path: Path) -> None:
         ("2,c,many", "size 'many' is not an integer from 1 to 1000000000000000"),
     ],
 )
-def test_a_malformed_line_is_named(tmp_path: Path, line: str, reason: str) -> None:
+def test_malformed_line_is_reported(tmp_path: Path, line: str, reason: str) -> None:
     path = written(tmp_path / "street.csv", f"0,a,1\n1,b,1\n{line}\n3,d,1\n")
     with pytest.raises(InvalidValue) as error:
         traces.read(path)
@@ -95,7 +95,7 @@ def test_a_malformed_line_is_named(tmp_path: Path, line: str, reason: str) -> No
         ("street.csv", b"1,a\n\xff\xfe,b\n", r"line 2: time '\udcff\udcfe' is not a number"),
     ],
 )
-def test_a_file_that_is_no_trace_is_refused(tmp_path: Path, name: str, content: bytes, reason: str) -> None:
+def test_invalid_trace_file_is_rejected(tmp_path: Path, name: str, content: bytes, reason: str) -> None:
     path = tmp_path / name
     path.write_bytes(content)
     with pytest.raises(InvalidValue) as error:
@@ -104,6 +104,6 @@ def test_a_file_that_is_no_trace_is_refused(tmp_path: Path, name: str, content: 
     assert reason in str(error.value)
 
 
-def test_a_missing_file_is_named(tmp_path: Path) -> None:
+def test_missing_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(InvalidValue, match=r"street\.csv: No such file"):
         traces.read(tmp_path / "street.csv")

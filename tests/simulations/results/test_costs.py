@@ -1,4 +1,4 @@
-"""simulations/results/costs.py: joules and money, link by link."""
+"""Energy and price estimates."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from edgecache.simulations.scenario import Scenario
 METER = Meter(encodes=10, lan_sent=1000, lan_received=900, uplink_up=500, uplink_down=200, store_usd=0.25)
 
 
-def test_each_link_has_its_bytes_joules_and_price() -> None:
+def test_costs_are_broken_down_by_link() -> None:
     wifi, wan = LINKS["wifi"], LINKS["wan"]
     spent = costs.with_cache(Scenario(device="rpi5", model="vit-b16", link="wifi", uplink="wan"), METER)
     assert spent["joules"]["encoding"] == pytest.approx(10 * 5.5 * 0.43)
@@ -35,6 +35,6 @@ def test_a_byte_to_the_cloud_is_paid_once_per_link() -> None:
         assert costs.in_the_cloud(scenario, 1, 500, 200)["price_usd"]["uplink"] == pytest.approx(times * 700 * price)
 
 
-def test_two_meter_readings_give_what_was_spent_between_them() -> None:
+def test_meter_difference_gives_interval_usage() -> None:
     assert METER.since(Meter()) == METER
     assert METER.since(METER) == Meter()

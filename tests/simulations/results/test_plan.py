@@ -1,4 +1,4 @@
-"""simulations/results/plan.py and `edgecache-sim plan`: the smallest cluster that keeps a promise."""
+"""Capacity planning and the `edgecache-sim plan` command."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def enough_if(monkeypatch: pytest.MonkeyPatch, is_enough: Callable[[int, int, st
 
 
 @pytest.mark.parametrize("least", [4, 8, 64, 1024, 2048])
-def test_the_smallest_memory_that_is_enough_is_found(monkeypatch: pytest.MonkeyPatch, least: int) -> None:
+def test_smallest_sufficient_memory_is_found(monkeypatch: pytest.MonkeyPatch, least: int) -> None:
     enough_if(monkeypatch, lambda memory, replicas, uplink: memory >= least)
     found = plan.plan(Scenario(hours=0.1), 80.0)
     assert found.best is not None
@@ -37,7 +37,7 @@ def test_the_smallest_memory_that_is_enough_is_found(monkeypatch: pytest.MonkeyP
     assert len(found.tried) <= 5 + 7  # halving, and one look at each other kind of cluster
 
 
-def test_a_cloud_or_more_copies_are_recommended_where_they_save_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cloud_or_replicas_are_recommended_if_they_save_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     least = {(1, "none"): 256, (2, "none"): 512, (1, "4g"): 256, (1, "5g"): 64, (2, "5g"): 64, (2, "wan"): 32}
     enough_if(monkeypatch, lambda memory, replicas, uplink: memory >= least.get((replicas, uplink), 10**6))
     found = plan.plan(Scenario(hours=0.1), 80.0)
@@ -56,7 +56,7 @@ def test_without_a_solution_the_report_says_why(monkeypatch: pytest.MonkeyPatch)
     assert "encoding one takes 430 ms: more memory will not help" in shown
 
 
-def test_every_seed_must_keep_the_promise(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_seed_must_meet_target(monkeypatch: pytest.MonkeyPatch) -> None:
     """The seeds' p95s scatter by 10 ms: a single one would have taken 16 MiB for enough."""
     scatter_ms = {5: 0.0, 6: 5.0, 7: -5.0}
     usual_ms = {4 * MIB: 95.0, 8 * MIB: 90.0, 16 * MIB: 78.0}
@@ -84,14 +84,14 @@ def test_every_seed_must_keep_the_promise(monkeypatch: pytest.MonkeyPatch) -> No
     assert (best["p95_ms"], best["p95_ms_by_seed"], best["is_enough"]) == (65.0, [60.0, 65.0, 55.0], True)
 
 
-def test_a_seed_without_answers_has_no_p95() -> None:
+def test_seed_without_responses_has_no_p95() -> None:
     none = plan.Tried(4 * MIB, 1, "none", (plan.Run(0.9, 1.0, 50.0, True), plan.Run(0.0, None, None, False)))
     assert (none.is_enough, none.worst.p95_ms) == (False, None)
     shown = plan.report(plan.Plan(None, [none], 0.0, 10, 2), Scenario(), 80.0)
     assert shown.splitlines()[-1].split() == ["4", "1", "none", "0.0%", "2", "no"]
 
 
-def test_a_log_gets_its_plan(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_plan_accepts_request_log(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     log, out = tmp_path / "log.csv", tmp_path / "plan.json"
     lines = [f"{number * 2},cam-{number % 3},{number % 12:064x}\n" for number in range(300)]
     log.write_text("time,device,digest\n" + "".join(lines))

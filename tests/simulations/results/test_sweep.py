@@ -1,4 +1,4 @@
-"""simulations/results/sweep.py and `edgecache-sim sweep`: every combination once, wherever it stopped before."""
+"""Resumable parameter sweeps and the `edgecache-sim sweep` command."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_finished_runs_are_not_repeated(grid: Path, tmp_path: Path, monkeypatch:
     assert not out.with_name("out.csv.unfinished").exists()
 
 
-def test_a_file_of_the_first_release_goes_on(grid: Path, tmp_path: Path) -> None:
+def test_sweep_resumes_from_first_release_file(grid: Path, tmp_path: Path) -> None:
     out = tmp_path / "out.csv"
     scenarios = sweep.scenarios_of(grid)[:1]
     done = dict(sweep.run(scenarios, out, 1, None))
@@ -104,7 +104,7 @@ def test_rows_of_other_grids_stay_in_the_file(grid: Path, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("jobs", [1, 2])
-def test_ctrl_c_ends_a_sweep_and_its_processes_at_once(grid: Path, tmp_path: Path, jobs: int) -> None:
+def test_ctrl_c_stops_sweep_and_workers(grid: Path, tmp_path: Path, jobs: int) -> None:
     grid.write_text(GRID.replace("0.05", "500"))
     program = "import sys; from edgecache.simulations.cli import main; print('begins', flush=True); sys.exit(main())"
     arguments = ["sweep", str(grid), "--out", str(tmp_path / "out.csv"), "--jobs", str(jobs), "--quiet"]
@@ -133,7 +133,7 @@ def test_a_failure_in_a_sweep_names_all_settings_of_the_run(grid: Path, monkeypa
         sweep.row_of(sweep.scenarios_of(grid)[0])
 
 
-def test_several_processes_give_the_rows_of_one(grid: Path, tmp_path: Path) -> None:
+def test_parallel_results_match_serial_results(grid: Path, tmp_path: Path) -> None:
     scenarios = sweep.scenarios_of(grid)
     one = dict(sweep.run(scenarios, tmp_path / "one.csv", 1, None))
     two = dict(sweep.run(scenarios, tmp_path / "two.csv", 2, None))
@@ -141,7 +141,7 @@ def test_several_processes_give_the_rows_of_one(grid: Path, tmp_path: Path) -> N
 
 
 @pytest.mark.skipif(importlib.util.find_spec("pyarrow") is None, reason="needs pyarrow")
-def test_parquet_holds_the_rows_of_csv(grid: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parquet_output_matches_csv(grid: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     scenarios = sweep.scenarios_of(grid)[:2]
     out = tmp_path / "out.parquet"
     rows = dict(sweep.run(scenarios, out, 1, None))
@@ -151,7 +151,7 @@ def test_parquet_holds_the_rows_of_csv(grid: Path, tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.skipif(importlib.util.find_spec("distributed") is None, reason="needs distributed")
-def test_a_dask_cluster_gives_the_rows_of_one_process(grid: Path, tmp_path: Path) -> None:
+def test_dask_results_match_serial_results(grid: Path, tmp_path: Path) -> None:
     distributed = importlib.import_module("distributed")
     scenarios = sweep.scenarios_of(grid)[:2]
     with distributed.LocalCluster(n_workers=1, threads_per_worker=1, dashboard_address=None) as cluster:
@@ -159,7 +159,7 @@ def test_a_dask_cluster_gives_the_rows_of_one_process(grid: Path, tmp_path: Path
     assert there == dict(sweep.run(scenarios, tmp_path / "here.csv", 1, None))
 
 
-def test_the_front_has_the_rows_that_no_other_beats() -> None:
+def test_pareto_front_excludes_dominated_rows() -> None:
     def row(memory: int, hit_rate: float, uplink: int = 0) -> dict[str, Any]:
         return {"memory_bytes": memory, "devices": 1, "hit_rate_warm": hit_rate, "uplink_bytes": uplink, "requests": 10}
 
@@ -174,7 +174,7 @@ def test_the_uplink_is_compared_by_bytes_per_request() -> None:
     assert sweep.pareto([few, many]) == [many]
 
 
-def test_runs_that_differ_in_their_seed_alone_become_their_mean(grid: Path, tmp_path: Path) -> None:
+def test_results_are_averaged_over_seeds(grid: Path, tmp_path: Path) -> None:
     scenarios = [changed(scenario, {"seed": seed}) for scenario in sweep.scenarios_of(grid)[:2] for seed in (1, 2)]
     rows = [row for _, row in sorted(sweep.run(scenarios, tmp_path / "out.csv", 1, None))]
     small, large = sweep.means(rows)
@@ -188,7 +188,7 @@ def test_runs_that_differ_in_their_seed_alone_become_their_mean(grid: Path, tmp_
 
 
 @pytest.mark.skipif(importlib.util.find_spec("matplotlib") is None, reason="needs matplotlib")
-def test_a_picture_of_the_front_is_drawn(grid: Path, tmp_path: Path) -> None:
+def test_pareto_front_is_plotted(grid: Path, tmp_path: Path) -> None:
     plot = tmp_path / "front.png"
     arguments = ["--out", str(tmp_path / "out.csv"), "--jobs", "1", "--quiet", "--plot", str(plot)]
     assert cli.main(["sweep", str(grid), *arguments]) == 0
@@ -203,7 +203,7 @@ def test_a_picture_of_the_front_is_drawn(grid: Path, tmp_path: Path) -> None:
         (["policy"], ["p95"]),
     ],
 )
-def test_a_picture_has_a_panel_for_each_varying_setting(varied: list[str], panels: list[str]) -> None:
+def test_plot_has_panel_per_varying_setting(varied: list[str], panels: list[str]) -> None:
     same = {"memory_bytes": 8, "devices": 2, "uplink_bytes": 0, "policy": 1}
     assert [panel.name for panel in sweep_plots._panels([same, same | dict.fromkeys(varied, 9)])] == panels
 

@@ -1,4 +1,4 @@
-"""simulations/workloads/chat.py: the chat that `tests/bench/chat.py` has with a real model, and what it encodes."""
+"""The chat workload matches the real conversation in `tests/bench/chat.py`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def one_chat(devices: int) -> Requests:
     )
 
 
-def test_a_chat_asks_and_encodes_as_one_with_a_real_model_does() -> None:
+def test_request_and_encode_counts_match_real_model() -> None:
     """With SmolVLM: 1, 2, 2, 2, 2 pictures without a cache, 1, 1, 0, 0, 0 with it, and none on a second device."""
     requests = one_chat(2)
     record = simulate(changed(SCENARIOS["chat"], {"devices": 2, "hours": 0.5}), requests=requests)
@@ -40,7 +40,7 @@ def test_a_chat_asks_and_encodes_as_one_with_a_real_model_does() -> None:
     assert not encoded[10:].any()
 
 
-def test_a_chat_that_returns_asks_for_its_pictures_again() -> None:
+def test_resumed_chat_requests_its_images_again() -> None:
     once, again = (
         Chat(overlap=0, returns=share, returns_h=0.1).requests(1, 100, np.random.default_rng(1)) for share in (0, 1)
     )
@@ -48,6 +48,6 @@ def test_a_chat_that_returns_asks_for_its_pictures_again() -> None:
     assert len(again) / (again.images.max() + 1) == pytest.approx(19 / 2, abs=0.05)
 
 
-def test_more_pictures_than_turns_are_refused() -> None:
+def test_more_images_than_turns_are_rejected() -> None:
     with pytest.raises(InvalidValue, match="pictures = 6, turns = 5: pictures must not exceed turns"):
         Chat(pictures=6)

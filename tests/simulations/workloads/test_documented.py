@@ -1,4 +1,4 @@
-"""docs/simulations.md: each workload with its parameters and their usual values, and all names of a scenario."""
+"""docs/simulations.md lists every workload parameter, its default, and the names that scenarios accept."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""simulations/workloads/edge_vision.py: the looks match the parameters."""
+"""The edge vision workload follows its parameters."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def scene(look: Look) -> int:
     return int(look.key.split("/")[1])
 
 
-def test_looks_come_in_order_and_each_thing_has_one_size() -> None:
+def test_requests_are_ordered_and_sizes_are_stable() -> None:
     seen = looks(SMALL)
     assert all(one.time_s <= two.time_s for one, two in itertools.pairwise(seen))
     assert seen[-1].time_s < SMALL.days * 24 * HOUR_S
@@ -34,13 +34,13 @@ def test_looks_come_in_order_and_each_thing_has_one_size() -> None:
     assert {look.camera for look in seen} == {0, 1, 2}
 
 
-def test_another_seed_is_another_site() -> None:
+def test_different_seeds_give_different_sites() -> None:
     site = EdgeVision(cameras=1, things_per_scene=50)
     assert looks(site, 1) == looks(site, 1)
     assert looks(site, 1)[:100] != looks(site, 2)[:100]
 
 
-def test_looks_do_not_depend_on_the_hash_seed() -> None:
+def test_requests_do_not_depend_on_hash_seed() -> None:
     program = (
         "import hashlib; from edgecache.simulations.workloads.edge_vision import EdgeVision;"
         "print(hashlib.sha256(repr([*EdgeVision(cameras=1, things_per_scene=50).looks(3)]).encode()).hexdigest())"
@@ -53,7 +53,7 @@ def test_looks_do_not_depend_on_the_hash_seed() -> None:
     assert digest("1") == digest("2") != b""
 
 
-def test_an_hour_shows_the_scene_that_it_showed_the_day_before() -> None:
+def test_scenes_recur_daily() -> None:
     site = EdgeVision(cameras=1, away_per_day=0, tour_views=0, passers_by=0, again=0, late_share=1)
     by_hour = defaultdict(set)
     for look in looks(site):
@@ -63,13 +63,13 @@ def test_an_hour_shows_the_scene_that_it_showed_the_day_before() -> None:
     assert len(set().union(*by_hour.values())) > 2
 
 
-def test_few_things_are_popular() -> None:
+def test_popularity_is_skewed() -> None:
     count = Counter(look.key for look in looks(SMALL) if kind(look) == "thing")
     ranked = sorted(count.values(), reverse=True)
     assert sum(ranked[: len(ranked) // 10]) > 0.35 * sum(ranked)
 
 
-def test_looks_come_in_bursts_and_passers_by_never_return() -> None:
+def test_requests_are_bursty_and_passersby_never_return() -> None:
     seen = [look for look in looks(SMALL) if kind(look) == "passer-by"]
     count = Counter(look.key for look in seen)
     assert 1.55 < len(seen) / len(count) < 1.8  # 1 / (1 - .4)
@@ -83,7 +83,7 @@ def test_looks_come_in_bursts_and_passers_by_never_return() -> None:
 
 
 @pytest.mark.parametrize(("overlap", "low", "high"), [(0, 0, 0), (0.3, 0.2, 0.4), (1, 1, 1)])
-def test_cameras_share_the_given_part_of_things(overlap: float, low: float, high: float) -> None:
+def test_overlap_sets_fraction_of_shared_objects(overlap: float, low: float, high: float) -> None:
     site = EdgeVision(things_per_scene=300, overlap=overlap, zipf=0, passers_by=0, tour_views=0, restocked=0)
     seen = looks(site)
     by_site = sum(look.key.split("/")[2] == "site" for look in seen) / len(seen)
@@ -94,7 +94,7 @@ def test_cameras_share_the_given_part_of_things(overlap: float, low: float, high
     assert (max(map(len, cameras.values())) > 1) == (overlap > 0)
 
 
-def test_things_are_restocked_overnight_and_never_come_back() -> None:
+def test_restocked_objects_never_return() -> None:
     site = EdgeVision(cameras=1, scenes=1, zipf=0, passers_by=0, tour_views=0, restocked=0.5, things_per_scene=100)
     days = [set[str](), set[str]()]
     for look in looks(site):
@@ -109,7 +109,7 @@ def test_a_tour_has_its_views_in_order_every_half_hour() -> None:
     assert all(two == (one + 1) % 10 for one, two in itertools.pairwise(views))
 
 
-def test_a_camera_is_turned_away_and_back() -> None:
+def test_camera_is_diverted_and_returns() -> None:
     site = EdgeVision(cameras=1, tour_views=0, passers_by=0, again=0, late_share=1)
     by_hour = defaultdict(set)
     for look in looks(site):

@@ -1,4 +1,4 @@
-"""simulations/workloads/films.py and recording.py: what a film without pictures says, the real rule would have done."""
+"""Recording video traces and replaying their frame reuse decisions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from edgecache.simulations.workloads.recording import Recorder
 from tests.client.video.films import CORRIDOR, STREET, film
 
 
-def test_recorded_distances_lead_to_what_the_rule_does_with_the_pictures() -> None:
+def test_replay_matches_decisions_on_real_frames() -> None:
     """A scene in which something comes and goes, and features that change where it is large enough."""
     rng = np.random.default_rng(1)
     scene, tokens = rng.random((SIDE, SIDE, 3), np.float32), rng.standard_normal((16, 8)).astype(np.float32)
@@ -64,7 +64,7 @@ async def test_a_camera_is_recorded_and_simulated(tmp_path: Path) -> None:
     assert (read.lost == whole.lost).all()
 
 
-def test_what_is_no_film_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_video_trace_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "text.npz").write_text("a film")
     np.savez(tmp_path / "other.npz", fps=5, distances=np.zeros((3, 2), np.uint8), lost=np.zeros((2, 2), np.uint8))
     for name in ("text.npz", "other.npz"):

@@ -1,4 +1,4 @@
-"""simulations/workloads/log.py: recorded requests, and errors in a log."""
+"""Request log parsing and its error messages."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def written(tmp_path: Path, text: str) -> Path:
     return path
 
 
-def test_a_log_is_read_with_or_without_heading_and_sizes(tmp_path: Path) -> None:
+def test_header_and_sizes_are_optional(tmp_path: Path) -> None:
     lines = f"100.5,cam-1,{A}\n101,cam-2,sha256:{B}\n101,cam-1,{A}\n"
     for text in (lines, "time,device,digest\n" + lines, "Time,Device,Digest,bytes\n" + lines.replace("\n", ",512\n")):
         requests = read_log(written(tmp_path, text))
@@ -33,7 +33,7 @@ def test_a_log_is_read_with_or_without_heading_and_sizes(tmp_path: Path) -> None
         assert [requests.digest(image) for image in requests.images] == [bytes.fromhex(d) for d in (A, B, A)]
 
 
-def test_an_image_has_the_first_size_that_is_given_for_it(tmp_path: Path) -> None:
+def test_first_size_of_an_image_wins(tmp_path: Path) -> None:
     text = f"1,cam,{A},\n2,cam,{B},7\n3,cam,{A},512\n4,cam,{A},600\n"
     sizes = read_log(written(tmp_path, text)).sizes
     assert sizes is not None
@@ -41,7 +41,7 @@ def test_an_image_has_the_first_size_that_is_given_for_it(tmp_path: Path) -> Non
     assert read_log(written(tmp_path, f"1,cam,{A}\n")).sizes is None
 
 
-def test_a_missing_log_and_a_workbook_are_named(tmp_path: Path) -> None:
+def test_missing_file_and_workbook_are_reported(tmp_path: Path) -> None:
     path = tmp_path / "log.xlsx"
     with pytest.raises(InvalidValue, match="No such file"):
         read_log(path)
@@ -50,7 +50,7 @@ def test_a_missing_log_and_a_workbook_are_named(tmp_path: Path) -> None:
         read_log(path)
 
 
-def test_requests_are_put_in_order(tmp_path: Path) -> None:
+def test_requests_are_sorted_by_time(tmp_path: Path) -> None:
     requests = read_log(written(tmp_path, f"time,device,digest\n12,b,{B}\n10,a,{A}\n11,b,{A}\n"))
     assert requests.times.tolist() == [0, 1, 2]
     assert [requests.digest(image).hex() for image in requests.images] == [A, A, B.lower()]
@@ -102,7 +102,7 @@ def log(time: Callable[[float], object], separator: str = ",", heading: str = "t
         log(lambda second: str(day(second)).replace(".", ","), ";"),
     ],
 )
-def test_a_log_is_read_however_it_was_saved(tmp_path: Path, text: str) -> None:
+def test_log_is_read_in_every_export_format(tmp_path: Path, text: str) -> None:
     path = tmp_path / "log.CSV"
     for encoding in ("utf-8", "utf-8-sig", "utf-16"):
         path.write_bytes(text.encode(encoding))
@@ -114,7 +114,7 @@ def test_a_log_is_read_however_it_was_saved(tmp_path: Path, text: str) -> None:
         assert requests.sizes.tolist() == [512, 512]
 
 
-def test_the_heading_names_the_columns(tmp_path: Path) -> None:
+def test_header_selects_columns(tmp_path: Path) -> None:
     text = f"bytes,remark,Digest ,DEVICE,time\n512,seen,{A},cam,1\n,,{B},cam,3\n"
     requests = read_log(written(tmp_path, text))
     assert requests.times.tolist() == [0, 2]
@@ -173,19 +173,19 @@ def test_the_heading_names_the_columns(tmp_path: Path) -> None:
         (log(lambda second: 5e12 + second), "from line 2: times from 5e.12 to 5e.12 fit no known unit"),
     ],
 )
-def test_a_wrong_line_is_named(tmp_path: Path, text: str, reason: str) -> None:
+def test_malformed_line_is_reported(tmp_path: Path, text: str, reason: str) -> None:
     with pytest.raises(InvalidValue, match=reason):
         read_log(written(tmp_path, text))
 
 
-def test_a_line_that_is_no_utf_8_is_named(tmp_path: Path) -> None:
+def test_invalid_utf8_line_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "log.csv"
     path.write_bytes(f"1,cam,{A}\n2,cam,".encode() + b"\xff" + A[1:].encode() + b"\n")
     with pytest.raises(InvalidValue, match=r"line 2: digest '.*' is not 64 hexadecimal digits"):
         read_log(path)
 
 
-def test_a_log_has_its_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_limit_is_enforced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_reader, "REQUESTS_MAX", 2)
     with pytest.raises(InvalidValue, match="line 3: more than 2 requests"):
         read_log(written(tmp_path, f"1,cam,{A}\n" * 3))
@@ -201,7 +201,7 @@ WEB = """10.0.0.7 - - [18/Dec/2026:10:00:00 +0100] "GET /a.jpg?w=300 HTTP/1.1" 2
 
 
 @pytest.mark.parametrize("site", ["", "shop.example:443 "])
-def test_a_web_servers_log_has_the_pictures_that_were_got(tmp_path: Path, site: str) -> None:
+def test_access_log_yields_successful_image_requests(tmp_path: Path, site: str) -> None:
     path = tmp_path / "access.log.2.gz"
     path.write_bytes(gzip.compress("".join(site + line for line in WEB.splitlines(keepends=True)).encode()))
     requests = read_log(path)
@@ -216,7 +216,7 @@ def test_a_web_servers_log_has_the_pictures_that_were_got(tmp_path: Path, site: 
         read_log(path)
 
 
-def test_json_lines_name_a_picture_as_they_like(tmp_path: Path) -> None:
+def test_json_lines_accept_column_aliases(tmp_path: Path) -> None:
     lines = [
         '{"level": "info", "msg": "started"}',
         '{"ts": "2026-12-18T09:00:00Z", "camera": "porch", "image": "cat.jpg", "size": 512}',
@@ -253,7 +253,7 @@ def test_parquet_has_sizes_and_digests_as_text_or_as_bytes(tmp_path: Path) -> No
 
 
 @pytest.mark.skipif(importlib.util.find_spec("pyarrow") is None, reason="needs pyarrow")
-def test_parquet_is_read_as_csv_is(tmp_path: Path) -> None:
+def test_parquet_matches_csv(tmp_path: Path) -> None:
     pyarrow, parquet = importlib.import_module("pyarrow"), importlib.import_module("pyarrow.parquet")
     path = tmp_path / "log.parquet"
     parquet.write_table(pyarrow.table({"digest": [A, B], "time": [1.0, 2.0], "device": ["x", "y"]}), path)

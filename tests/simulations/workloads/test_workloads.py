@@ -1,4 +1,4 @@
-"""simulations/workloads: repeatable, ordered requests, shared as the parameters say."""
+"""Synthetic workloads are deterministic, ordered and follow their parameters."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_requests_come_in_order_from_existing_devices(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_equal_random_numbers_give_equal_requests(name: str) -> None:
+def test_workloads_are_deterministic(name: str) -> None:
     one, same, other = made(name, hours=0.5), made(name, hours=0.5), made(name, hours=0.5, seed=2)
     assert (one.times == same.times).all()
     assert (one.images == same.images).all()
@@ -44,18 +44,18 @@ def test_equal_random_numbers_give_equal_requests(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_more_overlap_is_more_shared(name: str) -> None:
+def test_higher_overlap_shares_more_images(name: str) -> None:
     recorded = {"novel": 0.2} if name == "video" else {}  # live frames are nobody else's
     less, more = (seen_by_others(made(name, overlap=overlap, **recorded)) for overlap in (0.1, 0.9))
     assert more > less + 0.2
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_one_device_for_some_minutes_is_a_workload_too(name: str) -> None:
+def test_short_single_device_workload_is_valid(name: str) -> None:
     assert len(made(name, devices=1, hours=0.2)) > 0
 
 
-def test_the_crowd_comes_in_the_middle_and_asks_for_few_images() -> None:
+def test_flash_crowd_requests_few_images_mid_run() -> None:
     requests = made("flash-crowd", hours=2.0, crowd_minutes=10.0)
     minutes = np.bincount((requests.times // 60).astype(int), minlength=120)
     assert minutes[60:70].min() > 5 * minutes[:60].mean()
@@ -64,7 +64,7 @@ def test_the_crowd_comes_in_the_middle_and_asks_for_few_images() -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_too_little_time_for_a_request_is_an_empty_workload(name: str) -> None:
+def test_very_short_duration_gives_empty_workload(name: str) -> None:
     assert len(made(name, devices=1, hours=1e-9)) == 0
 
 
@@ -73,12 +73,12 @@ MANY |= {"drones": {"tile_s": 1e-5}, "cameras": {"things_per_hour": 1e6}}
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_too_many_requests_are_refused_before_they_are_made(name: str) -> None:
+def test_request_limit_is_checked_before_generation(name: str) -> None:
     with pytest.raises(InvalidValue, match="requests, at most 20,000,000"):
         made(name, devices=1000, hours=100, **MANY.get(name, {"per_hour": 1e6}))
 
 
-def test_a_camera_asks_anew_only_where_the_reuse_rule_has_a_frame_encoded() -> None:
+def test_camera_requests_new_image_only_for_key_frames() -> None:
     """`edgecache watch` reuses 60 % of the frames of one film, 48 % of the other, and none where the camera moves."""
     requests = made("video", devices=4, hours=0.1, still=0.5, frames_per_s=5)
     images = [requests.images[requests.devices == device] for device in range(4)]
@@ -88,14 +88,14 @@ def test_a_camera_asks_anew_only_where_the_reuse_rule_has_a_frame_encoded() -> N
     assert len(np.unique(careful.images)) > 1.5 * len(np.unique(images[0]))
 
 
-def test_no_two_things_get_one_number() -> None:
+def test_packed_ids_do_not_collide() -> None:
     most = 2**26 - 1
     assert len(set(numbered(1, np.array([0, most, 0, most]), np.array([0, 0, most, most])).tolist())) == 4
     with pytest.raises(InvalidValue, match="more than 67,108,864 items of one kind"):
         numbered(1, 0, np.array([most + 1]))
 
 
-def test_invented_digests_differ() -> None:
+def test_synthetic_digests_are_unique() -> None:
     requests = made("kiosks")
     assert len({requests.digest(image) for image in range(100)}) == 100
 
@@ -129,6 +129,6 @@ def test_invented_digests_differ() -> None:
         ("retail", {"products": 2.5}, "products = 2.5 of workload retail: expected a number such as 3000"),
     ],
 )
-def test_a_wrong_parameter_is_named(name: str, parameters: dict[str, float], reason: str) -> None:
+def test_invalid_parameter_is_reported(name: str, parameters: dict[str, float], reason: str) -> None:
     with pytest.raises(InvalidValue, match=reason.replace(".", r"\.")):
         workload(name, parameters)
