@@ -91,7 +91,9 @@ def directory_of(split: SplitResult) -> Path:
 def checked_url(url: str) -> SplitResult:
     """Validate and split an object store URL. Raises `InvalidValue` if it is malformed or unsupported."""
     if len(url) > URL_CHARS_MAX or not url.isprintable():
-        raise InvalidValue(f"{url[:80]!a}: expected a URL of at most {URL_CHARS_MAX} printable characters (ASCII or Unicode)")
+        raise InvalidValue(
+            f"{url[:80]!a}: expected a URL of at most {URL_CHARS_MAX} printable characters (ASCII or Unicode)"
+        )
     parts = urlsplit(url)
     if parts.scheme not in SCHEMES:
         raise InvalidValue(f"{url[:80]!a}: expected {', '.join(f'{scheme}://' for scheme in SCHEMES)}")

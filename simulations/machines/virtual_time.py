@@ -162,8 +162,8 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         """Delegate to `call_soon`. There are no threads, but signal handlers may call this method."""
         return self.call_soon(callback, *args, context=context)
 
-    def create_task(self, coro: Coroutine[Any, Any, _T], **kw: Any) -> asyncio.Task[_T]:  # type: ignore[override]
-        return asyncio.Task(coro, loop=self, **kw)
+    def create_task(self, coro: Coroutine[Any, Any, _T], **kwargs: Any) -> asyncio.Task[_T]:  # type: ignore[override]
+        return asyncio.Task(coro, loop=self, **kwargs)
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)

@@ -110,7 +110,7 @@ def test_writability_check_preserves_existing_file(tmp_path: Path) -> None:
         ("devices = 0", "devices = 0: expected 1 to"),
         ("devices = 1025", "devices = 1025: expected 1 to 1024"),
         ("seed = -1", "seed = -1: expected 0 to 9007199254740991"),
-        ('disk = "9000TiB"', "disk of 9895604649984000 bytes: at most 1125899906842624"),
+        ('disk = "9000TiB"', "disk of 9895604649984000 bytes is too large: the limit is 1125899906842624"),
         ('scenario = ["retail"]', "unknown scenario ['retail']; choose from retail"),
         ("devices = 2.5", "devices = 2.5: expected an integer"),
         ("hours = 0", "hours = 0: expected more than 0"),

@@ -137,7 +137,7 @@ def test_wrong_response_is_reported_with_seed(monkeypatch: pytest.MonkeyPatch) -
         return first[0]
 
     monkeypatch.setattr(Lookup, "get", wrong)
-    with pytest.raises(InvariantBroken, match=r"answered .* for .* s after the start \(--seed 7\)"):
+    with pytest.raises(InvariantBroken, match=r"returned .* for .* s after the start \(--seed 7\)"):
         simulate(short("kiosks", seed=7))
 
 

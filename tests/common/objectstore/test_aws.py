@@ -129,7 +129,7 @@ def test_missing_profile_or_credentials_are_rejected(
     ("name", "value", "why"),
     [
         ("AWS_ENDPOINT_URL", "nas:9000", "AWS_ENDPOINT_URL: 'nas:9000': expected http:// or https://"),
-        ("AWS_SECRET_ACCESS_KEY", "secret\r", "AWS_SECRET_ACCESS_KEY has characters"),
+        ("AWS_SECRET_ACCESS_KEY", "secret\r", "AWS_SECRET_ACCESS_KEY contains non-ASCII or control characters"),
     ],
 )
 def test_malformed_variable_is_reported(

@@ -75,6 +75,6 @@ async def test_two_versions_of_an_object_are_never_mixed(objects: FaultyObjects)
 
 
 async def test_oversized_object_is_rejected(objects: FaultyObjects) -> None:
-    with pytest.raises(ObjectStoreError, match="10500 bytes, at most 10000"):
+    with pytest.raises(ObjectStoreError, match="10500 bytes; the limit is 10000"):
         await download(objects, NAME, bytes_max=10_000)
     assert objects.count("open") == 1

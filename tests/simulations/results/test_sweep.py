@@ -235,7 +235,7 @@ def test_an_unwritable_result_is_an_error_before_the_first_run(
     (tmp_path / "text.parquet").write_text("no parquet")
     for out, reason in (
         ("out.txt", "the output file must end in .csv or .parquet"),
-        ("nowhere/out.csv", "there is not a directory"),
+        ("nowhere/out.csv", "there is no directory"),
         ("directory.csv", "directory.csv: cannot be written: Is a directory"),
         ("accounts.csv", "not a sweep result file of this version: missing column 'name'"),
         ("text.parquet", "text.parquet: not a sweep result file"),

@@ -160,11 +160,11 @@ def test_header_selects_columns(tmp_path: Path) -> None:
         ),
         (
             log(lambda second: f"{second + 1:.3f}".replace(".", ","), ";"),
-            "line 2: time '1,000' may be 1.000 or 1000",
+            "line 2: time '1,000' is ambiguous: it may be 1.000 or 1000",
         ),
-        (log(str).replace(",512", ",120.000"), "line 2: bytes '120.000' may be 120.000 or 120000"),
+        (log(str).replace(",512", ",120.000"), "line 2: bytes '120.000' is ambiguous: it may be 120.000 or 120000"),
         (log(str).replace("0.0,", "0,0,"), "line 2: '0,0,till-0,.*' is not the 4 cells of the header"),
-        (log(str, heading="time,device,what,bytes"), "missing column digest; it has time, device, what, bytes"),
+        (log(str, heading="time,device,what,bytes"), "missing column digest; found time, device, what, bytes"),
         (
             log(str, ";", heading="Zeit,Kasse,Bild,Bytes"),
             r"unrecognized header 'Zeit;Kasse;Bild;Bytes'; name the columns time,device,image\[,bytes\]",
@@ -231,7 +231,7 @@ def test_json_lines_accept_column_aliases(tmp_path: Path) -> None:
         assert requests.sizes is not None
         assert requests.sizes.tolist() == [512, 0]
     for text, reason in (
-        (lines[0], "missing column time; it has level, msg"),
+        (lines[0], "missing column time; found level, msg"),
         (lines[1] + "\n{", r"line 2: '{' is not a JSON object. Convert with: jq -c '\.\[\]' FILE"),
     ):
         with pytest.raises(InvalidValue, match=reason):
@@ -262,7 +262,7 @@ def test_parquet_matches_csv(tmp_path: Path) -> None:
     with pytest.raises(InvalidValue, match="line 2: digest 'b' is not 64"):
         read_log(path)
     parquet.write_table(pyarrow.table({"time": [2.0]}), path)
-    with pytest.raises(InvalidValue, match="missing column device; it has time"):
+    with pytest.raises(InvalidValue, match="missing column device; found time"):
         read_log(path)
     path.write_bytes(b"no parquet")
     with pytest.raises(InvalidValue, match=r"log\.parquet"):
