@@ -98,7 +98,7 @@ class Numbers:
             if not self._decimal:
                 thousands = text.replace(decimal, "")
                 raise Unclear(
-                    f"{text!r} is ambiguous: it may be {text.replace(',', '.')} or {thousands}. Write one of these instead."
+                    f"{text!r} is ambiguous: it may be {text.replace(',', '.')} or {thousands}. Write one of these."
                 )
             decimal = self._decimal
         if self._decimal not in ("", decimal):
