@@ -1,4 +1,4 @@
-"""Reads a node's answers for the client: checks features, and raises refusals."""
+"""The options and results that the client and its transports share."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ _DigestT = TypeVar("_DigestT", str, bytes)
 
 
 class Many(dict[_DigestT, Features]):
-    """Features by digest."""
+    """The hits of a batch lookup, keyed by digest."""
 
     unanswered: frozenset[_DigestT] = frozenset()
-    """Digests without features here that some node may have, and that does not answer."""
+    """The digests whose miss is inconclusive because a node that may hold them did not respond."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What a caller asks for: of which encoder, how near to the original, and in which namespace."""
+    """The validated options of a request: the encoder, the minimum fidelity and the namespace."""
 
     encoder: str | None
     version: str | None
@@ -37,28 +37,28 @@ class Wanted:
     """On a miss, follow a link that promises at least this cosine similarity."""
 
     def query(self) -> dict[str, str]:
-        """The query of the request."""
+        """Return the HTTP query parameters that select the encoder and the minimum fidelity."""
         query = {"encoder": self.encoder, "version": self.version}
         if self.min_fidelity is not None:
             query["min_fidelity"] = f"{self.min_fidelity:.9f}"
         return {name: value for name, value in query.items() if value is not None}
 
     def look(self, digest: bytes) -> messages.Look:
-        """The question for a node's memory alone."""
-        least = -1.0 if self.min_fidelity is None else self.min_fidelity
-        return messages.Look(kept_as(digest, self.namespace), self.encoder or "", self.version or "", least)
+        """Build the socket message that looks up `digest` in a node's memory."""
+        min_fidelity = -1.0 if self.min_fidelity is None else self.min_fidelity
+        return messages.Look(kept_as(digest, self.namespace), self.encoder or "", self.version or "", min_fidelity)
 
     def look_many(self, digests: Sequence[bytes]) -> messages.LookMany:
-        """As `look`, for several images."""
-        kept = [kept_as(digest, self.namespace) for digest in digests]
-        return messages.LookMany(kept, self.encoder or "", self.version or "")
+        """Build the socket message for a batch lookup. It has no fidelity field, so the client filters the response."""
+        stored_digests = [kept_as(digest, self.namespace) for digest in digests]
+        return messages.LookMany(stored_digests, self.encoder or "", self.version or "")
 
     def headers(self) -> dict[str, str]:
-        """The headers of the request."""
+        """Return the HTTP header that carries the namespace, if there is one."""
         return {} if self.namespace is None else {NAMESPACE_HEADER: self.namespace.secret}
 
     def allows(self, payload: payloads.Payload) -> bool:
-        """Whether `payload` is what the caller asked for."""
+        """Return whether `payload` has the requested encoder, version and fidelity."""
         encoder = payload.key.encoder
         return (
             self.encoder in (None, encoder.name)
@@ -69,9 +69,9 @@ class Wanted:
 
 @dataclass(frozen=True, slots=True)
 class Holding:
-    """Where the features of an image are, and whose they are; `source` is the tier of `node`, or how it got there."""
+    """Where an image's features are stored. `source` is the tier of `node` that holds them, or where it got them."""
 
     source: str
     node: str
     encoder: str
-    """NAME@VERSION."""
+    """The encoder, as NAME@VERSION."""

@@ -1,4 +1,4 @@
-"""Checks what programs give the client; InvalidValue names the value and what is expected."""
+"""Validates and normalizes the arguments of client calls."""
 
 from __future__ import annotations
 
@@ -16,45 +16,48 @@ if TYPE_CHECKING:
 BATCH_DIGESTS_MAX = 256
 
 Digest: TypeAlias = str | bytes
-"""64 hexadecimal digits, with or without `sha256:`, the 32 bytes themselves, or `name:` and a name of your own."""
+"""An image's key: 64 hexadecimal digits with an optional `sha256:` prefix, 32 raw bytes, or `name:` and any name."""
 
 Encode: TypeAlias = Callable[[Any], Any]
-"""Gets an image as it was given, and returns its features (tokens, dim), of numpy or torch.
+"""A function that takes an image as the caller passed it and returns (tokens, dim) features, in numpy or torch.
 
-It may be a coroutine function. To keep a note beside features, return a dict: `{"features": ..., "grid_thw": ...}`.
+It may be a coroutine function. To store a note as well, return a dict: `{"features": ..., "grid_thw": ...}`.
 """
 
 DigestT = TypeVar("DigestT", str, bytes)
 
 
 def version_text(version: str | int | None) -> str | None:
-    """`version` as text: a number becomes its digits."""
+    """Convert an integer version to a string.
+
+    Raises `InvalidValue` unless `version` is a string, an integer or None.
+    """
     if version is None or isinstance(version, str):
         return version
     try:
-        return str(index(version))  # of numpy, too
+        return str(index(version))  # This also accepts numpy integers.
     except TypeError:
-        raise InvalidValue(f"version {version!a:.80}: expected a text or a whole number") from None
+        raise InvalidValue(f"version {version!a:.80}: expected a string or an integer") from None
 
 
 def check_share(name: str, given: float | None) -> None:
-    """Raise InvalidValue if `given` is neither None nor a number from 0 to 1."""
+    """Raise `InvalidValue` unless the argument called `name` is None or a number from 0 to 1."""
     try:
-        is_wrong = given is not None and not 0.0 <= given <= 1.0
-    except (TypeError, ValueError):  # a text, an array
-        is_wrong = True
-    if is_wrong:
+        is_invalid = given is not None and not 0.0 <= given <= 1.0
+    except (TypeError, ValueError):  # For example, a string or an array.
+        is_invalid = True
+    if is_invalid:
         raise InvalidValue(f"{name} {given!a:.80}: expected a number from 0 to 1")
 
 
 def check_callable(encode: Encode | None) -> None:
     """Raise InvalidValue if `encode` is neither None nor a function."""
     if encode is not None and not callable(encode):
-        raise InvalidValue(f"encode {encode!a:.80}: expected a function that gets an image and returns its features")
+        raise InvalidValue(f"encode {encode!a:.80}: expected a function that takes an image and returns its features")
 
 
 def digest_bytes(digest: Digest) -> bytes:
-    """The 32 bytes of `digest`."""
+    """Convert any spelling of a digest to its 32 raw bytes. Raises `InvalidValue` if it is malformed."""
     if isinstance(digest, str):
         return parse_digest(digest)
     if not isinstance(digest, bytes) or len(digest) != DIGEST_BYTES:
@@ -63,7 +66,7 @@ def digest_bytes(digest: Digest) -> bytes:
 
 
 def is_digest_given(image: object) -> TypeGuard[Digest]:
-    """Whether `image` is a digest or a name, and neither a path nor the bytes of a file."""
+    """Return whether `image` is a digest or a name, as opposed to a path or the contents of a file."""
     if isinstance(image, str):
         return is_name(image) or is_digest(image)
     return isinstance(image, bytes) and len(image) == DIGEST_BYTES
@@ -76,7 +79,7 @@ def parse_digests(digests: Iterable[DigestT]) -> tuple[list[DigestT], list[bytes
         InvalidValue: If `digests` is not a collection of valid digests.
     """
     if type(digests) is not list and (not isinstance(digests, Iterable) or isinstance(digests, str | bytes)):
-        raise InvalidValue(f"digests {digests!a:.80}: expected several, as a list")
+        raise InvalidValue(f"digests {digests!a:.80}: expected a list of digests")
     keys: list[Any] = list(digests)
     if {*map(type, keys)} == {bytes} and {*map(len, keys)} == {DIGEST_BYTES}:  # This avoids a Python call per digest.
         return keys, keys
@@ -91,7 +94,7 @@ def batches(digests: list[bytes], size: int = BATCH_DIGESTS_MAX) -> list[list[by
 
 
 def whose(features: Features) -> tuple[str | None, str | None]:
-    """The name and version by which a node knows the encoder of `features`; neither if it has none."""
+    """Return the `encoder` and `version` arguments that select the encoder of `features`, or Nones if it is unnamed."""
     encoder = features.key.encoder
     if encoder.name == UNNAMED:
         return None, None

@@ -1,11 +1,7 @@
-"""The Python client: gets an image's features as arrays, from any node that has them.
+"""The asynchronous client: the public API, which turns each call into a request.
 
-    encode   1. a node has them, by the image's digest
-             2. a node encodes the image, or, given `encode=`, this process does
-             3. the client puts what this process encoded, for the others
-
-Features arrive as the stored payload, which names its image and its encoder and carries a checksum. The client checks
-all three: a node can withhold features, but not answer with wrong ones.
+Features arrive as the stored payload, which identifies its image and encoder and carries a checksum. The client
+verifies all three, so a faulty node can cause a miss but cannot substitute another entry.
 """
 
 from __future__ import annotations
@@ -64,31 +60,32 @@ if TYPE_CHECKING:
     from .tensors import FeaturesLike
 
 TIMEOUT_S = 30.0
-# Each holds up to 64 MiB of features; the one that was asked for the longest ago goes.
+# Each stream holds up to 64 MiB of features. The least recently used stream is evicted.
 STREAMS_MAX = 64
 
 
 class Client:
-    """Asks the cluster for features. Use it in `async with`, or call `close` at the end.
+    """An asynchronous client for an edgecache cluster. Use it with `async with`, or call `close` when done.
 
-    Without a `url` it asks the node on this machine, else one that mDNS finds; when that dies, the next. `encoder` and
-    `version` name the encoder whose features you want; without them, the node's own. `encode` is your own encoder: the
-    client calls it when no node has the features, and when no node answers, so that nothing raises then. Name it by
-    `encoder` and `version`, or its features are neither looked up on nodes nor stored there.
-
-    Nodes with a cluster key want a token from other machines: give `cluster_key`, the key's file, or the `token`
-    itself. With one, the client asks only the node on this machine or at `url`, and the members that it names: anybody
-    can answer mDNS. HTTP is not encrypted, so others on the way to another machine can read the token. With the file,
-    features that a node has in memory come over TLS.
-
-    `timeout_s` is for each answer, and an `encode` may need two. It includes the wait for other calls of this client,
-    which sends up to 32 encodes and 32 questions at once; further ones wait here, not at the node.
-
-    `namespace` is a secret of 16 to 128 characters: features put or encoded with it are found only with it. Like a
-    token, it is sent to the nodes that the client asks.
-
-    What you do not give is taken from the environment, as `edgecache` does: EDGECACHE_URL, and the names of files in
+    Omitted arguments default to the environment, as in the `edgecache` command: EDGECACHE_URL, and the files named by
     EDGECACHE_CLUSTER_KEY and EDGECACHE_NAMESPACE.
+
+    Args:
+        url: The node to contact first. The default is the node on this machine, or else one found by mDNS. If that node
+            fails, the client fails over to other members.
+        encode: Your own encoder. The client calls it on a miss, and treats an unreachable cluster as a miss instead of
+            raising. Its output is looked up and cached only if you name it with `encoder` and `version`.
+        encoder: The name of the encoder whose features you want. The default is the node's own encoder.
+        version: The version of that encoder.
+        timeout_s: The timeout for each request; `encode` may make two. It includes time queued in this client, which
+            allows up to 32 encodes and 32 other requests in flight.
+        cluster_key: The path of the cluster key file, from which the token is derived. It also allows hits in a remote
+            node's memory to be fetched over TLS.
+        token: The bearer token that nodes with a cluster key require from other machines. With a key or a token, the
+            client contacts only the local node or `url` and the members that it lists, because anyone can respond to
+            mDNS. HTTP is not encrypted, so an eavesdropper on the network can read the token.
+        namespace: A secret of 16 to 128 characters. Features stored with it can be found only with it. Like the token,
+            it is sent to every node that the client contacts.
     """
 
     def __init__(
@@ -107,7 +104,7 @@ class Client:
         check_names(encoder, version)
         check_callable(encode)
         if cluster_key is not None and token is not None:
-            raise InvalidValue("a cluster key and a token: which of them?")
+            raise InvalidValue("Pass either cluster_key or token, not both.")
         keys: tuple[ClusterKey, ...] = ()
         if cluster_key is not None:
             keys = read_keys(Path(cluster_key))
@@ -149,13 +146,18 @@ class Client:
         min_fidelity: float | None = None,
         exact: bool = False,
     ) -> Features:
-        """The features of `image`: bytes, path, Pillow picture or array of pixels; encoded when no node has them.
+        """Return the features of `image`, encoding it on a miss.
 
-        Your `encode` function then gets `image` as it was at this call: a path, or a copy. Without one a node encodes:
-        then Refused when it cannot, and NoNodeAnswers. InvalidValue for what is no image, UndecodableImage for a
-        picture that cannot be read, OSError for such a file.
+        `image` may be bytes, a path, an open file, a Pillow image or a pixel array. Your `encode` function receives the
+        image as it was at the time of this call, as a path or a copy. Without such a function, a node encodes it. See
+        `get` for `min_fidelity` and `exact`.
 
-        `min_fidelity` is how near features must be to what their encoder made, from 0 to 1; `exact` asks for every bit.
+        Raises:
+            InvalidValue: If `image` is not a supported kind of image.
+            UndecodableImage: If the image is corrupt.
+            OSError: If the file cannot be read.
+            Refused: If there is no `encode` function and no node can encode the image.
+            NoNodeAnswers: If there is no `encode` function and no node responds.
         """
         check_callable(encode)
         encode = encode or self._encode
@@ -176,12 +178,18 @@ class Client:
         reuse: float | None = None,
         copy: bool = True,
     ) -> Features | None:
-        """The features of the image with that digest; None when no node holds any, or none so near to the original.
+        """Return the cached features of the image with `digest`, or None on a miss.
 
-        `reuse` also takes those of an earlier image, if a `link` says that they keep this cosine to the image's own.
-        Without `copy` they stay in the memory of the node on this device while you hold them, and are decoded when you
-        ask: `rows` and `kept` read some of them in microseconds. Where that cannot be, they are copied.
-        Refused; NoNodeAnswers, also when just one that may hold them does not answer.
+        `min_fidelity`, from 0 to 1, is how closely the stored features must match the encoder's output, and `exact`
+        requires them to be bit-identical. `reuse` also accepts the features of an earlier image if a `link` promises at
+        least that cosine similarity.
+
+        With `copy=False`, the result is a zero-copy view of the local node's memory that is decoded on demand, so
+        `rows` and `kept` take microseconds. The features are copied if a view is not possible.
+
+        Raises:
+            Refused: If the node rejects the request.
+            NoNodeAnswers: If no node responds, or if a node that may hold the features is unresponsive.
         """
         options = self._options.for_read(encoder, version, min_fidelity, exact, reuse)
         return await self._pipeline.run(GetRequest(digest, options, copy))
@@ -197,11 +205,14 @@ class Client:
         reuse: float | None = None,
         copy: bool = True,
     ) -> Many[DigestT]:
-        """The features that any node holds, by the digests as you gave them; `copy` as for `get`.
+        """Return the cached features of several images, keyed by the digests as you passed them.
 
-        Refused and NoNodeAnswers.
+        Misses are omitted. The result's `unanswered` lists the misses that an unresponsive node may hold. The options
+        are those of `get`; `reuse` costs one more request per miss.
 
-        `unanswered` of the result has the missing digests whose features a node may hold that does not answer.
+        Raises:
+            Refused: If the node rejects the request.
+            NoNodeAnswers: If no node responds.
         """
         options = self._options.for_read(encoder, version, min_fidelity, exact, reuse)
         return await self._pipeline.run(GetManyRequest(digests, options, copy))
@@ -218,19 +229,23 @@ class Client:
         note: Mapping[str, object] | None = None,
         fill: bool = False,
     ) -> int:
-        """Store features (tokens, dim) made elsewhere; returns how many nodes now hold them.
+        """Store features of shape (tokens, dim) and return the number of nodes that now hold them.
 
-        `array` is of numpy or torch, in the type that the model made. `encoder` and `version` say what made it. Nodes
-        keep features in 8 bits, unless those lose too much, and bit for bit when `exact`. They always keep `note` bit
-        for bit: small arrays and texts by name, such as an image's grid. `durable` waits until the features would
-        survive a power cut on the disk of the node that answers. Refused when the cluster does not take them, or not
-        durably, InvalidValue for what cannot be kept, NoNodeAnswers.
+        `array` is a numpy array or torch tensor in the model's own dtype, and `encoder` and `version` identify the
+        model. Features are quantized to 8 bits unless that loses too much accuracy or `exact` is set. `note` holds
+        small named arrays and strings, such as an image's grid, and is always stored losslessly. `durable` waits until
+        the features would survive a power failure on the responding node's disk.
 
-        `Features` that this client returned are kept as they are, with their encoder and note: under a name of your
-        own, for example, for others to find without the picture.
+        `array` may also be `Features` that a client returned, which retain their encoder and note. For example, you can
+        store them under a name so that others can find them without the image.
 
         A put replaces the previous value on every node. Pass `fill=True` if the digest and the encoder determine the
         features, so that there is nothing to replace. A fill contacts only the replicas. It has no effect on names.
+
+        Raises:
+            InvalidValue: If the array or the note cannot be stored.
+            Refused: If the cluster rejects the features or cannot store them durably as requested.
+            NoNodeAnswers: If no node responds.
         """
         request = self._build_put(digest, array, encoder, version, note, durable=durable, exact=exact, fill=fill)
         return (await self._pipeline.run(request)).copies
@@ -261,29 +276,33 @@ class Client:
         encoder: str | None = None,
         version: str | int | None = None,
     ) -> int:
-        """Say that the features of `earlier` keep the cosine `promise` to those of the image `digest`.
+        """Record that the features of `earlier` approximate those of `digest` with cosine similarity `promise`.
 
-        Only `get` with `reuse=` follows it: for all others, nobody holds features of `digest`. Returns how many nodes
-        have it. Refused, also by older nodes; InvalidValue within a namespace; NoNodeAnswers.
+        Returns the number of nodes that hold the link. Only reads with `reuse=` follow it; for all others, `digest`
+        remains a miss. Store the features of `earlier` first: any later put or delete of them breaks the link.
 
-        Store the features of `earlier` first: any later put or delete of them breaks the link.
+        Raises:
+            InvalidValue: If the client has a namespace.
+            Refused: If the node rejects the link, as older releases do.
+            NoNodeAnswers: If no node responds.
         """
         check_share("promise", promise)
         return await self._link(self._options.resolve(encoder, version), promise, {}, digest, earlier)
 
     async def _link(self, ask: Wanted, promise: float, headers: dict[str, str], digest: Digest, earlier: Digest) -> int:
+        """Store a link from `digest` to `earlier` and return the number of nodes that hold it."""
         path, headers = features_path(digest_bytes(digest)), ask.headers() | headers
         query = ask.query() | {"reused_from": digest_bytes(earlier).hex(), "reuse": f"{promise:.9f}"}
         return (await self._nodes.ask("PUT", path, responses.parse_stored, query=query, headers=headers)).copies
 
     async def has(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
-        """Whether any node holds the features; moves none. Refused and NoNodeAnswers."""
+        """Return whether any node holds the features, without transferring them. Raises the same errors as `get`."""
         return await self.held(digest, encoder=encoder, version=version) is not None
 
     async def held(
         self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None
     ) -> Holding | None:
-        """Where the features are, and whose; None if no node holds them. As `has`."""
+        """Return the node, tier and encoder of the features, or None on a miss. Raises the same errors as `get`."""
         return await self._pipeline.run(LocateRequest(digest, self._options.for_read(encoder, version)))
 
     async def similar(
@@ -296,25 +315,29 @@ class Client:
         encoder: str | None = None,
         version: str | int | None = None,
     ) -> Similar:
-        """The `k` images most like `image`, among those whose features the members of the cluster hold.
+        """Return the `k` cached images in the cluster that are most similar to `image`.
 
-        `image` is a digest, a name, or what `encode` takes, which is encoded first if no node has its features. With
-        `text` instead, those that it describes best, if the node's encoder knows texts (`?output=projected`).
+        `image` is a digest, a name, or anything that `encode` accepts, which is encoded first on a miss. Pass `text`
+        instead to search by description, if the node's encoder embeds text (`?output=projected`).
 
-        `among` has the digests or names to compare with, which this program then does itself. In a namespace it must:
-        nodes do not know what is in one. Refused, also when nobody holds features of `image`; NoNodeAnswers.
+        `among` restricts the search to those digests or names, which this process then compares itself. It is required
+        in a namespace, because nodes cannot list a namespace's contents.
+
+        Raises:
+            Refused: If the node rejects the request, or no node holds the features of `image`.
+            NoNodeAnswers: If no node responds.
         """
-        given = image if text is None else file_of(text)
-        if given is None or (image is not None and text is not None):
-            raise InvalidValue("similar: expected an image or text=, one of them")
+        subject = image if text is None else file_of(text)
+        if subject is None or (image is not None and text is not None):
+            raise InvalidValue("similar: pass either an image or text=, but not both")
         if among is not None:
-            return await self._similar_among(given, among, k, encoder, version)
-        if not is_digest_given(given):
-            given = (await self.encode(given, encoder=encoder, version=version)).key.digest
-        ask = self._options.for_read(encoder, version)
-        path = f"{features_path(digest_bytes(given))}/similar"
-        query = ask.query() | {"k": str(k)}
-        return await self._nodes.ask("GET", path, responses.parse_similar, query=query, headers=ask.headers())
+            return await self._similar_among(subject, among, k, encoder, version)
+        if not is_digest_given(subject):
+            subject = (await self.encode(subject, encoder=encoder, version=version)).key.digest
+        options = self._options.for_read(encoder, version)
+        path = f"{features_path(digest_bytes(subject))}/similar"
+        query = options.query() | {"k": str(k)}
+        return await self._nodes.ask("GET", path, responses.parse_similar, query=query, headers=options.headers())
 
     async def _similar_among(
         self,
@@ -327,43 +350,49 @@ class Client:
         """Fetch the features of `image` and of the candidates in `among`, and return the `k` best matches."""
         spellings, digests = parse_digests(among)
         if not isinstance(k, int) or k < 1:
-            raise InvalidValue(f"k {k!a:.80}: expected a whole number from 1 on")
+            raise InvalidValue(f"k {k!a:.80}: expected a positive integer")
         query: Features | None
         if not is_digest_given(image):
             query = await self.encode(image, encoder=encoder, version=version)
         elif (query := await self.get(image, encoder=encoder, version=version)) is None:
-            raise Refused(404, f"nobody holds features of {image if isinstance(image, str) else image.hex()}")
+            raise Refused(404, f"no node holds features for {image if isinstance(image, str) else image.hex()}")
         encoder, version = whose(query)
         fetch = partial(self.get_many, encoder=encoder, version=version, copy=False)
         return await rank_candidates(query, dict(zip(digests, spellings, strict=True)), k, fetch)
 
     async def forget(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
-        """Forget the features of one encoder, or of every one, on every node; False when no node had any.
+        """Delete an image's features from every node, and return whether any node had them.
 
-        The client's own `encoder` and `version` do not narrow this: only arguments do. Refused and NoNodeAnswers, also
-        with `encode=`, since nothing was forgotten then.
+        Features from all encoders are deleted unless you pass `encoder`. The client's defaults do not apply.
+
+        Raises:
+            Refused: If the node rejects the request.
+            NoNodeAnswers: If no node responds, even if the client has an `encode` function, since nothing was deleted.
         """
-        ask = Wanted(encoder, version_text(version), None, self._options.namespace)
+        options = Wanted(encoder, version_text(version), None, self._options.namespace)
         return await self._nodes.ask(
             "DELETE",
             features_path(digest_bytes(digest)),
             responses.parse_deleted,
-            query=ask.query(),
-            headers=ask.headers(),
+            query=options.query(),
+            headers=options.headers(),
         )
 
     # -- frames -------------------------------------------------------------------------------------------------
 
     def stream(self, name: str, *, promise: float = PROMISE) -> Stream:
-        """The frames of one camera, game or screen: `encode` each; what looks the same has an earlier one's features.
+        """Return the stream for one camera, game or screen, which reuses features across near-identical frames.
 
-        `promise` is the cosine that those keep to what the encoder would have made. The same `name` and promise are the
-        same stream, and devices that use one name share its latest key frames. It asks for the features of this
-        client's `encoder`, as `Client.encode` does.
+        `promise` is the cosine similarity that reused features should have to the encoder's real output. Calls with the
+        same `name` and `promise` return the same stream, and devices that use the same name share its latest key
+        frames. The stream uses this client's `encoder`, as `Client.encode` does.
         """
         return self._stream(name, promise, Shared(name, KeyFrameStore(self._pipeline, self._options.for_read)))
 
     def _stream(self, name: str, promise: float, shared: Shared | None) -> Stream:
+        """Return the cached stream for `name` and `promise`, creating it and evicting the least recently used if
+        needed.
+        """
         stream = self._streams.pop((name, promise), None) or Stream(
             self.encode, promise, is_probed=self._encode is None, shared=shared
         )
@@ -381,13 +410,13 @@ class Client:
         name: str | None = None,
         links: bool = False,
     ) -> Watch:
-        """The frames of a film, a camera, a stream or a folder of pictures, with their features: see `Watch`.
+        """Return an iterator over the frames of a video, camera, live stream or image folder, with their features.
 
-        `source` is a path, /dev/video0, rtsp://, rtmp://, http:// or https://. `fps` frames a second are looked at. A
-        film waits for the encoder; a camera does not, and what passes meanwhile is left out. With a `name` it is the
-        `stream` of that name, on all devices.
+        `source` is a path, a device such as /dev/video0, or an rtsp://, rtmp://, http:// or https:// URL. It is sampled
+        at `fps` frames per second. A video file waits for the encoder, whereas a live source drops the frames that
+        arrive in the meantime. With a `name`, the frames belong to the `stream` of that name on all devices.
 
-        With `links`, other devices find a reused frame's features by its own digest, if they ask with `get(reuse=)`.
+        With `links`, other devices can find a reused frame's features by its own digest with `get(reuse=...)`.
         """
         if name is None:
             stream = self._stream(f"watch {os.fspath(source)}", promise, None)
@@ -399,24 +428,25 @@ class Client:
     # -- the cluster --------------------------------------------------------------------------------------------
 
     async def invalidate(self, encoder: str, version: str | int | None = None, *, now: bool = False) -> int:
-        """Make `version` current, by default the version in use; returns how many older features the node removed.
+        """Make `version` of `encoder` current, and return the number of outdated entries that the node deleted.
 
-        Of an encoder that nodes run, a version that none of them runs yet becomes current when one does, and nothing is
-        removed before; with `now`, at once.
+        The default is the version in use. If nodes run the encoder but none runs `version` yet, the change stays
+        pending and nothing is deleted until one does. Pass `now` to apply it immediately.
         """
         return (await self.invalidation(encoder, version, now=now))["forgotten"]  # type: ignore[no-any-return]
 
     async def invalidation(
         self, encoder: str, version: str | int | None = None, *, now: bool = False, known: bool = False
     ) -> dict[str, Any]:
-        """Like `invalidate`; the node's whole answer, whose `detail` says in words what follows.
+        """Perform `invalidate` and return the node's full response, whose `detail` explains the outcome.
 
-        With `known`, Refused for a name that no node knows and that is like a known one: it may be mistyped.
+        Raises:
+            Refused: If `known` is set and `encoder` is unknown but resembles a known name, which suggests a typo.
         """
         version = version_text(version)
         body: dict[str, Any] = {"encoder": encoder}
         body |= {"version": version} if version is not None else {}
-        # Only if they are true: older nodes do not know them.
+        # Omit flags that are false, because older nodes do not recognize them.
         body |= {name: True for name, is_true in {"now": now, "known": known}.items() if is_true}
         return await self._nodes.ask(
             "POST",
@@ -437,29 +467,31 @@ class Client:
         body = json.dumps({"encoder": encoder, "clear": True, "known": known}).encode()
         headers = JSON_HEADERS | self._options.resolve(encoder).headers()
         try:
-            done = await self._nodes.ask(
+            result = await self._nodes.ask(
                 "POST", "/v1/invalidations", responses.parse_invalidation, headers=headers, body=body
             )
-        except Refused as refusal:
-            if refusal.status == 400 and "`clear`" in refusal.detail:
+        except Refused as error:
+            if error.status == 400 and "`clear`" in error.detail:
                 raise Refused(400, "the node runs an older release that cannot clear an encoder; upgrade it") from None
             raise
-        return int(done["forgotten"])
+        return int(result["forgotten"])
 
     async def cluster(self) -> dict[str, Any]:
-        """The body of GET /v1/cluster: `node`, `members`, `ring`."""
+        """Return the body of GET /v1/cluster, which includes `node`, `members` and `ring`."""
         return await self._nodes.ask("GET", "/v1/cluster", responses.parse_cluster)
 
     async def stats(self) -> dict[str, Any]:
-        """The body of GET /v1/stats."""
+        """Return the current node's counters, from GET /v1/stats."""
         return await self._nodes.ask("GET", "/v1/stats", responses.parse_stats)
 
     async def members(self) -> tuple[dict[str, Any], dict[str, str]]:
-        """The result of `cluster`, and the HTTP url of each living member as seen from here, by its id."""
+        """Return the result of `cluster`, and a mapping from each live member's ID to its URL as seen from this
+        machine.
+        """
         cluster = await self.cluster()
-        here = self._nodes.known[0]
-        return cluster, dict(urls_of_members(cluster, here)) | {cluster["node"]["id"]: here}
+        current_url = self._nodes.known[0]
+        return cluster, dict(urls_of_members(cluster, current_url)) | {cluster["node"]["id"]: current_url}
 
     async def stats_of(self, urls: Collection[str]) -> dict[str, Any]:
-        """The result of `stats` for the node at each of `urls`, without those that do not answer."""
+        """Return the `stats` of the node at each of `urls`, keyed by URL. Nodes that do not respond are omitted."""
         return await self._nodes.ask_each(urls, "/v1/stats", responses.parse_stats)

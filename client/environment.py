@@ -1,4 +1,4 @@
-"""What the environment says about the node to ask, for `edgecache` and for programs that do not say it themselves."""
+"""Reads the default connection settings of the client and the `edgecache` command from environment variables."""
 
 from __future__ import annotations
 
@@ -20,28 +20,35 @@ _log = logging.getLogger(__name__)
 
 
 def said(variable: str) -> str | None:
-    """The value of `variable`; None if it is empty, too, as a service's or a container's settings may leave it."""
+    """Return an environment variable, or None if it is unset or empty, as service configurations may leave it."""
     return os.environ.get(variable) or None
 
 
 def secret_in(file: str) -> str:
-    """The secret of a namespace, from its file. OSError."""
+    """Read a namespace secret from `file`. Raises `OSError` if the file cannot be read."""
     return text_of(Path(file).read_bytes()).strip()
 
 
 def cluster_keys() -> tuple[ClusterKey, ...]:
-    """The keys that the environment names. A node on this device wants none, so a program works without them, too."""
+    """Load the keys in the file named by EDGECACHE_CLUSTER_KEY, if it is set.
+
+    An unusable file only logs a warning and yields no keys, because the node on this machine does not require one.
+    """
     if (file := said(CLUSTER_KEY)) is None:
         return ()
     try:
         return read_keys(Path(file))
-    except InvalidValue as error:  # nodes have this variable as well, and their key may be for root alone
-        _log.warning("%s is not used: %s", CLUSTER_KEY, error)
+    except InvalidValue as error:  # Nodes use this variable too, and their key may be readable only by root.
+        _log.warning("Ignoring %s: %s", CLUSTER_KEY, error)
         return ()
 
 
 def namespace() -> str | None:
-    """The secret that the environment names; without it, features that are to stay apart would be there for all."""
+    """Load the secret in the file named by EDGECACHE_NAMESPACE, or return None if the variable is unset.
+
+    Raises:
+        InvalidValue: If the file cannot be read. Continuing without it would expose private features to everyone.
+    """
     if (file := said(NAMESPACE)) is None:
         return None
     try:

@@ -8,15 +8,15 @@ NO_DETAILS = "no details"
 
 
 class NoNodeAnswers(EdgeCacheError):
-    """No node could be reached, or none answered in time."""
+    """No node was reachable, or none responded in time."""
 
 
 class HolderSilent(NoNodeAnswers):
-    """A node answers, but has not found the features, and another one that may have them does not answer."""
+    """The responding node did not find the features, but another node that may hold them is unresponsive."""
 
 
 class Refused(EdgeCacheError):
-    """A node will not or cannot do what was asked: its problem's `status` and `detail`, and when to retry."""
+    """A node rejected the request. Carries the HTTP `status`, the node's `detail` and any Retry-After delay."""
 
     def __init__(self, status: int, detail: str, retry_after_s: float | None = None) -> None:
         super().__init__(f"{detail} ({status})")

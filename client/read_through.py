@@ -69,8 +69,8 @@ class ReadThroughEncoder:
             return await self._pipeline.run(EncodeRequest(image.digest, data, options), strict=True)
         except Refused as error:
             if error.status == 413 and image.is_pixels:
-                remedy = "give the path of its JPEG, which may have more, or a smaller picture"
-                raise Refused(413, f"{error.detail}: {remedy}") from None
+                remedy = "Downscale the image, or pass the path of a JPEG, which has a higher pixel limit."
+                raise Refused(413, f"{error.detail.rstrip('.')}. {remedy}") from None
             if error.status != 415 or (fallback := await image.for_older_node()) is None:
                 raise
         self._nodes_read_tiff = False  # The next grayscale image is then uploaded only once.
@@ -113,7 +113,9 @@ class ReadThroughEncoder:
         try:
             return (await self._pipeline.run(request, strict=True)).version
         except Refused as error:  # For example, two different encoders share a name.
-            self._warnings.warn_once(f"what encode= makes as {request.options.encoder} is not kept", error.detail)
+            self._warnings.warn_once(
+                f"the output of encode= for {request.options.encoder} was not cached", error.detail
+            )
         except NoNodeAnswers:
             pass
         return None

@@ -81,7 +81,7 @@ def parse_batch(response: Answer, digests: list[bytes], options: Wanted) -> Many
                 hits[digest] = checked(bytes(data), digest, options, str(source), str(node))
         return hits
     except (NotATensor, KeyError, TypeError, ValueError) as error:
-        raise CorruptPayload(f"the batch cannot be read: {error}") from None
+        raise CorruptPayload(f"malformed batch response: {error}") from None
 
 
 def parse_location(response: Answer) -> Holding | None:
@@ -137,14 +137,14 @@ def _parse_json(response: Answer, convert: Callable[[Any], _T]) -> tuple[dict[st
     try:
         return body, convert(body)
     except msgspec.ValidationError as error:
-        raise CorruptPayload(f"what answers there is no node: {error}") from None
+        raise CorruptPayload(f"the server is not an edgecache node: {error}") from None
 
 
 def _raise_if_inconclusive(response: Answer) -> None:
     """Raise `InconclusiveMiss` if the response reports that a node that may hold the features is unresponsive."""
     if response.status == 504:
         detail = response.refusal().detail
-        raise HolderSilent("a node that may have them does not answer" if detail == NO_DETAILS else detail)
+        raise HolderSilent("a node that may have the features is unresponsive" if detail == NO_DETAILS else detail)
 
 
 def _is_found(response: Answer, *, is_from_node: bool) -> bool:

@@ -1,7 +1,9 @@
-"""The Python client without await: each call waits for its answer; an event loop runs on a thread of its own.
+"""The blocking client.
 
-A forked process has this object but not the thread, so its first call starts a new thread and new connections: the
-workers of a data loader may use their parent's client.
+It uses shared memory and the socket on the calling thread, and HTTP on a background event loop.
+
+A forked child inherits the client but not its thread, so the child's first call starts a new thread and new
+connections. Data loader workers can therefore use their parent's client.
 """
 
 from __future__ import annotations
@@ -36,14 +38,15 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-# Time to close the last connections when the program ends.
+# How long to wait for connections to close when the process exits.
 CLOSE_TIMEOUT_S = 1.0
 
 _after_fork = threading.Lock()
-_pid = os.getpid()  # remembered, so that no call has to ask the system
+_pid = os.getpid()  # Cached to avoid a system call per request.
 
 
 def _forked() -> None:
+    """Update the cached process ID in a forked child."""
     global _pid
     _pid = os.getpid()
 
@@ -53,9 +56,9 @@ if hasattr(os, "register_at_fork"):
 
 
 class SyncClient:
-    """`Client` for programs without an event loop: the same arguments, answers and errors. Threads may share one.
+    """A blocking, thread-safe version of `Client` with the same arguments, results and errors.
 
-    Use it in `with`, or call `close` at the end.
+    Use it as a context manager, or call `close` when done.
     """
 
     def __init__(
@@ -82,22 +85,23 @@ class SyncClient:
             namespace=namespace,
         )
         self._is_closed = False
-        # Keep the parent process's client and do not close it: this process shares its sockets and selector.
+        # Clients inherited through a fork are never closed, because the parent shares their sockets and selector.
         self._of_parents: list[object] = []
         self._start()
 
     def _start(self) -> None:
-        self._lock = threading.Lock()  # of `_is_closed`: no call begins after the last one
+        """Create this process's async client and start the thread that runs its event loop."""
+        self._lock = threading.Lock()  # Guards `_is_closed`, so that no call starts after `close`.
         self._client = self._make()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="edgecache client", daemon=True)
         self._thread.start()
         self._pid = _pid
-        # Programs may forget to close it, or end first: then it closes silently, and ends its thread.
+        # If `close` is never called, clean up quietly on garbage collection or at exit.
         self._forgotten = weakref.finalize(self, _end_forgotten, self._client, self._loop, self._thread, self._pid)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """In another process it is a client of its own: workers of a data loader may be started so, and not forked."""
+        """Pickle only the constructor arguments, so that a spawned data loader worker gets its own client."""
         return _again, (self._make.args, self._make.keywords)
 
     def __enter__(self) -> Self:
@@ -109,7 +113,7 @@ class SyncClient:
         self.close()
 
     def close(self) -> None:
-        """Close all connections and end the thread; calls of other threads end too. Harmless when repeated."""
+        """Close all connections, cancel other threads' calls and stop the background thread. This is idempotent."""
         if threading.current_thread() is self._thread:
             raise RuntimeError("a SyncClient cannot be closed by its own encode= coroutine")
         with self._lock:
@@ -123,10 +127,11 @@ class SyncClient:
         self._loop.close()
 
     async def _end(self) -> None:
-        under_way = asyncio.all_tasks() - {asyncio.current_task()}
-        for call in under_way:
+        """Cancel the calls in flight and close the async client."""
+        in_flight = asyncio.all_tasks() - {asyncio.current_task()}
+        for call in in_flight:
             call.cancel()
-        await asyncio.gather(*under_way, return_exceptions=True)
+        await asyncio.gather(*in_flight, return_exceptions=True)
         await self._client.close()
 
     def encode(
@@ -139,7 +144,7 @@ class SyncClient:
         min_fidelity: float | None = None,
         exact: bool = False,
     ) -> Features:
-        """See `Client.encode`."""
+        """Return the features of `image`, encoding it on a miss. See `Client.encode`."""
         call = self._here().encode
         return self._wait(
             call(image, encode=encode, encoder=encoder, version=version, min_fidelity=min_fidelity, exact=exact)
@@ -156,7 +161,7 @@ class SyncClient:
         reuse: float | None = None,
         copy: bool = True,
     ) -> Features | None:
-        """See `Client.get`."""
+        """Return the cached features of the image with `digest`, or None on a miss. See `Client.get`."""
         client = self._here()
         options = client._options.for_read(encoder, version, min_fidelity, exact, reuse)
         return client._pipeline.run_blocking(GetRequest(digest, options, copy), self._wait)
@@ -172,7 +177,7 @@ class SyncClient:
         reuse: float | None = None,
         copy: bool = True,
     ) -> Many[DigestT]:
-        """See `Client.get_many`."""
+        """Return the cached features of several images, keyed by digest. See `Client.get_many`."""
         client = self._here()
         options = client._options.for_read(encoder, version, min_fidelity, exact, reuse)
         return client._pipeline.run_blocking(GetManyRequest(digests, options, copy), self._wait)
@@ -189,7 +194,7 @@ class SyncClient:
         note: Mapping[str, object] | None = None,
         fill: bool = False,
     ) -> int:
-        """See `Client.put`."""
+        """Store features and return the number of nodes that now hold them. See `Client.put`."""
         client = self._here()
         request = client._build_put(digest, array, encoder, version, note, durable=durable, exact=exact, fill=fill)
         return client._pipeline.run_blocking(request, self._wait).copies
@@ -203,18 +208,18 @@ class SyncClient:
         encoder: str | None = None,
         version: str | int | None = None,
     ) -> int:
-        """See `Client.link`."""
+        """Let `digest` reuse the features of `earlier`, and return the link's replica count. See `Client.link`."""
         link = self._here().link
         return self._wait(link(digest, earlier, promise=promise, encoder=encoder, version=version))
 
     def held(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> Holding | None:
-        """See `Client.held`."""
+        """Return the node, tier and encoder of the features, or None on a miss. See `Client.held`."""
         client = self._here()
         request = LocateRequest(digest, client._options.for_read(encoder, version))
         return client._pipeline.run_blocking(request, self._wait)
 
     def has(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
-        """See `Client.has`."""
+        """Return whether any node holds the features. See `Client.has`."""
         return self.held(digest, encoder=encoder, version=version) is not None
 
     def similar(
@@ -227,15 +232,15 @@ class SyncClient:
         encoder: str | None = None,
         version: str | int | None = None,
     ) -> Similar:
-        """See `Client.similar`."""
+        """Return the `k` cached images most similar to `image` or `text`. See `Client.similar`."""
         return self._wait(self._here().similar(image, k, text=text, among=among, encoder=encoder, version=version))
 
     def forget(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
-        """See `Client.forget`."""
+        """Delete an image's features from every node, and return whether any had them. See `Client.forget`."""
         return self._wait(self._here().forget(digest, encoder=encoder, version=version))
 
     def stream(self, name: str, *, promise: float = PROMISE) -> Stream:
-        """See `Client.stream`."""
+        """Return a stream that reuses features across near-identical frames. See `Client.stream`."""
         return Stream(self, name, promise)
 
     def watch(
@@ -247,7 +252,7 @@ class SyncClient:
         name: str | None = None,
         links: bool = False,
     ) -> Watch:
-        """See `Client.watch`; the frames come by `for`."""
+        """Return a blocking iterator over the frames of `source` and their features. See `Client.watch`."""
 
         async def begin(client: Client) -> watches.Watch:
             return client.watch(source, fps=fps, promise=promise, name=name, links=links)
@@ -255,37 +260,37 @@ class SyncClient:
         return Watch(self, self._wait(begin(self._here())))
 
     def invalidate(self, encoder: str, version: str | int | None = None, *, now: bool = False) -> int:
-        """See `Client.invalidate`."""
+        """Make `version` current and return the number of entries deleted. See `Client.invalidate`."""
         return self._wait(self._here().invalidate(encoder, version, now=now))
 
     def invalidation(
         self, encoder: str, version: str | int | None = None, *, now: bool = False, known: bool = False
     ) -> dict[str, Any]:
-        """See `Client.invalidation`."""
+        """Make `version` current and return the node's full response. See `Client.invalidation`."""
         return self._wait(self._here().invalidation(encoder, version, now=now, known=known))
 
     def clear(self, encoder: str, *, known: bool = False) -> int:
-        """See `Client.clear`."""
+        """Delete all features of `encoder` and return the number of copies dropped. See `Client.clear`."""
         return self._wait(self._here().clear(encoder, known=known))
 
     def cluster(self) -> dict[str, Any]:
-        """See `Client.cluster`."""
+        """Return the body of GET /v1/cluster. See `Client.cluster`."""
         return self._wait(self._here().cluster())
 
     def stats(self) -> dict[str, Any]:
-        """See `Client.stats`."""
+        """Return the current node's counters. See `Client.stats`."""
         return self._wait(self._here().stats())
 
     def members(self) -> tuple[dict[str, Any], dict[str, str]]:
-        """See `Client.members`."""
+        """Return the cluster description and the URL of each live member. See `Client.members`."""
         return self._wait(self._here().members())
 
     def stats_of(self, urls: Collection[str]) -> dict[str, Any]:
-        """See `Client.stats_of`."""
+        """Return the counters of each responding node in `urls`. See `Client.stats_of`."""
         return self._wait(self._here().stats_of(urls))
 
     def _here(self) -> Client:
-        """The client of this process."""
+        """Return this process's async client, starting a new one after a fork. Raises `RuntimeError` after `close`."""
         if self._is_closed:
             raise RuntimeError("this client is closed")
         if self._pid != _pid:
@@ -296,6 +301,11 @@ class SyncClient:
         return self._client
 
     def _wait(self, call: Coroutine[Any, Any, _T]) -> _T:
+        """Run `call` on the background event loop and block until it returns.
+
+        Raises:
+            RuntimeError: If the client is closed, or if called from the loop's own thread, which would deadlock.
+        """
         if threading.current_thread() is self._thread:
             call.close()
             raise RuntimeError("a SyncClient's own encode= coroutine cannot wait for it: make encode= a plain function")
@@ -311,16 +321,17 @@ class SyncClient:
                 raise RuntimeError("this client was closed by another thread") from None
             raise
         except BaseException:
-            future.cancel()  # an interrupt of this thread ends the call too
+            future.cancel()  # Interrupting this thread also cancels the call.
             raise
 
 
 def _again(arguments: tuple[Any, ...], named: dict[str, Any]) -> SyncClient:
+    """Rebuild a pickled `SyncClient`. Existing pickles refer to this function by name."""
     return SyncClient(*arguments, **named)
 
 
 def _end_forgotten(client: Client, loop: asyncio.AbstractEventLoop, thread: threading.Thread, pid: int) -> None:
-    """Close the client of a SyncClient that was deleted, or whose program ends."""
+    """Close the connections and stop the loop of a `SyncClient` that was garbage collected or left open at exit."""
     if pid != os.getpid() or not thread.is_alive():
         return
 
@@ -329,5 +340,5 @@ def _end_forgotten(client: Client, loop: asyncio.AbstractEventLoop, thread: thre
         loop.stop()
 
     asyncio.run_coroutine_threadsafe(end(), loop)
-    if threading.current_thread() is not thread:  # its own thread may have dropped the last reference
+    if threading.current_thread() is not thread:  # The loop's own thread may have dropped the last reference.
         thread.join(CLOSE_TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""Turns what users give as features into what the client sends: numpy arrays, torch tensors, lists, and notes."""
+"""Converts the features and notes that callers pass (numpy arrays, torch tensors or lists) to protocol types."""
 
 from __future__ import annotations
 
@@ -16,16 +16,18 @@ from ..protocol.notes import Entry, NoteArray
 from ..protocol.tensor_files import FEATURES_TENSOR
 
 FeaturesLike: TypeAlias = Any
-"""An array of numbers (tokens, dim), perhaps with a batch axis of 1 before it, or one vector: of numpy, of torch in any
-state, of whatever numpy makes an array of, or nested lists."""
+"""A numeric array of shape (tokens, dim), (1, tokens, dim) or (dim,).
 
-# float32 holds every whole number up to here exactly.
+It may be a numpy array, a torch tensor on any device, nested lists, or anything else that numpy can convert.
+"""
+
+# float32 represents every integer up to this magnitude exactly.
 _WHOLE_MAX = 2**24
 
 
 def given(features: FeaturesLike) -> Given:
-    """A private copy of `features` in their own type; InvalidValue for what is no array of numbers."""
-    if isinstance(features, Given):  # read from a file
+    """Return a private copy of `features`, preserving its float type. Raises `InvalidValue` if it is not numeric."""
+    if isinstance(features, Given):  # It was read from a file and needs no conversion.
         return features
     array, is_bfloat16 = _array("features", features)
     if is_bfloat16:
@@ -40,26 +42,32 @@ def given(features: FeaturesLike) -> Given:
 
 
 def made(result: object) -> tuple[Given, dict[str, Entry]]:
-    """The features and note that a user's own encoder returned: an array, or a dict with `features` and the note."""
+    """Split the return value of a user's `encode` function into features and a note.
+
+    Raises:
+        InvalidValue: If `result` is neither an array nor a dict with a `features` entry.
+    """
     if result is None:
         raise InvalidValue("encode= returned None: expected the features")
     if not isinstance(result, Mapping):
         return given(result), {}
     if FEATURES_TENSOR not in result:
         raise InvalidValue(f"encode= returned a dict without {FEATURES_TENSOR!r}: {', '.join(map(repr, result))[:200]}")
-    return given(result[FEATURES_TENSOR]), note({name: it for name, it in result.items() if name != FEATURES_TENSOR})
+    return given(result[FEATURES_TENSOR]), note(
+        {name: value for name, value in result.items() if name != FEATURES_TENSOR}
+    )
 
 
 def note(given: Mapping[str, object] | None) -> dict[str, Entry]:
-    """The note that a user gives beside features; InvalidValue names an entry that cannot be kept."""
+    """Convert a caller's note to storable entries. Raises `InvalidValue` for an entry that cannot be stored."""
     entries = {}
     if not isinstance(given, Mapping | None):
-        raise InvalidValue(f"note of type {type(given).__name__}: expected a dict of small arrays and texts")
+        raise InvalidValue(f"note of type {type(given).__name__}: expected a dict of small arrays and strings")
     for name, value in (given or {}).items():
         if not isinstance(name, str):
-            raise InvalidValue(f"note {name!a:.80}: expected a text for its name")
+            raise InvalidValue(f"note {name!a:.80}: the name must be a string")
         if name == FEATURES_TENSOR:
-            raise InvalidValue(f"note {name!a}: that is what the features themselves are called")
+            raise InvalidValue(f"note {name!a}: this name is reserved for the features; choose another")
         if isinstance(value, str | NoteArray):
             entries[name] = notes.entry(name, value)
             continue
@@ -71,42 +79,49 @@ def note(given: Mapping[str, object] | None) -> dict[str, Entry]:
 
 
 def _array(what: str, value: Any) -> tuple[NDArray[Any], bool]:
-    """`value` as a numpy array, and whether it holds the bits of bfloat16; InvalidValue calls it `what`."""
+    """Convert `value` to a numpy array, and also return whether the array holds bfloat16 bit patterns as uint16.
+
+    Raises:
+        InvalidValue: If the conversion fails or would lose a mask. The message starts with `label`.
+    """
     if isinstance(value, np.ma.MaskedArray):
         if np.ma.is_masked(value):
             raise InvalidValue(
-                f"{what}: a masked array: its mask would be lost; give array.filled(VALUE), and the mask in a note"
+                f"{what}: a masked array would lose its mask; pass array.filled(VALUE) and store the mask in a note"
             )
         value = value.data
-    torch = sys.modules.get("torch")  # without it, nothing is a tensor
+    torch = sys.modules.get("torch")  # A caller that has a tensor has already imported torch.
     try:
         if torch is not None:
-            if isinstance(value, list | tuple) and value and all(isinstance(one, torch.Tensor) for one in value):
-                value = torch.stack(tuple(value))  # models return the images of a batch so
+            if isinstance(value, list | tuple) and value and all(isinstance(item, torch.Tensor) for item in value):
+                value = torch.stack(tuple(value))  # Models often return a batch as a sequence of tensors.
             if isinstance(value, torch.Tensor):
                 return _array_of_torch(torch, value)
         array = np.asarray(value)
-    except (TypeError, ValueError, RuntimeError) as error:  # also of a tensor deep in a list
+    except (TypeError, ValueError, RuntimeError) as error:  # A tensor nested in a list can also raise these.
         raise InvalidValue(f"{what}: {error}") from None
-    if array.dtype.name == "bfloat16":  # as jax has it
+    if array.dtype.name == "bfloat16":  # JAX uses this dtype.
         return array.view(np.uint16), True
     return array, False
 
 
 def _array_of_torch(torch: Any, value: Any) -> tuple[NDArray[Any], bool]:
+    """Convert a dense torch tensor to numpy, and also return whether it holds bfloat16 bit patterns as uint16."""
     if value.layout is not torch.strided or value.is_nested or value.is_quantized or value.is_meta:
-        raise ValueError("a tensor that is sparse, nested, quantized or on meta: give a dense one, tensor.to_dense()")
+        raise ValueError("sparse, nested, quantized and meta tensors are not supported; pass tensor.to_dense()")
     tensor = value.detach().as_subclass(torch.Tensor).cpu().resolve_conj().resolve_neg().contiguous()
     if tensor.dtype is torch.bfloat16:
         return tensor.view(torch.int16).numpy().view(np.uint16), True
     try:
         return tensor.numpy(), False
-    except TypeError:  # numpy has no such type
+    except TypeError:  # numpy has no equivalent dtype.
         raise TypeError(f"a tensor of {tensor.dtype}: convert it to float32, float16 or bfloat16 first") from None
 
 
 def _whole(array: NDArray[Any]) -> NDArray[np.float32]:
-    """Whole numbers and truth values as float32, if that holds each exactly."""
+    """Convert integers or booleans to float32. Raises `InvalidValue` if a value is too large to convert exactly."""
     if array.size and array.dtype.itemsize > 2 and max(int(array.max()), -int(array.min())) > _WHOLE_MAX:
-        raise InvalidValue(f"features of type {array.dtype} beyond ±{_WHOLE_MAX}: not all of them have a float32")
+        raise InvalidValue(
+            f"features of type {array.dtype} beyond ±{_WHOLE_MAX} do not fit float32 exactly; convert them first"
+        )
     return array.astype(np.float32)

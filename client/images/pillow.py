@@ -1,8 +1,8 @@
-"""Turns Pillow's pictures into files: for a node's encoder, and for the keys of what an `encode=` function makes.
+"""Serializes Pillow images, either for upload to a node or to compute the cache key for an `encode=` function.
 
-A picture is more than its pixels: it may have a palette, a transparent colour, and the orientation of its camera.
-Orientation is the hard one. Pillow's operations keep EXIF's value whether they turn the picture or not, so it is
-reliable only for a picture that is unchanged since Pillow opened its file.
+Besides pixels, an image may have a palette, a transparent color and an EXIF orientation. Pillow's operations preserve
+the orientation tag whether or not they rotate the image, so the tag is reliable only if the image has not been
+transformed since it was opened.
 """
 
 from __future__ import annotations
@@ -20,58 +20,61 @@ from .pixel_files import TIFF_FORMS, PixelFile, TiffForm, bmp_parts, bmp_row_byt
 _EXIF_IFD, _EXIF_WIDTH, _EXIF_HEIGHT = 0x8769, 0xA002, 0xA003
 _QUARTER_TURNS = (5, 6, 7, 8)
 
-# The mode to send instead of one that none of our files holds; for others "RGB".
+# Substitutes for modes that our file formats cannot hold. The default is "RGB".
 _SENT_AS = {"La": "LA", "RGBa": "RGBA", "PA": "RGBA"}
-_DEEP = ("I", "F")  # all modes with more than 8 bits a value begin with these
+_DEEP = ("I", "F")  # Every mode with more than 8 bits per sample starts with one of these.
 
 
 @dataclass(frozen=True, slots=True)
 class Copied:
-    """A picture that no other code can change, and what its EXIF says."""
+    """A private copy of a Pillow image, with its EXIF orientation."""
 
     picture: Image.Image
     orientation: int
     is_turned: bool
-    """Whether its pixels still have to be turned upright."""
+    """Whether the orientation has yet to be applied to the pixels."""
 
 
 def is_undecoded(picture: Image.Image) -> bool:
-    """Whether Pillow has not read its pixels from the file yet."""
+    """Return whether Pillow has yet to load the image's pixels from its file."""
     return getattr(picture, "fp", None) is not None
 
 
 def copied(picture: Image.Image) -> Copied:
-    """A copy of `picture` as it is now, of an animation the frame that it is at. UndecodableImage for a broken one."""
+    """Copy an image, or the current frame of an animation. Raises `UndecodableImage` if it cannot be loaded."""
     try:
         picture.load()
         copy = picture.copy()
-    except Exception as error:  # each of Pillow's decoders has its own
+    except Exception as error:  # Each Pillow decoder raises its own exception types.
         is_closed = getattr(picture, "tile", None) and not is_undecoded(picture)
         reason = "its file was closed before it was decoded" if is_closed else error
-        raise UndecodableImage(f"the picture cannot be read: {reason}") from error
+        raise UndecodableImage(f"the image cannot be read: {reason}") from error
     orientation = _orientation(picture, copy)
     is_file = isinstance(picture, ImageFile.ImageFile)
-    is_turned = orientation != 1 and (is_file or _is_as_its_camera_saw_it(copy, orientation))
-    if is_file:  # not the class, which could show other frames, but the attributes that programs read
+    needs_transpose = orientation != 1 and (is_file or _is_as_its_camera_saw_it(copy, orientation))
+    if is_file:  # Copy the commonly used attributes, but not the class, which could seek to other frames.
         copy.format, copy.filename = picture.format, picture.filename  # type: ignore[attr-defined]
-    elif type(picture) is not type(copy):  # a class of the user's own
+    elif type(picture) is not type(copy):  # Preserve a user-defined subclass.
         attributes = vars(picture) | vars(copy)
         copy = object.__new__(type(picture))
         vars(copy).update(attributes)
-    return Copied(copy, orientation, is_turned)
+    return Copied(copy, orientation, needs_transpose)
 
 
 def _orientation(picture: Image.Image, copy: Image.Image) -> int:
-    """EXIF's orientation of both; 1, which is upright, if it cannot be read, as nodes treat files."""
+    """Return the EXIF orientation of `image`, and update `copy` to match.
+
+    An unreadable orientation counts as 1 (upright), as it does when a node decodes a file.
+    """
     try:
-        written = copy.getexif().get(ORIENTATION_TAG)  # the copy first: after an error, a second read gives only half
+        stored = copy.getexif().get(ORIENTATION_TAG)  # Read the copy first: a reread after an error is partial.
         value = picture.getexif().get(ORIENTATION_TAG)
-        if value != written:  # changed in memory, where `copy` does not look
+        if value != stored:  # The tag was changed in memory, which Pillow does not copy.
             copy.getexif()[ORIENTATION_TAG] = 1 if value is None else value
-    except Exception:  # a camera's broken metadata does not make its picture worse
-        written = value = None
+    except Exception:  # Malformed metadata does not make the pixels unusable.
+        stored = value = None
     if (
-        written is value is None
+        stored is value is None
         and isinstance(picture, ImageFile.ImageFile)
         and picture.format not in AUTO_ORIENTED_FORMATS
     ):
@@ -80,7 +83,7 @@ def _orientation(picture: Image.Image, copy: Image.Image) -> int:
 
 
 def _is_as_its_camera_saw_it(picture: Image.Image, orientation: int) -> bool:
-    """Whether EXIF's own width and height show that `picture` still lacks its quarter turn."""
+    """Return whether the dimensions recorded in EXIF show that a 90-degree rotation has not been applied yet."""
     try:
         exif = picture.getexif().get_ifd(_EXIF_IFD)
         width, height = exif.get(_EXIF_WIDTH), exif.get(_EXIF_HEIGHT)
@@ -93,62 +96,67 @@ def _is_as_its_camera_saw_it(picture: Image.Image, orientation: int) -> bool:
 
 
 def sent(copied: Copied) -> PixelFile:
-    """The picture as a file that nodes read: upright, and with its transparency in its pixels."""
+    """Return the image as a file that nodes can decode, upright and with any transparency as an alpha channel."""
     return _file(_upright(copied))
 
 
 def sent_to_older(copied: Copied) -> PixelFile | None:
-    """Like `sent`, for nodes that read no TIFF: a BMP with alpha over white, as nodes show it, or a PNG of 16 bits.
+    """Return a file for nodes without TIFF support: a 16-bit PNG, or a BMP composited over white as nodes do.
 
-    None if `sent` is a BMP already, and for values that neither format holds.
+    Returns None if the regular upload is already a BMP, or if neither format can hold the values.
     """
-    picture = _upright(copied)
-    if picture.mode.startswith("I;16"):
+    image = _upright(copied)
+    if image.mode.startswith("I;16"):
         png = io.BytesIO()
-        pixels = Image.fromarray(np.asarray(picture).astype("<u2"))  # drops metadata, which Pillow would write
-        pixels.save(png, "PNG", compress_level=0)  # compressors differ, and so would digests
+        pixels = Image.fromarray(np.asarray(image).astype("<u2"))  # Drop the metadata, which Pillow would write.
+        pixels.save(png, "PNG", compress_level=0)  # Compressors differ, which would change the digest.
         return PixelFile(lambda: (png.getvalue(),), png.tell())
-    if picture.mode == "RGB" or picture.mode.startswith(_DEEP):
+    if image.mode == "RGB" or image.mode.startswith(_DEEP):
         return None
-    seen = picture.convert("RGBA")
-    page = Image.new("RGB", seen.size, (255, 255, 255))
-    page.paste(seen, mask=seen)
-    return _file(page)
+    rgba = image.convert("RGBA")
+    background = Image.new("RGB", rgba.size, (255, 255, 255))
+    background.paste(rgba, mask=rgba)
+    return _file(background)
 
 
 def _upright(copied: Copied) -> Image.Image:
-    picture = copied.picture
+    """Apply the orientation and convert to a mode that can be uploaded. Raises `UndecodableImage` on failure."""
+    image = copied.picture
     try:
         if copied.is_turned:
-            picture = picture.transpose(TRANSPOSE_BY_ORIENTATION[copied.orientation])
-        if _palette(picture) == "RGBA" or (picture.mode in ("1", "L", "RGB", "P") and "transparency" in picture.info):
-            return picture.convert("RGBA")
-        if _form_name(picture) not in TIFF_FORMS or _palette(picture) not in (None, "RGB"):
-            return picture.convert(_SENT_AS.get(picture.mode, "RGB"))
-        return picture
-    except Exception as error:  # metadata may be anything
-        raise UndecodableImage(f"the picture of mode {picture.mode} cannot be read: {error}") from error
+            image = image.transpose(TRANSPOSE_BY_ORIENTATION[copied.orientation])
+        if _palette(image) == "RGBA" or (image.mode in ("1", "L", "RGB", "P") and "transparency" in image.info):
+            return image.convert("RGBA")
+        if _form_name(image) not in TIFF_FORMS or _palette(image) not in (None, "RGB"):
+            return image.convert(_SENT_AS.get(image.mode, "RGB"))
+        return image
+    except Exception as error:  # The metadata can contain anything.
+        raise UndecodableImage(f"the image of mode {image.mode} cannot be read: {error}") from error
 
 
 # -- for the key of what an `encode=` function sees -----------------------------------------------------------
 
 
 def seen(copied: Copied) -> PixelFile:
-    """A file that holds all of a picture as it is; equal to `sent` if that leaves nothing out."""
-    picture, beside = copied.picture, []
-    if _form_name(picture) not in TIFF_FORMS:
-        beside.append(f"mode {picture.mode}")
-    if (palette := _palette(picture)) is not None and (picture.mode, palette) != ("P", "RGB"):
-        beside.append(f"palette {palette} {bytes(picture.getpalette(None) or ()).hex()}")
-    if (transparency := picture.info.get("transparency")) is not None:
-        beside.append(f"transparency {transparency.hex() if isinstance(transparency, bytes) else transparency}")
-    return _file(picture, copied.orientation, "; ".join(beside))
+    """Return a file that captures everything an `encode=` function can see, including palette and orientation.
+
+    It equals the result of `serialize_for_upload` whenever that loses no information.
+    """
+    image, extras = copied.picture, []
+    if _form_name(image) not in TIFF_FORMS:
+        extras.append(f"mode {image.mode}")
+    if (palette := _palette(image)) is not None and (image.mode, palette) != ("P", "RGB"):
+        extras.append(f"palette {palette} {bytes(image.getpalette(None) or ()).hex()}")
+    if (transparency := image.info.get("transparency")) is not None:
+        extras.append(f"transparency {transparency.hex() if isinstance(transparency, bytes) else transparency}")
+    return _file(image, copied.orientation, "; ".join(extras))
 
 
 def _file(picture: Image.Image, orientation: int = 1, beside: str = "") -> PixelFile:
+    """Serialize a plain, upright RGB image as BMP, and any other image as TIFF."""
     width, height = picture.size
-    form = TIFF_FORMS.get(_form_name(picture)) or TiffForm(2, (8,) * len(picture.getbands()))
-    nbytes = width * height * sum(form.bits) // 8
+    pixel_format = TIFF_FORMS.get(_form_name(picture)) or TiffForm(2, (8,) * len(picture.getbands()))
+    nbytes = width * height * sum(pixel_format.bits) // 8
     if picture.mode == "RGB" and orientation == 1 and not beside:
         row_bytes = bmp_row_bytes(width)
 
@@ -157,24 +165,25 @@ def _file(picture: Image.Image, orientation: int = 1, beside: str = "") -> Pixel
 
         return PixelFile(lambda: bmp_parts(width, height, bmp_rows), nbytes)
 
-    colours = bytes(picture.getpalette() or ()) if picture.mode == "P" and _palette(picture) == "RGB" else b""
-    values = np.dtype(ImageMode.getmode(picture.mode).typestr)
-    is_little = values == values.newbyteorder("<")
+    colors = bytes(picture.getpalette() or ()) if picture.mode == "P" and _palette(picture) == "RGB" else b""
+    dtype = np.dtype(ImageMode.getmode(picture.mode).typestr)
+    is_little = dtype == dtype.newbyteorder("<")
 
     def rows(start: int, end: int) -> bytes:
         data = picture.crop((0, start, width, end)).tobytes()
-        return data if is_little else np.frombuffer(data, values).byteswap().tobytes()
+        return data if is_little else np.frombuffer(data, dtype).byteswap().tobytes()
 
     return PixelFile(
-        lambda: tiff_parts(width, height, form, rows, orientation=orientation, palette=colours, beside=beside), nbytes
+        lambda: tiff_parts(width, height, pixel_format, rows, orientation=orientation, palette=colors, beside=beside),
+        nbytes,
     )
 
 
 def _form_name(picture: Image.Image) -> str:
-    """Its mode, whatever the order of bytes in memory."""
+    """Return the image's mode without its byte-order suffix."""
     return "I;16" if picture.mode.startswith("I;16") else picture.mode
 
 
 def _palette(picture: Image.Image) -> str | None:
-    """The bands of its palette's colours; None without a palette."""
+    """Return the mode of the image's palette, such as "RGB", or None if it has no palette."""
     return picture.palette.mode if picture.mode in ("P", "PA") and picture.palette is not None else None

@@ -1,8 +1,8 @@
-"""Takes an image of any kind that users give, and holds it unchanged, with its digest.
+"""Takes an immutable snapshot of a caller's image and computes its digest.
 
-Cameras write the next frame over the last one, into the same array or file. So the client copies the image before it
-awaits anything, and hashes, sends and encodes the copy. A path stays a path: its file is checked again after the
-encode. docs/digests.md says what a digest covers for each kind of image.
+Cameras overwrite the same array or file with each new frame. The client therefore copies the image before its first
+await, and then hashes, uploads and encodes the copy. A path is passed on as a path, and the file is checked again after
+encoding. docs/digests.md defines the digest of each kind of image.
 """
 
 from __future__ import annotations
@@ -34,8 +34,7 @@ if TYPE_CHECKING:
 else:
     ImageLike: TypeAlias = Any
 
-# Arrays that are pictures, by the type of their values and the axes behind height and width: what numpy makes of a
-# Pillow picture of that mode.
+# Maps an array's dtype and its axes after height and width to the Pillow mode that produces such an array.
 _MODES = {
     ("u1", (3,)): "RGB",
     ("u1", (4,)): "RGBA",
@@ -45,7 +44,7 @@ _MODES = {
     ("f4", ()): "F",
 }
 _PICTURES = "uint8 (H, W, 3) in RGB, uint8 (H, W) or (H, W, 4), or uint16, int32 or float32 (H, W)"
-# Objects and text have no bytes of their own, and longer floats have others on each kind of processor.
+# Objects and strings have no canonical bytes, and extended-precision floats differ between processors.
 _NUMBERS = frozenset(["b1", "i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "f2", "f4", "f8", "c8", "c16"])
 
 _T = TypeVar("_T")
@@ -53,40 +52,42 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """An image that no other code can change."""
+    """An image and its digest, isolated from later changes by the caller."""
 
     digest: bytes
     file: PixelFile
-    """The bytes that the digest is of. A node can decode them, if the image is held for one."""
+    """The bytes that were hashed. A node can decode them if the snapshot was taken with `for_node`."""
     image: Any
-    """The image as the user gave it, for the user's own function."""
+    """The image in the type that the caller passed, for the user's `encode` function."""
     older: Callable[[], PixelFile | None] | None = None
 
     @property
     def is_pixels(self) -> bool:
-        """Whether the user gave pixels, and not a file."""
+        """Whether the caller passed decoded pixels instead of an image file."""
         return not isinstance(self.image, bytes | bytearray | str | os.PathLike)
 
     async def for_older_node(self) -> Held | None:
-        """This image for a node that reads no TIFF; None if that is no other file, or there is none."""
+        """Return a snapshot for older nodes that cannot decode TIFF, or None if there is no alternative format."""
         if self.older is None or (file := await aside(self.file.nbytes, self.older)) is None:
             return None
         return Held(await aside(file.nbytes, file.digest), file, self.image)
 
     async def seen_by(self, encode: Callable[[Any], Awaitable[_T]]) -> _T:
-        """What `encode` makes of the image that was hashed."""
+        """Call `encode` on the image that was hashed, and return its result."""
         return await encode(self.image)
 
 
 async def held(image: ImageLike, *, for_node: bool) -> Held:
-    """`image` as it is now, for a node's encoder or for a function of the user's.
+    """Copy and hash `image`. With `for_node`, the snapshot must be in a format that a node can decode.
 
-    InvalidValue for what is no image, or none that a node reads; UndecodableImage for a broken picture; OSError when a
-    file cannot be read.
+    Raises:
+        InvalidValue: If `image` has an unsupported type or shape.
+        UndecodableImage: If a Pillow image is corrupt.
+        OSError: If a file cannot be read.
     """
     if isinstance(image, str | os.PathLike):
         return await to_thread(_held_file, image)
-    if isinstance(image, memoryview) and (image.ndim, image.itemsize) != (1, 1):  # pixels, and not a file's bytes
+    if isinstance(image, memoryview) and (image.ndim, image.itemsize) != (1, 1):  # It holds pixels, not a file.
         array = await held(np.asarray(image), for_node=for_node)
         return Held(array.digest, array.file, memoryview(array.image))
     if isinstance(image, bytes | bytearray | memoryview):
@@ -95,19 +96,19 @@ async def held(image: ImageLike, *, for_node: bool) -> Held:
     if isinstance(image, np.ndarray):
         mode = _mode(image, for_node)
         return await aside(image.nbytes, _held_array, image.copy(), mode)
-    pillow = sys.modules.get("PIL.Image")  # a caller with a Pillow picture has imported it
+    pillow = sys.modules.get("PIL.Image")  # A caller that has a Pillow image has already imported Pillow.
     if pillow is not None and isinstance(image, pillow.Image):
         return await _held_picture(image, for_node)
     if hasattr(image, "read") and isinstance(data := await _whole(image), bytes):
         return await held(data, for_node=for_node)
     raise InvalidValue(
-        f"image of type {type(image).__name__}: expected bytes, a path, an open file, a Pillow picture or a numpy "
+        f"image of type {type(image).__name__}: expected bytes, a path, an open file, a Pillow image or a numpy "
         "array of pixels"
     )
 
 
 async def _whole(file: Any) -> Any:
-    """All that an open file has, whatever was read of it before, as Pillow has it. Uploads may have to be awaited."""
+    """Read a whole file object, rewinding it first as Pillow does. An async `read`, as on web uploads, is awaited."""
     if hasattr(file, "seekable") and file.seekable():
         await to_thread(file.seek, 0)
     data = await to_thread(file.read)
@@ -115,6 +116,7 @@ async def _whole(file: Any) -> Any:
 
 
 def _held_bytes(data: bytes, image: object) -> Held:
+    """Return a snapshot of the file contents `data`. `image` is what the user's encoder will receive."""
     return Held(sha256(data).digest(), PixelFile(lambda: (data,), len(data)), image)
 
 
@@ -122,30 +124,36 @@ def _held_bytes(data: bytes, image: object) -> Held:
 
 
 def _mode(array: NDArray[Any], for_node: bool) -> str | None:
-    """Which of Pillow's modes `array` is a picture of, None for another array; InvalidValue for what cannot be used."""
-    what = f"array of {array.dtype} {array.shape}"
+    """Return the Pillow mode that matches `array`, or None if it must be hashed as a generic array.
+
+    Raises:
+        InvalidValue: If the array is empty, masked or not numeric, or if `for_node` is set and no mode matches.
+    """
+    label = f"array of {array.dtype} {array.shape}"
     kind = array.dtype.str[1:]
     if kind not in _NUMBERS or array.size == 0 or array.ndim == 0:
-        raise InvalidValue(f"{what}: expected pixels, as {_PICTURES}")
+        raise InvalidValue(f"{label}: expected pixels, as {_PICTURES}")
     if isinstance(array, np.ma.MaskedArray) and np.ma.is_masked(array):
-        raise InvalidValue(f"{what}, some of them masked: expected all values, as array.filled(0) has them")
+        raise InvalidValue(f"{label} has masked values; fill them first, for example with array.filled(0)")
     mode = _MODES.get((kind, array.shape[2:])) if array.ndim >= 2 else None
     if for_node and mode is None:
-        raise InvalidValue(f"{what}: expected {_PICTURES}, which nodes read; other arrays need your own encode=")
+        raise InvalidValue(f"{label}: expected {_PICTURES}; other arrays need your own encode=")
     return mode if for_node or max(array.shape[:2]) <= SIDE_MAX else None
 
 
 def _held_array(array: NDArray[Any], mode: str | None) -> Held:
+    """Hash an array that has already been copied, and return its snapshot."""
     file = _array_file(np.asarray(array), mode)
     return Held(file.digest(), file, array)
 
 
 def digest_of_pixels(pixels: NDArray[np.uint8]) -> bytes:
-    """The digest that `held` gives to a picture in RGB, (height, width, 3)."""
+    """Return the digest that `take_snapshot` computes for RGB pixels of shape (height, width, 3)."""
     return _array_file(pixels, "RGB").digest()
 
 
 def _array_file(array: NDArray[Any], mode: str | None) -> PixelFile:
+    """Serialize `array` lazily: as BMP for RGB, as TIFF for other Pillow modes, or as npy if `mode` is None."""
     if mode is None:
         return PixelFile(lambda: npy_parts(array), array.nbytes)
     height, width = array.shape[:2]
@@ -159,21 +167,22 @@ def _array_file(array: NDArray[Any], mode: str | None) -> PixelFile:
     return PixelFile(lambda: tiff_parts(width, height, TIFF_FORMS[mode], rows), array.nbytes)
 
 
-# -- pictures -------------------------------------------------------------------------------------------------
+# -- Pillow images --------------------------------------------------------------------------------------------
 
 
 async def _held_picture(picture: PILImage, for_node: bool) -> Held:
-    from . import pillow as pictures  # only here, since Pillow is optional
+    """Copy and hash a Pillow image, in a worker thread if it is large."""
+    from . import pillow  # Pillow is an optional dependency.
 
     nbytes = 4 * picture.width * picture.height
-    # One that is opened and not yet decoded takes 200 ms at 12 megapixels; only a small one is worth the loop's time.
-    copied = await aside(nbytes if pictures.is_undecoded(picture) else 0, pictures.copied, picture)
+    # Decoding a lazily opened image takes 200 ms at 12 megapixels, so only small ones are decoded on the event loop.
+    copy = await aside(nbytes if pillow.is_undecoded(picture) else 0, pillow.copied, picture)
 
-    def hashed() -> Held:
-        file = pictures.sent(copied) if for_node else pictures.seen(copied)
-        return Held(file.digest(), file, copied.picture, partial(pictures.sent_to_older, copied))
+    def hash_copy() -> Held:
+        file = pillow.sent(copy) if for_node else pillow.seen(copy)
+        return Held(file.digest(), file, copy.picture, partial(pillow.sent_to_older, copy))
 
-    return await aside(nbytes, hashed)
+    return await aside(nbytes, hash_copy)
 
 
 # -- files ----------------------------------------------------------------------------------------------------
@@ -181,22 +190,25 @@ async def _held_picture(picture: PILImage, for_node: bool) -> Held:
 
 @dataclass(frozen=True, slots=True)
 class _HeldFile(Held):
-    """The bytes that a file had when it was read."""
+    """The contents of a file at the time it was read."""
 
     written: tuple[int, ...] = ()
-    """Changes when a program writes to the file; empty for a pipe, which cannot be read again."""
+    """The stat fields that change when the file is written. It is empty for a pipe, which cannot be read twice."""
 
     async def seen_by(self, encode: Callable[[Any], Awaitable[_T]]) -> _T:
-        """What `encode` makes of the path; if the file has changed by then, of a copy of the same name."""
+        """Call `encode` on the path and return its result.
+
+        If the file changed in the meantime or is a pipe, encode a temporary copy of the snapshot with the same name.
+        """
         if self.written:
             try:
-                made = await encode(self.image)
+                result = await encode(self.image)
             except Exception:
                 if await to_thread(self._is_unchanged):
                     raise
             else:
                 if await to_thread(self._is_unchanged):
-                    return made
+                    return result
         folder = await to_thread(TemporaryDirectory, prefix="edgecache-")
         try:
             return await encode(await to_thread(self._copy, Path(folder.name)))
@@ -204,30 +216,33 @@ class _HeldFile(Held):
             await to_thread(folder.cleanup)
 
     def _is_unchanged(self) -> bool:
+        """Return whether the file still has the same contents and stat signature."""
         try:
-            data, written = _read(self.image)
+            data, signature = _read(self.image)
         except OSError:
             return False
-        return written == self.written and data == self.file.whole()
+        return signature == self.written and data == self.file.whole()
 
     def _copy(self, folder: Path) -> object:
+        """Write the snapshot into `folder` under its original name, and return the path in the caller's path type."""
         copy = folder / PurePath(self.image).name
         copy.write_bytes(self.file.whole())
         return type(self.image)(copy) if isinstance(self.image, str | PurePath) else copy
 
 
 def _held_file(path: str | os.PathLike[str]) -> Held:
+    """Read and hash the file at `path`."""
     try:
-        data, written = _read(path)
-    except ValueError as error:  # a NUL in its name
+        data, signature = _read(path)
+    except ValueError as error:  # The path contains a NUL character.
         raise InvalidValue(f"path {os.fspath(path)!a:.80}: {error}") from None
-    return _HeldFile(sha256(data).digest(), PixelFile(lambda: (data,), len(data)), path, written=written)
+    return _HeldFile(sha256(data).digest(), PixelFile(lambda: (data,), len(data)), path, written=signature)
 
 
 def _read(path: str | os.PathLike[str]) -> tuple[bytes, tuple[int, ...]]:
-    """The bytes of a file, and which file it is, as last written when."""
+    """Return a file's contents and its stat signature (identity, size and timestamps; empty for a special file)."""
     with open(path, "rb") as file:
-        about = os.fstat(file.fileno())
-        is_file = stat.S_ISREG(about.st_mode)
-        written = (about.st_dev, about.st_ino, about.st_size, about.st_mtime_ns, about.st_ctime_ns) if is_file else ()
-        return file.read(), written
+        info = os.fstat(file.fileno())
+        is_file = stat.S_ISREG(info.st_mode)
+        signature = (info.st_dev, info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns) if is_file else ()
+        return file.read(), signature

@@ -1,7 +1,7 @@
-"""Memory for features that are decoded again and again.
+"""A pool of reusable buffers for decoded features.
 
-New memory costs more than decoding into it: the system clears each page when it is first touched. So the memory of an
-array that nobody looks at any more waits here for the next one of its size. If none comes for a second it goes back.
+Allocating fresh memory costs more than decoding into it, because the kernel zeroes each page on first access. The
+buffer of an unreferenced array therefore returns to the pool. The pool is emptied after a second without allocations.
 """
 
 from __future__ import annotations
@@ -19,39 +19,42 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 KEPT_BYTES_MAX = 512 * 1024 * 1024
-SMALL_BYTES = 32 * 1024  # Python's and numpy's own allocators keep such memory
+SMALL_BYTES = 32 * 1024  # The Python and numpy allocators already reuse smaller buffers.
 
 SHARED_BYTES_MAX = 2 * 1024 * 1024
 
 
 def may_share(count: int, tokens: int, dim: int) -> bool:
-    """Whether so many features may be parts of one array: whoever keeps one of them keeps the memory of all."""
+    """Return whether a batch is small enough to share one buffer, which any single item would keep alive."""
     return 4 * tokens * dim < SMALL_BYTES or 4 * count * tokens * dim <= SHARED_BYTES_MAX
 
 
 def on_this_loop() -> Callable[[Callable[[], None]], object]:
-    """What `Results` wants, from the running event loop."""
+    """Return a thread-safe function that runs a callback one second later on the current event loop."""
     loop = asyncio.get_running_loop()
     return lambda call: loop.call_soon_threadsafe(loop.call_later, 1.0, call)
 
 
 class _Block(np.ndarray[tuple[int], np.dtype[np.uint8]]):
-    """The owner of an array's memory. It informs its home when nothing refers to it any more."""
+    """Owns a pooled buffer and returns it to the pool when the last reference is dropped."""
 
     __slots__ = ("home", "memory")
     home: Results
     memory: NDArray[np.uint8]
 
     def __del__(self) -> None:
-        if hasattr(self, "home"):  # else it is part of one
+        if hasattr(self, "home"):  # Slices of the owner have no pool.
             self.home.keep(self.memory)
 
 
 class Results:
-    """Makes arrays; at most `KEPT_BYTES_MAX` wait for the next. Any thread may ask, and let go."""
+    """A thread-safe pool of buffers by size, which retains at most `POOLED_BYTES_MAX`."""
 
     def __init__(self, in_a_second: Callable[[Callable[[], None]], object]) -> None:
-        """`in_a_second` takes a function from any thread, and calls it then; RuntimeError if it no longer can."""
+        """Create an empty pool.
+
+        `schedule` must accept a callback from any thread and run it a second later, or raise `RuntimeError`.
+        """
         self._in_a_second = in_a_second
         self._is_watched = False
         self._was_asked = False
@@ -59,14 +62,14 @@ class Results:
         self._kept_bytes = 0
 
     def array(self, tokens: int, dim: int) -> NDArray[np.float32]:
-        """An uninitialised float32 array (tokens, dim)."""
+        """Return an uninitialized float32 array of shape (tokens, dim)."""
         size = 4 * tokens * dim
         if size < SMALL_BYTES:
             return np.empty((tokens, dim), np.float32)
         return np.frombuffer(self.memory(size), np.float32).reshape(tokens, dim)
 
     def memory(self, size: int) -> memoryview:
-        """So many uninitialised bytes."""
+        """Return an uninitialized buffer of `size` bytes."""
         if size < SMALL_BYTES:
             return uninitialized(size)
         self._was_asked = True
@@ -80,11 +83,11 @@ class Results:
         return block.data
 
     def keep(self, memory: NDArray[np.uint8]) -> None:
-        """Nobody looks at an array in `memory` any more."""
+        """Return an unreferenced buffer to the pool."""
         if self._kept_bytes + len(memory) > KEPT_BYTES_MAX:
             if len(memory) > KEPT_BYTES_MAX:
                 return
-            self._kept, self._kept_bytes = {}, 0  # of sizes that are not asked for any more, perhaps
+            self._kept, self._kept_bytes = {}, 0  # The pooled sizes may no longer be in demand.
         self._kept_bytes += len(memory)
         self._kept.setdefault(len(memory), []).append(memory)
         if not self._is_watched:
@@ -92,6 +95,7 @@ class Results:
             self._watch()
 
     def _watch(self) -> None:
+        """Schedule the next idle check, or empty the pool if the event loop has closed."""
         self._was_asked = False
         try:
             self._in_a_second(self._look)
@@ -99,10 +103,12 @@ class Results:
             self._give_back()
 
     def _look(self) -> None:
+        """Empty the pool if nothing was allocated since the last check. Otherwise, schedule another check."""
         if self._was_asked:
             self._watch()
         else:
             self._give_back()
 
     def _give_back(self) -> None:
+        """Free all pooled buffers."""
         self._kept, self._kept_bytes, self._is_watched = {}, 0, False

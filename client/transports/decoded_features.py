@@ -1,4 +1,4 @@
-"""Features that were decoded when they were read. What fewer programs ask of them is worked out when they do."""
+"""Features with eagerly decoded values and lazy metadata, since most callers use only the array."""
 
 from __future__ import annotations
 
@@ -15,19 +15,20 @@ if TYPE_CHECKING:
 
 
 class Read(Features):
-    """Features whose array is there."""
+    """Decoded features whose metadata is parsed on first access."""
 
     __slots__ = ("_at", "_described")
 
     def __init__(
         self, array: NDArray[np.float32], described: Callable[[NDArray[np.float32], int], Features], at: int
     ) -> None:
-        """`described` gives the features with all that there is to know, from `array` and `at`."""
+        """Wrap `array`. `load_metadata(array, index)` must return the same features with all attributes set."""
         self._array = array
         self._described = described
         self._at = at
 
     def __getattr__(self, name: str) -> Any:
+        """Load the metadata when one of its attributes is first read."""
         if name not in Features.__slots__:
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}", name=name, obj=self)
         assert self._array is not None
@@ -41,5 +42,5 @@ class Read(Features):
 def each_read(
     arrays: NDArray[np.float32], described: Callable[[NDArray[np.float32], int], Features]
 ) -> Iterable[Features]:
-    """The features whose arrays are parts of `arrays`, in order; without a loop in Python, which takes longer."""
+    """Wrap each item of a (count, tokens, dim) array as `DecodedFeatures`, avoiding the cost of a Python loop."""
     return map(Read, arrays, repeat(described), count())

@@ -1,7 +1,7 @@
-"""Reads what a node's memory answered: checks the payloads, and decodes them at once.
+"""Verifies and decodes the payloads in socket responses.
 
-The part in C does both (`protocol/_received.h`) for payloads like one that was checked before, as nearly all of
-an encoder are. `payload.parse` checks the others, and all where there is no such part.
+The C extension (`protocol/_received.h`) does both in one pass for a payload whose header matches that of an earlier,
+verified one. `payload.parse` verifies all others, and every payload if the extension is not built.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ SocketResponse = tuple[messages.Message, memoryview]
 
 
 class _Kind(NamedTuple):
-    """What the payloads of an encoder have in common."""
+    """The header, size and shape that an encoder's payloads are expected to share."""
 
     header: bytes
     nbytes: int
@@ -42,70 +42,77 @@ class _Kind(NamedTuple):
 
 
 class Looked:
-    """Reads the answers of one node, on any thread."""
+    """A thread-safe decoder of one node's socket responses."""
 
     def __init__(self, node: str, in_a_second: Callable[[Callable[[], None]], object]) -> None:
-        """`node` is its name; `in_a_second`: as for `Results`."""
+        """Create a decoder for the node named `node`. `schedule` is passed to `BufferPool`."""
         self._node = node
         self._results = Results(in_a_second)
         self._kinds: dict[tuple[str | None, str | None], _Kind] = {}
-        """By the encoder and version that were asked for."""
+        """Keyed by the requested encoder name and version."""
         self.memory = self._results.memory
-        """Gives so many bytes for an answer."""
+        """Allocates a receive buffer of the given size."""
 
     def one(self, found: SocketResponse | None, digest: bytes, ask: Wanted, *, copy: bool = True) -> Features | None:
-        """The features that the node's memory had; None if it had none, or others than it should.
+        """Return the features in a lookup response, or None if they are absent, corrupt or not the ones requested.
 
-        Without `copy` nothing is decoded yet.
+        With `copy=False`, decoding is deferred until the values are used.
         """
         if found is None or not isinstance(found[0], messages.Found):
             return None
-        read = self._read(found[1], [len(found[1])], [digest], ask) if copy else []
-        return read[0] if read else self._checked(found[1], digest, ask)
+        decoded = self._read(found[1], [len(found[1])], [digest], ask) if copy else []
+        return decoded[0] if decoded else self._checked(found[1], digest, ask)
 
     def many(
         self, found: SocketResponse | None, digests: Sequence[bytes], ask: Wanted, *, copy: bool = True
     ) -> dict[bytes, Features]:
-        """As `one`, for several images."""
-        here: dict[bytes, Features] = {}
+        """Return the features in a batch response by digest, omitting absent, corrupt and mismatched ones."""
+        hits: dict[bytes, Features] = {}
         if found is None or not isinstance(found[0], messages.Batch) or len(found[0].sizes) != len(digests):
-            return here
+            return hits
         blob, sizes = found[1], found[0].sizes
         if min(sizes, default=0) <= 0:
             digests = [digest for digest, size in zip(digests, sizes, strict=True) if size > 0]
             sizes = [size for size in sizes if size > 0]
         while sizes:
-            if read := self._read(blob, sizes, digests, ask) if copy else []:
-                here.update(zip(digests, read, strict=False))
-            elif (one := self._checked(blob[: sizes[0]], digests[0], ask)) is not None:
-                here[digests[0]] = one
-            done = len(read) or 1
-            blob, sizes, digests = blob[sum(sizes[:done]) :], sizes[done:], digests[done:]
-        return here
+            if decoded := self._read(blob, sizes, digests, ask) if copy else []:
+                hits.update(zip(digests, decoded, strict=False))
+            elif (features := self._checked(blob[: sizes[0]], digests[0], ask)) is not None:
+                hits[digests[0]] = features
+            consumed = len(decoded) or 1
+            blob, sizes, digests = blob[sum(sizes[:consumed]) :], sizes[consumed:], digests[consumed:]
+        return hits
 
     def _read(self, blob: memoryview, sizes: list[int], digests: Sequence[bytes], ask: Wanted) -> list[Features]:
-        """The features of the first payloads in `blob`, as many as the part in C takes together; perhaps none."""
-        kind = self._kinds.get((ask.encoder, ask.version))
-        if kind is None or sizes[0] != kind.nbytes or len(blob) < kind.nbytes:
+        """Verify and decode the leading payloads in `blob` with the C extension. The result may be partial or empty."""
+        template = self._kinds.get((ask.encoder, ask.version))
+        if template is None or sizes[0] != template.nbytes or len(blob) < template.nbytes:
             return []
         count = len(sizes)
-        if not may_share(count, kind.tokens, kind.dim) or count * kind.nbytes != len(blob):
-            count, blob, digests = 1, blob[: kind.nbytes], digests[:1]
-        names = digests if ask.namespace is None else [kept_as(digest, ask.namespace) for digest in digests]
-        least = -1.0 if ask.min_fidelity is None else ask.min_fidelity
-        values = self._results.array(count * kind.tokens, kind.dim).reshape(count, kind.tokens, kind.dim)
-        right = native.read_payloads(blob, b"".join(names), kind.header, least, values)
+        if not may_share(count, template.tokens, template.dim) or count * template.nbytes != len(blob):
+            count, blob, digests = 1, blob[: template.nbytes], digests[:1]
+        stored_digests = digests if ask.namespace is None else [kept_as(digest, ask.namespace) for digest in digests]
+        min_fidelity = -1.0 if ask.min_fidelity is None else ask.min_fidelity
+        values = self._results.array(count * template.tokens, template.dim).reshape(
+            count, template.tokens, template.dim
+        )
+        valid_count = native.read_payloads(blob, b"".join(stored_digests), template.header, min_fidelity, values)
         values.setflags(write=False)
-        described = partial(self._described, blob, digests, ask)
-        return list(each_read(values[:right], described))
+        load_metadata = partial(self._described, blob, digests, ask)
+        return list(each_read(values[:valid_count], load_metadata))
 
     def _described(
         self, blob: memoryview, digests: Sequence[bytes], ask: Wanted, _array: NDArray[np.float32], at: int
     ) -> Features:
+        """Parse payload number `index` in `blob` to supply the metadata of features that are already decoded."""
         size = len(blob) // len(digests)
         return checked(blob[at * size : (at + 1) * size], digests[at], ask, Source.MEMORY, self._node)
 
     def _checked(self, data: memoryview, digest: bytes, ask: Wanted) -> Features | None:
+        """Verify a payload in Python and return its features, or None if it is invalid.
+
+        If the C extension can decode such a payload, its header becomes the template for later ones.
+        """
         try:
             features = checked(data, digest, ask, Source.MEMORY, self._node)
         except CorruptPayload:
@@ -123,10 +130,14 @@ class Looked:
 def checked(
     data: bytes | memoryview, digest: bytes, ask: Wanted, source: str, node: str, converted_from: str | None = None
 ) -> Features:
-    """The features in a payload that came from `node`; CorruptPayload when it is not what `ask` wants of `digest`."""
+    """Parse a payload received from `node` and return its features.
+
+    Raises:
+        CorruptPayload: If it is damaged or does not match `digest` and `options`, or if `source` is unknown.
+    """
     payload = parse(data)
     if payload.key.digest != kept_as(digest, ask.namespace) or not ask.allows(payload):
-        raise CorruptPayload(f"payload of {payload.key}: another one was asked for")
+        raise CorruptPayload(f"payload of {payload.key}: it does not match the request")
     try:
         origin = Source(source)
     except ValueError:

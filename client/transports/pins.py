@@ -1,10 +1,10 @@
-"""Keeps features where they lie in the node's memory, for as long as this program looks at them.
+"""Pins payloads in the node's shared memory for as long as this process holds zero-copy views of them.
 
-`node/store/memory/pins.py` has the other half. The node drops the pins of a program that has ended, which it sees by
-the connection. So the pins keep that open: a view outlives the client that it came from.
+`node/store/memory/pins.py` is the node's side. The node drops a client's pins when the connection closes, so the pin
+table keeps the connection open. A view can therefore outlive the client that returned it.
 
-A forked process has its parent's views and the same connection. Neither of the two takes back what was pinned before
-the fork: that ends when both have let go of the connection.
+A forked child shares its parent's views and connection. Neither process releases a pin taken before the fork; such pins
+last until both have closed the connection.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class _Pinned(np.ndarray[tuple[int], np.dtype[np.uint8]]):
-    """The owner of a pin: all that is made of its memoryview keeps it alive."""
+    """Owns one pin. Any object derived from its memoryview keeps the pin alive."""
 
     __slots__ = ("age", "number", "pins")
     pins: Pins
@@ -34,85 +34,87 @@ class _Pinned(np.ndarray[tuple[int], np.dtype[np.uint8]]):
     age: int
 
     def __del__(self) -> None:
-        if hasattr(self, "pins"):  # else it is part of one
+        if hasattr(self, "pins"):  # Slices of the owner have no pin.
             self.pins.let_go(self)
 
 
 class Pins:
-    """The pins of this program in one node's memory. Any thread may take one, and let go."""
+    """A thread-safe table of this process's pins in one node's memory."""
 
     forks = 0
-    """Grows at each fork, in both processes."""
+    """Increases at each fork, in both the parent and the child."""
     generation = 0
-    """Grows at each fork, in the new process."""
+    """Increases at each fork, only in the child."""
 
     def __init__(self, page: memoryview, connection: socket.socket | None) -> None:
-        """`page` is this program's, in u64 words; `connection` the one to the node."""
+        """Create a table in this client's shared `page` of 64-bit words. `connection` is the socket to the node."""
         self._page = page
         self._connection = connection
         self._kept_open: socket.socket | None = None
         self._lock = threading.Lock()
         self._free = list(range(PINS))
         self._bytes = 0
-        self._let_go: deque[tuple[int, int]] = deque()  # numbers of pins, and bytes
+        self._let_go: deque[tuple[int, int]] = deque()  # (pin slot, bytes)
         self._generation = self.generation
-        self._fence = native.fence if native.is_built else None  # kept: a view may go when the program ends
+        self._fence = native.fence if native.is_built else None  # A view may outlive `native` at interpreter exit.
 
     def __del__(self) -> None:
         if self._kept_open is not None:
             self._kept_open.close()
 
     def ask(self) -> None:
-        """Ask the node to let this program pin, once. It says so in the page, and until then nothing is pinned."""
+        """Request a pin budget from the node, once. Nothing is pinned until the node writes the budget to the page."""
         connection, self._connection = self._connection, None
         if connection is not None and self._fence is not None:
-            with contextlib.suppress(OSError):  # the node has ended
+            with contextlib.suppress(OSError):  # The node has exited.
                 self._kept_open = connection.dup()
                 self._kept_open.send(b"\0")
 
     def has_room(self, size: int) -> bool:
-        """Whether so many bytes can probably be pinned."""
+        """Return whether `size` more bytes currently fit in the pin budget."""
         return self._bytes + rounded(size) <= self._page[BUDGET_WORD]
 
     def pinned(self, memory: mmap.mmap, at: int, size: int) -> memoryview | None:
-        """Those bytes of the node's `memory`, read-only; None if this program may pin no more.
+        """Pin a range of the node's `memory` and return a read-only view, or None if no pin is available.
 
-        They stay only if their entry is still the same after this call.
+        The view is valid only if the entry's sequence number is unchanged after this call.
         """
-        if self._fence is None or self._generation != self.generation:  # the pins are the parent's
+        if self._fence is None or self._generation != self.generation:  # The table belongs to the parent process.
             return None
         with self._lock:
             while self._let_go:
-                number, freed = self._let_go.popleft()
-                self._free.append(number)
+                slot, freed = self._let_go.popleft()
+                self._free.append(slot)
                 self._bytes -= freed
             if not self._free or not self.has_room(size):
                 return None
-            number = self._free.pop()
+            slot = self._free.pop()
             self._bytes += rounded(size)
         view = cast("_Pinned", np.frombuffer(memory, np.uint8, size, at).view(_Pinned))
-        view.age, view.number, view.pins = self.forks, number, self
-        self._page[PINS_WORD + number] = pin_of(at, size)
+        view.age, view.number, view.pins = self.forks, slot, self
+        self._page[PINS_WORD + slot] = pin_of(at, size)
         self._fence()
         return view.data
 
     def let_go(self, view: _Pinned) -> None:
-        """Nothing in this process looks at `view` any more."""
+        """Release the pin of an unreferenced `view`, unless the process has forked since it was taken."""
         if view.age == self.forks and self._fence is not None:
-            self._fence()  # what was read there was read before
+            self._fence()  # All reads of the view must complete before the pin is cleared.
             self._page[PINS_WORD + view.number] = 0
             self._let_go.append((view.number, rounded(view.size)))
 
 
 def _forks() -> None:
+    """Mark all existing views as shared with another process, so that their pins are not released."""
     Pins.forks += 1
 
 
 def _forked() -> None:
+    """Prevent a forked child from taking or releasing pins in the tables that it inherited."""
     Pins.generation += 1
     _forks()
 
 
 if hasattr(os, "register_at_fork"):
-    # Before, for the views that both will have; and after, for those that other threads made at that very moment.
+    # Count before the fork for existing views, and after it for views that other threads created in between.
     os.register_at_fork(before=_forks, after_in_parent=_forks, after_in_child=_forked)

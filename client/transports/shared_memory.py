@@ -1,12 +1,11 @@
-"""Reads features in the memory of the node on this device, without asking it.
+"""The shared-memory transport, which reads features directly from the memory of the node on this machine.
 
-`node/store/memory/shared.py` says what lies where. A `get` finds the entry, compares the whole key, decodes the
-features where they lie, and then looks whether the entry has changed meanwhile. What it does not find, or cannot tell,
-the caller asks the node for (`direct.py`). From those answers it learns which encoder a request means; the node counts
-in `MEANING_WORD` whenever that may have changed.
+`protocol/shared_memory.py` defines the layout. Each entry is guarded by a seqlock: a reader finds the entry, compares
+the full key, decodes the features in place, and then checks that the sequence number has not changed. Anything missing
+or uncertain falls back to the socket. Socket responses also reveal which encoder a name and version resolve to, and the
+node increments a generation counter whenever that may have changed.
 
-Where the part in C was built it does all of that (`protocol/_shared.h`) but for features that few have: compressed
-ones, and such with a note.
+The C extension (`protocol/_shared.h`), if built, handles all but the rare entries that are compressed or have a note.
 """
 
 from __future__ import annotations
@@ -44,8 +43,8 @@ if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
     from ..answers import Wanted
 
-ATTACH_S = 10.0  # nothing waits for that
-# A node that has not said for so long that it lives may hang, and not hear of invalidations.
+ATTACH_S = 10.0  # Attaching runs in the background, so no request waits for it.
+# A node whose heartbeat is older than this may be hung and missing invalidations.
 ALIVE_NS = 3_000_000_000
 MEANINGS_MAX = 64
 TRIES = 3
@@ -53,7 +52,7 @@ _FACT_BYTES = FIELDS_AT + FACTS.size
 
 
 class _Meant:
-    """The encoder that requests with a certain name and version mean."""
+    """The encoder that a requested name and version resolved to in one resolver generation."""
 
     __slots__ = ("encoder", "meaning", "shape")
 
@@ -61,20 +60,20 @@ class _Meant:
         self.encoder = encoder
         self.meaning = meaning
         self.shape = (0, 0)
-        """The (tokens, dim) of its last features: the next ones are nearly always the same."""
+        """The (tokens, dim) of the last features read, which almost always predicts the next shape."""
 
 
 def _described(
     digests: Sequence[bytes], facts: bytearray, encoder: EncoderIdentity, node: str, array: NDArray[np.float32], at: int
 ) -> Features:
-    """Features that were read together with others; `facts` is what their entries said."""
+    """Build the complete `Features` for item `index` of a batch, from the entry fields copied into `metadata`."""
     _, _, _, _, _, codec, _, kind, fidelity, _ = FACTS.unpack_from(facts, at * _FACT_BYTES + FIELDS_AT)
     values, key = Decoded(array, FloatType(kind)), FeatureKey(digests[at], encoder)
     return Features(values, key, fidelity, Codec(codec).label, Source.MEMORY, node)
 
 
 class SharedMemory:
-    """A node's memory, mapped read-only, for any number of threads."""
+    """A thread-safe reader of a node's memory, which it maps read-only."""
 
     def __init__(
         self,
@@ -84,16 +83,20 @@ class SharedMemory:
         in_a_second: Callable[[Callable[[], None]], object] = lambda call: None,
         connection: socket.socket | None = None,
     ) -> None:
-        """Of two descriptors, which stay the caller's; `node` is its name. ValueError for another layout.
+        """Map the node's memory and this client's writable page. The caller still owns both file descriptors.
 
-        `in_a_second`: as for `Results`; `connection`: to the node, without which `view` copies.
+        `node` is the node's name, and `schedule` is passed to `BufferPool`. Pinning requires a `connection` to the
+        node; without one, `view` copies.
+
+        Raises:
+            ValueError: If the layout is incompatible or the platform lacks ordered memory loads.
         """
         if not can_be():
-            raise ValueError("this program cannot read memory in order")
+            raise ValueError("ordered memory loads on this processor require the C extension")
         self._map = mmap.mmap(memory, 0, prot=mmap.PROT_READ)
         self._load = load = loading(self._map)
         if load(layout.LAYOUT_WORD) != layout.LAYOUT:
-            raise ValueError("the node's memory has another layout")
+            raise ValueError("the node's shared memory has an incompatible layout")
         self._chains = load(layout.CHAINS_WORD)
         self._entries = load(layout.ENTRIES_AT_WORD) // WORD_BYTES
         self._page = mmap.mmap(page, layout.PAGE_BYTES)
@@ -105,73 +108,76 @@ class SharedMemory:
 
     @property
     def meaning(self) -> int:
-        """Changes whenever a request may mean another encoder than before."""
+        """The resolver generation, which changes whenever a name may resolve to a different encoder."""
         return self._load(layout.MEANING_WORD)
 
     @property
     def is_alive(self) -> bool:
-        """Whether the node has said lately that it lives."""
-        beat = self._load(layout.BEAT_WORD)
-        return 0 <= time.monotonic_ns() - beat <= ALIVE_NS  # below 0: a container with a clock of its own
+        """Whether the node's heartbeat is recent."""
+        heartbeat_ns = self._load(layout.BEAT_WORD)
+        return 0 <= time.monotonic_ns() - heartbeat_ns <= ALIVE_NS  # A container's own clock can make it negative.
 
     def learn(self, ask: Wanted, encoder: EncoderIdentity, meaning: int) -> None:
-        """The node has answered `ask` with features of `encoder`; `meaning` is from before the question."""
+        """Record that `options` resolved to `encoder`. `generation` must have been read before the request was sent."""
         if len(self._meant) >= MEANINGS_MAX:
             self._meant.clear()
         self._meant[ask.encoder, ask.version] = _Meant(encoder, meaning)
 
     def knows(self, ask: Wanted) -> bool:
-        """Whether `get` finds what the node has in memory for `ask`, but for few."""
+        """Return whether the encoder for `options` is known, so that `get` can find almost any entry in memory."""
         return self._known(ask) is not None
 
     def _known(self, ask: Wanted) -> _Meant | None:
-        """The encoder that `ask` means, if that is known and the node lives."""
-        meant = self._meant.get((ask.encoder, ask.version))
-        is_current = meant is not None and meant.meaning == self._load(layout.MEANING_WORD)
-        return meant if is_current and self.is_alive else None
+        """Return the encoder that `options` resolved to, or None if that is unknown or stale or the node is hung."""
+        resolved = self._meant.get((ask.encoder, ask.version))
+        is_current = resolved is not None and resolved.meaning == self._load(layout.MEANING_WORD)
+        return resolved if is_current and self.is_alive else None
 
     def bytes_of(self, ask: Wanted, *, copy: bool = True) -> int:
-        """How many bytes `get`, or else `view`, probably writes to answer `ask`; 0 if that is not known."""
-        meant = self._meant.get((ask.encoder, ask.version))
-        size = 0 if meant is None else 4 * meant.shape[0] * meant.shape[1]
+        """Estimate the bytes that `get` (or `view`, without `copy`) writes for one hit. Returns 0 if unknown."""
+        resolved = self._meant.get((ask.encoder, ask.version))
+        size = 0 if resolved is None else 4 * resolved.shape[0] * resolved.shape[1]
         return size if copy or not self._pins.has_room(size) else 0
 
     def get(self, digest: bytes, ask: Wanted) -> Features | None:
-        """The features of the image `digest` if they are here, and it is known which encoder `ask` means."""
-        if (meant := self._known(ask)) is None:
+        """Return a decoded copy of the features of `digest`, or None on a miss or if the encoder is unresolved."""
+        if (resolved := self._known(ask)) is None:
             return None
-        packed = kept_as(digest, ask.namespace) + meant.encoder.digest
-        tokens, dim = meant.shape
+        packed = kept_as(digest, ask.namespace) + resolved.encoder.digest
+        tokens, dim = resolved.shape
         if native.is_built and tokens:
             values = self._results.array(tokens, dim)
-            least, facts = -1.0 if ask.min_fidelity is None else ask.min_fidelity, bytearray(_FACT_BYTES)
-            if native.read_shared(self._map, self._page, packed, least, tokens, dim, values.data, facts):
+            min_fidelity, metadata = -1.0 if ask.min_fidelity is None else ask.min_fidelity, bytearray(_FACT_BYTES)
+            if native.read_shared(self._map, self._page, packed, min_fidelity, tokens, dim, values.data, metadata):
                 values.setflags(write=False)  # This is faster than assigning to `flags.writeable`.
-                return Read(values, partial(_described, [digest], facts, meant.encoder, self._node), 0)
-        return self._get_any(digest, packed, ask, meant)
+                return Read(values, partial(_described, [digest], metadata, resolved.encoder, self._node), 0)
+        return self._get_any(digest, packed, ask, resolved)
 
     def view(self, digest: bytes, ask: Wanted) -> Features | None:
-        """Like `get`, but nothing is decoded yet: the features stay where they lie, or are copied as they are kept."""
+        """Return the undecoded features of `digest`, or None on a miss or if the encoder is unresolved.
+
+        The payload is pinned in the node's memory if possible, and copied otherwise.
+        """
         self._pins.ask()
-        if (meant := self._known(ask)) is None:
+        if (resolved := self._known(ask)) is None:
             return None
-        packed = kept_as(digest, ask.namespace) + meant.encoder.digest
+        packed = kept_as(digest, ask.namespace) + resolved.encoder.digest
         for _ in range(TRIES):
             word, seq, fields = self._entry(packed)
             if fields is None:
                 return None
-            at, size, tokens, dim, body_at, codec, compression, _, fidelity, _, _ = fields
+            offset, size, tokens, dim, body_at, codec, compression, _, fidelity, _, _ = fields
             if ask.min_fidelity is not None and fidelity < ask.min_fidelity:
                 return None
-            held = self._pins.pinned(self._map, at, size) or self._copied(at, size)
-            if self._load(word) == seq:  # nobody has changed it before it was pinned, or copied
+            data = self._pins.pinned(self._map, offset, size) or self._copied(offset, size)
+            if self._load(word) == seq:  # Seqlock: the entry did not change before it was pinned or copied.
                 self._used(word, seq)
-                meant.shape = tokens, dim
-                key, checksum = FeatureKey(digest, meant.encoder), int.from_bytes(held[8:16], "little")
-                kept = Payload(
-                    held, key, Codec(codec), Compression(compression), tokens, dim, fidelity, checksum, body_at
+                resolved.shape = tokens, dim
+                key, checksum = FeatureKey(digest, resolved.encoder), int.from_bytes(data[8:16], "little")
+                payload = Payload(
+                    data, key, Codec(codec), Compression(compression), tokens, dim, fidelity, checksum, body_at
                 )
-                return Features(kept, key, fidelity, kept.codec.label, Source.MEMORY, self._node)
+                return Features(payload, key, fidelity, payload.codec.label, Source.MEMORY, self._node)
         return None
 
     def view_many(self, digests: Sequence[bytes], options: Wanted) -> dict[bytes, Features]:
@@ -179,54 +185,62 @@ class SharedMemory:
         return {digest: features for digest in digests if (features := self.view(digest, options)) is not None}
 
     def _copied(self, at: int, size: int) -> memoryview:
-        """Those bytes of the node's memory, which may change meanwhile."""
+        """Copy a range of the node's memory. The copy may be torn, so the caller must check the seqlock."""
         copy = self._results.memory(size)
         copy[:] = memoryview(self._map)[at : at + size]
         return copy.toreadonly()
 
     def get_many(self, digests: Sequence[bytes], ask: Wanted) -> dict[bytes, Features]:
-        """Like `get`, by digest."""
-        found = self.get_together(digests, ask)
-        if len(found) < len(digests):
+        """Return a decoded copy of each hit among `digests`, keyed by digest."""
+        hits = self.get_together(digests, ask)
+        if len(hits) < len(digests):
             for digest in digests:
-                if digest not in found and (features := self.get(digest, ask)) is not None:
-                    found[digest] = features
-        return found
+                if digest not in hits and (features := self.get(digest, ask)) is not None:
+                    hits[digest] = features
+        return hits
 
     def get_together(self, digests: Sequence[bytes], ask: Wanted) -> dict[bytes, Features]:
-        """Like `get_many`, for small features in one step. It may leave some out, or all."""
-        if (meant := self._known(ask)) is None:
+        """Decode a batch of small features with one call to the C extension, and return them keyed by digest.
+
+        This fast path may omit some or all of the hits, such as those with an unexpected shape.
+        """
+        if (resolved := self._known(ask)) is None:
             return {}
-        (tokens, dim), count = meant.shape, len(digests)
+        (tokens, dim), count = resolved.shape, len(digests)
         if not native.is_built or not tokens or not may_share(count, tokens, dim) or ask.min_fidelity is not None:
             return {}
-        encoder = meant.encoder.digest
-        names = digests if ask.namespace is None else [kept_as(digest, ask.namespace) for digest in digests]
-        packed = encoder.join(names) + encoder
+        encoder = resolved.encoder.digest
+        stored_digests = digests if ask.namespace is None else [kept_as(digest, ask.namespace) for digest in digests]
+        packed = encoder.join(stored_digests) + encoder
         if len(packed) != count * PACKED_KEY_BYTES:
             return {}
         values = self._results.array(count * tokens, dim).reshape(count, tokens, dim)
-        facts = bytearray(count * _FACT_BYTES)
-        found = native.read_shared(self._map, self._page, packed, -1.0, tokens, dim, values.data, facts)
+        metadata = bytearray(count * _FACT_BYTES)
+        hit_count = native.read_shared(self._map, self._page, packed, -1.0, tokens, dim, values.data, metadata)
         values.setflags(write=False)
-        described = partial(_described, digests, facts, meant.encoder, self._node)
-        if found < count:
-            numbers = np.frombuffer(facts, np.uint64)[NEXT_WORD :: _FACT_BYTES // WORD_BYTES]  # 0 where there is none
-            return {digests[at]: Read(values[at], described, at) for at in np.flatnonzero(numbers).tolist()}
-        return dict(zip(digests, each_read(values, described), strict=True))
+        load_metadata = partial(_described, digests, metadata, resolved.encoder, self._node)
+        if hit_count < count:
+            numbers = np.frombuffer(metadata, np.uint64)[NEXT_WORD :: _FACT_BYTES // WORD_BYTES]  # 0 marks a miss.
+            return {
+                digests[index]: Read(values[index], load_metadata, index) for index in np.flatnonzero(numbers).tolist()
+            }
+        return dict(zip(digests, each_read(values, load_metadata), strict=True))
 
     def _get_any(self, digest: bytes, packed: bytes, ask: Wanted, meant: _Meant) -> Features | None:
-        """Like `get`, of any shape and form, and without the part in C."""
+        """Read an uncompressed entry of any shape, with its note, without requiring the C extension.
+
+        Returns None on a miss, or if the entry changes during every attempt.
+        """
         for _ in range(TRIES):
             word, seq, fields = self._entry(packed)
             if fields is None:
                 return None
-            at, size, tokens, dim, body_at, codec, compression, kind, fidelity, note_bytes, _ = fields
+            offset, size, tokens, dim, body_at, codec, compression, kind, fidelity, note_bytes, _ = fields
             if compression or (ask.min_fidelity is not None and fidelity < ask.min_fidelity):
                 return None
-            values = self._decoded(at + body_at, codec, tokens, dim)
-            note = self._map[at + size - note_bytes : at + size] if note_bytes else b""
-            if self._load(word) == seq:  # they were there all the while
+            values = self._decoded(offset + body_at, codec, tokens, dim)
+            note = self._map[offset + size - note_bytes : offset + size] if note_bytes else b""
+            if self._load(word) == seq:  # Seqlock: an unchanged sequence number means the read was consistent.
                 self._used(word, seq)
                 meant.shape = tokens, dim
                 return Features(
@@ -236,7 +250,10 @@ class SharedMemory:
         return None
 
     def _entry(self, packed: bytes) -> tuple[int, int, tuple[Any, ...] | None]:
-        """The first word of a key's entry, its seq, and its fields; None for those if there is none."""
+        """Search a packed key's hash chain.
+
+        Return the entry's word index, sequence number and fields (None on a miss).
+        """
         load = self._load
         number = load(layout.CHAINS_AT // WORD_BYTES + layout.chain_of(packed, self._chains))
         for _ in range(CHAIN_MAX):
@@ -251,7 +268,7 @@ class SharedMemory:
         return 0, 0, None
 
     def _decoded(self, at: int, codec: int, tokens: int, dim: int) -> NDArray[np.float32]:
-        """The values whose body begins at byte `at`; they may change meanwhile."""
+        """Decode the payload body at `offset`. The result may be torn, so the caller must check the seqlock."""
         values = self._results.array(tokens, dim)
         if native.is_built:
             native.decode(self._map, at, codec, tokens, dim, values.data)
@@ -265,7 +282,7 @@ class SharedMemory:
         return values
 
     def _used(self, word: int, seq: int) -> None:
-        """Tell the node. Another thread may do so at the same moment: then one use is lost."""
+        """Report a hit through the access ring that the node reads. A race between threads may lose one access."""
         page, number = self._page_words, (word - self._entries) // ENTRY_WORDS
         count = page[layout.USES_WORD]
         page[RING_WORD + count % RING] = number << layout.SEQ_BITS | seq & layout.SEQ_MASK
@@ -273,34 +290,35 @@ class SharedMemory:
 
 
 async def attached(address: str, node: str) -> tuple[SharedMemory, socket.socket] | None:
-    """The memory of a node on this device, which hands it out at `address`; None if it does not.
+    """Request a local node's shared memory at the Unix socket `address`, and map it.
 
-    The memory is kept up as long as the socket is open, and the node ends it when it ends itself.
+    Returns the transport and the socket, or None if the memory is unavailable. The node maintains the memory while the
+    socket is open, and closes the socket when it exits.
     """
-    loop, program = asyncio.get_running_loop(), socket.socket(socket.AF_UNIX)
+    loop, connection = asyncio.get_running_loop(), socket.socket(socket.AF_UNIX)
     descriptors: list[int] = []
     try:
-        program.setblocking(False)
-        program.connect(address)
-        answered = loop.create_future()
+        connection.setblocking(False)
+        connection.connect(address)
+        readable = loop.create_future()
 
-        def tell() -> None:
-            if not answered.done():  # a client may be closed at the moment of the answer
-                answered.set_result(None)
+        def on_readable() -> None:
+            if not readable.done():  # The client may be closed just as the response arrives.
+                readable.set_result(None)
 
-        loop.add_reader(program, tell)
+        loop.add_reader(connection, on_readable)
         try:
             async with asyncio.timeout(ATTACH_S):
-                await answered
+                await readable
         finally:
-            loop.remove_reader(program)
-        _, descriptors, _, _ = socket.recv_fds(program, 1, 2)
+            loop.remove_reader(connection)
+        _, descriptors, _, _ = socket.recv_fds(connection, 1, 2)
         memory, page = descriptors
 
-        return SharedMemory(memory, page, node, on_this_loop(), program), program
+        return SharedMemory(memory, page, node, on_this_loop(), connection), connection
     except BaseException as error:
-        program.close()
-        if isinstance(error, OSError | ValueError):  # a TimeoutError too
+        connection.close()
+        if isinstance(error, OSError | ValueError):  # OSError includes TimeoutError.
             return None
         raise
     finally:

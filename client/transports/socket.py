@@ -1,7 +1,6 @@
-"""Asks one node's memory in the peers' protocol, which costs a tenth of a request over HTTP.
+"""The socket transport, which queries one node's memory over the peer protocol at a tenth of the cost of HTTP.
 
-A question takes this way first, once it is open. One that finds nothing here, or no answer, goes over HTTP
-(`nodes.py`), so this way may fail at any time.
+The pipeline falls back to HTTP after a miss or a failure, so this transport may fail at any time.
 """
 
 from __future__ import annotations
@@ -39,12 +38,12 @@ if TYPE_CHECKING:
     from ...protocol.features import Features
     from ..answers import Wanted
 
-# A node answers from memory at once, or it hangs; then the way over HTTP finds another one.
+# A healthy node serves memory hits immediately. If it hangs, the HTTP transport fails over to another node.
 SILENT_S = 0.5
 OPEN_S = 2.0
-IDLE_S = 60.0  # a connection that was silent for longer may have been closed
-IDLE_MAX = 8  # connections that wait for their next question: one for each thread that asks at a time
-CAN_HAVE_KEY = hasattr(os, "memfd_create")  # for certificates, which no disk must see
+IDLE_S = 60.0  # The node may have closed a connection that was idle for longer.
+IDLE_MAX = 8  # Each thread with a request in flight needs its own connection.
+CAN_HAVE_KEY = hasattr(os, "memfd_create")  # TLS certificates must never be written to disk.
 _WRITE_BYTES = 512 * 1024
 _T = TypeVar("_T")
 
@@ -62,49 +61,51 @@ class NodeIdentity(NamedTuple):
 
 
 class Way(NamedTuple):
-    """Where a node answers programs."""
+    """A node's identity and the addresses at which it accepts socket connections from clients."""
 
     node: NodeIdentity
     addresses: tuple[Address, ...]
-    """To try in this order: its socket on this device, its address in the network."""
+    """In order of preference: the node's Unix socket, then its network address."""
 
     @classmethod
     def to(cls, url: str, cluster: Any, *, has_key: bool = False) -> Way | None:
-        """The way to the node at `url`, which answered GET /v1/cluster with `cluster`; None if there is none.
+        """Return the endpoint of the node at `url` from its /v1/cluster body, or None if it has no usable address.
 
-        `has_key`: the program has the file of the cluster key.
+        `has_key` is whether the client has the cluster key, which a secured node requires on its network address.
         """
         try:
             node = parse_membership(cluster, node_fields=_NODE_FIELDS).node
-            here, port = URL(url), URL(f"//{node.peer}").port or 0
+            http_url, port = URL(url), URL(f"//{node.peer}").port or 0
         except (msgspec.ValidationError, ValueError):
             return None
         addresses = []
-        if CAN_BE and _is_this_device(here.host or ""):
+        if CAN_BE and _is_this_device(http_url.host or ""):
             addresses.append(address_of(node.id, node.boot))
-        is_let_in = not node.secured or (has_key and CAN_HAVE_KEY)
-        if is_let_in and here.scheme == "http" and here.host and port:
-            addresses.append((here.host, port))
+        is_authorized = not node.secured or (has_key and CAN_HAVE_KEY)
+        if is_authorized and http_url.scheme == "http" and http_url.host and port:
+            addresses.append((http_url.host, port))
         identity = NodeIdentity(node.id, node.boot, node.name, node.cluster, node.secured)
         return cls(identity, tuple(addresses)) if addresses else None
 
     def check(self, hello: messages.Hello) -> None:
-        """RemoteProtocolError when it is not this node that says `hello`, or it answers no programs."""
+        """Raise `RemoteProtocolError` unless `hello` comes from the expected node and that node serves clients."""
         if (hello.id, hello.boot) != (self.node.id, self.node.boot):
-            raise RemoteProtocolError("another node answers there")
+            raise RemoteProtocolError("a different node is listening at this address")
         if not hello.abilities & messages.LOOKS:
-            raise RemoteProtocolError("this node answers no programs")
+            raise RemoteProtocolError("this node does not accept socket requests from clients")
 
 
 class Wire:
-    """One blocking connection, for one question at a time."""
+    """A blocking connection to a node that carries one request at a time."""
 
     def __init__(
         self, way: Way, address: Address, sockets: Sockets, receive_into: Callable[[int], memoryview] = uninitialized
     ) -> None:
-        """`receive_into` gives the memory for an answer's payloads.
+        """Connect to `address` and complete the handshake. `receive_into` allocates buffers for response payloads.
 
-        OSError or RemoteProtocolError when the node does not answer there.
+        Raises:
+            OSError: If the connection fails or times out.
+            RemoteProtocolError: If the handshake fails or a different node responds.
         """
         self._socket = sockets.connected(address, SILENT_S)
         try:
@@ -123,23 +124,24 @@ class Wire:
         self.used_at = time.monotonic()
 
     def ask(self, request: messages.Message) -> SocketResponse:
-        """The answer; after an OSError or RemoteProtocolError, close this connection."""
+        """Send `request` and wait for its response. Close the connection after `OSError` or `RemoteProtocolError`."""
         self._connection.ask(request, math.inf)
         self._send()
-        answered = self._receive(Answered)
+        event = self._receive(Answered)
         self.used_at = time.monotonic()
-        assert answered.answer is not None  # there is no deadline
-        return answered.answer, answered.blob
+        assert event.answer is not None  # The request has no deadline, so it cannot expire.
+        return event.answer, event.blob
 
     def close(self) -> None:
-        """End it."""
         self._socket.close()
 
     def _send(self) -> None:
+        """Write the protocol's pending output to the socket."""
         for buffer in self._connection.take(_WRITE_BYTES):
             self._socket.sendall(buffer)
 
     def _receive(self, kind: type[_T]) -> _T:
+        """Read from the socket until the protocol emits an event of type `kind`, and return that event."""
         while True:
             count = self._socket.recv_into(self._connection.buffer())
             if not count:
@@ -153,11 +155,13 @@ _readers: WeakSet[Direct] = WeakSet()
 
 
 def _leave_memory_of_parent() -> None:
-    """A forked process reads by connections of its own, and must not keep the memory of a node that has ended."""
-    for direct in tuple(_readers):
-        if direct._memory_until is not None:
-            direct._memory_until.close()  # and not `remove_reader`, which would be the parent's
-        direct.memory = direct._memory_until = None
+    """Drop inherited shared memory in a forked child, which attaches by itself and must not retain a dead node's
+    memory.
+    """
+    for transport in tuple(_readers):
+        if transport._memory_until is not None:
+            transport._memory_until.close()  # Calling `remove_reader` would modify the parent's selector.
+        transport.memory = transport._memory_until = None
 
 
 if hasattr(os, "register_at_fork"):
@@ -165,35 +169,38 @@ if hasattr(os, "register_at_fork"):
 
 
 class Direct:
-    """The way to one node, for the running event loop and any number of threads of a process. Open it first."""
+    """Sends binary messages to one node, from the event loop or from any thread. Call `open` first.
+
+    It also owns the mapping of that node's shared memory.
+    """
 
     def __init__(self, way: Way, keys: Sequence[ClusterKey] = ()) -> None:
-        """`keys`: of the program's cluster, for a node on another machine that has one."""
+        """Create an unopened transport. `keys` authenticate it to a secured node on another machine."""
         self.way = way
         self._sockets = Sockets(keys if way.node.secured else ())
         self.is_lost = False
-        """Whether the node did not answer: it may have begun another life, and this way is of no more use."""
+        """Whether a request has failed. The node may have restarted, so the transport must be replaced."""
         self.looked = Looked(way.node.name, on_this_loop())
-        """Reads what `look` and `look_soon` return."""
-        self._address = way.addresses[-1]  # the one that answers
+        """Decodes the responses to lookups."""
+        self._address = way.addresses[-1]  # `open` sets this to the address that works.
         self._idle: list[Wire] = []
         self._link: Link | None = None
         self._dialling = asyncio.Lock()
         self.memory: SharedMemory | None = None
-        """The node's memory, if it lets this program read there."""
-        self._memory_until: socket.socket | None = None  # the node ends it when it ends
+        """The node's shared memory, if it is attached."""
+        self._memory_until: socket.socket | None = None  # The node closes this socket when it exits.
 
     async def open(self) -> bool:
-        """Whether the node answers programs there."""
+        """Connect to the node and return whether the handshake succeeded."""
         try:
             async with asyncio.timeout(OPEN_S):
                 await self._linked()
-        except (OSError, RemoteProtocolError):  # a TimeoutError too
+        except (OSError, RemoteProtocolError):  # OSError includes TimeoutError.
             return False
         return True
 
     async def attach(self) -> None:
-        """Read the node's memory from now on, if it runs on this device and allows it."""
+        """Map the node's shared memory, if the node runs on this machine and allows it."""
         if self._address[0].startswith("\0"):
             attached = await shared.attached(self._address[0] + MEMORY, self.way.node.name)
             if attached is not None:
@@ -203,63 +210,66 @@ class Direct:
 
     @property
     def kind(self) -> str:
-        """How a program gets what the node has in memory: it reads the `memory`, or asks by `socket` or `network`."""
+        """How memory hits are served: `memory` (shared memory), `socket` (Unix socket) or `network` (TCP)."""
         return "memory" if self.memory is not None else "socket" if self._address[0].startswith("\0") else "network"
 
     @property
     def meaning(self) -> int:
-        """What `learn` wants: take it before the question."""
-        memory = self.memory  # another thread lets go of it when the node ends
+        """The resolver generation. Read it before sending a request so that a stale resolution can be detected."""
+        memory = self.memory  # Another thread clears this attribute when the node exits.
         return 0 if memory is None else memory.meaning
 
     def learn(self, ask: Wanted, features: Features, meaning: int) -> None:
-        """The node has answered `ask` with what was `found`, so its memory can answer the next one."""
+        """Record that `options` resolved to the encoder of `features`, which enables shared-memory lookups."""
         if (memory := self.memory) is not None:
             memory.learn(ask, features.key.encoder, meaning)
 
     def _leave_memory(self) -> None:
-        """Let go of the node's memory: else it would stay with this program when the node has ended."""
+        """Release the shared memory, which this process would otherwise keep allocated after the node exits."""
         if self._memory_until is not None:
             asyncio.get_running_loop().remove_reader(self._memory_until)
             self._memory_until.close()
         self.memory = self._memory_until = None
 
     def look(self, request: messages.Message) -> SocketResponse | None:
-        """The node's answer; None when this way is lost. Blocks, on any thread."""
+        """Send `request` on a pooled connection and block for the response. This method is thread-safe.
+
+        On failure, it returns None and marks the transport as broken.
+        """
         if self.is_lost:
             return None
         try:
-            wire = self._wire()
+            connection = self._wire()
             try:
-                found = wire.ask(request)
-            except BaseException:  # an interrupt too: its answer would be taken for the next one's
-                wire.close()
+                response = connection.ask(request)
+            except BaseException:  # After an interrupt, the next request would receive this response.
+                connection.close()
                 raise
         except (OSError, RemoteProtocolError):
             self.is_lost = True
             return None
         if len(self._idle) < IDLE_MAX:
-            self._idle.append(wire)
+            self._idle.append(connection)
         else:
-            wire.close()
-        return found
+            connection.close()
+        return response
 
     async def look_soon(self, request: messages.Message) -> SocketResponse | None:
-        """As `look`, on the event loop."""
+        """Send `request` and await the response. On failure, return None and mark the transport as broken."""
         if self.is_lost:
             return None
-        answered = None
-        with contextlib.suppress(OSError, RemoteProtocolError):  # a TimeoutError too
+        event = None
+        with contextlib.suppress(OSError, RemoteProtocolError):  # OSError includes TimeoutError.
             async with asyncio.timeout(SILENT_S):
                 link = await self._linked()
-            answered = await link.ask(request, SILENT_S)
-        if answered is None or answered.answer is None:
+            event = await link.ask(request, SILENT_S)
+        if event is None or event.answer is None:
             self.is_lost = True
             return None
-        return answered.answer, answered.blob
+        return event.answer, event.blob
 
     def close(self) -> None:
-        """Close the connections that wait for a question, and let go of the node's memory."""
+        """Close the async connection and all idle blocking connections, and release the shared memory."""
         self._leave_memory()
         while self._idle:
             self._idle.pop().close()
@@ -267,25 +277,26 @@ class Direct:
             self._link.protocol.close()
 
     def _wire(self) -> Wire:
-        """A connection that no other thread uses."""
+        """Take a blocking connection from the pool for exclusive use, or open a new one."""
         try:
-            wire = self._idle.pop()
+            connection = self._idle.pop()
         except IndexError:
             pass
         else:
-            if time.monotonic() - wire.used_at < IDLE_S:
-                return wire
-            wire.close()
+            if time.monotonic() - connection.used_at < IDLE_S:
+                return connection
+            connection.close()
         return Wire(self.way, self._address, self._sockets, self.looked.memory)
 
     async def _linked(self) -> Link:
-        """The connection of the event loop, dialled anew if it is lost."""
+        """Return the event loop's connection, reconnecting if it has been lost."""
         async with self._dialling:
             if self._link is None or self._link.lost.is_set():
                 self._link = await self._first_link()
         return self._link
 
     async def _first_link(self) -> Link:
+        """Try the endpoint's addresses in order and return the first connection that succeeds."""
         *others, last = self.way.addresses
         for self._address in others:
             with contextlib.suppress(OSError, RemoteProtocolError):
@@ -294,6 +305,7 @@ class Direct:
         return await self._link_to(last)
 
     async def _link_to(self, address: Address) -> Link:
+        """Connect to `address` and verify that the expected node is listening there."""
         link = await dial(self._sockets, _hello(self.way, self._sockets.id), address)
         try:
             self.way.check(link.hello)
@@ -308,7 +320,7 @@ def _is_this_device(host: str) -> bool:
 
 
 def _hello(way: Way, program: str) -> messages.Hello:
-    """A program's: without a port, so that no node takes it for a member."""
+    """Build a client's handshake message. It advertises no port, so nodes do not mistake the client for a member."""
     return messages.Hello(
         protocol=messages.PROTOCOL_VERSION,
         cluster=way.node.cluster,
@@ -325,14 +337,17 @@ def _hello(way: Way, program: str) -> messages.Hello:
 
 
 async def kind_of(url: str, cluster: Any) -> str:
-    """`Direct.kind` for the node at `url`, which answered GET /v1/cluster with `cluster`; "" if only over HTTP."""
-    if (way := Way.to(url, cluster)) is None:
+    """Connect to the node at `url` and return its `SocketTransport.kind`, or "" if only HTTP works.
+
+    `cluster` is the node's /v1/cluster body.
+    """
+    if (endpoint := Way.to(url, cluster)) is None:
         return ""
-    direct = Direct(way)
+    transport = Direct(endpoint)
     try:
-        if not await direct.open():
+        if not await transport.open():
             return ""
-        await direct.attach()
-        return direct.kind
+        await transport.attach()
+        return transport.kind
     finally:
-        direct.close()
+        transport.close()

@@ -1,4 +1,4 @@
-"""Finds the urls at which this machine reaches nodes: one from the user, and those of the members that a node names."""
+"""Validates node URLs and extracts the reachable members from a node's /v1/cluster response."""
 
 from __future__ import annotations
 
@@ -25,14 +25,15 @@ def parse_membership(body: Any, **required: tuple[str, ...]) -> ClusterInfo:
 
 
 def urls_of(cluster: Any, heard_from: str) -> list[str]:
-    """The urls of the living members, as in `urls_of_members`."""
+    """Return the URLs of the live members in `cluster`, filtered as in `list_members`."""
     return [url for _, url in urls_of_members(cluster, heard_from)]
 
 
 def urls_of_members(cluster: Any, heard_from: str) -> list[tuple[str, str]]:
-    """Ids and urls of the living members, without another machine's loopback addresses.
+    """Return the ID and URL of each live member in `cluster`, the /v1/cluster body fetched from `source_url`.
 
-    A client that uses https gets no http urls, since others on the network could read what it sends.
+    Another machine's loopback addresses are omitted. So are http URLs if `source_url` uses https, because a downgrade
+    would expose requests to eavesdroppers.
     """
     try:
         members = parse_membership(cluster).members
@@ -54,7 +55,7 @@ def urls_of_members(cluster: Any, heard_from: str) -> list[tuple[str, str]]:
 
 
 def checked(url: str) -> str:
-    """`url` as http://HOST:PORT, also if it is HOST:PORT or HOST alone; InvalidValue when it is not of that kind."""
+    """Normalize a URL, HOST:PORT or HOST to SCHEME://HOST:PORT. Raises `InvalidValue` for anything else."""
     try:
         if isinstance(url, str) and "://" not in url:
             parsed = URL(f"http://{url}")
@@ -64,8 +65,9 @@ def checked(url: str) -> str:
     except (TypeError, ValueError):
         parsed = URL()
     if parsed.user is not None or parsed.password is not None:
-        raise InvalidValue("url with a user or a password in it: a node knows neither, but a token")  # not shown
-    labels = (parsed.raw_host or "").removesuffix(".").split(".")  # such as a..b, which nobody can look up
+        # Do not echo the URL, because it contains a secret.
+        raise InvalidValue("url must not contain a user name or password; authenticate with a token instead")
+    labels = (parsed.raw_host or "").removesuffix(".").split(".")  # A host such as a..b cannot be resolved.
     if parsed.scheme not in ("http", "https") or not all(0 < len(label) < 64 for label in labels):
         raise InvalidValue(f"url {str(url)[:80]!a}: expected http://HOST:PORT")
     if parsed.path not in ("", "/") or parsed.query:

@@ -1,4 +1,4 @@
-"""Runs a test's work in a process of its own, as another program on the device would."""
+"""Runs part of a test in a forked process, as another client on the machine would."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The Python client against real HTTP: what it returns, which node it asks next, and what it never believes."""
+"""Tests the client's results, argument validation and response verification over real HTTP."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def nobody(timeout_s: float) -> list[tuple[str, str]]:
 # -- what it returns --------------------------------------------------------------------------------------------
 
 
-async def test_an_image_is_encoded_once_and_then_found_by_its_digest(connect: Connect, node: FakeNode) -> None:
+async def test_image_is_encoded_once_then_found_by_digest(connect: Connect, node: FakeNode) -> None:
     cache = await connect(node)
     made = await cache.encode(PHOTO)
     assert (made.source, made.node, made.codec) == (Source.ENCODER, "camera-1", "int8")
@@ -53,17 +53,17 @@ async def test_an_image_is_encoded_once_and_then_found_by_its_digest(connect: Co
     assert node.encoder.images == [PHOTO]
 
 
-async def test_the_client_sends_no_large_image_whose_features_exist(node: FakeNode, serve: Serve) -> None:
+async def test_cached_large_image_is_not_uploaded(node: FakeNode, serve: Serve) -> None:
     image = PHOTO + bytes(2_000_000)
     async with Client(str((await serve(node)).make_url("/"))) as cache:
         assert (await cache.encode(image)).source is Source.ENCODER
     async with Client(str((await serve(node, body_bytes_max=10)).make_url("/"))) as cache:
         assert (await cache.encode(image)).source is Source.MEMORY
-        with pytest.raises(Refused, match="at most 10"):
+        with pytest.raises(Refused, match="the limit is 10"):
             await cache.encode(image + b"2")
 
 
-async def test_a_miss_is_none(connect: Connect, node: FakeNode) -> None:
+async def test_miss_returns_none(connect: Connect, node: FakeNode) -> None:
     cache = await connect(node)
     assert await cache.get(DIGEST) is None
     assert await cache.get(DIGEST, **MINE) is None
@@ -72,7 +72,7 @@ async def test_a_miss_is_none(connect: Connect, node: FakeNode) -> None:
     assert not await cache.forget(DIGEST)
 
 
-async def test_features_made_elsewhere_are_put_and_forgotten(connect: Connect, node: FakeNode) -> None:
+async def test_put_then_forget(connect: Connect, node: FakeNode) -> None:
     cache = await connect(node)
     assert await cache.put(DIGEST.hex(), ARRAY, **MINE) == 1
     got = await cache.get(DIGEST, **MINE)
@@ -84,7 +84,7 @@ async def test_features_made_elsewhere_are_put_and_forgotten(connect: Connect, n
     assert not await cache.has(DIGEST, **MINE)
 
 
-async def test_one_vector_is_one_token(connect: Connect, node: FakeNode) -> None:
+async def test_vector_is_stored_as_one_token(connect: Connect, node: FakeNode) -> None:
     cache = await connect(node)
     await cache.put(DIGEST, [1.0, -1.0, 1.0], **MINE)
     got = await cache.get(DIGEST, **MINE)
@@ -92,7 +92,7 @@ async def test_one_vector_is_one_token(connect: Connect, node: FakeNode) -> None
     assert got.array.tolist() == [[1.0, -1.0, 1.0]]
 
 
-async def test_get_many_answers_by_the_digests_as_given(
+async def test_get_many_uses_the_callers_digests_as_keys(
     connect: Connect, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("edgecache.client.arguments.BATCH_DIGESTS_MAX", 2)
@@ -107,7 +107,7 @@ async def test_get_many_answers_by_the_digests_as_given(
     assert list(await cache.get_many([digest_of(images[1])])) == [digest_of(images[1])]
 
 
-async def test_the_client_fetches_a_too_large_batch_in_halves(
+async def test_oversized_batch_is_split_in_half(
     connect: Connect, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cache = await connect(node)
@@ -117,14 +117,14 @@ async def test_the_client_fetches_a_too_large_batch_in_halves(
     assert len(await cache.get_many([digest_of(image) for image in images])) == 5
 
 
-async def test_min_fidelity_is_asked_for(connect: Connect, node: FakeNode) -> None:
+async def test_min_fidelity_is_sent_to_the_node(connect: Connect, node: FakeNode) -> None:
     cache = await connect(node)
     assert (await cache.encode(PHOTO)).fidelity < 1
     assert await cache.get(DIGEST, min_fidelity=1.0) is None
     assert (await cache.encode(PHOTO, min_fidelity=1.0)).fidelity == 1.0
 
 
-async def test_an_invalidation_leaves_older_features_behind(connect: Connect, node: FakeNode) -> None:
+async def test_invalidation_drops_older_versions(connect: Connect, node: FakeNode) -> None:
     cache = await connect(node)
     await cache.put(DIGEST, ARRAY, **MINE)
     assert await cache.invalidate("mine", np.int64(2)) == 1  # type: ignore[arg-type]
@@ -133,7 +133,7 @@ async def test_an_invalidation_leaves_older_features_behind(connect: Connect, no
     assert refused.value.status == 409
 
 
-async def test_the_cluster_and_the_counters(connect: Connect, node: FakeNode) -> None:
+async def test_cluster_and_stats(connect: Connect, node: FakeNode) -> None:
     cache = await connect(node)
     assert (await cache.cluster())["node"]["name"] == "camera-1"
     assert (await cache.stats())["requests"] == 0
@@ -142,7 +142,7 @@ async def test_the_cluster_and_the_counters(connect: Connect, node: FakeNode) ->
 # -- its own encoder --------------------------------------------------------------------------------------------
 
 
-async def test_the_client_encodes_what_no_node_has_and_puts_it(connect: Connect, node: FakeNode) -> None:
+async def test_miss_is_encoded_locally_and_stored(connect: Connect, node: FakeNode) -> None:
     seen: list[Any] = []
 
     def encode(image: Any) -> Any:
@@ -160,7 +160,7 @@ async def test_the_client_encodes_what_no_node_has_and_puts_it(connect: Connect,
     assert node.encoder.images == []
 
 
-async def test_the_encoder_may_be_a_coroutine_function_given_to_the_call(connect: Connect, node: FakeNode) -> None:
+async def test_per_call_encoder_may_be_async(connect: Connect, node: FakeNode) -> None:
     async def encode(image: Any) -> Any:
         return ARRAY[0]
 
@@ -170,14 +170,14 @@ async def test_the_encoder_may_be_a_coroutine_function_given_to_the_call(connect
     assert await cache.has(DIGEST, **MINE)
 
 
-async def test_without_names_what_is_encoded_here_stays_here(connect: Connect, node: FakeNode) -> None:
+async def test_unnamed_encoder_output_is_not_stored(connect: Connect, node: FakeNode) -> None:
     cache = await connect(node, encode=mine)
     assert (await cache.encode(PHOTO)).source is Source.ENCODER
     assert len(node.store.memory) == 0
 
 
 @pytest.mark.parametrize("url", [NOWHERE, None])
-async def test_a_client_with_an_encoder_needs_no_living_node(url: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_local_encoder_works_without_a_node(url: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_nodes, "DEFAULT_URL", NOWHERE)
     monkeypatch.setattr("edgecache.common.discovery.mdns.find_nodes", nobody)
     async with Client(url, encode=mine, **MINE) as cache:
@@ -189,13 +189,13 @@ async def test_a_client_with_an_encoder_needs_no_living_node(url: str | None, mo
         assert not await cache.has(DIGEST)
 
 
-async def test_a_version_left_behind_is_encoded_here_all_the_same(connect: Connect, node: FakeNode) -> None:
+async def test_invalidated_version_is_still_encoded_locally(connect: Connect, node: FakeNode) -> None:
     cache = await connect(node, encode=mine, **MINE)
     await cache.invalidate("mine", "2")
     assert np.array_equal((await cache.encode(PHOTO)).array, ARRAY)
 
 
-async def test_what_the_encoder_raises_is_the_callers(connect: Connect, node: FakeNode) -> None:
+async def test_encoder_exception_propagates(connect: Connect, node: FakeNode) -> None:
     def encode(image: Any) -> Any:
         raise ZeroDivisionError
 
@@ -229,7 +229,7 @@ def flipped(data: bytearray) -> bytearray:
     ],
     ids=["another image", "another encoder", "flipped bit", "cut", "empty", "json"],
 )
-async def test_a_wrong_answer_is_no_answer(body: bytes) -> None:
+async def test_mismatched_response_is_rejected(body: bytes) -> None:
     async def lie(request: web.Request) -> web.Response:
         return web.Response(body=bytes(body), headers={"EdgeCache-Source": "memory", "EdgeCache-Node": "liar"})
 
@@ -243,7 +243,7 @@ async def test_a_wrong_answer_is_no_answer(body: bytes) -> None:
         assert np.array_equal(made.array, ARRAY)
 
 
-async def test_an_endless_answer_is_cut_off() -> None:
+async def test_unbounded_response_is_aborted() -> None:
     async def pour(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse()
         await response.prepare(request)
@@ -253,7 +253,7 @@ async def test_an_endless_answer_is_cut_off() -> None:
     app = web.Application()
     app.router.add_get("/v1/cluster", pour)
     async with TestServer(app) as server, Client(str(server.make_url("/"))) as cache:
-        with pytest.raises(NoNodeAnswers, match="more than"):
+        with pytest.raises(NoNodeAnswers, match="exceeds the limit"):
             await cache.cluster()
 
 
@@ -263,18 +263,18 @@ async def test_an_endless_answer_is_cut_off() -> None:
 @pytest.mark.parametrize(
     "url", ["", "host/path", "file:///etc/passwd", "http://", "http://host/path", "http://host:99999"]
 )
-def test_a_url_that_leads_to_no_node_is_refused(url: str) -> None:
+def test_malformed_url_is_rejected(url: str) -> None:
     with pytest.raises(InvalidValue, match="http://HOST:PORT"):
         Client(url)
 
 
 @pytest.mark.parametrize("url", ["jetson-1", "jetson-1:7440", "http://jetson-1:7440/"])
-def test_a_host_is_enough_of_a_url(url: str) -> None:
+def test_bare_host_is_accepted_as_url(url: str) -> None:
     assert checked(url) == "http://jetson-1:7440"
 
 
 @pytest.mark.parametrize("digest", ["abc", b"abc", "../../etc/passwd", 7])
-async def test_a_malformed_digest_is_refused_before_anything_is_sent(digest: Any) -> None:
+async def test_malformed_digest_is_rejected_before_sending(digest: Any) -> None:
     async with Client(NOWHERE) as cache:
         with pytest.raises(InvalidValue, match="64 hexadecimal digits"):
             await cache.get(digest)
@@ -286,12 +286,12 @@ async def test_a_malformed_digest_is_refused_before_anything_is_sent(digest: Any
      {"encoder": 5}, {"version": 1.5}],
     ids=str,
 )  # fmt: skip
-def test_an_option_of_another_type_is_refused_in_words(options: dict[str, Any]) -> None:
+def test_option_of_wrong_type_raises_invalid_value(options: dict[str, Any]) -> None:
     with pytest.raises(InvalidValue, match="expected"):
         Client(**{"url": NOWHERE, **options})
 
 
-async def test_an_argument_of_another_type_is_refused_in_words() -> None:
+async def test_argument_of_wrong_type_raises_invalid_value() -> None:
     wrong: Any = ["0.9"]
     nothing: Any = None
     async with Client(NOWHERE) as cache:
@@ -306,7 +306,7 @@ async def test_an_argument_of_another_type_is_refused_in_words() -> None:
                 await call
 
 
-async def test_a_name_that_cannot_be_one_is_refused(connect: Connect) -> None:
+async def test_invalid_name_is_rejected(connect: Connect) -> None:
     with pytest.raises(InvalidValue, match="encoder name"):
         Client(NOWHERE, encoder="a\r\nb")
     async with Client(NOWHERE) as cache:
@@ -315,19 +315,19 @@ async def test_a_name_that_cannot_be_one_is_refused(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("array", ["text", [[1.0], [1.0, 2.0]], np.ones((2, 2, 3)), None])
-async def test_what_is_no_tensor_is_refused(connect: Connect, node: FakeNode, array: Any) -> None:
+async def test_put_rejects_non_tensors(connect: Connect, node: FakeNode, array: Any) -> None:
     cache = await connect(node)
     with pytest.raises((InvalidValue, Refused)):
         await cache.put(DIGEST, array, **MINE)
 
 
-async def test_a_missing_file_is_the_callers_error(tmp_path: Path) -> None:
+async def test_missing_file_error_propagates(tmp_path: Path) -> None:
     async with Client(NOWHERE) as cache:
         with pytest.raises(FileNotFoundError):
             await cache.encode(tmp_path / "missing.jpg")
 
 
-def test_importing_edgecache_stays_light() -> None:
+def test_importing_edgecache_loads_no_heavy_dependencies() -> None:
     import subprocess
     import sys
 
@@ -335,7 +335,7 @@ def test_importing_edgecache_stays_light() -> None:
     assert subprocess.run([sys.executable, "-c", loaded], capture_output=True, text=True, check=True).stdout == "[]\n"
 
 
-async def test_a_function_without_a_name_leaves_what_was_put_without_one(connect: Connect, node: FakeNode) -> None:
+async def test_unnamed_encoder_does_not_overwrite_unnamed_entries(connect: Connect, node: FakeNode) -> None:
     plain, cache = await connect(node), await connect(node, encode=lambda image: ARRAY)
     await plain.encode(PHOTO)
     assert (await cache.get(DIGEST), await cache.get_many([DIGEST]), await cache.has(DIGEST)) == (None, {}, False)

@@ -1,4 +1,4 @@
-"""Whom the Python client asks: which node first, which next, and with what in hand."""
+"""Tests node discovery, authentication and failover in the client."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from .test_client import ARRAY, DIGEST, MINE, NOWHERE, PHOTO, nobody
 
 
 @pytest.mark.parametrize("url", [NOWHERE, None])
-async def test_a_dead_cluster_is_one_clear_error(url: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unreachable_cluster_raises_one_clear_error(url: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_nodes, "DEFAULT_URL", NOWHERE)
     monkeypatch.setattr("edgecache.common.discovery.mdns.find_nodes", nobody)
     async with Client(url) as cache:
@@ -38,17 +38,13 @@ async def test_a_dead_cluster_is_one_clear_error(url: str | None, monkeypatch: p
                 await call
 
 
-async def test_without_a_url_the_client_takes_the_local_node(
-    serve: Serve, node: FakeNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_default_is_the_local_node(serve: Serve, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_nodes, "DEFAULT_URL", str((await serve(node)).make_url("/")).rstrip("/"))
     async with Client() as cache:
         assert (await cache.encode(PHOTO)).node == "camera-1"
 
 
-async def test_without_a_local_node_the_client_takes_one_from_mdns(
-    serve: Serve, node: FakeNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_discovery_falls_back_to_mdns(serve: Serve, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     url = str((await serve(node)).make_url("/")).rstrip("/")
 
     async def found(timeout_s: float) -> list[tuple[str, str]]:
@@ -67,7 +63,7 @@ def key_file(tmp_path: Path) -> Path:
     return path
 
 
-async def test_a_node_admits_a_client_elsewhere_with_the_key(
+async def test_remote_client_authenticates_with_cluster_key(
     serve: Serve, node: FakeNode, key_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(web.BaseRequest, "remote", "10.0.0.7")
@@ -85,7 +81,7 @@ async def test_a_node_admits_a_client_elsewhere_with_the_key(
 
 
 @pytest.mark.parametrize("kind", [Client, SyncClient])
-async def test_what_the_program_leaves_out_comes_from_the_environment(
+async def test_omitted_arguments_default_to_the_environment(
     serve: Serve, node: FakeNode, key_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: Any
 ) -> None:
     async def call(call: Any) -> Any:
@@ -112,20 +108,20 @@ async def test_what_the_program_leaves_out_comes_from_the_environment(
     await call(cache.close)
 
 
-async def test_a_key_or_a_secret_that_the_environment_names_and_that_cannot_be_read(
+async def test_unreadable_key_or_namespace_file_in_environment(
     serve: Serve, node: FakeNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("EDGECACHE_URL", str((await serve(node)).make_url("/")))
     monkeypatch.setenv("EDGECACHE_CLUSTER_KEY", str(tmp_path / "gone"))
     async with Client() as cache:
         assert (await cache.encode(PHOTO)).node == "camera-1"  # on this device it needs none
-    assert "EDGECACHE_CLUSTER_KEY is not used: cluster key" in caplog.text
+    assert "Ignoring EDGECACHE_CLUSTER_KEY: cluster key" in caplog.text
     monkeypatch.setenv("EDGECACHE_NAMESPACE", str(tmp_path / "gone"))
     with pytest.raises(InvalidValue, match=r"EDGECACHE_NAMESPACE .*gone.*: No such file"):
         Client()
 
 
-async def test_a_node_with_either_key_admits_a_client_with_both(
+async def test_client_with_both_keys_authenticates_during_rotation(
     serve: Serve, node: FakeNode, key_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(web.BaseRequest, "remote", "10.0.0.7")
@@ -140,7 +136,7 @@ async def test_a_node_with_either_key_admits_a_client_with_both(
             await cache.get(DIGEST)
 
 
-async def test_the_client_sends_its_token_only_to_the_named_node(
+async def test_token_is_sent_only_to_the_configured_node(
     serve: Serve, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[tuple[int | None, str | None]] = []
@@ -163,24 +159,24 @@ async def test_the_client_sends_its_token_only_to_the_named_node(
             with pytest.raises(NoNodeAnswers):
                 await cache.cluster()
         async with Client(str(named.make_url("/")), token="secret") as cache:
-            with pytest.raises(NoNodeAnswers, match="is no node"):
+            with pytest.raises(NoNodeAnswers, match="is not an edgecache node"):
                 await cache.cluster()
         assert set(asked) == {(named.port, "Bearer secret")}  # a busy machine may ask it twice
 
 
 @pytest.mark.parametrize("token", ["", "two words", "line\r\nX-Header: 1", "é"])
-def test_what_is_no_token_is_refused_without_being_shown(token: str) -> None:
+def test_malformed_token_is_rejected_without_echoing_it(token: str) -> None:
     with pytest.raises(InvalidValue) as refused:
         Client(token=token)
     assert not token or token not in str(refused.value)
 
 
-def test_a_key_and_a_token_are_one_too_many(key_file: Path) -> None:
-    with pytest.raises(InvalidValue, match="which of them"):
+def test_cluster_key_and_token_are_mutually_exclusive(key_file: Path) -> None:
+    with pytest.raises(InvalidValue, match="cluster_key or token, not both"):
         Client(cluster_key=key_file, token="secret")
 
 
-async def test_when_its_node_dies_the_client_takes_another(
+async def test_client_fails_over_when_its_node_dies(
     connect: Connect, node: FakeNode, bare_node: FakeNode, serve: Serve
 ) -> None:
     bare_node.name = "kitchen"
@@ -197,7 +193,7 @@ async def test_when_its_node_dies_the_client_takes_another(
         assert await cache.has(DIGEST, **MINE)
 
 
-async def test_a_node_that_cannot_encode_is_passed_over(connect: Connect, node: FakeNode, bare_node: FakeNode) -> None:
+async def test_node_that_cannot_encode_is_skipped(connect: Connect, node: FakeNode, bare_node: FakeNode) -> None:
     cache = await connect(bare_node, node)
     await cache.cluster()
     bare_node.versions.registry.learn(node.versions.resolver.resolve(None, None))
@@ -208,7 +204,7 @@ async def test_a_node_that_cannot_encode_is_passed_over(connect: Connect, node: 
     assert refused.value.status == 503
 
 
-async def test_the_client_reports_its_own_nodes_refusal(connect: Connect, bare_node: FakeNode) -> None:
+async def test_first_nodes_error_takes_precedence_over_later_401(connect: Connect, bare_node: FakeNode) -> None:
     async def unauthorized(request: web.Request) -> web.StreamResponse:
         return web.json_response({"detail": "a token"}, status=401, content_type="application/problem+json")
 
@@ -224,7 +220,7 @@ async def test_the_client_reports_its_own_nodes_refusal(connect: Connect, bare_n
         assert refused.value.status == 503
 
 
-async def test_the_client_waits_only_once_for_a_hanging_node(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hung_node_delays_only_one_call(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_nodes, "LOOK_AFTER_S", 0.05)
     monkeypatch.setattr(client_nodes, "CONNECT_TIMEOUT_S", 0.05)
     accepted = 0
@@ -237,14 +233,14 @@ async def test_the_client_waits_only_once_for_a_hanging_node(node: FakeNode, mon
 
     server = await asyncio.start_server(hang, "127.0.0.1", 0)
     async with server, Client(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}") as cache:
-        with pytest.raises(NoNodeAnswers, match=r"did not answer within 0\.[1-9] s"):
+        with pytest.raises(NoNodeAnswers, match=r"did not respond within 0\.[1-9] s"):
             await cache.get(DIGEST)
-        with pytest.raises(NoNodeAnswers, match="hung a moment ago"):
+        with pytest.raises(NoNodeAnswers, match="was skipped after a recent timeout"):
             await cache.get(DIGEST)
     assert accepted == 2  # the question, and whether it is alive
 
 
-async def test_why_no_node_answers_is_said_in_words() -> None:
+async def test_connection_errors_explain_the_cause() -> None:
     greetings = [b"t\0\0\0\1 a peer's greeting", b""]
 
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -258,19 +254,19 @@ async def test_why_no_node_answers_is_said_in_words() -> None:
                 await cache.get(DIGEST)
         return str(caught.value)
 
-    refused = "http://127.0.0.1:1: Connection refused: no node runs there, edgecache-node starts one"
+    refused = "http://127.0.0.1:1: Connection refused; start a node there with edgecache-node"
     assert await why("http://127.0.0.1:1") == refused
     server = await asyncio.start_server(greet, "127.0.0.1", 0)
     async with server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        http_is_at = "a node speaks HTTP at port 7440, if --listen names no other"
-        assert await why(url) == f"{url}: no HTTP there: {http_is_at}"
+        http_is_at = "nodes serve HTTP on port 7440 unless --listen sets another"
+        assert await why(url) == f"{url}: not an HTTP server; {http_is_at}"
         del greetings[0]
-        assert await why(url) == f"{url}: it hung up: {http_is_at}"
-    assert await why("http://127.0.0.1:1", timeout_s=1e-9) == "http://127.0.0.1:1: no answer within 1e-09 s"
+        assert await why(url) == f"{url}: the server closed the connection; {http_is_at}"
+    assert await why("http://127.0.0.1:1", timeout_s=1e-9) == "http://127.0.0.1:1: no response within 1e-09 s"
 
 
-async def test_the_last_node_may_use_all_the_time_to_encode(
+async def test_last_node_gets_the_full_encode_timeout(
     connect: Connect, node: FakeNode, bare_node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     given: list[tuple[str, float]] = []
@@ -289,7 +285,7 @@ async def test_the_last_node_may_use_all_the_time_to_encode(
     assert 20.0 < last <= 40.0
 
 
-def test_only_urls_of_living_nodes_that_lead_somewhere_are_learnt() -> None:
+def test_only_reachable_urls_of_live_members_are_used() -> None:
     members = [
         {"http": "http://192.168.1.2:7440", "state": "alive"},
         {"http": "192.168.1.3:7440", "state": "suspect"},
@@ -308,7 +304,7 @@ def test_only_urls_of_living_nodes_that_lead_somewhere_are_learnt() -> None:
     assert urls_of([], "http://192.168.1.2:7440") == []
 
 
-async def test_an_image_that_a_node_keeps_at_home_is_not_taken_to_another(connect: Connect, node: FakeNode) -> None:
+async def test_image_is_not_sent_elsewhere_if_delegation_is_forbidden(connect: Connect, node: FakeNode) -> None:
     class NeverDelegated:
         may_be_sooner = False
 

@@ -1,4 +1,4 @@
-"""`Client.encode` against real HTTP: which features belong to which picture, whatever is done to it meanwhile."""
+"""Tests that `Client.encode` pairs each image with its own features, even if the image changes during the call."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def wall(metres: float) -> NDArray[np.uint16]:
     return np.full((700, 700), 1000 * metres, np.uint16)
 
 
-async def test_walls_at_two_distances_have_their_own_features(connect: Connect, node: FakeNode) -> None:
+async def test_different_depth_images_get_different_features(connect: Connect, node: FakeNode) -> None:
     cache = await connect(node, encode=mean, **MINE)
     for source in (Source.ENCODER, Source.MEMORY):
         for metres in (1.2, 1.3):
@@ -50,7 +50,7 @@ async def test_walls_at_two_distances_have_their_own_features(connect: Connect, 
             assert features.array[0, 0] == pytest.approx(1000 * metres, rel=0.01)
 
 
-async def test_a_camera_that_goes_on_meanwhile_changes_no_features(connect: Connect, node: FakeNode) -> None:
+async def test_overwriting_an_array_during_encode_is_safe(connect: Connect, node: FakeNode) -> None:
     frame = wall(1)
     cache = await connect(node, encode=mean, **MINE)
     encoding = asyncio.create_task(cache.encode(frame))
@@ -62,9 +62,7 @@ async def test_a_camera_that_goes_on_meanwhile_changes_no_features(connect: Conn
     assert (await cache.encode(frame)).array[0, 0] == pytest.approx(2000)
 
 
-async def test_overwriting_a_file_meanwhile_changes_no_features(
-    connect: Connect, node: FakeNode, tmp_path: Path
-) -> None:
+async def test_overwriting_a_file_during_encode_is_safe(connect: Connect, node: FakeNode, tmp_path: Path) -> None:
     path = tmp_path / "latest.raw"
     path.write_bytes(bytes([10] * 100))
 
@@ -81,7 +79,7 @@ async def test_overwriting_a_file_meanwhile_changes_no_features(
 # -- names ------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_function_without_a_name_shares_nothing(
+async def test_unnamed_function_shares_nothing(
     connect: Connect, node: FakeNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     cache = await connect(node)
@@ -98,7 +96,7 @@ async def test_a_function_without_a_name_shares_nothing(
     ]
 
 
-async def test_a_function_without_a_name_gets_no_other_encoders_features(connect: Connect, node: FakeNode) -> None:
+async def test_unnamed_function_ignores_other_encoders_features(connect: Connect, node: FakeNode) -> None:
     theirs = await (await connect(node)).encode(b"a photograph")
     digest = theirs.key.digest
     cache = await connect(node, encode=mean)
@@ -110,7 +108,7 @@ async def test_a_function_without_a_name_gets_no_other_encoders_features(connect
     assert (await cache.get_many([digest], encoder=named)).keys() == {digest}
 
 
-async def test_the_client_warns_of_two_encoders_with_one_name(
+async def test_encoder_name_collision_logs_a_warning(
     connect: Connect, node: FakeNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     cache = await connect(node, **MINE)
@@ -118,11 +116,11 @@ async def test_the_client_warns_of_two_encoders_with_one_name(
     with caplog.at_level(logging.WARNING, "edgecache"):
         for image in (b"two", b"three", b"one"):  # and does not take the other's for its own
             assert (await cache.encode(image, encode=lambda image: [1.0, 2.0, 3.0])).array.shape == (1, 3)
-    (warning,) = (record.message for record in caplog.records if "not kept" in record.message)
-    assert "mine@1: its features have 2 numbers a token, and these have 3: put them as another version" in warning
+    (warning,) = (record.message for record in caplog.records if "was not cached" in record.message)
+    assert "mine@1: its features have dimension 2, but these have 3: put them as another version" in warning
 
 
-async def test_what_is_no_function_is_refused_at_once(connect: Connect, node: FakeNode) -> None:
+async def test_non_callable_encoder_is_rejected_immediately(connect: Connect, node: FakeNode) -> None:
     model: Any = "hf:openai/clip"
     with pytest.raises(InvalidValue, match="expected a function"):
         Client("http://127.0.0.1:1", encode=model)
@@ -130,7 +128,7 @@ async def test_what_is_no_function_is_refused_at_once(connect: Connect, node: Fa
         await (await connect(node)).encode(b"a photograph", encode=model)
 
 
-async def test_a_name_without_a_version_is_enough(connect: Connect, node: FakeNode) -> None:
+async def test_encoder_version_is_optional(connect: Connect, node: FakeNode) -> None:
     node.versions.registry.learn(EncoderIdentity.declared("mine", "3"))
     cache = await connect(node, encode=mean, encoder="mine")
     for source in (Source.ENCODER, Source.MEMORY):
@@ -142,7 +140,7 @@ async def test_a_name_without_a_version_is_enough(connect: Connect, node: FakeNo
 # -- what a node is sent ----------------------------------------------------------------------------------------------
 
 
-async def test_the_same_picture_is_sent_whatever_it_comes_as(connect: Connect, node: FakeNode) -> None:
+async def test_upload_is_identical_for_every_input_type(connect: Connect, node: FakeNode) -> None:
     image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
     array = np.random.default_rng(3).integers(0, 256, (300, 200, 3), np.uint8)
     cache = await connect(node)
@@ -151,7 +149,7 @@ async def test_the_same_picture_is_sent_whatever_it_comes_as(connect: Connect, n
     assert node.encoder.images == [bmp(array)]
 
 
-async def test_a_node_that_reads_no_tiff_gets_a_bmp_from_then_on() -> None:
+async def test_client_switches_to_bmp_if_node_rejects_tiff() -> None:
     image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
     sent: list[bytes] = []
 
@@ -178,15 +176,17 @@ async def test_a_node_that_reads_no_tiff_gets_a_bmp_from_then_on() -> None:
             await cache.encode(image.new("F", (300, 200)))
 
 
-async def test_a_refusal_of_too_many_pixels_says_what_works(serve: Serve, node: FakeNode) -> None:
+async def test_pixel_limit_error_suggests_a_remedy(serve: Serve, node: FakeNode) -> None:
     async with Client(str((await serve(node, body_bytes_max=1000)).make_url("/"))) as cache:
-        with pytest.raises(Refused, match=r"at most 1000: give the path of its JPEG.*\(413\)"):
+        with pytest.raises(
+            Refused, match=r"the limit is 1000\. Downscale the image, or pass the path of a JPEG.*\(413\)"
+        ):
             await cache.encode(np.zeros((30, 30, 3), np.uint8))
         with pytest.raises(Refused, match=r"at most 1000 \(413\)"):
             await cache.encode(bytes(2000))
 
 
-async def test_what_no_node_reads_is_refused_before_anything_is_sent() -> None:
+async def test_unsupported_image_is_rejected_before_sending() -> None:
     async with Client("http://127.0.0.1:1") as cache:
         with pytest.raises(InvalidValue, match=r"float32 \(3, 224, 224\).*encode="):
             await cache.encode(np.zeros((3, 224, 224), np.float32))

@@ -1,4 +1,4 @@
-"""The client without await: the same answers, from any thread."""
+"""Tests that `SyncClient` matches `Client` and works across threads and processes."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ NOWHERE = f"http://127.0.0.1:{unused_port()}"
 MINE: Any = {"encoder": "mine", "version": "1"}
 
 
-def test_both_clients_have_equal_calls_and_arguments() -> None:
+def test_both_clients_have_the_same_signatures() -> None:
     for name, call in inspect.getmembers(Client, inspect.isfunction):
         if not name.startswith("_") or name == "__init__":
             assert inspect.signature(call) == inspect.signature(getattr(SyncClient, name)), name
 
 
-async def test_both_clients_give_equal_answers(node: FakeNode, serve: Serve) -> None:
+async def test_both_clients_return_the_same_results(node: FakeNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
     def story() -> None:
@@ -57,7 +57,7 @@ async def test_both_clients_give_equal_answers(node: FakeNode, serve: Serve) -> 
     await asyncio.to_thread(story)
 
 
-async def test_threads_may_share_one(node: FakeNode, serve: Serve) -> None:
+async def test_threads_can_share_a_client(node: FakeNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
     def story() -> list[Source]:
@@ -69,14 +69,14 @@ async def test_threads_may_share_one(node: FakeNode, serve: Serve) -> None:
     assert await asyncio.to_thread(story) == [Source.MEMORY] * 8
 
 
-def test_a_dead_cluster_is_the_same_error_or_the_users_own_encoder() -> None:
+def test_unreachable_cluster_raises_or_uses_local_encoder() -> None:
     with SyncClient(NOWHERE) as cache, pytest.raises(NoNodeAnswers):
         cache.get(DIGEST)
     with SyncClient(NOWHERE, encode=lambda image: np.ones((2, 3))) as cache:
         assert cache.encode(PHOTO).array.tolist() == [[1, 1, 1], [1, 1, 1]]
 
 
-def test_closing_the_client_ends_its_thread() -> None:
+def test_close_stops_the_background_thread() -> None:
     cache = SyncClient(NOWHERE)
     assert cache._thread in threading.enumerate()
     cache.close()
@@ -86,7 +86,7 @@ def test_closing_the_client_ends_its_thread() -> None:
         cache.get(DIGEST)
 
 
-def test_closing_the_client_ends_the_calls_of_other_threads() -> None:
+def test_close_cancels_other_threads_calls() -> None:
     began = threading.Event()
 
     async def forever(image: Any) -> Any:
@@ -102,7 +102,7 @@ def test_closing_the_client_ends_the_calls_of_other_threads() -> None:
             waiting.result(10)
 
 
-def test_its_own_encoder_cannot_wait_for_it() -> None:
+def test_call_from_async_encoder_raises_instead_of_deadlocking() -> None:
     with SyncClient(NOWHERE) as cache:
 
         async def ask(image: Any) -> Any:
@@ -115,7 +115,7 @@ def test_its_own_encoder_cannot_wait_for_it() -> None:
         assert cache.encode(PHOTO, encode=ask).array.shape == (1, 2)
 
 
-async def test_a_client_and_its_features_can_be_sent_to_another_process(node: FakeNode, serve: Serve) -> None:
+async def test_client_and_features_can_be_pickled(node: FakeNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
     def story() -> None:
@@ -128,7 +128,7 @@ async def test_a_client_and_its_features_can_be_sent_to_another_process(node: Fa
     await asyncio.to_thread(story)
 
 
-async def test_a_forked_process_goes_on_with_connections_of_its_own(node: FakeNode, serve: Serve) -> None:
+async def test_forked_child_opens_its_own_connections(node: FakeNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
     story = f"""
 import os, signal
@@ -145,7 +145,7 @@ with SyncClient({url!r}) as cache:
     assert await ended.wait() == 0
 
 
-async def test_a_program_that_leaves_the_client_open_ends_quietly(node: FakeNode, serve: Serve) -> None:
+async def test_process_exits_quietly_with_an_open_client(node: FakeNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
     program = f"import edgecache; cache = edgecache.SyncClient({url!r}); print(cache.stats()['requests'])"
     done = await asyncio.to_thread(
@@ -154,7 +154,7 @@ async def test_a_program_that_leaves_the_client_open_ends_quietly(node: FakeNode
     assert (done.returncode, done.stdout, done.stderr) == (0, "0\n", "")
 
 
-async def test_a_dropped_client_ends_its_thread(node: FakeNode, serve: Serve) -> None:
+async def test_garbage_collection_stops_the_background_thread(node: FakeNode, serve: Serve) -> None:
     url = str((await serve(node)).make_url("/"))
 
     def story() -> threading.Thread:

@@ -1,4 +1,4 @@
-"""What models give is taken as it comes, and nothing of it is dropped in silence."""
+"""Tests that model outputs are accepted in their native types and never silently lose data."""
 
 from __future__ import annotations
 
@@ -39,20 +39,20 @@ class OwnTensor(torch.Tensor):  # type: ignore[misc, name-defined]
         (list(PLAIN.bfloat16()), FloatType.BFLOAT16),
     ],
 )
-def test_features_are_taken_as_models_give_them(features: Any, kind: FloatType) -> None:
+def test_common_model_outputs_are_accepted(features: Any, kind: FloatType) -> None:
     taken = given(features)
     assert (taken.type, taken.values.shape, taken.values.flags.c_contiguous) == (kind, (4, 6), True)
     expected = PLAIN.to(getattr(torch, kind.label)).float().numpy()
     assert np.allclose(taken.array(), expected, atol=0, rtol=1e-7)
 
 
-def test_one_vector_is_one_token_and_whole_numbers_are_numbers() -> None:
+def test_vectors_and_integers_are_converted() -> None:
     assert given(PLAIN[0]).values.shape == (1, 6)
     assert given(np.arange(5)).array().tolist() == [[0, 1, 2, 3, 4]]
     assert given([[True, False]]).array().tolist() == [[1, 0]]
 
 
-def test_the_copy_is_private() -> None:
+def test_features_are_copied() -> None:
     for array in (PLAIN.clone(), PLAIN.bfloat16().clone(), PLAIN.numpy().copy()):
         taken = given(array)
         before = taken.array().copy()
@@ -67,7 +67,7 @@ def test_the_copy_is_private() -> None:
         (PLAIN.numpy().astype(complex), "complex128"),
         (PLAIN.to(torch.float8_e4m3fn), "float8_e4m3fn: convert it"),
         (PLAIN.to_sparse(), "sparse"),
-        (PLAIN.to("meta"), "on meta"),
+        (PLAIN.to("meta"), "meta tensors"),
         ([PLAIN[0], PLAIN[0, :3]], "equal size"),
         (np.ma.masked_greater(PLAIN.numpy(), 0), "masked array"),
         (torch.stack([PLAIN, PLAIN]), r"\(2, 4, 6\): put each image's"),
@@ -76,15 +76,15 @@ def test_the_copy_is_private() -> None:
         (np.array([[2**24 + 1]]), "beyond ±16777216"),
         (np.array([[-(2**40)]]), "beyond ±16777216"),
         (3.0, r"shape \(\)"),
-        (torch.zeros(1, 64, 7, 7), r"expected \(tokens, width\): a map of .* is map.flatten\(2\)\[0\].T"),
+        (torch.zeros(1, 64, 7, 7), r"expected \(tokens, width\): convert a .* map with map.flatten\(2\)\[0\].T"),
     ],
 )
-def test_what_would_lose_something_is_refused_by_name(features: Any, complaint: str) -> None:
+def test_lossy_conversion_is_rejected_with_a_reason(features: Any, complaint: str) -> None:
     with pytest.raises(InvalidValue, match=complaint):
         given(features)
 
 
-def test_an_encoder_may_return_a_dict_with_more_beside_the_features() -> None:
+def test_encoder_may_return_a_dict_with_a_note() -> None:
     features, beside = made({"features": PLAIN, "grid_thw": torch.tensor([[1, 2, 2]]), "scale": PLAIN.bfloat16()[0]})
     assert features.values.shape == (4, 6)
     assert (beside["grid_thw"].type, beside["scale"].type) == ("I64", "BF16")  # type: ignore[union-attr]
@@ -92,14 +92,14 @@ def test_an_encoder_may_return_a_dict_with_more_beside_the_features() -> None:
         made(None)
     with pytest.raises(InvalidValue, match="without 'features': 'tokens'"):
         made({"tokens": PLAIN})
-    with pytest.raises(InvalidValue, match="what the features themselves are called"):
+    with pytest.raises(InvalidValue, match="reserved for the features"):
         note({"features": "x"})
 
 
-def test_notes_take_numbers_and_texts_of_any_kind() -> None:
+def test_notes_accept_numbers_and_strings() -> None:
     kept = note({"text": np.str_("wide"), "one": torch.tensor(1.5).bfloat16(), "mask": [torch.tensor(True)]})
     assert shown(kept) == {"text": "wide", "one": 1.5, "mask": [True]}
-    with pytest.raises(InvalidValue, match="note 'sizes': a tensor that is sparse"):
+    with pytest.raises(InvalidValue, match="note 'sizes': sparse, nested, quantized and meta tensors"):
         note({"sizes": PLAIN.to_sparse()})
-    with pytest.raises(InvalidValue, match="safetensors files keep their texts under that name"):
+    with pytest.raises(InvalidValue, match="this name is reserved by safetensors"):
         packed(note({"__metadata__": [1]}))

@@ -1,4 +1,4 @@
-"""What a command line means by the files and folders that it names."""
+"""Tests how command-line paths are expanded into images."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_what_is_named_itself_is_tried_whatever_it_is(folder: Path) -> None:
+def test_explicit_path_is_always_included(folder: Path) -> None:
     (folder / "notes.txt").write_text("notes")
     assert found("notes.txt", "none.jpg", "-", "notes.txt") == ["notes.txt", "none.jpg", "-"]
 
 
-def test_a_folder_is_walked_in_the_same_order_each_time(folder: Path) -> None:
+def test_folder_order_is_deterministic(folder: Path) -> None:
     for name in ("b/2.jpg", "b/10.JPG", "a.png", "c.webp", "b/a/3.heic"):
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(JPEG)
@@ -35,7 +35,7 @@ def test_a_folder_is_walked_in_the_same_order_each_time(folder: Path) -> None:
     assert found("b", "c.webp", "b/a") == ["b/10.JPG", "b/2.jpg", "b/a/3.heic", "c.webp"]
 
 
-def test_what_is_clearly_no_picture_is_left_out_of_a_folder(folder: Path) -> None:
+def test_non_images_in_a_folder_are_skipped(folder: Path) -> None:
     for name in (".DS_Store", "Thumbs.db", "notes.txt", "photo.jpg.xmp", "photo.npy", ".hidden.jpg", "film.mp4"):
         (folder / name).write_bytes(b"\0\0\0\x18ftypmp42 something else")
     for name in (".thumbnails", "@eaDir", "lost+found"):
@@ -58,13 +58,13 @@ def test_what_is_clearly_no_picture_is_left_out_of_a_folder(folder: Path) -> Non
         b"GIF89a..",
     ],
 )
-def test_a_picture_without_a_picture_s_name_is_known_by_how_it_begins(folder: Path, start: bytes) -> None:
+def test_image_without_extension_is_detected_by_magic_number(folder: Path, start: bytes) -> None:
     (folder / "645c5e83").write_bytes(start)
     (folder / "BMW prices").write_bytes(b"BMW prices of 2024")
     assert found(".") == ["./645c5e83"]
 
 
-def test_links_are_followed_and_circles_end(folder: Path) -> None:
+def test_symlinks_are_followed_without_looping(folder: Path) -> None:
     (folder / "photos" / "deep").mkdir(parents=True)
     (folder / "photos" / "1.jpg").write_bytes(JPEG)
     (folder / "elsewhere").mkdir()
@@ -75,16 +75,16 @@ def test_links_are_followed_and_circles_end(folder: Path) -> None:
     assert found("photos") == ["photos/1.jpg", "photos/deep/more/2.jpg"]
 
 
-def test_a_picture_behind_a_dead_link_is_missed_and_said_in_plain_words(folder: Path) -> None:
+def test_broken_symlink_is_reported(folder: Path) -> None:
     (folder / "gone.jpg").symlink_to("/nowhere/photo.jpg")
     (folder / "gone.txt").symlink_to("/nowhere/notes.txt")
     assert found(".") == ["./gone.jpg"]
     with pytest.raises(FileNotFoundError) as missing:
         (folder / "gone.jpg").read_bytes()
-    assert str(Unreadable.of("gone.jpg", missing.value)) == "a link to /nowhere/photo.jpg, which is not there"
+    assert str(Unreadable.of("gone.jpg", missing.value)) == "broken symlink to /nowhere/photo.jpg"
 
 
-def test_a_folder_that_cannot_be_read_costs_only_itself(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_folder_does_not_stop_the_walk(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (folder / "a").mkdir()
     (folder / "b.jpg").write_bytes(JPEG)
 
@@ -97,7 +97,7 @@ def test_a_folder_that_cannot_be_read_costs_only_itself(folder: Path, monkeypatc
     assert found(".") == ["./b.jpg", "./a: Permission denied"]
 
 
-def test_only_paths_none_of_which_is_there_are_a_slip_of_the_keyboard(folder: Path) -> None:
+def test_paths_count_as_missing_only_if_none_exists(folder: Path) -> None:
     (folder / "gone.jpg").symlink_to("/nowhere")
     assert are_missing(["photos/*.jpg", "typo.jpg"])
     assert not are_missing(["typo.jpg", "gone.jpg"])

@@ -1,4 +1,4 @@
-"""Pillow's pictures: no two that an encoder tells apart have one digest, and a node is sent what their files show."""
+"""Tests that distinguishable Pillow images get distinct digests and that uploads preserve their appearance."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def shown(picture: Any) -> Any:
 # -- the key of what an `encode=` function sees -----------------------------------------------------------------------
 
 
-def test_no_two_pictures_that_differ_have_one_digest() -> None:
+def test_different_images_have_different_digests() -> None:
     depth = [Image.fromarray(np.full((6, 9), mm, kind)) for mm in (1200, 1300) for kind in (np.uint16, np.int32)]
     colours = np.random.default_rng(5).bytes(768)
     pictures = [
@@ -96,12 +96,12 @@ def test_no_two_pictures_that_differ_have_one_digest() -> None:
     assert len(set(files)) == len(files)
 
 
-def test_an_upright_picture_is_a_bmp_and_one_that_its_camera_turned_is_not() -> None:
+def test_only_upright_images_are_hashed_as_bmp() -> None:
     assert whole(RGB) == whole(turned(1)) == bmp(PIXELS[:, :, :3])
     assert whole(turned(6)) != bmp(np.rot90(PIXELS[:, :, :3]))
 
 
-def test_the_order_of_bytes_in_memory_is_not_in_the_digest() -> None:
+def test_byte_order_does_not_affect_the_digest() -> None:
     values = np.arange(54, dtype=np.uint16).reshape(6, 9) * 999
     little, big = (Image.frombytes(mode, (9, 6), values.astype(kind).tobytes()) for mode, kind in
                    (("I;16", "<u2"), ("I;16B", ">u2")))  # fmt: skip
@@ -109,7 +109,7 @@ def test_the_order_of_bytes_in_memory_is_not_in_the_digest() -> None:
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_a_function_gets_a_copy_of_the_same_picture(mode: str) -> None:
+def test_encoder_receives_an_equal_copy(mode: str) -> None:
     picture = with_info(of_mode(mode), transparency=3, exif=turned().info["exif"], dpi=(300, 300))
     copy = copied(picture).picture
     assert copy == picture
@@ -119,7 +119,7 @@ def test_a_function_gets_a_copy_of_the_same_picture(mode: str) -> None:
     assert picture.tobytes() == before
 
 
-def test_what_its_user_made_of_a_picture_is_in_the_copy() -> None:
+def test_copy_preserves_user_modifications() -> None:
     kind: Any = type("Frame", (Image.Image,), {})
     frame = kind()
     vars(frame).update(vars(RGB.copy()))
@@ -131,7 +131,7 @@ def test_what_its_user_made_of_a_picture_is_in_the_copy() -> None:
     assert whole(frame) != whole(RGB)
 
 
-def test_a_function_sees_only_the_present_frame_of_an_animation() -> None:
+def test_encoder_sees_only_the_current_animation_frame() -> None:
     file = io.BytesIO()
     frames = [Image.new("RGB", (9, 6), colour) for colour in ("red", "green", "blue")]
     frames[0].save(file, "GIF", save_all=True, append_images=frames[1:])
@@ -151,7 +151,7 @@ def test_a_function_sees_only_the_present_frame_of_an_animation() -> None:
 
 
 @pytest.mark.parametrize("mode", [mode for mode in MODES if mode not in ("La", "RGBa")])
-def test_a_node_is_sent_what_the_picture_shows(mode: str) -> None:
+def test_upload_preserves_appearance(mode: str) -> None:
     picture = of_mode(mode)
     there = shown(picture)
     if mode.startswith(("I", "F")):
@@ -166,7 +166,7 @@ def test_a_node_is_sent_what_the_picture_shows(mode: str) -> None:
     + [with_info(of_mode("L"), transparency=7), with_info(RGB, transparency=tuple(PIXELS[0, 0, :3].tolist()))]
     + [with_palette(bytes(range(256)) * 4, "RGBA"), of_mode("LA"), of_mode("RGBA"), of_mode("PA")],
 )
-def test_transparency_arrives_wherever_it_was(picture: Any) -> None:
+def test_upload_preserves_every_kind_of_transparency(picture: Any) -> None:
     assert shown(picture).convert("RGBA").tobytes() == picture.convert("RGBA").tobytes()
     page = Image.new("RGBA", picture.size, "white")
     page.alpha_composite(picture.convert("RGBA"))
@@ -176,7 +176,7 @@ def test_transparency_arrives_wherever_it_was(picture: Any) -> None:
     assert np.abs(np.asarray(for_all, int) - np.asarray(page.convert("RGB"), int)).max() <= 1
 
 
-def test_older_nodes_get_what_they_can_read() -> None:
+def test_older_nodes_receive_a_supported_format() -> None:
     for picture in (RGB, turned(6), of_mode("I"), of_mode("F")):
         assert sent_to_older(copied(picture)) is None
     grey, deep = (sent_to_older(copied(picture)) for picture in (Image.new("L", (2, 1), 7), of_mode("I;16")))
@@ -190,12 +190,12 @@ UPRIGHT = bmp(PIXELS[:, :, :3])
 
 
 @pytest.mark.parametrize("orientation", [1, 3, 6, 8])
-def test_an_opened_file_is_turned_upright(orientation: int) -> None:
+def test_opened_file_is_rotated_upright(orientation: int) -> None:
     assert sent(copied(turned(orientation))).whole() == UPRIGHT
     assert sent(copied(turned(orientation, size=(1, 2)))).whole() == UPRIGHT  # whatever its EXIF says of its size
 
 
-def test_what_its_user_has_turned_upright_is_not_turned_again() -> None:
+def test_already_rotated_image_is_not_rotated_again() -> None:
     for by_hand in (
         turned(6).rotate(-90, expand=True),
         turned(8).transpose(Transpose.ROTATE_90),
@@ -206,14 +206,14 @@ def test_what_its_user_has_turned_upright_is_not_turned_again() -> None:
         assert sent(copied(by_hand)).whole() == UPRIGHT
 
 
-def test_a_derived_picture_is_turned_where_exif_shows_that_nobody_did() -> None:
+def test_derived_image_is_rotated_if_exif_size_shows_it_is_unrotated() -> None:
     assert sent(copied(turned(6).convert("RGB"))).whole() == UPRIGHT
     assert sent(copied(turned(8).copy())).whole() == UPRIGHT
     lying = bmp(np.rot90(PIXELS[:, :, :3]))
     assert sent(copied(turned(6, size=(1, 2)).convert("RGB"))).whole() == lying  # nothing shows it
 
 
-def test_a_square_that_may_have_been_turned_is_taken_as_it_lies() -> None:
+def test_ambiguous_square_image_is_not_rotated() -> None:
     square = RGB.crop((0, 0, 6, 6))
     lying = np.rot90(np.asarray(square))
     assert sent(copied(turned(6, picture=square).convert("RGB"))).whole() == bmp(lying)
@@ -223,7 +223,7 @@ def test_a_square_that_may_have_been_turned_is_taken_as_it_lies() -> None:
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Pillow's, of each oddity
-def test_odd_exif_raises_nothing_and_says_the_same_each_time() -> None:
+def test_malformed_exif_is_handled_deterministically() -> None:
     file = io.BytesIO()
     exif = Image.Exif()
     exif[ORIENTATION], exif[0x011A] = 6, 72.0
@@ -245,7 +245,7 @@ def test_odd_exif_raises_nothing_and_says_the_same_each_time() -> None:
 
 
 @pytest.mark.parametrize("kind", ["PNG", "JPEG", "TIFF", "GIF"])
-def test_a_file_that_ends_early_is_an_error_of_ours(kind: str) -> None:
+def test_truncated_file_raises_undecodable_image(kind: str) -> None:
     file = io.BytesIO()
     Image.effect_noise((200, 200), 90).convert("RGB").save(file, kind)
     cut = Image.open(io.BytesIO(file.getvalue()[: len(file.getvalue()) // 2]))
@@ -253,7 +253,7 @@ def test_a_file_that_ends_early_is_an_error_of_ours(kind: str) -> None:
         copied(cut)
 
 
-def test_a_closed_picture_is_an_error_of_ours() -> None:
+def test_closed_image_raises_undecodable_image() -> None:
     decoded, left = turned(), turned()
     decoded.load()
     decoded.close()
@@ -266,7 +266,7 @@ def test_a_closed_picture_is_an_error_of_ours() -> None:
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("transparency", [None, -1, 300, 2.5, "7", (1,), (1, 2, 3, 4), b"", b"\0" * 999, [1, 2], {}])
-def test_whatever_lies_beside_the_pixels_only_errors_of_ours_come_out(mode: str, transparency: Any) -> None:
+def test_arbitrary_metadata_raises_only_edgecache_errors(mode: str, transparency: Any) -> None:
     picture = with_info(of_mode(mode), transparency=transparency)
     assert whole(picture)
     for send in (sent, sent_to_older):
@@ -274,6 +274,6 @@ def test_whatever_lies_beside_the_pixels_only_errors_of_ours_come_out(mode: str,
             assert (file := send(copied(picture))) is None or file.whole()
 
 
-def test_a_picture_without_pixels_is_refused() -> None:
+def test_empty_image_is_rejected() -> None:
     with pytest.raises(InvalidValue, match="0 × 3 pixels"):
         whole(Image.new("L", (0, 3)))

@@ -1,4 +1,4 @@
-"""Pixels as BMP, TIFF and npy files: whole, and the same bytes for the same pixels wherever they are written."""
+"""Tests that the BMP, TIFF and npy writers are lossless and deterministic."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def opened(data: bytes) -> Any:
 
 
 @pytest.mark.parametrize(("height", "width"), SIZES)
-def test_a_bmp_holds_exactly_the_pixels(height: int, width: int) -> None:
+def test_bmp_round_trip(height: int, width: int) -> None:
     array = pixels(height, width)
     assert np.array_equal(np.asarray(opened(bmp(array))), array)
 
 
-def test_the_same_pixels_have_the_same_digest_everywhere() -> None:
+def test_pixel_digest_is_stable() -> None:
     array = np.arange(2 * 3 * 3, dtype=np.uint8).reshape(2, 3, 3)
     expected = "f0bd6fa7081ae0c64f15f8c02eb31a24733a5a5b6cd93d3c2ca0b5f96e485cce"
     assert sha256(bmp(array)).hexdigest() == expected
@@ -46,7 +46,7 @@ def tiff(data: NDArray[np.uint8], form: TiffForm, **beside: Any) -> bytes:
     return b"".join(tiff_parts(width, len(data), form, lambda start, end: data[start:end].tobytes(), **beside))
 
 
-def test_a_tiff_has_the_same_bytes_everywhere() -> None:
+def test_tiff_bytes_are_stable() -> None:
     data = np.arange(6, dtype=np.uint8).reshape(2, 3)
     expected = "a55200f4369fbf9caf898589aa0a977bc8f0ee606c3fe34641e240ed1db68060"
     assert sha256(tiff(data, TIFF_FORMS["L"])).hexdigest() == expected
@@ -54,7 +54,7 @@ def test_a_tiff_has_the_same_bytes_everywhere() -> None:
 
 @pytest.mark.parametrize("mode", TIFF_FORMS)
 @pytest.mark.parametrize(("height", "width"), SIZES)
-def test_pillow_opens_a_tiff_of_each_mode_as_it_was(mode: str, height: int, width: int) -> None:
+def test_tiff_round_trip_in_every_mode(mode: str, height: int, width: int) -> None:
     form = TIFF_FORMS[mode]
     data = pixels(height, -(-width * sum(form.bits) // 8), 1)[:, :, 0]
     if mode == "F":
@@ -69,13 +69,13 @@ def test_pillow_opens_a_tiff_of_each_mode_as_it_was(mode: str, height: int, widt
         assert bytes(picture.getpalette()) == colours
 
 
-def test_a_tiff_lies_as_its_orientation_says() -> None:
+def test_tiff_records_orientation() -> None:
     data = pixels(2, 3)
     picture = opened(tiff(data.reshape(2, 9), TIFF_FORMS["RGB"], orientation=6))
     assert np.array_equal(np.asarray(picture), np.rot90(data, -1))
 
 
-def test_what_tiff_has_no_tag_for_is_in_the_file_all_the_same() -> None:
+def test_tiff_records_extra_properties_in_its_description() -> None:
     data, form = pixels(2, 3, 1)[:, :, 0], TIFF_FORMS["L"]
     plain, noted, another = (tiff(data, form, beside=beside) for beside in ("", "transparency 7", "transparency 77"))
     assert len({plain, noted, another}) == 3
@@ -84,7 +84,7 @@ def test_what_tiff_has_no_tag_for_is_in_the_file_all_the_same() -> None:
 
 @pytest.mark.parametrize("shape", [(5,), (2, 3), (480, 640), (3, 4, 5, 3), (1, 2, 3, 4, 5, 6, 7), (1,) * 12])
 @pytest.mark.parametrize("kind", ["?", "u1", "<f2", ">f4", ">u2", "<i8", ">c16"])
-def test_an_npy_file_is_what_numpy_saves(kind: str, shape: tuple[int, ...]) -> None:
+def test_npy_matches_numpy_save(kind: str, shape: tuple[int, ...]) -> None:
     array = (np.arange(np.prod(shape)) % 251).reshape(shape).astype(kind)
     file = io.BytesIO()
     np.save(file, array.astype(array.dtype.newbyteorder("<")))
@@ -92,7 +92,7 @@ def test_an_npy_file_is_what_numpy_saves(kind: str, shape: tuple[int, ...]) -> N
     assert b"".join(npy_parts(np.asfortranarray(array))) == file.getvalue()
 
 
-def test_a_file_is_the_same_however_many_parts_it_comes_in(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chunk_size_does_not_affect_the_file(monkeypatch: pytest.MonkeyPatch) -> None:
     array = pixels(33, 17)
 
     def files() -> list[bytes]:
@@ -105,6 +105,6 @@ def test_a_file_is_the_same_however_many_parts_it_comes_in(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize(("height", "width"), [(0, 2), (2, 0), (1, 70_000), (70_000, 1), (65_535, 65_535)])
-def test_what_the_formats_cannot_hold_is_refused(height: int, width: int) -> None:
+def test_unsupported_pixels_are_rejected(height: int, width: int) -> None:
     with pytest.raises(InvalidValue, match=f"{width} × {height} pixels"):
         next(iter(tiff_parts(width, height, TIFF_FORMS["RGB"], lambda start, end: b"")))

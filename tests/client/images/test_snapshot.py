@@ -1,4 +1,4 @@
-"""What users call images, held as it is when it is given: the digest, the file for a node, and what a function sees."""
+"""Tests image snapshots: the digest, the uploaded file and the value passed to the user's encoder."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def shown(image: Held, look: Callable[[Any], Any]) -> Any:
 # -- files ------------------------------------------------------------------------------------------------------------
 
 
-async def test_files_stay_as_they_are(tmp_path: Path) -> None:
+async def test_file_bytes_are_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "photo.jpg"
     path.write_bytes(b"any bytes")
     for image in (b"any bytes", bytearray(b"any bytes"), memoryview(b"any bytes"), path, str(path)):
@@ -68,7 +68,7 @@ def replaced(path: Path) -> None:
 @pytest.mark.parametrize("kind", [Path, str])
 @pytest.mark.parametrize("change", [overwritten, replaced, Path.unlink])
 @pytest.mark.parametrize("is_soon", [True, False])
-async def test_a_file_that_changes_meanwhile_is_encoded_as_it_was_hashed(
+async def test_modified_file_is_encoded_as_it_was_hashed(
     tmp_path: Path, kind: Callable[[Path], Any], change: Callable[[Path], None], is_soon: bool
 ) -> None:
     path = tmp_path / "latest.jpg"
@@ -90,7 +90,7 @@ async def test_a_file_that_changes_meanwhile_is_encoded_as_it_was_hashed(
     assert not Path(seen[1]).parent.exists()
 
 
-async def test_a_file_that_was_another_one_for_a_moment_is_noticed(tmp_path: Path) -> None:
+async def test_briefly_replaced_file_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "latest.jpg"
     path.write_bytes(b"frame 1")
     given = await held(path, for_node=False)
@@ -107,7 +107,7 @@ async def test_a_file_that_was_another_one_for_a_moment_is_noticed(tmp_path: Pat
     assert await shown(given, encode) == b"frame 1"
 
 
-async def test_a_file_that_stays_is_encoded_once_where_it_is(tmp_path: Path) -> None:
+async def test_unchanged_file_is_encoded_once_in_place(tmp_path: Path) -> None:
     path = tmp_path / "photo.jpg"
     path.write_bytes(b"any bytes")
     given, calls = await held(path, for_node=False), []
@@ -121,7 +121,7 @@ async def test_a_file_that_stays_is_encoded_once_where_it_is(tmp_path: Path) -> 
     assert calls == [path]
 
 
-async def test_a_pipe_can_be_read_once_and_is_encoded_all_the_same(tmp_path: Path) -> None:
+async def test_pipe_is_encoded_from_a_copy(tmp_path: Path) -> None:
     os.mkfifo(path := tmp_path / "frames")
     writing = asyncio.create_task(asyncio.to_thread(path.write_bytes, b"a frame"))
     given = await held(path, for_node=False)
@@ -130,7 +130,7 @@ async def test_a_pipe_can_be_read_once_and_is_encoded_all_the_same(tmp_path: Pat
     assert await shown(given, Path.read_bytes) == b"a frame"
 
 
-async def test_a_file_that_cannot_be_read_is_an_os_error(tmp_path: Path) -> None:
+async def test_unreadable_file_raises_os_error(tmp_path: Path) -> None:
     for path in (tmp_path / "missing.jpg", tmp_path):
         with pytest.raises(OSError, match=str(path)):
             await held(path, for_node=False)
@@ -141,7 +141,7 @@ async def test_a_file_that_cannot_be_read_is_an_os_error(tmp_path: Path) -> None
 # -- pixels -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_picture_and_its_pixels_have_one_digest() -> None:
+async def test_pillow_image_and_its_array_share_a_digest() -> None:
     image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
     for array in (
         pixels(6, 5, 3),
@@ -158,7 +158,7 @@ async def test_a_picture_and_its_pixels_have_one_digest() -> None:
     ("shape", "kind"),
     [((6, 5, 3), "u1"), ((6, 5), "u2"), ((6, 5), "f4"), ((6, 5, 3), "f4"), ((4, 6, 5, 3), "u1"), ((7,), "f8")],
 )
-async def test_a_digest_is_of_values_and_not_of_how_they_lie(shape: tuple[int, ...], kind: str) -> None:
+async def test_memory_layout_does_not_affect_the_digest(shape: tuple[int, ...], kind: str) -> None:
     array = pixels(*shape, kind=kind)
     expected = await digest(array)
     wide = np.zeros((2 * shape[0], *shape[1:]), kind)
@@ -175,7 +175,7 @@ async def test_a_digest_is_of_values_and_not_of_how_they_lie(shape: tuple[int, .
         assert np.array_equal(np.asarray(await seen(given)), array)
 
 
-async def test_arrays_that_differ_have_digests_that_differ() -> None:
+async def test_different_arrays_have_different_digests() -> None:
     flat = np.arange(2 * 3 * 4 * 3, dtype=np.uint8)
     shapes = [(72,), (2, 36), (36, 2), (24, 3), (6, 4, 3), (4, 6, 3), (2, 3, 4, 3), (6, 3, 4), (3, 6, 4), (24, 3, 1)]
     arrays: list[NDArray[Any]] = [flat.reshape(shape) for shape in shapes]
@@ -185,7 +185,7 @@ async def test_arrays_that_differ_have_digests_that_differ() -> None:
     assert len({await digest(array) for array in arrays}) == len(arrays)
 
 
-async def test_points_may_be_more_than_a_picture_has_rows() -> None:
+async def test_point_array_may_exceed_the_image_height_limit() -> None:
     points = pixels(70_000, 3, kind="f4")
     assert await digest(points) != await digest(points[::-1])
 
@@ -200,7 +200,7 @@ async def test_points_may_be_more_than_a_picture_has_rows() -> None:
         lambda: pixels(*LARGE, 3).data,
     ],
 )
-async def test_what_is_reused_while_it_is_hashed_is_seen_as_it_was_given(make: Callable[[], Any]) -> None:
+async def test_buffer_reuse_during_hashing_does_not_affect_the_snapshot(make: Callable[[], Any]) -> None:
     frame = make()
     before, expected = bytes(frame), await digest(frame)
     under_way = asyncio.create_task(held(frame, for_node=False))
@@ -218,7 +218,7 @@ class Upload:
         return b"a photo"
 
 
-async def test_an_open_file_is_its_bytes(tmp_path: Path) -> None:
+async def test_file_object_is_treated_as_its_bytes(tmp_path: Path) -> None:
     (tmp_path / "photo.jpg").write_bytes(b"a photo")
     with open(tmp_path / "photo.jpg", "rb") as file:  # noqa: ASYNC230
         file.read(3)  # as a program does that has looked what it is
@@ -229,7 +229,7 @@ async def test_an_open_file_is_its_bytes(tmp_path: Path) -> None:
         await held(io.StringIO("a photo"), for_node=True)  # type: ignore[arg-type]
 
 
-async def test_a_picture_that_is_reused_is_seen_as_it_was_given() -> None:
+async def test_pillow_image_reuse_does_not_affect_the_snapshot() -> None:
     image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
     buffer = pixels(*LARGE, 4)
     for frame in (image.fromarray(buffer), image.frombuffer("RGBA", LARGE, buffer, "raw", "RGBA", 0, 1)):
@@ -245,7 +245,7 @@ async def test_a_picture_that_is_reused_is_seen_as_it_was_given() -> None:
         buffer[:] = pixels(*LARGE, 4)
 
 
-async def test_an_opened_file_is_decoded_where_the_loop_does_not_feel_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lazy_image_is_decoded_off_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
     file = io.BytesIO()
     image.fromarray(pixels(*LARGE, 3)).save(file, "PNG")
@@ -283,7 +283,7 @@ class Tensor:
     ids=lambda image: f"{type(image).__name__} {getattr(image, 'dtype', '')}",
 )  # fmt: skip
 @pytest.mark.parametrize("for_node", [True, False])
-async def test_what_is_no_image_is_refused(image: Any, for_node: bool) -> None:
+async def test_non_image_is_rejected(image: Any, for_node: bool) -> None:
     with pytest.raises(InvalidValue, match="expected"):
         await held(image, for_node=for_node)
 
@@ -294,14 +294,14 @@ async def test_what_is_no_image_is_refused(image: Any, for_node: bool) -> None:
      np.zeros((2, 2, 1), np.uint8), np.zeros((2, 2), bool), np.zeros(7, np.uint8), np.zeros((1, 70_000, 3), np.uint8)],
     ids=lambda array: f"{array.dtype} {array.shape}",
 )  # fmt: skip
-async def test_what_only_a_function_of_ones_own_can_read_is_not_sent(array: NDArray[Any]) -> None:
+async def test_array_that_needs_a_local_encoder_is_not_uploaded(array: NDArray[Any]) -> None:
     with pytest.raises(InvalidValue, match="expected"):
         await held(array, for_node=True)
     assert await digest(array)
 
 
 @pytest.mark.parametrize("for_node", [True, False])
-async def test_masked_values_are_refused(for_node: bool) -> None:
+async def test_masked_values_are_rejected(for_node: bool) -> None:
     array = np.ma.masked_equal(pixels(6, 5, 3), 7)
     array[0, 0, 0] = np.ma.masked
     with pytest.raises(InvalidValue, match="masked"):
@@ -311,7 +311,7 @@ async def test_masked_values_are_refused(for_node: bool) -> None:
 # -- what is documented -----------------------------------------------------------------------------------------------
 
 
-async def test_digests_can_be_made_by_hand_as_documented() -> None:
+async def test_digests_match_the_documented_recipe() -> None:
     image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
     page = (Path(__file__).parents[3] / "docs/digests.md").read_text()
     by_hand: dict[str, Any] = {}

@@ -1,4 +1,4 @@
-"""Asking a node on this device for its memory."""
+"""Tests the handshake that obtains a local node's shared memory."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from edgecache.client.transports.shared_memory import attached
 
 
-async def test_a_client_may_be_closed_at_the_moment_of_the_answer() -> None:
+async def test_client_can_close_just_as_the_response_arrives() -> None:
     errors: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
     address = f"\0edgecache-test-{os.getpid()}"

@@ -1,4 +1,4 @@
-"""A client's way to the cluster where things are not as they should be: no node, a hanging one, another event loop."""
+"""Tests the HTTP transport with non-node servers, hung nodes, queued calls and multiple event loops."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def hang(head: bytes) -> bytes:
         *(b"HTTP/1.1 200 OK\r\n" + JSON % (len(json), json) for json in (b'{"node": 5}', b'{"forgotten": "x"}')),
     ],
 )
-async def test_what_is_no_node_does_not_answer_for_one(response: bytes) -> None:
+async def test_response_from_non_node_server_is_rejected(response: bytes) -> None:
     async with server(always(response)) as url, Client(url) as cache:
         for call in (
             cache.get(DIGEST), cache.get_many([DIGEST]), cache.has(DIGEST), cache.forget(DIGEST), cache.encode(PHOTO),
@@ -103,7 +103,7 @@ async def within(seconds: float, call: Awaitable[Any]) -> Any:
         assert time.monotonic() - begun < seconds + 0.5
 
 
-async def test_a_hanging_question_for_members_delays_no_answer() -> None:
+async def test_hung_membership_refresh_does_not_delay_the_result() -> None:
     async def respond(head: bytes) -> bytes:
         return await hang(head) if b"/v1/cluster" in head else NO_FEATURES
 
@@ -111,7 +111,7 @@ async def test_a_hanging_question_for_members_delays_no_answer() -> None:
         assert await within(0.1, cache.get(DIGEST)) is None
 
 
-async def test_the_search_for_a_node_ends_at_the_deadline(
+async def test_discovery_stops_at_the_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     searches = 0
@@ -135,8 +135,8 @@ async def test_the_search_for_a_node_ends_at_the_deadline(
     assert searches <= 2
 
 
-@pytest.mark.parametrize(("code", "reason"), [(b"", "is needed"), (b', error="invalid_token"', "is another")])
-async def test_the_client_tells_a_wrong_token_from_a_missing_one(code: bytes, reason: str) -> None:
+@pytest.mark.parametrize(("code", "reason"), [(b"", "is required"), (b', error="invalid_token"', "is invalid")])
+async def test_invalid_and_missing_tokens_give_different_errors(code: bytes, reason: str) -> None:
     refusal = NO_FEATURES.replace(
         b"404 Not Found\r\n", b'401 Unauthorized\r\nWWW-Authenticate: Bearer realm="edgecache"%b\r\n' % code
     )
@@ -156,7 +156,7 @@ async def test_two_tokens_share_one_deadline() -> None:
         await nodes.close()
 
 
-def test_a_client_says_that_it_belongs_to_another_event_loop() -> None:
+def test_use_from_another_event_loop_raises() -> None:
     async def get(cache: Client) -> Any:
         return await cache.get(DIGEST)
 
@@ -172,7 +172,7 @@ def test_a_client_says_that_it_belongs_to_another_event_loop() -> None:
     asyncio.run(story())
 
 
-async def test_calls_that_wait_for_each_other_are_no_sign_of_a_node_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queued_calls_do_not_mark_the_node_as_hung(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_nodes, "ENCODES_MAX", 2)
     monkeypatch.setattr(client_nodes, "LOOK_AFTER_S", 0.05)
     under_way, most = 0, 0
@@ -199,7 +199,7 @@ async def test_calls_that_wait_for_each_other_are_no_sign_of_a_node_that_hangs(m
     assert most == 2
 
 
-async def test_a_program_that_stood_still_blames_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_client_does_not_mark_the_node_as_hung(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_nodes, "LOOK_AFTER_S", 0.05)
     monkeypatch.setattr(client_nodes, "CONNECT_TIMEOUT_S", 0.2)
     looked = 0
@@ -219,7 +219,7 @@ async def test_a_program_that_stood_still_blames_no_node(monkeypatch: pytest.Mon
     assert looked > 1
 
 
-async def test_a_call_that_waited_for_others_says_so_and_blames_no_node(
+async def test_timeout_error_reports_time_spent_queued(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def respond(head: bytes) -> bytes:
@@ -229,8 +229,8 @@ async def test_a_call_that_waited_for_others_says_so_and_blames_no_node(
 
     async with server(respond) as url:
         for encodes_max, reason in (
-            (1, "did not answer within 0.1 s"),
-            (0, "^no answer within 0.1 s, all behind others of this client$"),  # as if others took all turns
+            (1, "did not respond within 0.1 s"),
+            (0, "^timed out after 0.1 s queued behind this client's other calls$"),  # as if others took all turns
         ):
             monkeypatch.setattr(client_nodes, "ENCODES_MAX", encodes_max)
             async with Client(url, timeout_s=0.1) as cache:
@@ -241,7 +241,7 @@ async def test_a_call_that_waited_for_others_says_so_and_blames_no_node(
 
 @pytest.mark.parametrize("method", ["HEAD", "POST"])
 @pytest.mark.parametrize("looks", [3, 100])
-async def test_the_client_waits_for_a_slow_node_while_it_is_alive(
+async def test_client_waits_for_a_slow_but_healthy_node(
     method: str, looks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_nodes, "LOOK_AFTER_S", 0.05)
@@ -263,11 +263,11 @@ async def test_the_client_waits_for_a_slow_node_while_it_is_alive(
             assert end is False if method == "HEAD" else type(end) is Refused
             assert await cache.has(DIGEST) is False
         else:
-            assert "did not answer within" in str(end)
-            assert "hung a moment ago" in str(await within(0.0, cache.has(DIGEST)))
+            assert "did not respond within" in str(end)
+            assert "was skipped after a recent timeout" in str(await within(0.0, cache.has(DIGEST)))
 
 
-async def test_a_connection_that_has_outlived_its_node_costs_no_answer() -> None:
+async def test_request_is_retried_on_a_stale_connection() -> None:
     requests = 0
 
     async def answer_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -285,14 +285,14 @@ async def test_a_connection_that_has_outlived_its_node_costs_no_answer() -> None
     assert requests == 3
 
 
-def test_a_password_in_a_url_is_refused_without_being_shown() -> None:
+def test_password_in_url_is_rejected_without_echoing_it() -> None:
     with pytest.raises(InvalidValue, match="token") as refused:
         Client("http://me:secret@127.0.0.1:7440")
     assert "secret" not in str(refused.value)
 
 
 @pytest.mark.parametrize(("header", "seconds"), [("2", 2.0), ("", None), ("Fri, 31 Dec 2027 23:59:59 GMT", None)])
-def test_a_refusal_says_when_to_come_back(header: str, seconds: float | None) -> None:
+def test_refused_carries_retry_after(header: str, seconds: float | None) -> None:
     headers = {"Content-Type": "application/problem+json", "Retry-After": header}
     refusal = client_nodes.Answer(503, headers, b'{"detail": "its process ended"}').refusal()
     assert (str(refusal), refusal.retry_after_s) == ("its process ended (503)", seconds)

@@ -1,4 +1,4 @@
-"""What a node's memory answers over the direct way is checked; anything wrong counts as a miss."""
+"""Tests that socket responses are verified and that any invalid payload counts as a miss."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ASK = Wanted("mine", None, None)
 def looked(request, monkeypatch) -> Looked:
     """One that has read features of the encoder before, so it knows what they are like."""
     if request.param and not native.is_built:
-        pytest.skip("the part in C was not built here, or is left out")
+        pytest.skip("the C extension was not built here, or is left out")
     monkeypatch.setattr(native, "is_built", request.param)
     looked = Looked("n", lambda call: None)
     assert looked.one(found(stored(B)), B, ASK) is not None
@@ -45,7 +45,7 @@ def batch(payloads):
     return messages.Batch(sizes), memoryview(b"".join(payloads))
 
 
-def test_the_right_features_are_taken(looked) -> None:
+def test_valid_payload_is_decoded(looked) -> None:
     features, expected = looked.one(found(stored(A)), A, ASK), payload.parse(stored(A))
     assert features.array.tobytes() == expected.array().tobytes()
     assert not features.array.flags.writeable
@@ -69,23 +69,23 @@ def test_the_right_features_are_taken(looked) -> None:
     ],
     ids=["silence", "a miss", "nothing", "cut off", "damaged", "another image's", "another encoder's"],
 )
-def test_anything_else_is_a_miss(looked, answer) -> None:
+def test_invalid_response_is_a_miss(looked, answer) -> None:
     assert looked.one(answer, A, ASK) is None
 
 
-def test_what_is_not_near_enough_is_a_miss(looked) -> None:
+def test_insufficient_fidelity_is_a_miss(looked) -> None:
     assert looked.one(found(stored(A)), A, Wanted("mine", None, 0.99)) is not None
     assert looked.one(found(stored(A)), A, Wanted("mine", None, 1.0)) is None
 
 
-def test_features_in_a_namespace_are_kept_by_another_digest(looked) -> None:
+def test_namespaced_payload_uses_a_derived_digest(looked) -> None:
     ask = Wanted("mine", None, None, Namespace("a secret of the program".replace(" ", "-")))
     assert looked.one(found(stored(A)), A, ask) is None
     for _ in range(2):
         assert looked.one(found(stored(kept_as(A, ask.namespace))), A, ask).key.digest == A
 
 
-def test_the_client_checks_each_payload_of_a_batch(looked) -> None:
+def test_each_payload_of_a_batch_is_verified(looked) -> None:
     first, second = stored(A), stored(A)  # the second was asked for by another digest
     answer = batch([first, b"", second])
     assert list(looked.many(answer, [A, b"\2" * 32, B], ASK)) == [A]
@@ -94,7 +94,7 @@ def test_the_client_checks_each_payload_of_a_batch(looked) -> None:
     assert looked.many(None, [A], ASK) == looked.many(batch([]), [], ASK) == {}
 
 
-def test_both_ways_take_the_same_from_batches_of_all_kinds(looked) -> None:
+def test_c_and_python_agree_on_mixed_batches(looked) -> None:
     chance, digests = random.Random(1), [bytes([n]) * 32 for n in range(9)]
     kinds = [{}, {}, {}, {"codec": Codec.FLOAT16}, {"shape": (3, 99)}, {"encoder": OTHER}]
     for _ in range(60):

@@ -1,4 +1,4 @@
-"""Features that a program looks at where they lie in a node's memory, whatever the node does meanwhile."""
+"""Tests that zero-copy views of a node's memory stay valid while the node modifies that memory."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.client.forked import in_a_process
 
 pytestmark = [
     pytest.mark.skipif(not shared._MAY_BE, reason="this system has no such memory"),
-    pytest.mark.skipif(not native.is_built, reason="the part in C was not built"),
+    pytest.mark.skipif(not native.is_built, reason="the C extension was not built"),
 ]
 
 ADDRESS = f"\0edgecache-test-{os.getpid()}"
@@ -132,7 +132,7 @@ def ended(child: int, options: int = 0) -> int | None:
     return status if found else None
 
 
-async def test_a_view_outlives_eviction_overwriting_and_removal(node: Node) -> None:
+async def test_view_survives_eviction_overwrite_and_delete(node: Node) -> None:
     memory, connection = await program(node)
     views = [memory.view(key(image).digest, ASK) for image in range(7)]
     row = views[0].kept.codes[5]  # what is made of a view keeps it, too
@@ -154,7 +154,7 @@ async def test_a_view_outlives_eviction_overwriting_and_removal(node: Node) -> N
     connection.close()
 
 
-async def test_threads_share_the_pins_and_lose_none(node: Node) -> None:
+async def test_concurrent_threads_leak_no_pins(node: Node) -> None:
     memory, connection = await program(node)
 
     def look(seed: int) -> None:
@@ -173,7 +173,7 @@ async def test_threads_share_the_pins_and_lose_none(node: Node) -> None:
     connection.close()
 
 
-async def test_what_goes_while_it_is_pinned_is_not_used(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_entry_removed_during_pinning_is_not_returned(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     memory, connection = await program(node)
     pinned, tries = Pins.pinned, []
 
@@ -193,7 +193,7 @@ async def test_what_goes_while_it_is_pinned_is_not_used(node: Node, monkeypatch:
     connection.close()
 
 
-async def test_programs_pin_a_share_of_the_memory_and_copy_beyond(node: Node) -> None:
+async def test_views_beyond_the_pin_budget_are_copied(node: Node) -> None:
     programs = [await program(node) for _ in range(3)]
     views = []
     for first, (memory, _) in zip((0, 8, 12), programs, strict=True):
@@ -208,7 +208,7 @@ async def test_programs_pin_a_share_of_the_memory_and_copy_beyond(node: Node) ->
         connection.close()
 
 
-async def test_nonsense_in_a_programs_page_keeps_no_more_than_its_share(node: Node) -> None:
+async def test_corrupt_client_page_cannot_exceed_the_pin_budget(node: Node) -> None:
     memory, connection = await program(node)
     at = memory._map.find(bytes(PAYLOADS[0].data))
     entries = [memory._entry(key(image).packed)[2] for image in range(20)]
@@ -223,7 +223,7 @@ async def test_nonsense_in_a_programs_page_keeps_no_more_than_its_share(node: No
     connection.close()
 
 
-async def test_the_pins_of_a_killed_program_go(node: Node) -> None:
+async def test_pins_of_a_killed_client_are_released(node: Node) -> None:
     ready, tell = os.pipe()
 
     def look() -> None:
@@ -308,7 +308,7 @@ async def test_a_forked_process_keeps_its_views(node: Node) -> None:
     os.close(tell)
 
 
-async def test_without_the_part_in_c_it_copies(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_view_is_copied_without_the_c_extension(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(native, "is_built", False)
     memory, connection = await attached(ADDRESS, "n1")
     memory.learn(ASK, MINE, memory.meaning)
@@ -321,7 +321,7 @@ async def test_without_the_part_in_c_it_copies(node: Node, monkeypatch: pytest.M
     connection.close()
 
 
-async def test_views_stay_right_while_another_process_evicts(node: Node) -> None:
+async def test_views_stay_valid_under_concurrent_eviction(node: Node) -> None:
     """The two run at the same time, and look at each other's writes in shared memory."""
 
     def page() -> int:

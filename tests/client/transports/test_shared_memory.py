@@ -1,4 +1,4 @@
-"""client/transports/shared_memory.py: what a program finds in a node's memory, while the node changes it."""
+"""Tests reads from a node's shared memory, including during concurrent writes."""
 
 from __future__ import annotations
 
@@ -35,15 +35,15 @@ MINE, ASK = EncoderIdentity.declared("mine", "1"), Wanted("mine", None, None)
 
 @pytest.fixture(params=["C", "Python", "another processor"], autouse=True)
 def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Each test runs with the part in C, without it, and with the fences that processors need which are not x86."""
+    """Each test runs with the C extension, without it, and with the fences that processors need which are not x86."""
     if request.param != "Python" and not native.is_built:
-        pytest.skip("the part in C was not built")
+        pytest.skip("the C extension was not built")
     if request.param == "Python":
         monkeypatch.setattr(native, "is_built", False)
     if request.param == "another processor":
         monkeypatch.setattr(ordered, "IS_ORDERED", False)
     if not ordered.can_be():
-        pytest.skip("this processor needs the part in C")
+        pytest.skip("this processor needs the C extension")
     return str(request.param)
 
 
@@ -81,7 +81,7 @@ def digest(image: int) -> bytes:
     return image.to_bytes(32)
 
 
-def test_features_are_the_ones_that_were_put(node: Node) -> None:
+def test_read_returns_the_stored_features(node: Node) -> None:
     shapes = [(4, 64), (4, 64), (1, 768), (196, 768), (3, 5), (300, 300)]
     for image, shape in enumerate(shapes):
         kept = node.put(image, shape)
@@ -104,7 +104,7 @@ def test_every_codec_is_read(node: Node, codec: Codec) -> None:
         assert np.array_equal(node.get(image).tensor.numpy(), kept.array())
 
 
-def test_notes_come_along_and_compressed_features_are_left_to_the_node(node: Node) -> None:
+def test_notes_are_read_and_compressed_entries_are_skipped(node: Node) -> None:
     node.put(0)
     node.get(0)
     node.put(1, note={"grid": "3 x 4"})
@@ -114,7 +114,7 @@ def test_notes_come_along_and_compressed_features_are_left_to_the_node(node: Nod
     assert node.get(2) is None
 
 
-def test_many_are_read_at_once(node: Node, way: str) -> None:
+def test_batch_read(node: Node, way: str) -> None:
     kept = [node.put(image) for image in range(20)]
     images = [digest(image) for image in range(20)]
     assert node.get(0) is not None
@@ -145,7 +145,7 @@ def test_many_are_read_at_once(node: Node, way: str) -> None:
         assert node.program.get_together(wrong, ASK) == {}
 
 
-def test_only_what_was_asked_for_is_found(node: Node) -> None:
+def test_entry_must_match_the_request_options(node: Node) -> None:
     kept = node.put(1)
     assert node.get(1, Wanted("mine", None, kept.fidelity)) is not None
     assert node.get(1, Wanted("mine", None, 1.0)) is None
@@ -154,7 +154,7 @@ def test_only_what_was_asked_for_is_found(node: Node) -> None:
     assert node.get(1, Wanted("mine", None, None, Namespace("a-secret-of-its-own"))) is None
 
 
-def test_a_request_may_mean_another_encoder_after_each_change(node: Node) -> None:
+def test_new_generation_invalidates_the_resolved_encoder(node: Node) -> None:
     node.put(1)
     before = node.program.meaning
     assert node.get(1) is not None
@@ -166,7 +166,7 @@ def test_a_request_may_mean_another_encoder_after_each_change(node: Node) -> Non
     assert node.get(1) is not None
 
 
-def test_a_silent_node_is_not_believed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stale_heartbeat_disables_reads(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.put(1)
     now = node_memory.time.monotonic_ns()
     for later, is_believed in ((ALIVE_NS // 2, True), (2 * ALIVE_NS, False), (-ALIVE_NS, False)):
@@ -174,7 +174,7 @@ def test_a_silent_node_is_not_believed(node: Node, monkeypatch: pytest.MonkeyPat
         assert (node.program.get(digest(1), ASK) is not None) == is_believed
 
 
-def test_results_are_not_overwritten_while_somebody_looks(node: Node) -> None:
+def test_buffer_is_not_reused_while_referenced(node: Node) -> None:
     for image in range(4):
         node.put(image, (100, 300))
     node.get(0)
@@ -191,7 +191,7 @@ def test_results_are_not_overwritten_while_somebody_looks(node: Node) -> None:
     assert node.get(2).array.ctypes.data == address
 
 
-def test_memory_goes_back_when_no_more_features_come() -> None:
+def test_idle_buffer_pool_is_emptied() -> None:
     calls = []
     results = Results(calls.append)
     for _ in range(3):
