@@ -182,7 +182,7 @@ async def test_pixel_limit_error_suggests_a_remedy(serve: Serve, node: FakeNode)
             Refused, match=r"the limit is 1000\. Downscale the image, or pass the path of a JPEG.*\(413\)"
         ):
             await cache.encode(np.zeros((30, 30, 3), np.uint8))
-        with pytest.raises(Refused, match=r"at most 1000 \(413\)"):
+        with pytest.raises(Refused, match=r"the limit is 1000\. \(413\)"):
             await cache.encode(bytes(2000))
 
 
