@@ -10,21 +10,20 @@ import multiprocessing
 import os
 import signal
 import sys
-import time
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 from ...common.objectstore.opening import open_objects
+from ...common.progress import ProgressBar
 from ...protocol.errors import EdgeCacheError, InvalidValue
 from ..spec import Spec
 from .library import Built, Library, Workers, images_in
 
 DASK_TIMEOUT_S = 10
-BAR_CHARS = 24
-_SHOWN_EVERY_S = 0.1
 
 
 def run(options: argparse.Namespace) -> None:
@@ -32,13 +31,12 @@ def run(options: argparse.Namespace) -> None:
     Spec.parse(options.encoder)
     images = images_in(options.images)
     objects = open_objects(options.to, may_make=True)
-    progress = Progress(len(images), is_shown=sys.stderr.isatty() and not options.quiet)
-    with _dask(options.dask) if options.dask is not None else _processes(options.processes) as workers:
-        library = Library(options.encoder, objects, workers, progress.update)
-        try:
-            built = asyncio.run(library.build(images))
-        finally:
-            progress.end()
+    with (
+        _dask(options.dask) if options.dask is not None else _processes(options.processes) as workers,
+        ProgressBar(total=len(images), unit="image", quiet=options.quiet, leave=True) as bar,
+    ):
+        library = Library(options.encoder, objects, workers, partial(show_progress, bar))
+        built = asyncio.run(library.build(images))
     print(json.dumps(asdict(built)) if options.json else summary(built))
     for failure in built.failures:
         print(failure, file=sys.stderr)
@@ -54,44 +52,9 @@ def summary(built: Built) -> str:
     )
 
 
-class Progress:
-    """A line on standard error that shows how far the run is, at most ten times a second."""
-
-    def __init__(self, total: int, *, is_shown: bool) -> None:
-        self._total = total
-        self._is_shown = is_shown
-        self._started = time.monotonic()
-        self._shown_at = 0.0
-        self._width = 0
-
-    def update(self, built: Built) -> None:
-        """Show what is done by now."""
-        now = time.monotonic()
-        if not self._is_shown or now - self._shown_at < _SHOWN_EVERY_S:
-            return
-        self._shown_at = now
-        line = progress_line(built, self._total, now - self._started)
-        sys.stderr.write("\r" + line.ljust(self._width))
-        sys.stderr.flush()
-        self._width = len(line)
-
-    def end(self) -> None:
-        """Let the line stand, and begin a new one."""
-        if self._width:
-            sys.stderr.write("\n")
-
-
-def progress_line(built: Built, total: int, seconds: float) -> str:
-    """`[######------]  1234 of 5000, 31.0/s, 2 min 1 s left`; the rate counts encoded images alone."""
-    done = built.encoded + built.there + built.failed
-    filled = BAR_CHARS * done // total
-    rate = built.encoded / seconds if seconds > 0 else 0.0
-    left = ""
-    if rate > 0:
-        # This assumes that as large a share of the images left is there already as of those seen.
-        seconds_left = round((total - done) * (built.encoded / done) / rate)
-        left = f", {seconds_left // 60} min {seconds_left % 60} s left"
-    return f"[{'#' * filled}{'-' * (BAR_CHARS - filled)}] {done} of {total}, {rate:.1f}/s{left}"
+def show_progress(bar: ProgressBar, stats: Built) -> None:
+    """Advance `bar` to the number of images that were encoded, were already stored, or failed."""
+    bar.update(stats.encoded + stats.there + stats.failed, f"{stats.encoded} encoded")
 
 
 @contextmanager

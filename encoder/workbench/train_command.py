@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import sys
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ...common.progress import ProgressBar
 from ...protocol.errors import InvalidValue
 from ..images.image_set import ImageSet
 from ..models import vit_file
@@ -73,17 +73,15 @@ def train(
 
 def _teach(lessons: Distillation, pixels: Tensor, minutes: float) -> int:
     generator = torch.Generator().manual_seed(0)
-    started = said = time.perf_counter()
+    started = time.perf_counter()
     steps = 0
-    while (progress := (time.perf_counter() - started) / (60 * minutes)) < 1:
-        chosen = pixels[torch.randint(len(pixels), (lessons.recipe.batch,), generator=generator)]
-        mirrored = torch.rand(len(chosen), 1, 1, 1, generator=generator) < 0.5
-        losses = lessons.step(torch.where(mirrored, chosen.flip(3), chosen), progress)
-        steps += 1
-        if time.perf_counter() - said > _SAY_EVERY_S:
-            said = time.perf_counter()
-            shown = ", ".join(f"{name} {loss:.4f}" for name, loss in losses.items())
-            print(f"{progress:4.0%}, step {steps}: {shown}", file=sys.stderr, flush=True)
+    with ProgressBar("training", log_interval_s=_SAY_EVERY_S) as bar:
+        while (progress := (time.perf_counter() - started) / (60 * minutes)) < 1:
+            chosen = pixels[torch.randint(len(pixels), (lessons.recipe.batch,), generator=generator)]
+            mirrored = torch.rand(len(chosen), 1, 1, 1, generator=generator) < 0.5
+            losses = lessons.step(torch.where(mirrored, chosen.flip(3), chosen), progress)
+            steps += 1
+            bar.update(progress, f"step {steps}: " + ", ".join(f"{name} {loss:.4f}" for name, loss in losses.items()))
     lessons.finish()
     return steps
 

@@ -16,6 +16,7 @@ from statistics import median, quantiles
 import numpy as np
 from PIL import Image
 
+from ...common.columns import format_columns
 from ...common.command_line import OneLineParser
 from ..spec import TINY
 from .worker import WAITING_IMAGES_MAX, EncoderWorker
@@ -32,12 +33,13 @@ async def measure(spec: str, threads: int | None, images: dict[str, bytes]) -> N
         first, *_ = images.values()
         tokens, dim = (await encoder.encode(first)).shape
         print(f"{spec}: {tokens} × {dim}, first answer after {time.perf_counter() - started:.2f} s")
-        print(f"{'image':24} {'kB':>6} {'median ms':>10} {'p90 ms':>8} {'ms each of ' + str(WAITING_IMAGES_MAX):>16}")
+        rows = [("image", "kB", "median ms", "p90 ms", f"ms each of {WAITING_IMAGES_MAX}")]
         for name, image in images.items():
             alone = [await _milliseconds(encoder, image, 1) for _ in range(ALONE)]
             crowd = await _milliseconds(encoder, image, WAITING_IMAGES_MAX) / WAITING_IMAGES_MAX
             p90 = quantiles(alone, n=10)[-1]
-            print(f"{name:24} {len(image) // 1000:6} {median(alone):10.1f} {p90:8.1f} {crowd:16.1f}")
+            rows.append((name, str(len(image) // 1000), f"{median(alone):.1f}", f"{p90:.1f}", f"{crowd:.1f}"))
+        print("\n".join(format_columns(rows, numeric=True)))
     finally:
         await encoder.close()
 

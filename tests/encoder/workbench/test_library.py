@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -21,9 +22,10 @@ from edgecache.common.objectstore import names, pack
 from edgecache.common.objectstore.objects import ObjectStoreError
 from edgecache.common.objectstore.pack import FOOTER_BYTES, Footer
 from edgecache.common.objectstore.pack_reading import read_index
+from edgecache.common.progress import ProgressBar
 from edgecache.encoder.workbench import cli, library
 from edgecache.encoder.workbench.library import Built, Library, Workers, images_in
-from edgecache.encoder.workbench.library_command import progress_line
+from edgecache.encoder.workbench.library_command import show_progress
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import EdgeCacheError, ImageError, InvalidValue, UndecodableImage
 from edgecache.protocol.keys import EncoderIdentity, digest_of
@@ -209,10 +211,13 @@ def test_directories_are_searched_and_files_taken_as_they_are(tmp_path: Path) ->
         images_in([tmp_path / "empty"])
 
 
-def test_progress_shows_the_share_done_and_the_time_left() -> None:
-    line = progress_line(Built(encoded=100, there=100), 1000, seconds=10.0)
-    assert line == "[####--------------------] 200 of 1000, 10.0/s, 0 min 40 s left"
-    assert progress_line(Built(), 10, 0.0) == "[------------------------] 0 of 10, 0.0/s"
+def test_progress_shows_the_share_done_and_the_time_left(capsys: pytest.CaptureFixture[str]) -> None:
+    with ProgressBar(total=1000, unit="image", log_interval_s=0) as bar:
+        show_progress(bar, Built())
+        show_progress(bar, Built(encoded=100, there=90, failed=10))
+    first, second = capsys.readouterr().err.splitlines()
+    assert " 0/1,000 [? left" in first
+    assert re.search(r"20%.* 200/1,000 \[\d\d:\d\d left, .*image/s, 100 encoded\]", second)
 
 
 # -- the command, with the bundled encoder ----------------------------------------------------------------------
