@@ -1,1 +1,1 @@
-"""Turns images into features: models, image decoding, batching, and the worker process that runs them."""
+"""Image encoders: models, image decoding, batching and the worker process that runs inference."""

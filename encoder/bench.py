@@ -1,4 +1,4 @@
-"""Entry point of `python -m edgecache.encoder.bench`; the program is `worker/bench.py`."""
+"""Entry point of `python -m edgecache.encoder.bench`, implemented in `worker/bench.py`."""
 
 from __future__ import annotations
 

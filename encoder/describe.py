@@ -10,9 +10,12 @@ from .spec import TINY, TINY_WEIGHTS, Kind, Spec, tiny_description
 
 
 def identity_of(spec: str) -> Description | None:
-    """Describe the encoder that `spec` names; None if only loading it can. InvalidValue for a wrong spec.
+    """Return the description of the encoder named by `spec`, or None if the encoder must be loaded to find out.
 
-    Reads nothing but the profile, or tiny's weights; a missing file raises InvalidValue, whatever the spec.
+    Only a profile or the bundled weights are read.
+
+    Raises:
+        InvalidValue: If the spec is malformed or refers to a missing file.
     """
     parsed = Spec.parse(spec)
     if parsed.kind is Kind.PROFILE:

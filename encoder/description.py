@@ -1,4 +1,4 @@
-"""An encoder's identity, and the shape of its features."""
+"""Encoder descriptions and fingerprints."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ from .images.preprocessing import Preprocessing
 
 @dataclass(frozen=True, slots=True)
 class Description:
-    """What is known of an encoder without an image: its identity, and the (tokens, dim) of every feature."""
+    """An encoder's identity and the shape (tokens, dim) of the features it produces."""
 
     identity: EncoderIdentity
     shape: tuple[int, int]
 
 
 def fingerprint_of(files: Iterable[tuple[str, bytes]], preprocessing: Preprocessing, shape: tuple[int, int]) -> bytes:
-    """One SHA-256 of all that decides an encoder's features: its files (name, SHA-256), preprocessing, output shape."""
+    """Return a SHA-256 digest of everything that determines an encoder's features.
+
+    `files` contains the name and SHA-256 digest of each model file, and `shape` is the output shape.
+    """
     digest = sha256(b"edgecache encoder\0")
     for name, file_digest in files:
         digest.update(b"%s\0%s" % (name.encode(), file_digest))

@@ -1,4 +1,4 @@
-"""Loads the encoder that a SPEC names. Runs in the worker process, since its imports are slow."""
+"""Loads an encoder from its spec. Nodes do this in the worker process because the imports are slow."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from .spec import Kind, Spec
 
 
 class Encoder(Protocol):
-    """Turns images into features. The factory of `module:python.path:factory` must return one of these.
+    """Computes features from image files. A `module:python.path:factory` factory must return this interface.
 
-    The same bytes give the same features whatever else is in their batch: they are stored under the image's digest.
+    Features are cached under the image's digest, so they must not depend on the other images in the batch.
     """
 
     @property
@@ -28,14 +28,17 @@ class Encoder(Protocol):
 
     @property
     def shape(self) -> tuple[int, int]:
-        """(tokens, dim) of every feature."""
+        """The shape (tokens, dim) of each image's features."""
 
     def encode_batch(self, images: Sequence[bytes]) -> list[NDArray[np.float32] | ImageError]:
-        """For each image file its features, float32 (tokens, dim), or the error of that image."""
+        """Return float32 features (tokens, dim) for each image file, or an `ImageError` in place of a bad image."""
 
 
 def load(text: str, threads: int = 1) -> Encoder:
-    """Load the encoder that a SPEC names, with `threads` threads to compute. InvalidValue if no retry can help."""
+    """Load the encoder named by the spec `text`, using `threads` inference threads.
+
+    Raises `InvalidValue` for permanent failures, which a retry cannot fix.
+    """
     spec = Spec.parse(text)
     match spec.kind:
         case Kind.TINY:
@@ -63,9 +66,10 @@ def load(text: str, threads: int = 1) -> Encoder:
 
 
 def _made_by(source: str) -> Encoder:
+    """Import and call `python.path:factory`. Raises `InvalidValue` unless the factory returns an `Encoder`."""
     path, _, factory = source.partition(":")
-    if (here := str(Path.cwd())) not in sys.path:
-        sys.path.append(here)  # last, so that the modules there hide no others
+    if (cwd := str(Path.cwd())) not in sys.path:
+        sys.path.append(cwd)  # Append, so that local files cannot shadow installed modules.
     try:
         make = getattr(import_module(path), factory)
     except (ImportError, AttributeError) as error:
@@ -73,7 +77,7 @@ def _made_by(source: str) -> Encoder:
     if not callable(make):
         raise InvalidValue(f"module:{source} is {type(make).__name__}, expected something to call without arguments")
     encoder: Encoder = make()
-    lacking = [name for name in ("identity", "shape", "encode_batch") if not hasattr(encoder, name)]
-    if lacking:
-        raise InvalidValue(f"module:{source} makes {type(encoder).__name__} without {', '.join(lacking)}")
+    missing = [name for name in ("identity", "shape", "encode_batch") if not hasattr(encoder, name)]
+    if missing:
+        raise InvalidValue(f"module:{source} makes {type(encoder).__name__} without {', '.join(missing)}")
     return encoder

@@ -1,4 +1,4 @@
-"""Reads a SPEC, and describes its encoder before it is loaded, with neither torch nor Pillow."""
+"""Parses encoder specs, the values of `--encoder`. This module imports neither torch nor Pillow."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .images.preprocessing import Preprocessing
 TINY = "edgecache/tiny"
 EXPECTED = f"{TINY}, hf:ID-or-directory, vit:FILE, onnx:FILE, PROFILE.toml or module:python.path:factory"
 PROJECTED = "?output=projected"
-"""Behind a model's id: its pictures and texts come in one space."""
+"""Suffix of a model ID that selects the joint image-text embedding space."""
 PROFILE_SUFFIX = ".toml"
 TINY_VERSION = "1"
 TINY_WEIGHTS = Path(__file__).parent / "models" / "tiny.safetensors"
@@ -27,7 +27,7 @@ TINY_PREPROCESSING = Preprocessing(
 
 
 class Kind(StrEnum):
-    """Where an encoder comes from: the part of a SPEC before the colon, or its suffix."""
+    """The source of an encoder, determined by the spec's prefix or file extension."""
 
     TINY = TINY
     HUGGINGFACE = "hf"
@@ -39,7 +39,10 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Spec:
-    """A parsed SPEC. `source` is a model's id, directory or file, or `python.path:factory`; empty for tiny."""
+    """A parsed encoder spec.
+
+    `source` is a model ID, a path or `python.path:factory`. It is empty for the bundled encoder.
+    """
 
     kind: Kind
     source: str = ""
@@ -47,7 +50,7 @@ class Spec:
 
     @classmethod
     def parse(cls, text: str) -> Spec:
-        """Parse a `text` such as EXPECTED lists, or raise InvalidValue."""
+        """Parse a spec. Raises `InvalidValue` unless `text` has one of the forms in `SPEC_SYNTAX`."""
         if text == TINY:
             return cls(Kind.TINY)
         if text.lower().endswith(PROFILE_SUFFIX) and text.isprintable():
@@ -66,7 +69,7 @@ class Spec:
 
 
 def _meant(text: str) -> str:
-    """The end of a message about a SPEC without its kind: a file, or a model's name or address on the hub."""
+    """Return a "did you mean" hint for a typo or a bare path, model ID or Hub URL, or "" if none applies."""
     if near := nearest(text, [TINY]):
         return near
     name = text.removeprefix("https://huggingface.co/")
@@ -77,6 +80,6 @@ def _meant(text: str) -> str:
 
 
 def tiny_description(weights: bytes) -> Description:
-    """Describe `edgecache/tiny` with these weights: the content of a safetensors file."""
+    """Return the description of `edgecache/tiny`, given the contents of its safetensors file."""
     fingerprint = fingerprint_of([("tiny.safetensors", sha256(weights).digest())], TINY_PREPROCESSING, TINY_SHAPE)
     return Description(EncoderIdentity(TINY, TINY_VERSION, fingerprint), TINY_SHAPE)

@@ -1,4 +1,4 @@
-"""Entry point of `python -m edgecache.encoder.train_tiny`; the program is `workbench/train_tiny.py`."""
+"""Entry point of `python -m edgecache.encoder.train_tiny`, implemented in `workbench/train_tiny.py`."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""Gated blocks: for each picture, a gate before every block decides whether to run it.
+"""Dynamic block skipping: a learned gate before each block decides, per image, whether to run it.
 
-A gate is one product with the mean token. In training it is fully open or shut, and its gradient is that of the
-probability behind it (the straight-through estimator; Bengio et al., "Estimating or Propagating Gradients", 2013), with
-a price on every open gate, as in Veit and Belongie, "Convolutional Networks with Adaptive Inference Graphs" (2018),
-section 3. The model's weights stay as they are: only the gates learn, and their aim is to keep the plain model's
-features, so that training takes no labels. A shut block costs nothing but the gate.
+A gate is a linear function of the mean token. During training it is binary in the forward pass and takes the gradient
+of its probability (the straight-through estimator; Bengio et al., "Estimating or Propagating Gradients", 2013). Open
+gates are penalized, as in Veit and Belongie, "Convolutional Networks with Adaptive Inference Graphs" (2018), section 3.
+The model is frozen and the gates learn to preserve its features, so training needs no labels. A skipped block costs
+only its gate.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from torch import Tensor, nn
 from ..models.vit import VisionTransformer
 
 OPEN = 0.5
-_START_LOGIT = 2.0  # gates begin open: training finds those to shut
+_START_LOGIT = 2.0  # Gates start open, and training decides which to close.
 _RATE = 0.05
 _BATCH = 16
 
 
 class GatedVit(nn.Module):
-    """A model with a gate before every block but the first. New gates change nothing."""
+    """A ViT with a gate before every block except the first. Untrained gates leave the output unchanged."""
 
     def __init__(self, model: VisionTransformer) -> None:
         super().__init__()
@@ -35,7 +35,7 @@ class GatedVit(nn.Module):
             nn.init.zeros_(gate.weight)
             nn.init.constant_(gate.bias, _START_LOGIT)
         self.ran = [0] * model.shape.depth
-        """How many pictures each block ran for, outside of training."""
+        """The number of images each block has processed during inference."""
         self.images = 0
 
     def forward(self, pixels: Tensor) -> Tensor:
@@ -57,39 +57,42 @@ class GatedVit(nn.Module):
         return normed
 
     def gated(self, pixels: Tensor) -> tuple[Tensor, Tensor]:
-        """Features, and the mean share of open gates: both with gradients for the gates."""
+        """Return the features and the fraction of open gates, both differentiable with respect to the gates."""
         tokens, opened = self.model.embed(pixels), []
         for index, block in enumerate(self.model.blocks):
             if index == 0:
                 tokens = block(tokens)
                 continue
-            likely = self.probability(index, tokens)
-            gate = (likely > OPEN).float() + likely - likely.detach()
+            probability = self.probability(index, tokens)
+            gate = (probability > OPEN).float() + probability - probability.detach()
             opened.append(gate.mean())
             tokens = tokens + gate[:, None, None] * (block(tokens) - tokens)
         return self.model.norm(tokens), torch.stack(opened).mean()
 
     def probability(self, index: int, tokens: Tensor) -> Tensor:
-        """How likely block `index` is worth running for each picture, (batch,)."""
+        """Return the probability (batch,) that block `index` should run for each image."""
         logits: Tensor = self.gates[index - 1](F.normalize(tokens.mean(dim=1), dim=-1))
         return logits.sigmoid()[:, 0]
 
     @property
     def activation_rate(self) -> float:
-        """The share of blocks that ran, over all pictures so far."""
+        """The fraction of blocks executed, averaged over all images so far."""
         return sum(self.ran) / (self.images * len(self.ran)) if self.images else 1.0
 
     def static_skips(self, rare: float = 0.05) -> tuple[int, ...]:
-        """Blocks that ran for at most this share of pictures: `skip` of Shortcuts, for runtimes that cannot branch."""
+        """Return the blocks that ran for at most the fraction `rate_max` of the images.
+
+        Pass the result as `Shortcuts.skip` for runtimes that cannot branch.
+        """
         return tuple(index for index, ran in enumerate(self.ran) if self.images and ran <= rare * self.images)
 
 
 def train_gates(
     gated: GatedVit, pixels: Tensor, wanted: Tensor, *, price: float, steps: int, generator: torch.Generator
 ) -> list[float]:
-    """Train the gates to keep the `wanted` features of `pixels` with few blocks; return the loss of every step.
+    """Train the gates to reproduce the `target` features with few blocks, and return the loss at each step.
 
-    `price` is the cost of having all gates open, in the unit of 1 - cosine.
+    `penalty` is the loss added when all gates are open, in units of cosine distance.
     """
     gated.train()
     gated.model.eval()
@@ -97,8 +100,8 @@ def train_gates(
     losses = []
     for _ in range(steps):
         chosen = torch.randint(len(pixels), (min(_BATCH, len(pixels)),), generator=generator)
-        made, opened = gated.gated(pixels[chosen])
-        loss = (1 - F.cosine_similarity(made.flatten(1), wanted[chosen].flatten(1))).mean() + price * opened
+        features, opened = gated.gated(pixels[chosen])
+        loss = (1 - F.cosine_similarity(features.flatten(1), wanted[chosen].flatten(1))).mean() + price * opened
         optimizer.zero_grad()
         torch.autograd.backward(loss, inputs=list(gated.gates.parameters()))
         optimizer.step()
@@ -108,8 +111,8 @@ def train_gates(
 
 
 def agreeing_blocks(agreement: Sequence[float], threshold: float = 0.98) -> tuple[int, ...]:
-    """Blocks that hardly change their tokens, according to `layer_agreement`: `skip` of Shortcuts.
+    """Return the blocks whose input-output similarity exceeds `threshold`, for use as `Shortcuts.skip`.
 
-    The first block is always run.
+    `similarities` comes from `measure_block_similarity`. The first block is never included.
     """
     return tuple(block for block, cosine in enumerate(agreement) if block and cosine > threshold)

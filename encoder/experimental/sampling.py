@@ -1,13 +1,12 @@
-"""Adaptive sampling: large patches where a picture is plain, small ones where it is busy, a given number in all.
+"""Mixed-resolution tokenization: spends a fixed token budget on large patches in flat areas and small ones elsewhere.
 
-A quadtree over the grid starts with the largest patches, and splits the one with the most detail in four until there
-are enough (Ronen et al., "Vision Transformers with Mixed-Resolution Tokenization", 2023, section 3). The entropy of a
-patch's grey levels, or the strength of its edges, measures its detail. A patch of any size is scaled to the size that
-the model knows (4 × 4 to 32 × 32 pixels become 16 × 16 in a ViT/16), and gets the position that the model's own grid,
-interpolated, has there. At the end every cell of the model's grid takes the token that covers it, or the mean of those
-within it: the features keep their shape.
+A quadtree starts from the largest patches and splits the most detailed one until the budget is reached (Ronen et al.,
+"Vision Transformers with Mixed-Resolution Tokenization", 2023, section 3). Detail is measured by grayscale entropy or
+edge strength. Each patch is resized to the model's patch size (4 × 4 to 32 × 32 pixels become 16 × 16 in a ViT/16) and
+receives an interpolated position embedding. To preserve the output shape, each cell of the original grid takes the
+token that covers it, or the mean of the tokens inside it.
 
-Nothing is trained: a model that has never seen patches of several sizes errs more than one that has.
+No training is involved, so the error is higher than for a model trained on mixed patch sizes.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ from ..models.vit import VisionTransformer
 
 Array = NDArray[np.float32]
 Score = Callable[[Array], float]
-"""Measures the detail in a patch's grey levels (rows, columns)."""
+"""Scores the amount of detail in a grayscale patch (rows, columns)."""
 
 _BINS = 16
-_RANGE = 3.0  # standard deviations: the unit that prepared pixels are in
+_RANGE = 3.0  # In standard deviations, the unit of normalized pixels.
 
 
 class Patch(NamedTuple):
-    """A square of the picture, in units of the finest level's patches."""
+    """A square image region, measured in units of the smallest patch."""
 
     row: int
     column: int
@@ -42,14 +41,14 @@ class Patch(NamedTuple):
 
 
 def entropy(grey: Array) -> float:
-    """Bits of the grey levels, times the pixels: of two patches with equal bits, the larger has more detail."""
+    """Return the grayscale entropy in bits times the pixel count, so that larger patches score higher."""
     counts, _ = np.histogram(grey.clip(-_RANGE, _RANGE), _BINS, (-_RANGE, _RANGE))
-    shares = counts[counts > 0] / grey.size
-    return float(-(shares * np.log2(shares)).sum()) * grey.size
+    fractions = counts[counts > 0] / grey.size
+    return float(-(fractions * np.log2(fractions)).sum()) * grey.size
 
 
 def edges(grey: Array) -> float:
-    """The length of the gradient, summed over the pixels."""
+    """Return the gradient magnitude summed over all pixels."""
     down, across = np.diff(grey, axis=0)[:, :-1], np.diff(grey, axis=1)[:-1]
     return float(np.sqrt(down**2 + across**2).sum())
 
@@ -58,11 +57,12 @@ SCORES: dict[str, Score] = {"entropy": entropy, "edges": edges}
 
 
 def quadtree(grey: Array, units: int, count: int, coarsest: int, score: Score) -> list[Patch]:
-    """Split the square `grey` of `units` × `units` finest patches into patches, and return them row by row.
+    """Split a square grayscale image into at most `count` patches and return them in row-major order.
 
-    There are as many as fit into `count` when each split adds three; their sides are powers of 2 up to `coarsest`.
+    The image is `units` smallest patches wide. Each split adds three patches, and patch sides are powers of two up to
+    `coarsest`.
     """
-    pixels = len(grey) // units  # along one side of a finest patch
+    pixels = len(grey) // units  # The side of the smallest patch.
 
     def entry(patch: Patch) -> tuple[float, Patch]:
         top, left, side = (pixels * number for number in patch)
@@ -86,9 +86,9 @@ def quadtree(grey: Array, units: int, count: int, coarsest: int, score: Score) -
 
 
 class Sampled(nn.Module):
-    """A model that sees `count` patches of several sizes. Maps pixels (batch, 3, side, side) to the full grid's tokens.
+    """Runs a ViT on `count` mixed-size patches, mapping pixels (batch, 3, side, side) to a full grid of tokens.
 
-    Patches go from the model's own with its side halved `finer` times to its own doubled `coarser` times.
+    Patch sizes range from the model's own size halved `finer` times to that size doubled `coarser` times.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class Sampled(nn.Module):
         self.model, self.count, self.score = model, count, SCORES[score]
         self.finer = finer
         self.units = shape.grid_side << finer
-        """Finest patches along one side of the picture."""
+        """The image side, in units of the smallest patch."""
         self.coarsest = 1 << max(0, coarser + finer)
         if finer < 0 or coarser < 0 or self.units % self.coarsest or shape.image_side % self.units:
             raise InvalidValue(
@@ -112,8 +112,7 @@ class Sampled(nn.Module):
 
     def forward(self, pixels: Tensor) -> Tensor:
         chosen = [
-            quadtree(picture, self.units, self.count, self.coarsest, self.score)
-            for picture in pixels.mean(dim=1).numpy()
+            quadtree(image, self.units, self.count, self.coarsest, self.score) for image in pixels.mean(dim=1).numpy()
         ]
         extra = self.model.shape.extra_tokens
         tokens = self.embed(pixels, chosen)
@@ -124,10 +123,10 @@ class Sampled(nn.Module):
         return torch.cat([normed[:, :extra], cells @ normed[:, extra:]], dim=1)
 
     def embed(self, pixels: Tensor, chosen: list[list[Patch]]) -> Tensor:
-        """The first block's input: extra tokens, then one for each patch, (batch, tokens, dim)."""
+        """Return the first block's input (batch, tokens, dim): the extra tokens, then one token per chosen patch."""
         model = self.model
         grids, side = {}, 1
-        while side <= self.coarsest:  # each level's whole grid: together they have 4/3 of the finest one's cells
+        while side <= self.coarsest:  # Embed every level in full, which costs only 4/3 of the finest level.
             rows = self.units // side
             scaled = F.interpolate(pixels, (rows * model.shape.patch_side,) * 2, mode="bilinear", antialias=True)
             grids[side] = model.stem(scaled) + model.position_at(rows, rows)
@@ -145,14 +144,14 @@ class Sampled(nn.Module):
         return tokens
 
     def _covering(self, patches: list[Patch]) -> Tensor:
-        """For each cell of the model's grid the shares of the patches that cover it, (cells, patches)."""
+        """Return a matrix (cells, patches) with the fraction of each grid cell that each patch covers."""
         grid = self.model.shape.grid_side
-        shares = torch.zeros(grid, grid, len(patches))
+        fractions = torch.zeros(grid, grid, len(patches))
         for number, (row, column, side) in enumerate(patches):
-            if side >> self.finer:  # a cell or more
+            if side >> self.finer:  # The patch covers at least one cell.
                 cells = side >> self.finer
                 top, left = row >> self.finer, column >> self.finer
-                shares[top : top + cells, left : left + cells, number] = 1.0
+                fractions[top : top + cells, left : left + cells, number] = 1.0
             else:
-                shares[row >> self.finer, column >> self.finer, number] = (side / (1 << self.finer)) ** 2
-        return shares.flatten(0, 1)
+                fractions[row >> self.finer, column >> self.finer, number] = (side / (1 << self.finer)) ** 2
+        return fractions.flatten(0, 1)

@@ -1,4 +1,4 @@
-"""Mixed precision: finds the blocks that lose little in INT8, and those that should stay in float."""
+"""Quantization sensitivity analysis: finds the blocks that tolerate INT8 and those that should stay in float."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from ..models.vit import VisionTransformer
 
 @torch.inference_mode()
 def sensitivities(model: VisionTransformer, pixels: Tensor) -> list[float]:
-    """For each block, 1 - the mean cosine to the plain features when only its weights and inputs are in INT8."""
-    plain = model(pixels).flatten(1)
-    lost = []
+    """Return, for each block, the mean cosine distance from the baseline when only that block is quantized to INT8."""
+    baseline = model(pixels).flatten(1)
+    losses = []
     for index in range(len(model.blocks)):
-        made = rounded(model, {index})(pixels).flatten(1)
-        lost.append(1 - float(torch.nn.functional.cosine_similarity(made, plain).mean()))
-    return lost
+        features = rounded(model, {index})(pixels).flatten(1)
+        losses.append(1 - float(torch.nn.functional.cosine_similarity(features, baseline).mean()))
+    return losses
 
 
 def rounded(model: VisionTransformer, blocks: Collection[int]) -> VisionTransformer:
-    """A copy that rounds the linear layers of these blocks as INT8 would: with its fidelity, not its speed."""
+    """Return a copy that simulates INT8 in the linear layers of `blocks`. It has INT8's accuracy but not its speed."""
     copied = deepcopy(model)
     for index in blocks:
         for module in list(copied.blocks[index].modules()):
@@ -34,7 +34,10 @@ def rounded(model: VisionTransformer, blocks: Collection[int]) -> VisionTransfor
 
 
 def kept_in_float(lost: list[float], budget: float) -> list[int]:
-    """Blocks to leave in float, the worst first, so that the losses of the others add up to at most `budget`."""
+    """Return the sorted indexes of the blocks to keep in float.
+
+    The most sensitive blocks are selected until the remaining `losses` sum to at most `budget`.
+    """
     kept: list[int] = []
     for block in sorted(range(len(lost)), key=lambda block: -lost[block]):
         if sum(lost) - sum(lost[done] for done in kept) <= budget:
@@ -44,7 +47,7 @@ def kept_in_float(lost: list[float], budget: float) -> list[int]:
 
 
 class RoundedLinear(nn.Module):
-    """A linear layer as INT8 would compute it: weights rounded per channel, inputs per tensor, products in float."""
+    """A linear layer that rounds weights per channel and inputs per tensor to INT8, but multiplies in float."""
 
     def __init__(self, layer: nn.Linear) -> None:
         super().__init__()

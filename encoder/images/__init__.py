@@ -1,1 +1,1 @@
-"""Decodes image files, and prepares their pictures as a model's input."""
+"""Image decoding and preprocessing."""

@@ -1,4 +1,4 @@
-"""Converts a decoded picture of any mode to RGB, as a viewer would show it on a white page."""
+"""Converts a decoded image of any mode to RGB, as a viewer would show it on a white background."""
 
 from __future__ import annotations
 
@@ -12,43 +12,43 @@ from .levels import grey_of
 if TYPE_CHECKING:
     from PIL.ImageFile import ImageFile
 
-# Transparent pixels become white: most pictures with alpha are made for white pages, and black would drown dark
-# drawings. Models never see alpha, so some colour has to be chosen, the same on every node.
+# Models take no alpha channel, so every node must composite over the same color. Most transparent images are designed
+# for white pages, and black would hide dark drawings.
 BEHIND_ALPHA = (255, 255, 255)
 
-# Modes whose colours are already multiplied by their alpha. Pillow converts these to RGBA in two steps only.
+# Pillow can convert premultiplied-alpha modes to RGBA only by way of their straight-alpha equivalents.
 _MULTIPLIED = {"La": "LA", "RGBa": "RGBA"}
 
 
 def rgb_of(picture: ImageFile) -> Image.Image:
-    """Convert a loaded picture to RGB. Colour profiles are ignored: pixels are read as if the file had none."""
+    """Convert a loaded image to RGB, ignoring any embedded color profile."""
     if picture.mode == "RGB" and not picture.has_transparency_data:
         return picture
-    if picture.mode[0] in "IF":  # numbers: 16 or 32 bits, or float
+    if picture.mode[0] in "IF":  # 16-bit, 32-bit or floating-point samples.
         return grey_of(picture).convert("RGB")
     if picture.has_transparency_data:
         return _on_white(picture)
     if picture.mode == "LAB":
         return _from_lab(picture)
-    return picture.convert("RGB")  # black and white, grey, palette, CMYK, YCbCr
+    return picture.convert("RGB")  # Bilevel, grayscale, palette, CMYK or YCbCr.
 
 
 def _on_white(picture: ImageFile) -> Image.Image:
-    plain = picture.convert(_MULTIPLIED[picture.mode]) if picture.mode in _MULTIPLIED else picture
-    seen = plain if plain.mode == "RGBA" else plain.convert("RGBA")
-    if plain.mode.endswith("A") and seen.getchannel("A").getextrema() == (0, 0):
-        # Every pixel is transparent: a program filled four channels and set three, as many do that write BMP. So the
-        # alpha is ignored, unless no colour is set either: that is an empty page, except in a BMP, where it is a dark
-        # picture.
-        colours = seen.convert("RGB")
-        if picture.format == "BMP" or colours.getbbox() is not None:
-            return colours
-    page = Image.new("RGB", seen.size, BEHIND_ALPHA)
-    page.paste(seen, mask=seen)
-    return page
+    straight = picture.convert(_MULTIPLIED[picture.mode]) if picture.mode in _MULTIPLIED else picture
+    rgba = straight if straight.mode == "RGBA" else straight.convert("RGBA")
+    if straight.mode.endswith("A") and rgba.getchannel("A").getextrema() == (0, 0):
+        # A fully transparent image usually comes from a writer that left alpha unset, which is common for BMP, so
+        # ignore alpha. If the colors are all zero too, treat the image as blank, except that a BMP is treated as black.
+        colors = rgba.convert("RGB")
+        if picture.format == "BMP" or colors.getbbox() is not None:
+            return colors
+    background = Image.new("RGB", rgba.size, BEHIND_ALPHA)
+    background.paste(rgba, mask=rgba)
+    return background
 
 
 def _from_lab(picture: Image.Image) -> Image.Image:
+    """Convert a CIELAB image to sRGB. Raises `UnsupportedImage` if Pillow lacks color management."""
     try:
         from PIL import ImageCms
 
@@ -58,5 +58,5 @@ def _from_lab(picture: Image.Image) -> Image.Image:
         raise UnsupportedImage(
             "an image with L*a*b* colours, which this device's Pillow was built without: save it as RGB"
         ) from None
-    assert rgb is not None  # None is for inPlace
+    assert rgb is not None  # Pillow returns None only for in-place conversion.
     return rgb

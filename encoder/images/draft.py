@@ -1,4 +1,4 @@
-"""How large a picture may be, and how far libjpeg reduces a JPEG while it decodes it."""
+"""Image size limits and reduced-size JPEG decoding (Pillow's draft mode)."""
 
 from __future__ import annotations
 
@@ -10,37 +10,41 @@ from ...protocol.errors import ImageTooLarge
 if TYPE_CHECKING:
     from PIL.ImageFile import ImageFile
 
-# 64 megapixels pass nearly every camera's photograph and take 256 MB as RGB, which a small device can just afford once.
+# 64 megapixels covers nearly every camera and takes 256 MB as RGB. A small device can hold one such image.
 PIXELS_MAX = 64_000_000
-# The largest phones' sensors have 16,384 × 12,288. A JPEG of that size is decoded to at most a quarter of its pixels.
+# The size of the largest phone sensors. Such a JPEG is decoded to at most a quarter of its pixels.
 JPEG_PIXELS_MAX = 16_384 * 12_288
 
-# libjpeg may decode a JPEG at an eighth, a quarter or half of its size, as long as that is still three times what the
-# model needs: the usual filter then does the rest of the scaling, and on six photographs no pixel of the result
-# differed by more than 4 of 255 levels. A JPEG of 12 megapixels takes 11 ms instead of 70. Up to PIXELS_MAX this
-# happens only where the scale divides both sides, as with cameras' pictures: the features in existing caches were made
-# that way.
+# libjpeg may decode at 1/8, 1/4 or 1/2 scale if the result is at least three times the model's input size. The normal
+# resampling filter does the rest. On six photographs, no resulting pixel differed by more than 4 of 255 levels, and a
+# 12-megapixel JPEG takes 11 ms instead of 70. Up to PIXELS_MAX, the scale must divide both sides, as it does for camera
+# images, because the features in existing caches were computed that way.
 DRAFT_MARGIN = 3
 _SCALES = (8, 4, 2)
 _JPEG = ("JPEG", "MPO")
 
 _SCAN = 0xDA
 _ALONE = frozenset({0x00, 0x01, *range(0xD0, 0xDA)})
-_FRAMES = frozenset(range(0xC0, 0xD0)) - {0xC4, 0xC8, 0xCC}  # those three are no frames
+_FRAMES = frozenset(range(0xC0, 0xD0)) - {0xC4, 0xC8, 0xCC}  # These three are not start-of-frame markers.
 _PROGRESSIVE_FRAMES = frozenset({0xC2, 0xC6, 0xCA, 0xCE})
 
-# In a progressive JPEG each scan describes a part of all pixels, so libjpeg keeps every coefficient until the last
-# scan, two bytes each, however small the picture that it makes. The limit is what a progressive JPEG of PIXELS_MAX
-# takes together with its pixels; 200 megapixels with halved colours, as nearly all JPEGs have them, take 600 MB.
+# Each scan of a progressive JPEG refines every pixel, so libjpeg buffers all coefficients (two bytes each) regardless
+# of the output size. The limit equals the coefficients plus the pixels of a progressive JPEG of PIXELS_MAX. With the
+# chroma subsampling that nearly all JPEGs use, 200 megapixels need 600 MB.
 COEFFICIENTS_BYTES_MAX = 10 * PIXELS_MAX
 
 
 def drafted(picture: ImageFile, data: bytes, side_min: int | None) -> tuple[float, float] | None:
-    """Prepare `picture`, opened from `data`, to load no larger than needed; ImageTooLarge if it exceeds a limit.
+    """Check the size of `image`, opened from `data`, and configure a JPEG to decode at the smallest usable scale.
 
-    A JPEG of more than PIXELS_MAX is always reduced. With `side_min` a smaller one is too, but no side becomes shorter
-    than DRAFT_MARGIN × `side_min`. If the reduced picture ends within a pixel, the result is the width and height that
-    it really fills: the rest of the last column and row is padding.
+    A JPEG above `PIXELS_MAX` is always reduced. A smaller one is reduced if `side_min` is given and both sides remain
+    at least `DRAFT_MARGIN` × `side_min`.
+
+    Returns:
+        The exact fractional width and height if the reduction pads the last column or row, otherwise None.
+
+    Raises:
+        ImageTooLarge: If the image exceeds the pixel or memory limit.
     """
     width, height = picture.size
     pixels, is_jpeg = width * height, picture.format in _JPEG
@@ -50,36 +54,37 @@ def drafted(picture: ImageFile, data: bytes, side_min: int | None) -> tuple[floa
     if not is_jpeg:
         return None
     is_large = pixels > PIXELS_MAX
-    if is_large and (kept := _coefficients_bytes(data)) > COEFFICIENTS_BYTES_MAX:
+    if is_large and (buffer_bytes := _coefficients_bytes(data)) > COEFFICIENTS_BYTES_MAX:
         raise ImageTooLarge(
-            f"progressive JPEG of {width} × {height} pixels: it takes {kept} bytes to decode, at most "
+            f"progressive JPEG of {width} × {height} pixels: it takes {buffer_bytes} bytes to decode, at most "
             f"{COEFFICIENTS_BYTES_MAX}; jpegtran -copy all makes a baseline JPEG of it, which takes next to none"
         )
     for scale in _SCALES:
         is_enough = side_min is not None and min(width, height) >= scale * DRAFT_MARGIN * side_min
-        is_whole = width % scale == height % scale == 0
-        if (is_enough and (is_whole or is_large)) or (is_large and scale == _SCALES[-1]):
+        is_divisible = width % scale == height % scale == 0
+        if (is_enough and (is_divisible or is_large)) or (is_large and scale == _SCALES[-1]):
             picture.draft(None, (width // scale, height // scale))
-            return None if is_whole else (width / scale, height / scale)
+            return None if is_divisible else (width / scale, height / scale)
     return None
 
 
 def _coefficients_bytes(data: bytes) -> int:
-    """Bytes that libjpeg keeps of a JPEG until its last scan; 0 if the first scan is complete, as in cameras' files."""
-    at, frame, is_progressive = 2, b"", False
-    while at + 4 <= len(data):
-        marker, length = data[at + 1], int.from_bytes(data[at + 2 : at + 4], "big")
-        if data[at] != 0xFF or marker == 0xFF or marker in _ALONE:  # padding, or a mark without a length
-            at += 1
+    """Return the size in bytes of libjpeg's coefficient buffer, or 0 for a single-scan JPEG such as cameras write."""
+    offset, frame, is_progressive = 2, b"", False
+    while offset + 4 <= len(data):
+        marker, length = data[offset + 1], int.from_bytes(data[offset + 2 : offset + 4], "big")
+        if data[offset] != 0xFF or marker == 0xFF or marker in _ALONE:  # Padding or a standalone marker.
+            offset += 1
             continue
         if marker in _FRAMES:
-            frame, is_progressive = data[at + 4 : at + 2 + length], marker in _PROGRESSIVE_FRAMES
+            frame, is_progressive = data[offset + 4 : offset + 2 + length], marker in _PROGRESSIVE_FRAMES
         elif marker == _SCAN:
             break
-        at += 2 + length
-    # A frame has bits, height, width and the number of components; then each one's name, sampling factors and table.
+        offset += 2 + length
+    # A frame header holds the precision, height, width and component count, followed by each component's ID, sampling
+    # factors and quantization table.
     height, width, components = struct.unpack_from(">xHHB", frame)
-    if not is_progressive and data[at + 4] == components:
+    if not is_progressive and data[offset + 4] == components:
         return 0
     sampled = [(sampling >> 4, sampling & 15) for sampling in frame[7::3][:components]]
     widest, highest = max(across for across, _ in sampled), max(down for _, down in sampled)

@@ -1,4 +1,4 @@
-"""Opens an image file: reads its header and allocates no pixel, or raises an error that names its format."""
+"""Identifies and opens image files without allocating their pixels."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF", "HEIC", "AVIF")
 _BY_PILLOW_ALONE = FORMATS[:6]
 
 _NETPBM = ("PBM", "PGM", "PPM", "PBM", "PGM", "PPM", "PAM")
-# Enough to distinguish "we do not read this" from "this is damaged"; Pillow's other decoders never see untrusted bytes.
+# These signatures distinguish unsupported formats from corrupt files without exposing Pillow's other decoders to
+# untrusted input.
 _OTHER_FORMATS = {
     "JPEG XL": (0, b"\xff\x0a"),
     "JPEG XL (container)": (4, b"JXL "),
@@ -57,22 +58,26 @@ _OTHER_FORMATS = {
 
 
 def opened(data: bytes, pixels_max: int) -> ImageFile:
-    """Open the picture in an image file, or the first of several, without loading its pixels.
+    """Open the first image in a file without loading its pixels.
 
-    Raises UnsupportedImage for a format that edgecache, or this device, does not read; UndecodableImage if the format
-    is unknown; ImageTooLarge if a tile has more than `pixels_max`; and for a damaged header whatever its decoder
-    raises.
+    A corrupt header may also cause any exception from the underlying decoder.
+
+    Raises:
+        UnsupportedImage: If edgecache or this installation does not support the format.
+        UndecodableImage: If the format is not recognized.
+        ImageTooLarge: If a tile has more than `pixels_max` pixels.
     """
-    if (picture := opened_heif(data)) is not None:
-        return picture
+    if (image := opened_heif(data)) is not None:
+        return image
     try:
-        picture = Image.open(io.BytesIO(data), formats=_BY_PILLOW_ALONE)
+        image = Image.open(io.BytesIO(data), formats=_BY_PILLOW_ALONE)
     except UnidentifiedImageError:
         raise _unidentified(data) from None
-    return readied(picture, pixels_max) if isinstance(picture, TiffImageFile) else picture
+    return readied(image, pixels_max) if isinstance(image, TiffImageFile) else image
 
 
 def _unidentified(data: bytes) -> UnsupportedImage | UndecodableImage:
+    """Return the error for a file that Pillow could not identify, naming its format if possible."""
     if (reason := why_not_read(data)) is not None:
         return UnsupportedImage(f"image of {len(data)} bytes: {reason}")
     for name, (start, magic) in _OTHER_FORMATS.items():

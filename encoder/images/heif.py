@@ -1,4 +1,4 @@
-"""Opens HEIC and AVIF files: pictures in the boxes of a video file, as phones make them."""
+"""Opens HEIC and AVIF files, which store images in ISO base media file format boxes."""
 
 from __future__ import annotations
 
@@ -12,9 +12,8 @@ from ...protocol.errors import UndecodableImage, UnsupportedImage
 if TYPE_CHECKING:
     from PIL.ImageFile import ImageFile
 
-# The first box names brands: the readers that can use the file. Some files have general names, some those of another
-# format. So the content decides: a box that describes pictures, and in it how they are compressed. The brands count
-# only for files without such a box, whose pictures follow each other like a film's.
+# The brands in the `ftyp` box are unreliable: some are generic and some name the wrong format. The codec in the `meta`
+# box therefore selects the decoder. Brands are used only for image sequences that lack such a box.
 _AVIF_BRANDS = (b"avif", b"avis")
 _HEIC_BRANDS = (b"heic", b"heix", b"heim", b"heis", b"hevc", b"hevx", b"hevm", b"hevs", b"mif1", b"msf1")
 _PICTURES, _AV1 = b"pict", b"av01"
@@ -22,10 +21,13 @@ _HANDLER_BYTES_MAX = 64
 
 
 def opened_heif(data: bytes) -> ImageFile | None:
-    """Open the picture in a HEIC or AVIF file without loading it; None for any other file, videos included.
+    """Open a HEIC or AVIF image without loading it. Return None for any other file, including videos.
 
-    Raises UnsupportedImage if this device lacks the library, UndecodableImage for a file that was cut off, and whatever
-    the decoders raise for a damaged header.
+    A corrupt header may also cause any exception from the underlying decoder.
+
+    Raises:
+        UnsupportedImage: If the decoder is not installed.
+        UndecodableImage: If the file is truncated.
     """
     if data[4:8] != b"ftyp":
         return None
@@ -54,13 +56,14 @@ def _heic(data: bytes) -> ImageFile:
     try:
         from pillow_heif import HeifImageFile
 
-        picture: ImageFile = HeifImageFile(io.BytesIO(data))
+        image: ImageFile = HeifImageFile(io.BytesIO(data))
     except ImportError:
         raise UnsupportedImage(_missing("HEIC", "pillow-heif", data)) from None
-    return picture
+    return image
 
 
 def _missing(name: str, what: str, data: bytes) -> str:
+    """Return the error message for an image in format `name` whose decoder `package` is not installed."""
     return (
         f"image of {len(data)} bytes is {name}, and this node lacks {what}: pip install 'edgecache[pictures]' "
         "there, in the environment that runs it, or send a JPEG"
@@ -68,7 +71,7 @@ def _missing(name: str, what: str, data: bytes) -> str:
 
 
 def _named(data: bytes, brand: bytes) -> bytes:
-    """The file with `brand` as its first name; unchanged if it is that already, and among the other names too."""
+    """Return the file with `brand` as both its major brand and a compatible brand, rewriting `ftyp` if necessary."""
     end = int.from_bytes(data[:4], "big")
     if data[8:12] == brand and brand in data[16:end]:
         return data
@@ -76,9 +79,9 @@ def _named(data: bytes, brand: bytes) -> bytes:
 
 
 def _boxes(data: bytes) -> dict[bytes, bytes]:
-    """Map the kinds of box in the file to their bytes, which are left out for all but the one that describes pictures.
+    """Return the top-level boxes by type. Only `meta` keeps its contents; the others map to empty bytes.
 
-    Raises UndecodableImage for a file that was cut off: libheif would show what is there, and green for the rest.
+    Raises `UndecodableImage` for a truncated file, because libheif would silently fill the missing area with green.
     """
     found: dict[bytes, bytes] = {}
     start = 0
@@ -90,7 +93,7 @@ def _boxes(data: bytes) -> dict[bytes, bytes]:
         if end > len(data) and kind in (b"meta", b"mdat"):
             raise UndecodableImage(f"image of {len(data)} bytes is cut off: it should have {end} at least")
         found.setdefault(kind, data[start:end] if kind == b"meta" else b"")
-        if end < start + 8:  # no box: cameras append data of their own to the last one
+        if end < start + 8:  # Not a box. Cameras append proprietary data after the last one.
             break
         start = end
     return found

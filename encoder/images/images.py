@@ -1,4 +1,4 @@
-"""Decodes an image file's bytes to an upright RGB picture, within limits that hold before a pixel is allocated."""
+"""Decodes image files to upright RGB images, enforcing size limits before any pixels are allocated."""
 
 from __future__ import annotations
 
@@ -16,44 +16,50 @@ from .orientation import upright
 
 __all__ = ["PIXELS_MAX", "decoded"]
 
-# Pillow's own limit is higher, but Pillow checks it first and names a number that is not ours.
+# Pillow's limit is higher than ours but is checked first, so its error would report the wrong limit.
 Image.MAX_IMAGE_PIXELS = None
 
 
 def decoded(data: bytes, side_min: int | None = None) -> Image.Image:
-    """Decode the picture in an image file, or the first of several: RGB, upright, alpha over white (docs/pictures.md).
+    """Decode the first image in a file to upright RGB, compositing any transparency over white.
 
-    With `side_min`, a JPEG may be decoded at a reduced size, but with no side shorter than DRAFT_MARGIN × `side_min`.
-    Raises UnsupportedImage for another format, UndecodableImage for a damaged file, and ImageTooLarge above PIXELS_MAX;
-    a JPEG may have more pixels, and is then always reduced.
+    If `side_min` is given, a JPEG may be decoded at a reduced size whose sides are at least `DRAFT_MARGIN` ×
+    `side_min`. See docs/pictures.md.
+
+    Raises:
+        UnsupportedImage: If the format is not supported.
+        UndecodableImage: If the file is corrupt.
+        ImageTooLarge: If the image exceeds `PIXELS_MAX`. JPEGs have a higher limit and are reduced instead.
     """
     try:
         return _decoded(data, side_min)
     except UndecodableImage:
-        if (plain := without_notes(data)) is not None:
+        if (stripped := without_notes(data)) is not None:
             with suppress(ImageError):
-                return _decoded(plain, side_min)
+                return _decoded(stripped, side_min)
         raise
 
 
 def _decoded(data: bytes, side_min: int | None) -> Image.Image:
+    """Decode `data` without attempting to repair it, translating decoder exceptions to `ImageError`."""
     try:
-        picture = opened(data, PIXELS_MAX)  # reads the header, allocates nothing
-        filled = drafted(picture, data, side_min)
-        picture.load()
-        rgb = rgb_of(picture)
-        if filled is not None:
-            rgb = rgb.resize((int(filled[0]), int(filled[1])), Resampling.BICUBIC, box=(0, 0, *filled))
-        return upright(picture, rgb)
-    except (ImageError, MemoryError):  # a device that is short of memory is not the image's fault
+        image = opened(data, PIXELS_MAX)  # Reads only the header.
+        exact_size = drafted(image, data, side_min)
+        image.load()
+        rgb = rgb_of(image)
+        if exact_size is not None:
+            rgb = rgb.resize((int(exact_size[0]), int(exact_size[1])), Resampling.BICUBIC, box=(0, 0, *exact_size))
+        return upright(image, rgb)
+    except (ImageError, MemoryError):  # Running out of memory does not mean that the image is invalid.
         raise
-    except Exception as error:  # decoders raise anything for a damaged file, from AssertionError to TypeError
-        if isinstance(error, ValueError) and "text chunk" in str(error).replace("_", " ").lower():  # Pillow has no type
+    except Exception as error:  # Decoders raise anything from AssertionError to TypeError for a corrupt file.
+        # Pillow has no dedicated exception type for oversized text chunks.
+        if isinstance(error, ValueError) and "text chunk" in str(error).replace("_", " ").lower():
             raise ImageTooLarge(
                 f"image of {len(data)} bytes: its text unpacks to more than "
                 f"{PngImagePlugin.MAX_TEXT_CHUNK} bytes a piece or {PngImagePlugin.MAX_TEXT_MEMORY} in all"
             ) from error
         reason = str(error)
-        if reason.startswith("decoder error"):  # libtiff gives no more than a number
+        if reason.startswith("decoder error"):  # libtiff reports only an error code.
             reason = "it is damaged, or a TIFF compressed in a way that is not known here (LZW is)"
         raise UndecodableImage(f"image of {len(data)} bytes cannot be decoded: {reason}") from error

@@ -1,4 +1,4 @@
-"""Removes the metadata that keeps a decoder from reading the picture in an image file."""
+"""Strips metadata that prevents a decoder from reading an otherwise valid image."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ _EXIF_CHUNK = b"eXIf"
 
 
 def without_notes(data: bytes) -> bytes | None:
-    """The PNG or AVIF file `data` without anything but the picture and its orientation; None for any other file."""
+    """Return a PNG or AVIF file without its metadata, preserving the orientation. Return None for other formats."""
     if data.startswith(_PNG):
         return _png(data)
     if data[4:8] == b"ftyp" and (items := data.find(b"mdat")) > 0:
-        # Decoders skip an item of an unknown kind. The picture's orientation is stored elsewhere.
+        # Decoders skip items of unknown type. AVIF stores the orientation outside the EXIF item.
         return data[:items].replace(b"Exif", b"skip") + data[items:]
     return None
 
 
 def _png(data: bytes) -> bytes:
-    """The picture's chunks, and its EXIF data with a correct checksum.
+    """Return the PNG with only its image chunks and its EXIF chunk, whose checksum is recomputed.
 
-    A wrong checksum in metadata is no reason to refuse a picture: libpng, and so every browser, skips such metadata.
+    A bad metadata checksum should not reject the image: libpng, and therefore every browser, skips such chunks.
     """
     kept, start = [_PNG], len(_PNG)
     while start + 12 <= len(data):

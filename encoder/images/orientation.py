@@ -1,4 +1,4 @@
-"""Turns a picture upright, however odd the metadata that its camera wrote."""
+"""Applies EXIF orientation, tolerating malformed metadata."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ if TYPE_CHECKING:
 
 
 def upright(picture: Image, rgb: Image) -> Image:
-    """Turn `rgb`, which was made from `picture`, the way that the orientation in `picture` says."""
+    """Return `rgb` rotated or flipped according to the EXIF orientation of its source, `image`."""
     if picture.format in AUTO_ORIENTED_FORMATS:
         return rgb
     try:
         orientation = picture.getexif().get(ORIENTATION_TAG)
-    except Exception:  # another tag is broken
+    except Exception:  # An unrelated tag is malformed.
         orientation = None
     if orientation is None:
         orientation = read_orientation(picture.info.get("exif"))

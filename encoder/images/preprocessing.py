@@ -1,4 +1,4 @@
-"""Turns upright RGB pictures into a model's input: one scaled, cropped, normalised float array per picture."""
+"""Resizes, crops and normalizes upright RGB images to produce model inputs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from PIL.Image import Image
 
 _NORMED = ("image_mean", "image_std")
-# Steps of some image processors of transformers that `prepared` does not do.
+# Options of transformers image processors that `preprocess_image` does not implement.
 _UNREAD = (
     "do_color_quantize",
     "do_flip_channel_order",
@@ -25,59 +25,61 @@ _UNREAD = (
     "keep_aspect_ratio",
     "rescale_offset",
 )
-_UNREAD_KINDS = ("Levit", "Perceiver", "PoolFormer")  # these scale and crop by rules that their configuration omits
-# For these, one number as size means a square, even before a crop; for others the shorter side (default_to_square).
+# These processors resize and crop by rules that are not in their configuration.
+_UNREAD_KINDS = ("Levit", "Perceiver", "PoolFormer")
+# For these processors a scalar size means a square, even before a crop (default_to_square). For others it means the
+# shorter side.
 _SQUARE = ("DeiT", "ViT", "Beit")
-# ResNet's, RegNet's and ConvNeXt's scales the shorter side to size / crop_pct and cuts a square of that size out of the
-# middle; from this size on it squeezes the whole picture.
+# The processor for ResNet, RegNet and ConvNeXt resizes the shorter side to size / crop_pct and takes a square center
+# crop. At this size and above, it resizes the whole image without cropping.
 _BY_SHARE, _SQUEEZED_FROM = "ConvNext", 384
-_SIDE_MAX = 8192  # beyond any model there is: a configuration must not make a device allocate until it dies
-_RESAMPLES = range(6)  # Pillow's
-BICUBIC = 3  # Pillow's number for it, which is also the one in a Hugging Face preprocessor configuration
+_SIDE_MAX = 8192  # Larger than any real model. Prevents a configuration from exhausting memory.
+_RESAMPLES = range(6)  # Pillow's resampling filters.
+BICUBIC = 3  # Pillow and Hugging Face preprocessor configurations use the same value.
 
 
 @dataclass(frozen=True, slots=True)
 class Preprocessing:
-    """How pixels become a model's input. Two models that differ here make different features of one picture."""
+    """The resize, crop and normalization parameters of a model. Changing any of them changes the features."""
 
     height: int
     width: int
     mean: tuple[float, float, float]
     std: tuple[float, float, float]
     shorter_side: int | tuple[int, int] | None = None
-    """Scale the shorter side to this, or height and width to these, and cut the middle out.
+    """The size before the center crop: either the shorter side or (height, width).
 
-    None squeezes the whole picture into the frame.
+    None resizes the whole image to the input size, ignoring its aspect ratio.
     """
     resample: int = BICUBIC
     scale: float = 1 / 255
 
     @property
     def side_min(self) -> int:
-        """No side of a picture needs more pixels than this."""
+        """The shortest image side that is sufficient to avoid upscaling."""
         if isinstance(self.shorter_side, tuple):
             return max(self.shorter_side)
         return self.shorter_side or max(self.height, self.width)
 
     def describe(self) -> str:
-        """One line of text that changes whenever the result may: part of an encoder's fingerprint."""
+        """Return a one-line serialization for the encoder's fingerprint. It changes whenever the output could."""
         return msgspec.json.encode({"decoding": DECODING_REVISION, **asdict(self)}).decode()
 
 
-# Raise it with every change to this file, or to images.py and the modules behind it, that changes a model's input for
-# some picture that was read correctly before: features made before and after must not answer for each other.
+# Increment this whenever a change to decoding or preprocessing alters the model input for an image that was decoded
+# correctly before. Otherwise, old and new features would share cache keys.
 DECODING_REVISION = 1
 
 
 def preprocessing_of(config: dict[str, Any]) -> Preprocessing:
-    """Read a Hugging Face image processor's configuration; InvalidValue if it leaves something open."""
+    """Parse a Hugging Face image processor configuration. Raises `InvalidValue` if it is incomplete or unsupported."""
     missing = [name for name in ("size", "resample", *_NORMED) if name not in config]
     if not config.get("do_normalize", True):
         missing = [name for name in missing if name not in _NORMED]
     if missing:
         raise InvalidValue(f"its image processor does not say {', '.join(missing)}")
-    if unread := [name for name in _UNREAD if config.get(name)]:
-        raise InvalidValue(f"its image processor has {', '.join(unread)}, which edgecache does not do")
+    if unsupported := [name for name in _UNREAD if config.get(name)]:
+        raise InvalidValue(f"its image processor has {', '.join(unsupported)}, which edgecache does not do")
     height, width, shorter_side = _frame_of(config)
     if config.get("do_pad") and (pad := _sides(config.get("pad_size"), "height")) not in ({}, _frame(height, width)):
         raise InvalidValue(f"its image processor pads to {pad}, which edgecache does not do")
@@ -96,6 +98,7 @@ def preprocessing_of(config: dict[str, Any]) -> Preprocessing:
 
 
 def _of_colours(config: dict[str, Any], name: str) -> tuple[float, float, float]:
+    """Return `config[name]` as one number per RGB channel, broadcasting a scalar."""
     value = config[name]
     if isinstance(value, int | float):
         return (value, value, value)
@@ -106,7 +109,7 @@ def _of_colours(config: dict[str, Any], name: str) -> tuple[float, float, float]
 
 
 def _frame_of(config: dict[str, Any]) -> tuple[int, int, int | tuple[int, int] | None]:
-    """Height, width and shorter side, as in Preprocessing."""
+    """Return the `height`, `width` and `shorter_side` fields of `Preprocessing` for a processor configuration."""
     if not config.get("do_resize", True):
         raise InvalidValue(
             "its image processor leaves pictures at the size that they have (do_resize: false), expected a height and "
@@ -116,16 +119,16 @@ def _frame_of(config: dict[str, Any]) -> tuple[int, int, int | tuple[int, int] |
     kind = str(config.get("image_processor_type") or config.get("feature_extractor_type"))
     if kind.startswith(_UNREAD_KINDS):
         raise InvalidValue(f"it has a {kind}, whose way of cropping edgecache does not know")
-    is_by_share = kind.startswith(_BY_SHARE)
-    is_square = kind.startswith(_SQUARE) if crop is not None else not is_by_share
+    uses_crop_pct = kind.startswith(_BY_SHARE)
+    is_square = kind.startswith(_SQUARE) if crop is not None else not uses_crop_pct
     size = _sides(config.get("size"), "height" if is_square else "shortest_edge")
-    if wrong := [side for side in [*size.values(), *(crop or {}).values()] if side not in range(1, _SIDE_MAX + 1)]:
-        raise InvalidValue(f"its image processor has a side of {wrong[0]!a} pixels, expected 1 to {_SIDE_MAX}")
-    if is_by_share and set(size) == {"shortest_edge"}:
-        side, share = size["shortest_edge"], config.get("crop_pct", 224 / 256)
-        if not isinstance(share, int | float) or not 0 < share <= 1:
-            raise InvalidValue(f"its image processor has crop_pct {share!a}, expected more than 0 and at most 1")
-        return side, side, int(side / share) if side < _SQUEEZED_FROM else None
+    if invalid := [side for side in [*size.values(), *(crop or {}).values()] if side not in range(1, _SIDE_MAX + 1)]:
+        raise InvalidValue(f"its image processor has a side of {invalid[0]!a} pixels, expected 1 to {_SIDE_MAX}")
+    if uses_crop_pct and set(size) == {"shortest_edge"}:
+        side, crop_pct = size["shortest_edge"], config.get("crop_pct", 224 / 256)
+        if not isinstance(crop_pct, int | float) or not 0 < crop_pct <= 1:
+            raise InvalidValue(f"its image processor has crop_pct {crop_pct!a}, expected more than 0 and at most 1")
+        return side, side, int(side / crop_pct) if side < _SQUEEZED_FROM else None
     if crop is None and set(size) == {"height", "width"}:
         return size["height"], size["width"], None
     if crop is not None and set(size) == {"shortest_edge"} and max(crop.values()) <= size["shortest_edge"]:
@@ -139,7 +142,10 @@ def _frame_of(config: dict[str, Any]) -> tuple[int, int, int | tuple[int, int] |
 
 
 def _sides(value: Any, of_one: str) -> dict[str, int]:
-    """Map the names of the sides to pixels. Older configurations have one number, whose meaning `of_one` gives."""
+    """Convert a size setting to a dictionary of pixel counts.
+
+    Older configurations use a single number, which is stored under `scalar_key`. The key "height" implies a square.
+    """
     if isinstance(value, int):
         return _frame(value, value) if of_one == "height" else {of_one: value}
     if isinstance(value, list | tuple) and len(value) == 2:
@@ -152,9 +158,9 @@ def _frame(height: int, width: int) -> dict[str, int]:
 
 
 def prepared(picture: Image, how: Preprocessing) -> NDArray[np.float32]:
-    """The model's input for an RGB picture: float32 (3, height, width)."""
-    # Scaling and cropping are one step: a picture of 1 × 64,000,000 pixels, scaled whole until its shorter side is
-    # 32, would have 65 billion.
+    """Resize, crop and normalize an RGB image, returning float32 (3, height, width)."""
+    # Resize and crop in one step. Resizing a 1 × 64,000,000 image to a shorter side of 32 first would produce 65
+    # billion pixels.
     scaled = picture.resize((how.width, how.height), how.resample, box=_seen(picture.width, picture.height, how))
     pixels = np.asarray(scaled, dtype=np.float32)  # (height, width, 3)
     normed = (pixels * np.float32(how.scale) - np.array(how.mean, np.float32)) / np.array(how.std, np.float32)
@@ -162,10 +168,10 @@ def prepared(picture: Image, how: Preprocessing) -> NDArray[np.float32]:
 
 
 def _seen(width: int, height: int, how: Preprocessing) -> tuple[float, float, float, float]:
-    """The part of a picture that the model sees: left, top, right, bottom, in the picture's own pixels."""
+    """Return the center crop as (left, top, right, bottom) in source pixel coordinates."""
     if how.shorter_side is None:
         return (0, 0, width, height)
-    # The longer side is rounded down and the crop starts on a whole pixel, as if the picture were scaled first.
+    # Round the longer side down and start on a whole pixel, to match resizing first and then cropping.
     if isinstance(how.shorter_side, tuple):
         scaled_height, scaled_width = how.shorter_side
     else:

@@ -1,4 +1,4 @@
-"""Checks a TIFF file before it is decoded: the format allows far more than pictures to look at."""
+"""Validates TIFF files before decoding, because the format can hold much more than viewable images."""
 
 from __future__ import annotations
 
@@ -19,30 +19,32 @@ DNG_VERSION = 50706
 
 WHITE_IS_ZERO = 0
 UNSIGNED = 1
-_SIZES = frozenset({279, 325})  # of strips or tiles: every picture has one of these tags
+_SIZES = frozenset({279, 325})  # StripByteCounts and TileByteCounts. Every image has one of them.
 _IS_SMALL_COPY = 1
 _ARE_APART = 2
 _KINDS = {UNSIGNED: "integer", 2: "signed integer", 3: "float", 5: "complex integer", 6: "complex"}
 _RAW = "a camera's raw file (DNG, NEF, ARW …): send the JPEG that the camera or its program makes of it"
 
-# libtiff returns numbers in this machine's byte order, and Pillow 13 swaps those of big-endian files once more.
+# libtiff returns samples in native byte order, but Pillow 13 swaps them again for big-endian files.
 _NATIVE = {"I;16BS": "I;16NS", "I;32BS": "I;32NS", "F;32BF": "F;32NF"}
 
 
 def readied(picture: TiffImagePlugin.TiffImageFile, pixels_max: int) -> TiffImagePlugin.TiffImageFile:
-    """Return the opened `picture`, changed where needed so that it loads correctly.
+    """Validate an opened TIFF, correct its byte order settings in place and return it.
 
-    Raises UnsupportedImage if it would load as something else, and ImageTooLarge for tiles of more than `pixels_max`.
+    Raises:
+        UnsupportedImage: If Pillow would decode the file incorrectly.
+        ImageTooLarge: If a tile has more than `pixels_max` pixels.
     """
     tags = picture.tag_v2
-    # The first page of most raw files is a small copy, which would pass for the photograph.
-    is_small_copy = bool(tags.get(SUBFILE, 0) & _IS_SMALL_COPY) and bool(tags.next or MORE_PAGES in tags)
-    if is_small_copy or DNG_VERSION in tags:
+    # The first page of most raw files is a thumbnail, which would be mistaken for the photograph.
+    is_thumbnail = bool(tags.get(SUBFILE, 0) & _IS_SMALL_COPY) and bool(tags.next or MORE_PAGES in tags)
+    if is_thumbnail or DNG_VERSION in tags:
         raise UnsupportedImage(_RAW)
-    is_plain = tags.get(COMPRESSION, 1) == 1  # Pillow reads these itself, libtiff the others
-    if is_plain and picture.mode == "YCbCr" and tags.get(SUBSAMPLING, (1, 1)) != (1, 1):
+    is_uncompressed = tags.get(COMPRESSION, 1) == 1  # Pillow uses libtiff only for compressed files.
+    if is_uncompressed and picture.mode == "YCbCr" and tags.get(SUBSAMPLING, (1, 1)) != (1, 1):
         raise UnsupportedImage("an uncompressed TIFF with fewer pixels of colour than of grey: save it as RGB")
-    if is_plain and tags.get(PLANES) == _ARE_APART and max(tags[BITS]) > 8:
+    if is_uncompressed and tags.get(PLANES) == _ARE_APART and max(tags[BITS]) > 8:
         raise UnsupportedImage("an uncompressed TIFF with 16 bits a channel in separate planes: save them interleaved")
     if (tile := tags.get(TILE_WIDTH, 0) * tags.get(TILE_HEIGHT, 0)) > pixels_max:
         raise ImageTooLarge(f"a TIFF with tiles of {tile} pixels, at most {pixels_max}")
@@ -56,12 +58,12 @@ def readied(picture: TiffImagePlugin.TiffImageFile, pixels_max: int) -> TiffImag
 
 
 def tags_of(picture: Image) -> Mapping[int, Any]:
-    """The tags of the page that `picture` came from; empty if the file is no TIFF."""
+    """Return the tags of the image's current TIFF page, or an empty mapping for other formats."""
     return picture.tag_v2 if isinstance(picture, TiffImagePlugin.TiffImageFile) else {}
 
 
 def why_not_read(data: bytes) -> str | None:
-    """Describe what Pillow cannot read in the TIFF file `data`; None for any other file, and for a damaged one."""
+    """Return the reason that Pillow cannot read a TIFF file, or None if `data` is corrupt or not a TIFF."""
     if not data.startswith(tuple(TiffImagePlugin.PREFIXES)):
         return None
     try:
@@ -71,9 +73,9 @@ def why_not_read(data: bytes) -> str | None:
         tags.load(file)
         bits, channels = max(tags.get(BITS, (1,))), tags.get(CHANNELS, 1)
         kind = _KINDS.get(tags.get(SAMPLE_FORMAT, (UNSIGNED,))[0], "unknown")
-    except Exception:  # Pillow could not read it either
+    except Exception:  # The tag directory is corrupt.
         return None
-    if not _SIZES & tags.keys():  # the file ends before its description does
+    if not _SIZES & tags.keys():  # The tag directory is truncated.
         return None
     if DNG_VERSION in tags:
         return _RAW

@@ -1,1 +1,1 @@
-"""Models that turn pictures into features."""
+"""Vision models and their loaders."""

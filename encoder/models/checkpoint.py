@@ -1,7 +1,7 @@
-"""Loads a Hugging Face directory's safetensors into our own `VisionTransformer`: every tensor, or an error.
+"""Loads a Hugging Face safetensors checkpoint into `VisionTransformer`.
 
-A table for each model family maps transformers' names of tensors to ours. Nothing is guessed: a tensor of the vision
-tower that the model has no place for is as wrong as a missing one, since both mean that the architecture is another.
+A table for each model family maps transformers' tensor names to ours. Loading is strict: both unexpected and missing
+vision tower tensors are errors, because either indicates a different architecture.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ...protocol.errors import InvalidValue
 from .torch_encoder import refuse_broken_weights
 from .vit import ACTIVATIONS, SWIGLU, VisionTransformer, VitShape
 
-# transformers' name of a block's tensor -> ours. `q`, `k` and `v` are three tensors there and one here.
+# Maps transformers' tensor names within a block to ours. `q`, `k` and `v` are later fused into one tensor.
 _VIT_BLOCK = {
     "layernorm_before": "attention_norm",
     "attention.attention.query": "q",
@@ -67,10 +67,10 @@ _CLIP_REST = {
     "embeddings.patch_embedding": "stem",
     "embeddings.class_embedding": "class_token",
     "embeddings.position_embedding.weight": "positions",
-    "pre_layrnorm": "first_norm",  # transformers' own spelling
+    "pre_layrnorm": "first_norm",  # The misspelling comes from transformers.
     "post_layernorm": "norm",
 }
-# Tensors that `last_hidden_state` does not need: classifiers, poolers, the text tower, what only training uses.
+# Tensors that do not affect `last_hidden_state`: classifiers, poolers, the text tower and training-only weights.
 _ELSEWHERE = re.compile(
     r"classifier|cls_classifier|distillation_classifier|pooler\.|head\.|decoder\.|embeddings\.(mask_token|position_ids)"
     r"|text_model\.|text_projection|visual_projection|logit_(scale|bias)"
@@ -88,7 +88,7 @@ _FAMILIES: dict[str, tuple[dict[str, str], dict[str, str]]] = {
     "siglip": (_CLIP_BLOCK, _CLIP_REST),
     "siglip_vision_model": (_CLIP_BLOCK, _CLIP_REST),
 }
-# A field that config.json leaves out has the default of transformers' configuration class; a test compares them.
+# These mirror the defaults of transformers' configuration classes. A test keeps them in sync.
 _USUAL: dict[str, Any] = {
     "hidden_size": 768,
     "image_size": 224,
@@ -113,24 +113,25 @@ DEFAULTS: dict[str, dict[str, Any]] = {
     "siglip": _USUAL | _SIGLIP,
     "siglip_vision_model": _USUAL | _SIGLIP,
 }
-"""By family, each field that we read, with its value if a config.json leaves it out."""
+"""The default value of each supported config.json field, by model family."""
 _ACTIVATIONS = {
     "gelu": "gelu",
     "quick_gelu": "quick_gelu",
     "gelu_pytorch_tanh": "gelu_tanh",
     "gelu_new": "gelu_tanh",
 }
-_NAMED_MAX = 5  # tensors in one message
+_NAMED_MAX = 5  # Tensor names listed in one error message.
 _WHOLE = "model.safetensors"
-_INDEX = "model.safetensors.index.json"  # which tensor is in which of several files
-# Beyond any model there is: a config.json must not make a device allocate until it dies.
+_INDEX = "model.safetensors.index.json"  # Maps tensor names to shards.
+# Larger than any real model. Prevents a config.json from exhausting memory.
 _SIZES_MAX = {"hidden_size": 16_384, "image_size": 8192, "patch_size": 8192, "num_hidden_layers": 512}
 
 
 def load(directory: Path) -> VisionTransformer:
-    """Load the vision tower saved in `directory`, in float32, ready to run.
+    """Load the vision tower saved in `directory` as a float32 model in evaluation mode.
 
-    Its features are transformers' `last_hidden_state`, class token included. InvalidValue names what does not fit.
+    The model outputs transformers' `last_hidden_state`, including the class token. Raises `InvalidValue` if the
+    checkpoint is unreadable, unsupported or inconsistent with its configuration.
     """
     try:
         config = config_in(directory)
@@ -142,7 +143,7 @@ def load(directory: Path) -> VisionTransformer:
         raise InvalidValue(f"{directory.name}: {type(error).__name__}: {error}") from error
     try:
         weights = _renamed(tensors, family, shape)
-    except RuntimeError as error:  # from torch, for tensors that do not fit together
+    except RuntimeError as error:  # torch raises this for incompatible shapes.
         raise InvalidValue(f"tensors of shapes that no {family} has: {error}") from error
     model = VisionTransformer(shape)
     _fill(model, weights)
@@ -151,7 +152,7 @@ def load(directory: Path) -> VisionTransformer:
 
 
 def config_in(directory: Path) -> dict[str, Any]:
-    """What `config.json` says of the model in `directory`; InvalidValue if it cannot be read."""
+    """Return the parsed `config.json` in `directory`. Raises `InvalidValue` if it cannot be read."""
     try:
         return msgspec.json.decode((directory / "config.json").read_bytes(), type=dict[str, Any])
     except (OSError, msgspec.MsgspecError) as error:
@@ -159,8 +160,8 @@ def config_in(directory: Path) -> dict[str, Any]:
 
 
 def family_of(config: Mapping[str, Any]) -> str:
-    """Which of our families a `config.json` describes; InvalidValue if none."""
-    family = str(config.get("model_type", config.get("architecture")))  # the latter is timm's name for it
+    """Return the model family of a `config.json`, such as "clip". Raises `InvalidValue` if it is unsupported."""
+    family = str(config.get("model_type", config.get("architecture")))  # timm uses "architecture".
     if family not in _FAMILIES:
         raise InvalidValue(
             f"a model of type {family!a}, expected one of {', '.join(_FAMILIES)}: "
@@ -170,14 +171,14 @@ def family_of(config: Mapping[str, Any]) -> str:
 
 
 def shape_of(config: Mapping[str, Any]) -> VitShape:
-    """Read the model that a `config.json` describes; InvalidValue if it is none of these transformers."""
+    """Return the architecture described by a `config.json`. Raises `InvalidValue` if it is invalid or unsupported."""
     family = family_of(config)
     vision = DEFAULTS[family] | _vision_of(config)
     is_clip, is_siglip, is_dino = (family.startswith(name) for name in ("clip", "siglip", "dinov2"))
     dim, side, patch, depth = (vision[name] for name in _SIZES_MAX)
-    for name, most in _SIZES_MAX.items():
-        if not isinstance(vision[name], int) or not 1 <= vision[name] <= most:
-            raise InvalidValue(f"{name} {vision[name]!r}, expected one number from 1 to {most}")
+    for name, maximum in _SIZES_MAX.items():
+        if not isinstance(vision[name], int) or not 1 <= vision[name] <= maximum:
+            raise InvalidValue(f"{name} {vision[name]!r}, expected one number from 1 to {maximum}")
     heads = int(vision["num_attention_heads"])
     if heads < 1 or dim % heads or side < patch:
         raise InvalidValue(f"dim {dim} with {heads} heads, side {side} with patches of {patch}: they do not fit")
@@ -217,25 +218,26 @@ def shape_of(config: Mapping[str, Any]) -> VitShape:
 
 
 def _vision_of(config: Mapping[str, Any]) -> dict[str, Any]:
-    """The part of a config.json that describes the vision tower, which may be the whole model or one part of it."""
-    older = config.get("vision_config_dict")  # CLIP's configurations of 2022 have it beside the other, or alone
-    if "vision_config" not in config and older is None:
+    """Return the vision tower's section of a `config.json`, or all of it for a vision-only model."""
+    # CLIP configurations from 2022 have this key, with or without `vision_config`.
+    legacy = config.get("vision_config_dict")
+    if "vision_config" not in config and legacy is None:
         return dict(config)
     vision = dict(config.get("vision_config") or {})
-    if older is None:
+    if legacy is None:
         return vision
     defaults = DEFAULTS[config["model_type"]]
-    whole: dict[str, Any] = defaults | older
-    if differing := [name for name in defaults if vision.get(name, whole[name]) != whole[name]]:
+    merged: dict[str, Any] = defaults | legacy
+    if differing := [name for name in defaults if vision.get(name, merged[name]) != merged[name]]:
         raise InvalidValue(f"vision_config and vision_config_dict differ in {_list(differing)}: remove the wrong one")
-    return whole | vision
+    return merged | vision
 
 
 def weight_files(directory: Path) -> list[Path]:
-    """The safetensors files in `directory` that decide the model's features, sorted by name.
+    """Return the safetensors files that determine the model's features, sorted by name.
 
-    Those are all files but copies beside the model's own that another library reads: LAION's CLIPs have their weights a
-    second time, under OpenCLIP's names.
+    Copies intended for other libraries are excluded. For example, LAION's CLIP models ship their weights a second time
+    under OpenCLIP's tensor names.
     """
     files = sorted(directory.glob("*.safetensors"))
     own = {_WHOLE} if (directory / _WHOLE).exists() else set(_shards(directory).values())
@@ -246,31 +248,33 @@ def weight_files(directory: Path) -> list[Path]:
 
 
 def missing_files(directory: Path) -> list[str]:
-    """The files that hold weights of the vision tower, according to the model's index, and are not in `directory`."""
+    """Return the vision tower shards that the checkpoint's index lists but `directory` lacks."""
     if (directory / _WHOLE).exists():
         return []
     shards = {name: file for name, file in _shards(directory).items() if not (directory / file).exists()}
-    if shards:  # somebody may have merged them into another file
-        there = {name for path in directory.glob("*.safetensors") for name in _names_in(path)}
-        shards = {name: file for name, file in shards.items() if name not in there}
+    if shards:  # The shards may have been merged into another file.
+        present = {name for path in directory.glob("*.safetensors") for name in _names_in(path)}
+        shards = {name: file for name, file in shards.items() if name not in present}
     return sorted({file for name, file in shards.items() if not _ELSEWHERE.match(_short(name))})
 
 
 def _shards(directory: Path) -> dict[str, str]:
-    """Map each tensor's name to its file, if the model has an index of several files; otherwise empty."""
+    """Return the mapping from tensor name to shard file, or an empty one if there is no readable index."""
     try:
         index = msgspec.json.decode((directory / _INDEX).read_bytes(), type=dict[str, Any])
         return msgspec.convert(index["weight_map"], dict[str, str])
-    except (OSError, msgspec.MsgspecError, LookupError):  # the files are read without it; a missing tensor is reported
+    # Loading works without the index and reports any missing tensor.
+    except (OSError, msgspec.MsgspecError, LookupError):
         return {}
 
 
 def _is_adapter(path: Path) -> bool:
-    """Whether the file holds changes to the model (PEFT): without them the features would be others."""
+    """Return whether the file is a PEFT adapter. Ignoring an adapter would produce the wrong features."""
     return path.name.startswith("adapter_")
 
 
 def _names_are_known(path: Path, family: str) -> bool:
+    """Return whether every tensor in the file has a name that transformers uses for `family`."""
     names = map(_short, _names_in(path))
     return all(_ELSEWHERE.match(name) or _place_of(name, family) for name in names)
 
@@ -284,14 +288,14 @@ def _names_in(path: Path) -> list[str]:
 
 
 def _short(name: str) -> str:
-    """A tensor's name without the prefix of the model that its tower is a part of."""
+    """Remove the parent model's prefix, such as `vision_model.`, from a tensor name."""
     for prefix in _PREFIXES:
         name = name.removeprefix(prefix)
     return name
 
 
 def _tensors(files: Iterable[Path]) -> dict[str, Tensor]:
-    """Every tensor of the vision tower, by its name without the prefix of the model that it is a part of."""
+    """Read the vision tower's tensors as float32, keyed by their unprefixed names."""
     tensors: dict[str, Tensor] = {}
     for path in files:
         with safe_open(path, framework="pt") as file:
@@ -302,17 +306,17 @@ def _tensors(files: Iterable[Path]) -> dict[str, Tensor]:
 
 
 def _renamed(tensors: Mapping[str, Tensor], family: str, shape: VitShape) -> dict[str, Tensor]:
-    """Their tensors under our names, with `q`, `k` and `v` packed into one, and positions split by kind of token."""
+    """Convert transformers' tensors to a `VisionTransformer` state dict. Raises `InvalidValue` for unknown names."""
     named: dict[str, Tensor] = {}
     unknown: list[str] = []
     for name, tensor in tensors.items():
-        if (place := _place_of(name, family)) is None:
+        if (key := _place_of(name, family)) is None:
             unknown.append(name)
         else:
-            named[place] = tensor
+            named[key] = tensor
     if unknown:
         raise InvalidValue(f"tensors that no {family} has: {_list(unknown)}")
-    if family.startswith("clip"):  # checked like the rest, then dropped: its last hidden state comes before this norm
+    if family.startswith("clip"):  # CLIP's last hidden state precedes the final norm, so drop that norm.
         for part in ("weight", "bias"):
             named.pop(f"norm.{part}", None)
     _pack_attention(named, shape.depth)
@@ -321,7 +325,7 @@ def _renamed(tensors: Mapping[str, Tensor], family: str, shape: VitShape) -> dic
 
 
 def _place_of(name: str, family: str) -> str | None:
-    """Our name for their tensor; None if no model of the family has it."""
+    """Return our name for a transformers tensor, or None if `family` has no such tensor."""
     block_names, rest_names = _FAMILIES[family]
     if (layer := _LAYER.fullmatch(name)) is None:
         return _ours(name, rest_names)
@@ -330,6 +334,7 @@ def _place_of(name: str, family: str) -> str | None:
 
 
 def _ours(name: str, names: Mapping[str, str]) -> str | None:
+    """Translate `name` through the table `names`, preserving a weight or bias suffix. Return None if it is absent."""
     if name in names:
         return names[name]
     module, _, part = name.rpartition(".")
@@ -337,6 +342,7 @@ def _ours(name: str, names: Mapping[str, str]) -> str | None:
 
 
 def _pack_attention(named: dict[str, Tensor], depth: int) -> None:
+    """Fuse each block's query, key and value tensors into one, in place."""
     for index in range(depth):
         for part in ("weight", "bias"):
             names = [f"blocks.{index}.{which}.{part}" for which in "qkv"]
@@ -346,11 +352,12 @@ def _pack_attention(named: dict[str, Tensor], depth: int) -> None:
 
 
 def _unpack_positions(named: dict[str, Tensor], shape: VitShape) -> None:
+    """Reshape the learned tokens and split the position embeddings into class and grid parts, in place."""
     if "registers" in named:
         named["registers"] = named["registers"].reshape(1, -1, shape.dim)
-    learnt = [named.pop(name).reshape(1, 1, -1) for name in ("class_token", "distillation_token") if name in named]
-    if learnt:
-        named["class_tokens"] = torch.cat(learnt, dim=1)
+    learned = [named.pop(name).reshape(1, 1, -1) for name in ("class_token", "distillation_token") if name in named]
+    if learned:
+        named["class_tokens"] = torch.cat(learned, dim=1)
     if "positions" in named:
         positions = named.pop("positions").reshape(1, -1, shape.dim)  # (1, class tokens + grid, dim)
         if positions.shape[1] != shape.class_tokens + shape.grid_side**2:
@@ -365,6 +372,7 @@ def _unpack_positions(named: dict[str, Tensor], shape: VitShape) -> None:
 
 
 def _fill(model: VisionTransformer, weights: Mapping[str, Tensor]) -> None:
+    """Load `weights` into `model`. Raises `InvalidValue` if a tensor is missing, unexpected or of the wrong shape."""
     own = model.state_dict()
     missing, extra = sorted(own.keys() - weights.keys()), sorted(weights.keys() - own.keys())
     if missing:
@@ -378,5 +386,6 @@ def _fill(model: VisionTransformer, weights: Mapping[str, Tensor]) -> None:
 
 
 def _list(names: list[str]) -> str:
+    """Join the first few names for an error message, followed by a count of the rest."""
     more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
     return ", ".join(names[:_NAMED_MAX]) + more

@@ -1,8 +1,7 @@
-"""`hf:ID-or-directory`: the vision tower of a Hugging Face model: CLIP, SigLIP, DINOv2, DeiT or ViT.
+"""Loads `hf:ID-or-directory` specs: the vision tower of a CLIP, SigLIP, DINOv2, DeiT or ViT model.
 
-transformers reads the image processor's configuration, with its many defaults. Weights and model are our own
-(`encoder/models/checkpoint.py`, `encoder/models/vit.py`), so that everything that makes a tower faster works on these
-too.
+transformers resolves the image processor's configuration and its many defaults. The weights are loaded into our own
+model (`checkpoint.py`, `vit.py`), so that every optimization applies to these towers too.
 """
 
 from __future__ import annotations
@@ -37,12 +36,11 @@ from . import checkpoint
 from .projected import TOKENIZER, TOKENIZER_CONFIG, ProjectedEncoder, Projector
 from .torch_encoder import TorchEncoder
 
-# All files that a tower needs. Weights in other formats (.bin, .pt) are pickles, which run code when they are read:
-# edgecache neither downloads nor opens them. Nor does it run a model's own Python (trust_remote_code): transformers
-# would ask for permission on standard input, where the node's frames arrive.
+# Other weight formats (.bin, .pt) are pickles, which can execute code, so they are never downloaded or opened. Remote
+# code (trust_remote_code) is disabled too: transformers would prompt on standard input, which carries the node's
+# frames.
 _FILES = ["*.json", "*.safetensors"]
-# Files among these that belong to other libraries: parts of pipelines, exports, and LAION's second copy of the weights
-# under OpenCLIP's names (10 GB for the largest).
+# Skip pipeline components, exports and LAION's duplicate OpenCLIP weights (10 GB for the largest model).
 _FILES_OF_OTHERS = ["*/*", "open_clip_*"]
 _WEIGHTS = "safetensors"
 _CONFIG = "config.json"
@@ -51,10 +49,13 @@ _WEIGHTS_UNREAD = (".bin", ".ckpt", ".gguf", ".h5", ".msgpack", ".npz", ".onnx",
 
 
 def load(source: str) -> TorchEncoder:
-    """Load the vision tower in a directory, or of a model on the hub: ORG/NAME or ORG/NAME@REVISION.
+    """Load a vision tower from a directory or from the Hub (ORG/NAME or ORG/NAME@REVISION).
 
-    Its features are what transformers calls `last_hidden_state`, class token included. InvalidValue if there is nothing
-    usable, EncoderUnavailable if the hub cannot be reached.
+    The features are transformers' `last_hidden_state`, including the class token.
+
+    Raises:
+        InvalidValue: If `source` does not contain a usable model.
+        EncoderUnavailable: If a download is needed and the Hub is unreachable.
     """
     directory, name, version = _found(source)
     tower = checkpoint.load(directory)
@@ -72,7 +73,7 @@ def load(source: str) -> TorchEncoder:
 
 
 def load_projected(source: str) -> ProjectedEncoder:
-    """Load both towers of a CLIP or SigLIP, as `load` finds it: one vector for a picture, and for a text."""
+    """Load a CLIP or SigLIP model that embeds images and text in one space. Sources and errors are as for `load`."""
     directory, name, version = _found(source)
     projector = Projector(directory)
     preprocessing = _preprocessing_in(directory)
@@ -80,8 +81,8 @@ def load_projected(source: str) -> ProjectedEncoder:
         frame, side = f"{preprocessing.width} × {preprocessing.height}", projector.side
         raise InvalidValue(f"its image processor makes pictures of {frame} pixels, and the model sees {side} × {side}")
     shape = projector.picture(np.zeros((1, 3, projector.side, projector.side), np.float32)).shape[1:]
-    more = [path for path in (directory / TOKENIZER, directory / TOKENIZER_CONFIG) if path.exists()]
-    description = _description(directory, name, version, preprocessing, (shape[0], shape[1]), PROJECTED, more)
+    extra_files = [path for path in (directory / TOKENIZER, directory / TOKENIZER_CONFIG) if path.exists()]
+    description = _description(directory, name, version, preprocessing, (shape[0], shape[1]), PROJECTED, extra_files)
     return ProjectedEncoder(description, preprocessing, projector)
 
 
@@ -94,7 +95,10 @@ def _description(
     output: str = "",
     more: Sequence[Path] = (),
 ) -> Description:
-    """The identity of the model in `directory`, with its `output` if that is not the usual one."""
+    """Fingerprint the model in `directory` and return its description.
+
+    `output` is the spec suffix of a non-default output. `extra_files` are hashed along with the weights.
+    """
     paths = sorted([*checkpoint.weight_files(directory), directory / _CONFIG, *more])
     files = [(path.name, _sha256(path)) for path in paths]
     if output:
@@ -107,25 +111,26 @@ def _description(
 
 
 def _preprocessing_in(directory: Path) -> Preprocessing:
-    """Read the configuration of the image processor saved with a model, whatever its class and its file are called."""
+    """Load the model's image processor with transformers and convert its settings. Raises `InvalidValue` on failure."""
     transformers.utils.logging.set_verbosity_error()  # type: ignore[no-untyped-call]
     try:
         processor = transformers.AutoImageProcessor.from_pretrained(directory, trust_remote_code=False)
         return preprocessing_of(processor.to_dict())
     except InvalidValue:
         raise
-    except ImportError as error:  # its cause says why, such as a torchvision that was built for another torch
+    except ImportError as error:  # The cause has the details, such as a torchvision built for another torch.
         raise InvalidValue(f"transformers has no image processors here: {error.__cause__ or error}") from error
-    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:  # a file may contain anything
+    # The file may be malformed in any way.
+    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
         raise InvalidValue(f"its image processor cannot be read: {error}") from error
 
 
 def _found(source: str) -> tuple[Path, str, str]:
-    """Find the directory that holds the model, its name, and its version: the hub's commit, or `local`."""
+    """Locate or download a model and return its directory, name and version (the Hub commit or "local")."""
     if Path(source).is_dir():
         directory = Path(source).resolve()
-        if lack := _lack_of(directory):
-            raise InvalidValue(_problem(str(directory), lack, [path.name for path in directory.iterdir()]))
+        if missing := _lack_of(directory):
+            raise InvalidValue(_problem(str(directory), missing, [path.name for path in directory.iterdir()]))
         return directory, directory.name, "local"
     repository, at, revision = source.partition("@")
     if at and not revision:
@@ -144,52 +149,52 @@ def _found(source: str) -> tuple[Path, str, str]:
 
 
 def _of_hub(repository: str, revision: str | None) -> Path:
-    """The snapshot of a model on the hub, from the cache if it is there."""
+    """Return the directory of a Hub snapshot, downloading files only if the cached copy is missing or incomplete."""
     fetch = partial(snapshot_download, repository, allow_patterns=_FILES, ignore_patterns=_FILES_OF_OTHERS)
     label = f"{repository} at revision {revision or 'main'}"
     cached: Path | None = None
     try:
-        # The cached files are used as they are: a device without a network starts, and a fleet does not change its
-        # encoder because somebody pushed to a repository.
+        # Do not check for updates. Devices must start offline, and a push to the repository must not change a fleet's
+        # encoder.
         cached = Path(fetch(revision=revision, local_files_only=True))
         if not _lack_of(cached):
             return cached
     except LocalEntryNotFoundError as error:
-        if path := getattr(error, "snapshot_path", None):  # a part of it is cached
+        if path := getattr(error, "snapshot_path", None):  # The snapshot is partially cached.
             cached = Path(path)
     try:
-        # Another program fetched the weights alone: the missing files come from the same commit, if that has them.
-        is_begun = cached is not None and _is_on_hub(repository, cached.name) and any(cached.glob("*.safetensors"))
-        for wanted in [cached.name, revision] if cached is not None and is_begun else [revision]:
-            _refuse_another(Path(fetch(revision=wanted, allow_patterns=[_CONFIG])))
-            directory = Path(fetch(revision=wanted))
-            if not (lack := _lack_of(directory)):
+        # If another program downloaded only the weights, try to fetch the rest from the same commit first.
+        can_resume = cached is not None and _is_on_hub(repository, cached.name) and any(cached.glob("*.safetensors"))
+        for candidate in [cached.name, revision] if cached is not None and can_resume else [revision]:
+            _refuse_another(Path(fetch(revision=candidate, allow_patterns=[_CONFIG])))
+            directory = Path(fetch(revision=candidate))
+            if not (missing := _lack_of(directory)):
                 return directory
         names = HfApi().list_repo_files(repository, revision=directory.name)
     except (InvalidValue, RepositoryNotFoundError, RevisionNotFoundError):
         raise
-    except Exception as error:  # from the hub's HTTP client, which is another one in each major version
+    except Exception as error:  # The Hub's HTTP client, and hence its exceptions, differ between major versions.
         if cached is None:
             raise EncoderUnavailable(
                 f"no such directory, not in the cache, and the hub cannot be reached: {error}"
             ) from error
-        if not (lack := _lack_of(cached)):
+        if not (missing := _lack_of(cached)):
             return cached
-        problem = _problem(f"{label} in the cache", lack, [path.name for path in cached.iterdir()], repository)
+        problem = _problem(f"{label} in the cache", missing, [path.name for path in cached.iterdir()], repository)
         if isinstance(error, OfflineModeIsEnabled):
             raise InvalidValue(f"{problem}; HF_HUB_OFFLINE forbids to download the rest") from error
         raise EncoderUnavailable(f"{problem}; the hub cannot be reached: {error}") from error
-    raise InvalidValue(_problem(label, lack, names, repository))
+    raise InvalidValue(_problem(label, missing, names, repository))
 
 
 def _refuse_another(directory: Path) -> None:
-    """Raise InvalidValue for a model that we do not run, before gigabytes of its weights are fetched."""
+    """Raise `InvalidValue` if `config.json` names an unsupported model, to avoid downloading gigabytes of weights."""
     if (directory / _CONFIG).exists():
         checkpoint.family_of(checkpoint.config_in(directory))
 
 
 def _is_on_hub(repository: str, commit: str) -> bool:
-    """Whether the hub still has a commit. Raises at once if the hub cannot be reached; a download retries for long."""
+    """Return whether the Hub still has `commit`. Unlike a download, this fails fast if the Hub is unreachable."""
     try:
         HfApi().model_info(repository, revision=commit)
     except RevisionNotFoundError:
@@ -198,7 +203,7 @@ def _is_on_hub(repository: str, commit: str) -> bool:
 
 
 def _lack_of(directory: Path) -> str:
-    """What a directory lacks to be a vision tower; empty if nothing."""
+    """Return the name of the first required model component missing from `directory`, or "" if it is complete."""
     if not any(directory.glob("*.safetensors")):
         return _WEIGHTS
     if missing := checkpoint.missing_files(directory):
@@ -207,7 +212,7 @@ def _lack_of(directory: Path) -> str:
         return _CONFIG
     if (directory / _PIXELS).exists():
         return ""
-    try:  # transformers 5 writes what belongs to a processor into one file
+    try:  # transformers 5 stores all processor settings in one file.
         processor = msgspec.json.decode((directory / "processor_config.json").read_bytes(), type=dict[str, Any])
     except (OSError, msgspec.MsgspecError):
         processor = {}
@@ -215,15 +220,15 @@ def _lack_of(directory: Path) -> str:
 
 
 def _problem(label: str, lack: str, names: list[str], repository: str = "") -> str:
-    """What is wrong with a model whose files have these names, and what the user can do."""
+    """Return an error message and remedy for a model that has the files `names` but lacks `missing`."""
     if lack == _PIXELS:
         return f"{label} lacks {lack}, which says how to prepare pictures: copy it from the model that it was made from"
     if lack != _WEIGHTS:
         return f"{label} lacks {lack}"
-    unread = ", ".join(sorted(name for name in names if name.endswith(_WEIGHTS_UNREAD))) or "no weights"
+    unsupported = ", ".join(sorted(name for name in names if name.endswith(_WEIGHTS_UNREAD))) or "no weights"
     where = f"a revision that has them, as in hf:{repository}@refs/pr/N, or " if repository else ""
     return (
-        f"{label} has {unread}, expected safetensors (pickles are never read): "
+        f"{label} has {unsupported}, expected safetensors (pickles are never read): "
         f"name {where}a directory that transformers' save_pretrained wrote"
     )
 

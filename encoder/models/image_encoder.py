@@ -1,4 +1,4 @@
-"""Turns image files into features with any tower: the part that all runtimes share, without torch."""
+"""The decode, preprocess and inference pipeline shared by all runtimes. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Tower = Callable[[NDArray[np.float32]], NDArray[np.float32]]
 
 
 class ImageEncoder:
-    """Decodes, prepares and encodes images."""
+    """Decodes and preprocesses image files, then runs them through a vision tower."""
 
     def __init__(self, description: Description, preprocessing: Preprocessing, tower: Tower):
         self.identity = description.identity
@@ -29,15 +29,15 @@ class ImageEncoder:
         self._ahead = ThreadPoolExecutor(max_workers=1, thread_name_prefix="prepares-images")
 
     def encode_batch(self, images: Sequence[bytes]) -> list[NDArray[np.float32] | ImageError]:
-        """For each image file its features, float32 (tokens, dim), or the error of that image."""
-        # One by one, since features are stored under the image's digest and must not depend on the rest of the batch:
-        # in a batch of 2, 3 or 8 the tiny model's tokens differ from those of the image alone by up to 5e-6, as other
-        # kernels then add in another order. That costs 56 ms for 8 images instead of 35 (forward passes, one thread).
+        """Return float32 features (tokens, dim) for each image file, or an `ImageError` in place of a bad image."""
+        # Run images one at a time, because cached features must not depend on the rest of the batch. Batched kernels
+        # sum in a different order: with 2, 3 or 8 images, the tiny model's tokens differ by up to 5e-6. The cost is 56
+        # ms instead of 35 for 8 images (forward passes, one thread).
         outcomes: list[NDArray[np.float32] | ImageError] = []
         if not images:
             return outcomes
-        # While one image is in the tower, a thread decodes the next, and only that one: two are in memory, never eight
-        # of 64 megapixels. Decoding and scaling release the interpreter's lock, and so do the runtimes.
+        # Prefetch exactly one image during inference, so that memory holds two images rather than eight of 64
+        # megapixels. Decoding, resizing and the runtimes all release the GIL.
         upcoming = None
         for index, image in enumerate(images):
             pixels = upcoming.result() if upcoming is not None else self._prepared(image)
@@ -47,6 +47,7 @@ class ImageEncoder:
         return outcomes
 
     def _prepared(self, image: bytes) -> NDArray[np.float32] | ImageError:
+        """Decode and preprocess an image file. An `ImageError` is returned rather than raised."""
         if is_text(image):
             return UnsupportedImage(
                 "a text, and this encoder knows pictures alone: run CLIP or SigLIP as hf:ID?output=projected"

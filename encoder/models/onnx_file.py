@@ -1,7 +1,7 @@
-"""`onnx:FILE`: an exported model as an encoder, with ONNX Runtime alone: no torch in the process.
+"""Loads `onnx:FILE` specs with ONNX Runtime, without importing torch.
 
-A file that `edgecache-encoder export` wrote contains its identity and how to prepare pixels. For any other file, the
-`preprocessor_config.json` beside it or one directory up says how, which is where the hub's exports have it.
+Files written by `edgecache-encoder export` embed their identity and preprocessing. Other files need a
+`preprocessor_config.json` in the same or the parent directory, which matches the layout of exports on the Hub.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _FEATURES = ("features", "last_hidden_state", "image_embeds")
 
 
 class FileMetadata(msgspec.Struct, frozen=True):
-    """What `export` writes into a file: the encoder whose features these are, and how pixels are prepared."""
+    """The encoder name, version and preprocessing that `export` embeds in an ONNX file."""
 
     name: str
     version: str
@@ -35,30 +35,31 @@ class FileMetadata(msgspec.Struct, frozen=True):
 
 
 def load(source: str, threads: int) -> ImageEncoder:
-    """Load the encoder in an ONNX file; InvalidValue names what is wrong with it."""
+    """Load an encoder from the ONNX file at `source`. Raises `InvalidValue` if it is unreadable or unsuitable."""
     path = Path(source)
     try:
         graph, digest = OnnxGraph.of_file(path, threads)
     except OSError as error:
         raise InvalidValue(f"{path} cannot be read: {error.strerror}") from error
-    written = _metadata_of(graph.metadata)
-    preprocessing = written.preprocessing if written else _beside(path)
+    metadata = _metadata_of(graph.metadata)
+    preprocessing = metadata.preprocessing if metadata else _beside(path)
     output = _output_of(graph)
 
     def tower(pixels: Array) -> Array:
-        made = graph.run(pixels)[output]
-        if made.ndim == 4:  # of a convolutional model: (1, dim, rows, columns)
-            made = made.reshape(*made.shape[:2], -1).swapaxes(1, 2)
-        return (made if made.ndim == 3 else made[:, None]).astype(np.float32, copy=False)
+        result = graph.run(pixels)[output]
+        if result.ndim == 4:  # A convolutional feature map: (1, dim, rows, columns).
+            result = result.reshape(*result.shape[:2], -1).swapaxes(1, 2)
+        return (result if result.ndim == 3 else result[:, None]).astype(np.float32, copy=False)
 
     shape = _shape_of(tower, graph, preprocessing)
     fingerprint = fingerprint_of([(path.name, digest)], preprocessing, shape)
-    name = written.name if written else "onnx:" + re.sub(r"[^!-?A-~]", "-", path.stem)
-    identity = EncoderIdentity(name[:ENCODER_NAME_CHARS_MAX], written.version if written else "local", fingerprint)
+    name = metadata.name if metadata else "onnx:" + re.sub(r"[^!-?A-~]", "-", path.stem)
+    identity = EncoderIdentity(name[:ENCODER_NAME_CHARS_MAX], metadata.version if metadata else "local", fingerprint)
     return ImageEncoder(Description(identity, shape), preprocessing, tower)
 
 
 def _metadata_of(properties: dict[str, str]) -> FileMetadata | None:
+    """Return the metadata embedded by `export`, or None if there is none. Raises `InvalidValue` if it is malformed."""
     if METADATA_KEY not in properties:
         return None
     try:
@@ -68,6 +69,7 @@ def _metadata_of(properties: dict[str, str]) -> FileMetadata | None:
 
 
 def _beside(path: Path) -> Preprocessing:
+    """Read the `preprocessor_config.json` next to `path` or one directory up. Raises `InvalidValue` on failure."""
     for directory in (path.parent, path.parent.parent):
         if (directory / _CONFIG).is_file():
             try:
@@ -82,27 +84,32 @@ def _beside(path: Path) -> Preprocessing:
 
 
 def _output_of(graph: OnnxGraph) -> int:
-    """The index of the output that holds the features: by its name, else the first."""
+    """Return the index of the output with a known feature name, or 0 if there is none.
+
+    Raises `InvalidValue` unless the graph has exactly one input.
+    """
     if len(graph.inputs) != 1:
         raise InvalidValue(f"inputs {', '.join(name for name, _ in graph.inputs)}: expected one, the pixels")
     return next((graph.outputs.index(name) for name in _FEATURES if name in graph.outputs), 0)
 
 
 def _shape_of(tower: Any, graph: OnnxGraph, preprocessing: Preprocessing) -> tuple[int, int]:
-    wanted = (1, 3, preprocessing.height, preprocessing.width)
+    """Run a blank image and return the (tokens, dim) of the output. Raises `InvalidValue` if the model is unusable."""
+    expected = (1, 3, preprocessing.height, preprocessing.width)
     name, shape = graph.inputs[0]
-    fits = len(shape) == 4 and all(not isinstance(a, int) or a == b for a, b in zip(shape, wanted, strict=True))
+    fits = len(shape) == 4 and all(not isinstance(a, int) or a == b for a, b in zip(shape, expected, strict=True))
     if not fits:
-        raise InvalidValue(f"its input {name} has shape {shape}, expected {list(wanted)}")
+        raise InvalidValue(f"its input {name} has shape {shape}, expected {list(expected)}")
     try:
-        made = tower(np.zeros(wanted, np.float32))
-    except Exception as error:  # the runtime's exceptions have no base class of their own
-        raise InvalidValue(f"it cannot encode a picture of {wanted[3]} × {wanted[2]}: {error}") from error
-    if made.ndim != 3 or made.shape[0] != 1 or not np.isfinite(made).all():
-        raise InvalidValue(f"for a black picture it returns {_shown(made)}, expected finite (1, tokens, dim)")
-    return made.shape[1], made.shape[2]
+        result = tower(np.zeros(expected, np.float32))
+    except Exception as error:  # ONNX Runtime's exceptions have no common base class.
+        raise InvalidValue(f"it cannot encode a picture of {expected[3]} × {expected[2]}: {error}") from error
+    if result.ndim != 3 or result.shape[0] != 1 or not np.isfinite(result).all():
+        raise InvalidValue(f"for a black picture it returns {_shown(result)}, expected finite (1, tokens, dim)")
+    return result.shape[1], result.shape[2]
 
 
 def _shown(made: Array) -> str:
+    """Describe an output's shape and any non-finite values for an error message."""
     finite = "" if np.isfinite(made).all() else ", not all of them finite"
     return f"values of shape {made.shape}{finite}"

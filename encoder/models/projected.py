@@ -1,7 +1,7 @@
-"""`hf:ID?output=projected`: pictures and texts in one space, by CLIP and SigLIP.
+"""Joint image-text embeddings from CLIP and SigLIP, for `hf:ID?output=projected` specs.
 
-A picture has one vector there, and so has a text: "a photo of a cat" is nearer to a picture of one than to others. The
-models are transformers' own, with both towers and what projects from them.
+Each image or text maps to one vector, and "a photo of a cat" is closer to images of cats than to other images. Both
+towers and their projection heads use transformers' implementation.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from .torch_encoder import refuse_broken_weights
 
 FAMILIES = ("clip", "siglip")
 TOKENIZER = "tokenizer.json"
-"""Says everything about the texts: case, marks, numbers, first and last token."""
+"""Defines all text handling: case, punctuation, numbers, and the start and end tokens."""
 TOKENIZER_CONFIG = "tokenizer_config.json"
-_NAMED_MAX = 5  # tensors in one message
+_NAMED_MAX = 5  # Tensor names listed in one error message.
 
 
 class Projector:
-    """A model's two towers: `picture` and `text` give vectors of the same space."""
+    """Embeds images and text in a shared space using a model's two towers."""
 
     def __init__(self, directory: Path) -> None:
-        """Load what is saved in `directory`; InvalidValue names what does not fit."""
+        """Load the model and tokenizer in `directory`. Raises `InvalidValue` if either is unusable."""
         transformers.utils.logging.set_verbosity_error()  # type: ignore[no-untyped-call]
         transformers.utils.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
         try:
@@ -51,29 +51,30 @@ class Projector:
             )
         except InvalidValue:
             raise
-        except Exception as error:  # transformers and tokenizers raise anything for a damaged file
+        except Exception as error:  # transformers and tokenizers raise arbitrary exceptions for corrupt files.
             raise InvalidValue(f"{directory.name}: {type(error).__name__}: {error}") from error
-        if lacking := sorted(map(str, [*loading["missing_keys"], *loading["mismatched_keys"]])):  # else drawn at random
-            raise InvalidValue(f"its weights lack {', '.join(lacking[:_NAMED_MAX])}, or have them in another shape")
+        # transformers would silently initialize these weights at random.
+        if missing := sorted(map(str, [*loading["missing_keys"], *loading["mismatched_keys"]])):
+            raise InvalidValue(f"its weights lack {', '.join(missing[:_NAMED_MAX])}, or have them in another shape")
         refuse_broken_weights(self.model)
         self.model.eval()
         text = self.model.config.text_config
         self.side = int(self.model.config.vision_config.image_size)
         self._tokens_max = int(text.max_position_embeddings)
         self._lowers = family == "siglip"
-        if family == "siglip":  # it was trained with texts of one length
+        if family == "siglip":  # SigLIP was trained on text padded to a fixed length.
             pad = _pad_token(directory)
-            if (number := self._tokenizer.token_to_id(pad)) is None:
+            if (pad_id := self._tokenizer.token_to_id(pad)) is None:
                 raise InvalidValue(f"{TOKENIZER} has no token {pad!a}, with which {TOKENIZER_CONFIG} pads texts")
-            self._tokenizer.enable_padding(length=self._tokens_max, pad_id=number, pad_token=pad)
+            self._tokenizer.enable_padding(length=self._tokens_max, pad_id=pad_id, pad_token=pad)
 
     def picture(self, pixels: NDArray[np.float32]) -> NDArray[np.float32]:
-        """The vector of prepared pixels (1, 3, side, side), as (1, 1, dim)."""
+        """Return the embedding (1, 1, dim) of preprocessed pixels (1, 3, side, side)."""
         with torch.inference_mode():
             return _vector(self.model.get_image_features(pixel_values=torch.from_numpy(pixels)))
 
     def text(self, text: str) -> NDArray[np.float32]:
-        """The vector of `text`, as (1, 1, dim); ImageTooLarge if it is longer than the model reads."""
+        """Return the embedding (1, 1, dim) of `text`. Raises `ImageTooLarge` if it exceeds the context length."""
         tokens = self._tokenizer.encode(text.lower() if self._lowers else text).ids
         if len(tokens) > self._tokens_max:
             raise ImageTooLarge(f"a text of {len(tokens)} tokens: this encoder reads {self._tokens_max} at most")
@@ -82,16 +83,16 @@ class Projector:
 
 
 class ProjectedEncoder(ImageEncoder):
-    """Encodes pictures and texts, each to one token."""
+    """Encodes each image or text as a single embedding."""
 
     def __init__(self, description: Description, preprocessing: Preprocessing, projector: Projector) -> None:
         super().__init__(description, preprocessing, projector.picture)
         self._projector = projector
 
     def encode_batch(self, images: Sequence[bytes]) -> list[NDArray[np.float32] | ImageError]:
-        """For each picture or text its vector, float32 (1, dim), or the error of that one."""
-        pictures = iter(super().encode_batch([file for file in images if not is_text(file)]))
-        return [self._text(text_in(file)) if is_text(file) else next(pictures) for file in images]
+        """Return a float32 embedding (1, dim) for each image or text, or an `ImageError` in place of a bad input."""
+        embeddings = iter(super().encode_batch([file for file in images if not is_text(file)]))
+        return [self._text(text_in(file)) if is_text(file) else next(embeddings) for file in images]
 
     def _text(self, text: str) -> NDArray[np.float32] | ImageError:
         try:
@@ -102,7 +103,7 @@ class ProjectedEncoder(ImageEncoder):
 
 
 def _pad_token(directory: Path) -> str:
-    """What fills up short texts, according to the tokenizer's configuration."""
+    """Return the padding token from the tokenizer's configuration."""
     path = directory / TOKENIZER_CONFIG
     config = msgspec.json.decode(path.read_bytes(), type=dict[str, Any]) if path.exists() else {}
     pad = config.get("pad_token")
@@ -110,5 +111,6 @@ def _pad_token(directory: Path) -> str:
 
 
 def _vector(made: Any) -> NDArray[np.float32]:
+    """Return the pooled output of a transformers model as float32 (batch, 1, dim)."""
     vector: NDArray[np.float32] = made.pooler_output.float().numpy()[:, None]
     return vector

@@ -1,4 +1,4 @@
-"""`edgecache/tiny`, the encoder that comes with the package: a vision transformer small enough for every device."""
+"""The bundled `edgecache/tiny` encoder, a vision transformer small enough for any device."""
 
 from __future__ import annotations
 
@@ -10,6 +10,6 @@ from .vit_file import model_of
 
 
 def load(path: Path = TINY_WEIGHTS) -> TorchEncoder:
-    """Load the encoder with the weights in `path`; InvalidValue if they are not the weights of such a model."""
-    weights = path.read_bytes()  # read once, so that the fingerprint is that of the weights in use
+    """Load the bundled encoder with the weights at `path`. Raises `InvalidValue` if the weights are invalid."""
+    weights = path.read_bytes()  # Read once, so that the fingerprint matches the loaded weights.
     return TorchEncoder(tiny_description(weights), TINY_PREPROCESSING, model_of(weights))

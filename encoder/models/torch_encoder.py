@@ -1,4 +1,4 @@
-"""Turns image files into features with a torch model: the bundled encoder, and Hugging Face's."""
+"""The torch-based encoder used for the bundled model and Hugging Face models."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .vit import VisionTransformer
 
 
 class TorchEncoder(ImageEncoder):
-    """An encoder on the CPU."""
+    """An image encoder that runs a `VisionTransformer` on the CPU."""
 
     def __init__(self, description: Description, preprocessing: Preprocessing, model: VisionTransformer):
         super().__init__(description, preprocessing, self._run)
@@ -28,7 +28,7 @@ class TorchEncoder(ImageEncoder):
 
 
 def refuse_broken_weights(model: nn.Module) -> None:
-    """Raise InvalidValue if a weight is NaN or infinite: such a model answers every image with nonsense."""
+    """Raise `InvalidValue` if any weight is NaN or infinite, which would corrupt the features of every image."""
     for weight_name, weight in model.state_dict().items():
         if weight.is_floating_point() and not bool(torch.isfinite(weight).all()):
             broken = int((~torch.isfinite(weight)).sum())

@@ -1,9 +1,8 @@
-"""The vision transformer: pre-norm blocks over a grid of tokens. One class for the bundled model, ViT, DeiT, CLIP,
-SigLIP and DINOv2, which differ in what `VitShape` says.
+"""A pre-norm vision transformer that `VitShape` configures as ViT, DeiT, CLIP, SigLIP, DINOv2 or the bundled model.
 
-The bundled model has a few convolutions before its blocks: they see the edges and textures that attention alone would
-need many more pictures to discover (Xiao et al., "Early Convolutions Help Transformers See Better", 2021, section 4),
-which is what counts when training takes minutes.
+The bundled model uses a convolutional stem, which learns edges and textures from far fewer images than attention alone
+(Xiao et al., "Early Convolutions Help Transformers See Better", 2021, section 4). That matters when training lasts only
+minutes.
 """
 
 from __future__ import annotations
@@ -21,61 +20,64 @@ ACTIVATIONS: dict[str, Callable[[], nn.Module]] = {
     "gelu_tanh": lambda: nn.GELU(approximate="tanh"),  # SigLIP
     "quick_gelu": lambda: QuickGelu(),  # CLIP
 }
-SWIGLU = "swiglu"  # DINOv2's giant
+SWIGLU = "swiglu"  # DINOv2 giant
 
 
 @dataclass(frozen=True, slots=True)
 class VitShape:
-    """Everything about the model that its weights do not say."""
+    """The architecture hyperparameters of a vision transformer. The field names are stored in weight files."""
 
     image_side: int = 32
     stem: tuple[int, ...] = (48, 96, 192)
-    """Channels of each stage of the stem; every stage but the first halves the picture. Empty: cut into patches."""
+    """Channels per stem stage. Each stage after the first halves the resolution. Empty selects a patch embedding."""
     patch_side: int = 4
-    """Pixels along one side of what becomes a token; with a stem, 2 ** (stages - 1)."""
+    """The patch size in pixels. With a convolutional stem, it must be 2 ** (stages - 1)."""
     dim: int = 192
     depth: int = 4
     heads: int = 3
     mlp_ratio: int = 4
     classes: int = 10
-    """Of the head on the mean token; 0: no head."""
+    """The output size of the classification head on the mean token, or 0 for no head."""
     mlp_dim: int = 0
-    """Width inside the perceptrons, where it is no multiple of `dim`; 0: mlp_ratio × dim."""
+    """The hidden width of the MLPs, or 0 to use `mlp_ratio` × `dim`."""
     class_tokens: int = 0
-    """Learnt tokens before the grid's that have a position of their own: DeiT has two, most others one."""
+    """The number of learned prefix tokens with position embeddings. DeiT has two, and most other models have one."""
     registers: int = 0
-    """Learnt tokens after those, without a position (Darcet et al., "Vision Transformers Need Registers", 2023)."""
+    """The number of register tokens, which follow the class tokens and have no position embedding.
+
+    See Darcet et al., "Vision Transformers Need Registers" (2023).
+    """
     activation: str = "gelu"
     norm_eps: float = 1e-5
     is_patch_biased: bool = True
     is_qkv_biased: bool = True
     norms_first: bool = False
-    """A norm before the first block: CLIP."""
+    """Whether to apply LayerNorm before the first block, as CLIP does."""
     norms_last: bool = True
-    """A norm after the last block; CLIP's last hidden state has none."""
+    """Whether to apply LayerNorm after the last block. CLIP's last hidden state is not normalized."""
     scales_layers: bool = False
-    """What a block adds is scaled, channel by channel: DINOv2 (Touvron et al., 2021, LayerScale)."""
+    """Whether residual branches use LayerScale (Touvron et al., 2021), as in DINOv2."""
     antialiases_position: bool = True
-    """Whether positions are smoothed when they are scaled down; in transformers, only DINOv2 with registers does."""
+    """Whether to antialias downscaled position embeddings. In transformers, only DINOv2 with registers does."""
 
     @property
     def grid_side(self) -> int:
-        """Tokens along one side of the picture."""
+        """The number of patches along one side of the image."""
         return self.image_side // self.patch_side
 
     @property
     def extra_tokens(self) -> int:
-        """Tokens before the grid's."""
+        """The number of class and register tokens that precede the patch tokens."""
         return self.class_tokens + self.registers
 
     @property
     def mlp_width(self) -> int:
-        """Channels inside a perceptron."""
+        """The hidden width of each MLP."""
         return self.mlp_dim or self.mlp_ratio * self.dim
 
 
 class VisionTransformer(nn.Module):
-    """Pixels to tokens, and (for training and measuring) pooled tokens to classes."""
+    """Maps pixels to tokens. An optional classification head supports training and evaluation."""
 
     def __init__(self, shape: VitShape) -> None:
         super().__init__()
@@ -85,7 +87,7 @@ class VisionTransformer(nn.Module):
             if shape.stem
             else nn.Conv2d(3, shape.dim, shape.patch_side, shape.patch_side, bias=shape.is_patch_biased)
         )
-        # Two spatial axes rather than one list of tokens, so that another input size can interpolate.
+        # Keep two spatial axes so that the embeddings can be interpolated for other input sizes.
         self.position = nn.Parameter(torch.empty(1, shape.dim, shape.grid_side, shape.grid_side))
         nn.init.trunc_normal_(self.position, std=0.02)
         if shape.class_tokens:
@@ -99,10 +101,10 @@ class VisionTransformer(nn.Module):
         self.head = nn.Linear(shape.dim, shape.classes) if shape.classes else nn.Identity()
 
     def forward(self, pixels: Tensor) -> Tensor:
-        """The features of `pixels` (batch, 3, height, width): the final norm's tokens, (batch, tokens, dim).
+        """Return the features (batch, tokens, dim) of `pixels` (batch, 3, height, width), after the final norm.
 
-        Class tokens and registers come first, then the grid row by row from the top left. Sides are multiples of the
-        patch's side.
+        Class and register tokens come first, followed by the patches in row-major order. The height and width must be
+        multiples of the patch size.
         """
         tokens = self.embed(pixels)
         for block in self.blocks:
@@ -111,9 +113,9 @@ class VisionTransformer(nn.Module):
         return normed
 
     def embed(self, pixels: Tensor, position: Tensor | None = None) -> Tensor:
-        """Pixels (batch, 3, height, width) to what the first block takes, (batch, tokens, dim).
+        """Convert pixels (batch, 3, height, width) to the first block's input (batch, tokens, dim).
 
-        `position` is `position_at` the grid's size, if the caller has it.
+        `position` optionally supplies a precomputed result of `interpolate_position`.
         """
         grid = self.stem(pixels)  # (batch, dim, rows, columns)
         grid = grid + (self.position_at(grid.shape[-2], grid.shape[-1]) if position is None else position)
@@ -126,20 +128,20 @@ class VisionTransformer(nn.Module):
         return tokens
 
     def classify(self, tokens: Tensor) -> Tensor:
-        """Logits (batch, classes) of tokens (batch, tokens, dim), from their mean."""
+        """Return the logits (batch, classes) for the mean of `tokens` (batch, tokens, dim)."""
         logits: Tensor = self.head(tokens.mean(dim=1))
         return logits
 
     def position_at(self, rows: int, columns: int) -> Tensor:
-        """The positions of a grid of this size, (1, dim, rows, columns)."""
+        """Return the position embeddings resized to (1, dim, rows, columns)."""
         if (rows, columns) == self.position.shape[-2:]:
             return self.position
         return F.interpolate(self.position, (rows, columns), mode="bicubic", antialias=self.shape.antialiases_position)
 
     def set_side(self, side: int) -> None:
-        """Adapt the model to pictures of `side`² pixels: positions are interpolated once, and not in every pass.
+        """Adapt the model to `side` × `side` inputs by interpolating the position embeddings once, not on every pass.
 
-        DINOv2 was trained on 518 pixels and is mostly used on 224.
+        For example, DINOv2 was trained at 518 pixels but is mostly used at 224.
         """
         rows = side // self.shape.patch_side
         self.position = nn.Parameter(self.position_at(rows, rows).detach().clone())
@@ -147,7 +149,7 @@ class VisionTransformer(nn.Module):
 
 
 class Block(nn.Module):
-    """Attention, then a two-layer perceptron, each on normed tokens and added to its input."""
+    """A pre-norm transformer block: self-attention and a two-layer MLP, each with a residual connection."""
 
     def __init__(self, shape: VitShape) -> None:
         super().__init__()
@@ -158,25 +160,25 @@ class Block(nn.Module):
         self.mlp = _perceptron(shape)
         self.mlp_scale: nn.Module = LayerScale(shape.dim) if shape.scales_layers else nn.Identity()
 
-    def forward(self, tokens: Tensor) -> Tensor:  # (batch, tokens, dim), both ways
+    def forward(self, tokens: Tensor) -> Tensor:  # (batch, tokens, dim) in and out
         return self.refine(self.mix(tokens).tokens)
 
     def mix(self, tokens: Tensor, log_sizes: Tensor | None = None) -> Seen:
-        """Run the first half: attention, added to its input. `log_sizes` as in Attention.seen."""
-        seen = self.attention.seen(self.attention_norm(tokens), log_sizes)
-        return seen._replace(tokens=tokens + self.attention_scale(seen.tokens))
+        """Apply attention and its residual connection. See `Attention.compute` for `log_sizes`."""
+        output = self.attention.seen(self.attention_norm(tokens), log_sizes)
+        return output._replace(tokens=tokens + self.attention_scale(output.tokens))
 
     def refine(self, tokens: Tensor) -> Tensor:
-        """Run the second half: the perceptron, on each token by itself."""
+        """Apply the MLP and its residual connection."""
         added: Tensor = tokens + self.mlp_scale(self.mlp(self.mlp_norm(tokens)))
         return added
 
 
 class Attention(nn.Module):
-    """Attention of every token to every token, in `heads` heads.
+    """Multi-head self-attention.
 
-    `attend` may be set to another kind of attention: a function of query, key and value, each (batch, heads, tokens,
-    dim / heads), that returns the first's shape. `encoder/shortcuts/ways.py` has some.
+    Set `attend` to replace exact attention with a function of query, key and value. Its arguments and result have shape
+    (batch, heads, tokens, dim / heads). See `encoder/shortcuts/attention_variants.py`.
     """
 
     attend: Callable[[Tensor, Tensor, Tensor], Tensor] | None = None
@@ -191,25 +193,26 @@ class Attention(nn.Module):
         return self.seen(tokens).tokens
 
     def seen(self, tokens: Tensor, log_sizes: Tensor | None = None) -> Seen:
-        """Attend: the mixed tokens, with the queries and keys that they came from.
+        """Return the attention output together with its queries and keys.
 
-        `log_sizes` (batch, tokens): a token that stands for n patches gets n times the attention.
+        `log_sizes` (batch, tokens) enables proportional attention: a token that represents n patches has n times the
+        weight.
         """
         batch, count, _ = tokens.shape
         packed = self.query_key_value(tokens).view(batch, count, 3, self.heads, -1)
         query, key, value = packed.permute(2, 0, 3, 1, 4)  # each (batch, heads, tokens, dim / heads)
         if self.attend is not None:
             assert log_sizes is None, "merged tokens need exact attention"
-            seen = self.attend(query, key, value)
+            output = self.attend(query, key, value)
         else:
             bias = None if log_sizes is None else log_sizes[:, None, None, :]
-            seen = F.scaled_dot_product_attention(query, key, value, attn_mask=bias)
-        mixed: Tensor = self.out(seen.transpose(1, 2).reshape(batch, count, -1))
+            output = F.scaled_dot_product_attention(query, key, value, attn_mask=bias)
+        mixed: Tensor = self.out(output.transpose(1, 2).reshape(batch, count, -1))
         return Seen(mixed, query, key)
 
 
 class Seen(NamedTuple):
-    """The result of attention, with the queries and keys that it came from."""
+    """The output of an attention layer, with the queries and keys that produced it."""
 
     tokens: Tensor
     """(batch, tokens, dim)"""
@@ -219,7 +222,7 @@ class Seen(NamedTuple):
 
 
 class LayerScale(nn.Module):
-    """A learnt factor for each channel."""
+    """A learned per-channel scale."""
 
     def __init__(self, dim: int) -> None:
         super().__init__()
@@ -230,14 +233,14 @@ class LayerScale(nn.Module):
 
 
 class QuickGelu(nn.Module):
-    """x · σ(1.702 x): the GELU that CLIP was trained with."""
+    """The GELU approximation x · σ(1.702 x) that CLIP was trained with."""
 
     def forward(self, tokens: Tensor) -> Tensor:
         return tokens * torch.sigmoid(1.702 * tokens)
 
 
 class SwiGlu(nn.Module):
-    """A perceptron whose one half gates the other (Shazeer, "GLU Variants Improve Transformer", 2020)."""
+    """A gated MLP (Shazeer, "GLU Variants Improve Transformer", 2020)."""
 
     def __init__(self, dim: int, width: int) -> None:
         super().__init__()
@@ -261,16 +264,16 @@ def _perceptron(shape: VitShape) -> nn.Module:
 
 
 def _conv_stem(shape: VitShape) -> nn.Sequential:
-    """(batch, 3, height, width) to (batch, dim, height / patch_side, width / patch_side)."""
+    """Build a stem that maps (batch, 3, height, width) to (batch, dim, height / patch_side, width / patch_side)."""
     assert 2 ** (len(shape.stem) - 1) == shape.patch_side, "every stage but the first halves the picture"
     stages: list[nn.Module] = [_Conv(3, shape.stem[0], stride=1)]
-    for before, after in zip(shape.stem, shape.stem[1:], strict=False):
-        stages += [_Conv(before, after, stride=2), _Residual(after)]
+    for in_channels, out_channels in zip(shape.stem, shape.stem[1:], strict=False):
+        stages += [_Conv(in_channels, out_channels, stride=2), _Residual(out_channels)]
     return nn.Sequential(*stages, nn.Conv2d(shape.stem[-1], shape.dim, kernel_size=1))
 
 
 class _Conv(nn.Module):
-    """A 3 × 3 convolution, normed over the batch, then GELU."""
+    """A 3 × 3 convolution followed by batch normalization and GELU."""
 
     def __init__(self, before: int, after: int, stride: int) -> None:
         super().__init__()
@@ -282,7 +285,7 @@ class _Conv(nn.Module):
 
 
 class _Residual(nn.Module):
-    """Two convolutions added to what came in: the same shape, a wider view."""
+    """Two convolutions with a residual connection, which widen the receptive field and preserve the shape."""
 
     def __init__(self, width: int) -> None:
         super().__init__()

@@ -1,6 +1,6 @@
-"""`vit:FILE.safetensors`: a vision transformer of our own in one file: weights as float16, its shape in the header.
+"""Reads and writes `vit:FILE.safetensors` models, as produced by `edgecache-encoder train`.
 
-`edgecache-encoder train` writes such files; the header also says how pixels are prepared.
+The file holds float16 weights, and its header holds the architecture and preprocessing.
 """
 
 from __future__ import annotations
@@ -23,36 +23,38 @@ from ..images.preprocessing import Preprocessing
 from .torch_encoder import TorchEncoder, refuse_broken_weights
 from .vit import VisionTransformer, VitShape
 
-DEPTH_MAX = 512  # a header must not make a device build modules until it dies; the file's size limits the tensors
+DEPTH_MAX = 512  # Prevents a header from exhausting memory with modules. The file size already bounds the tensors.
 
 
 def load(source: str) -> TorchEncoder:
-    """Load the encoder in a file; InvalidValue names what is wrong with it."""
+    """Load an encoder from the safetensors file at `source`. Raises `InvalidValue` if it is unreadable or invalid."""
     path = Path(source)
     try:
-        data = path.read_bytes()  # read once, so that the fingerprint is that of the weights in use
+        data = path.read_bytes()  # Read once, so that the fingerprint matches the loaded weights.
     except OSError as error:
         raise InvalidValue(f"{path} cannot be read: {error.strerror}") from error
     model = model_of(data)
-    how = _preprocessing_of(data)
+    preprocessing = _preprocessing_of(data)
     side = model.shape.image_side
-    if (how.height, how.width) != (side, side):
-        raise InvalidValue(f"{path.name} is for {side} × {side} pixels but prepares {how.width} × {how.height}")
+    if (preprocessing.height, preprocessing.width) != (side, side):
+        raise InvalidValue(
+            f"{path.name} is for {side} × {side} pixels but prepares {preprocessing.width} × {preprocessing.height}"
+        )
     shape = model.shape.extra_tokens + model.shape.grid_side**2, model.shape.dim
-    fingerprint = fingerprint_of([(path.name, sha256(data).digest())], how, shape)
+    fingerprint = fingerprint_of([(path.name, sha256(data).digest())], preprocessing, shape)
     name = "vit:" + re.sub(r"[^!-?A-~]", "-", path.stem)
     identity = EncoderIdentity(name[:ENCODER_NAME_CHARS_MAX], "local", fingerprint)
-    return TorchEncoder(Description(identity, shape), how, model)
+    return TorchEncoder(Description(identity, shape), preprocessing, model)
 
 
 def model_of(weights: bytes) -> VisionTransformer:
-    """The model in a safetensors file's bytes, in float32, ready to run."""
+    """Build a float32 model in evaluation mode from safetensors bytes. Raises `InvalidValue` if they are invalid."""
     try:
         state = safetensors.torch.load(weights)
         shape = msgspec.convert(msgspec.json.decode(_header_of(weights)["vit"]), VitShape)
         if not 0 <= shape.depth <= DEPTH_MAX:
             raise InvalidValue(f"a model of {shape.depth} blocks, at most {DEPTH_MAX}")
-        with torch.device("meta"):  # shapes alone, until they are known to match the file's
+        with torch.device("meta"):  # Allocate nothing until the shapes are known to match the file.
             model = VisionTransformer(shape)
         counters = {
             name: torch.zeros(like.shape, dtype=like.dtype)
@@ -78,11 +80,11 @@ def model_of(weights: bytes) -> VisionTransformer:
 
 
 def save(model: VisionTransformer, path: Path, preprocessing: Preprocessing | None = None) -> None:
-    """Write the weights as float16, and into the file's header what they do not contain: shape and preprocessing."""
+    """Save the weights as float16, with the architecture and preprocessing in the file's header."""
     half = {
         name: weight.detach().to(torch.float16).contiguous()
         for name, weight in model.state_dict().items()
-        if weight.is_floating_point()  # all but the batch norms' counters, which only training needs
+        if weight.is_floating_point()  # Omit the batch norm counters, which only training needs.
     }
     header = {"vit": msgspec.json.encode(asdict(model.shape)).decode()}
     if preprocessing is not None:
@@ -91,6 +93,7 @@ def save(model: VisionTransformer, path: Path, preprocessing: Preprocessing | No
 
 
 def _preprocessing_of(weights: bytes) -> Preprocessing:
+    """Return the preprocessing in a safetensors header. Raises `InvalidValue` if it is missing or malformed."""
     try:
         return msgspec.convert(msgspec.json.decode(_header_of(weights)["preprocessing"]), Preprocessing)
     except (msgspec.MsgspecError, LookupError, TypeError) as error:
@@ -98,7 +101,7 @@ def _preprocessing_of(weights: bytes) -> Preprocessing:
 
 
 def _header_of(weights: bytes) -> dict[str, Any]:
-    """The text metadata in a safetensors file's header."""
+    """Return the string metadata in a safetensors header."""
     header: dict[str, Any] = msgspec.json.decode(weights[8 : 8 + int.from_bytes(weights[:8], "little")])
     texts: dict[str, Any] = header["__metadata__"]
     return texts

@@ -1,4 +1,4 @@
-"""Runs models with torch, ONNX Runtime or OpenVINO behind one interface. Each is imported only where it is used."""
+"""A common inference interface for torch, ONNX Runtime and OpenVINO. Each runtime is imported on first use."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ __all__ = ["Array", "Graph", "Runtime", "needing", "open_graph"]
 
 
 def open_graph(runtime: Runtime, model: bytes, threads: int, *, is_bfloat16: bool = False) -> Graph:
-    """Open the ONNX file in `model` to run on `threads` threads. InvalidValue if it is no such file.
+    """Load a serialized ONNX model into `runtime`, using `threads` inference threads.
 
-    `is_bfloat16` lets OpenVINO compute in bfloat16 where it can; ONNX Runtime has no such kernels for CPUs.
+    `is_bfloat16` lets OpenVINO use bfloat16 where possible. ONNX Runtime has no bfloat16 CPU kernels. Raises
+    `InvalidValue` if the model is invalid or the runtime cannot run it.
     """
     if runtime is Runtime.OPENVINO:
         with needing("openvino"):

@@ -1,4 +1,4 @@
-"""The interface of a model that is ready to run, whichever library runs it."""
+"""The runtime-independent interface to a loaded model."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Array = NDArray[np.float32]
 
 
 class Runtime(StrEnum):
-    """The library that runs a model."""
+    """An inference library."""
 
     TORCH = "torch"
     ONNX = "onnx"
@@ -24,14 +24,14 @@ class Runtime(StrEnum):
 
 
 class Graph(Protocol):
-    """A model that is ready to run: arrays in, arrays out, in the order of its inputs and outputs."""
+    """A loaded model. `run` takes and returns arrays in the order of the model's inputs and outputs."""
 
     def run(self, *inputs: Array) -> list[Array]: ...
 
 
 @contextmanager
 def needing(extra: str) -> Iterator[None]:
-    """Turn the error of a missing package into one that names the extra to install."""
+    """Convert a `ModuleNotFoundError` in the block to an `InvalidValue` that names the pip extra to install."""
     try:
         yield
     except ModuleNotFoundError as error:

@@ -1,4 +1,4 @@
-"""ONNX Runtime. A process with it and without torch takes a third of the memory and starts in a third of the time."""
+"""The ONNX Runtime backend. Without torch, a process needs a third of the memory and a third of the startup time."""
 
 from __future__ import annotations
 
@@ -13,27 +13,30 @@ import onnxruntime
 from ...protocol.errors import InvalidValue
 from .graph import Array
 
-# If this build of onnxruntime finds a GPU, it is used; the CPU is always there.
+# Prefer a GPU if this onnxruntime build supports one, and fall back to the CPU.
 _PROVIDERS = ("TensorrtExecutionProvider", "CUDAExecutionProvider", "CPUExecutionProvider")
 
 
 class OnnxGraph:
-    """A session on one ONNX file."""
+    """An ONNX Runtime inference session."""
 
     def __init__(self, model: bytes | str, threads: int, nbytes: int | None = None) -> None:
-        """InvalidValue if the bytes, or the file of `nbytes`, are no ONNX model or have weights in another file."""
+        """Load a model from bytes or a path. `nbytes` is the file size to report in errors.
+
+        Raises `InvalidValue` if the model is invalid or uses external weight files.
+        """
         options = onnxruntime.SessionOptions()
         options.intra_op_num_threads = threads
         options.inter_op_num_threads = 1
         options.log_severity_level = 3
-        # A thread that spins while it waits takes the core from other programs that have work: yield.
+        # Spin-waiting would take CPU time from other processes.
         options.add_session_config_entry("session.intra_op.allow_spinning", "0")
         available = onnxruntime.get_available_providers()
         try:
             self._session: Any = onnxruntime.InferenceSession(
                 model, options, providers=[provider for provider in _PROVIDERS if provider in available]
             )
-        except Exception as error:  # its exceptions have no base class of their own
+        except Exception as error:  # ONNX Runtime's exceptions have no common base class.
             size = len(model) if nbytes is None else nbytes
             raise InvalidValue(f"{size} bytes that are no ONNX model by themselves: {error}") from error
         self._names = [node.name for node in self._session.get_inputs()]
@@ -42,17 +45,21 @@ class OnnxGraph:
     def of_file(
         cls, path: Path, threads: int, check: Callable[[bytes], None] = lambda digest: None
     ) -> tuple[OnnxGraph, bytes]:
-        """Open a session on a file; `check` gets the file's SHA-256 first, and may refuse it before anything reads it.
+        """Load a model file and return the session and the file's SHA-256 digest.
 
-        Returns the session and the SHA-256. OSError if the file cannot be read. The file is never in memory beside the
-        session's own copy, which would be a fifth of a small encoder's process.
+        `check` receives the digest before the model is parsed and may raise to reject it. On Linux, the runtime reads
+        the file directly, because a second copy would take a fifth of a small encoder's memory.
+
+        Raises:
+            OSError: If the file cannot be read.
+            InvalidValue: If the model is invalid or changes while it is being read.
         """
         with path.open("rb") as file:
             before = os.fstat(file.fileno())
             digest = file_digest(file, "sha256").digest()
-            # By its descriptor: the same file whatever happens to its name, and no neighbours to take weights from.
+            # Opening by descriptor is safe against renames and prevents loading weights from adjacent files.
             link = f"/proc/self/fd/{file.fileno()}"
-            if not os.path.exists(link):  # not Linux
+            if not os.path.exists(link):  # Not Linux.
                 model = path.read_bytes()
                 check(sha256(model).digest())
                 return cls(model, threads), sha256(model).digest()
@@ -65,17 +72,17 @@ class OnnxGraph:
 
     @property
     def metadata(self) -> dict[str, str]:
-        """The metadata that the file's maker wrote into it."""
+        """The custom metadata embedded in the model."""
         return dict(self._session.get_modelmeta().custom_metadata_map)
 
     @property
     def providers(self) -> list[str]:
-        """The execution providers in use, the preferred one first: a GPU's, if there is one."""
+        """The active execution providers in order of preference, with any GPU first."""
         return list(self._session.get_providers())
 
     @property
     def inputs(self) -> list[tuple[str, list[int | str | None]]]:
-        """Name and shape of each input; a side of variable length is a name or None."""
+        """The name and shape of each input. A dynamic dimension is a string or None."""
         return [(node.name, list(node.shape)) for node in self._session.get_inputs()]
 
     @property
@@ -84,6 +91,6 @@ class OnnxGraph:
         return [node.name for node in self._session.get_outputs()]
 
     def run(self, *inputs: Array) -> list[Array]:
-        """Every output for these inputs."""
+        """Run inference and return all outputs."""
         outputs: list[Array] = self._session.run(None, dict(zip(self._names, inputs, strict=True)))
         return outputs

@@ -1,4 +1,4 @@
-"""OpenVINO, the fastest of the three on x86: its INT8 and bfloat16 kernels make full use of AVX-512 and AMX."""
+"""The OpenVINO backend, the fastest on x86 because its INT8 and bfloat16 kernels make full use of AVX-512 and AMX."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from .graph import Array
 
 
 class OpenVinoGraph:
-    """A compiled model from one ONNX file's bytes."""
+    """An ONNX model compiled by OpenVINO for the CPU."""
 
     def __init__(self, model: bytes, threads: int, *, is_bfloat16: bool) -> None:
-        """InvalidValue if the bytes are no ONNX model, or have weights in another file."""
+        """Compile a serialized ONNX model. Raises `InvalidValue` if it is invalid or uses external weight files."""
         try:
             self._compiled: Any = openvino.Core().compile_model(
                 openvino.Core().read_model(model, b""),
@@ -23,7 +23,7 @@ class OpenVinoGraph:
                     "INFERENCE_NUM_THREADS": threads,
                     "NUM_STREAMS": 1,
                     "INFERENCE_PRECISION_HINT": "bf16" if is_bfloat16 else "f32",
-                    # Threads that are bound to cores cannot move away from one that another program keeps busy.
+                    # A pinned thread cannot migrate away from a core that another process keeps busy.
                     "ENABLE_CPU_PINNING": False,
                 },
             )
@@ -32,6 +32,6 @@ class OpenVinoGraph:
         self._request = self._compiled.create_infer_request()
 
     def run(self, *inputs: Array) -> list[Array]:
-        """Every output for these inputs."""
-        answer = self._request.infer(list(inputs))
-        return [answer[output].copy() for output in self._compiled.outputs]  # the next call writes into the same memory
+        """Run inference and return all outputs."""
+        results = self._request.infer(list(inputs))
+        return [results[output].copy() for output in self._compiled.outputs]  # The next call reuses the buffers.

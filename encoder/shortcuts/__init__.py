@@ -1,1 +1,5 @@
-"""Ways to make a vision transformer faster, at a measured loss of fidelity."""
+"""Shortcuts: optimizations that trade a measured loss of fidelity for faster vision transformer inference.
+
+The *baseline* is the unmodified model. *Fidelity* is the cosine similarity to the baseline's features. A *bridge* is a
+fitted linear correction that recovers some of the lost fidelity. A *tower* is any function from pixels to features.
+"""

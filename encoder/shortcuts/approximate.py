@@ -1,8 +1,8 @@
-"""Approximate attention: its cost grows with the number of tokens, and not with its square.
+"""Approximations that reduce the cost of attention, mostly from quadratic to linear in the number of tokens.
 
-All functions take query, key and value (batch, heads, tokens, dim) and return (batch, heads, tokens, dim); each says
-how it errs. They are meant for models that are trained with them. In a model that was trained with exact attention they
-change the features much: `docs/shortcuts.md` has how much, and from how many tokens on they are faster at all.
+Queries, keys, values and results have shape (batch, heads, tokens, dim). These methods are intended for models trained
+with them, and they change the features of other models substantially. `docs/shortcuts.md` reports the error and the
+token count at which each becomes faster.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ KERNELS: dict[str, Feature] = {
     "relu": F.relu,
     "relu2": lambda x: F.relu(x).square(),
 }
-_NONZERO = 1e-6  # a query that matches no key gets zeros rather than NaN
+_NONZERO = 1e-6  # A query that matches no key yields zeros rather than NaN.
 
 
 def linear(query: Tensor, key: Tensor, value: Tensor, kernel: Feature) -> Tensor:
-    """Replace softmax's exponential by φ(q) · φ(k), so that keys and values are summed once for all queries."""
+    """Compute linear attention, replacing exp(q · k) with φ(q) · φ(k) so that keys and values are summed only once."""
     q, k = kernel(query), kernel(key)
     summed = k.transpose(-1, -2) @ value  # (batch, heads, dim, dim)
     norm = q @ k.sum(dim=-2)[..., None]  # (batch, heads, tokens, 1)
@@ -35,9 +35,10 @@ def linear(query: Tensor, key: Tensor, value: Tensor, kernel: Feature) -> Tensor
 
 
 def orthogonal_features(dim: int, count: int, seed: int = 0) -> Tensor:
-    """Random directions (count, dim), orthogonal within each group of `dim`, with the lengths of Gaussian ones.
+    """Return random vectors (count, dim) with Gaussian norms that are orthogonal within each group of `dim`.
 
-    Choromanski et al., "Rethinking Attention with Performers" (2021), section 2.4: less variance than independent ones.
+    They give lower variance than independent vectors (Choromanski et al., "Rethinking Attention with Performers", 2021,
+    section 2.4).
     """
     generator = torch.Generator().manual_seed(seed)
     blocks = []
@@ -49,32 +50,33 @@ def orthogonal_features(dim: int, count: int, seed: int = 0) -> Tensor:
 
 
 def performer(query: Tensor, key: Tensor, value: Tensor, directions: Tensor) -> Tensor:
-    """FAVOR+: exp(q · k) as the mean of positive random features; unbiased, and exact in the limit of many.
+    """Compute FAVOR+ attention, which estimates exp(q · k) without bias from positive random features.
 
-    Choromanski et al. (2021), lemma 1. `directions` (count, dim) are `orthogonal_features`.
+    The estimate converges as the number of features grows (Choromanski et al., 2021, lemma 1). `directions` (count,
+    dim) comes from `sample_orthogonal_features`.
     """
     scale = query.shape[-1] ** -0.25
     q, k = query * scale, key * scale
     q_logits = q @ directions.T - q.square().sum(dim=-1, keepdim=True) / 2
     k_logits = k @ directions.T - k.square().sum(dim=-1, keepdim=True) / 2
-    # Whatever is subtracted here cancels in the quotient, and keeps the exponentials finite.
+    # Subtracting the maximum prevents overflow and cancels in the quotient.
     q_features = (q_logits - q_logits.amax(dim=-1, keepdim=True)).exp()
     k_features = (k_logits - k_logits.amax(dim=(-1, -2), keepdim=True)).exp()
     norm = q_features @ k_features.sum(dim=-2)[..., None]
-    seen: Tensor = (q_features @ (k_features.transpose(-1, -2) @ value)) / (norm + _NONZERO)
-    return seen
+    output: Tensor = (q_features @ (k_features.transpose(-1, -2) @ value)) / (norm + _NONZERO)
+    return output
 
 
 def linformer(query: Tensor, key: Tensor, value: Tensor, projection: Tensor) -> Tensor:
-    """Exact attention to keys and values that a `projection` (fewer, tokens) has mixed.
+    """Compute attention over keys and values shortened by `projection` (rank, tokens).
 
-    Wang et al., "Linformer" (2020), with one projection for keys and values (their parameter sharing).
+    This is the key-value sharing variant of Wang et al., "Linformer" (2020).
     """
     return F.scaled_dot_product_attention(query, projection @ key, projection @ value)
 
 
 def pooling(tokens: int, fewer: int) -> Tensor:
-    """A projection (fewer, tokens) that averages neighbours, for Linformer in a model that has learnt none."""
+    """Return an average-pooling matrix (rank, tokens), for models without a learned Linformer projection."""
     starts = [index * tokens // fewer for index in range(fewer + 1)]
     projection = torch.zeros(fewer, tokens)
     for index in range(fewer):
@@ -83,10 +85,10 @@ def pooling(tokens: int, fewer: int) -> Tensor:
 
 
 def grouped(query: Tensor, key: Tensor, value: Tensor, groups: int) -> Tensor:
-    """Let the heads of each of `groups` share keys and values: their mean.
+    """Compute grouped-query attention, averaging the keys and values of the heads in each group.
 
-    Ainslie et al., "GQA" (2023), section 2.1, where training continues from that mean. Exact if the heads of a group
-    have equal keys and values.
+    See Ainslie et al., "GQA" (2023), section 2.1, which continues training from this mean. The result is exact if the
+    heads in a group have identical keys and values.
     """
     batch, heads, tokens, dim = key.shape
     shared_key = key.view(batch, groups, heads // groups, tokens, dim).mean(dim=2)
@@ -99,19 +101,20 @@ def grouped(query: Tensor, key: Tensor, value: Tensor, groups: int) -> Tensor:
 
 
 def int8(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-    """Compute query · key in INT8 with a scale per token, and softmax and values in float.
+    """Compute attention with queries and keys quantized to INT8 per token. The softmax and values stay in float.
 
-    Shen et al., "Q-BERT" (2020); per token as in Zhang et al., "SageAttention" (2024). The products are of integers
-    held in float32, which is exact up to 2²⁴ = 127² · 1040 channels: PyTorch has no batched INT8 product for CPUs, so
-    this measures the loss of fidelity, and saves no time.
+    See Shen et al., "Q-BERT" (2020), and for per-token scales Zhang et al., "SageAttention" (2024). PyTorch has no
+    batched INT8 matmul for CPUs, so the integers are multiplied in float32, which is exact up to 2²⁴ = 127² · 1040
+    channels. This measures the loss of fidelity but saves no time.
     """
     q, q_scale = _per_token(query)
     k, k_scale = _per_token(key)
     scores = (q @ k.transpose(-1, -2)) * q_scale * k_scale.transpose(-1, -2) / math.sqrt(query.shape[-1])
-    seen: Tensor = scores.softmax(dim=-1) @ value
-    return seen
+    output: Tensor = scores.softmax(dim=-1) @ value
+    return output
 
 
 def _per_token(tokens: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the tokens rounded to the INT8 range, and each token's scale."""
     scale = tokens.abs().amax(dim=-1, keepdim=True).clamp(min=1e-12) / 127
     return (tokens / scale).round(), scale

@@ -1,4 +1,4 @@
-"""Turns a plain model and options into graphs: fits, exports, quantises and compiles."""
+"""Builds an optimized tower from a baseline model and options by fitting, exporting, quantizing and compiling."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ from .slim import slim
 from .towers import LEAVE, MAIN, SMALL, STAGE, Tower, left, tower_of
 
 CALIBRATION_IMAGES = 32
-"""Images on which the ranges of activations are measured."""
-_CHUNK = 64  # images in one pass while fitting
+"""The number of images used to calibrate activation ranges."""
+_CHUNK = 64  # The batch size while fitting.
 
 
 @dataclass(frozen=True, slots=True)
 class Built:
-    """What `build` made: the options with all values found on images, the files (none for torch), and the tower."""
+    """An optimized tower, its ONNX files (none for torch) and its options with the calibrated thresholds filled in."""
 
     options: Options
     files: dict[str, bytes]
     tower: Tower
     tried: Tried | None = None
-    """With exits, how the images did at each: other thresholds follow from it without another fit."""
+    """Per-exit results, if the tower has early exits. Other thresholds can be derived from them without refitting."""
 
     @property
     def model_bytes(self) -> int:
-        """The size of all files together."""
+        """The total size of the ONNX files."""
         return sum(map(len, self.files.values()))
 
 
@@ -55,21 +55,25 @@ def build(
     asked: Asked | None = None,
     plain: Array | None = None,
 ) -> Built:
-    """Make the tower that `options` describe, fitted and calibrated on `images` (count, 3, side, side).
+    """Build the optimized tower that `options` describes.
 
-    `plain` are the plain model's features of those images, if the caller has them. `asked` is the mean fidelity of the
-    images that leave early or are seen small.
+    Args:
+        images: Preprocessed images (count, 3, side, side) for fitting and calibration.
+        batch: The fixed batch size of exported graphs. Above 1, early exits and routing require torch.
+        required: The mean fidelity required of images that exit early or run at low resolution.
+        baseline: The unmodified model's features for `images`, if already computed.
 
-    Graphs are for batches of exactly `batch`. Above 1, exits and routes work with torch alone.
+    Raises:
+        InvalidValue: If the options do not suit the model, or need images and none were given.
     """
     needs_images = options.is_fitted or options.precision in (Precision.INT8_STATIC, Precision.INT8_BFLOAT16)
     if needs_images and images is None:
         raise InvalidValue(f"{options}: needs images to fit on, and there are none")
-    wanted = None
+    target = None
     if options.is_fitted:
         assert images is not None
-        wanted = torch.from_numpy(plain) if plain is not None else through(model, torch.from_numpy(images))
-    options, modules, tried = fitted(model, options, images, wanted, asked or Asked())
+        target = torch.from_numpy(plain) if plain is not None else through(model, torch.from_numpy(images))
+    options, modules, tried = fitted(model, options, images, target, asked or Asked())
     if options.runtime is Runtime.TORCH:
         graphs: dict[str, Graph] = {
             name: TorchGraph(module, is_bfloat16=options.precision.is_bfloat16) for name, module in modules.items()
@@ -92,13 +96,14 @@ def build(
 def fitted(
     model: VisionTransformer, options: Options, images: Array | None, wanted: Tensor | None, asked: Asked
 ) -> tuple[Options, dict[str, nn.Module], Tried | None]:
-    """The options with thresholds found on `images`, the modules that they describe, and how images did at each exit.
+    """Create the torch modules for `options` and fit them to `target`, the baseline features of `images`.
 
-    `wanted` are the plain model's features of `images`.
+    Returns the options with calibrated thresholds, the modules by graph name, and the early-exit results if any.
     """
     pixels = None if images is None else torch.from_numpy(images)
     options.slim.check(options.shortcuts, model.shape.depth)
-    is_bridged = options.shortcuts.is_bridged and options.slim != Slim()  # even where nothing else is cut
+    # Weight pruning needs a bridge even if no other shortcut is enabled.
+    is_bridged = options.shortcuts.is_bridged and options.slim != Slim()
     if options.slim != Slim():
         assert pixels is not None
         model = slim(model, options.slim, pixels)
@@ -128,9 +133,9 @@ def bridged(
     wanted: Tensor | None,
     is_changed: bool = False,
 ) -> ReducedVit:
-    """The reduced model, with a bridge to the `wanted` features if `shortcuts` have one.
+    """Apply `shortcuts` to `model` and, if they request a bridge, fit one to the `target` features.
 
-    `is_changed` says that `model` itself does not make the wanted features, so that a bridge has something to correct.
+    Set `is_changed` if `model` already differs from the baseline, so that a bridge is useful without other shortcuts.
     """
     reduced = ReducedVit(model, shortcuts).eval()
     if shortcuts.is_bridged and (is_changed or shortcuts != Shortcuts(is_bridged=True)):
@@ -143,16 +148,16 @@ def bridged(
 def _routed(
     model: VisionTransformer, options: Options, shortcuts: Shortcuts, pixels: Tensor, wanted: Tensor, asked: Asked
 ) -> tuple[Options, ReducedVit]:
-    """The model that sees plain pictures small, and the options with the detail that counts as plain."""
+    """Fit the low-resolution model for low-detail images. Return the options with its threshold, and the model."""
     reduced = ReducedVit(model, shortcuts).eval()
-    made = through(reduced, pixels)
+    features = through(reduced, pixels)
     if shortcuts.is_bridged:
-        fit = BridgeFit(made, wanted)
-        reduced.bridge, made = fit.bridge(), fit.held_out()
+        fit = BridgeFit(features, wanted)
+        reduced.bridge, features = fit.bridge(), fit.held_out()
     if not options.small_bits:
-        worth = Worth.of(model, made, wanted)
-        plainness = np.array([-detail_bits(picture) for picture in pixels.numpy()], np.float32)
-        (threshold,) = thresholds_for([plainness], [worth], asked)
+        score = Worth.of(model, features, wanted)
+        simplicity = np.array([-detail_bits(image) for image in pixels.numpy()], np.float32)
+        (threshold,) = thresholds_for([simplicity], [score], asked)
         options = replace(options, small_bits=-threshold)
     return options, reduced
 
@@ -160,12 +165,12 @@ def _routed(
 def _first_look(
     model: VisionTransformer, options: Options, shortcuts: Shortcuts, pixels: Tensor, wanted: Tensor, asked: Asked
 ) -> tuple[Options, FirstLook]:
-    """The model that sees every picture small, and the options with the sureness that needs no second look."""
+    """Fit a cascade's low-resolution pass. Return the options with its confidence threshold, and the module."""
     reduced = ReducedVit(model, shortcuts).eval()
     stage = Stage(reduced, reduced.run, is_first=True)
-    (sureness, worth), _ = _tried(stage, (pixels,), wanted, shortcuts.is_bridged)
+    (confidence, score), _ = _tried(stage, (pixels,), wanted, shortcuts.is_bridged)
     if not options.small_sureness:
-        (threshold,) = thresholds_for([sureness], [worth], asked)
+        (threshold,) = thresholds_for([confidence], [score], asked)
         options = replace(options, small_sureness=threshold)
     return options, FirstLook(stage)
 
@@ -173,6 +178,10 @@ def _first_look(
 def _with_exits(
     model: VisionTransformer, options: Options, pixels: Tensor, wanted: Tensor, asked: Asked
 ) -> tuple[Options, dict[str, nn.Module], Tried]:
+    """Split the model into early-exit stages and fit their bridges and thresholds.
+
+    Returns the updated options, the modules by graph name, and the per-image results at each exit.
+    """
     shape = model.shape
     for block in options.exits:
         if not 0 < block < (options.shortcuts.depth or shape.depth):
@@ -183,12 +192,12 @@ def _with_exits(
     state: tuple[Tensor, ...] = (pixels,)
     tried = Tried([], [])
     for stage in stages[:-1]:
-        (sure, worth), state = _tried(stage, state, wanted, options.shortcuts.is_bridged)
-        tried.sureness.append(sure)
-        tried.worths.append(worth)
+        (confidence, score), state = _tried(stage, state, wanted, options.shortcuts.is_bridged)
+        tried.sureness.append(confidence)
+        tried.worths.append(score)
     if options.shortcuts.is_bridged and not is_whole:
-        made, *_ = _through_stage(stages[-1], state)
-        stages[-1].bridge = fit_bridge(made, wanted)
+        features, *_ = _through_stage(stages[-1], state)
+        stages[-1].bridge = fit_bridge(features, wanted)
     if not options.exit_sureness:
         options = replace(options, exit_sureness=tried.thresholds(asked))
     modules: dict[str, nn.Module] = {}
@@ -200,33 +209,35 @@ def _with_exits(
 def _tried(
     stage: Stage, state: tuple[Tensor, ...], wanted: Tensor, is_bridged: bool
 ) -> tuple[tuple[Array, Worth], tuple[Tensor, ...]]:
-    """Fit a stage's bridge; return how the images did at its exit, and the next stage's input.
+    """Fit a stage's bridge and return ((confidence, fidelity), input of the next stage).
 
-    Both sureness and worth come from a bridge that was fitted on other images.
+    The per-image confidence and fidelity are computed from out-of-fold predictions.
     """
-    made, unchanged, after = _through_stage(stage, state)
+    features, similarity, after = _through_stage(stage, state)
     if is_bridged:
-        fit = BridgeFit(made, wanted)
-        stage.bridge, made = fit.bridge(), fit.held_out()
+        fit = BridgeFit(features, wanted)
+        stage.bridge, features = fit.bridge(), fit.held_out()
     with torch.inference_mode():
-        sureness = stage.sureness_of(made, unchanged)
-    return (sureness.numpy(), Worth.of(stage.reduced.model, made, wanted)), after
+        confidence = stage.sureness_of(features, similarity)
+    return (confidence.numpy(), Worth.of(stage.reduced.model, features, wanted)), after
 
 
 @torch.inference_mode()
 def _through_stage(stage: Stage, state: tuple[Tensor, ...]) -> tuple[Tensor, Tensor, tuple[Tensor, ...]]:
+    """Call `stage.run` in batches and concatenate each of its outputs."""
     chunks = [stage.run(*chunk) for chunk in zip(*(torch.split(tensor, _CHUNK) for tensor in state), strict=True)]
-    made, unchanged, states = zip(*chunks, strict=True)
-    return torch.cat(made), torch.cat(unchanged), tuple(map(torch.cat, zip(*states, strict=True)))
+    features, similarity, states = zip(*chunks, strict=True)
+    return torch.cat(features), torch.cat(similarity), tuple(map(torch.cat, zip(*states, strict=True)))
 
 
 @torch.inference_mode()
 def through(module: Callable[[Tensor], Tensor], pixels: Tensor) -> Tensor:
-    """The features of many images, computed in several passes."""
+    """Run `module` on `pixels` in batches, without gradients, and concatenate the outputs."""
     return torch.cat([module(chunk) for chunk in torch.split(pixels, _CHUNK)])
 
 
 def _files(options: Options, modules: Mapping[str, nn.Module], examples: Array, batch: int) -> dict[str, bytes]:
+    """Export each module to ONNX, quantize it if `options` says so, and return the files by graph name."""
     files: dict[str, bytes] = {}
     calibration: dict[str, list[tuple[Array, ...]]] = {name: [] for name in modules}
     count = CALIBRATION_IMAGES if options.precision in (Precision.INT8_STATIC, Precision.INT8_BFLOAT16) else 1
@@ -247,7 +258,7 @@ def _files(options: Options, modules: Mapping[str, nn.Module], examples: Array, 
 
 
 def _inputs(modules: Mapping[str, nn.Module], batches: Sequence[Array]) -> Iterator[tuple[str, tuple[Array, ...]]]:
-    """Each graph's inputs for these pixels, in the order in which the graphs run."""
+    """Yield (graph name, inputs) for every graph and batch, in execution order."""
     for pixels in batches:
         state: tuple[Array, ...] = (pixels,)
         for name, module in modules.items():
@@ -262,6 +273,6 @@ def _inputs(modules: Mapping[str, nn.Module], batches: Sequence[Array]) -> Itera
 
 
 def _batches(images: Array, batch: int) -> list[Array]:
-    """Batches of exactly `batch`; images repeat if there are too few."""
+    """Split `images` into batches of exactly `batch`, repeating images if there are too few for one."""
     count = max(1, len(images) // batch)
     return [images[np.arange(index * batch, (index + 1) * batch) % len(images)] for index in range(count)]

@@ -1,10 +1,9 @@
-"""Early exit: a picture leaves after some blocks if its features are sure by then.
+"""Early exit: an image skips the remaining blocks once the model is confident about its features.
 
-Each exit has a bridge of its own, fitted to the plain model's features (`encoder/shortcuts/bridge.py`), since tokens
-half-way up differ much from those at the top. Sureness is how far the class head's largest probability is above the
-second, if the model has a head (after Teerapittayanon et al., "BranchyNet", 2016); else how little the last block
-changed the tokens: their mean cosine before and after it. Each exit has a threshold, found on images
-(`thresholds_for`).
+Intermediate tokens differ greatly from the final ones, so each exit has its own bridge to the baseline features (see
+`bridge.py`). If the model has a classification head, confidence is the margin between the two highest class
+probabilities (after Teerapittayanon et al., "BranchyNet", 2016). Otherwise, it is the mean cosine similarity of the
+tokens before and after the latest block. `calibrate_thresholds` chooses a threshold for each exit from sample images.
 """
 
 from __future__ import annotations
@@ -25,25 +24,25 @@ from .reduced import ReducedVit, Tokens
 
 
 class Asked(NamedTuple):
-    """The mean fidelity that is required of images that leave early or are seen small."""
+    """The mean fidelity required of images that exit early or run at low resolution."""
 
     cosine: float = 0.99
-    """Mean cosine to the plain model's features."""
+    """The mean cosine similarity to the baseline features."""
     agreement: float = 0.0
-    """Share of the images that keep the plain model's class, by its own head."""
+    """The fraction of images whose predicted class must match the baseline's."""
 
 
 class Worth(NamedTuple):
-    """The fidelity that each image would leave with, measured as in `Asked`, each (images,)."""
+    """The per-image values, each (images,), of the metrics in `FidelityTarget`."""
 
     cosine: NDArray[np.float32]
     agreement: NDArray[np.float32]
-    """1 for the same class, 0 for another; 0 for a model without a head."""
+    """1 if the predicted class matches the baseline's, otherwise 0. Always 0 for a model without a head."""
 
     @classmethod
     @torch.inference_mode()
     def of(cls, model: VisionTransformer, made: Tensor, wanted: Tensor) -> Worth:
-        """Compare features (images, tokens, dim) with the plain model's."""
+        """Score `features` (images, tokens, dim) against the baseline features `target`."""
         cosine = cosine_of(made, wanted)
         if not isinstance(model.head, nn.Linear):
             return cls(cosine, np.zeros(len(made), np.float32))
@@ -52,30 +51,30 @@ class Worth(NamedTuple):
 
 
 class Tried(NamedTuple):
-    """How images did at each exit, over bridges that were fitted on others: the thresholds for any `Asked` follow."""
+    """Out-of-fold results at each exit, from which thresholds can be derived for any `FidelityTarget`."""
 
     sureness: list[NDArray[np.float32]]
-    """How sure the images were, (images,) for each exit."""
+    """The confidence (images,) at each exit."""
     worths: list[Worth]
-    """The fidelity that they would have left with."""
+    """The fidelity that the images would have if they took each exit."""
 
     def thresholds(self, asked: Asked) -> tuple[float, ...]:
-        """The least sureness to leave at each exit."""
+        """Return the minimum confidence at each exit that achieves the `required` fidelity."""
         return tuple(thresholds_for(self.sureness, self.worths, asked))
 
 
 def cosine_of(made: Tensor, wanted: Tensor) -> NDArray[np.float32]:
-    """For each image, the cosine of all of its features as one vector."""
+    """Return the cosine similarity of each image's flattened `features` and `target`."""
     cosines: NDArray[np.float32] = F.cosine_similarity(made.flatten(1), wanted.flatten(1)).numpy()
     return cosines
 
 
 class Stage(nn.Module):
-    """The blocks up to one exit. Takes pixels or the previous stage's output; returns sureness, and input for the next.
+    """The blocks between two exits. Maps pixels or the previous stage's state to a confidence and the next state.
 
-    The next stage takes tokens (batch, n, dim) and, if some are merged, their sizes (batch, n) and for each token of
-    the full grid its place among them (batch, tokens), all in float32. `Leaving` makes the features, only for images
-    that leave: sureness needs no more than their mean, and a bridge is linear.
+    The state is float32 and holds the tokens (batch, n, dim). With token merging, it also holds their sizes (batch, n)
+    and the index of each original token (batch, tokens). Confidence needs only the mean token, since the bridge is
+    linear, so `ExitHead` computes full features only for images that exit.
     """
 
     def __init__(self, reduced: ReducedVit, blocks: Sequence[int], is_first: bool):
@@ -86,22 +85,22 @@ class Stage(nn.Module):
         self.is_first = is_first
 
     def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
-        features, unchanged, state = self.run(*inputs)
-        return (self.sureness(features, unchanged), *state)
+        features, similarity, state = self.run(*inputs)
+        return (self.sureness(features, similarity), *state)
 
     def run(self, *inputs: Tensor) -> tuple[Tensor, Tensor, tuple[Tensor, ...]]:
-        """Features before the bridge, how little the last block changed (batch,), and what the next stage takes."""
-        kept = self.start(*inputs)
-        before = kept.on_the_grid()
+        """Return the uncorrected features, the last block's input-output similarity (batch,) and the next state."""
+        state = self.start(*inputs)
+        before = state.on_the_grid()
         for index in self.blocks:
-            before = kept.on_the_grid()
-            self.reduced.block(kept, index)
-        unchanged = F.cosine_similarity(kept.on_the_grid(), before, dim=-1).mean(dim=1)
-        merged = (kept.sizes, kept.where.float()) if self.reduced.shortcuts.merge else ()
-        return self.reduced.finish(kept), unchanged, (kept.tokens, *merged)
+            before = state.on_the_grid()
+            self.reduced.block(state, index)
+        similarity = F.cosine_similarity(state.on_the_grid(), before, dim=-1).mean(dim=1)
+        merged = (state.sizes, state.where.float()) if self.reduced.shortcuts.merge else ()
+        return self.reduced.finish(state), similarity, (state.tokens, *merged)
 
     def start(self, *inputs: Tensor) -> Tokens:
-        """The input of the first of these blocks."""
+        """Build the token state for this stage's first block from pixels or the previous stage's output."""
         if self.is_first:
             return self.reduced.start(inputs[0])
         if self.reduced.shortcuts.merge:
@@ -109,61 +108,61 @@ class Stage(nn.Module):
         return Tokens.all_of(inputs[0])
 
     def sureness(self, features: Tensor, unchanged: Tensor) -> Tensor:
-        """Sureness from features (batch, tokens, dim) before the bridge: by the head, or `unchanged` without one."""
+        """Return the exit confidence (batch,) for `features` (batch, tokens, dim) that have not passed the bridge."""
         bridge = self.bridge
         return self.sureness_of(bridge.mean(features) if isinstance(bridge, Bridge) else features, unchanged)
 
     def sureness_of(self, bridged: Tensor, unchanged: Tensor) -> Tensor:
-        """Sureness from features after the bridge, or from their mean alone."""
+        """Return the top-two class margin of bridged features or their mean, or `similarity` if there is no head."""
         if not isinstance(self.reduced.model.head, nn.Linear):
             return unchanged
-        likeliest = self.reduced.model.classify(bridged).softmax(dim=-1).topk(2, dim=-1).values
-        return likeliest[:, 0] - likeliest[:, 1]
+        top_two = self.reduced.model.classify(bridged).softmax(dim=-1).topk(2, dim=-1).values
+        return top_two[:, 0] - top_two[:, 1]
 
 
 class LastStage(nn.Module):
-    """The blocks after the last exit; gives features."""
+    """Runs the blocks after the last exit and returns the features."""
 
     def __init__(self, stage: Stage) -> None:
         super().__init__()
         self.stage = stage
 
     def forward(self, *inputs: Tensor) -> Tensor:
-        kept = self.stage.start(*inputs)
+        state = self.stage.start(*inputs)
         for index in self.stage.blocks:
-            self.stage.reduced.block(kept, index)
-        features: Tensor = self.stage.bridge(self.stage.reduced.finish(kept))
+            self.stage.reduced.block(state, index)
+        features: Tensor = self.stage.bridge(self.stage.reduced.finish(state))
         return features
 
 
 class Leaving(nn.Module):
-    """The features of images that leave after a stage, from its tokens and, if some are merged, the places of all."""
+    """Computes the features of exiting images from a stage's tokens and, with token merging, their index map."""
 
     def __init__(self, stage: Stage) -> None:
         super().__init__()
         self.stage = stage
 
     def forward(self, tokens: Tensor, where: Tensor | None = None) -> Tensor:
-        kept = Tokens.all_of(tokens) if where is None else Tokens(tokens, tokens[..., 0], where.long())
-        features: Tensor = self.stage.bridge(self.stage.reduced.finish(kept))
+        state = Tokens.all_of(tokens) if where is None else Tokens(tokens, tokens[..., 0], where.long())
+        features: Tensor = self.stage.bridge(self.stage.reduced.finish(state))
         return features
 
 
 class FirstLook(nn.Module):
-    """A whole tower that also returns how sure its features are, to decide which images need a second look."""
+    """The low-resolution pass of a cascade. Returns features and the confidence that decides whether to use them."""
 
     def __init__(self, stage: Stage) -> None:
         super().__init__()
         self.stage = stage
 
     def forward(self, pixels: Tensor) -> tuple[Tensor, Tensor]:
-        made, unchanged, _ = self.stage.run(pixels)
-        features = self.stage.bridge(made)
-        return features, self.stage.sureness_of(features, unchanged)
+        raw_features, similarity, _ = self.stage.run(pixels)
+        features = self.stage.bridge(raw_features)
+        return features, self.stage.sureness_of(features, similarity)
 
 
 def stages_of(reduced: ReducedVit, exits: Sequence[int]) -> list[Stage]:
-    """The stages up to each of `exits` (numbers of blocks, ascending) and to the end, without bridges."""
+    """Split the model after each of the ascending block counts in `exits`, and return the stages without bridges."""
     cuts = [0, *exits, reduced.run[-1] + 1]
     return [
         Stage(reduced, [index for index in reduced.run if start <= index < end], is_first=number == 0)
@@ -172,27 +171,28 @@ def stages_of(reduced: ReducedVit, exits: Sequence[int]) -> list[Stage]:
 
 
 def thresholds_for(sureness: Sequence[NDArray[np.float32]], worths: Sequence[Worth], asked: Asked) -> list[float]:
-    """The lowest threshold of each exit at which the images that leave there have the fidelity `asked`, or more.
+    """Return the lowest confidence threshold per exit at which the exiting images meet the `required` fidelity.
 
-    `sureness` and `worths` have every image at each exit. The threshold is 2.0 where no image should leave.
+    `confidence` and `scores` cover every image at every exit. An exit that no image should take gets the unreachable
+    threshold 2.0.
     """
     thresholds = []
-    is_there = np.ones(len(sureness[0]), bool) if sureness else np.zeros(0, bool)
-    for sure, worth in zip(sureness, worths, strict=True):
-        order = np.argsort(-sure[is_there], kind="stable")
+    is_remaining = np.ones(len(sureness[0]), bool) if sureness else np.zeros(0, bool)
+    for at_exit, score in zip(sureness, worths, strict=True):
+        order = np.argsort(-at_exit[is_remaining], kind="stable")
         is_enough = np.ones(len(order), bool)
-        for values, least in zip(worth, asked, strict=True):
-            is_enough &= np.cumsum(values[is_there][order]) / np.arange(1, len(order) + 1) >= least
+        for values, minimum in zip(score, asked, strict=True):
+            is_enough &= np.cumsum(values[is_remaining][order]) / np.arange(1, len(order) + 1) >= minimum
         enough = np.flatnonzero(is_enough)
-        threshold = float(sure[is_there][order][enough[-1]]) if len(enough) else 2.0
+        threshold = float(at_exit[is_remaining][order][enough[-1]]) if len(enough) else 2.0
         thresholds.append(threshold)
-        is_there &= sure < threshold
+        is_remaining &= at_exit < threshold
     return thresholds
 
 
 @torch.inference_mode()
 def layer_agreement(model: VisionTransformer, pixels: Tensor) -> list[float]:
-    """For each block, the mean cosine of its tokens before and after it; near 1, the model can perhaps skip it."""
+    """Return each block's mean input-output cosine similarity. Blocks near 1 are candidates for skipping."""
     tokens, agreement = model.embed(pixels), []
     for block in model.blocks:
         after = block(tokens)

@@ -1,4 +1,4 @@
-"""Exports a torch module as one ONNX file that describes itself, and compares the two."""
+"""Exports a torch module to a self-describing ONNX file and verifies the result."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from ..runtimes import Array, Graph, needing
 from ..runtimes.torch_graph import TorchGraph
 
 OPSET = 18
-# Two runtimes add in different orders: 7e-6 of the largest value was seen on the bundled model, 1.3e-5 on CLIP B/32.
+# Runtimes sum in different orders. The observed relative error was 7e-6 for the bundled model and 1.3e-5 for CLIP B/32.
 ERROR_MAX = 1e-3
 
 
 def exported(
     module: nn.Module, inputs: Sequence[Tensor], outputs: Sequence[str], metadata: Mapping[str, str] | None = None
 ) -> bytes:
-    """The ONNX file of `module` for inputs of exactly these shapes: merged or pruned graphs work with no other.
+    """Trace `module` on `inputs` and return the serialized ONNX model. Requires the `tune` extra.
 
-    Needs the `tune` extra (onnx).
+    Input shapes are fixed, because graphs that merge or prune tokens work only with the traced shapes.
     """
     with needing("tune"):
         import onnx
     file = io.BytesIO()
     names = ["pixels", *(f"state{index}" for index in range(1, len(inputs)))]
     with warnings.catch_warnings(), torch.inference_mode():
-        # The tracer warns that it is the older of two exporters. The newer needs onnxscript and eight times as long.
+        # Silence the legacy exporter's warning. The new exporter needs onnxscript and takes eight times as long.
         warnings.simplefilter("ignore")
         torch.onnx.export(
             module.eval(),
@@ -51,17 +51,20 @@ def exported(
 
 
 def error_of(module: nn.Module, graph: Graph, inputs: Sequence[Array]) -> float:
-    """The largest difference between the outputs of `graph` and `module`, as a share of the largest value."""
+    """Return the maximum difference between the outputs of `graph` and `module`, relative to the largest value.
+
+    Raises `InvalidValue` if the output shapes differ.
+    """
     worst = 0.0
-    for expected, made in zip(TorchGraph(module).run(*inputs), graph.run(*inputs), strict=True):
-        if expected.shape != made.shape:
-            raise InvalidValue(f"the exported model makes {made.shape} where its origin makes {expected.shape}")
-        worst = max(worst, float(np.abs(expected - made).max() / max(float(np.abs(expected).max()), 1e-12)))
+    for expected, actual in zip(TorchGraph(module).run(*inputs), graph.run(*inputs), strict=True):
+        if expected.shape != actual.shape:
+            raise InvalidValue(f"the exported model makes {actual.shape} where its origin makes {expected.shape}")
+        worst = max(worst, float(np.abs(expected - actual).max() / max(float(np.abs(expected).max()), 1e-12)))
     return worst
 
 
 def check(module: nn.Module, graph: Graph, inputs: Sequence[Array]) -> float:
-    """`error_of`, or InvalidValue if rounding cannot explain it."""
+    """Return the relative error of `graph` against `module`. Raises `InvalidValue` if rounding cannot explain it."""
     error = error_of(module, graph, inputs)
     if not error <= ERROR_MAX:
         raise InvalidValue(f"the exported model differs by {error:.2g} of the largest value, at most {ERROR_MAX:g}")

@@ -1,4 +1,4 @@
-"""Replaces layers by smaller or simpler ones: low-rank factors, and RMSNorm in place of LayerNorm."""
+"""Layer simplifications: low-rank factorization and replacing LayerNorm with RMSNorm."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from ..models.vit import Block, LayerScale, VisionTransformer
 
 
 def factored(layer: nn.Linear, rank: int) -> nn.Sequential:
-    """Two thin layers in place of one: its best approximation of that rank (Eckart and Young, 1936).
+    """Return two linear layers that form the best rank-`rank` approximation of `layer` (Eckart and Young, 1936).
 
-    Fewer products where rank < in · out / (in + out).
+    This saves multiplications if rank < in · out / (in + out).
     """
     left, values, right = torch.linalg.svd(layer.weight.detach().double(), full_matrices=False)
     roots = values[:rank].sqrt()
@@ -29,7 +29,7 @@ def factored(layer: nn.Linear, rank: int) -> nn.Sequential:
 
 
 def low_rank(model: VisionTransformer, share: float) -> VisionTransformer:
-    """A copy whose perceptrons' layers are factors with `share` of the products."""
+    """Return a copy whose MLP layers are factorized to use `fraction` of their original multiplications."""
     copied = deepcopy(model)
     for block in copied.blocks:
         assert isinstance(block, Block)
@@ -42,7 +42,7 @@ def low_rank(model: VisionTransformer, share: float) -> VisionTransformer:
 
 
 class RmsNorm(nn.Module):
-    """A norm without a mean: x / √mean(x²), scaled and shifted (Zhang and Sennrich, 2019)."""
+    """RMSNorm, x / √mean(x²), with the scale and bias of an existing LayerNorm (Zhang and Sennrich, 2019)."""
 
     def __init__(self, norm: nn.LayerNorm) -> None:
         super().__init__()
@@ -53,11 +53,11 @@ class RmsNorm(nn.Module):
 
 
 def with_rms_norms(model: VisionTransformer) -> VisionTransformer:
-    """A copy with RMSNorm in place of LayerNorm that makes equal features.
+    """Return an equivalent copy of `model` that uses RMSNorm instead of LayerNorm.
 
-    The weights that add to the tokens are changed once, so that what they add has mean zero over the channels; then no
-    mean is left for a norm to remove (Jiang et al., "Pre-RMSNorm and Pre-CRMSNorm Transformers", 2023). Norms remove
-    the mean in any case, so nothing else changes; only a model without a last norm would show it.
+    Every weight that writes to the residual stream is centered across channels, which leaves no mean to subtract (Jiang
+    et al., "Pre-RMSNorm and Pre-CRMSNorm Transformers", 2023). LayerNorm discards that mean anyway, so the features are
+    unchanged as long as the model has a final norm.
     """
     assert model.shape.norms_last
     assert not model.shape.norms_first
@@ -69,8 +69,8 @@ def with_rms_norms(model: VisionTransformer) -> VisionTransformer:
         copied.position.sub_(copied.position.mean(dim=1, keepdim=True))
         for name in ("class_tokens", "class_position", "registers"):
             if hasattr(copied, name):
-                learnt = getattr(copied, name)
-                learnt -= learnt.mean(dim=-1, keepdim=True)
+                learned = getattr(copied, name)
+                learned -= learned.mean(dim=-1, keepdim=True)
         for block in copied.blocks:
             assert isinstance(block, Block)
             _fold_and_centre(block.attention.out, block.attention_scale)
@@ -86,6 +86,7 @@ def with_rms_norms(model: VisionTransformer) -> VisionTransformer:
 
 
 def _fold_and_centre(layer: nn.Linear, scale: nn.Module) -> None:
+    """Fold any LayerScale into `layer`, then center the layer's outputs, in place."""
     if isinstance(scale, LayerScale):
         layer.weight.mul_(scale.scale[:, None])
         layer.bias.mul_(scale.scale)
@@ -93,6 +94,7 @@ def _fold_and_centre(layer: nn.Linear, scale: nn.Module) -> None:
 
 
 def _centre(weight: Tensor, bias: Tensor | None) -> None:
+    """Adjust a layer's parameters in place so that its output has zero mean across channels."""
     weight.sub_(weight.mean(dim=0, keepdim=True))
     if bias is not None:
         bias.sub_(bias.mean())

@@ -1,15 +1,13 @@
-"""Attention or a small convolution for each image, over one set of weights.
+"""Routes each image to either attention or a depthwise convolution that shares the attention weights.
 
-Both begin and end with equal matrix products. Of queries, keys and values a convolution needs only the values: it mixes
-each with its neighbours by a kernel of 3 × 3 for each channel, and with the mean of all (Pan et al., "On the
-Integration of Self-Attention and Convolution", 2022, section 4, shares the first product in this way). So the kernel is
-the only new weight, and least squares fit it to the output of attention, channel by channel. A router predicts from the
-mean token how much attention an image needs: above 0.5 the image gets attention. An image without attention saves two
-thirds of the first product and everything that grows with the tokens' square, and the router costs one product of a
-vector.
+Both paths use the same value and output projections (Pan et al., "On the Integration of Self-Attention and
+Convolution", 2022, section 4, shares the input projection in this way). The convolution mixes each value with its 3 × 3
+neighborhood and the global mean. Its kernel is the only new weight and is fitted to the attention output by per-channel
+least squares. A router scores the mean token and selects attention above 0.5. Skipping attention saves two thirds of
+the input projection and all of the quadratic cost, while the router costs one dot product.
 
-Soft gates mix both and save nothing: they are for training. Hard gates choose one; in training, their gradient is the
-soft one's (straight-through, Bengio et al., 2013).
+Soft gating blends both paths, saves nothing and is intended for training. Hard gating selects one path and trains with
+the straight-through estimator (Bengio et al., 2013).
 """
 
 from __future__ import annotations
@@ -27,24 +25,24 @@ from ..models.vit import Attention, Block, Seen, VisionTransformer
 THRESHOLD = 0.5
 SIDE = 3
 RARE = 0.05
-"""If fewer images than this take one of the two ways, a router is not worth its cost."""
+"""A router is not worth its cost if either path receives less than this fraction of the images."""
 _RIDGE = 1e-3
-_CHUNK = 8  # images whose neighbourhoods are in memory at once while fitting
+_CHUNK = 8  # Images whose unfolded neighborhoods are held in memory together while fitting.
 
 
 class Gating(StrEnum):
-    """What decides between attention and the kernel for an image."""
+    """How a hybrid layer chooses between attention and convolution."""
 
     SOFT = "soft"
     HARD = "hard"
     ATTENTION = "attention"
-    """No router: attention for all."""
+    """Always use attention, without running the router."""
     CONVOLUTION = "convolution"
-    """No router: the kernel for all."""
+    """Always use convolution, without running the router."""
 
 
 class Hybrid(Attention):
-    """An attention layer with a kernel and a router beside it. Starts as the attention that it was made from."""
+    """An attention layer with an alternative convolution path and a router. Initially it always uses attention."""
 
     def __init__(self, attention: Attention, rows: int, extra: int) -> None:
         dim = attention.out.out_features
@@ -56,14 +54,14 @@ class Hybrid(Attention):
         self.mean_scale = nn.Parameter(torch.ones(self.channels))
         self.bias = nn.Parameter(torch.zeros(self.channels))
         self.extra_scale = nn.Parameter(torch.ones(self.channels))
-        """Class tokens and registers see the mean of all values, scaled."""
+        """On the convolution path, class and register tokens receive the mean value times this scale."""
         self.router = nn.Linear(dim, 1)
         self.gating = Gating.ATTENTION
         self.images = 0
         self.attended = 0
 
     def seen(self, tokens: Tensor, log_sizes: Tensor | None = None) -> Seen:
-        """Attend or convolve, as `gating` says. After a convolution, query and key are empty."""
+        """Apply attention or convolution as `gating` selects. Only `Gating.ATTENTION` returns queries and keys."""
         assert log_sizes is None, "merged tokens have no grid"
         self.images += len(tokens)
         if self.gating is Gating.ATTENTION:
@@ -78,16 +76,16 @@ class Hybrid(Attention):
             return self._seen(self._split(tokens, attends))
         if self.gating is Gating.HARD:
             gate = attends.float() + gate - gate.detach()
-        share = gate[:, None, None]
-        return self._seen(share * super().seen(tokens).tokens + (1 - share) * self.convolved(tokens))
+        fraction = gate[:, None, None]
+        return self._seen(fraction * super().seen(tokens).tokens + (1 - fraction) * self.convolved(tokens))
 
     def gate(self, tokens: Tensor) -> Tensor:
-        """How much attention each image needs, 0 to 1, (batch,)."""
+        """Return the router's score (batch,) from 0 to 1. Higher scores favor attention."""
         needed: Tensor = self.router(tokens.mean(dim=1)).sigmoid()[:, 0]
         return needed
 
     def convolved(self, tokens: Tensor) -> Tensor:
-        """The kernel's output for tokens (batch, tokens, dim), in their shape."""
+        """Apply the convolution path to `tokens` (batch, tokens, dim), preserving their shape."""
         weight, bias = self.query_key_value.weight, self.query_key_value.bias
         value = F.linear(tokens, weight[-self.channels :], None if bias is None else bias[-self.channels :])
         mean = value.mean(dim=1, keepdim=True)  # (batch, 1, channels)
@@ -96,35 +94,37 @@ class Hybrid(Attention):
         mixed = near + mean * self.mean_scale + self.bias
         if self.extra:
             mixed = torch.cat([(mean * self.extra_scale).expand(-1, self.extra, -1), mixed], dim=1)
-        made: Tensor = self.out(mixed)
-        return made
+        result: Tensor = self.out(mixed)
+        return result
 
     def _grid_of(self, tokens: Tensor) -> Tensor:
-        """Tokens (batch, tokens, channels) without the extra ones, as (batch, channels, rows, rows)."""
+        """Drop the extra tokens and reshape (batch, tokens, channels) to (batch, channels, rows, rows)."""
         return tokens[:, self.extra :].transpose(1, 2).reshape(len(tokens), -1, self.rows, self.rows)
 
     def _split(self, tokens: Tensor, attends: Tensor) -> Tensor:
+        """Apply attention to the images selected by the mask `attends`, and convolution to the rest."""
         if bool(attends.all()):
             return super().seen(tokens).tokens
         if not bool(attends.any()):
             return self.convolved(tokens)
-        made = torch.empty_like(tokens)
-        made[attends] = super().seen(tokens[attends]).tokens
-        made[~attends] = self.convolved(tokens[~attends])
-        return made
+        result = torch.empty_like(tokens)
+        result[attends] = super().seen(tokens[attends]).tokens
+        result[~attends] = self.convolved(tokens[~attends])
+        return result
 
     @staticmethod
     def _seen(made: Tensor) -> Seen:
+        """Wrap a tensor in an `AttentionOutput` with empty queries and keys."""
         return Seen(made, made.new_empty(0), made.new_empty(0))
 
     @property
     def activation_rate(self) -> float:
-        """The share of images that got attention since the counters were set to 0."""
+        """The fraction of images routed to attention since the counters were reset."""
         return self.attended / self.images if self.images else 1.0
 
     @property
     def saved_flops(self) -> int:
-        """Multiplications and additions saved over all images, compared with attention for all; below 0: added."""
+        """The total FLOPs saved compared with always using attention. Negative if routing added work."""
         attention, convolution, router = self.flops()
         if self.gating is Gating.SOFT:
             return -self.images * (convolution + router)
@@ -132,7 +132,7 @@ class Hybrid(Attention):
         return saved - self.images * router if self.gating is Gating.HARD else saved
 
     def flops(self) -> tuple[int, int, int]:
-        """Operations for one image: those of attention alone, those of the kernel alone, and the router's."""
+        """Return the FLOPs per image that are specific to attention, to convolution and to the router."""
         tokens, dim = self.rows**2 + self.extra, self.out.out_features
         attention = 2 * tokens * dim * 2 * self.channels + 4 * tokens**2 * self.channels
         return attention, 2 * tokens * self.channels * SIDE**2, 2 * dim
@@ -141,41 +141,40 @@ class Hybrid(Attention):
 def hybrid(
     model: VisionTransformer, pixels: Tensor, *, error_max: float = 0.3, blocks: Collection[int] | None = None
 ) -> VisionTransformer:
-    """A copy whose attention layers (those of `blocks`, or all) are Hybrid with hard gates, fitted on `pixels`.
+    """Return a copy with hard-gated hybrid attention in `blocks` (default: all), fitted on `pixels`.
 
-    A router lets an image skip attention if it expects the kernel's output to differ from attention's by less than
-    `error_max` of its length.
+    An image skips attention if the router predicts that the convolution's relative error is below `error_max`.
     """
     copied = deepcopy(model).eval()
     with torch.no_grad():
         tokens = torch.cat([copied.embed(chunk) for chunk in torch.split(pixels, _CHUNK)])
-        for index, (block, plain) in enumerate(zip(copied.blocks, model.blocks, strict=True)):
+        for index, (block, baseline) in enumerate(zip(copied.blocks, model.blocks, strict=True)):
             assert isinstance(block, Block)
             if blocks is None or index in blocks:
-                made = Hybrid(block.attention, model.shape.grid_side, model.shape.extra_tokens)
-                _fit(made, block.attention_norm(tokens), error_max)
-                block.attention = made.eval()
-            tokens = torch.cat([plain(chunk) for chunk in torch.split(tokens, _CHUNK)])
+                layer = Hybrid(block.attention, model.shape.grid_side, model.shape.extra_tokens)
+                _fit(layer, block.attention_norm(tokens), error_max)
+                block.attention = layer.eval()
+            tokens = torch.cat([baseline(chunk) for chunk in torch.split(tokens, _CHUNK)])
     return copied
 
 
 def layers_of(model: nn.Module) -> Iterator[Hybrid]:
-    """Its hybrid layers, from the first block on."""
+    """Iterate over the model's hybrid attention layers in block order."""
     return (module for module in model.modules() if isinstance(module, Hybrid))
 
 
 def settle(model: VisionTransformer, pixels: Tensor, wanted: Tensor, cosine_min: float) -> float:
-    """Remove routers that hurt, and return the mean cosine to the `wanted` features that is reached.
+    """Disable harmful or unnecessary routers in place and return the mean cosine similarity to `target`.
 
-    While it is below `cosine_min`, the first block that still routes goes back to attention for all: its error goes
-    through all later blocks. Then a layer that sends nearly all images one way loses its router.
+    While the similarity is below `cosine_min`, the earliest routed block reverts to attention, because its error
+    propagates through all later blocks. Layers that send nearly all images down one path then lose their routers.
     """
     while True:
         for layer in layers_of(model):
             layer.images = layer.attended = 0
         with torch.no_grad():
-            made = torch.cat([model(chunk) for chunk in torch.split(pixels, _CHUNK)])
-        cosine = float(F.cosine_similarity(made.flatten(1), wanted.flatten(1)).mean())
+            result = torch.cat([model(chunk) for chunk in torch.split(pixels, _CHUNK)])
+        cosine = float(F.cosine_similarity(result.flatten(1), wanted.flatten(1)).mean())
         routing = [layer for layer in layers_of(model) if layer.gating is not Gating.ATTENTION]
         if cosine >= cosine_min or not routing:
             break
@@ -186,47 +185,48 @@ def settle(model: VisionTransformer, pixels: Tensor, wanted: Tensor, cosine_min:
 
 
 def static_choice(rate: float, gating: Gating) -> Gating:
-    """The gating to use without a router at this activation rate; `gating` itself if a router is worth its cost."""
+    """Return a fixed gating if the attention `rate` is close to 0 or 1, otherwise return `gating` unchanged."""
     if rate >= 1 - RARE:
         return Gating.ATTENTION
     return Gating.CONVOLUTION if rate <= RARE else gating
 
 
 def _fit(layer: Hybrid, tokens: Tensor, error_max: float) -> None:
-    """Fit kernel, scales and bias by ridge regression for each channel; then the router, to the remaining errors."""
-    columns = SIDE * SIDE + 2  # neighbours, the mean, one
+    """Fit the convolution path to attention by per-channel ridge regression, then fit the router to its errors."""
+    columns = SIDE * SIDE + 2  # The neighbors, the mean and the bias.
     gram = torch.zeros(layer.channels, columns, columns, dtype=torch.float64)
-    wanted = torch.zeros(layer.channels, columns, dtype=torch.float64)
-    of_extra = torch.zeros(2, layer.channels, dtype=torch.float64)
+    target = torch.zeros(layer.channels, columns, dtype=torch.float64)
+    extra_sums = torch.zeros(2, layer.channels, dtype=torch.float64)
     for chunk in torch.split(tokens, _CHUNK):
-        value, seen = _value_and_seen(layer, chunk)  # (batch, tokens, channels)
+        value, output = _value_and_seen(layer, chunk)  # (batch, tokens, channels)
         mean = value.mean(dim=1)
         grid = layer._grid_of(value)
         near = F.unfold(grid, SIDE, padding=SIDE // 2).view(len(chunk), layer.channels, SIDE * SIDE, -1)
         flat = mean[:, :, None, None].expand(-1, -1, 1, layer.rows**2)
         rows = torch.cat([near, flat, torch.ones_like(flat)], dim=2).double()  # (batch, channels, columns, grid)
         gram += torch.einsum("bcig,bcjg->cij", rows, rows)
-        wanted += torch.einsum("bcig,bgc->ci", rows, seen[:, layer.extra :].double())
-        of_extra[0] += (mean[:, None] * seen[:, : layer.extra]).double().sum(dim=(0, 1))
-        of_extra[1] += layer.extra * mean.double().square().sum(dim=0)
+        target += torch.einsum("bcig,bgc->ci", rows, output[:, layer.extra :].double())
+        extra_sums[0] += (mean[:, None] * output[:, : layer.extra]).double().sum(dim=(0, 1))
+        extra_sums[1] += layer.extra * mean.double().square().sum(dim=0)
     scale = gram.diagonal(dim1=1, dim2=2).mean(dim=1)
     gram += _RIDGE * scale[:, None, None] * torch.eye(columns, dtype=torch.float64)
-    found = torch.linalg.solve(gram, wanted).float()
-    layer.kernel.copy_(found[:, :-2].view_as(layer.kernel))
-    layer.mean_scale.copy_(found[:, -2])
-    layer.bias.copy_(found[:, -1])
+    solution = torch.linalg.solve(gram, target).float()
+    layer.kernel.copy_(solution[:, :-2].view_as(layer.kernel))
+    layer.mean_scale.copy_(solution[:, -2])
+    layer.bias.copy_(solution[:, -1])
     if layer.extra:
-        layer.extra_scale.copy_((of_extra[0] / of_extra[1].clamp(min=1e-12)).float())
+        layer.extra_scale.copy_((extra_sums[0] / extra_sums[1].clamp(min=1e-12)).float())
     layer.gating = Gating.HARD
     _fit_router(layer, tokens, error_max)
 
 
 def _fit_router(layer: Hybrid, tokens: Tensor, error_max: float) -> None:
+    """Fit the router to predict the logarithm of the convolution's relative error divided by `error_max`."""
     errors = []
     for chunk in torch.split(tokens, _CHUNK):
         attended, convolved = Attention.seen(layer, chunk).tokens, layer.convolved(chunk)
         errors.append((convolved - attended).norm(dim=(1, 2)) / attended.norm(dim=(1, 2)))
-    logits = (torch.cat(errors).clamp(min=1e-6) / error_max).log().double()  # above 0: it needs attention
+    logits = (torch.cat(errors).clamp(min=1e-6) / error_max).log().double()  # Positive values select attention.
     x = tokens.mean(dim=1).double()
     middle = x.mean(dim=0)
     x = x - middle
@@ -238,8 +238,9 @@ def _fit_router(layer: Hybrid, tokens: Tensor, error_max: float) -> None:
 
 
 def _value_and_seen(layer: Hybrid, tokens: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the values and the attention output before its final projection, each (batch, tokens, channels)."""
     batch, count, _ = tokens.shape
     packed = layer.query_key_value(tokens).view(batch, count, 3, layer.heads, -1)
     query, key, value = packed.permute(2, 0, 3, 1, 4)
-    seen = F.scaled_dot_product_attention(query, key, value)
-    return value.transpose(1, 2).flatten(2), seen.transpose(1, 2).flatten(2)
+    output = F.scaled_dot_product_attention(query, key, value)
+    return value.transpose(1, 2).flatten(2), output.transpose(1, 2).flatten(2)

@@ -1,8 +1,8 @@
-"""Token merging: in each block the most similar tokens become one. Needs no training.
+"""Token merging (ToMe): each block merges its most similar tokens, without any training.
 
-Bolya et al., "Token Merging: Your ViT But Faster" (2022), section 3, written from the paper. Tokens go in turn into two
-sets A and B. Each token of A finds the most similar one of B by the attention keys; the `count` most similar pairs are
-merged into the mean of all patches that they stand for, and attention counts a token once for each of its patches.
+Implemented from Bolya et al., "Token Merging: Your ViT But Faster" (2022), section 3. Tokens are assigned alternately
+to sets A and B, and each token in A is matched to the token in B with the most similar attention key. The best `count`
+pairs are merged by a size-weighted mean. Attention then weights each token by the number of patches it represents.
 """
 
 from __future__ import annotations
@@ -14,61 +14,64 @@ from torch import Tensor
 
 
 class Matching(NamedTuple):
-    """Which tokens of A (the even ones) stay, which go, and into which of B (the odd ones)."""
+    """A bipartite matching from set A (the even tokens) to set B (the odd tokens)."""
 
     stay: Tensor
-    """(batch, |A| - count), places in A, ascending"""
+    """Ascending indexes in A of the tokens that are not merged, (batch, |A| - count)."""
     go: Tensor
-    """(batch, count), places in A"""
+    """Indexes in A of the tokens to merge, (batch, count)."""
     into: Tensor
-    """(batch, count), places in B"""
+    """Indexes in B of the tokens they are merged into, (batch, count)."""
 
 
 def match(key: Tensor, count: int, protected: int = 0) -> Matching:
-    """Pair tokens by their keys (batch, heads, tokens, dim). The first `protected` are in no pair."""
-    similar = key.sum(dim=1)  # over heads, (batch, tokens, dim)
+    """Select up to `count` token pairs with the most similar keys (batch, heads, tokens, dim).
+
+    The first `protected` tokens are never paired.
+    """
+    similar = key.sum(dim=1)  # Sum over heads: (batch, tokens, dim).
     similar = similar / similar.norm(dim=-1, keepdim=True).clamp_min(1e-12)
     a, b = similar[:, ::2], similar[:, 1::2]
     a_protected, b_protected = (protected + 1) // 2, protected // 2
-    # One token of A always stays: runtimes disagree on empty tensors.
+    # Always leave one token in A, because runtimes handle empty tensors inconsistently.
     count = max(0, min(count, a.shape[1] - max(1, a_protected) if b.shape[1] > b_protected else 0))
     scores = a @ b[:, b_protected:].transpose(1, 2)  # (batch, |A|, |B| - protected)
     best, into = scores.max(dim=-1)
     if a_protected:
         best = torch.cat([torch.full_like(best[:, :a_protected], -2.0), best[:, a_protected:]], dim=1)
-    order = best.topk(best.shape[1], dim=-1).indices  # topk rather than sort: every runtime has it
-    go = order[:, :count]
-    stay = order[:, count:].sort(dim=-1)[0]
-    return Matching(stay, go, into.gather(1, go) + b_protected)
+    order = best.topk(best.shape[1], dim=-1).indices  # Unlike sort, topk exists in every runtime.
+    sources = order[:, :count]
+    unmerged = order[:, count:].sort(dim=-1)[0]
+    return Matching(unmerged, sources, into.gather(1, sources) + b_protected)
 
 
 def merge(tokens: Tensor, sizes: Tensor, matching: Matching) -> tuple[Tensor, Tensor]:
-    """Tokens (batch, tokens, dim) and the number of patches that each stands for (batch, tokens), after merging.
+    """Merge the matched pairs and return the new tokens (batch, n, dim) and their patch counts (batch, n).
 
-    Only whole rows are moved, and only rows that get another token are computed: with copies of all rows, and values
-    moved one by one, merging cost half of what it saved.
+    This moves whole rows and accumulates only into the rows that receive a token. Copying all rows and moving
+    individual values cost half of the time that merging saved.
     """
     count, staying = int(tokens.shape[1]), int(matching.stay.shape[1])
     odd = torch.arange(1, count, 2).expand(len(tokens), -1)
-    kept, gone = torch.cat([2 * matching.stay, odd], dim=1), 2 * matching.go
+    kept, sources = torch.cat([2 * matching.stay, odd], dim=1), 2 * matching.go
     into = staying + matching.into
-    before, going = sizes.gather(1, kept), sizes.gather(1, gone)
-    after = before.scatter_add(1, into, going)
-    # Each one's share of the merged token: 1 for those that stay alone.
-    parts = rows(tokens, gone) * (going / after.gather(1, into))[..., None]
-    apart = rows(tokens, kept) * (before / after)[..., None]
-    # No index_put: its export keeps only the last of several tokens that go into one.
-    return apart.scatter_add(1, into[..., None].expand_as(parts), parts), after
+    before, source_sizes = sizes.gather(1, kept), sizes.gather(1, sources)
+    after = before.scatter_add(1, into, source_sizes)
+    # Weight each token by its fraction of the merged token. Unmerged tokens have weight 1.
+    parts = rows(tokens, sources) * (source_sizes / after.gather(1, into))[..., None]
+    weighted = rows(tokens, kept) * (before / after)[..., None]
+    # Avoid index_put: when exported, it keeps only the last of several tokens with the same destination.
+    return weighted.scatter_add(1, into[..., None].expand_as(parts), parts), after
 
 
 def places(matching: Matching, count: int) -> Tensor:
-    """The place of each of `count` tokens after merging, (batch, count)."""
+    """Return the index after merging of each of the `count` input tokens, (batch, count)."""
     batch, staying = matching.stay.shape
     even = torch.zeros(batch, (count + 1) // 2, dtype=torch.int64)
     even = even.scatter(1, matching.stay, torch.arange(staying).expand(batch, -1))
     even = even.scatter(1, matching.go, staying + matching.into)
     odd = staying + torch.arange(count // 2).expand(batch, -1)
-    # Interleaved again: even, odd, even, odd ...
+    # Interleave the even and odd tokens again.
     if count % 2:
         paired = torch.stack([even[:, :-1], odd], dim=2).flatten(1)
         return torch.cat([paired, even[:, -1:]], dim=1)
@@ -76,12 +79,12 @@ def places(matching: Matching, count: int) -> Tensor:
 
 
 def rows(tokens: Tensor, places: Tensor) -> Tensor:
-    """The rows of tokens (batch, tokens, dim) at `places` (batch, n)."""
+    """Select the tokens at `indexes` (batch, n) from `tokens` (batch, tokens, dim)."""
     return tokens.flatten(0, 1).index_select(0, _flat(tokens, places)).view(len(tokens), -1, tokens.shape[-1])
 
 
 def _flat(tokens: Tensor, places: Tensor) -> Tensor:
-    """`places` as indexes into all images' tokens end to end, (batch × n)."""
+    """Convert per-image token indexes to indexes into the flattened batch, (batch × n,)."""
     if len(tokens) == 1:
         return places[0]
     return (places + int(tokens.shape[1]) * torch.arange(len(tokens))[:, None]).flatten()

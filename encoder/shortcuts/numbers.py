@@ -1,7 +1,7 @@
-"""Stores weights in fewer bits, or sets some of them to zero. The shapes stay as they are.
+"""Weight compression that preserves tensor shapes: INT4 quantization and sparsity masks.
 
-INT4 in groups makes files an eighth as large. Zeros make nothing faster on a CPU, where a dense product does not look
-at its numbers; `python -m tests.bench.sparse` measures that too.
+Grouped INT4 shrinks files to about an eighth. Sparsity gives no speedup on a CPU, because a dense matmul does not skip
+zeros. `python -m tests.bench.sparse` measures this.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from copy import deepcopy
 import torch
 from torch import Tensor, nn
 
-GROUP = 32  # weights that share a scale: 4.5 bits each in all
+GROUP = 32  # Weights per scale, which gives 4.5 bits per weight in total.
 
 
 class Int4Linear(nn.Module):
-    """A linear layer whose weights are 4-bit numbers, two in a byte, with a float16 scale for each GROUP of them.
+    """A linear layer with packed 4-bit weights and one float16 scale per `GROUP_SIZE` weights.
 
-    The weights become float32 for each product: this saves memory, and no time.
+    The weights are expanded to float32 on every call, so this saves memory but not time.
     """
 
     packed: Tensor
@@ -38,24 +38,27 @@ class Int4Linear(nn.Module):
 
 
 def packed_int4(weight: Tensor) -> tuple[Tensor, Tensor]:
-    """Weights (out, in) as bytes (groups, GROUP / 2), and scales (groups,) in float16; the last group filled with 0."""
+    """Quantize weights (out, in) to packed bytes (groups, GROUP_SIZE / 2) and float16 scales (groups,).
+
+    The last group is padded with zeros.
+    """
     flat = weight.flatten()
     flat = nn.functional.pad(flat, (0, -len(flat) % GROUP)).view(-1, GROUP)
     scales = (flat.abs().amax(dim=1) / 7).clamp(min=6e-8).to(torch.float16)  # float16's smallest positive number
-    whole = (flat / scales[:, None].float()).round().clamp(-8, 7).to(torch.int8) + 8  # 0 to 15
-    low, high = whole[:, ::2].to(torch.uint8), whole[:, 1::2].to(torch.uint8)
+    quantized = (flat / scales[:, None].float()).round().clamp(-8, 7).to(torch.int8) + 8  # 0 to 15
+    low, high = quantized[:, ::2].to(torch.uint8), quantized[:, 1::2].to(torch.uint8)
     return low | (high << 4), scales
 
 
 def unpacked_int4(packed: Tensor, scales: Tensor, shape: tuple[int, ...]) -> Tensor:
-    """The weights in float32."""
-    whole = torch.stack([packed & 15, packed >> 4], dim=2).flatten(1).float() - 8
-    flat = (whole * scales[:, None].float()).flatten()
+    """Dequantize the result of `pack_int4` to float32 weights of `shape`."""
+    quantized = torch.stack([packed & 15, packed >> 4], dim=2).flatten(1).float() - 8
+    flat = (quantized * scales[:, None].float()).flatten()
     return flat[: shape[0] * shape[1]].view(shape)
 
 
 def magnitude_mask(weight: Tensor, share: float) -> Tensor:
-    """A mask of the weights that stay when the `share` of smallest ones is removed."""
+    """Return a mask that is false for the `fraction` of the weights with the smallest magnitudes."""
     count = int(share * weight.numel())
     if not count:
         return torch.ones_like(weight, dtype=torch.bool)
@@ -64,14 +67,14 @@ def magnitude_mask(weight: Tensor, share: float) -> Tensor:
 
 
 def two_of_four_mask(weight: Tensor) -> Tensor:
-    """A mask of the two largest of every four along the inputs: the pattern that NVIDIA's sparse cores take."""
+    """Return a mask that keeps the two largest of every four input weights (NVIDIA's 2:4 sparsity)."""
     fours = weight.abs().view(weight.shape[0], -1, 4)
     best = fours.topk(2, dim=-1).indices
     return torch.zeros_like(fours, dtype=torch.bool).scatter(-1, best, True).view(weight.shape)
 
 
 def block_mask(weight: Tensor, share: float, side: int = 16) -> Tensor:
-    """A mask that keeps or removes whole blocks of side × side, by their length; an incomplete block stays."""
+    """Return a mask that drops the `fraction` of `side` × `side` blocks with the lowest norms. Partial blocks stay."""
     rows, columns = (length // side * side for length in weight.shape)
     blocks = weight[:rows, :columns].reshape(rows // side, side, columns // side, side)
     stays = magnitude_mask(blocks.square().sum(dim=(1, 3)), share)
@@ -81,7 +84,7 @@ def block_mask(weight: Tensor, share: float, side: int = 16) -> Tensor:
 
 
 def masked(model: nn.Module, mask: Callable[[Tensor], Tensor]) -> nn.Module:
-    """A copy whose linear layers have zeros wherever `mask` is false."""
+    """Return a copy whose linear weights are zero wherever `mask(weight)` is false."""
     copied = deepcopy(model)
     for layer in linears(copied):
         with torch.no_grad():
@@ -90,7 +93,7 @@ def masked(model: nn.Module, mask: Callable[[Tensor], Tensor]) -> nn.Module:
 
 
 def in_int4(model: nn.Module) -> nn.Module:
-    """A copy whose linear layers are Int4Linear."""
+    """Return a copy with every linear layer replaced by an `Int4Linear`."""
     copied = deepcopy(model)
     for module in list(copied.modules()):
         for name, layer in list(module.named_children()):
@@ -100,11 +103,11 @@ def in_int4(model: nn.Module) -> nn.Module:
 
 
 def linears(model: nn.Module) -> Iterator[nn.Linear]:
-    """Its linear layers."""
+    """Iterate over all linear layers in the model, including nested ones."""
     return (module for module in model.modules() if isinstance(module, nn.Linear))
 
 
 def zeros_share(model: nn.Module) -> float:
-    """The share of its linear layers' weights that are zero."""
+    """Return the fraction of the linear layers' weights that are zero."""
     layers = list(linears(model))
     return sum(float((layer.weight == 0).sum()) for layer in layers) / sum(layer.weight.numel() for layer in layers)

@@ -1,4 +1,4 @@
-"""One configuration of an encoder: what it leaves out, its number formats and its runtime."""
+"""The configuration of an optimized encoder: its runtime, precision and shortcuts."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from .shortcuts import Shortcuts, Slim
 
 
 class Precision(StrEnum):
-    """The number formats of weights and products."""
+    """The numeric format of weights and arithmetic."""
 
     FLOAT32 = "float32"
     BFLOAT16 = "bfloat16"
     INT8 = "int8"
-    """Products with weights in INT8; the activations' ranges are found while the encoder runs."""
+    """INT8 weight matmuls, with activation ranges computed during inference (dynamic quantization)."""
     INT8_STATIC = "int8-static"
-    """Products with weights, and convolutions, in INT8; the ranges were measured on images beforehand."""
+    """INT8 weight matmuls and convolutions, with activation ranges calibrated in advance on sample images."""
     INT8_BFLOAT16 = "int8-static+bfloat16"
-    """As INT8_STATIC, with bfloat16 for the rest."""
+    """Like `INT8_STATIC`, with the remaining operations in bfloat16."""
 
     @property
     def is_bfloat16(self) -> bool:
-        """Whether what is not INT8 is computed in bfloat16."""
+        """Whether unquantized operations run in bfloat16."""
         return self in (Precision.BFLOAT16, Precision.INT8_BFLOAT16)
 
 
-# What each runtime has kernels for on a CPU.
+# The precisions for which each runtime has CPU kernels.
 PRECISIONS = {
     Runtime.TORCH: (Precision.FLOAT32, Precision.BFLOAT16),
     Runtime.ONNX: (Precision.FLOAT32, Precision.INT8, Precision.INT8_STATIC),
@@ -40,30 +40,35 @@ PRECISIONS = {
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """Everything that decides the features of an optimised encoder, beside the weights that it came from."""
+    """Everything except the original weights that determines an optimized encoder's features.
+
+    The field names are stored in profiles and hashed into fingerprints, so they must not change.
+    """
 
     runtime: Runtime = Runtime.TORCH
     precision: Precision = Precision.FLOAT32
     shortcuts: Shortcuts = field(default_factory=Shortcuts)
     exits: tuple[int, ...] = ()
-    """Numbers of blocks after which an image may leave."""
+    """The block counts after which an image may exit early."""
     exit_sureness: tuple[float, ...] = ()
-    """The least sureness to leave at each exit; found on images when the encoder is made."""
+    """The minimum confidence for each exit, calibrated at build time."""
     small_side: int = 0
-    """Side in pixels at which the model sees images with little detail; 0: it sees all of them whole."""
+    """The input size in pixels of the low-resolution path, or 0 to encode every image at full resolution."""
     small_bits: float = 0.0
-    """The most bits of detail that count as little; found on images when the encoder is made."""
+    """The maximum detail, in bits, of images routed to the low-resolution path. It is calibrated at build time."""
     slim: Slim = field(default_factory=Slim)
     is_cascade: bool = False
-    """Whether the model sees every image at `small_side` first, and those whole that are not sure then (Wang et al.,
-    "Not All Images are Worth 16x16 Words", 2021, section 3); else their detail decides beforehand."""
+    """Whether to run every image at `small_side` first and rerun low-confidence images at full resolution.
+
+    See Wang et al., "Not All Images are Worth 16x16 Words" (2021), section 3. If false, images are routed by detail.
+    """
     small_sureness: float = 0.0
-    """The least sureness that needs no second look; found on images when the encoder is made."""
+    """The minimum confidence at which a cascade accepts the low-resolution result, calibrated at build time."""
 
     def __post_init__(self) -> None:
         if self.precision not in PRECISIONS[self.runtime]:
-            has = ", ".join(PRECISIONS[self.runtime])
-            raise InvalidValue(f"{self.runtime} in {self.precision}: on a CPU it has {has}")
+            supported = ", ".join(PRECISIONS[self.runtime])
+            raise InvalidValue(f"{self.runtime} in {self.precision}: on a CPU it has {supported}")
         if list(self.exits) != sorted(set(self.exits)):
             raise InvalidValue(f"exits {self.exits}: expected numbers of blocks, ascending")
         if self.exits and self.shortcuts.prune:
@@ -75,18 +80,18 @@ class Options:
 
     @property
     def is_fitted(self) -> bool:
-        """Whether it takes images to make the encoder."""
+        """Whether building the encoder fits weights or thresholds on sample images."""
         return self.shortcuts.is_bridged or self.slim != Slim() or bool(self.exits or self.small_side)
 
     @property
     def is_whole(self) -> bool:
-        """Whether the encoder leaves nothing out, and differs in runtime and precision alone."""
+        """Whether the encoder uses no shortcuts and differs from the baseline only in runtime and precision."""
         return self.shortcuts == Shortcuts() and self.slim == Slim() and not self.exits and not self.small_side
 
     def canonical(self) -> bytes:
-        """Bytes that are equal for equal options, whatever wrote them: part of an encoder's fingerprint."""
+        """Return a canonical serialization of the options for the encoder's fingerprint."""
         fields = asdict(self)
-        # Older profiles keep their identity: they have no fields for these.
+        # Omit newer fields when they are unused, so that older profiles keep their fingerprints.
         if self.slim == Slim():
             del fields["slim"]
         if not self.is_cascade:
@@ -98,18 +103,18 @@ class Options:
         parts = [f"{self.runtime} {self.precision}"]
         parts += [f"side {cuts.side}"] * bool(cuts.side)
         parts += [f"merge {cuts.merge}"] * bool(cuts.merge)
-        parts += [f"prune {'/'.join(f'{share:g}' for share in cuts.prune)} by {cuts.prune_by}"] * bool(cuts.prune)
+        parts += [f"prune {'/'.join(f'{fraction:g}' for fraction in cuts.prune)} by {cuts.prune_by}"] * bool(cuts.prune)
         parts += [f"skip {','.join(map(str, cuts.skip))}"] * bool(cuts.skip)
         parts += [f"depth {cuts.depth}"] * bool(cuts.depth)
         parts += [cuts.attention] * bool(cuts.attention)
         parts += [
-            f"{share:.0%} of the {what}"
-            for share, what in (
+            f"{fraction:.0%} of the {what}"
+            for fraction, what in (
                 (self.slim.heads, "heads"),
                 (self.slim.channels, "channels"),
                 (self.slim.rank, "perceptrons' products"),
             )
-            if share != 1
+            if fraction != 1
         ]
         parts += [f"kernels {','.join(map(str, self.slim.kernels))}"] * bool(self.slim.kernels)
         parts += [f"exits {','.join(map(str, self.exits))}"] * bool(self.exits)

@@ -1,9 +1,9 @@
-"""A profile: how an encoder runs on this kind of device, as `edgecache-encoder tune` found it. A TOML file.
+"""Profiles: TOML files in which `edgecache-encoder tune` records how to run an encoder on a type of device.
 
-It names the encoder that it came from, the options, the preprocessing and the graphs beside it with their SHA-256; its
-measurements are for people. An encoder with a profile has another identity than the plain one: its version is the plain
-version and eight digits of the digest of options and graphs, and its fingerprint covers the plain encoder's, the
-options and every graph. So features of different fidelity have different keys.
+A profile lists the baseline encoder, the options, the preprocessing and the adjacent ONNX graphs with their SHA-256
+digests. Its measurements are informational. A profiled encoder has its own identity, so features of different fidelity
+have different cache keys. Its fingerprint covers the baseline fingerprint, the options and every graph. Its version is
+the baseline version plus the first eight hex digits of that fingerprint.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ GRAPHS_MAX = 64
 
 
 class GraphFile(msgspec.Struct, frozen=True):
-    """One ONNX file beside the profile."""
+    """A reference to an ONNX file in the profile's directory."""
 
     name: str
     file: str
@@ -36,7 +36,7 @@ class GraphFile(msgspec.Struct, frozen=True):
 
 
 class Origin(msgspec.Struct, frozen=True):
-    """The plain encoder."""
+    """The baseline encoder from which a profile was derived."""
 
     spec: str
     name: str
@@ -45,7 +45,7 @@ class Origin(msgspec.Struct, frozen=True):
 
 
 class Profile(msgspec.Struct, frozen=True):
-    """The content of the TOML file."""
+    """The schema of a profile's TOML file."""
 
     format: int
     encoder: Origin
@@ -57,7 +57,7 @@ class Profile(msgspec.Struct, frozen=True):
 
     @property
     def description(self) -> Description:
-        """The identity of the encoder with this profile, and the shape of its features."""
+        """The identity and feature shape of the optimized encoder."""
         digest = sha256(b"edgecache profile\0" + bytes.fromhex(self.encoder.fingerprint))
         digest.update(self.options.canonical())
         digest.update(b"\0%s\0%d %d" % (self.preprocessing.describe().encode(), *self.shape))
@@ -68,9 +68,9 @@ class Profile(msgspec.Struct, frozen=True):
 
 
 def read(path: Path) -> Profile:
-    """Read the profile in a file; InvalidValue names what is wrong with it."""
+    """Read and validate a profile. Raises `InvalidValue` if it is unreadable or invalid."""
     try:
-        # As `msgspec.toml.decode` converts it.
+        # These arguments match those of `msgspec.toml.decode`.
         profile = msgspec.convert(read_toml(path), Profile, builtin_types=(datetime, date, time), str_keys=True)
     except InvalidValue as error:
         raise InvalidValue(f"profile {error}") from error
@@ -81,7 +81,7 @@ def read(path: Path) -> Profile:
     if len(profile.graphs) > GRAPHS_MAX:
         raise InvalidValue(f"profile {path.name} with {len(profile.graphs)} graphs, at most {GRAPHS_MAX}")
     for graph in profile.graphs:
-        # A name without a path: a profile from elsewhere must not make a node read its other files.
+        # Prevent path traversal: an untrusted profile must not make the node read other files.
         if Path(graph.file).name != graph.file or graph.file in ("", ".", ".."):
             raise InvalidValue(f"profile {path.name}: graph {graph.file!a}, expected a file beside it")
     if min(profile.shape) < 1 or len(bytes_of(profile.encoder.fingerprint)) != DIGEST_BYTES:
@@ -90,7 +90,7 @@ def read(path: Path) -> Profile:
 
 
 def bytes_of(digits: str) -> bytes:
-    """The bytes that hexadecimal digits stand for; empty if they are no such digits."""
+    """Decode a hexadecimal string, returning empty bytes if it is invalid."""
     try:
         return bytes.fromhex(digits)
     except ValueError:
@@ -98,7 +98,7 @@ def bytes_of(digits: str) -> bytes:
 
 
 def graphs_of(profile: Profile, path: Path) -> dict[str, bytes]:
-    """Read every graph; InvalidValue if one is missing, or is not the one that was measured."""
+    """Return the ONNX files of the profile at `path` by name. Raises `InvalidValue` if one is missing or modified."""
     files = {}
     for graph in profile.graphs:
         try:
@@ -111,12 +111,12 @@ def graphs_of(profile: Profile, path: Path) -> dict[str, bytes]:
 
 
 def unreadable(path: Path, graph: GraphFile, error: OSError) -> InvalidValue:
-    """The error for a graph that cannot be read."""
+    """Return the error to raise when a graph of the profile at `path` cannot be read."""
     return InvalidValue(f"profile {path.name}: graph {graph.file} cannot be read: {error}")
 
 
 def check_digest(path: Path, graph: GraphFile, digest: bytes) -> None:
-    """Raise InvalidValue for a graph that is not the one that was measured."""
+    """Raise `InvalidValue` if `digest` differs from the SHA-256 digest that the profile records for `graph`."""
     if digest.hex() != graph.sha256:
         raise InvalidValue(
             f"profile {path.name}: graph {graph.file} has SHA-256 {digest.hex()[:8]}…, expected {graph.sha256[:8]}…"
@@ -124,7 +124,7 @@ def check_digest(path: Path, graph: GraphFile, digest: bytes) -> None:
 
 
 def write(path: Path, profile: Profile, files: dict[str, bytes]) -> Profile:
-    """Write the graphs, then the profile that names them; return the profile as written."""
+    """Write the ONNX `files` and then the profile. Return the profile with its graph references filled in."""
     graphs = []
     for name, data in files.items():
         file = f"{path.stem}.{name}.onnx"

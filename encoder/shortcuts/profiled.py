@@ -1,4 +1,4 @@
-"""Turns a profile into an encoder: its graphs on the runtime that it names, or the plain model with torch."""
+"""Loads an encoder from a profile, using either its exported graphs or the baseline model in torch."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from .towers import Tower, tower_of
 
 
 def load(source: str, threads: int, load_plain: Callable[[str], object]) -> ImageEncoder:
-    """Load the encoder that the profile in a file describes; InvalidValue names what does not fit.
+    """Load the encoder described by the profile at `source`. Raises `InvalidValue` if the profile is unusable.
 
-    `load_plain` loads the plain encoder by its SPEC.
+    `load_baseline` loads the original encoder from its spec. It is called only for torch profiles.
     """
     path = Path(source)
     profile = profiles.read(path)
@@ -31,6 +31,7 @@ def load(source: str, threads: int, load_plain: Callable[[str], object]) -> Imag
 
 
 def _opened(profile: Profile, path: Path, threads: int) -> Tower:
+    """Load the profile's ONNX graphs into its runtime and assemble them into a tower."""
     runtime, is_bfloat16 = profile.options.runtime, profile.options.precision.is_bfloat16
     if runtime is Runtime.ONNX:
         graphs = _from_files(profile, path, threads)
@@ -46,7 +47,7 @@ def _opened(profile: Profile, path: Path, threads: int) -> Tower:
 
 
 def _from_files(profile: Profile, path: Path, threads: int) -> dict[str, Graph]:
-    """ONNX Runtime reads its files itself, which leaves no second copy in memory."""
+    """Verify the profile's graphs and let ONNX Runtime read them from disk, which avoids a second copy in memory."""
     with needing("onnx"):
         from ..runtimes.onnx_graph import OnnxGraph
     graphs: dict[str, Graph] = {}
@@ -60,6 +61,7 @@ def _from_files(profile: Profile, path: Path, threads: int) -> dict[str, Graph]:
 
 
 def _with_torch(profile: Profile, load_plain: Callable[[str], object]) -> Tower:
+    """Load the baseline model, verify its fingerprint and apply the profile's options in torch."""
     with needing("encoder"):
         from .build import build
     from ..models.torch_encoder import TorchEncoder
@@ -68,11 +70,11 @@ def _with_torch(profile: Profile, load_plain: Callable[[str], object]) -> Tower:
         raise InvalidValue(f"a profile of a profile, {profile.encoder.spec!a}")
     if profile.options.is_fitted:
         raise InvalidValue(f"{profile.options}: with torch, fitted weights are in no file; choose another runtime")
-    plain = load_plain(profile.encoder.spec)
-    assert isinstance(plain, TorchEncoder)
-    if plain.identity.fingerprint.hex() != profile.encoder.fingerprint:
+    baseline = load_plain(profile.encoder.spec)
+    assert isinstance(baseline, TorchEncoder)
+    if baseline.identity.fingerprint.hex() != profile.encoder.fingerprint:
         raise InvalidValue(
             f"the profile is for {profile.encoder.name}@{profile.encoder.version} with other weights than "
             f"{profile.encoder.spec} has here"
         )
-    return build(plain.model, profile.options).tower
+    return build(baseline.model, profile.options).tower

@@ -1,8 +1,8 @@
-"""INT8 for an exported model: only products with weights, where a vision transformer spends its time.
+"""INT8 quantization of exported models, limited to the weight matmuls that dominate a transformer's run time.
 
-Products of two activations (query · key, attention · value) and everything between them stay in float: quantising
-those as well was slower in both runtimes (ONNX Runtime 51 against 46 ms, OpenVINO 30 against 41, ViT-S/16, one thread)
-or made no difference.
+Products of two activations (query · key, attention · value) and the operations between them stay in float. Quantizing
+them too either made no difference or was slower (ViT-S/16, one thread: 51 ms instead of 46 in ONNX Runtime, and 41
+instead of 30 in OpenVINO).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _WEIGHTS_ONLY = {"MatMulConstBOnly": True}
 
 
 def dynamic_int8(model: bytes) -> bytes:
-    """INT8 weights per channel; each activation's range is found while it runs: the best that ONNX Runtime has."""
+    """Quantize an ONNX model with per-channel weights and dynamic activation ranges. This suits ONNX Runtime best."""
     with needing("tune"):
         from onnxruntime.quantization import QuantType, quantize_dynamic
     with _files(model) as (before, after):
@@ -36,10 +36,10 @@ def dynamic_int8(model: bytes) -> bytes:
 
 
 def static_int8(model: bytes, inputs: Iterable[tuple[Array, ...]]) -> bytes:
-    """INT8 weights per channel and activations per tensor, with ranges measured on `inputs`: the best for OpenVINO.
+    """Quantize an ONNX model with per-channel weights and per-tensor activation ranges calibrated on `inputs`.
 
-    Symmetric activations, since OpenVINO then takes 30.5 ms instead of 42.2 (ViT-S/16, one thread, with bfloat16 for
-    the rest), as fast as what NNCF makes.
+    This suits OpenVINO best. Symmetric activations cut its latency from 42.2 to 30.5 ms, which matches NNCF (ViT-S/16,
+    one thread, other operations in bfloat16).
     """
     with needing("tune"):
         from onnxruntime.quantization import QuantFormat, QuantType, quantize_static
@@ -59,9 +59,10 @@ def static_int8(model: bytes, inputs: Iterable[tuple[Array, ...]]) -> bytes:
 
 
 def _folded(model: Path) -> bytes:
-    """The graph with its constants computed and a third fewer nodes: opened in 0.09 s instead of 0.15 (ViT-S/16).
+    """Return the serialized model after constant folding.
 
-    ONNX Runtime's basic passes do this: they use the standard's operators alone, so that every runtime can read it.
+    For ViT-S/16, this removes a third of the nodes and cuts the load time from 0.15 to 0.09 s. ONNX Runtime's basic
+    optimization level emits only standard operators, so every runtime can load the result.
     """
     import onnx
     import onnxruntime
@@ -73,14 +74,15 @@ def _folded(model: Path) -> bytes:
     onnxruntime.InferenceSession(str(model), options, providers=["CPUExecutionProvider"])
     folded = onnx.load(options.optimized_model_filepath)
     used = {node.domain for node in folded.graph.node}
-    kept = [one for one in folded.opset_import if one.domain in used]
+    kept = [opset for opset in folded.opset_import if opset.domain in used]
     del folded.opset_import[:]
     folded.opset_import.extend(kept)
-    made: bytes = folded.SerializeToString()
-    return made
+    serialized: bytes = folded.SerializeToString()
+    return serialized
 
 
 def _reader(model: bytes, inputs: Iterable[tuple[Array, ...]]) -> Any:
+    """Return a `CalibrationDataReader` that feeds `inputs` to the model's named inputs."""
     import onnx
     from onnxruntime.quantization import CalibrationDataReader
 
@@ -99,9 +101,10 @@ def _reader(model: bytes, inputs: Iterable[tuple[Array, ...]]) -> Any:
 
 @contextmanager
 def _files(model: bytes) -> Iterator[tuple[Path, Path]]:
-    """A file with the model's bytes, and a path for the result: the quantiser takes paths."""
+    """Write `model` to a temporary file and yield the input and output paths that the quantizer requires."""
     was_disabled = logging.root.manager.disable
-    logging.disable(logging.WARNING)  # on the root logger it advises passes that the runtimes run themselves
+    # The quantizer recommends, on the root logger, passes that the runtimes already apply.
+    logging.disable(logging.WARNING)
     try:
         with tempfile.TemporaryDirectory() as directory:
             (Path(directory) / "before.onnx").write_bytes(model)

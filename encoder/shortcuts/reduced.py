@@ -1,8 +1,7 @@
-"""A vision transformer that does less: fewer tokens, fewer blocks, a smaller picture. Its features keep their shape.
+"""Runs a vision transformer with fewer tokens, fewer blocks or a smaller input while preserving its output shape.
 
-A cache holds one shape of feature per encoder, so tokens that were merged or set aside on the way are put back on the
-full grid at the end. `encoder/workbench/measure.py` measures what the shortcuts cost, against the plain model's
-features, and a bridge to those at the end (`encoder/shortcuts/bridge.py`) wins some of it back.
+The cache stores one feature shape per encoder, so merged and pruned tokens are restored to the full grid at the end.
+`encoder/workbench/measure.py` measures the loss of fidelity, and a bridge (see `bridge.py`) recovers part of it.
 """
 
 from __future__ import annotations
@@ -46,18 +45,18 @@ class ReducedVit(nn.Module):
         return bridged
 
     def unbridged(self, pixels: Tensor) -> Tensor:
-        """The features before the bridge, on which the bridge is fitted."""
-        kept = self.start(pixels)
+        """Return the features before the bridge's linear correction, for fitting the bridge."""
+        state = self.start(pixels)
         for index in self.run:
-            self.block(kept, index)
-        return self.finish(kept)
+            self.block(state, index)
+        return self.finish(state)
 
     def start(self, pixels: Tensor) -> Tokens:
-        """The first block's input."""
+        """Downscale and embed `pixels`, and return the token state for the first block."""
         return Tokens.all_of(self.model.embed(self.shrink(pixels), self.position))
 
     def finish(self, kept: Tokens) -> Tensor:
-        """Features, before the bridge, from the tokens of any block."""
+        """Convert the token state after any block to normalized, full-grid features, without applying the bridge."""
         extra = self.model.shape.extra_tokens
         full: Tensor = self.model.norm(kept.on_the_grid())
         if isinstance(self.regrid, nn.Identity):
@@ -65,25 +64,25 @@ class ReducedVit(nn.Module):
         return torch.cat([full[:, :extra], self.regrid(full[:, extra:])], dim=1)
 
     def block(self, kept: Tokens, index: int) -> None:
-        """Run one block on the tokens that are still computed."""
+        """Run block `index` on the active tokens, merging or pruning as configured, and update the state in place."""
         block, shortcuts, extra = self.model.blocks[index], self.shortcuts, self.model.shape.extra_tokens
         assert isinstance(block, Block)
         log_sizes = kept.sizes.log() if shortcuts.merge else None
-        seen = block.mix(kept.tokens, log_sizes)
-        kept.tokens = seen.tokens
+        output = block.mix(kept.tokens, log_sizes)
+        kept.tokens = output.tokens
         if shortcuts.merge:
-            kept.merge(merging.match(seen.key, shortcuts.merge, extra))
+            kept.merge(merging.match(output.key, shortcuts.merge, extra))
         elif shortcuts.prune:
             kept.tokens = block.refine(kept.tokens)
-            share = pruning.share_at(shortcuts.prune, index, self.model.shape.depth)
-            count = extra + max(1, round(share * (kept.all - extra)))
+            fraction = pruning.share_at(shortcuts.prune, index, self.model.shape.depth)
+            count = extra + max(1, round(fraction * (kept.all - extra)))
             if count < int(kept.tokens.shape[1]):
                 classes = self.model.shape.class_tokens
                 by_norm = shortcuts.prune_by == "norm"
                 importance = (
                     pruning.importance_by_norm(kept.tokens)
                     if by_norm
-                    else pruning.importance_by_attention(seen.query, seen.key, classes)
+                    else pruning.importance_by_attention(output.query, output.key, classes)
                 )
                 kept.prune(pruning.keep(importance, count, extra))
             return
@@ -91,7 +90,7 @@ class ReducedVit(nn.Module):
 
 
 def _looking(model: VisionTransformer, attention: str) -> VisionTransformer:
-    """A copy of the model with another kind of attention."""
+    """Return a copy of `model` that uses the named attention variant in every block."""
     copied = deepcopy(model)
     for index, block in enumerate(copied.blocks):
         assert isinstance(block, Block)
@@ -100,23 +99,25 @@ def _looking(model: VisionTransformer, attention: str) -> VisionTransformer:
 
 
 class Tokens:
-    """The tokens that are still computed, and the place of each token of the full grid."""
+    """The active tokens, with the bookkeeping needed to restore the full grid after merging or pruning."""
 
     def __init__(self, tokens: Tensor, sizes: Tensor, where: Tensor) -> None:
         self.tokens = tokens
         """(batch, n, dim)"""
         self.sizes = sizes
-        """(batch, n): patches that each token stands for"""
+        """The number of patches that each token represents, (batch, n)."""
         self.where = where
-        """(batch, all): for each token of the full grid its place; `all` and up are tokens that were set aside"""
+        """The current index of each original token, (batch, total). Indexes from `total` up refer to pruned tokens."""
         self.aside: list[Tensor] = []
         self.all = int(where.shape[1])
 
     @classmethod
     def all_of(cls, tokens: Tensor) -> Tokens:
-        """Start with all tokens, each standing for itself."""
-        where = torch.arange(int(tokens.shape[1])).expand(len(tokens), -1)  # int: a tracer sees a constant
-        return cls(tokens, torch.ones_like(tokens[..., 0]), where)
+        """Return the initial state, in which no token has been merged or pruned."""
+        index_map = torch.arange(int(tokens.shape[1])).expand(
+            len(tokens), -1
+        )  # int() makes the tracer record a constant.
+        return cls(tokens, torch.ones_like(tokens[..., 0]), index_map)
 
     def merge(self, matching: merging.Matching) -> None:
         """Merge the tokens that `matching` pairs."""
@@ -125,9 +126,9 @@ class Tokens:
         self.where = moved.gather(1, self.where)
 
     def prune(self, kept: pruning.Kept) -> None:
-        """Set tokens aside with their present values."""
+        """Freeze the pruned tokens at their current values and remove them from the active set."""
         moved = pruning.places(kept, self.all + sum(tokens.shape[1] for tokens in self.aside))
-        # What was set aside before stays where it is: its places come after those of the tokens.
+        # Previously pruned tokens keep their indexes, which follow those of the active tokens.
         unmoved = self.all + torch.arange(sum(tokens.shape[1] for tokens in self.aside)).expand(len(moved), -1)
         padding = torch.zeros(len(moved), self.all - moved.shape[1], dtype=torch.int64)
         self.where = torch.cat([moved, padding, unmoved], dim=1).gather(1, self.where)
@@ -135,7 +136,7 @@ class Tokens:
         self.tokens, self.sizes = merging.rows(self.tokens, kept.on), self.sizes.gather(1, kept.on)
 
     def on_the_grid(self) -> Tensor:
-        """The full grid's tokens, (batch, all, dim)."""
+        """Return one token per original position, (batch, total, dim)."""
         if not self.aside:
             return self.tokens if self.tokens.shape[1] == self.all else merging.rows(self.tokens, self.where)
         padding = self.tokens.new_zeros(len(self.tokens), self.all - self.tokens.shape[1], self.tokens.shape[2])

@@ -1,4 +1,4 @@
-"""Shrinks the input, and puts its tokens back on the full grid, by matrix products that every runtime has."""
+"""Input downscaling and token upsampling, expressed as matrix products so that every runtime supports them."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from torch import Tensor, nn
 
 
 def resampling(before: int, after: int) -> Tensor:
-    """The matrix (after, before) that resamples one axis linearly, and averages values that become one.
+    """Return a matrix (out_size, in_size) that resamples one axis linearly, with antialiasing when downscaling.
 
-    A matrix can be part of an exported graph, and gives equal results in every runtime.
+    A matrix can be embedded in an exported graph and gives the same results in every runtime.
     """
     scale = before / after
     support = max(scale, 1.0)
-    centres = (torch.arange(after, dtype=torch.float64) + 0.5) * scale - 0.5
-    distance = (torch.arange(before, dtype=torch.float64)[None] - centres[:, None]).abs() / support
+    centers = (torch.arange(after, dtype=torch.float64) + 0.5) * scale - 0.5
+    distance = (torch.arange(before, dtype=torch.float64)[None] - centers[:, None]).abs() / support
     weights = (1 - distance).clamp(min=0)
     return (weights / weights.sum(dim=1, keepdim=True)).float()
 
 
 class Shrink(nn.Module):
-    """Pixels (batch, 3, side, side) to (batch, 3, smaller, smaller)."""
+    """Downscales pixels from (batch, 3, side, side) to (batch, 3, smaller, smaller)."""
 
     matrix: Tensor
 
@@ -33,7 +33,7 @@ class Shrink(nn.Module):
 
 
 class Regrid(nn.Module):
-    """Tokens of a smaller grid (batch, before², dim) to those of the full one (batch, after², dim)."""
+    """Upsamples a token grid from (batch, in_size², dim) to (batch, out_size², dim)."""
 
     matrix: Tensor
 

@@ -1,4 +1,4 @@
-"""What a reduced model leaves out, in a form that a file can hold and that needs no torch to read."""
+"""Serializable shortcut settings. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from ...protocol.errors import InvalidValue
 
 @dataclass(frozen=True, slots=True)
 class Shortcuts:
-    """What is left out. Everything at its default is the plain model."""
+    """Settings that reduce a model's computation. The defaults leave the model unchanged."""
 
     side: int = 0
-    """Pixels along one side that the model sees; 0: all. A multiple of the patch's side."""
+    """The reduced input size in pixels, a multiple of the patch size, or 0 for full resolution."""
     merge: int = 0
-    """Tokens merged away in each block (r in the paper)."""
+    """The number of tokens that each block removes by merging (r in the ToMe paper)."""
     prune: tuple[float, ...] = ()
-    """Shares of the tokens that go on, stepwise over the depth: (1, 0.75, 0.5, 0.25)."""
+    """The fraction of tokens to keep at evenly spaced depths, such as (1, 0.75, 0.5, 0.25)."""
     prune_by: str = "attention"
-    """Which tokens are important: `attention` or `norm`."""
+    """The importance metric for token pruning: `attention` or `norm`."""
     skip: tuple[int, ...] = ()
-    """Blocks that are left out, counted from 0."""
+    """The zero-based indexes of the blocks to skip."""
     depth: int = 0
-    """The number of blocks to run; 0: all."""
+    """The number of blocks to run, or 0 for all."""
     attention: str = ""
-    """Another kind of attention, such as `window:4`; empty: the exact one."""
+    """An attention variant such as `window:4`, or empty for exact attention."""
     is_bridged: bool = False
-    """Whether a bridge to the plain model's features follows at the end."""
+    """Whether to apply a fitted linear correction toward the baseline features."""
 
     def check(self, image_side: int, patch_side: int, depth: int) -> None:
-        """Raise InvalidValue for what a model of these sizes cannot leave out."""
+        """Raise `InvalidValue` if the settings conflict or are out of range for a model of these dimensions."""
         if self.side and not (patch_side <= self.side <= image_side and not self.side % patch_side):
             raise InvalidValue(f"side {self.side}: expected a multiple of {patch_side}, at most {image_side}")
         if not 0 <= self.depth <= depth:
@@ -40,7 +40,9 @@ class Shortcuts:
             raise InvalidValue(
                 f"merge {self.merge}: expected 0 to {(image_side // patch_side) ** 2 // 2}, half of the tokens"
             )
-        if any(not 0 < share <= 1 for share in self.prune) or list(self.prune) != sorted(self.prune, reverse=True):
+        if any(not 0 < fraction <= 1 for fraction in self.prune) or list(self.prune) != sorted(
+            self.prune, reverse=True
+        ):
             raise InvalidValue(f"prune {self.prune}: expected shares from 1 down to above 0")
         if self.merge and self.prune:
             raise InvalidValue(f"merge {self.merge} and prune {self.prune}: choose one")
@@ -52,22 +54,22 @@ class Shortcuts:
 
 @dataclass(frozen=True, slots=True)
 class Slim:
-    """The share of the weights that stays (`slim.py` makes the model). Everything at its default is the plain model."""
+    """Settings that reduce a model's weights, applied by `slim.py`. The defaults leave the model unchanged."""
 
     heads: float = 1.0
-    """The share of each block's heads."""
+    """The fraction of attention heads to keep in each block."""
     channels: float = 1.0
-    """The share of each perceptron's inner channels."""
+    """The fraction of hidden channels to keep in each MLP."""
     rank: float = 1.0
-    """The share of each perceptron's products, as low-rank factors; 1: no factors."""
+    """The fraction of MLP multiplications left after low-rank factorization. 1 disables factorization."""
     kernels: tuple[int, ...] = ()
-    """Blocks whose tokens see their neighbours and the mean through a kernel, instead of each other."""
+    """The blocks in which a convolution and the mean token replace attention."""
 
     def check(self, shortcuts: Shortcuts, depth: int) -> None:
-        """Raise InvalidValue for what a model of `depth` blocks cannot become together with `shortcuts`."""
-        for name, share in (("heads", self.heads), ("channels", self.channels), ("rank", self.rank)):
-            if not 0 < share <= 1:
-                raise InvalidValue(f"{name} {share:g}: expected a share above 0, at most 1")
+        """Raise `InvalidValue` if the settings conflict with `shortcuts` or are invalid for `depth` blocks."""
+        for name, fraction in (("heads", self.heads), ("channels", self.channels), ("rank", self.rank)):
+            if not 0 < fraction <= 1:
+                raise InvalidValue(f"{name} {fraction:g}: expected a share above 0, at most 1")
         if any(not 0 <= block < depth for block in self.kernels):
             raise InvalidValue(f"kernels {self.kernels}: blocks are 0 to {depth - 1}")
         if self.kernels and (shortcuts.merge or shortcuts.prune or shortcuts.side or shortcuts.attention):

@@ -1,7 +1,7 @@
-"""A model with fewer weights, as `Slim` says. Every runtime can run it, since what is cut is gone from its shapes.
+"""Applies `SlimOptions` to a model. The result has smaller dense tensors, so every runtime can run it.
 
-Fitting is in closed form, and takes minutes rather than hours: `encoder/shortcuts/slimming.py` for heads and channels,
-`encoder/shortcuts/factors.py` for low rank, `encoder/shortcuts/hybrid.py` for kernels in place of attention.
+All fitting is in closed form and takes minutes rather than hours. See `structured_pruning.py` for heads and channels,
+`factors.py` for low-rank factorization and `hybrid.py` for replacing attention with convolution.
 """
 
 from __future__ import annotations
@@ -16,11 +16,14 @@ from .shortcuts import Slim
 from .slimming import slimmed
 
 FITTED_TOKENS = 8192
-"""Least squares over some 1,500 channels need a few times as many tokens, and every token takes time."""
+"""Least squares over about 1,500 channels needs several times as many tokens. More would slow down the fit."""
 
 
 def slim(model: VisionTransformer, what: Slim, pixels: Tensor) -> VisionTransformer:
-    """A copy of `model` with the weights that `what` keeps, fitted on `pixels` (images, 3, side, side)."""
+    """Return a copy of `model` with its weights reduced by `options`, fitted on `pixels` (images, 3, side, side).
+
+    Raises `InvalidValue` if channel pruning or factorization is requested for gated MLPs.
+    """
     if (what.rank < 1 or what.channels < 1) and model.shape.activation == SWIGLU:
         raise InvalidValue("channels and rank need perceptrons of two layers, and this model's are gated")
     tokens = model.shape.extra_tokens + model.shape.grid_side**2

@@ -1,9 +1,8 @@
-"""Structured pruning: cuts out the heads and perceptron channels that matter least, in steps, with recovery.
+"""Structured pruning: iteratively removes the least important attention heads and MLP channels.
 
-After each step of a tenth, the layer that reads the remaining part is fitted again by least squares, to give its
-earlier output (He et al., "Channel Pruning for Accelerating Very Deep Neural Networks", 2017, section 3.1): recovery in
-closed form on a few hundred images, where gradient descent would take hours on a device. The matrices become smaller,
-so every runtime gains.
+Each step removes a tenth, then refits the following layer by least squares to reproduce its original output (He et al.,
+"Channel Pruning for Accelerating Very Deep Neural Networks", 2017, section 3.1). This closed-form recovery needs a few
+hundred images, whereas gradient descent would take hours on a device. The matrices shrink, so every runtime benefits.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ from ..models.vit import Attention, Block, VisionTransformer
 
 STEP = 0.1
 _RIDGE = 1e-4
-_SUMMED = 2048  # tokens whose products are summed in float32
+_SUMMED = 2048  # Tokens per float32 partial sum.
 
 Importance = Callable[[Attention, Tensor], Tensor]
-"""Rates each head of an attention layer by the layer's inputs (images, tokens, dim)."""
+"""Scores each head of an attention layer, given the layer's inputs (images, tokens, dim)."""
 
 
 def slimmed(
@@ -34,26 +33,27 @@ def slimmed(
     importance: Importance | None = None,
     is_recovered: bool = True,
 ) -> VisionTransformer:
-    """A copy with these shares of its heads and of its perceptrons' channels, fitted on `pixels` as it shrinks.
+    """Return a copy that keeps the given fractions of its attention `heads` and MLP `channels`.
 
-    `importance` decides which heads go; the default is `head_norms`.
+    `importance` ranks the heads and defaults to `score_heads_by_norm`. With `refit`, the output projections are
+    refitted on `pixels` after each step.
     """
     copied = deepcopy(model).eval()
     tokens = _embedded(copied, pixels)
-    for block, plain in zip(copied.blocks, model.blocks, strict=True):
+    for block, baseline in zip(copied.blocks, model.blocks, strict=True):
         assert isinstance(block, Block)
-        assert isinstance(plain, Block)
-        wanted = plain.attention(plain.attention_norm(tokens)).detach()
+        assert isinstance(baseline, Block)
+        target = baseline.attention(baseline.attention_norm(tokens)).detach()
         keep = max(1, round(heads * block.attention.heads))
-        seen = block.attention_norm(tokens).detach()
-        _cut_heads(block.attention, seen, wanted, keep, importance or head_norms, is_recovered)
-        inner = plain.mlp_norm(plain.mix(tokens).tokens).detach()
+        normed = block.attention_norm(tokens).detach()
+        _cut_heads(block.attention, normed, target, keep, importance or head_norms, is_recovered)
+        inner = baseline.mlp_norm(baseline.mix(tokens).tokens).detach()
         if isinstance(block.mlp, nn.Sequential):
             first = block.mlp[0]
             assert isinstance(first, nn.Linear)
             _cut_channels(block.mlp, inner, max(1, round(channels * first.out_features)), is_recovered)
         with torch.no_grad():
-            tokens = torch.cat([plain(chunk) for chunk in torch.split(tokens, 64)])
+            tokens = torch.cat([baseline(chunk) for chunk in torch.split(tokens, 64)])
     return copied
 
 
@@ -63,38 +63,38 @@ def _embedded(model: VisionTransformer, pixels: Tensor) -> Tensor:
 
 
 def head_norms(attention: Attention, tokens: Tensor) -> Tensor:
-    """How much each head adds: the length of its part of the output, (heads,)."""
+    """Return the mean norm of each head's contribution to the output, (heads,)."""
     with torch.no_grad():
-        seen = heads_of(attention, tokens)  # (images, tokens, heads, dim / heads)
-        width = seen.shape[-1]
+        output = heads_of(attention, tokens)  # (images, tokens, heads, dim / heads)
+        width = output.shape[-1]
         parts = attention.out.weight.view(attention.out.out_features, attention.heads, width)
         return torch.stack(
-            [(seen[:, :, head] @ parts[:, head].T).norm(dim=-1).mean() for head in range(attention.heads)]
+            [(output[:, :, head] @ parts[:, head].T).norm(dim=-1).mean() for head in range(attention.heads)]
         )
 
 
 def head_entropies(attention: Attention, tokens: Tensor) -> Tensor:
-    """How decided each head is, (heads,): the lower the entropy of its attention, the more important it is."""
+    """Return each head's negative attention entropy, (heads,), so that sharply focused heads score highest."""
     with torch.no_grad():
-        seen = attention.seen(tokens)
-        shares = (seen.query @ seen.key.transpose(-1, -2) * seen.key.shape[-1] ** -0.5).softmax(dim=-1)
-        entropy = -(shares * shares.clamp(min=1e-12).log()).sum(dim=-1).mean(dim=(0, 2))
+        output = attention.seen(tokens)
+        probabilities = (output.query @ output.key.transpose(-1, -2) * output.key.shape[-1] ** -0.5).softmax(dim=-1)
+        entropy = -(probabilities * probabilities.clamp(min=1e-12).log()).sum(dim=-1).mean(dim=(0, 2))
         importance: Tensor = -entropy
         return importance
 
 
 def head_gradients(attention: Attention, tokens: Tensor) -> Tensor:
-    """How much the output's length changes if a head fades, |∂/∂gate| (Michel et al., 2019), (heads,)."""
+    """Return the sensitivity |∂/∂gate| of the output's magnitude to each head, (heads,) (Michel et al., 2019)."""
     with torch.enable_grad():
         gates = torch.ones(attention.heads, requires_grad=True)
-        seen = heads_of(attention, tokens.detach()) * gates[:, None]
-        made = attention.out(seen.flatten(2))
-        (gradient,) = torch.autograd.grad(made.square().mean(), gates)
+        output = heads_of(attention, tokens.detach()) * gates[:, None]
+        projected = attention.out(output.flatten(2))
+        (gradient,) = torch.autograd.grad(projected.square().mean(), gates)
     return gradient.abs()
 
 
 def heads_of(attention: Attention, tokens: Tensor) -> Tensor:
-    """The output of each head, before they are mixed, (images, tokens, heads, dim / heads)."""
+    """Return each head's output before the output projection, (images, tokens, heads, dim / heads)."""
     batch, count, _ = tokens.shape
     packed = attention.query_key_value(tokens).view(batch, count, 3, attention.heads, -1)
     query, key, value = packed.permute(2, 0, 3, 1, 4)
@@ -104,26 +104,28 @@ def heads_of(attention: Attention, tokens: Tensor) -> Tensor:
 def _cut_heads(
     attention: Attention, tokens: Tensor, wanted: Tensor, keep: int, importance: Importance, is_recovered: bool
 ) -> None:
+    """Prune `attention` in place to `keep` heads, optionally refitting its output projection to `target`."""
     if attention.heads <= keep:
         return
     with torch.no_grad():
-        products = _Products.of(heads_of(attention, tokens).flatten(2), wanted)
+        equations = _Products.of(heads_of(attention, tokens).flatten(2), wanted)
     while attention.heads > keep:
         step = max(1, round(STEP * attention.heads))
-        left = max(keep, attention.heads - step)
-        best = importance(attention, tokens).topk(left).indices.sort()[0]
+        remaining = max(keep, attention.heads - step)
+        best = importance(attention, tokens).topk(remaining).indices.sort()[0]
         width = attention.query_key_value.out_features // 3 // attention.heads
         rows = torch.cat([head * width + torch.arange(width) for head in best])
         third = attention.heads * width
         attention.query_key_value = _rows(attention.query_key_value, torch.cat([rows, third + rows, 2 * third + rows]))
         attention.out = _columns(attention.out, rows)
-        attention.heads = left
-        products = products.only(rows)
+        attention.heads = remaining
+        equations = equations.only(rows)
         if is_recovered:
-            products.refit(attention.out)
+            equations.refit(attention.out)
 
 
 def _cut_channels(mlp: nn.Sequential, tokens: Tensor, keep: int, is_recovered: bool) -> None:
+    """Prune `mlp` in place to `keep` hidden channels, optionally refitting its output layer."""
     first, activation, last = mlp
     assert isinstance(first, nn.Linear)
     assert isinstance(last, nn.Linear)
@@ -131,51 +133,51 @@ def _cut_channels(mlp: nn.Sequential, tokens: Tensor, keep: int, is_recovered: b
         return
     with torch.no_grad():
         inner = activation(first(tokens))
-        products = _Products.of(inner, mlp(tokens))
+        equations = _Products.of(inner, mlp(tokens))
         active = inner.flatten(0, -2).square().mean(dim=0).sqrt()
         while first.out_features > keep:
-            left = max(keep, first.out_features - max(1, round(STEP * first.out_features)))
-            # What a channel adds: how active it is, times the weight that the next layer gives it.
-            best = (active * last.weight.norm(dim=0)).topk(left).indices.sort()[0]
+            remaining = max(keep, first.out_features - max(1, round(STEP * first.out_features)))
+            # A channel's importance is its RMS activation times the norm of its outgoing weights.
+            best = (active * last.weight.norm(dim=0)).topk(remaining).indices.sort()[0]
             first, last = _rows(first, best), _columns(last, best)
-            active, products = active[best], products.only(best)
+            active, equations = active[best], equations.only(best)
             if is_recovered:
-                products.refit(last)
+                equations.refit(last)
     mlp[0], mlp[2] = first, last
 
 
 class _Products(NamedTuple):
-    """The sums that a linear layer's least squares need, computed once: cutting inputs does not change the others.
+    """The float64 normal equations for refitting a linear layer. The last input is a constant for the bias.
 
-    The last input is a one, for the bias. All are float64.
+    They are computed once, because removing an input does not change the entries of the others.
     """
 
     inputs: Tensor
-    """Inputs by inputs, (in + 1, in + 1)"""
+    """XᵀX, (in + 1, in + 1)"""
     wanted: Tensor
-    """Inputs by wanted outputs, (in + 1, out)"""
+    """XᵀY, (in + 1, out)"""
 
     @classmethod
     def of(cls, inputs: Tensor, wanted: Tensor) -> _Products:
-        """Sum over inputs (..., in) and wanted outputs (..., out)."""
+        """Accumulate the equations from `inputs` (..., in) and `target` outputs (..., out)."""
         x, y = inputs.flatten(0, -2), wanted.flatten(0, -2)
         x = torch.cat([x, x.new_ones(len(x), 1)], dim=1)
-        # Products in float32, which is a quarter of the time, and sums of them in float64.
+        # Multiply in float32, which takes a quarter of the time, and accumulate in float64.
         chunks = zip(torch.split(x, _SUMMED), torch.split(y, _SUMMED), strict=True)
-        by_inputs = x.new_zeros(x.shape[1], x.shape[1], dtype=torch.float64)
-        by_wanted = x.new_zeros(x.shape[1], y.shape[1], dtype=torch.float64)
+        gram = x.new_zeros(x.shape[1], x.shape[1], dtype=torch.float64)
+        cross = x.new_zeros(x.shape[1], y.shape[1], dtype=torch.float64)
         for a, b in chunks:
-            by_inputs += a.T @ a
-            by_wanted += a.T @ b
-        return cls(by_inputs, by_wanted)
+            gram += a.T @ a
+            cross += a.T @ b
+        return cls(gram, cross)
 
     def only(self, kept: Tensor) -> _Products:
-        """The sums of the `kept` inputs, and of the one for the bias."""
-        places = torch.cat([kept, kept.new_tensor([len(self.inputs) - 1])])
-        return _Products(self.inputs[places][:, places], self.wanted[places])
+        """Return the equations restricted to the `kept` inputs and the bias."""
+        indexes = torch.cat([kept, kept.new_tensor([len(self.inputs) - 1])])
+        return _Products(self.inputs[indexes][:, indexes], self.wanted[indexes])
 
     def refit(self, layer: nn.Linear) -> None:
-        """Correct `layer` by ridge regression, shrunk towards its present weights."""
+        """Refit `layer` in place by ridge regression, regularized toward its current weights."""
         with torch.no_grad():
             weights = torch.cat([layer.weight.T, layer.bias[None]]).double()
             missing = self.wanted - self.inputs @ weights
@@ -186,7 +188,7 @@ class _Products(NamedTuple):
 
 
 def _rows(layer: nn.Linear, rows: Tensor) -> nn.Linear:
-    """The layer with only these outputs."""
+    """Return a copy of `layer` with only the outputs at `rows`."""
     cut = nn.Linear(layer.in_features, len(rows), bias=layer.bias is not None)
     with torch.no_grad():
         cut.weight.copy_(layer.weight[rows])
@@ -196,7 +198,7 @@ def _rows(layer: nn.Linear, rows: Tensor) -> nn.Linear:
 
 
 def _columns(layer: nn.Linear, columns: Tensor) -> nn.Linear:
-    """The layer with only these inputs."""
+    """Return a copy of `layer` with only the inputs at `columns`."""
     cut = nn.Linear(len(columns), layer.out_features)
     with torch.no_grad():
         cut.weight.copy_(layer.weight[:, columns])

@@ -1,4 +1,4 @@
-"""Combines graphs into one tower, pixels to features, and decides which of them each image needs. Without torch."""
+"""Combines graphs into a tower and routes each image through the graphs it needs, without importing torch."""
 
 from __future__ import annotations
 
@@ -12,13 +12,16 @@ from .detail import detail_bits
 from .options import Options
 
 Tower = Callable[[Array], Array]
-"""Pixels (batch, 3, side, side) to features (batch, tokens, dim)."""
+"""Maps pixels (batch, 3, side, side) to features (batch, tokens, dim)."""
 
 MAIN, SMALL, STAGE, LEAVE = "main", "small", "stage", "leave"
 
 
 def tower_of(options: Options, graphs: Mapping[str, Graph]) -> Tower:
-    """The tower that `options` describe, made of `graphs`."""
+    """Combine `graphs` into the pixels-to-features function that `options` describes.
+
+    Raises `KeyError` if a required graph is missing.
+    """
     main: Tower
     if options.exits:
         stages = [graphs[f"{STAGE}{index}"] for index in range(len(options.exits) + 1)]
@@ -32,7 +35,7 @@ def tower_of(options: Options, graphs: Mapping[str, Graph]) -> Tower:
 
 
 class Single:
-    """One graph for every image."""
+    """Runs every image through the same graph."""
 
     def __init__(self, graph: Graph) -> None:
         self._graph = graph
@@ -42,15 +45,15 @@ class Single:
 
 
 class Routed:
-    """Sends images with up to `bits` of detail to the tower that sees them small, the others to the full one."""
+    """Routes images with at most `bits` of detail to the low-resolution tower, and the rest to the main tower."""
 
     def __init__(self, small: Tower, main: Tower, bits: float) -> None:
         self.small, self.main, self._bits = small, main, bits
         self.went_small = 0
-        """How many images were seen small."""
+        """The number of images encoded at low resolution."""
 
     def __call__(self, pixels: Array) -> Array:
-        is_small = np.array([detail_bits(picture) <= self._bits for picture in pixels])
+        is_small = np.array([detail_bits(image) <= self._bits for image in pixels])
         self.went_small += int(is_small.sum())
         if is_small.all():
             return self.small(pixels)
@@ -63,61 +66,61 @@ class Routed:
 
 
 class Cascade:
-    """Sends every image to the graph that sees it small, and on to the full tower if it is not sure enough."""
+    """Runs every image at low resolution, then reruns low-confidence images through the main tower."""
 
     def __init__(self, small: Graph, main: Tower, sureness: float) -> None:
         self._small, self.main, self._sureness = small, main, sureness
         self.went_small = 0
-        """How many images needed no second look."""
+        """The number of images whose low-resolution result was accepted."""
 
     def __call__(self, pixels: Array) -> Array:
-        features, sureness, *_ = self._small.run(pixels)
-        is_unsure = sureness < self._sureness
+        features, confidence, *_ = self._small.run(pixels)
+        is_unsure = confidence < self._sureness
         self.went_small += len(pixels) - int(is_unsure.sum())
         if is_unsure.all():
             return self.main(pixels)
         if is_unsure.any():
-            features = features.copy()  # the runtime's own memory, perhaps
+            features = features.copy()  # The runtime may own this buffer.
             features[is_unsure] = self.main(pixels[is_unsure])
         return features
 
 
 class Exiting:
-    """A tower of stages. A batch shrinks on its way: sure images leave, the others go on together."""
+    """Runs a batch through successive stages, removing each image once it reaches an exit's confidence threshold."""
 
     def __init__(self, stages: Sequence[Graph], leaves: Sequence[Graph], thresholds: Sequence[float]) -> None:
         assert len(stages) - 1 == len(leaves) == len(thresholds)
         self._stages, self._leaves, self._thresholds = stages, leaves, thresholds
         self.left_at = [0] * len(stages)
-        """How many images left after each stage."""
+        """The number of images that exited after each stage."""
 
     def __call__(self, pixels: Array) -> Array:
-        """Features (batch, tokens, dim) of pixels (batch, 3, side, side)."""
-        waiting = np.arange(len(pixels))
+        """Return the features (batch, tokens, dim) of `pixels` (batch, 3, side, side)."""
+        remaining = np.arange(len(pixels))
         state: tuple[Array, ...] = (pixels,)
-        made: list[tuple[NDArray[np.int64], Array]] = []  # places of images that left, and their features
-        for index, (stage, leave, threshold) in enumerate(
-            zip(self._stages, self._leaves, self._thresholds, strict=False)  # all leave after the last stage
+        finished: list[tuple[NDArray[np.int64], Array]] = []  # The indexes and features of images that have exited.
+        for index, (stage, head, threshold) in enumerate(
+            zip(self._stages, self._leaves, self._thresholds, strict=False)  # The last stage has no threshold.
         ):
-            sureness, *after = stage.run(*state)
-            is_sure = sureness >= threshold
-            self.left_at[index] += int(is_sure.sum())
-            if is_sure.any():
-                made.append((waiting[is_sure], leave.run(*left([array[is_sure] for array in after]))[0]))
-            waiting, state = waiting[~is_sure], tuple(array[~is_sure] for array in after)
-            if not len(waiting):
+            confidence, *after = stage.run(*state)
+            is_confident = confidence >= threshold
+            self.left_at[index] += int(is_confident.sum())
+            if is_confident.any():
+                finished.append((remaining[is_confident], head.run(*left([array[is_confident] for array in after]))[0]))
+            remaining, state = remaining[~is_confident], tuple(array[~is_confident] for array in after)
+            if not len(remaining):
                 break
         else:
-            self.left_at[-1] += len(waiting)
-            made.append((waiting, self._stages[-1].run(*state)[0]))
-        if len(made) == 1:
-            return made[0][1]
-        features = np.empty((len(pixels), *made[0][1].shape[1:]), np.float32)
-        for places, part in made:
-            features[places] = part
+            self.left_at[-1] += len(remaining)
+            finished.append((remaining, self._stages[-1].run(*state)[0]))
+        if len(finished) == 1:
+            return finished[0][1]
+        features = np.empty((len(pixels), *finished[0][1].shape[1:]), np.float32)
+        for indexes, part in finished:
+            features[indexes] = part
         return features
 
 
 def left(state: Sequence[Array]) -> tuple[Array, ...]:
-    """The part of a stage's output that features need: tokens and, if some are merged, the places of all."""
-    return tuple(state[::2])  # and not the sizes between them
+    """Return the parts of a stage's state that an exit head needs: the tokens and, with merging, the index map."""
+    return tuple(state[::2])  # Skip the token sizes.

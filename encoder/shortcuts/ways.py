@@ -1,4 +1,4 @@
-"""`window:4`, `linear:elu`, `performer:128` …: finds a kind of attention by its name, for a model of one shape."""
+"""Creates attention variants from names such as `window:4`, `linear:elu` and `performer:128`."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ WAYS = "window:SIDE, shifted:SIDE, linear:elu|relu|relu2, performer:FEATURES, li
 
 
 def way(name: str, shape: VitShape, block: int) -> Attend:
-    """The attention that `name` means in `block` of such a model; InvalidValue if the model cannot have it.
+    """Return the attention function called `name` for block number `block` of a model with this `shape`.
 
-    `shifted` shifts the windows in every second block.
+    `shifted` shifts the windows in every second block. Raises `InvalidValue` if the variant is unknown or incompatible
+    with the model.
     """
     kind, _, argument = name.partition(":")
     if kind == "int8" and not argument:

@@ -1,1 +1,1 @@
-"""The `edgecache-encoder` command: measure, tune, export, train."""
+"""The `edgecache-encoder` command, which benchmarks, tunes, exports and trains encoders."""

@@ -1,4 +1,4 @@
-"""`edgecache-encoder bench`: one table of the speed and fidelity of each runtime and each shortcut on this device."""
+"""`edgecache-encoder bench`: measures the speed and fidelity of each runtime and shortcut on this device."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ def bench(
     with_memory: bool,
     minutes: float | None = None,
 ) -> tuple[Trials, dict[str, Any]]:
-    """Measure every configuration that makes sense for this encoder on this device, the promising ones first."""
-    say: Say = lambda line: print(line, file=sys.stderr, flush=True)  # noqa: E731
-    work = Bench.prepare(spec, images, count=count, threads=threads, batch=batch, say=say, minutes=minutes)
-    trials = Trials(work, cosine_min, with_memory=with_memory, minutes=minutes)
+    """Measure all applicable configurations, most promising first. Return the trials and the benchmark conditions."""
+    log: Say = lambda line: print(line, file=sys.stderr, flush=True)  # noqa: E731
+    workload = Bench.prepare(spec, images, count=count, threads=threads, batch=batch, say=log, minutes=minutes)
+    trials = Trials(workload, cosine_min, with_memory=with_memory, minutes=minutes)
     installed = candidates.installed_runtimes()
-    say(f"runtimes alone: {', '.join(installed)}")
+    log(f"runtimes alone: {', '.join(installed)}")
     trials.run(candidates.runtimes_alone(installed))
     if not trials.is_over:
         best = trials.strongest()
-        say(f"the fastest of them: {best}; now every shortcut on it, the promising ones first")
-        shortcuts = candidates.shortcuts(work.model.shape, work.least_needed)
-        if batch > 1:  # exits and routes help only images that come one by one
+        log(f"the fastest of them: {best}; now every shortcut on it, the promising ones first")
+        shortcuts = candidates.shortcuts(workload.model.shape, workload.least_needed)
+        if batch > 1:  # Early exits and routing help only at a batch size of 1.
             shortcuts = [options for options in shortcuts if not options.exits and not options.small_side]
         trials.run(candidates.on(options, best.runtime, best.precision) for options in shortcuts)
-    return trials, work.about()
+    return trials, workload.about()

@@ -1,4 +1,4 @@
-"""Which configurations are worth measuring: every runtime alone, every shortcut alone, and some combinations."""
+"""The tuning search space: each runtime, each individual shortcut and selected combinations."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from ..runtimes import Runtime
 from ..shortcuts.options import PRECISIONS, Options, Precision
 from ..shortcuts.shortcuts import Shortcuts, Slim
 
-# Tokens merged away over the whole depth, as shares of all: 11, 8, 4 and 13 a block in a ViT-S/16. The first is the
-# most that keeps a cosine of 0.99 in docs/shortcuts.md.
+# The fraction of tokens merged over the full depth, equal to 11, 8, 4 and 13 per block in a ViT-S/16. The first is the
+# largest that keeps a cosine similarity of 0.99 in docs/shortcuts.md.
 MERGED_SHARES = (0.65, 0.5, 0.25, 0.8)
 SIDE_SHARES = (0.75, 0.5)
 HEAD_SHARES = (2 / 3,)
@@ -22,18 +22,20 @@ PRUNE_SCHEDULES = ((1.0, 0.9, 0.8, 0.7), (1.0, 0.75, 0.5, 0.25))
 
 
 def plain() -> Options:
-    """The reference for all others: torch, float32, nothing left out."""
+    """Return the reference configuration: torch in float32 without shortcuts."""
     return Options()
 
 
 def runtimes_alone(installed: Sequence[Runtime]) -> list[Options]:
-    """Every runtime in every precision that it has, with nothing left out; what was fastest on most devices first."""
-    made = [Options(runtime, precision) for runtime in installed for precision in PRECISIONS[runtime]]
-    return sorted(made, key=lambda options: (options.runtime is Runtime.TORCH, options.precision is not Precision.INT8))
+    """Return every runtime and precision pair without shortcuts, starting with those that are usually fastest."""
+    result = [Options(runtime, precision) for runtime in installed for precision in PRECISIONS[runtime]]
+    return sorted(
+        result, key=lambda options: (options.runtime is Runtime.TORCH, options.precision is not Precision.INT8)
+    )
 
 
 def installed_runtimes() -> list[Runtime]:
-    """The runtimes whose packages are installed, torch first."""
+    """Return the installed runtimes, with torch first."""
     from importlib.util import find_spec
 
     packages = {Runtime.TORCH: "torch", Runtime.ONNX: "onnxruntime", Runtime.OPENVINO: "openvino"}
@@ -41,19 +43,22 @@ def installed_runtimes() -> list[Runtime]:
 
 
 def merges(shape: VitShape) -> list[int]:
-    """Tokens to merge in each block."""
-    counts = [round(share * shape.grid_side**2 / shape.depth) for share in MERGED_SHARES]
+    """Return the candidate numbers of tokens to merge per block."""
+    counts = [round(fraction * shape.grid_side**2 / shape.depth) for fraction in MERGED_SHARES]
     return list(dict.fromkeys(count for count in counts if count))
 
 
 def sides(shape: VitShape) -> list[int]:
-    """Smaller inputs, the largest first."""
-    made = {round(share * shape.grid_side) * shape.patch_side for share in SIDE_SHARES}
-    return sorted((side for side in made if 0 < side < shape.image_side), reverse=True)
+    """Return the candidate reduced input sizes in pixels, largest first."""
+    sizes = {round(fraction * shape.grid_side) * shape.patch_side for fraction in SIDE_SHARES}
+    return sorted((side for side in sizes if 0 < side < shape.image_side), reverse=True)
 
 
 def shortcuts_alone(shape: VitShape, least_needed: Sequence[int]) -> list[Options]:
-    """Each technique by itself, without and with a bridge. `least_needed`: blocks, the most dispensable first."""
+    """Return a configuration for each individual shortcut, with and without a bridge.
+
+    `redundant_blocks` lists the block indexes, most redundant first.
+    """
     depth = shape.depth
     cuts = [Shortcuts(merge=count) for count in merges(shape)]
     cuts += [Shortcuts(side=side) for side in sides(shape)]
@@ -62,29 +67,33 @@ def shortcuts_alone(shape: VitShape, least_needed: Sequence[int]) -> list[Option
     cuts += [Shortcuts(depth=depth - 1), Shortcuts(depth=depth // 2)]
     cuts += [Shortcuts(attention=name) for name in attentions(shape)]
     bridged = [replace(cut, is_bridged=True) for cut in cuts]
-    made = [Options(shortcuts=cut) for pair in zip(cuts, bridged, strict=True) for cut in pair]
-    made += [Options(shortcuts=Shortcuts(is_bridged=True), exits=exits) for exits in exits_of(depth)]
-    made += [Options(shortcuts=Shortcuts(is_bridged=True), small_side=side) for side in sides(shape)]
-    made += [Options(shortcuts=Shortcuts(is_bridged=True), small_side=side, is_cascade=True) for side in sides(shape)]
-    made += [
+    result = [Options(shortcuts=cut) for pair in zip(cuts, bridged, strict=True) for cut in pair]
+    result += [Options(shortcuts=Shortcuts(is_bridged=True), exits=exits) for exits in exits_of(depth)]
+    result += [Options(shortcuts=Shortcuts(is_bridged=True), small_side=side) for side in sides(shape)]
+    result += [Options(shortcuts=Shortcuts(is_bridged=True), small_side=side, is_cascade=True) for side in sides(shape)]
+    result += [
         Options(shortcuts=Shortcuts(is_bridged=is_bridged), slim=slim)
         for slim in slims(shape, least_needed)
         for is_bridged in (False, True)
     ]
-    return made
+    return result
 
 
 def shortcuts(shape: VitShape, least_needed: Sequence[int]) -> list[Options]:
-    """Every shortcut alone and in combinations, the most promising first. `least_needed` as in `shortcuts_alone`."""
+    """Return all individual and combined shortcut configurations, most promising first.
+
+    `redundant_blocks` lists the block indexes, most redundant first.
+    """
     everything = [*shortcuts_alone(shape, least_needed), *combinations(shape)]
     return sorted(everything, key=_rank)
 
 
 def _rank(options: Options) -> int:
-    """What gained most at a cosine of 0.99 in the tables of docs/shortcuts.md comes first.
+    """Return a sort key that is lowest for the shortcuts with the best speedup at a cosine similarity of 0.99.
 
-    There, merged tokens and fewer channels are true and fast, a smaller input is fastest and less true, exits lie
-    between, and another kind of attention changes the features beyond use. A bridge costs next to nothing.
+    In docs/shortcuts.md, token merging and channel pruning are accurate and fast. A smaller input is the fastest but
+    less accurate, early exits fall in between, and attention variants make the features unusable. A bridge costs almost
+    nothing.
     """
     cuts, slim = options.shortcuts, options.slim
     if cuts.attention or slim.kernels or slim.rank != 1 or slim.heads != 1:
@@ -99,16 +108,18 @@ def _rank(options: Options) -> int:
 
 
 def slims(shape: VitShape, least_needed: Sequence[int]) -> list[Slim]:
-    """Fewer weights. `least_needed` as in `shortcuts_alone`: a kernel replaces those blocks' attention most easily."""
-    made = [Slim(heads=share) for share in HEAD_SHARES if round(share * shape.heads) < shape.heads]
+    """Return the candidate weight reductions. Convolution replaces attention in the first `redundant_blocks`."""
+    result = [Slim(heads=fraction) for fraction in HEAD_SHARES if round(fraction * shape.heads) < shape.heads]
     if shape.activation != SWIGLU:
-        made += [Slim(channels=share) for share in CHANNEL_SHARES] + [Slim(rank=share) for share in RANK_SHARES]
+        result += [Slim(channels=fraction) for fraction in CHANNEL_SHARES] + [
+            Slim(rank=fraction) for fraction in RANK_SHARES
+        ]
     kernels = {tuple(sorted(least_needed[:count])) for count in (1, max(1, shape.depth // 4))}
-    return made + [Slim(kernels=blocks) for blocks in sorted(kernels)]
+    return result + [Slim(kernels=blocks) for blocks in sorted(kernels)]
 
 
 def attentions(shape: VitShape) -> list[str]:
-    """Other kinds of attention that fit the model."""
+    """Return the names of the attention variants that are compatible with the model."""
     half = next((side for side in range(shape.grid_side // 2, 1, -1) if shape.grid_side % side == 0), 0)
     windows = [f"window:{half}", f"shifted:{half}"] if half else []
     fewer = max(1, shape.grid_side**2 // 4)
@@ -126,38 +137,38 @@ def attentions(shape: VitShape) -> list[str]:
 
 
 def exits_of(depth: int) -> list[tuple[int, ...]]:
-    """Blocks after which an image may leave: half-way, after each quarter, or spread over the upper half.
+    """Return the candidate early-exit placements, as block counts.
 
-    Spread is after 1/2, 2/3, 3/4 and 11/12 of the depth.
+    Exits are placed halfway, after each quarter, or after 1/2, 2/3, 3/4 and 11/12 of the depth.
     """
     quarters = tuple(sorted({depth // 4, depth // 2, 3 * depth // 4} - {0, depth}))
-    spread = tuple(sorted({round(depth * share / 12) for share in (6, 8, 9, 11)} - {0, depth}))
-    made = [(depth // 2,), quarters, spread]
-    return [exits for index, exits in enumerate(made) if exits and exits[0] and exits not in made[:index]]
+    spread = tuple(sorted({round(depth * fraction / 12) for fraction in (6, 8, 9, 11)} - {0, depth}))
+    result = [(depth // 2,), quarters, spread]
+    return [exits for index, exits in enumerate(result) if exits and exits[0] and exits not in result[:index]]
 
 
 def combinations(shape: VitShape) -> list[Options]:
-    """Shortcuts that go together, always with a bridge: merging with all others, and all that depend on the image."""
-    made = []
+    """Return bridged configurations that combine compatible shortcuts, mostly token merging with another."""
+    result = []
     for count, side, last in product([0, *merges(shape)], [0, *sides(shape)], [0, shape.depth - 1]):
         if bool(count) + bool(side) + bool(last) < 2:
             continue
-        made.append(Options(shortcuts=Shortcuts(side=side, merge=count, depth=last, is_bridged=True)))
+        result.append(Options(shortcuts=Shortcuts(side=side, merge=count, depth=last, is_bridged=True)))
     for count in merges(shape):
         cuts = Shortcuts(merge=count, is_bridged=True)
-        made += [Options(shortcuts=cuts, exits=exits) for exits in exits_of(shape.depth)[-1:]]
-        made += [Options(shortcuts=cuts, small_side=side) for side in sides(shape)[:1]]
+        result += [Options(shortcuts=cuts, exits=exits) for exits in exits_of(shape.depth)[-1:]]
+        result += [Options(shortcuts=cuts, small_side=side) for side in sides(shape)[:1]]
         if shape.activation != SWIGLU:
-            made += [Options(shortcuts=cuts, slim=Slim(channels=share)) for share in CHANNEL_SHARES]
-        made += [
+            result += [Options(shortcuts=cuts, slim=Slim(channels=fraction)) for fraction in CHANNEL_SHARES]
+        result += [
             Options(shortcuts=cuts, exits=exits, small_side=side, is_cascade=is_cascade)
             for exits in exits_of(shape.depth)[-1:]
             for side in sides(shape)
             for is_cascade in (False, True)
         ]
-    return made
+    return result
 
 
 def on(options: Options, runtime: Runtime, precision: Precision) -> Options:
-    """`options` on another runtime, in another precision."""
+    """Return a copy of `options` with the given runtime and precision."""
     return replace(options, runtime=runtime, precision=precision)

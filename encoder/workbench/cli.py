@@ -1,6 +1,6 @@
-"""`edgecache-encoder`: make an encoder fast on this device, and measure what that costs.
+"""Optimize an encoder for this device and measure the effect on speed and fidelity.
 
-Exit status: 0 done, 1 failed, 2 wrong usage, 130 interrupted.
+Exit status: 0 on success, 1 on failure, 2 for invalid usage, 130 if interrupted.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ DONE, FAILED, INTERRUPTED = 0, 1, 130
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command line; an error is one line on standard error."""
+    """Run the command and return its exit status. Errors are printed as one line on standard error."""
     try:
         options = _parser().parse_args(arguments)
         _check_files(options)
@@ -44,55 +44,71 @@ def _parser() -> argparse.ArgumentParser:
     parser = OneLineParser(prog="edgecache-encoder", description=__doc__)
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
 
-    export = commands.add_parser("export", help="write an ONNX file for onnx:FILE, and compare it with its origin")
+    export = commands.add_parser(
+        "export", help="export a model for use as onnx:FILE and verify it against the original"
+    )
     _common(export)
     _reporting(export)
-    export.add_argument("--out", type=Path, default=Path("encoder.onnx"), metavar="FILE.onnx", help="%(default)s")
+    export.add_argument(
+        "--out", type=Path, default=Path("encoder.onnx"), metavar="FILE.onnx", help="output file (default: %(default)s)"
+    )
     export.add_argument(
         "--precision",
         choices=("float32", "int8", "int8-static"),
         default="float32",
-        help="int8: best in ONNX Runtime; int8-static: ranges measured on --images, best in OpenVINO",
+        help="int8 suits ONNX Runtime best; int8-static is calibrated on --images and suits OpenVINO best",
     )
     export.add_argument(
-        "--pyramid", metavar="2,1,0.5", help="features at these multiples of the grid, the finest first"
+        "--pyramid", metavar="2,1,0.5", help="export a feature pyramid at these grid scales, finest first"
     )
     export.set_defaults(run=_export, extra="tune")
 
-    fit = commands.add_parser("fit", help="fit a map from one encoder's features to another's, for --convert")
+    fit = commands.add_parser("fit", help="fit a linear map from one encoder's features to another's, for --convert")
     fit.add_argument("--from", dest="source", required=True, metavar="SPEC", help="encoder of the features you have")
     fit.add_argument("--to", dest="target", required=True, metavar="SPEC", help="encoder of the features you want")
-    fit.add_argument("--images", type=Path, required=True, metavar="DIR", help="images to fit and to measure on")
-    fit.add_argument("--images-max", type=_from(1), default=2000, metavar="N")
-    fit.add_argument("--min-cosine", type=float, default=0.95, metavar="C", help="refuse a map with a lower cosine")
-    fit.add_argument("--out", type=Path, required=True, metavar="FILE.safetensors")
+    fit.add_argument("--images", type=Path, required=True, metavar="DIR", help="images for fitting and validation")
+    fit.add_argument(
+        "--images-max", type=_from(1), default=2000, metavar="N", help="maximum number of images (default: 2000)"
+    )
+    fit.add_argument(
+        "--min-cosine", type=float, default=0.95, metavar="C", help="minimum cosine similarity on held-out images"
+    )
+    fit.add_argument("--out", type=Path, required=True, metavar="FILE.safetensors", help="output file")
     fit.set_defaults(run=_fit, extra="encoder")
 
-    bench = commands.add_parser("bench", help="measure every runtime and every shortcut: a table, JSON, a plot")
+    bench = commands.add_parser("bench", help="measure the speed and fidelity of every runtime and shortcut")
     _common(bench)
     _measuring(bench)
-    bench.add_argument("--batch", type=_from(1), default=1, metavar="N", help="images at once")
-    bench.add_argument("--no-memory", action="store_true", help="do not measure a node's worker: its memory, its start")
-    bench.add_argument("--minutes", type=_above_0, metavar="M", help="stop then (default: when all is measured)")
+    bench.add_argument("--batch", type=_from(1), default=1, metavar="N", help="batch size (default: 1)")
+    bench.add_argument("--no-memory", action="store_true", help="skip measuring worker memory and startup time")
+    bench.add_argument("--minutes", type=_above_0, metavar="M", help="time limit (default: none)")
     bench.set_defaults(run=_bench, extra="tune")
 
-    tune = commands.add_parser("tune", help="find the fastest encoder with enough fidelity, and write its profile")
+    tune = commands.add_parser("tune", help="write a profile for the fastest configuration that meets --min-cosine")
     _common(tune)
     _measuring(tune)
-    tune.add_argument("--max-ms", type=_above_0, metavar="MS", help="fail if an image takes longer")
-    tune.add_argument("--runtime", action="append", choices=list(Runtime), help="only these (default: all installed)")
-    tune.add_argument("--out", type=Path, default=Path("profile.toml"), metavar="FILE.toml")
+    tune.add_argument("--max-ms", type=_above_0, metavar="MS", help="fail if the latency per image exceeds this")
+    tune.add_argument(
+        "--runtime", action="append", choices=list(Runtime), help="runtime to try; repeatable (default: all installed)"
+    )
+    tune.add_argument(
+        "--out", type=Path, default=Path("profile.toml"), metavar="FILE.toml", help="output file (default: %(default)s)"
+    )
     tune.add_argument("--minutes", type=_above_0, default=5.0, metavar="M", help="time to search (default: 5)")
     tune.set_defaults(run=_tune, extra="tune")
 
-    train = commands.add_parser("train", help="train a smaller encoder to make a larger one's features")
+    train = commands.add_parser("train", help="distill an encoder into a smaller one")
     train.add_argument(
         "--teacher", "--encoder", dest="teacher", required=True, metavar="SPEC", help="the encoder to learn from"
     )
-    train.add_argument("--images", type=Path, required=True, metavar="DIR", help="pictures, without labels")
+    train.add_argument("--images", type=Path, required=True, metavar="DIR", help="training images; no labels needed")
     _reporting(train)
     train.add_argument(
-        "--out", type=Path, default=Path("student.safetensors"), metavar="FILE.safetensors", help="%(default)s"
+        "--out",
+        type=Path,
+        default=Path("student.safetensors"),
+        metavar="FILE.safetensors",
+        help="output file (default: %(default)s)",
     )
     train.add_argument("--minutes", type=_above_0, default=60.0, metavar="M", help="time to train (default: 60)")
     train.add_argument("--depth", type=_from(0), default=0, metavar="N", help="blocks (default: half of the teacher's)")
@@ -101,47 +117,61 @@ def _parser() -> argparse.ArgumentParser:
         "--heads", type=_from(0), default=0, metavar="N", help="attention heads (default: in proportion to the width)"
     )
     train.add_argument(
-        "--temperature", type=float, default=2.0, metavar="T", help="of the logits, if the teacher has a head"
+        "--temperature",
+        type=float,
+        default=2.0,
+        metavar="T",
+        help="softmax temperature, if the teacher has a classification head",
     )
-    train.add_argument("--features-weight", type=float, default=1.0, metavar="W")
-    train.add_argument("--logits-weight", type=float, default=0.5, metavar="W")
-    train.add_argument("--attention-weight", type=float, default=0.5, metavar="W")
-    train.add_argument("--sparsity", type=float, default=0.0, metavar="S", help="share of weights to prune to zero")
-    train.add_argument("--for-int8", action="store_true", help="round as INT8 does, in the last third of the time")
-    train.add_argument("--batch", type=_from(1), default=32, metavar="N")
-    train.add_argument("--images-max", type=_from(1), default=5000, metavar="N")
-    train.add_argument("--threads", type=_from(1), default=1, metavar="N")
+    train.add_argument("--features-weight", type=float, default=1.0, metavar="W", help="weight of the feature loss")
+    train.add_argument("--logits-weight", type=float, default=0.5, metavar="W", help="weight of the logit loss")
+    train.add_argument("--attention-weight", type=float, default=0.5, metavar="W", help="weight of the attention loss")
+    train.add_argument("--sparsity", type=float, default=0.0, metavar="S", help="fraction of weights to prune")
+    train.add_argument(
+        "--for-int8", action="store_true", help="use quantization-aware training for the last third of the run"
+    )
+    train.add_argument("--batch", type=_from(1), default=32, metavar="N", help="batch size (default: 32)")
+    train.add_argument(
+        "--images-max", type=_from(1), default=5000, metavar="N", help="maximum number of images (default: 5000)"
+    )
+    train.add_argument("--threads", type=_from(1), default=1, metavar="N", help="training threads (default: 1)")
     train.set_defaults(run=_train, extra="encoder")
 
-    about = "precompute features of images for nodes with --cloud to find"
-    library = commands.add_parser("library", help=about, description=about)
-    about = "encode the images that are missing, and upload them in packs; may be interrupted and run again"
-    build = library.add_subparsers(metavar="COMMAND", required=True).add_parser("build", help=about, description=about)
-    build.add_argument("images", nargs="+", type=Path, metavar="IMAGE", help="files, or directories of them")
+    summary = "precompute image features for nodes that use --cloud"
+    library = commands.add_parser("library", help=summary, description=summary)
+    summary = "encode new images and upload their features in packs; safe to interrupt and rerun"
+    build = library.add_subparsers(metavar="COMMAND", required=True).add_parser(
+        "build", help=summary, description=summary
+    )
+    build.add_argument("images", nargs="+", type=Path, metavar="IMAGE", help="image files or directories")
     build.add_argument("--to", required=True, metavar="URL", help="the nodes' --cloud: s3://, gs://, az://, file:///")
     build.add_argument("--encoder", default=TINY, metavar="SPEC", help=EXPECTED)
-    where = build.add_mutually_exclusive_group()
-    where.add_argument("--processes", type=_from(1), metavar="N", help="with one thread each (default: one a core)")
-    where.add_argument("--dask", metavar="tcp://HOST:PORT", help="encode on the workers of this Dask scheduler")
-    build.add_argument("--json", action="store_true", help="print what was done as JSON")
-    build.add_argument("--quiet", action="store_true", help="show no progress")
+    executor = build.add_mutually_exclusive_group()
+    executor.add_argument(
+        "--processes", type=_from(1), metavar="N", help="single-threaded worker processes (default: one per core)"
+    )
+    executor.add_argument("--dask", metavar="tcp://HOST:PORT", help="encode on the workers of this Dask scheduler")
+    build.add_argument("--json", action="store_true", help="print the summary as JSON")
+    build.add_argument("--quiet", action="store_true", help="hide the progress bar")
     build.set_defaults(run=_library_build, extra="encoder,cloud")
     return parser
 
 
 def _common(command: argparse.ArgumentParser) -> None:
     command.add_argument("--encoder", default=TINY, metavar="SPEC", help=EXPECTED)
-    command.add_argument("--images", type=Path, metavar="DIR", help="images to measure on: a directory, or an npz")
-    command.add_argument("--threads", type=_from(1), default=1, metavar="N")
+    command.add_argument("--images", type=Path, metavar="DIR", help="directory or npz archive of evaluation images")
+    command.add_argument("--threads", type=_from(1), default=1, metavar="N", help="inference threads (default: 1)")
 
 
 def _reporting(command: argparse.ArgumentParser) -> None:
-    command.add_argument("--json", type=Path, metavar="FILE", help="the table as JSON")
-    command.add_argument("--plot", type=Path, metavar="FILE.png", help="speed against fidelity")
+    command.add_argument("--json", type=Path, metavar="FILE", help="write the results as JSON")
+    command.add_argument("--plot", type=Path, metavar="FILE.png", help="plot latency against fidelity")
 
 
 def _from(least: int) -> Callable[[str], int]:
-    def whole(text: str) -> int:
+    """Return an argparse type that accepts integers of at least `minimum`."""
+
+    def parse(text: str) -> int:
         try:
             value = int(text)
         except ValueError:
@@ -150,7 +180,7 @@ def _from(least: int) -> Callable[[str], int]:
             raise argparse.ArgumentTypeError(f"{text!a}: expected a whole number, at least {least}")
         return value
 
-    return whole
+    return parse
 
 
 def _above_0(text: str) -> float:
@@ -164,7 +194,7 @@ def _above_0(text: str) -> float:
 
 
 def _check_files(options: argparse.Namespace) -> None:
-    """Check before the long run, and not after it, that the output files can be written."""
+    """Raise `InvalidValue` if an output file is not writable, so that a long run fails before it starts."""
     for name in ("out", "json", "plot"):
         if isinstance(path := getattr(options, name, None), Path):
             outputs.check_writable(path)
@@ -179,17 +209,29 @@ def _fit(options: argparse.Namespace) -> None:
     if not -1.0 <= options.min_cosine <= 1.0:
         raise InvalidValue(f"min-cosine {options.min_cosine}: a cosine is between -1 and 1")
     images, _ = read_files(options.images, options.images_max)
-    made = fit(load(options.source), load(options.target), images, options.min_cosine)
-    conversion.save(made, options.out)
+    result = fit(load(options.source), load(options.target), images, options.min_cosine)
+    conversion.save(result, options.out)
     print(
-        f"{options.out}: {made.source} to {made.target}, cosine {made.fidelity_mean:.4f} in the mean and at least "
-        f"{made.fidelity:.4f} over {made.pairs} images that it was not fitted on"
+        f"{options.out}: {result.source} to {result.target}, cosine {result.fidelity_mean:.4f} in the mean and at least "
+        f"{result.fidelity:.4f} over {result.pairs} images that it was not fitted on"
     )
 
 
 def _measuring(command: argparse.ArgumentParser) -> None:
-    command.add_argument("--min-cosine", type=float, default=0.99, metavar="C", help="mean, to the plain features")
-    command.add_argument("--count", type=_from(3), default=600, metavar="N", help="images, a third of them to fit on")
+    command.add_argument(
+        "--min-cosine",
+        type=float,
+        default=0.99,
+        metavar="C",
+        help="required mean cosine similarity to the unoptimized features (default: 0.99)",
+    )
+    command.add_argument(
+        "--count",
+        type=_from(3),
+        default=600,
+        metavar="N",
+        help="number of images, a third of which are used for fitting (default: 600)",
+    )
     _reporting(command)
 
 
@@ -197,7 +239,7 @@ def _bench(options: argparse.Namespace) -> None:
     from .bench_command import bench
     from .measure import table
 
-    trials, about = bench(
+    trials, conditions = bench(
         options.encoder,
         _images_of(options),
         count=options.count,
@@ -208,7 +250,7 @@ def _bench(options: argparse.Namespace) -> None:
         minutes=options.minutes,
     )
     print(table(trials.related()))
-    _write(options, trials.related(), about)
+    _write(options, trials.related(), conditions)
     if trials.was_interrupted:
         raise KeyboardInterrupt
 
@@ -217,7 +259,7 @@ def _tune(options: argparse.Namespace) -> None:
     from .measure import table
     from .tune_command import tune
 
-    row, trials, about = tune(
+    row, trials, conditions = tune(
         options.encoder,
         _images_of(options),
         options.out,
@@ -231,12 +273,13 @@ def _tune(options: argparse.Namespace) -> None:
     print(table(trials.related()))
     print(f"\n{options.out}: {row.name}, {row.ms:.2f} ms, {row.speedup:.2f} × plain, cosine {row.cosine_mean:.4f}")
     print(f"edgecache-node --encoder {options.out}")
-    _write(options, trials.related(), about)
+    _write(options, trials.related(), conditions)
     if trials.was_interrupted:
         raise KeyboardInterrupt
 
 
 def _images_of(options: argparse.Namespace) -> Path:
+    """Return the `--images` path. Raises `InvalidValue` if it was not given."""
     if options.images is None:
         raise InvalidValue("measuring takes real images: name a directory with --images")
     images: Path = options.images
@@ -244,6 +287,7 @@ def _images_of(options: argparse.Namespace) -> Path:
 
 
 def _write(options: argparse.Namespace, rows: list[Row], about: dict[str, object]) -> None:
+    """Write the files requested by `--json` and `--plot`."""
     from . import measure, plot
 
     if options.json:
@@ -260,11 +304,11 @@ def _export(options: argparse.Namespace) -> None:
     scales = scales_of(options.pyramid) if options.pyramid else ()
     if options.json or options.plot:
         _images_of(options)
-    line, rows, about = export(
+    line, rows, conditions = export(
         options.encoder, options.out, options.precision, options.images, scales, threads=options.threads
     )
     print(line)
-    _write(options, rows, about)
+    _write(options, rows, conditions)
 
 
 def _train(options: argparse.Namespace) -> None:
@@ -282,7 +326,7 @@ def _train(options: argparse.Namespace) -> None:
         batch=options.batch,
     )
     size = Student(options.depth, options.dim, options.heads)
-    line, rows, about = train(
+    line, rows, conditions = train(
         options.teacher,
         options.images,
         options.out,
@@ -294,7 +338,7 @@ def _train(options: argparse.Namespace) -> None:
     )
     print(line)
     print(f"edgecache-node --encoder vit:{options.out}")
-    _write(options, rows, about)
+    _write(options, rows, conditions)
 
 
 def _library_build(options: argparse.Namespace) -> None:

@@ -1,14 +1,15 @@
-"""Distillation: a smaller student learns to make a teacher's features from pictures without labels.
+"""Knowledge distillation: trains a smaller student to reproduce a teacher's features on unlabeled images.
 
-Three losses are weighed: of the teacher's tokens (1 - cosine); of its logits, if it has a head, softened by a
-temperature (Hinton et al., "Distilling the Knowledge in a Neural Network", 2015, section 2); and of the last block's
-attention (Wang et al., "MiniLM", 2020, section 3.1). A student as wide as its teacher starts from some of its blocks,
-evenly chosen (Sanh et al., "DistilBERT", 2019, section 3), so that minutes are enough to see a gain.
+The loss is a weighted sum of three terms: the cosine distance between tokens; the divergence of temperature-scaled
+logits, if the teacher has a head (Hinton et al., "Distilling the Knowledge in a Neural Network", 2015, section 2); and
+the divergence of the last block's attention (Wang et al., "MiniLM", 2020, section 3.1). A student as wide as its
+teacher is initialized from evenly spaced teacher blocks (Sanh et al., "DistilBERT", 2019, section 3), so it shows gains
+within minutes.
 
-On the way the student may be pruned and prepared for INT8, both gradually: the smallest weights become zero on the
-cubic schedule of Zhu and Gupta ("To Prune, or Not to Prune", 2017, section 3), and the others learn to make up for
-them; in the last third weights and activations are rounded as INT8 will round them, with the gradient of the unrounded
-values (Jacob et al., "Quantization and Training of Neural Networks", 2018, section 3).
+Optional magnitude pruning follows the cubic schedule of Zhu and Gupta ("To Prune, or Not to Prune", 2017, section 3),
+which lets the remaining weights compensate. Optional quantization-aware training rounds weights and activations to INT8
+for the last third of the run, with straight-through gradients (Jacob et al., "Quantization and Training of Neural
+Networks", 2018, section 3).
 """
 
 from __future__ import annotations
@@ -31,16 +32,16 @@ ROUNDED_FROM = 2 / 3
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """How a student is trained."""
+    """Distillation hyperparameters. `features`, `logits` and `attention` are the weights of the loss terms."""
 
     features: float = 1.0
     logits: float = 0.5
     attention: float = 0.5
     temperature: float = 2.0
     sparsity: float = 0.0
-    """The share of the linear layers' weights that is zero at the end."""
+    """The final fraction of zero weights in the linear layers."""
     is_rounded: bool = False
-    """Whether the student is trained for INT8."""
+    """Whether to use quantization-aware training for INT8."""
     learning_rate: float = 5e-4
     batch: int = 32
 
@@ -57,18 +58,21 @@ class Recipe:
 
 @dataclass(frozen=True, slots=True)
 class Outputs:
-    """What a model makes of pictures, and a student learns to copy."""
+    """The model outputs that the student learns to match."""
 
     tokens: Tensor
     """(batch, tokens, dim)"""
     logits: Tensor | None
-    """(batch, classes); None without a head"""
+    """Shape (batch, classes), or None if the model has no classification head."""
     attention: Tensor
-    """Logarithms of the last block's attention, mean over heads, (batch, tokens, tokens)"""
+    """The logarithm of the last block's attention averaged over heads, (batch, tokens, tokens)."""
 
 
 def student_of(teacher: VisionTransformer, depth: int, dim: int = 0, heads: int = 0) -> VisionTransformer:
-    """A student of `depth` blocks: with the teacher's weights where its shape is the teacher's, else with new ones."""
+    """Create a student with `depth` blocks. It inherits the teacher's weights if its width and head count match.
+
+    A `dim` or `heads` of 0 is derived from the teacher. Raises `InvalidValue` if the dimensions are invalid.
+    """
     shape = teacher.shape
     if not 1 <= depth <= shape.depth:
         raise InvalidValue(f"a student of {depth} blocks: expected 1 to {shape.depth}, as many as its teacher has")
@@ -89,38 +93,41 @@ def student_of(teacher: VisionTransformer, depth: int, dim: int = 0, heads: int 
 
 
 def _width(shape: VitShape, dim: int) -> int:
+    """Return the teacher's `mlp_dim` scaled to a student of width `dim`, or 0 if the teacher uses `mlp_ratio`."""
     return shape.mlp_dim * dim // shape.dim if shape.mlp_dim else 0
 
 
 def outputs_of(model: VisionTransformer, pixels: Tensor) -> Outputs:
-    """What `model` makes of `pixels` (batch, 3, side, side)."""
+    """Run `model` on `pixels` (batch, 3, side, side) and return its tokens, logits and final attention map."""
     tokens = model.embed(pixels)
     *before, last = model.blocks
     for block in before:
         tokens = block(tokens)
     assert isinstance(last, Block)
-    seen = last.mix(tokens)
-    scores = seen.query @ seen.key.transpose(-1, -2) * seen.key.shape[-1] ** -0.5  # (batch, heads, tokens, tokens)
-    made = model.norm(last.refine(seen.tokens))
-    logits = model.classify(made) if isinstance(model.head, nn.Linear) else None
-    return Outputs(made, logits, scores.softmax(dim=-1).mean(dim=1).clamp(min=1e-9).log())
+    output = last.mix(tokens)
+    scores = (
+        output.query @ output.key.transpose(-1, -2) * output.key.shape[-1] ** -0.5
+    )  # (batch, heads, tokens, tokens)
+    features = model.norm(last.refine(output.tokens))
+    logits = model.classify(features) if isinstance(model.head, nn.Linear) else None
+    return Outputs(features, logits, scores.softmax(dim=-1).mean(dim=1).clamp(min=1e-9).log())
 
 
 class Distillation:
-    """Trains one student: call `step` as often as there is time, and `finish` once."""
+    """Trains a student. Call `step` repeatedly, then `finish` once."""
 
     def __init__(self, teacher: VisionTransformer, student: VisionTransformer, recipe: Recipe) -> None:
         self.teacher, self.student, self.recipe = teacher.eval(), student, recipe
-        dim, wide = student.shape.dim, teacher.shape.dim
-        self._reading: nn.Module = nn.Linear(dim, wide) if dim != wide else nn.Identity()
-        """Maps the student's tokens to the teacher's width, if they differ; not kept."""
+        dim, teacher_dim = student.shape.dim, teacher.shape.dim
+        self._reading: nn.Module = nn.Linear(dim, teacher_dim) if dim != teacher_dim else nn.Identity()
+        """Projects the student's tokens to the teacher's width. It is discarded after training."""
         self._masks: dict[str, Tensor] = {}
         self._optimizer = torch.optim.AdamW(
             [*student.parameters(), *self._reading.parameters()], recipe.learning_rate, weight_decay=0.01
         )
 
     def step(self, pixels: Tensor, progress: float) -> dict[str, float]:
-        """Learn from a batch; `progress`, 0 to 1, is how much of the time is over. Returns the losses by name."""
+        """Train on one batch and return the losses by name. `progress` is the elapsed fraction of the run."""
         recipe = self.recipe
         for group in self._optimizer.param_groups:
             group["lr"] = recipe.learning_rate * rate_share(progress)
@@ -128,8 +135,8 @@ class Distillation:
             round_linears(self.student)
         self.student.train()
         with torch.no_grad():
-            wanted = outputs_of(self.teacher, pixels)
-        losses = self.losses(outputs_of(self.student, pixels), wanted)
+            target = outputs_of(self.teacher, pixels)
+        losses = self.losses(outputs_of(self.student, pixels), target)
         self._optimizer.zero_grad()
         torch.autograd.backward(torch.stack(list(losses.values())).sum())
         nn.utils.clip_grad_norm_(self.student.parameters(), 1.0)
@@ -139,7 +146,7 @@ class Distillation:
         return {name: float(loss.detach()) for name, loss in losses.items()}
 
     def losses(self, made: Outputs, wanted: Outputs) -> dict[str, Tensor]:
-        """The weighted losses, by their names."""
+        """Return the weighted loss terms by name. Raises `InvalidValue` if no term applies."""
         recipe = self.recipe
         losses: dict[str, Tensor] = {}
         if recipe.features:
@@ -155,31 +162,32 @@ class Distillation:
         return losses
 
     def finish(self) -> VisionTransformer:
-        """The student as it is kept: the runtime will round its weights, and those that are zero stay zero."""
+        """Remove fake quantization and return the student. Pruned weights stay zero; the runtime quantizes the rest."""
         for layer in _linears(self.student):
             if parametrize.is_parametrized(layer, "weight"):
                 parametrize.remove_parametrizations(layer, "weight", leave_parametrized=False)
         return self.student.eval()
 
     def _prune(self, progress: float) -> None:
-        share = sparsity_at(progress, self.recipe.sparsity)
-        if not share:
+        """Zero the student's smallest weights to reach the sparsity scheduled for `progress`."""
+        fraction = sparsity_at(progress, self.recipe.sparsity)
+        if not fraction:
             return
         with torch.no_grad():
             for layer in _linears(self.student):
                 weight = _weight_of(layer)
-                weight *= magnitude_mask(weight, share)
+                weight *= magnitude_mask(weight, fraction)
 
 
 def softened(logits: Tensor, wanted: Tensor, temperature: float) -> Tensor:
-    """KL divergence from the teacher's shares at this temperature, times its square, to keep the gradient's size."""
+    """Return the KL divergence of the temperature-scaled logits, times temperature² to preserve the gradient scale."""
     target = (wanted / temperature).log_softmax(dim=-1)
-    made = (logits / temperature).log_softmax(dim=-1)
-    return F.kl_div(made, target, log_target=True, reduction="batchmean") * temperature**2
+    predicted = (logits / temperature).log_softmax(dim=-1)
+    return F.kl_div(predicted, target, log_target=True, reduction="batchmean") * temperature**2
 
 
 def sparsity_at(progress: float, final: float) -> float:
-    """The share of zeros at this point of the time: it grows fast at first, when many weights are dispensable."""
+    """Return the target sparsity at `progress` (0 to 1). It rises fastest early, while many weights are redundant."""
     if progress < PRUNED_FROM or not final:
         return 0.0
     left = max(0.0, 1 - (progress - PRUNED_FROM) / (PRUNED_UNTIL - PRUNED_FROM))
@@ -187,7 +195,7 @@ def sparsity_at(progress: float, final: float) -> float:
 
 
 class Rounded(nn.Module):
-    """Weights to INT8 per channel and back; the gradient passes as if nothing had been rounded."""
+    """Rounds weights to INT8 per channel and back, with a straight-through gradient."""
 
     def forward(self, weight: Tensor) -> Tensor:
         scale = weight.detach().abs().amax(dim=1, keepdim=True).clamp(min=1e-12) / 127
@@ -196,7 +204,7 @@ class Rounded(nn.Module):
 
 
 def round_linears(model: nn.Module) -> None:
-    """From now on let the linear layers compute as INT8 will: with rounded weights, and inputs rounded per tensor."""
+    """Make the model's linear layers simulate INT8 by rounding weights per channel and inputs per tensor."""
     for layer in _linears(model):
         if not parametrize.is_parametrized(layer, "weight"):
             parametrize.register_parametrization(layer, "weight", Rounded())
@@ -204,6 +212,7 @@ def round_linears(model: nn.Module) -> None:
 
 
 def _round_inputs(layer: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    """Round a layer's input to INT8, as a forward pre-hook, for as long as fake quantization is enabled."""
     if not parametrize.is_parametrized(layer, "weight"):
         return inputs
     scale = inputs[0].detach().abs().amax().clamp(min=1e-12) / 127
@@ -215,6 +224,7 @@ def _linears(model: nn.Module) -> list[nn.Linear]:
 
 
 def _weight_of(layer: nn.Linear) -> Tensor:
+    """Return the layer's underlying weight, bypassing any fake quantization."""
     if parametrize.is_parametrized(layer, "weight"):
         original: Tensor = layer.parametrizations.weight.original  # type: ignore[union-attr,assignment]
         return original

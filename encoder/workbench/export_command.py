@@ -1,4 +1,4 @@
-"""`edgecache-encoder export`: writes an encoder that torch runs as a file that ONNX Runtime runs without torch."""
+"""`edgecache-encoder export`: converts a torch encoder to an ONNX file that runs without torch."""
 
 from __future__ import annotations
 
@@ -32,54 +32,58 @@ TIMED_IMAGES = 24
 def export(
     spec: str, out: Path, precision: str, images: Path | None, pyramid: Sequence[float] = (), *, threads: int = 1
 ) -> tuple[str, list[Row], dict[str, Any]]:
-    """Write `out`; return a line that says how closely it matches `spec`, both measured, and the conditions.
+    """Export the encoder `spec` to `out`. Return a summary line, measurements of both models and their conditions.
 
-    Without `images` nothing is measured. With a `pyramid` the features have several scales
-    (`encoder/workbench/pyramid.py`).
+    The measurements are empty without `images`. `pyramid` selects multi-scale features (see `pyramid.py`).
     """
     torch.set_num_threads(threads)
     encoder = torch_encoder(spec)
-    how = encoder.preprocessing
+    preprocessing = encoder.preprocessing
     identity = encoder.identity
     version = identity.version if precision == "float32" else f"{identity.version}+{precision}"
     module: nn.Module = encoder.model
     if pyramid:
         module = FeaturePyramid(encoder.model, pyramid).eval()
         version += "+pyramid-" + "-".join(f"{scale:g}" for scale in pyramid)
-    metadata = {METADATA_KEY: msgspec.json.encode(FileMetadata(identity.name, version, how)).decode()}
-    plain = exported(module, [torch.zeros(1, 3, how.height, how.width)], ["features"], metadata)
+    metadata = {METADATA_KEY: msgspec.json.encode(FileMetadata(identity.name, version, preprocessing)).decode()}
+    serialized = exported(
+        module, [torch.zeros(1, 3, preprocessing.height, preprocessing.width)], ["features"], metadata
+    )
     pixels = _pixels(images, encoder)
-    graph = open_graph(Runtime.ONNX, plain, threads)
+    graph = open_graph(Runtime.ONNX, serialized, threads)
     error = check(module, graph, pixels[0])
     if precision == "int8":
-        plain = dynamic_int8(plain)
+        serialized = dynamic_int8(serialized)
     elif precision == "int8-static":
         if images is None:
             raise InvalidValue("int8-static measures its ranges on images: name a directory with --images")
-        plain = static_int8(plain, pixels)
+        serialized = static_int8(serialized, pixels)
     if precision != "float32":
-        graph = open_graph(Runtime.ONNX, plain, threads)
-        error = max(error_of(module, graph, picture) for picture in pixels[:8])
-    out.write_bytes(plain)
-    line = f"{out}: {len(plain):,} bytes, {identity.name}@{version}, differs by {error:.2g} of the largest value"
+        graph = open_graph(Runtime.ONNX, serialized, threads)
+        error = max(error_of(module, graph, sample) for sample in pixels[:8])
+    out.write_bytes(serialized)
+    line = f"{out}: {len(serialized):,} bytes, {identity.name}@{version}, differs by {error:.2g} of the largest value"
     if images is None:
         return line, [], {}
-    rows = _side_by_side(module, graph, np.concatenate([picture for (picture,) in pixels]), f"onnx {precision}", plain)
+    rows = _side_by_side(
+        module, graph, np.concatenate([sample for (sample,) in pixels]), f"onnx {precision}", serialized
+    )
     return line, rows, measure.about(encoder, len(pixels), threads=threads)
 
 
 def _side_by_side(module: nn.Module, graph: Graph, pixels: Array, name: str, file: bytes) -> list[Row]:
+    """Measure the latency, size and fidelity of the torch `module` and its exported `graph`."""
     towers = {"torch float32": Single(TorchGraph(module)), name: Single(graph)}
     ms = measure.milliseconds(towers, pixels[:TIMED_IMAGES])
-    expected, made = (measure.features_of(tower, pixels) for tower in towers.values())
+    expected, features = (measure.features_of(tower, pixels) for tower in towers.values())
     weights_bytes = sum(4 * weight.numel() for weight in module.state_dict().values())
     rows = [Row("torch float32", ms["torch float32"], megabytes=weights_bytes / 1e6)]
-    rows.append(measure.fidelity(Row(name, ms[name], megabytes=len(file) / 1e6), made, expected, None, None))
+    rows.append(measure.fidelity(Row(name, ms[name], megabytes=len(file) / 1e6), features, expected, None, None))
     return measure.relate(rows, [True, True])
 
 
 def torch_encoder(spec: str) -> TorchEncoder:
-    """The encoder that `spec` names, if torch runs it."""
+    """Load the encoder named by `spec`. Raises `InvalidValue` unless it is a torch model."""
     encoder = load(spec)
     if not isinstance(encoder, TorchEncoder):
         raise InvalidValue(
@@ -89,17 +93,20 @@ def torch_encoder(spec: str) -> TorchEncoder:
 
 
 def square_encoder(spec: str) -> TorchEncoder:
-    """As `torch_encoder`, if it sees squares of the side that its model is made for."""
+    """Load a torch encoder. Raises `InvalidValue` unless its input is a square of the model's native size."""
     encoder = torch_encoder(spec)
-    how, side = encoder.preprocessing, encoder.model.shape.image_side
-    if (how.height, how.width) != (side, side):
-        raise InvalidValue(f"encoder {spec!a} sees {how.width} × {how.height} pixels, expected {side} × {side}")
+    preprocessing, side = encoder.preprocessing, encoder.model.shape.image_side
+    if (preprocessing.height, preprocessing.width) != (side, side):
+        raise InvalidValue(
+            f"encoder {spec!a} sees {preprocessing.width} × {preprocessing.height} pixels, expected {side} × {side}"
+        )
     return encoder
 
 
 def _pixels(images: Path | None, encoder: TorchEncoder) -> list[tuple[Array, ...]]:
-    how = encoder.preprocessing
+    """Return single-image graph inputs read from `images`, or one input of random noise if `images` is None."""
+    preprocessing = encoder.preprocessing
     if images is None:
-        noise = np.random.default_rng(0).normal(size=(1, 3, how.height, how.width))
+        noise = np.random.default_rng(0).normal(size=(1, 3, preprocessing.height, preprocessing.width))
         return [(noise.astype(np.float32),)]
-    return [(picture[None],) for picture in ImageSet.read(images, how, CALIBRATION_IMAGES_MAX).pixels]
+    return [(sample[None],) for sample in ImageSet.read(images, preprocessing, CALIBRATION_IMAGES_MAX).pixels]

@@ -1,8 +1,8 @@
-"""`edgecache-encoder fit`: finds a linear map from one encoder's features to another's, and measures it.
+"""`edgecache-encoder fit`: fits and validates a linear map from one encoder's features to another's.
 
-Ridge regression over all tokens of the images, in closed form: with X the old tokens and a column of ones, Y the new
-ones, W = (XᵀX + λI)⁻¹ XᵀY. Only XᵀX and XᵀY are kept, so any number of images fits in memory. The fit leaves out every
-fifth image, and the map is measured on those.
+The map is the ridge regression solution W = (XᵀX + λI)⁻¹ XᵀY, where X holds the source tokens and a column of ones, and
+Y holds the target tokens. Only XᵀX and XᵀY are accumulated, so the fit itself uses constant memory. Every fifth image
+is held out for validation.
 """
 
 from __future__ import annotations
@@ -17,24 +17,25 @@ from ...protocol.errors import ImageError, InvalidValue
 from ..load import Encoder
 
 HELD_OUT_EVERY = 5
-# A share of the mean square of a value; without it, columns that always change together make the system singular. From
-# the bundled encoder to its INT8 version, over 60 of 300 CIFAR-10 images: 0 to 1e-4 give a least cosine of .9998, 1e-2
-# .9974.
+# The penalty, relative to the mean squared value, keeps collinear columns from making the system singular. When mapping
+# the bundled encoder to its INT8 version, the minimum cosine similarity on 60 of 300 CIFAR-10 images was 0.9998 for
+# penalties from 0 to 1e-4, and 0.9974 for 1e-2.
 RIDGE = 1e-4
 
 
 def fit(source: Encoder, target: Encoder, images: Sequence[bytes], min_cosine: float) -> Conversion:
-    """Fit the map from `source`'s features to `target`'s.
+    """Fit a linear map from the features of `source` to those of `target`.
 
-    InvalidValue if the encoders differ in their number of tokens, if too few images can be read, and if the map's
-    cosine is below `min_cosine` for an image that it was not fitted on: then it is not worth having.
+    Raises:
+        InvalidValue: If the token counts differ, too few images are readable, or any held-out image has a cosine
+            similarity below `min_cosine`.
     """
     if source.shape[0] != target.shape[0]:
         raise InvalidValue(
             f"{source.identity} makes {source.shape[0]} tokens and {target.identity} {target.shape[0]}: "
             "there is no map from one to the other"
         )
-    seen, held_out = _Sums(source.shape[1], target.shape[1]), []
+    equations, held_out = _Sums(source.shape[1], target.shape[1]), []
     readable = 0
     for image in images:
         pair = _pair(source, target, image)
@@ -42,47 +43,48 @@ def fit(source: Encoder, target: Encoder, images: Sequence[bytes], min_cosine: f
             continue
         readable += 1
         if readable % HELD_OUT_EVERY:
-            seen.add(*pair)
+            equations.add(*pair)
         else:
             held_out.append(pair)
     if len(held_out) < PAIRS_MIN:
         raise InvalidValue(f"{readable} readable images, at least {PAIRS_MIN * HELD_OUT_EVERY}")
-    weight, bias = seen.solved()
+    weight, bias = equations.solved()
     cosines = [_cosine(old @ weight + bias, new) for old, new in held_out]
-    least = min(cosines)
-    if least < min_cosine:
+    minimum = min(cosines)
+    if minimum < min_cosine:
         raise InvalidValue(
-            f"the map from {source.identity} to {target.identity} has a cosine of {least:.4f} for an image that it was "
+            f"the map from {source.identity} to {target.identity} has a cosine of {minimum:.4f} for an image that it was "
             f"not fitted on ({np.mean(cosines):.4f} in the mean), expected at least {min_cosine}"
         )
     return Conversion(
-        source.identity, target.identity, weight, bias, least, max(least, float(np.mean(cosines))), len(cosines)
+        source.identity, target.identity, weight, bias, minimum, max(minimum, float(np.mean(cosines))), len(cosines)
     )
 
 
 class _Sums:
-    """XᵀX and XᵀY, in float64."""
+    """Accumulates XᵀX and XᵀY in float64."""
 
     def __init__(self, dim: int, target_dim: int) -> None:
         self._xx = np.zeros((dim + 1, dim + 1))
         self._xy = np.zeros((dim + 1, target_dim))
 
     def add(self, old: NDArray[np.float32], new: NDArray[np.float32]) -> None:
-        """One image's tokens: (tokens, dim) and (tokens, target dim)."""
+        """Add one image's source tokens (tokens, dim) and target tokens (tokens, target dim)."""
         x = np.hstack([old, np.ones((len(old), 1), np.float32)]).astype(np.float64)
         self._xx += x.T @ x
         self._xy += x.T @ new
 
     def solved(self) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
-        """Weight (dim, target dim) and bias (target dim,)."""
+        """Return the ridge regression weight (dim, target dim) and bias (target dim,)."""
         dim = len(self._xx) - 1
         damping = np.full(dim + 1, RIDGE * np.trace(self._xx[:dim, :dim]) / dim)
-        damping[dim] = 0.0  # none for the bias
+        damping[dim] = 0.0  # Do not regularize the bias.
         solution = np.linalg.solve(self._xx + np.diag(damping), self._xy).astype(np.float32)
         return solution[:dim], solution[dim]
 
 
 def _pair(source: Encoder, target: Encoder, image: bytes) -> tuple[NDArray[np.float32], NDArray[np.float32]] | None:
+    """Return the features of `image` from both encoders, or None if either rejects it."""
     (old,), (new,) = source.encode_batch([image]), target.encode_batch([image])
     if isinstance(old, ImageError) or isinstance(new, ImageError):
         return None

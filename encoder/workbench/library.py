@@ -1,11 +1,11 @@
-"""Builds a feature library: the features of many images, left in an object store for nodes to find.
+"""Builds a feature library: precomputed features that nodes can fetch from an object store.
 
-    1. read which images the existing packs have
-    2. read the images, and skip those
-    3. encode the others to stored payloads, in processes or on a Dask cluster
-    4. upload full packs
+1. Read the indexes of the existing packs.
+2. Hash the images and skip those that are already stored.
+3. Encode the rest in local processes or on a Dask cluster.
+4. Upload each pack when it is full.
 
-So a run may be interrupted at any time: another one does what is missing, in units of a pack, 64 MiB.
+A build can be interrupted at any time. The next run resumes with a granularity of one pack (64 MiB).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 BATCH_IMAGES = 8
 BATCH_BYTES_MAX = 64 * 1024 * 1024
-# No node takes a larger image, so none will look for its features.
+# Larger image files are reported as failures without being read.
 IMAGE_BYTES_MAX = 32 * 1024 * 1024
 UPLOAD_ATTEMPTS = 4
 UPLOAD_PAUSE_S = 1.0
@@ -45,16 +45,16 @@ _T = TypeVar("_T")
 
 @dataclass(slots=True)
 class Built:
-    """What a run did."""
+    """The counters of a library build. The field names are the keys of the `--json` output."""
 
     images: int = 0
-    """Files that the run looked at."""
+    """The number of files examined."""
     encoded: int = 0
     there: int = 0
-    """Images whose features were there, or that this run has encoded under another name."""
+    """The number of images that were already stored or duplicate another file in this run."""
     failed: int = 0
     failures: list[str] = field(default_factory=list)
-    """Path and error of the first files that failed."""
+    """The path and error of the first `FAILURES_LISTED_MAX` failures."""
     packs: int = 0
     nbytes: int = 0
     """Bytes uploaded."""
@@ -68,14 +68,17 @@ class _Image(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Workers:
-    """An executor that encodes, and how many batches keep it busy."""
+    """An executor for encoding, and the number of concurrent batches needed to saturate it."""
 
     executor: Executor
     batches_at_once: int
 
 
 def images_in(paths: Sequence[Path]) -> list[Path]:
-    """The image files that `paths` name, including those in directories. InvalidValue for a path without any."""
+    """Expand directories in `paths` recursively and return the image files without duplicates.
+
+    Raises `InvalidValue` if a path does not exist or contains no images.
+    """
     files: dict[Path, None] = {}
     for path in paths:
         if path.is_dir():
@@ -91,10 +94,10 @@ def images_in(paths: Sequence[Path]) -> list[Path]:
 
 
 class Library:
-    """One run: call `build` once."""
+    """Encodes images and uploads their features in packs. Each instance supports one call to `build`."""
 
     def __init__(self, spec: str, objects: Objects, workers: Workers, progress: Callable[[Built], None]) -> None:
-        """The run calls `progress` whenever `built` changes."""
+        """Prepare a build that calls `progress` with the updated counters as it advances."""
         self.built = Built()
         self._spec = spec
         self._objects = objects
@@ -105,7 +108,12 @@ class Library:
         self._under_way: dict[asyncio.Task[list[bytes | str]], list[_Image]] = {}
 
     async def build(self, images: Sequence[Path]) -> Built:
-        """Encode what is missing. InvalidValue for a wrong SPEC, ObjectStoreError if the store does not take it."""
+        """Encode and upload the images that are not yet stored, and return the counters.
+
+        Raises:
+            InvalidValue: If the encoder spec is invalid.
+            ObjectStoreError: If the object store fails or rejects an upload.
+        """
         identity = await self._run(_identity, self._spec)
         await self._read_what_is_there(identity)
         await self._upload(names.encoder(identity.digest), names.described(identity))
@@ -113,35 +121,37 @@ class Library:
         batches = self._missing(images)
         try:
             while (batch := await asyncio.to_thread(next, batches, None)) is not None:
-                making = asyncio.ensure_future(self._run(_payloads, self._spec, [image.data for image in batch]))
-                self._under_way[making] = batch
+                task = asyncio.ensure_future(self._run(_payloads, self._spec, [image.data for image in batch]))
+                self._under_way[task] = batch
                 while len(self._under_way) >= self._workers.batches_at_once:
                     await self._collect()
             while self._under_way:
                 await self._collect()
         finally:
-            for making in self._under_way:
-                making.cancel()
-            await self._upload_pack()  # also after an interruption: nothing is encoded twice
+            for task in self._under_way:
+                task.cancel()
+            await self._upload_pack()  # Upload even after an interruption, so that finished work is not repeated.
         self._progress(self.built)
         return self.built
 
     async def _read_what_is_there(self, identity: EncoderIdentity) -> None:
-        there = [pack async for pack in self._objects.list(names.of_encoder(names.PACKS, identity.digest))]
-        there = [(name, size) for name, size in there if names.last_digest(name) is not None]
-        for at in range(0, len(there), _INDEXES_TOGETHER):
-            batch = there[at : at + _INDEXES_TOGETHER]
+        """Fetch the indexes of the packs already stored for this encoder."""
+        packs = [pack async for pack in self._objects.list(names.of_encoder(names.PACKS, identity.digest))]
+        packs = [(name, size) for name, size in packs if names.last_digest(name) is not None]
+        for start in range(0, len(packs), _INDEXES_TOGETHER):
+            batch = packs[start : start + _INDEXES_TOGETHER]
             indexes = await asyncio.gather(*(self._index(name, size, identity) for name, size in batch))
             self._done += [index for index in indexes if index is not None]
 
     async def _index(self, name: str, size: int, identity: EncoderIdentity) -> PackIndex | None:
+        """Return the index of the pack `name`, or None if it is corrupt."""
         try:
             return await read_index(self._objects, name, size, identity.digest)
-        except CorruptPayload:  # no node can read it either
+        except CorruptPayload:  # Nodes cannot read this pack either.
             return None
 
     def _missing(self, images: Sequence[Path]) -> Iterator[list[_Image]]:
-        """Batches of the images without features."""
+        """Read the files and yield batches of those that need encoding, counting skipped and unreadable ones."""
         batch: list[_Image] = []
         for path in images:
             self.built.images += 1
@@ -166,20 +176,21 @@ class Library:
             yield batch
 
     async def _collect(self) -> None:
-        """Wait for at least one batch, and put its features into the pack; upload that when it is full."""
+        """Wait for at least one batch and add its features to the current pack, uploading the pack when it is full."""
         done, _ = await asyncio.wait(self._under_way, return_when=asyncio.FIRST_COMPLETED)
-        for making in done:
-            for image, made in zip(self._under_way.pop(making), making.result(), strict=True):
-                if isinstance(made, str):
-                    self._fail(image.path, made)
+        for task in done:
+            for image, result in zip(self._under_way.pop(task), task.result(), strict=True):
+                if isinstance(result, str):
+                    self._fail(image.path, result)
                     continue
-                self._writer.add(image.digest, made)
+                self._writer.add(image.digest, result)
                 self.built.encoded += 1
                 if self._writer.is_full:
                     await self._upload_pack()
             self._progress(self.built)
 
     async def _upload_pack(self) -> None:
+        """Upload the current pack unless it is empty, and start a new one."""
         full, self._writer = self._writer, PackWriter(self._writer.encoder)
         if len(full):
             digest, data = full.finish()
@@ -188,6 +199,7 @@ class Library:
             self.built.nbytes += len(data)
 
     async def _upload(self, name: str, data: bytes | bytearray) -> None:
+        """Upload an object, retrying with exponential backoff. Raises `ObjectStoreError` after the last attempt."""
         for attempt in range(1, UPLOAD_ATTEMPTS + 1):
             try:
                 await self._objects.put(name, data)
@@ -198,6 +210,7 @@ class Library:
                 await asyncio.sleep(UPLOAD_PAUSE_S * 2**attempt)
 
     async def _run(self, work: Callable[..., _T], *arguments: object) -> _T:
+        """Run `work` in the executor and return its result. Raises `EdgeCacheError` if a worker process dies."""
         try:
             return await asyncio.wrap_future(self._workers.executor.submit(work, *arguments))
         except BrokenExecutor:
@@ -209,7 +222,7 @@ class Library:
             self.built.failures.append(f"{path}: {reason}")
 
 
-# -- in the processes that encode ------------------------------------------------------------------------------
+# The functions below run in the worker processes.
 
 
 @functools.lru_cache(maxsize=1)
@@ -222,15 +235,15 @@ def _identity(spec: str) -> EncoderIdentity:
 
 
 def _payloads(spec: str, images: list[bytes]) -> list[bytes | str]:
-    """For each image file its features as a stored payload, or what is wrong with it."""
+    """Return a serialized feature payload for each image file, or an error message in place of a bad image."""
     encoder = _encoder(spec)
-    made: list[bytes | str] = []
+    results: list[bytes | str] = []
     for image, outcome in zip(images, encoder.encode_batch(images), strict=True):
         if isinstance(outcome, ImageError):
-            made.append(str(outcome))
+            results.append(str(outcome))
             continue
         try:
-            made.append(bytes(payloads.encode(outcome, OpenKey(digest_of(image), encoder.identity)).data))
+            results.append(bytes(payloads.encode(outcome, OpenKey(digest_of(image), encoder.identity)).data))
         except InvalidValue as error:
-            made.append(str(error))
-    return made
+            results.append(str(error))
+    return results

@@ -1,4 +1,4 @@
-"""`edgecache-encoder library build`: a feature library from the command line."""
+"""`edgecache-encoder library build`: precomputes features and uploads them to an object store."""
 
 from __future__ import annotations
 
@@ -27,7 +27,13 @@ DASK_TIMEOUT_S = 10
 
 
 def run(options: argparse.Namespace) -> None:
-    """Build the library, and print a summary. InvalidValue, ObjectStoreError; EdgeCacheError if an image has failed."""
+    """Build the library and print a summary.
+
+    Raises:
+        InvalidValue: If an argument is invalid.
+        ObjectStoreError: If the object store fails.
+        EdgeCacheError: If any image could not be encoded.
+    """
     Spec.parse(options.encoder)
     images = images_in(options.images)
     objects = open_objects(options.to, may_make=True)
@@ -36,16 +42,16 @@ def run(options: argparse.Namespace) -> None:
         ProgressBar(total=len(images), unit="image", quiet=options.quiet, leave=True) as bar,
     ):
         library = Library(options.encoder, objects, workers, partial(show_progress, bar))
-        built = asyncio.run(library.build(images))
-    print(json.dumps(asdict(built)) if options.json else summary(built))
-    for failure in built.failures:
+        stats = asyncio.run(library.build(images))
+    print(json.dumps(asdict(stats)) if options.json else summary(stats))
+    for failure in stats.failures:
         print(failure, file=sys.stderr)
-    if built.failed:
-        raise EdgeCacheError(f"{built.failed} of {built.images} images could not be encoded")
+    if stats.failed:
+        raise EdgeCacheError(f"{stats.failed} of {stats.images} images could not be encoded")
 
 
 def summary(built: Built) -> str:
-    """One line that says what the run did."""
+    """Return a one-line summary of a library build."""
     return (
         f"{built.images} images: {built.encoded} encoded, {built.there} there already, {built.failed} failed; "
         f"{built.packs} packs, {built.nbytes / 1e6:.1f} MB uploaded"
@@ -59,11 +65,13 @@ def show_progress(bar: ProgressBar, stats: Built) -> None:
 
 @contextmanager
 def _processes(count: int | None) -> Iterator[Workers]:
+    """Yield a pool of `count` local worker processes, by default one per core."""
     count = count or len(os.sched_getaffinity(0))
-    # One thread each: two processes of one thread encode more than one of two. Read when a process loads its encoder.
+    # Two single-threaded processes have higher throughput than one with two threads. Workers read this variable when
+    # they load the encoder.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     context = multiprocessing.get_context("spawn")
-    # Ctrl-C at the terminal reaches all processes. Only this one acts on it: it uploads what they made, and ends them.
+    # Workers ignore Ctrl-C so that the parent can upload their finished work before stopping them.
     executor = ProcessPoolExecutor(
         count, mp_context=context, initializer=signal.signal, initargs=(signal.SIGINT, signal.SIG_IGN)
     )
@@ -75,6 +83,7 @@ def _processes(count: int | None) -> Iterator[Workers]:
 
 @contextmanager
 def _dask(address: str) -> Iterator[Workers]:
+    """Yield a pool backed by the Dask scheduler at `address`. Raises `InvalidValue` if no workers are available."""
     try:
         distributed: Any = importlib.import_module("distributed")
     except ModuleNotFoundError:

@@ -1,4 +1,4 @@
-"""Measures speed, fidelity and size: one row for each configuration of an encoder, on this device."""
+"""Measures the latency, fidelity, size and energy use of encoder configurations on this device."""
 
 from __future__ import annotations
 
@@ -31,34 +31,34 @@ from ..worker.worker import EncoderWorker
 from .probe import ridge_fit
 
 Classifier = Callable[[Tensor], Tensor]
-"""Pooled features (images, dim) to classes (images)."""
+"""Maps pooled features (images, dim) to predicted classes (images,)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """The measurements of one configuration."""
+    """The measurements of one configuration. The field names appear in JSON reports and profiles."""
 
     name: str
     ms: float
-    """Milliseconds per image, decoding not included."""
+    """Milliseconds per image, excluding decoding."""
     speedup: float = 0.0
-    """How many times as fast as the plain model in float32 with torch."""
+    """The speedup over the baseline model in torch float32."""
     over_strongest: float = 0.0
-    """How many times as fast as the fastest runtime that leaves nothing out."""
+    """The speedup over the fastest runtime without shortcuts."""
     cosine_mean: float = 1.0
     cosine_min: float = 1.0
     cosine_token: float = 1.0
-    """Mean over single tokens rather than whole features."""
+    """The mean cosine similarity of individual tokens rather than flattened features."""
     top1: float | None = None
-    """Share of right classes; None without labels."""
+    """Top-1 accuracy, or None without labels."""
     megabytes: float = 0.0
-    """Of the model's files, or of the plain weights in float32."""
+    """The size of the exported files, or of the baseline weights in float32."""
     peak_megabytes: float | None = None
-    """Memory of a node's worker process at its highest, after some images."""
+    """The peak resident memory of a worker process after a few images."""
     first_s: float | None = None
-    """From the worker's start to its first features."""
+    """The time from starting a worker to receiving its first features."""
     millijoules: float | None = None
-    """Per image, of the whole package, where the device has a meter."""
+    """CPU package energy per image, if the device has an energy counter."""
 
 
 def milliseconds(
@@ -70,60 +70,59 @@ def milliseconds(
     seconds_max: float = float("inf"),
     clock: Callable[[], float] = time.perf_counter,
 ) -> dict[str, float]:
-    """Milliseconds per image of each tower: for each image its fastest round, and of those the mean.
+    """Return each tower's latency in milliseconds per image, averaging every image's fastest round.
 
-    The towers take turns, image by image, so that a busy moment of the device hits all of them. The mean and not the
-    median over images, since with exits and routes some cost less than others. No round begins later than `seconds_max`
-    after the first. `clock` counts seconds; on a machine with other work `time.process_time` counts only those in which
-    the thread really ran.
+    Towers are interleaved so that background load affects them equally. The mean is used rather than the median because
+    early exits and routing make some images cheaper. No round starts after `seconds_max`. On a busy machine, pass
+    `time.process_time` as `clock` to count only CPU time.
     """
     batches = [pixels[start : start + batch] for start in range(0, len(pixels) - batch + 1, batch)]
     best = {name: [float("inf")] * len(batches) for name in towers}
     for tower in towers.values():
-        tower(batches[0])  # the first call allocates
-    began = clock()
+        tower(batches[0])  # Warm up.
+    began_at = clock()
     for _ in range(rounds):
-        if clock() - began > seconds_max:
+        if clock() - began_at > seconds_max:
             break
-        for index, pictures in enumerate(batches):
+        for index, images in enumerate(batches):
             for name, tower in towers.items():
                 started = clock()
-                tower(pictures)
+                tower(images)
                 best[name][index] = min(best[name][index], clock() - started)
     return {name: 1000 * float(np.mean(times)) / batch for name, times in best.items()}
 
 
 def features_of(tower: Tower, pixels: Array, batch: int = 1) -> Array:
-    """The features of every image."""
-    made = []
+    """Return the features of all `pixels`, running `tower` on fixed-size batches and padding the last one."""
+    features = []
     for start in range(0, len(pixels), batch):
         chunk = pixels[start : start + batch]
         short = batch - len(chunk)
         padded = np.concatenate([chunk, chunk[:1].repeat(short, axis=0)]) if short else chunk
-        made.append(tower(padded)[: len(chunk)])
-    return np.concatenate(made)
+        features.append(tower(padded)[: len(chunk)])
+    return np.concatenate(features)
 
 
 def fidelity(row: Row, made: Array, plain: Array, labels: NDArray[np.int64] | None, classify: Classifier | None) -> Row:
-    """`row` with its cosines to the plain model's features, and its top-1 where classes are known."""
+    """Return `row` with the cosine similarities of `features` to `baseline`, and top-1 accuracy given labels."""
     a, b = torch.from_numpy(made), torch.from_numpy(plain)
-    whole = F.cosine_similarity(a.flatten(1), b.flatten(1))
+    per_image = F.cosine_similarity(a.flatten(1), b.flatten(1))
     top1 = None
     if labels is not None and classify is not None:
         top1 = float((classify(a.mean(dim=1)) == torch.from_numpy(labels)).double().mean())
     return replace(
         row,
-        cosine_mean=float(whole.mean()),
-        cosine_min=float(whole.min()),
+        cosine_mean=float(per_image.mean()),
+        cosine_min=float(per_image.min()),
         cosine_token=float(F.cosine_similarity(a, b, dim=-1).mean()),
         top1=top1,
     )
 
 
 def classifier_for(model: VisionTransformer, fitted: ImageSet, plain: Array) -> Classifier | None:
-    """What classifies the features: the model's own head, or a linear probe fitted on the plain model's (`plain`).
+    """Return the model's classification head, a linear probe fitted on `baseline`, or None without labels.
 
-    Both were made for the plain features, like any program that reads a cache.
+    Either classifier is trained on the baseline features, like any application that reads the cache.
     """
     if isinstance(model.head, nn.Linear):
         head = model.head
@@ -135,18 +134,18 @@ def classifier_for(model: VisionTransformer, fitted: ImageSet, plain: Array) -> 
 
 
 def millijoules(tower: Tower, pixels: Array, meters: Sequence[Path]) -> float | None:
-    """Energy for each image, from the package's meters (powercap); None if there are none."""
+    """Return the millijoules per image reported by the powercap `meters`, or None if there is no valid reading."""
     if not meters:
         return None
     before = sum(int(meter.read_text()) for meter in meters)
-    for picture in pixels:
-        tower(picture[None])
+    for image in pixels:
+        tower(image[None])
     after = sum(int(meter.read_text()) for meter in meters)
-    return (after - before) / 1000 / len(pixels) if after >= before else None  # a counter that wrapped says nothing
+    return (after - before) / 1000 / len(pixels) if after >= before else None  # The counter may have wrapped.
 
 
 def energy_meters(root: Path = Path("/sys/class/powercap")) -> list[Path]:
-    """The energy counters of this device's packages that we may read."""
+    """Return the paths of the readable RAPL energy counters for this device's CPU packages."""
     meters = []
     for meter in sorted(root.glob("intel-rapl:?/energy_uj")):
         try:
@@ -158,13 +157,16 @@ def energy_meters(root: Path = Path("/sys/class/powercap")) -> list[Path]:
 
 
 def relate(rows: Sequence[Row], whole: Sequence[bool]) -> list[Row]:
-    """Rows with their speed-ups over the first, and over the fastest of those that leave nothing out."""
-    strongest = min(row.ms for row, is_whole in zip(rows, whole, strict=True) if is_whole)
-    return [replace(row, speedup=rows[0].ms / row.ms, over_strongest=strongest / row.ms) for row in rows]
+    """Return `rows` with their speedups over the first row and over the fastest row without shortcuts.
+
+    `full_models` has one flag per row, which is true if the row uses no shortcuts.
+    """
+    fastest_ms = min(row.ms for row, is_whole in zip(rows, whole, strict=True) if is_whole)
+    return [replace(row, speedup=rows[0].ms / row.ms, over_strongest=fastest_ms / row.ms) for row in rows]
 
 
 def about(encoder: TorchEncoder, images: int, *, threads: int, batch: int = 1) -> dict[str, Any]:
-    """The conditions of the measurements."""
+    """Return the encoder, hardware and settings to report alongside measurements."""
     return {
         "encoder": str(encoder.identity),
         "device": f"{processor_name()}, {os.cpu_count()} cores, {platform.system()}",
@@ -176,7 +178,7 @@ def about(encoder: TorchEncoder, images: int, *, threads: int, batch: int = 1) -
 
 
 def processor_name() -> str:
-    """What the processor calls itself."""
+    """Return the CPU model name, falling back to the architecture."""
     try:
         for line in Path("/proc/cpuinfo").read_text().splitlines():
             if line.startswith("model name"):
@@ -187,19 +189,19 @@ def processor_name() -> str:
 
 
 def origin_of(spec: str, encoder: TorchEncoder) -> Origin:
-    """The plain encoder as a profile names it."""
+    """Return the record that identifies `encoder` as a profile's baseline."""
     identity = encoder.identity
     return Origin(spec, identity.name, identity.version, identity.fingerprint.hex())
 
 
 def profile_of(spec: str, encoder: TorchEncoder, built: Built, measured: dict[str, Any]) -> Profile:
-    """The profile of what was built."""
+    """Return the profile for an optimized build of `encoder`, including its measurements."""
     origin = origin_of(spec, encoder)
     return Profile(profiles.FORMAT, origin, encoder.shape, encoder.preprocessing, built.options, measured=measured)
 
 
 async def in_a_node(row: Row, spec: str, encoder: TorchEncoder, built: Built, image: bytes, threads: int) -> Row:
-    """`row` with what a node's worker needs for it: memory at its highest, and seconds to the first features."""
+    """Run the build in a real worker process and return `row` with its peak memory and time to first response."""
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "profile.toml"
         profiles.write(path, profile_of(spec, encoder, built, {}), built.files)
@@ -217,16 +219,16 @@ async def in_a_node(row: Row, spec: str, encoder: TorchEncoder, built: Built, im
 
 
 def peak_megabytes(process: int | None) -> float | None:
-    """The most memory that a process has had so far; None if the system does not report it."""
+    """Return the peak resident memory in MB of the process with this ID, or None if it is unavailable."""
     try:
         status = Path(f"/proc/{process}/status").read_text()
-    except OSError:  # not Linux
+    except OSError:  # Not Linux.
         return None
     return next((int(line.split()[1]) / 1000 for line in status.splitlines() if line.startswith("VmHWM")), None)
 
 
 def table(rows: Sequence[Row]) -> str:
-    """Rows as a Markdown table."""
+    """Format the measurements as a Markdown table."""
     columns: list[tuple[str, Callable[[Row], str]]] = [
         ("configuration", lambda row: row.name),
         ("ms", lambda row: f"{row.ms:.2f}"),
@@ -247,5 +249,5 @@ def table(rows: Sequence[Row]) -> str:
 
 
 def as_json(rows: Sequence[Row], about: Mapping[str, Any]) -> bytes:
-    """Rows as JSON, with what they were measured on."""
+    """Serialize the measurements and their conditions as indented JSON."""
     return msgspec.json.format(msgspec.json.encode({**about, "results": rows}), indent=2)

@@ -1,4 +1,4 @@
-"""Checks output files before a long run, and not after it."""
+"""Checks that output files are writable before a long run starts."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from ...protocol.errors import InvalidValue
 
 
 def check_writable(path: Path) -> None:
-    """InvalidValue if `path` cannot be written; a file that exists stays as it is."""
+    """Raise `InvalidValue` if `path` cannot be written. An existing file is left unchanged."""
     if not path.parent.is_dir():
         raise InvalidValue(f"{path}: there is no directory {path.parent}")
-    was_there = path.exists()
+    existed = path.exists()
     try:
         path.open("ab").close()
     except OSError as error:
         raise InvalidValue(f"{path}: cannot be written: {error.strerror}") from None
-    if not was_there:
+    if not existed:
         path.unlink()

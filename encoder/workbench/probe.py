@@ -1,4 +1,4 @@
-"""Measures how much features know, without training a network: by a linear probe and by the nearest neighbours."""
+"""Evaluates frozen features with a linear probe and a k-nearest-neighbor classifier."""
 
 from __future__ import annotations
 
@@ -8,28 +8,28 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-RIDGE = 1e-2  # times the number of images; inputs have variance 1
+RIDGE = 1e-2  # Multiplied by the number of images. The inputs are standardized.
 NEIGHBOURS = 20
-QUERIES_AT_ONCE = 1000  # × 50,000 similarities are 200 MB
+QUERIES_AT_ONCE = 1000  # The similarities to 50,000 training images take 200 MB per batch.
 
 
 def ridge_accuracy(known: Tensor, known_labels: Tensor, unseen: Tensor, unseen_labels: Tensor) -> float:
-    """The share of `unseen` (images, dim) that a linear map fitted on `known` (images, dim) puts in the right class."""
+    """Fit a linear probe on the training features (images, dim) and return its accuracy on the test features."""
     return _share_right(ridge_fit(known, known_labels)(unseen).argmax(dim=1), unseen_labels)
 
 
 def ridge_fit(known: Tensor, known_labels: Tensor) -> Callable[[Tensor], Tensor]:
-    """A linear map from inputs (images, dim) to a score for each class, fitted on `known`."""
+    """Fit a ridge classifier and return a function from features (images, dim) to class scores."""
     mean, std = known.mean(dim=0), known.std(dim=0) + 1e-6
     inputs = _with_one((known - mean) / std).double()  # (images, dim + 1)
     targets = F.one_hot(known_labels).double()  # (images, classes)
     penalty = RIDGE * len(inputs) * torch.eye(inputs.shape[1], dtype=torch.float64)
     weights = torch.linalg.solve(inputs.T @ inputs + penalty, inputs.T @ targets)  # (dim + 1, classes)
-    return lambda unseen: _with_one((unseen - mean) / std).double() @ weights
+    return lambda test: _with_one((test - mean) / std).double() @ weights
 
 
 def neighbour_accuracy(known: Tensor, known_labels: Tensor, unseen: Tensor, unseen_labels: Tensor) -> float:
-    """The share of `unseen` whose NEIGHBOURS nearest `known`, by cosine, mostly have the right class."""
+    """Return the test accuracy of a vote among the `NEIGHBORS` nearest training features by cosine similarity."""
     known, unseen = F.normalize(known), F.normalize(unseen)
     votes = []
     for queries in torch.split(unseen, QUERIES_AT_ONCE):

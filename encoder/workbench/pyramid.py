@@ -1,9 +1,9 @@
-"""Features at several scales, as detectors need them: finer grids from earlier blocks, coarser ones from later.
+"""Multi-scale features for detectors, with fine grids from early blocks and coarse grids from late blocks.
 
-A plain vision transformer has one grid all the way. A pyramid combines what early blocks know of edges and late blocks
-of objects, as in Ranftl et al., "Vision Transformers for Dense Prediction" (2021), section 3, resampled to the given
-grids; there by learnt convolutions, here by the linear filter that keeps the mean, so that nothing is trained. To a
-cache all levels are one feature of one shape: the tokens of the finest, row by row, then those of the next.
+A standard vision transformer has a single resolution. A pyramid combines the edge information of early blocks with the
+object information of late blocks, as in Ranftl et al., "Vision Transformers for Dense Prediction" (2021), section 3.
+The paper resamples with learned convolutions, whereas this module uses a mean-preserving linear filter that needs no
+training. The cache stores all levels as one array, finest first and each in row-major order.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ SCALE_MAX = 4.0
 
 
 class FeaturePyramid(nn.Module):
-    """Pixels (batch, 3, side, side) to the tokens of every level (batch, tokens, dim), the finest first.
+    """Maps pixels (batch, 3, side, side) to the concatenated tokens of all levels (batch, tokens, dim).
 
-    `scales` are sides of the levels' grids as multiples of the model's own, descending; level i of n is taken after
-    (i + 1) / n of the blocks, and the model's last norm is put on all.
+    `scales` lists the grid sizes relative to the model's grid, in descending order. Level i of n is taken after (i + 1)
+    / n of the blocks and passed through the model's final norm.
     """
 
     def __init__(self, model: VisionTransformer, scales: Sequence[float]) -> None:
@@ -42,7 +42,7 @@ class FeaturePyramid(nn.Module):
             )
         self.model = model
         self.sides = [round(scale * shape.grid_side) for scale in scales]
-        """Tokens along one side of each level."""
+        """The grid side of each level, in tokens."""
         self.blocks = [max(1, round(shape.depth * (level + 1) / len(scales))) for level in range(len(scales))]
         """Number of blocks after which each level is taken."""
         for level, side in enumerate(self.sides):
@@ -52,8 +52,8 @@ class FeaturePyramid(nn.Module):
         return torch.cat([level.flatten(2).transpose(1, 2) for level in self.levels(pixels)], dim=1)
 
     def levels(self, pixels: Tensor) -> list[Tensor]:
-        """Each level as a grid (batch, dim, rows, rows)."""
-        model, made = self.model, []
+        """Return one feature map (batch, dim, rows, rows) per level, finest first."""
+        model, maps = self.model, []
         tokens = model.embed(pixels)
         rows = model.shape.grid_side
         for number, block in enumerate(model.blocks, 1):
@@ -62,17 +62,17 @@ class FeaturePyramid(nn.Module):
                 if taken == number:
                     grid = model.norm(tokens)[:, model.shape.extra_tokens :].transpose(1, 2).unflatten(2, (rows, rows))
                     matrix = self.get_buffer(f"matrix{level}")  # (side, rows)
-                    made.append(matrix @ grid @ matrix.T)
-        return made
+                    maps.append(matrix @ grid @ matrix.T)
+        return maps
 
 
 def split(features: Tensor, sides: Sequence[int]) -> list[Tensor]:
-    """The levels of features (batch, tokens, dim), each (batch, side², dim)."""
+    """Split concatenated pyramid features (batch, tokens, dim) into levels of shape (batch, side², dim)."""
     return list(torch.split(features, [side * side for side in sides], dim=1))
 
 
 def scales_of(text: str) -> tuple[float, ...]:
-    """`2,1,0.5` as numbers; InvalidValue for any other text."""
+    """Parse comma-separated scales such as `2,1,0.5`. Raises `InvalidValue` if one is not a number."""
     try:
         return tuple(float(part) for part in text.split(","))
     except ValueError as error:

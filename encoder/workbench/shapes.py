@@ -1,8 +1,8 @@
-"""Models of common shapes with random weights, to measure speed where no trained ones are at hand.
+"""Common architectures with random weights, for measuring speed when no trained model is available.
 
     edgecache-encoder bench --encoder module:edgecache.encoder.workbench.shapes:vit_s16 --images DIR
 
-Their fidelity says nothing about a trained model's: random tokens are much alike.
+Their fidelity results do not transfer to trained models, because random weights produce very similar tokens.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ _IMAGENET = Preprocessing(224, 224, (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 
 def vit_s16() -> TorchEncoder:
-    """22 million weights, 197 tokens of 384: DeiT-S, DINOv2 S/16."""
+    """Return a random ViT-S/16 (as in DeiT-S or DINOv2 S/16): 22 million parameters and 197 × 384 features."""
     return _random("vit-s16", dim=384, heads=6)
 
 
 def vit_b16() -> TorchEncoder:
-    """86 million weights, 197 tokens of 768: ViT-B/16."""
+    """Return a random ViT-B/16: 86 million parameters and 197 × 768 features."""
     return _random("vit-b16", dim=768, heads=12)
 
 

@@ -7,12 +7,13 @@ import signal
 
 
 def main() -> int:
-    """Run the command line. Interrupted during the imports, the process ends at once with 130: nothing runs yet."""
-    is_heard = signal.getsignal(signal.SIGINT) is signal.default_int_handler  # not in a background job of a script
-    if is_heard:
+    """Run the command and return its exit status. Ctrl-C during the imports exits immediately with status 130."""
+    # Background jobs of a shell script ignore SIGINT, and should continue to.
+    handles_sigint = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    if handles_sigint:
         signal.signal(signal.SIGINT, lambda *_: os._exit(130))
     from .cli import main as run
 
-    if is_heard:
+    if handles_sigint:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     return run()

@@ -1,4 +1,4 @@
-"""What is measured: a plain encoder, images to fit shortcuts on, and others to measure them on."""
+"""The encoder and images on which configurations are fitted and evaluated."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from . import measure
 from .export_command import square_encoder
 
 PLAIN_SHARE = 0.15
-"""The most of the given time that the plain encoder's features of all images may take."""
+"""The maximum fraction of the time budget spent computing the baseline features."""
 IMAGES_MIN = 12
-"""So many are used however slow the encoder is."""
+"""The time budget never reduces the image count below this."""
 Say = Callable[[str], None]
 
 
 @dataclass
 class Bench:
-    """A plain encoder, images to fit on and others to measure on, and what has been measured so far."""
+    """A baseline encoder, separate image sets for fitting and evaluation, and their baseline features."""
 
     spec: str
     encoder: TorchEncoder
@@ -64,37 +64,38 @@ class Bench:
         fitted_count: int = 0,
         minutes: float | None = None,
     ) -> Bench:
-        """Load the encoder and `count` images: a third, or `fitted_count`, to fit on, and the rest to measure on.
+        """Load the encoder and `count` images, using `fitted_count` (default: a third) of them for fitting.
 
-        Fewer if the plain encoder would take more than a fair share of `minutes` for them.
+        Fewer images are loaded if encoding them would take more than `BASELINE_TIME_FRACTION` of `minutes`. Raises
+        `InvalidValue` if the encoder is unsuitable or there are too few images.
         """
         encoder = square_encoder(spec)
         if minutes is not None:
             count = min(count, max(IMAGES_MIN, int(PLAIN_SHARE * 60 * minutes / _seconds_an_image(encoder, threads))))
-        if images.suffix == ".npz":  # it has a separate part to fit on
+        if images.suffix == ".npz":  # The archive has its own train and test splits.
             fitting = min(fitted_count or max(1, count // 3), count - 1)
             fitted = ImageSet.read(images, encoder.preprocessing, max(1, fitting), "train")
             measured = ImageSet.read(images, encoder.preprocessing, max(1, count - fitting), "test")
         else:
             everything = ImageSet.read(images, encoder.preprocessing, count)
-            if (there := len(everything.pixels)) < 3:
-                raise InvalidValue(f"{there} images, at least 3: some to fit on and some to measure")
-            fitted, measured = everything.split(min(fitted_count or max(1, there // 3), there - 1))
+            if (available := len(everything.pixels)) < 3:
+                raise InvalidValue(f"{available} images, at least 3: some to fit on and some to measure")
+            fitted, measured = everything.split(min(fitted_count or max(1, available // 3), available - 1))
         say(f"{len(fitted.pixels)} images to fit on, {len(measured.pixels)} others to measure")
         return cls(spec, encoder, encoder.model, fitted, measured, threads, batch, say)
 
     @cached_property
     def agreement(self) -> list[float]:
-        """For each block, how alike its tokens are before and after it: their mean cosine."""
+        """The mean cosine similarity between each block's input and output tokens."""
         return layer_agreement(self.model, torch.from_numpy(self.fitted.pixels[:64]))
 
     @property
     def least_needed(self) -> list[int]:
-        """Blocks by how little they change their tokens, the least first."""
+        """The block indexes, starting with the block that changes its input least."""
         return sorted(range(len(self.agreement)), key=lambda block: -self.agreement[block])
 
     def build(self, options: Options, cosine_min: float) -> Built:
-        """Make one configuration, fitted on the images to fit on."""
+        """Build the tower for `options` on the fitting images, calibrating any thresholds to `cosine_min`."""
         return build(
             self.model,
             options,
@@ -106,26 +107,27 @@ class Bench:
         )
 
     def megabytes(self, built: Built) -> float:
-        """The size of its weights."""
+        """Return the size in MB of the build's ONNX files, or of the float32 weights if it has none."""
         weights = sum(weight.numel() * 4 for weight in self.model.state_dict().values())
         return (built.model_bytes or weights) / 1e6
 
     def about(self) -> dict[str, Any]:
-        """The conditions of the measurements."""
+        """Return the encoder, hardware and settings to report alongside measurements."""
         return measure.about(self.encoder, len(self.measured.pixels), threads=self.threads, batch=self.batch)
 
 
 def _seconds_an_image(encoder: TorchEncoder, threads: int) -> float:
+    """Return the seconds that one forward pass takes on a single image."""
     torch.set_num_threads(threads)
     pixels = torch.zeros(1, 3, encoder.preprocessing.height, encoder.preprocessing.width)
-    through(encoder.model, pixels)  # the first call allocates
-    began = time.perf_counter()
+    through(encoder.model, pixels)  # Warm up.
+    began_at = time.perf_counter()
     through(encoder.model, pixels)
-    return time.perf_counter() - began
+    return time.perf_counter() - began_at
 
 
 def any_image(encoder: TorchEncoder) -> bytes:
-    """A picture file of the size that the encoder takes."""
+    """Return a PNG of random noise at the encoder's input size."""
     side = max(encoder.preprocessing.height, encoder.preprocessing.width)
     noise: Array = np.random.default_rng(0).integers(0, 256, (side, side, 3)).astype(np.float32)
     file = io.BytesIO()

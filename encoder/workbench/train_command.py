@@ -1,4 +1,4 @@
-"""`edgecache-encoder train --teacher SPEC`: a smaller encoder learns from a larger one, on pictures without labels."""
+"""`edgecache-encoder train`: distills a teacher into a smaller encoder using unlabeled images."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _TIMED_IMAGES = 8
 
 @dataclass(frozen=True, slots=True)
 class Student:
-    """The student's size. 0 means the teacher's, but half of it for the depth."""
+    """The student's dimensions. A value of 0 selects the teacher's width or head count, or half of its depth."""
 
     depth: int = 0
     dim: int = 0
@@ -43,23 +43,23 @@ class Student:
 def train(
     teacher: str, images: Path, out: Path, size: Student, recipe: Recipe, *, minutes: float, count: int, threads: int
 ) -> tuple[str, list[Row], dict[str, Any]]:
-    """Write the student to `out`; return a line that describes it, both models measured, and the conditions.
+    """Train a student and save it to `out`. Return a summary line, measurements of both models and their conditions.
 
-    A student of another width has no cosine to its teacher: NaN.
+    The cosine similarities are NaN if the student's width differs from the teacher's.
     """
     if out.suffix != SUFFIX:
         raise InvalidValue(f"{out}: a student's name ends in {SUFFIX}")
     torch.set_num_threads(threads)
     encoder = square_encoder(teacher)
-    model, how = encoder.model, encoder.preprocessing
-    pictures = ImageSet.read(images, how, count, "train")
-    if len(pictures.pixels) < 2:
-        raise InvalidValue(f"{len(pictures.pixels)} images, at least 2: some to learn from and some to measure")
-    held_out, learnt = pictures.split(max(1, min(HELD_OUT_MAX, len(pictures.pixels) // 10)))
+    model, preprocessing = encoder.model, encoder.preprocessing
+    dataset = ImageSet.read(images, preprocessing, count, "train")
+    if len(dataset.pixels) < 2:
+        raise InvalidValue(f"{len(dataset.pixels)} images, at least 2: some to learn from and some to measure")
+    held_out, train_set = dataset.split(max(1, min(HELD_OUT_MAX, len(dataset.pixels) // 10)))
     student = student_of(model, size.depth or max(1, model.shape.depth // 2), size.dim, size.heads)
     before = _likened(Row("", 0.0), _tower(student), _tower(model), held_out.pixels).cosine_mean
-    steps = _teach(Distillation(model, student, recipe), torch.from_numpy(learnt.pixels), minutes)
-    vit_file.save(student, out, how)
+    steps = _teach(Distillation(model, student, recipe), torch.from_numpy(train_set.pixels), minutes)
+    vit_file.save(student, out, preprocessing)
     rows = _side_by_side(model, student, held_out.pixels)
     after = rows[1]
     line = (
@@ -72,6 +72,7 @@ def train(
 
 
 def _teach(lessons: Distillation, pixels: Tensor, minutes: float) -> int:
+    """Train for `minutes` on random, randomly flipped batches of `pixels`, and return the number of steps."""
     generator = torch.Generator().manual_seed(0)
     started = time.perf_counter()
     steps = 0
@@ -87,6 +88,7 @@ def _teach(lessons: Distillation, pixels: Tensor, minutes: float) -> int:
 
 
 def _side_by_side(teacher: VisionTransformer, student: VisionTransformer, pixels: Array) -> list[Row]:
+    """Measure the latency and size of both models, and the student's fidelity to the teacher."""
     names = {"teacher": teacher, "student": student}
     towers = {name: _tower(model) for name, model in names.items()}
     ms = measure.milliseconds(towers, pixels[:_TIMED_IMAGES])
@@ -95,10 +97,11 @@ def _side_by_side(teacher: VisionTransformer, student: VisionTransformer, pixels
 
 
 def _likened(row: Row, student: Tower, teacher: Tower, pixels: Array) -> Row:
-    made, wanted = (measure.features_of(tower, pixels, 32) for tower in (student, teacher))
-    if made.shape != wanted.shape:
+    """Return `row` with the student's cosine similarities to the teacher, or NaN if their shapes differ."""
+    features, target = (measure.features_of(tower, pixels, 32) for tower in (student, teacher))
+    if features.shape != target.shape:
         return replace(row, cosine_mean=math.nan, cosine_min=math.nan, cosine_token=math.nan)
-    return measure.fidelity(row, made, wanted, None, None)
+    return measure.fidelity(row, features, target, None, None)
 
 
 def _tower(model: VisionTransformer) -> Tower:

@@ -1,9 +1,9 @@
-"""Train `edgecache/tiny` on labelled JPEG files, and print its accuracy.
+"""Train `edgecache/tiny` on labeled JPEG files and print its accuracy.
 
     python -m edgecache.encoder.train_tiny --data cifar10_jpeg.npz --minutes 50 --out tiny.safetensors
 
-You set the time, not the number of epochs, so that a run on a busy machine ends when it should; the learning rate and
-the picture's size follow the clock. The seed fixes the first weights and the order of the pictures.
+Training runs for a fixed time rather than a fixed number of epochs, so it finishes on schedule on a busy machine. The
+learning rate and input size follow the elapsed time. The seed determines the initial weights and the image order.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ BATCH = 128
 LEARNING_RATE = 2e-3
 WEIGHT_DECAY = 0.05
 LABEL_SMOOTHING = 0.1
-WARMUP = 0.08  # of the time
-# Small pictures first: a step at 24 × 24 takes 0.6 of one at 32 × 32, so that more pictures fit into the same minutes.
+WARMUP = 0.08  # A fraction of the training time.
+# Progressive resizing: a step at 24 × 24 takes 0.6 times as long as one at 32 × 32, so more images fit in the run.
 SMALL_SIDE, SMALL_UNTIL = 24, 0.6
 SHIFT_PIXELS = 3
 CHECKPOINT_EVERY_S = 120.0
@@ -41,14 +41,14 @@ CHECKPOINT_EVERY_S = 120.0
 
 @dataclass(frozen=True, slots=True)
 class Labelled:
-    """Pictures as the node passes them to the model, (images, 3, 32, 32) in float16, and their classes."""
+    """Images preprocessed as a node would, in float16 (images, 3, 32, 32), and their class labels."""
 
     pixels: Tensor
     labels: Tensor
 
     @classmethod
     def read(cls, path: Path, part: str) -> Labelled:
-        """The `train` or `test` part of an npz of JPEG files: PART_jpeg (all bytes), PART_off and PART_y."""
+        """Load the `train` or `test` split of an npz archive. See `ImageSet.read` for the format."""
         with np.load(path) as data:
             files, offsets, labels = (data[f"{part}_{what}"] for what in ("jpeg", "off", "y"))
         pixels = np.empty((len(labels), 3, TINY_PREPROCESSING.height, TINY_PREPROCESSING.width), np.float16)
@@ -57,7 +57,7 @@ class Labelled:
         return cls(torch.from_numpy(pixels), torch.from_numpy(labels.astype(np.int64)))
 
     def shuffled(self, generator: torch.Generator) -> Iterator[tuple[Tensor, Tensor]]:
-        """Batches of every picture once, moved and mirrored by chance."""
+        """Yield one epoch of shuffled, augmented (pixels, labels) batches."""
         order = torch.randperm(len(self.labels), generator=generator)
         for start in range(0, len(order), BATCH):
             chosen = order[start : start + BATCH]
@@ -65,7 +65,7 @@ class Labelled:
 
 
 def _varied(pixels: Tensor, generator: torch.Generator) -> Tensor:
-    """Each picture of a batch shifted by up to SHIFT_PIXELS and, half of the time, mirrored."""
+    """Shift each image randomly by up to `SHIFT_PIXELS` and flip it horizontally with probability 0.5."""
     count, _, height, width = pixels.shape
     padded = F.pad(pixels, [SHIFT_PIXELS] * 4, mode="reflect")
     top, left = torch.randint(0, 2 * SHIFT_PIXELS + 1, (2, count, 1), generator=generator)
@@ -77,7 +77,7 @@ def _varied(pixels: Tensor, generator: torch.Generator) -> Tensor:
 
 
 class Training:
-    """A training run that follows the clock, and can be interrupted and resumed."""
+    """Trains a model for a fixed time, saving checkpoints from which an interrupted run can resume."""
 
     def __init__(self, model: VisionTransformer, minutes: float, checkpoint: Path) -> None:
         self.model = model
@@ -86,11 +86,11 @@ class Training:
         self.steps = 0
         self._minutes = minutes
         self._checkpoint = checkpoint
-        self._before_s = 0.0  # spent by the runs that this one resumes
+        self._before_s = 0.0  # Time spent before the run was resumed.
         self._started = time.perf_counter()
 
     def run(self, data: Labelled) -> None:
-        """Pass over the data until the time is spent; print a line every 100 steps."""
+        """Train until the time budget is used up, printing the loss every 100 steps."""
         self._started = time.perf_counter()
         saved_s = self._spent_s()
         recent: list[float] = []
@@ -109,7 +109,7 @@ class Training:
                     self._save()
 
     def resume(self) -> None:
-        """Continue the run that left the checkpoint."""
+        """Restore the model, optimizers, random state and elapsed time from the checkpoint."""
         state = torch.load(self._checkpoint, weights_only=True)
         self.model.load_state_dict(state["model"])
         for optimizer, saved in zip(self.optimizers, state["optimizers"], strict=True):
@@ -118,13 +118,14 @@ class Training:
         self.steps, self._before_s = state["steps"], state["spent_s"]
 
     def _step(self, pixels: Tensor, labels: Tensor, progress: float) -> float:
+        """Run one optimizer step and return the loss. `progress` is the elapsed fraction of the run."""
         if progress < SMALL_UNTIL:
             pixels = F.interpolate(pixels, (SMALL_SIDE, SMALL_SIDE), mode="bilinear", antialias=True)
         rate = LEARNING_RATE * rate_share(progress)
         for optimizer in self.optimizers:
             for group in optimizer.param_groups:
                 group["lr"] = rate
-        with torch.autocast("cpu", torch.bfloat16):  # 2.2 times the speed of float32 where the processor has AVX-512
+        with torch.autocast("cpu", torch.bfloat16):  # 2.2 times as fast as float32 on CPUs with AVX-512.
             logits = self.model.classify(self.model(pixels))
         loss = F.cross_entropy(logits.float(), labels, label_smoothing=LABEL_SMOOTHING)
         torch.autograd.backward(loss)
@@ -147,17 +148,18 @@ class Training:
         self._checkpoint.with_suffix(".new").replace(self._checkpoint)
 
     def _spent_s(self) -> float:
+        """Return the total training time in seconds, including time before the run was resumed."""
         return self._before_s + time.perf_counter() - self._started
 
 
 def _optimizers(model: VisionTransformer) -> list[torch.optim.Optimizer]:
-    """Muon for the matrices of the blocks, AdamW for all else."""
+    """Return a Muon optimizer for the blocks' weight matrices and AdamW for all other parameters."""
     matrices = [weight for weight in model.blocks.parameters() if weight.ndim == 2]
     chosen = {id(weight) for weight in matrices}
     others = [weight for weight in model.parameters() if id(weight) not in chosen]
     return [
-        # Muon (Jordan et al., 2024) makes each update orthogonal; scaled to the size
-        # of AdamW's, both take the same rate.
+        # Muon (Jordan et al., 2024) orthogonalizes each update. Matching AdamW's update size lets both use the same
+        # learning rate.
         torch.optim.Muon(matrices, weight_decay=WEIGHT_DECAY, adjust_lr_fn="match_rms_adamw"),
         torch.optim.AdamW(
             [
@@ -169,38 +171,41 @@ def _optimizers(model: VisionTransformer) -> list[torch.optim.Optimizer]:
 
 
 def rate_share(progress: float) -> float:
-    """The learning rate as a share of its peak: a linear warm-up, then a cosine to nothing."""
+    """Return the learning rate at `progress` (0 to 1) relative to its peak: linear warmup, then cosine decay."""
     if progress < WARMUP:
         return progress / WARMUP + 1e-3
     return 0.5 * (1 + math.cos(math.pi * (progress - WARMUP) / (1 - WARMUP)))
 
 
 def features_of(model: VisionTransformer, data: Labelled) -> Tensor:
-    """The mean token of each picture, (images, dim), in float32 as the node computes it."""
+    """Return each image's mean token, (images, dim), computed in float32 as on a node."""
     with torch.inference_mode():
         return torch.cat([model(pixels.float()).mean(dim=1) for pixels in torch.split(data.pixels, 250)])
 
 
 def evaluate(weights: Path, train: Labelled, test: Labelled) -> None:
-    """Print how accurate the weights in a file are on pictures that they have not seen."""
+    """Print the test accuracy of the saved model using its own head, a linear probe and k-NN."""
     model = vit_file.model_of(weights.read_bytes())
-    known, unseen = features_of(model, train), features_of(model, test)
+    train_features, test_features = features_of(model, train), features_of(model, test)
     with torch.inference_mode():
-        top1 = float((model.head(unseen).argmax(dim=1) == test.labels).double().mean())
+        top1 = float((model.head(test_features).argmax(dim=1) == test.labels).double().mean())
     print(f"{weights.name}, {len(test.labels)} held-out images, top-1 of the head: {top1:.2%}")
-    print(f"ridge probe on mean tokens: {ridge_accuracy(known, train.labels, unseen, test.labels):.2%}")
-    print(f"k-NN on mean tokens: {neighbour_accuracy(known, train.labels, unseen, test.labels):.2%}", flush=True)
+    print(f"ridge probe on mean tokens: {ridge_accuracy(train_features, train.labels, test_features, test.labels):.2%}")
+    print(
+        f"k-NN on mean tokens: {neighbour_accuracy(train_features, train.labels, test_features, test.labels):.2%}",
+        flush=True,
+    )
 
 
 def main() -> None:
-    """Read the command line, train, save and evaluate."""
+    """Parse the command line, then train, save and evaluate the model."""
     parser = OneLineParser(prog="python -m edgecache.encoder.train_tiny", description=__doc__)
     parser.add_argument("--data", type=Path, required=True, help="npz of JPEG files and labels")
     parser.add_argument("--minutes", type=float, default=50.0, help="how long to train; 0 only evaluates --out")
-    parser.add_argument("--out", type=Path, required=True, help="where the weights go")
-    parser.add_argument("--threads", type=int, default=2)
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--resume", action="store_true", help="continue the run that left OUT.checkpoint")
+    parser.add_argument("--out", type=Path, required=True, help="output file for the weights")
+    parser.add_argument("--threads", type=int, default=2, help="training threads (default: 2)")
+    parser.add_argument("--seed", type=int, default=0, help="random seed (default: 0)")
+    parser.add_argument("--resume", action="store_true", help="resume from OUT.checkpoint")
     options = parser.parse_args()
 
     torch.set_num_threads(options.threads)

@@ -1,4 +1,4 @@
-"""Makes and measures an encoder's configurations one after another, and prints each as it comes, until time is up."""
+"""Builds and measures encoder configurations within a time budget, logging each result as it arrives."""
 
 from __future__ import annotations
 
@@ -20,58 +20,62 @@ from .subject import Bench, any_image
 
 TIMED_IMAGES = 24
 ROW_S = 4.0
-"""After this long no further round of timing begins: a large model's rows are timed once, a small one's three times."""
+"""No timing round starts after this long, so a large model is timed once and a small model three times."""
 PROGRESS_S = 20.0
-"""Every so often a line says how much time is left."""
+"""The interval between log lines that estimate the remaining time."""
 GLANCED_IMAGES = 16
-"""Images on which a configuration is looked at before it is measured on all of them."""
+"""The number of images used to screen a configuration before its full evaluation."""
 GLANCE_MARGIN = 0.02
-"""On so few images a configuration may miss the wanted mean cosine by this much, and is still measured on all."""
+"""How far below the required cosine similarity a configuration may score on that small sample and still pass."""
 
 
 @dataclass
 class Trials:
-    """What was measured so far, the plain encoder first. Ctrl-C ends the trials, and what was measured stays."""
+    """Runs trials and collects their results, baseline first. Ctrl-C stops the run and keeps the results so far."""
 
     work: Bench
     cosine_min: float
     with_memory: bool = False
     is_choosing: bool = False
-    """Whether only what keeps `cosine_min` is wanted: the rest is given up after a glance."""
+    """Whether to discard configurations that fall well short of `cosine_min` on a small sample."""
     minutes: float | None = None
     clock: Callable[[], float] = time.perf_counter
     rows: list[Row] = field(default_factory=list)
     options: list[Options] = field(default_factory=list)
     best: tuple[int, Built] | None = None
-    """The fastest that keeps `cosine_min` and can be written as a profile, and the number of its row."""
+    """The row index and build of the fastest configuration that meets `cosine_min` and can be saved as a profile."""
     is_over: bool = False
     was_interrupted: bool = False
 
     def __post_init__(self) -> None:
         self._began = self._said = self.clock()
-        self._runtime: tuple[Tower, float] | None = None  # the fastest whole one: all others are timed beside it
+        # The fastest tower without shortcuts, and its latency. Other towers are timed against it.
+        self._runtime: tuple[Tower, float] | None = None
 
     def run(self, wanted: Iterable[Options], until: float = 1.0) -> None:
-        """Measure the plain encoder if nothing is measured yet, then `wanted`, for `until` (0 to 1) of all the time."""
-        there = list(wanted)
+        """Measure `configurations` in order until the fraction `until` of the time budget has elapsed.
+
+        The first call measures the baseline before anything else.
+        """
+        queue = list(wanted)
         if not self.rows:
-            there = [candidates.plain(), *(options for options in there if options != candidates.plain())]
-        began = self.clock()
-        for tried, options in enumerate(there):
-            if self.is_over or (self.rows and self._is_late(until, (self.clock() - began) / max(1, tried))):
+            queue = [candidates.plain(), *(options for options in queue if options != candidates.plain())]
+        began_at = self.clock()
+        for completed, options in enumerate(queue):
+            if self.is_over or (self.rows and self._is_late(until, (self.clock() - began_at) / max(1, completed))):
                 break
             try:
                 self._try(options)
-            except InvalidValue as error:  # some runtimes cannot run some graphs
+            except InvalidValue as error:  # Not every runtime supports every graph.
                 self.work.say(f"  left out: {options}: {str(error)[:200]}")
             except KeyboardInterrupt:
                 if not self.rows:
                     raise
                 self.is_over = self.was_interrupted = True
-            self._say_progress(tried + 1, len(there), (self.clock() - began) / (tried + 1))
+            self._say_progress(completed + 1, len(queue), (self.clock() - began_at) / (completed + 1))
 
     def strongest(self) -> Options:
-        """The fastest runtime without shortcuts that keeps the fidelity; the plain encoder always does."""
+        """Return the fastest configuration without shortcuts that meets `cosine_min`. The baseline always qualifies."""
         kept = [
             (row.ms, number)
             for number, (row, options) in enumerate(zip(self.rows, self.options, strict=True))
@@ -80,38 +84,40 @@ class Trials:
         return self.options[min(kept)[1]]
 
     def related(self) -> list[Row]:
-        """All rows with their speed-ups."""
+        """Return all measurements with their speedups filled in."""
         return measure.relate(self.rows, [options.is_whole for options in self.options])
 
     def _try(self, options: Options) -> None:
-        work = self.work
-        built = work.build(options, self.cosine_min)
+        """Build, measure and record one configuration, unless it fails screening."""
+        workload = self.work
+        built = workload.build(options, self.cosine_min)
         if self.is_choosing and self.rows:
-            some = work.measured.pixels[:GLANCED_IMAGES]
-            glance = measure.features_of(built.tower, some, work.batch)
-            row = measure.fidelity(Row("", 0.0), glance, work.plain_measured[: len(some)], None, None)
+            sample = workload.measured.pixels[:GLANCED_IMAGES]
+            sample_features = measure.features_of(built.tower, sample, workload.batch)
+            row = measure.fidelity(Row("", 0.0), sample_features, workload.plain_measured[: len(sample)], None, None)
             if row.cosine_mean < self.cosine_min - GLANCE_MARGIN:
-                work.say(f"  {'':9}  cosine {row.cosine_mean:.4f}  {built.options}: too far")
+                workload.say(f"  {'':9}  cosine {row.cosine_mean:.4f}  {built.options}: too far")
                 return
         ms, timed = self._timed(built)
-        made = measure.features_of(built.tower, work.measured.pixels, work.batch)
-        row = Row(str(built.options), ms, megabytes=work.megabytes(built))
-        row = measure.fidelity(row, made, work.plain_measured, work.measured.labels, work.classify)
-        meters = measure.energy_meters() if work.batch == 1 else []
+        features = measure.features_of(built.tower, workload.measured.pixels, workload.batch)
+        row = Row(str(built.options), ms, megabytes=workload.megabytes(built))
+        row = measure.fidelity(row, features, workload.plain_measured, workload.measured.labels, workload.classify)
+        meters = measure.energy_meters() if workload.batch == 1 else []
         row = replace(row, millijoules=measure.millijoules(built.tower, timed, meters))
-        can_be_kept = bool(built.files) or not built.options.is_fitted
-        if self.with_memory and work.batch == 1 and can_be_kept:
-            image = any_image(work.encoder)
-            row = asyncio.run(measure.in_a_node(row, work.spec, work.encoder, built, image, work.threads))
-        self._keep(row, built, can_be_kept)
+        is_savable = bool(built.files) or not built.options.is_fitted
+        if self.with_memory and workload.batch == 1 and is_savable:
+            image = any_image(workload.encoder)
+            row = asyncio.run(measure.in_a_node(row, workload.spec, workload.encoder, built, image, workload.threads))
+        self._keep(row, built, is_savable)
 
     def _keep(self, row: Row, built: Built, can_be_kept: bool) -> None:
+        """Store and log a result, and update the best configuration and the timing reference."""
         self.rows.append(row)
         self.options.append(built.options)
-        is_true = row.cosine_mean >= self.cosine_min or len(self.rows) == 1
-        if built.options.is_whole and is_true and (self._runtime is None or row.ms < self._runtime[1]):
+        is_accurate = row.cosine_mean >= self.cosine_min or len(self.rows) == 1
+        if built.options.is_whole and is_accurate and (self._runtime is None or row.ms < self._runtime[1]):
             self._runtime = built.tower, row.ms
-        is_best = is_true and can_be_kept and (self.best is None or row.ms < self.rows[self.best[0]].ms)
+        is_best = is_accurate and can_be_kept and (self.best is None or row.ms < self.rows[self.best[0]].ms)
         if is_best:
             self.best = len(self.rows) - 1, built
         speed = f"{self.rows[0].ms / row.ms:5.2f} × plain"
@@ -119,19 +125,20 @@ class Trials:
         self.work.say(f"  {row.ms:8.2f} ms  {speed}  cosine {row.cosine_mean:.4f}  {row.name}{mark}")
 
     def _timed(self, built: Built) -> tuple[float, Array]:
-        """Milliseconds an image, corrected for what else the device does now; and the images that it was timed on."""
-        work = self.work
-        count = max(work.batch, TIMED_IMAGES // work.batch * work.batch)
-        timed = work.measured.pixels[np.arange(count) % len(work.measured.pixels)]
+        """Return the milliseconds per image, corrected for background load, and the images used for timing."""
+        workload = self.work
+        count = max(workload.batch, TIMED_IMAGES // workload.batch * workload.batch)
+        timed = workload.measured.pixels[np.arange(count) % len(workload.measured.pixels)]
         towers = {"this": built.tower} | ({"known": self._runtime[0]} if self._runtime else {})
-        times = measure.milliseconds(towers, timed, batch=work.batch, seconds_max=ROW_S)
+        times = measure.milliseconds(towers, timed, batch=workload.batch, seconds_max=ROW_S)
         return times["this"] * (self._runtime[1] / times["known"] if self._runtime else 1), timed
 
     def _is_late(self, until: float, a_trial_s: float) -> bool:
-        """Whether one more trial would end after the share `until` of the time."""
+        """Return whether another trial of `trial_s` seconds would overrun the fraction `until` of the time budget."""
         return self.minutes is not None and self.clock() - self._began + a_trial_s > until * self.minutes * 60
 
     def _say_progress(self, tried: int, wanted: int, a_trial_s: float) -> None:
+        """Log the trial count and the estimated time left, at most once per `PROGRESS_INTERVAL_S`."""
         if self.is_over or self.clock() - self._said < PROGRESS_S:
             return
         self._said = self.clock()
@@ -139,5 +146,5 @@ class Trials:
         if self.minutes is not None:
             left = min(left, self.minutes * 60 - (self.clock() - self._began))
         if left > 0:
-            about = f"{left / 60:.0f} minutes" if left >= 90 else f"{left:.0f} s"
-            self.work.say(f"  ({tried} of {wanted} tried, about {about} left; Ctrl-C keeps what there is)")
+            estimate = f"{left / 60:.0f} minutes" if left >= 90 else f"{left:.0f} s"
+            self.work.say(f"  ({tried} of {wanted} tried, about {estimate} left; Ctrl-C keeps what there is)")

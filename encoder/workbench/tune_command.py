@@ -1,8 +1,8 @@
-"""`edgecache-encoder tune`: the fastest configuration that keeps the given fidelity, as a profile for a node.
+"""`edgecache-encoder tune`: writes a profile for the fastest configuration that meets a fidelity target.
 
-First every runtime is measured without shortcuts; then the shortcuts run on the strongest of them, the most promising
-first, and are measured as they will be run, quantised and all, until the time is up. Fidelity is always that of images
-that nothing was fitted on.
+The search first measures each runtime without shortcuts. It then tries shortcuts on the fastest runtime, most promising
+first, until time runs out. Each configuration is measured as it would be deployed, including quantization, and fidelity
+is always evaluated on held-out images.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .subject import Bench, Say
 from .trials import Trials
 
 RUNTIMES_SHARE = 0.4
-"""The share of the time after which no further runtime is tried without shortcuts."""
+"""The fraction of the time budget available for comparing runtimes without shortcuts."""
 
 
 def tune(
@@ -36,29 +36,33 @@ def tune(
     minutes: float | None = None,
     runtimes: list[Runtime] | None = None,
 ) -> tuple[Row, Trials, dict[str, object]]:
-    """Write the profile to `out`; return its row, all that was measured, and the conditions."""
+    """Find the fastest configuration that meets `cosine_min` and write its profile to `out`.
+
+    Returns its measurement, all trials and the benchmark conditions. Raises `InvalidValue` if an argument is invalid or
+    the best latency exceeds `ms_max`.
+    """
     if not 0 < cosine_min <= 1:
         raise InvalidValue(f"--min-cosine {cosine_min}: expected above 0, at most 1")
     if out.suffix != PROFILE_SUFFIX:
         raise InvalidValue(f"{out}: a profile's name ends in {PROFILE_SUFFIX}")
-    say: Say = lambda line: print(line, file=sys.stderr, flush=True)  # noqa: E731
+    log: Say = lambda line: print(line, file=sys.stderr, flush=True)  # noqa: E731
     installed = candidates.installed_runtimes()
     for runtime in runtimes or []:
         if runtime not in installed:
             raise InvalidValue(f"runtime {runtime} is not installed: pip install 'edgecache[{runtime}]'")
     chosen = [runtime for runtime in installed if runtimes is None or runtime in runtimes]
-    work = Bench.prepare(spec, images, count=count, threads=threads, batch=1, say=say, minutes=minutes)
-    trials = Trials(work, cosine_min, is_choosing=True, minutes=minutes)
-    say(f"runtimes alone: {', '.join(chosen)}")
+    workload = Bench.prepare(spec, images, count=count, threads=threads, batch=1, say=log, minutes=minutes)
+    trials = Trials(workload, cosine_min, is_choosing=True, minutes=minutes)
+    log(f"runtimes alone: {', '.join(chosen)}")
     trials.run(candidates.runtimes_alone(chosen), until=RUNTIMES_SHARE)
     if not trials.is_over:
         best = trials.strongest()
-        say(f"the fastest of them: {best}; now shortcuts on it, the promising ones first")
-        shortcuts = candidates.shortcuts(work.model.shape, work.least_needed)
-        if best.runtime is Runtime.TORCH:  # no file would hold what was fitted
+        log(f"the fastest of them: {best}; now shortcuts on it, the promising ones first")
+        shortcuts = candidates.shortcuts(workload.model.shape, workload.least_needed)
+        if best.runtime is Runtime.TORCH:  # A torch profile cannot store fitted weights.
             shortcuts = [options for options in shortcuts if not options.is_fitted]
         trials.run(candidates.on(options, best.runtime, best.precision) for options in shortcuts)
-    assert trials.best is not None  # the plain encoder has a cosine of 1 with itself
+    assert trials.best is not None  # The baseline always qualifies.
     index, built = trials.best
     rows = trials.related()
     row = rows[index]
@@ -66,6 +70,6 @@ def tune(
         raise InvalidValue(
             f"the fastest with a mean cosine of {cosine_min} takes {row.ms:.1f} ms, at most {ms_max:g}: {row.name}"
         )
-    measured = {name: value for name, value in asdict(row).items() if value is not None} | work.about()
-    profile.write(out, measure.profile_of(spec, work.encoder, built, measured), built.files)
-    return row, trials, work.about()
+    measured = {name: value for name, value in asdict(row).items() if value is not None} | workload.about()
+    profile.write(out, measure.profile_of(spec, workload.encoder, built, measured), built.files)
+    return row, trials, workload.about()

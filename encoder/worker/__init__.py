@@ -1,1 +1,1 @@
-"""The process in which a node's encoder runs."""
+"""The subprocess that runs a node's encoder, and its supervisor."""

@@ -1,14 +1,13 @@
-"""Decides which images the encoder gets next, and how many at once. The worker's shell waits and sends.
+"""Adaptive batching and scheduling for the encoder. This module does no I/O.
 
-A call of the encoder answers all of its images together, so each pays for the others: the longer a call, the more it
-hides (the way to the process, and decoding, which runs beside the forward pass of the image before), and the longer its
-first image waits. So a call should take `target_s`, whatever the model and the device: B ← B · target / now, as in
-Clipper (Crankshaw et al., 2017, section 4.3), with half or double as the largest step.
+All images in a batch complete together. A larger batch hides more overhead (IPC, and decoding, which overlaps the
+previous image's forward pass) but delays its first image. The batch size therefore adapts to a latency target on any
+model and device: B ← B · target / observed, as in Clipper (Crankshaw et al., 2017, section 4.3). Each step at most
+halves or doubles the size.
 
-A photograph of 60 megapixels takes half a second to decode, a thumbnail a millisecond. So images of like size go
-together, and the bucket with the highest response ratio, (waited + takes) / takes, has its turn: short work goes first,
-and work that has waited long enough goes before that (Brinch Hansen, 1971). Nothing starves, and there is no weight to
-set.
+A 60-megapixel photograph takes half a second to decode and a thumbnail takes a millisecond, so images are bucketed by
+size. Buckets are scheduled by highest response ratio next, (wait + service time) / service time (Brinch Hansen, 1971).
+This favors short jobs, avoids starvation and needs no tuning.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 BUCKETS_BYTES = (64 << 10, 512 << 10, 4 << 20)
-"""Upper ends of the buckets but the last: thumbnails, pictures of a web page, photographs, and what is larger."""
+"""Upper bounds of the buckets for thumbnails, web images and photographs. A final bucket holds larger files."""
 UNKNOWN_S = 0.05
-"""Seconds that an image is expected to take before the first of its bucket has been encoded."""
-_STEP = 2.0  # the most by which a size changes at once: one slow call is no trend
-_WEIGHT = 0.3  # of the last call in the expected seconds for each image
+"""The assumed time per image until a bucket has its first measurement."""
+_STEP = 2.0  # The largest factor by which one batch, which may be an outlier, can change the batch size.
+_WEIGHT = 0.3  # The weight of the latest batch in the moving average of the time per image.
 
 Item = TypeVar("Item")
 
@@ -38,16 +37,16 @@ class _Waiting(Generic[Item]):
 @dataclass(slots=True)
 class _Bucket(Generic[Item]):
     size: float
-    """Images in one call, as a real number so that it can grow by less than one."""
+    """The batch size. It is a float so that it can grow by less than one image."""
     each_s: float = UNKNOWN_S
     waiting: deque[_Waiting[Item]] = field(default_factory=deque)
 
 
 class Batcher(Generic[Item]):
-    """Waiting images, in buckets by the size of their files."""
+    """Queues images by file size and forms batches that meet a latency target."""
 
     def __init__(self, *, target_s: float, images_max: int, bytes_max: int) -> None:
-        """A call should take `target_s`, and has at most `images_max` images with `bytes_max` bytes of files."""
+        """Aim for `target_s` per batch, with at most `images_max` images and `bytes_max` bytes in each."""
         self._target_s, self._images_max, self._bytes_max = target_s, images_max, bytes_max
         self._buckets: list[_Bucket[Item]] = [_Bucket(float(images_max)) for _ in range(len(BUCKETS_BYTES) + 1)]
         self._bucket_of: dict[Item, int] = {}
@@ -58,27 +57,27 @@ class Batcher(Generic[Item]):
         return len(self._bucket_of)
 
     def add(self, now: float, item: Item, nbytes: int) -> None:
-        """Let `item`, a file of `nbytes`, wait from `now` on."""
+        """Enqueue `item`, which represents an image file of `nbytes` bytes."""
         index = bisect_left(BUCKETS_BYTES, nbytes)
         self._buckets[index].waiting.append(_Waiting(item, nbytes, now))
         self._bucket_of[item] = index
         self.waiting_bytes += nbytes
 
     def remove(self, item: Item) -> None:
-        """Drop `item`, since its caller no longer waits; does nothing if `item` is not here."""
+        """Remove `item` if it is still queued, for example because its request was canceled."""
         if (index := self._bucket_of.get(item)) is not None:
             waiting = self._buckets[index].waiting
             self._out(next(entry for entry in waiting if entry.item == item), index)
 
     def clear(self) -> list[Item]:
-        """Remove and return everything that waits, in the order in which it came."""
+        """Remove and return all queued items in arrival order."""
         entries = [entry for bucket in self._buckets for entry in bucket.waiting]
         for entry in entries:
             self.remove(entry.item)
         return [entry.item for entry in sorted(entries, key=lambda entry: entry.since)]
 
     def take(self, now: float) -> list[Item]:
-        """Remove and return the images of the next call; empty if none waits."""
+        """Remove and return the next batch, which is empty if nothing is queued."""
         filled = [index for index, bucket in enumerate(self._buckets) if bucket.waiting]
         if not filled:
             return []
@@ -95,17 +94,18 @@ class Batcher(Generic[Item]):
         return chosen
 
     def took(self, seconds: float, images: int) -> None:
-        """Learn that the call last taken, of so many images, took `seconds`."""
+        """Adapt the batch size, given the duration and image count of the batch last returned by `take`."""
         assert self._taken is not None
         bucket = self._buckets[self._taken]
         bucket.each_s += _WEIGHT * (seconds / images - bucket.each_s)
-        full_s = max(seconds / images * bucket.size, 1e-9)  # what a full call would have taken
+        full_s = max(seconds / images * bucket.size, 1e-9)  # Extrapolate to a full batch.
         bucket.size *= min(_STEP, max(1 / _STEP, self._target_s / full_s))
         bucket.size = min(float(self._images_max), max(1.0, bucket.size))
 
     def _ratio(self, now: float, bucket: _Bucket[Item]) -> float:
-        takes = max(bucket.each_s, 1e-9)
-        return (now - bucket.waiting[0].since + takes) / takes
+        """Return (wait + service time) / service time for the bucket's oldest image."""
+        service_s = max(bucket.each_s, 1e-9)
+        return (now - bucket.waiting[0].since + service_s) / service_s
 
     def _out(self, entry: _Waiting[Item], index: int) -> None:
         self._buckets[index].waiting.remove(entry)

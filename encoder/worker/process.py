@@ -1,4 +1,4 @@
-"""The node's end of one worker process: start it, ask it, end it."""
+"""The node's handle to a worker subprocess."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from ...protocol.keys import EncoderIdentity
 from ..description import Description
 from . import wire
 
-LOAD_TIMEOUT_S = 600.0  # a large model may have to come from the hub first
-ENCODE_TIMEOUT_S = 120.0  # 8 images of 64 megapixels through a large model on a slow board; a longer call hangs
-ENDING_TIMEOUT_S = 1.0  # between the end of its output and its exit status
+LOAD_TIMEOUT_S = 600.0  # Loading may include downloading a large model.
+ENCODE_TIMEOUT_S = 120.0  # Enough for eight 64-megapixel images with a large model on a slow board.
+ENDING_TIMEOUT_S = 1.0  # How long to wait for the exit status after the worker closes its output.
 LOG_LINE_BYTES_MAX = 1 << 16
 
 Outcome = NDArray[np.float32] | ImageError | EncoderUnavailable
@@ -36,7 +36,10 @@ _log = logging.getLogger(__name__)
 
 
 class WorkerFailed(Exception):
-    """The process can no longer be used. `is_final`: nor could another one. `is_late`: it did not answer in time."""
+    """The worker process is no longer usable.
+
+    `is_final` means that a restart would fail too. `is_timeout` means that the worker did not respond in time.
+    """
 
     def __init__(self, reason: str, is_final: bool = False, is_late: bool = False) -> None:
         super().__init__(reason)
@@ -44,7 +47,7 @@ class WorkerFailed(Exception):
 
 
 class WorkerProcess:
-    """One process with one encoder in it. Every method may raise WorkerFailed, after which only `kill` remains."""
+    """A subprocess that hosts one encoder. After any method raises `WorkerFailed`, only `kill` may be called."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         assert process.stdin is not None
@@ -57,15 +60,15 @@ class WorkerProcess:
 
     @property
     def id(self) -> int:
-        """The operating system's number for the process."""
+        """The process ID."""
         return self._process.pid
 
     @classmethod
     async def spawn(cls, spec: str, threads: int) -> WorkerProcess:
-        """Start a process that loads `spec` and computes with `threads` threads."""
+        """Start a worker that loads `spec` and uses `threads` inference threads."""
         environment = os.environ | {
             "OMP_NUM_THREADS": str(threads),
-            # With one core busy, threads that spin while they wait took 1,531 ms an image instead of 150: yield.
+            # With one core busy, spin-waiting threads took 1,531 ms per image instead of 150.
             "OMP_WAIT_POLICY": "PASSIVE",
         }
         try:
@@ -78,7 +81,7 @@ class WorkerProcess:
                 env=environment,
                 cwd=_where_it_runs(),
                 limit=LOG_LINE_BYTES_MAX,
-                # Ctrl-C at the terminal is for the node, which ends this process itself when it is ready.
+                # Keep Ctrl-C from reaching the worker. The node stops it during shutdown.
                 start_new_session=True,
             )
         except OSError as error:
@@ -97,49 +100,50 @@ class WorkerProcess:
         return Description(identity, (message.tokens, message.dim))
 
     async def encode(self, images: Sequence[bytes], shape: tuple[int, int]) -> list[Outcome] | None:
-        """For each image its features of `shape`, finite and read-only, or its error.
+        """Return finite, read-only features of `shape`, or an error, for each image.
 
-        None if `stop` ended the call.
+        Returns None if `cancel_batch` interrupted the batch.
         """
         self._to.write(wire.head_of(wire.Encode([len(image) for image in images]), sum(map(len, images))))
-        self._to.writelines(images)  # if the process has ended, reading the answer shows it
+        self._to.writelines(images)  # If the worker has exited, the read below reports it.
         message, body = await self._receive(ENCODE_TIMEOUT_S)
         if isinstance(message, wire.Stopped):
             return None
         if not isinstance(message, wire.Encoded) or len(message.faults) != len(images):
             raise WorkerFailed(f"its process answered {len(images)} images with {_shown(message)}")
-        made = sum(fault is None for fault in message.faults)
-        if len(body) != made * shape[0] * shape[1] * 4:
-            raise WorkerFailed(f"its process sent {len(body)} bytes for {made} features of shape {shape}")
-        features = iter(np.frombuffer(body, dtype="<f4").reshape(made, *shape))
+        succeeded = sum(fault is None for fault in message.faults)
+        if len(body) != succeeded * shape[0] * shape[1] * 4:
+            raise WorkerFailed(f"its process sent {len(body)} bytes for {succeeded} features of shape {shape}")
+        features = iter(np.frombuffer(body, dtype="<f4").reshape(succeeded, *shape))
         return [_finite(next(features)) if fault is None else _error_of(fault) for fault in message.faults]
 
     def stop(self) -> None:
-        """End the call, whose callers have gone. The process answers as soon as it can, perhaps with the features."""
+        """Signal the worker to abandon the current batch. It responds as soon as it can and may still send features."""
         if self._process.returncode is None:
             self._process.send_signal(wire.STOP_SIGNAL)
 
     async def live_until(self, event: asyncio.Event) -> None:
-        """Wait for `event`; raise WorkerFailed if the process ends before it."""
-        happening = asyncio.create_task(event.wait())
+        """Wait for `event`. Raises `WorkerFailed` if the process exits first."""
+        waiter = asyncio.create_task(event.wait())
         try:
-            await asyncio.wait([happening, self._exit], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([waiter, self._exit], return_when=asyncio.FIRST_COMPLETED)
         finally:
-            happening.cancel()
+            waiter.cancel()
         if not event.is_set():
             raise WorkerFailed(f"its process ended: {await self._ending()}")
 
     async def kill(self) -> None:
-        """End the process; it holds nothing that could be lost."""
+        """Kill the process and wait for it to exit. The worker holds no state that needs saving."""
         if self._process.returncode is None:
             self._process.kill()
         await self._exit
         self._to.close()
-        # Processes that it started may live on and hold its standard error open.
+        # The worker's children may outlive it and keep its standard error open.
         await asyncio.wait([self._logging], timeout=ENDING_TIMEOUT_S)
         self._logging.cancel()
 
     async def _receive(self, timeout_s: float) -> tuple[wire.Message, bytes]:
+        """Read a frame and return its message and body. Raises `WorkerFailed` on a timeout, exit or error."""
         try:
             async with asyncio.timeout(timeout_s):
                 head_bytes, body_bytes = wire.lengths_of(await self._from.readexactly(wire.LENGTHS.size))
@@ -156,6 +160,7 @@ class WorkerProcess:
         return message, body
 
     async def _ending(self) -> str:
+        """Wait briefly for the process to exit and return its exit status or signal as text."""
         await asyncio.wait([self._exit], timeout=ENDING_TIMEOUT_S)
         if not self._exit.done():
             return "it closed its standard output"
@@ -164,12 +169,14 @@ class WorkerProcess:
 
 
 def _finite(features: NDArray[np.float32]) -> Outcome:
+    """Return `features` if all values are finite, or an `EncoderUnavailable` error otherwise."""
     if np.isfinite(features).all():
         return features
     return EncoderUnavailable("the encoder made features that are not finite")
 
 
 def _error_of(fault: wire.Fault) -> ImageError:
+    """Rebuild the `ImageError` that the worker reported."""
     return _IMAGE_ERRORS.get(fault.error, ImageError)(fault.reason)
 
 
@@ -178,12 +185,12 @@ def _shown(message: wire.Message) -> str:
 
 
 def _printable(text: str) -> str:
-    """`text` on one line, without anything that a terminal would obey."""
+    """Escape newlines and control characters so that `text` is safe to log."""
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
 def _where_it_runs() -> str | None:
-    """The root directory if the current one is gone, else None: MKL ends a process that has no working directory."""
+    """Return None to inherit the working directory, or the root if it was deleted. MKL aborts without one."""
     try:
         os.getcwd()
     except FileNotFoundError:
@@ -192,11 +199,11 @@ def _where_it_runs() -> str | None:
 
 
 async def _log_lines(stderr: asyncio.StreamReader) -> None:
-    """Copy what the worker's libraries print to the node's log."""
+    """Forward the worker's standard error to the node's log."""
     while True:
         try:
             line = await stderr.readline()
-        except ValueError:  # longer than LOG_LINE_BYTES_MAX; the reader has dropped it
+        except ValueError:  # The reader discarded a line longer than LOG_LINE_BYTES_MAX.
             continue
         if not line:
             return

@@ -1,13 +1,15 @@
-"""Pictures that end the encoder's process: decides which are tried alone, and which are refused.
+"""Isolates and temporarily rejects images that crash the worker.
 
-A decoder that crashes, or a picture that needs more memory than there is, ends the process, and with it the call for
-all its other images. So each image of that call is tried once more, alone. A process may also die without any picture's
-fault, as when the kernel needs memory for another program: one death proves nothing, and no verdict is for ever.
+A decoder crash or an out-of-memory kill fails the whole batch, so each of its images is retried alone. A worker can
+also die for unrelated reasons, such as memory pressure from another process. One crash is therefore not conclusive, and
+no rejection is permanent.
 
-    was in the process when it ended         is tried alone from now on
-    that happened twice, at last alone       is refused for 10 minutes, then has one more trial; then 20, 40 ... a day
-    was encoded                              is forgotten
-    three refused, none encoded in between   the encoder is at fault: no picture is, until one is encoded
+- An image that was in flight during a crash becomes a suspect and is encoded alone.
+- After a second crash, while running alone, it is rejected for 10 minutes and then gets one more attempt. The period
+  doubles each time, up to a day.
+- A suspect that is encoded without a crash is cleared.
+- If three images are rejected with no success in between, the encoder is considered faulty. No image is blamed until a
+  batch succeeds.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from dataclasses import dataclass
 DEATHS_MAX = 2
 REFUSED_FIRST_S = 600.0
 REFUSED_MAX_S = 86_400.0
-REMEMBERED_MAX = 1024  # pictures, 200 bytes each; the one that was there longest ago goes
+REMEMBERED_MAX = 1024  # Each takes 200 bytes. The one with the oldest crash is evicted first.
 IN_A_ROW_MAX = 3
 
 
@@ -32,7 +34,7 @@ class _Suspect:
 
 
 class Suspects:
-    """Remembers pictures that were being encoded when the process ended, by their digests."""
+    """Tracks, by digest, the images that were in flight when the worker crashed."""
 
     def __init__(self) -> None:
         self._known: OrderedDict[bytes, _Suspect] = OrderedDict()
@@ -42,25 +44,28 @@ class Suspects:
         return len(self._known)
 
     def __contains__(self, digest: bytes) -> bool:
-        """Whether the picture must be tried alone."""
+        """Return whether the image is a suspect and must be encoded alone."""
         return digest in self._known
 
     def has_size(self, nbytes: int) -> bool:
-        """Whether a suspect has this many bytes. If not, the caller need not compute its picture's digest."""
+        """Return whether any suspect has this file size. If none does, the caller can skip hashing its image."""
         return any(suspect.nbytes == nbytes for suspect in self._known.values())
 
     def refused_s(self, now: float, digest: bytes) -> float:
-        """Seconds for which the picture is refused from now on; 0 if it may be tried."""
+        """Return the seconds until the image is accepted again, or 0 if it may be encoded now."""
         suspect = self._known.get(digest)
         return max(0.0, suspect.refused_until - now) if suspect is not None else 0.0
 
     @property
     def is_encoder_at_fault(self) -> bool:
-        """Whether the process ends with every picture, so that none of them is to blame."""
+        """Whether so many different images have crashed the worker in a row that the encoder must be the cause."""
         return len(self._in_a_row) >= IN_A_ROW_MAX
 
     def died(self, now: float, pictures: Mapping[bytes, int], *, is_proof: bool = False) -> None:
-        """The process ended while it encoded `pictures`, digests and bytes. `is_proof`: if it is only one, blame it."""
+        """Record a crash during a batch. `images` maps each image's digest to its file size.
+
+        If `is_conclusive` is set and the batch had only one image, that image is rejected without a retry.
+        """
         if self.is_encoder_at_fault:
             return
         for digest, nbytes in pictures.items():
@@ -70,7 +75,7 @@ class Suspects:
             if len(pictures) == 1 and (is_proof or suspect.deaths >= DEATHS_MAX):
                 suspect.refused_until = now + min(REFUSED_MAX_S, REFUSED_FIRST_S * 2.0**suspect.refusals)
                 suspect.refusals = min(suspect.refusals + 1, 10)
-                suspect.deaths = DEATHS_MAX - 1  # one more trial after that
+                suspect.deaths = DEATHS_MAX - 1  # Allow one attempt after the rejection expires.
                 self._in_a_row.add(digest)
         if self.is_encoder_at_fault:
             for digest in self._in_a_row:
@@ -79,7 +84,7 @@ class Suspects:
             self._known.popitem(last=False)
 
     def lived(self, digests: Iterable[bytes]) -> None:
-        """The encoder answered a call, and these of its images had been suspected."""
+        """Record a batch that completed without a crash, and clear the suspects in `digests`."""
         self._in_a_row.clear()
         for digest in digests:
             self._known.pop(digest, None)

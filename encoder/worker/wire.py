@@ -1,8 +1,7 @@
-"""The messages between a node and its encoder's process, over a pipe.
+"""The pipe protocol between a node and its encoder worker.
 
-A frame is the lengths of its head and body (two little-endian 32-bit numbers), the head (a message as msgpack), and
-the body (images or features, raw). No pickle: a worker that decodes hostile images must not be able to run code in
-the node.
+A frame consists of the header and body lengths (two little-endian 32-bit integers), a msgpack header and a body of raw
+images or features. Pickle is avoided so that a worker compromised by a malicious image cannot run code in the node.
 """
 
 from __future__ import annotations
@@ -17,13 +16,12 @@ import msgspec
 LENGTHS = struct.Struct("<II")
 HEAD_BYTES_MAX = 1 << 20
 BODY_BYTES_MAX = 1 << 30
-# To the worker while it encodes: the callers have gone, so stop. A signal that comes too late may end the next call
-# instead; the node then repeats that one.
+# Cancels the current batch. A late signal may cancel the next batch instead, in which case the node resends that batch.
 STOP_SIGNAL = signal.SIGUSR1
 
 
 class Ready(msgspec.Struct, frozen=True, tag="ready"):
-    """From the worker, once: the encoder is loaded, and these are its identity and shape."""
+    """Sent once by the worker after loading, with the encoder's identity and feature shape."""
 
     name: str
     version: str
@@ -33,31 +31,31 @@ class Ready(msgspec.Struct, frozen=True, tag="ready"):
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed"):
-    """From the worker, as its last message. `is_final`: another process would fail in the same way."""
+    """The worker's last message before it exits. `is_final` means that a restart would fail in the same way."""
 
     reason: str
     is_final: bool
 
 
 class Encode(msgspec.Struct, frozen=True, tag="encode"):
-    """To the worker. The body is the images, one after the other, of `sizes` bytes each."""
+    """A request to encode a batch. The body holds the concatenated image files, whose lengths are `sizes`."""
 
     sizes: list[int]
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """Why there are no features of one image: the name of an ImageError and its text."""
+    """The class name and message of the `ImageError` for one image."""
 
     error: str
     reason: str
 
 
 class Stopped(msgspec.Struct, frozen=True, tag="stopped"):
-    """From the worker: it ended the call at STOP_SIGNAL."""
+    """The worker's response to a batch that was canceled by `STOP_SIGNAL`."""
 
 
 class Encoded(msgspec.Struct, frozen=True, tag="encoded"):
-    """From the worker. The body is the features of the images without a fault, float32 (tokens, dim) each."""
+    """The worker's response to a batch. The body holds float32 (tokens, dim) for each image without a fault."""
 
     faults: list[Fault | None]
 
@@ -68,7 +66,7 @@ _decoder = msgspec.msgpack.Decoder(Message)
 
 
 def head_of(message: Message, body_bytes: int) -> bytes:
-    """The start of a frame; `body_bytes` of body follow it."""
+    """Return the length prefix and header of a frame. The caller must then send `body_bytes` bytes of body."""
     head = msgspec.msgpack.encode(message)
     assert len(head) <= HEAD_BYTES_MAX
     assert body_bytes <= BODY_BYTES_MAX
@@ -76,7 +74,7 @@ def head_of(message: Message, body_bytes: int) -> bytes:
 
 
 def lengths_of(start: bytes) -> tuple[int, int]:
-    """The bytes of head and body that follow these LENGTHS.size bytes; ValueError past the limits."""
+    """Return the header and body lengths from a frame's prefix. Raises `ValueError` if either exceeds its limit."""
     head, body = LENGTHS.unpack(start)
     if head > HEAD_BYTES_MAX or body > BODY_BYTES_MAX:
         raise ValueError(f"frame of {head} + {body} bytes, at most {HEAD_BYTES_MAX} + {BODY_BYTES_MAX}")
@@ -84,13 +82,13 @@ def lengths_of(start: bytes) -> tuple[int, int]:
 
 
 def message_of(head: bytes) -> Message:
-    """The message in a frame's head; ValueError for any other bytes."""
+    """Decode a frame's header. Raises `ValueError` if it is not a valid message."""
     message: Message = _decoder.decode(head)
     return message
 
 
 def write(stream: BinaryIO, message: Message, body: Iterable[bytes | memoryview] = ()) -> None:
-    """Write a frame to a blocking stream: the worker's side."""
+    """Write a frame to a blocking stream and flush it."""
     parts = list(body)
     stream.write(head_of(message, sum(memoryview(part).nbytes for part in parts)))
     for part in parts:
@@ -99,7 +97,7 @@ def write(stream: BinaryIO, message: Message, body: Iterable[bytes | memoryview]
 
 
 def read(stream: BinaryIO) -> tuple[Message, bytes] | None:
-    """The next frame of a blocking stream, or None at its end: the worker's side."""
+    """Read a frame from a blocking stream and return its message and body, or None at end of file."""
     start = stream.read(LENGTHS.size)
     if len(start) < LENGTHS.size:
         return None

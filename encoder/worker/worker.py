@@ -1,4 +1,4 @@
-"""The encoder as the node sees it: images in, features out, whatever happens to the process that makes them."""
+"""The node's interface to its encoder: queues requests, batches them and supervises the worker process."""
 
 from __future__ import annotations
 
@@ -22,39 +22,42 @@ from .restarts import Restarts
 from .suspects import Suspects
 
 BATCH_IMAGES_MAX = 8
-# What one call should take: an image that comes just after it began waits no longer than that for the next, and the
-# calls of a small model still have several images.
+# The target batch latency bounds the wait of an image that just misses a batch, while still letting a small model
+# process several images per batch.
 BATCH_TARGET_S = 0.25
 BATCH_BYTES_MAX = 256 << 20
 WAITING_IMAGES_MAX = 64
 WAITING_BYTES_MAX = 256 << 20
-THREADS_MAX = 4  # a small model gains little from more, and the device has other work
+THREADS_MAX = 4  # A small model gains little from more threads, and the device has other work to do.
 
-# The first restart is immediate, since most crashes have one image to blame. Further failures in a row are 0.5, 1, 2
-# ... seconds apart: a model too large for this device's memory must not keep it busy with loading
-# (`encoder/worker/restarts.py`).
+# The first restart is immediate, because most crashes are caused by a single image. Consecutive failures back off
+# exponentially, so that a model too large for the device is not reloaded continuously. See also `RestartLimiter`.
 BACKOFF_FIRST_S = 0.5
 BACKOFF_MAX_S = 30.0
-LOAD_S = 2.0  # the least that loading takes: a caller that returns sooner gets nothing
-# Images that did not cause the end of a process wait for the next one, unless that is further away than this.
+LOAD_S = 2.0  # A lower bound on the load time. Retrying sooner is pointless.
+# After an image crashes the worker, other requests wait for the restart unless it is delayed by more than this.
 PATIENCE_S = 5.0
 
-STOPS_SOON_SHARE = 0.1  # of a call: an encoder that stops within that is as good as free
+STOPS_SOON_SHARE = 0.1  # Cancellation counts as immediate if it takes at most this fraction of a batch.
 
 _log = logging.getLogger(__name__)
 
 
 class EncoderWorker:
-    """Encodes images in one process of its own, and restarts that process when it fails.
+    """Encodes images in a subprocess and restarts the subprocess when it fails.
 
-    Requests that come while it is busy go together as soon as it is free, as many as fit into BATCH_TARGET_S
-    (`encoder/worker/batching.py`); none is held back to fill a batch. Images that were in the process when it ended are
-    tried once more, each alone, and refused if it ends again (`encoder/worker/suspects.py`); the others wait for the
-    next process. `known` describes the encoder, as soon as the worker has a description.
+    Requests that arrive while the worker is busy are batched, up to `BATCH_TARGET_S` of work (see `Batcher`). No
+    request is delayed to fill a batch. Images in flight during a crash are retried alone and rejected if they crash the
+    worker again (see `Quarantine`). Queued requests wait for the restart.
+
+    The encoder's description is exposed as an attribute, which is None until it has been determined.
     """
 
     def __init__(self, spec: str, *, threads: int | None = None) -> None:
-        """InvalidValue for a wrong `spec`. `threads` defaults to all cores but one, 4 at most. Starts nothing."""
+        """Configure the worker without starting it. `threads` defaults to all cores but one, up to 4.
+
+        Raises `InvalidValue` if `spec` or `threads` is invalid.
+        """
         if threads is not None and threads < 1:
             raise InvalidValue(f"{threads} encoder threads, at least 1")
         self.known: Description | None = identity_of(spec)
@@ -63,41 +66,41 @@ class EncoderWorker:
         self._waiting: Batcher[_Request] = Batcher(
             target_s=BATCH_TARGET_S, images_max=BATCH_IMAGES_MAX, bytes_max=BATCH_BYTES_MAX
         )
-        self._apart: deque[_Request] = deque()  # requests to try alone
+        self._apart: deque[_Request] = deque()  # Suspects, which are encoded one at a time.
         self._is_turn_of_others = False
         self._suspects = Suspects()
         self._restarts = Restarts()
         self._encoding: list[_Request] = []
-        self._process: WorkerProcess | None = None  # while it encodes, and may be stopped
+        self._process: WorkerProcess | None = None  # Set only while a cancelable batch is in flight.
         self._stopped_at: float | None = None
-        self._stops_soon = True  # until a call shows otherwise
-        self._call_s = 0.0  # what the last call took
+        self._stops_soon = True  # Assumed until a cancellation proves slow.
+        self._call_s = 0.0
         self._arrived = asyncio.Event()
         self._failure: _Failure | None = None
         self._failures_in_a_row = 0
-        self._settled = asyncio.Event()  # set once the encoder is loaded, or has failed
+        self._settled = asyncio.Event()  # Set once loading has succeeded or failed.
         self._life: asyncio.Task[None] | None = None
         self._is_closed = False
         self._process_id: int | None = None
 
     @property
     def process_id(self) -> int | None:
-        """The number of the process that encodes now, if there is one: for measuring it."""
+        """The worker's process ID for resource measurements, or None if it is not running."""
         return self._process_id
 
     @property
     def is_finishing(self) -> bool:
-        """Whether the encoder still works on images whose callers have gone, and makes the next one wait."""
+        """Whether the worker is still busy with a canceled batch, which would delay a new request."""
         return self._stopped_at is not None and not self._stops_soon
 
     async def start(self) -> None:
-        """Begin to load the encoder and return at once; callers that want features get any error."""
+        """Start loading the encoder in the background. Load errors are reported to later requests."""
         if self._life is None and not self._is_closed:
             self._life = asyncio.create_task(self._live())
             self._life.add_done_callback(self._ended)
 
     async def described(self) -> Description:
-        """Describe the encoder, after waiting for it to load if needed. EncoderUnavailable if it cannot."""
+        """Return the encoder's description, loading it if necessary. Raises `EncoderUnavailable` on failure."""
         if self.known is not None:
             return self.known
         await self.start()
@@ -108,18 +111,19 @@ class EncoderWorker:
         return self.known
 
     async def encode(self, image: bytes) -> NDArray[np.float32]:
-        """The features of an image file, float32 (tokens, dim), read-only.
+        """Return the features of an image file as a read-only float32 array (tokens, dim).
 
-        Raises UnsupportedImage, UndecodableImage or ImageTooLarge for a wrong image, DeadlyImage for one that ends the
-        worker, and EncoderUnavailable if the worker failed, has failed too often of late, or has too many images
-        waiting.
+        Raises:
+            UnsupportedImage, UndecodableImage, ImageTooLarge: If the image is invalid.
+            DeadlyImage: If the image crashes the worker.
+            EncoderUnavailable: If the worker has failed, is waiting to restart or has a full queue.
         """
         if len(image) > WAITING_BYTES_MAX:
             raise ImageTooLarge(f"image of {len(image)} bytes, at most {WAITING_BYTES_MAX}")
         loop = asyncio.get_running_loop()
         digest = await asyncio.to_thread(digest_of, image) if self._suspects.has_size(len(image)) else None
-        if digest is not None and (refused_s := self._suspects.refused_s(loop.time(), digest)):
-            raise _deadly(image, refused_s)
+        if digest is not None and (retry_after_s := self._suspects.refused_s(loop.time(), digest)):
+            raise _deadly(image, retry_after_s)
         await self.start()
         self._refuse_if_unavailable()
         waiting = len(self._waiting) + len(self._apart)
@@ -139,7 +143,7 @@ class EncoderWorker:
         try:
             outcome = await request.outcome
         finally:
-            self._waiting.remove(request)  # its turn came, or its caller has gone
+            self._waiting.remove(request)  # The request is still queued if it was canceled.
             if request in self._apart:
                 self._apart.remove(request)
             self._stop_if_nobody_waits()
@@ -148,22 +152,22 @@ class EncoderWorker:
         return outcome
 
     async def close(self) -> None:
-        """End the process; callers that wait get EncoderUnavailable. Closing twice is fine."""
+        """Stop the worker and fail pending requests with `EncoderUnavailable`. This method is idempotent."""
         self._is_closed = True
         if self._life is not None:
             self._life.cancel()
             await asyncio.wait([self._life])
 
     async def _live(self) -> None:
-        """Run one process after the other, until `close` or a failure that another process cannot mend."""
+        """Run the worker and restart it after failures, until it is closed or fails permanently."""
         while True:
             try:
                 await self._run_one_process()
             except WorkerFailed as failed:
-                is_of_images = bool(self._encoding) and not failed.is_final
-                if is_of_images:
+                during_batch = bool(self._encoding) and not failed.is_final
+                if during_batch:
                     await self._suspect(failed)
-                delay_s = self._note_failure(failed, is_of_images)
+                delay_s = self._note_failure(failed, during_batch)
                 if failed.is_final:
                     return
                 await asyncio.sleep(delay_s)
@@ -171,12 +175,13 @@ class EncoderWorker:
                 self._settled.clear()
 
     def _ended(self, _life: asyncio.Task[None]) -> None:
-        """Answer all callers, whatever ended the life: `close`, a final failure or a bug. None waits for ever."""
+        """Fail all pending requests, whether the supervisor ended through `close`, a permanent failure or a bug."""
         self._failure = self._failure or _Failure("the encoder is closed", BACKOFF_MAX_S)
         self._settled.set()
         self._fail_requests(self._failure)
 
     async def _run_one_process(self) -> None:
+        """Spawn a worker, wait for it to load and send it batches until it raises `WorkerFailed`."""
         loop = asyncio.get_running_loop()
         process = await WorkerProcess.spawn(self._spec, self._threads)
         self._process_id = process.id
@@ -211,19 +216,19 @@ class EncoderWorker:
             await process.kill()
 
     def _next(self, now: float) -> list[_Request]:
-        """The images of the next call: in turn, one that is tried alone, and some of the others."""
+        """Dequeue the next batch, alternating between a single suspect and a regular batch."""
         is_alone = bool(self._apart) and not (self._is_turn_of_others and self._waiting)
         self._is_turn_of_others = is_alone
         return [self._apart.popleft()] if is_alone else self._waiting.take(now)
 
     async def _outcomes(self, process: WorkerProcess, shape: tuple[int, int]) -> list[Outcome] | None:
-        """The outcomes of the images whose turn it is; None if all their callers have gone meanwhile."""
+        """Send the current batch to the worker and return its results, or None if all its requests were canceled."""
         images = [request.image for request in self._encoding]
         try:
-            # The first call is never stopped: in it a model makes what all later calls use.
+            # Never interrupt the first batch, during which a model initializes state that later batches use.
             self._process = process if self._call_s else None
             while (outcomes := await process.encode(images, shape)) is None and self._somebody_waits():
-                pass  # the signal to stop the call before this one came too late, and ended this one
+                pass  # A late stop signal intended for the previous batch interrupted this one, so resend it.
             if self._stopped_at is not None:
                 stopping_s = asyncio.get_running_loop().time() - self._stopped_at
                 self._stops_soon = stopping_s <= STOPS_SOON_SHARE * self._call_s
@@ -232,21 +237,22 @@ class EncoderWorker:
             self._process = self._stopped_at = None
 
     def _somebody_waits(self) -> bool:
+        """Return whether any caller is still waiting for the batch in flight."""
         return any(not request.outcome.done() for request in self._encoding)
 
     def _stop_if_nobody_waits(self) -> None:
-        """Stop a call whose callers have all gone: it would only make the next image wait."""
+        """Cancel the batch in flight if no caller is waiting for it, so that it does not delay other requests."""
         if self._process is not None and self._stopped_at is None and not self._somebody_waits():
             self._stopped_at = asyncio.get_running_loop().time()
             self._process.stop()
 
     async def _suspect(self, failed: WorkerFailed) -> None:
-        """One of the images in the call may have ended the process: try each alone, or refuse it."""
+        """Mark the images in flight during a crash as suspects, then requeue each to run alone or reject it."""
         for request in self._encoding:
             request.digest = request.digest or await asyncio.to_thread(digest_of, request.image)
         now = asyncio.get_running_loop().time()
-        pictures = {request.digest: len(request.image) for request in self._encoding if request.digest is not None}
-        self._suspects.died(now, pictures, is_proof=failed.is_late)
+        images = {request.digest: len(request.image) for request in self._encoding if request.digest is not None}
+        self._suspects.died(now, images, is_proof=failed.is_late)
         if self._suspects.is_encoder_at_fault:
             return
         self._apart.extend(request for request in self._encoding if not request.outcome.done())
@@ -254,15 +260,18 @@ class EncoderWorker:
         self._is_turn_of_others = True
         for request in [*self._apart]:
             assert request.digest is not None
-            if refused_s := self._suspects.refused_s(now, request.digest):
+            if retry_after_s := self._suspects.refused_s(now, request.digest):
                 self._apart.remove(request)
                 _log.warning(
-                    "image %s… ends the encoder's process: refused for %d s", request.digest.hex()[:8], refused_s
+                    "image %s… ends the encoder's process: refused for %d s", request.digest.hex()[:8], retry_after_s
                 )
-                request.resolve(_deadly(request.image, refused_s, f" ({failed})"))
+                request.resolve(_deadly(request.image, retry_after_s, f" ({failed})"))
 
     def _note_failure(self, failed: WorkerFailed, is_of_images: bool) -> float:
-        """Seconds until the next process. Callers get the error, unless an image is to blame and that is soon."""
+        """Log a worker failure, fail the affected requests and return the restart delay in seconds.
+
+        Queued requests survive if the failure occurred during a batch and the delay is at most `RESTART_WAIT_MAX_S`.
+        """
         delay_s = self._restarts.wait_s(asyncio.get_running_loop().time())
         if not is_of_images or self._suspects.is_encoder_at_fault:
             self._failures_in_a_row += 1
@@ -284,6 +293,7 @@ class EncoderWorker:
         return delay_s
 
     def _fail_requests(self, failure: _Failure) -> None:
+        """Fail every queued and in-flight request with `EncoderUnavailable`."""
         failed = [*self._encoding, *self._waiting.clear(), *self._apart]
         self._encoding = []
         self._apart.clear()
@@ -299,7 +309,7 @@ class EncoderWorker:
 
 @dataclass(frozen=True, slots=True)
 class _Failure:
-    """Why there is no worker now, and when to try again."""
+    """The reason that the worker is unavailable, and when to retry."""
 
     reason: str
     retry_after_s: float
@@ -309,6 +319,7 @@ class _Failure:
 
 
 def _deadly(image: bytes, refused_s: float, why: str = "") -> DeadlyImage:
+    """Return the error for an image that is rejected for `retry_after_s` seconds because it crashes the worker."""
     return DeadlyImage(
         f"image of {len(image)} bytes: the encoder's process ends when it is given this{why}, "
         f"so it is refused for {math.ceil(refused_s / 60)} min"
@@ -320,8 +331,9 @@ class _Request:
     image: bytes = field(repr=False)
     outcome: asyncio.Future[Outcome]
     digest: bytes | None = None
-    """The image's digest, once it is suspected of ending processes."""
+    """The image's digest, set only once the image is suspected of crashing the worker."""
 
     def resolve(self, outcome: Outcome) -> None:
-        if not self.outcome.done():  # its caller may have gone
+        """Deliver `outcome` to the caller, unless the request was canceled or is already complete."""
+        if not self.outcome.done():
             self.outcome.set_result(outcome)

@@ -1,8 +1,9 @@
-"""The worker process: `python -m edgecache.encoder.worker.worker_main SPEC [THREADS]` loads an encoder, answers on its
-pipes.
+"""The worker process, which loads an encoder and serves requests over standard input and output.
 
-It is a separate process, because a forward pass can hold the interpreter's lock for seconds, run out of memory or crash
-in a native library, and none of that may cost the node its heartbeats or its hits.
+    python -m edgecache.encoder.worker.worker_main SPEC [THREADS]
+
+A forward pass can hold the GIL for seconds, run out of memory or crash in native code. A separate process protects the
+node's heartbeats and cache hits from all three.
 """
 
 from __future__ import annotations
@@ -25,24 +26,23 @@ from . import wire
 
 REASON_CHARS_MAX = 1000
 
-# The node's heartbeats and hits come first: with five workers loading at once on two cores, an event loop beside them
-# was 13 to 18 ms late at worst, and 15 to 33 ms without this. Where a core is free it costs nothing.
+# Give the node's heartbeats and cache hits priority. With five workers loading on two cores, worst-case event loop lag
+# was 13 to 18 ms with this setting and 15 to 33 ms without. It costs nothing when a core is idle.
 NICENESS = 5
-# When memory runs out, the kernel ends the process that seems to use most. This is added to what this process uses, in
-# thousandths of the device's memory: the node may use more, and would take its hits along, while this process is soon
-# replaced.
+# The OOM killer targets the largest process, which may be the node. This adjustment, in thousandths of total memory,
+# steers it to the worker, which is quick to replace and holds no cached entries.
 OOM_SCORE_MORE = 500
 
 
 class _Stop(BaseException):
-    """Ends a call whose callers have gone. No Exception: an encoder that catches those must let it pass."""
+    """Aborts a canceled batch. It derives from `BaseException` so that an encoder's `except Exception` ignores it."""
 
 
 class _Stopping:
-    """Ends a call of the encoder at the signal wire.STOP_SIGNAL, and nothing else.
+    """Raises `_BatchCanceled` on `wire.STOP_SIGNAL`, but only while the encoder is running.
 
-    Python handles a signal between two steps of its own: between two operations of a torch model, but after the whole
-    forward pass if that is one call of a native library.
+    Python handles signals between bytecode instructions. A torch model stops between two operations, whereas a forward
+    pass that is a single native call runs to completion.
     """
 
     def __init__(self) -> None:
@@ -56,22 +56,22 @@ class _Stopping:
 
 
 def main() -> int:
-    """Serve until standard input ends, whose other end the node holds."""
+    """Serve requests until the node closes standard input, and return the exit status."""
     _die_with_the_parent()
     os.nice(NICENESS)
     _be_the_first_to_go()
-    stopping = _Stopping()
+    canceler = _Stopping()
     frames_in, frames_out = sys.stdin.buffer, _claim_stdout()
     try:
         encoder = load(sys.argv[1], int(sys.argv[2]) if len(sys.argv) > 2 else 1)
         wire.write(frames_out, _ready(encoder))
         while (frame := wire.read(frames_in)) is not None:
-            _answer(encoder, stopping, frames_out, *frame)
-    except BrokenPipeError:  # the node is gone
+            _answer(encoder, canceler, frames_out, *frame)
+    except BrokenPipeError:  # The node has exited.
         return 0
     except Exception as error:
-        # Only a fresh process is known to be in a good state: say why this one ends, and let the node start another.
-        if not isinstance(error, InvalidValue) or sys.argv[1].startswith("module:"):  # an error in code
+        # The process may be in a bad state, so report the error and let the node start a fresh one.
+        if not isinstance(error, InvalidValue) or sys.argv[1].startswith("module:"):  # Probably a bug.
             traceback.print_exc()
         reason = str(error) if isinstance(error, EdgeCacheError) else f"{type(error).__name__}: {error}"
         is_final = isinstance(error, InvalidValue | ImportError)
@@ -86,6 +86,10 @@ def _ready(encoder: Encoder) -> wire.Ready:
 
 
 def _answer(encoder: Encoder, stopping: _Stopping, frames_out: BinaryIO, request: wire.Message, body: bytes) -> None:
+    """Encode the batch in `body` and write the response frame.
+
+    Raises `InvalidValue` if the encoder returns features of the wrong shape or dtype.
+    """
     assert isinstance(request, wire.Encode)
     images, start = [], 0
     for size in request.sizes:
@@ -115,7 +119,7 @@ def _answer(encoder: Encoder, stopping: _Stopping, frames_out: BinaryIO, request
 
 
 def _claim_stdout() -> BinaryIO:
-    """Keep standard output for frames, and send what libraries print to standard error."""
+    """Return the original standard output for frames, and redirect anything printed to standard error."""
     frames_out = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     sys.stdout = sys.stderr
@@ -123,15 +127,15 @@ def _claim_stdout() -> BinaryIO:
 
 
 def _die_with_the_parent() -> None:
-    """End with the node even while busy, when this process does not read that standard input has ended."""
+    """Have Linux kill this process when the node exits. A busy worker would not notice that its input was closed."""
     if sys.platform == "linux":
         pr_set_pdeathsig = 1
         ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
 
 
 def _be_the_first_to_go() -> None:
-    """Let the kernel end this process, and not the node, when a picture needs more memory than there is."""
-    with suppress(OSError):  # only Linux has it, and some containers do not let it be written
+    """Make the OOM killer prefer this process to the node."""
+    with suppress(OSError):  # The file exists only on Linux and is read-only in some containers.
         score = Path("/proc/self/oom_score_adj")
         score.write_text(str(min(1000, int(score.read_text()) + OOM_SCORE_MORE)))
 
