@@ -30,4 +30,4 @@ def identity_of(spec: str) -> Description | None:
     try:
         return tiny_description(TINY_WEIGHTS.read_bytes())
     except OSError as error:
-        raise InvalidValue(f"encoder {TINY}: its weights cannot be read: {error}") from error
+        raise InvalidValue(f"encoder {TINY}: cannot read the bundled weights: {error}") from error

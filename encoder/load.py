@@ -75,9 +75,9 @@ def _made_by(source: str) -> Encoder:
     except (ImportError, AttributeError) as error:
         raise InvalidValue(str(error)) from error
     if not callable(make):
-        raise InvalidValue(f"module:{source} is {type(make).__name__}, expected something to call without arguments")
+        raise InvalidValue(f"module:{source} is {type(make).__name__}, expected a callable that takes no arguments")
     encoder: Encoder = make()
     missing = [name for name in ("identity", "shape", "encode_batch") if not hasattr(encoder, name)]
     if missing:
-        raise InvalidValue(f"module:{source} makes {type(encoder).__name__} without {', '.join(missing)}")
+        raise InvalidValue(f"module:{source} returned {type(encoder).__name__} without {', '.join(missing)}")
     return encoder

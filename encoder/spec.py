@@ -59,7 +59,7 @@ class Spec:
         if source and text.isprintable():
             if kind == Kind.HUGGINGFACE and "?" in source:
                 if not source.endswith(PROJECTED) or source == PROJECTED:
-                    raise InvalidValue(f"encoder {text!a}: expected nothing or {PROJECTED} behind the model")
+                    raise InvalidValue(f"encoder {text!a}: the only supported suffix is {PROJECTED}")
                 return cls(Kind(kind), source.removesuffix(PROJECTED), is_projected=True)
             if kind in (Kind.HUGGINGFACE, Kind.VIT, Kind.ONNX):
                 return cls(Kind(kind), source)

@@ -42,7 +42,9 @@ def moved(features: NDArray[np.float32], before: NDArray[np.float32], after: NDA
     height, width = before.shape
     rows, columns = height // PATCH, width // PATCH
     if before.shape != after.shape or (rows * PATCH, columns * PATCH) != before.shape or rows * columns > len(features):
-        raise InvalidValue(f"pictures {before.shape} and {after.shape}: expected {PATCH} pixels a side for each token")
+        raise InvalidValue(
+            f"frames of shape {before.shape} and {after.shape}: expected {PATCH} pixels per token along each side"
+        )
     padded = np.pad(before, PATCH, mode="edge")
     shifts = np.array(sorted(product(range(-PATCH, PATCH + 1, _STEP), repeat=2), key=lambda shift: np.abs(shift).sum()))
     errors = np.empty((len(shifts), rows, columns), np.float32)

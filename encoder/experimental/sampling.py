@@ -103,7 +103,7 @@ class Sampled(nn.Module):
         self.coarsest = 1 << max(0, coarser + finer)
         if finer < 0 or coarser < 0 or self.units % self.coarsest or shape.image_side % self.units:
             raise InvalidValue(
-                f"patches {finer} times halved to {coarser} times doubled: they do not tile a grid of "
+                f"patches with finer={finer} and coarser={coarser} do not tile a grid of "
                 f"{shape.grid_side} × {shape.grid_side} with {shape.patch_side} pixels each"
             )
         fewest = (self.units // self.coarsest) ** 2

@@ -55,8 +55,6 @@ def _from_lab(picture: Image.Image) -> Image.Image:
         lab, srgb = ImageCms.createProfile("LAB"), ImageCms.createProfile("sRGB")
         rgb = ImageCms.profileToProfile(picture, lab, srgb, outputMode="RGB")
     except ImportError:
-        raise UnsupportedImage(
-            "an image with L*a*b* colours, which this device's Pillow was built without: save it as RGB"
-        ) from None
+        raise UnsupportedImage("this build of Pillow cannot convert an L*a*b* image: save it as RGB") from None
     assert rgb is not None  # Pillow returns None only for in-place conversion.
     return rgb

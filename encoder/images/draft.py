@@ -50,14 +50,16 @@ def drafted(picture: ImageFile, data: bytes, side_min: int | None) -> tuple[floa
     pixels, is_jpeg = width * height, picture.format in _JPEG
     pixels_max = JPEG_PIXELS_MAX if is_jpeg else PIXELS_MAX
     if pixels > pixels_max:
-        raise ImageTooLarge(f"image of {width} × {height} = {pixels} pixels, at most {pixels_max}")
+        raise ImageTooLarge(
+            f"image of {width} × {height} = {pixels} pixels, at most {pixels_max} allowed; reduce the size"
+        )
     if not is_jpeg:
         return None
     is_large = pixels > PIXELS_MAX
     if is_large and (buffer_bytes := _coefficients_bytes(data)) > COEFFICIENTS_BYTES_MAX:
         raise ImageTooLarge(
             f"progressive JPEG of {width} × {height} pixels: it takes {buffer_bytes} bytes to decode, at most "
-            f"{COEFFICIENTS_BYTES_MAX}; jpegtran -copy all makes a baseline JPEG of it, which takes next to none"
+            f"{COEFFICIENTS_BYTES_MAX}; jpegtran -copy all converts it to baseline, which needs little memory"
         )
     for scale in _SCALES:
         is_enough = side_min is not None and min(width, height) >= scale * DRAFT_MARGIN * side_min

@@ -83,4 +83,6 @@ def _unidentified(data: bytes) -> UnsupportedImage | UndecodableImage:
     for name, (start, magic) in _OTHER_FORMATS.items():
         if data[start : start + len(magic)] == magic:
             return UnsupportedImage(f"image of {len(data)} bytes looks like {name}, expected {', '.join(FORMATS)}")
-    return UndecodableImage(f"image of {len(data)} bytes is no {', '.join(FORMATS)} that can be read")
+    return UndecodableImage(
+        f"image of {len(data)} bytes is corrupt or not in a supported format ({', '.join(FORMATS)})"
+    )

@@ -66,7 +66,7 @@ def _missing(name: str, what: str, data: bytes) -> str:
     """Return the error message for an image in format `name` whose decoder `package` is not installed."""
     return (
         f"image of {len(data)} bytes is {name}, and this node lacks {what}: pip install 'edgecache[pictures]' "
-        "there, in the environment that runs it, or send a JPEG"
+        "in the node's environment, or send a JPEG"
     )
 
 
@@ -91,7 +91,7 @@ def _boxes(data: bytes) -> dict[bytes, bytes]:
             size = int.from_bytes(data[start + 8 : start + 16], "big")
         end = start + size if size else len(data)
         if end > len(data) and kind in (b"meta", b"mdat"):
-            raise UndecodableImage(f"image of {len(data)} bytes is cut off: it should have {end} at least")
+            raise UndecodableImage(f"image of {len(data)} bytes is truncated: expected at least {end} bytes")
         found.setdefault(kind, data[start:end] if kind == b"meta" else b"")
         if end < start + 8:  # Not a box. Cameras append proprietary data after the last one.
             break

@@ -33,7 +33,7 @@ class ImageSet:
         spans off[i] to off[i + 1]) and PART_y (the labels).
         """
         if count_max < 1:
-            raise InvalidValue(f"{count_max} images, at least 1")
+            raise InvalidValue(f"{count_max} images, at least 1 required")
         files, labels = read_files(path, count_max, part)
         images, kept = [], []
         for index, data in enumerate(files):
@@ -43,7 +43,7 @@ class ImageSet:
             except ImageError:
                 continue
         if not images:
-            raise InvalidValue(f"no image of {', '.join(SUFFIXES)} in {path} can be read")
+            raise InvalidValue(f"no readable images ({', '.join(SUFFIXES)}) in {path}")
         return cls(np.stack(images), labels[kept] if labels is not None else None, len(files) - len(kept))
 
     def split(self, count: int) -> tuple[ImageSet, ImageSet]:

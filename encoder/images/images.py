@@ -56,10 +56,10 @@ def _decoded(data: bytes, side_min: int | None) -> Image.Image:
         # Pillow has no dedicated exception type for oversized text chunks.
         if isinstance(error, ValueError) and "text chunk" in str(error).replace("_", " ").lower():
             raise ImageTooLarge(
-                f"image of {len(data)} bytes: its text unpacks to more than "
-                f"{PngImagePlugin.MAX_TEXT_CHUNK} bytes a piece or {PngImagePlugin.MAX_TEXT_MEMORY} in all"
+                f"image of {len(data)} bytes: its text metadata decompresses to more than "
+                f"{PngImagePlugin.MAX_TEXT_CHUNK} bytes per chunk or {PngImagePlugin.MAX_TEXT_MEMORY} in total"
             ) from error
         reason = str(error)
         if reason.startswith("decoder error"):  # libtiff reports only an error code.
-            reason = "it is damaged, or a TIFF compressed in a way that is not known here (LZW is)"
+            reason = "the file is corrupt or uses an unsupported TIFF compression (try LZW)"
         raise UndecodableImage(f"image of {len(data)} bytes cannot be decoded: {reason}") from error

@@ -77,12 +77,12 @@ def preprocessing_of(config: dict[str, Any]) -> Preprocessing:
     if not config.get("do_normalize", True):
         missing = [name for name in missing if name not in _NORMED]
     if missing:
-        raise InvalidValue(f"its image processor does not say {', '.join(missing)}")
+        raise InvalidValue(f"its image processor does not specify {', '.join(missing)}")
     if unsupported := [name for name in _UNREAD if config.get(name)]:
-        raise InvalidValue(f"its image processor has {', '.join(unsupported)}, which edgecache does not do")
+        raise InvalidValue(f"its image processor has {', '.join(unsupported)}, which edgecache does not support")
     height, width, shorter_side = _frame_of(config)
     if config.get("do_pad") and (pad := _sides(config.get("pad_size"), "height")) not in ({}, _frame(height, width)):
-        raise InvalidValue(f"its image processor pads to {pad}, which edgecache does not do")
+        raise InvalidValue(f"its image processor pads to {pad}, which edgecache does not support")
     if config["resample"] not in _RESAMPLES:
         raise InvalidValue(f"its image processor has resample {config['resample']!a}, expected an integer from 0 to 5")
     is_normed = config.get("do_normalize", True)
@@ -103,7 +103,7 @@ def _of_colours(config: dict[str, Any], name: str) -> tuple[float, float, float]
     if isinstance(value, int | float):
         return (value, value, value)
     if not isinstance(value, list | tuple) or len(value) != 3 or not all(isinstance(one, int | float) for one in value):
-        raise InvalidValue(f"its image processor has {name} {value!a}, expected a number for each of three colours")
+        raise InvalidValue(f"its image processor has {name} {value!a}, expected one number per RGB channel")
     red, green, blue = value
     return (red, green, blue)
 
@@ -112,13 +112,13 @@ def _frame_of(config: dict[str, Any]) -> tuple[int, int, int | tuple[int, int] |
     """Return the `height`, `width` and `shorter_side` fields of `Preprocessing` for a processor configuration."""
     if not config.get("do_resize", True):
         raise InvalidValue(
-            "its image processor leaves pictures at the size that they have (do_resize: false), expected a height and "
-            "width for all: set do_resize to true in its configuration, which changes nothing for pictures of that size"
+            "its image processor does not resize images (do_resize: false), expected a height and "
+            "width: set do_resize to true in its configuration; images that already have that size are unaffected"
         )
     crop = _sides(config.get("crop_size"), "height") if config.get("do_center_crop") else None
     kind = str(config.get("image_processor_type") or config.get("feature_extractor_type"))
     if kind.startswith(_UNREAD_KINDS):
-        raise InvalidValue(f"it has a {kind}, whose way of cropping edgecache does not know")
+        raise InvalidValue(f"it has a {kind}, whose cropping rules edgecache does not support")
     uses_crop_pct = kind.startswith(_BY_SHARE)
     is_square = kind.startswith(_SQUARE) if crop is not None else not uses_crop_pct
     size = _sides(config.get("size"), "height" if is_square else "shortest_edge")
@@ -136,8 +136,8 @@ def _frame_of(config: dict[str, Any]) -> tuple[int, int, int | tuple[int, int] |
     if crop is not None and set(size) == {"height", "width"} and all(crop[side] <= size[side] for side in size):
         return crop["height"], crop["width"], (size["height"], size["width"])
     raise InvalidValue(
-        f"its image processor asks for size {size} and crop {crop}: expected a height and width, "
-        "or a shortest edge, and perhaps a crop that fits into it"
+        f"its image processor specifies size {size} and crop {crop}: expected a height and width, "
+        "or a shortest edge, and optionally a crop that fits inside it"
     )
 
 

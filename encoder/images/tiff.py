@@ -23,7 +23,7 @@ _SIZES = frozenset({279, 325})  # StripByteCounts and TileByteCounts. Every imag
 _IS_SMALL_COPY = 1
 _ARE_APART = 2
 _KINDS = {UNSIGNED: "integer", 2: "signed integer", 3: "float", 5: "complex integer", 6: "complex"}
-_RAW = "a camera's raw file (DNG, NEF, ARW …): send the JPEG that the camera or its program makes of it"
+_RAW = "a camera's raw file (DNG, NEF, ARW …): send the JPEG that the camera or a raw converter produces"
 
 # libtiff returns samples in native byte order, but Pillow 13 swaps them again for big-endian files.
 _NATIVE = {"I;16BS": "I;16NS", "I;32BS": "I;32NS", "F;32BF": "F;32NF"}
@@ -43,11 +43,13 @@ def readied(picture: TiffImagePlugin.TiffImageFile, pixels_max: int) -> TiffImag
         raise UnsupportedImage(_RAW)
     is_uncompressed = tags.get(COMPRESSION, 1) == 1  # Pillow uses libtiff only for compressed files.
     if is_uncompressed and picture.mode == "YCbCr" and tags.get(SUBSAMPLING, (1, 1)) != (1, 1):
-        raise UnsupportedImage("an uncompressed TIFF with fewer pixels of colour than of grey: save it as RGB")
+        raise UnsupportedImage("an uncompressed TIFF with chroma subsampling is not supported: save it as RGB")
     if is_uncompressed and tags.get(PLANES) == _ARE_APART and max(tags[BITS]) > 8:
-        raise UnsupportedImage("an uncompressed TIFF with 16 bits a channel in separate planes: save them interleaved")
+        raise UnsupportedImage(
+            "separate 16-bit planes in an uncompressed TIFF are not supported: save them interleaved"
+        )
     if (tile := tags.get(TILE_WIDTH, 0) * tags.get(TILE_HEIGHT, 0)) > pixels_max:
-        raise ImageTooLarge(f"a TIFF with tiles of {tile} pixels, at most {pixels_max}")
+        raise ImageTooLarge(f"a TIFF with tiles of {tile} pixels, at most {pixels_max} allowed; reduce the size")
     picture.tile = [
         part._replace(args=(_NATIVE.get(part.args[0], part.args[0]), *part.args[1:]))
         if part.codec_name == "libtiff" and isinstance(part.args, tuple)
@@ -80,4 +82,4 @@ def why_not_read(data: bytes) -> str | None:
     if DNG_VERSION in tags:
         return _RAW
     what = f"{channels} channels of {bits} bits ({kind}), compression {tags.get(COMPRESSION, 1)}"
-    return f"a TIFF with {what} is not read: save it as RGB or grey with 8 or 16 bits a channel"
+    return f"a TIFF with {what} is not supported: save it as RGB or grayscale with 8 or 16 bits per channel"

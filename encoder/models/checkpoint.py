@@ -144,7 +144,7 @@ def load(directory: Path) -> VisionTransformer:
     try:
         weights = _renamed(tensors, family, shape)
     except RuntimeError as error:  # torch raises this for incompatible shapes.
-        raise InvalidValue(f"tensors of shapes that no {family} has: {error}") from error
+        raise InvalidValue(f"invalid tensor shapes for a {family} model: {error}") from error
     model = VisionTransformer(shape)
     _fill(model, weights)
     refuse_broken_weights(model)
@@ -165,7 +165,7 @@ def family_of(config: Mapping[str, Any]) -> str:
     if family not in _FAMILIES:
         raise InvalidValue(
             f"a model of type {family!a}, expected one of {', '.join(_FAMILIES)}: "
-            "any other runs as onnx:FILE, once it is exported"
+            "any other model runs as onnx:FILE after exporting it"
         )
     return family
 
@@ -178,10 +178,10 @@ def shape_of(config: Mapping[str, Any]) -> VitShape:
     dim, side, patch, depth = (vision[name] for name in _SIZES_MAX)
     for name, maximum in _SIZES_MAX.items():
         if not isinstance(vision[name], int) or not 1 <= vision[name] <= maximum:
-            raise InvalidValue(f"{name} {vision[name]!r}, expected one number from 1 to {maximum}")
+            raise InvalidValue(f"{name} {vision[name]!r}, expected an integer from 1 to {maximum}")
     heads = int(vision["num_attention_heads"])
     if heads < 1 or dim % heads or side < patch:
-        raise InvalidValue(f"dim {dim} with {heads} heads, side {side} with patches of {patch}: they do not fit")
+        raise InvalidValue(f"dim {dim} must be divisible by {heads} heads, and side {side} at least patch size {patch}")
     activation = str(vision["hidden_act"])
     width = int(vision["intermediate_size"])
     if is_dino:
@@ -189,7 +189,7 @@ def shape_of(config: Mapping[str, Any]) -> VitShape:
         if vision["use_swiglu_ffn"]:
             activation, width = SWIGLU, (int(width * 2 / 3) + 7) // 8 * 8
     if not 1 <= width <= 8 * _SIZES_MAX["hidden_size"]:
-        raise InvalidValue(f"perceptrons of width {width}, expected 1 to {8 * _SIZES_MAX['hidden_size']}")
+        raise InvalidValue(f"MLP width {width}, expected 1 to {8 * _SIZES_MAX['hidden_size']}")
     if activation != SWIGLU:
         if activation not in _ACTIVATIONS:
             raise InvalidValue(f"activation {activation!a}, expected one of {', '.join(_ACTIVATIONS)}")
@@ -315,7 +315,7 @@ def _renamed(tensors: Mapping[str, Tensor], family: str, shape: VitShape) -> dic
         else:
             named[key] = tensor
     if unknown:
-        raise InvalidValue(f"tensors that no {family} has: {_list(unknown)}")
+        raise InvalidValue(f"unexpected tensors for {family}: {_list(unknown)}")
     if family.startswith("clip"):  # CLIP's last hidden state precedes the final norm, so drop that norm.
         for part in ("weight", "bias"):
             named.pop(f"norm.{part}", None)
@@ -363,7 +363,7 @@ def _unpack_positions(named: dict[str, Tensor], shape: VitShape) -> None:
         if positions.shape[1] != shape.class_tokens + shape.grid_side**2:
             raise InvalidValue(
                 f"{positions.shape[1]} positions, expected {shape.class_tokens} and {shape.grid_side} × "
-                f"{shape.grid_side} of pictures of {shape.image_side} with patches of {shape.patch_side}"
+                f"{shape.grid_side} for image size {shape.image_side} and patch size {shape.patch_side}"
             )
         if shape.class_tokens:
             named["class_position"] = positions[:, : shape.class_tokens]
@@ -378,7 +378,7 @@ def _fill(model: VisionTransformer, weights: Mapping[str, Tensor]) -> None:
     if missing:
         raise InvalidValue(f"its weights lack {_list(missing)}")
     if extra:
-        raise InvalidValue(f"its weights have {_list(extra)}, for which its config.json has no place")
+        raise InvalidValue(f"its weights have {_list(extra)}, which its config.json does not account for")
     for name, weight in weights.items():
         if weight.shape != own[name].shape:
             raise InvalidValue(f"{name} of shape {tuple(weight.shape)}, expected {tuple(own[name].shape)}")

@@ -62,7 +62,7 @@ def load(source: str) -> TorchEncoder:
     preprocessing = _preprocessing_in(directory)
     if min(preprocessing.height, preprocessing.width) < tower.shape.patch_side:
         frame, patch = f"{preprocessing.width} × {preprocessing.height}", tower.shape.patch_side
-        raise InvalidValue(f"its image processor makes pictures of {frame} pixels, and a patch is {patch} × {patch}")
+        raise InvalidValue(f"its image processor produces images of {frame} pixels, but a patch is {patch} × {patch}")
     if preprocessing.height == preprocessing.width != tower.shape.image_side:
         tower.set_side(preprocessing.height)
     blank = torch.zeros(1, 3, preprocessing.height, preprocessing.width)
@@ -79,7 +79,9 @@ def load_projected(source: str) -> ProjectedEncoder:
     preprocessing = _preprocessing_in(directory)
     if not preprocessing.height == preprocessing.width == projector.side:
         frame, side = f"{preprocessing.width} × {preprocessing.height}", projector.side
-        raise InvalidValue(f"its image processor makes pictures of {frame} pixels, and the model sees {side} × {side}")
+        raise InvalidValue(
+            f"its image processor produces images of {frame} pixels, but the model expects {side} × {side}"
+        )
     shape = projector.picture(np.zeros((1, 3, projector.side, projector.side), np.float32)).shape[1:]
     extra_files = [path for path in (directory / TOKENIZER, directory / TOKENIZER_CONFIG) if path.exists()]
     description = _description(directory, name, version, preprocessing, (shape[0], shape[1]), PROJECTED, extra_files)
@@ -119,7 +121,7 @@ def _preprocessing_in(directory: Path) -> Preprocessing:
     except InvalidValue:
         raise
     except ImportError as error:  # The cause has the details, such as a torchvision built for another torch.
-        raise InvalidValue(f"transformers has no image processors here: {error.__cause__ or error}") from error
+        raise InvalidValue(f"cannot import transformers' image processors: {error.__cause__ or error}") from error
     # The file may be malformed in any way.
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
         raise InvalidValue(f"its image processor cannot be read: {error}") from error
@@ -138,7 +140,7 @@ def _found(source: str) -> tuple[Path, str, str]:
     try:
         directory = _of_hub(repository, revision or None)
     except HFValidationError as error:
-        raise InvalidValue(f"neither a directory nor a model's id: {error}") from error
+        raise InvalidValue(f"neither a directory nor a model ID: {error}") from error
     except GatedRepoError as error:
         raise InvalidValue(f"{repository} is gated: accept its terms on the hub, and set HF_TOKEN") from error
     except RepositoryNotFoundError as error:
@@ -182,7 +184,7 @@ def _of_hub(repository: str, revision: str | None) -> Path:
             return cached
         problem = _problem(f"{label} in the cache", missing, [path.name for path in cached.iterdir()], repository)
         if isinstance(error, OfflineModeIsEnabled):
-            raise InvalidValue(f"{problem}; HF_HUB_OFFLINE forbids to download the rest") from error
+            raise InvalidValue(f"{problem}; HF_HUB_OFFLINE prevents downloading the rest") from error
         raise EncoderUnavailable(f"{problem}; the hub cannot be reached: {error}") from error
     raise InvalidValue(_problem(label, missing, names, repository))
 
@@ -222,14 +224,14 @@ def _lack_of(directory: Path) -> str:
 def _problem(label: str, lack: str, names: list[str], repository: str = "") -> str:
     """Return an error message and remedy for a model that has the files `names` but lacks `missing`."""
     if lack == _PIXELS:
-        return f"{label} lacks {lack}, which says how to prepare pictures: copy it from the model that it was made from"
+        return f"{label} lacks {lack}, which defines the preprocessing: copy it from the base model"
     if lack != _WEIGHTS:
         return f"{label} lacks {lack}"
     unsupported = ", ".join(sorted(name for name in names if name.endswith(_WEIGHTS_UNREAD))) or "no weights"
     where = f"a revision that has them, as in hf:{repository}@refs/pr/N, or " if repository else ""
     return (
         f"{label} has {unsupported}, expected safetensors (pickles are never read): "
-        f"name {where}a directory that transformers' save_pretrained wrote"
+        f"use {where}a directory written by transformers' save_pretrained"
     )
 
 

@@ -49,9 +49,7 @@ class ImageEncoder:
     def _prepared(self, image: bytes) -> NDArray[np.float32] | ImageError:
         """Decode and preprocess an image file. An `ImageError` is returned rather than raised."""
         if is_text(image):
-            return UnsupportedImage(
-                "a text, and this encoder knows pictures alone: run CLIP or SigLIP as hf:ID?output=projected"
-            )
+            return UnsupportedImage("this encoder does not accept text: run CLIP or SigLIP as hf:ID?output=projected")
         try:
             return prepared(decoded(image, self.preprocessing.side_min), self.preprocessing)
         except ImageError as error:

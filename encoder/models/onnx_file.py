@@ -78,7 +78,7 @@ def _beside(path: Path) -> Preprocessing:
             except (OSError, msgspec.MsgspecError, TypeError, ValueError, LookupError) as error:
                 raise InvalidValue(f"{directory / _CONFIG}: {error}") from error
     raise InvalidValue(
-        f"{path.name} does not say how to prepare pixels: export it with edgecache-encoder, "
+        f"{path.name} does not specify its preprocessing: export it with edgecache-encoder, "
         f"or put the model's {_CONFIG} beside it"
     )
 
@@ -89,7 +89,7 @@ def _output_of(graph: OnnxGraph) -> int:
     Raises `InvalidValue` unless the graph has exactly one input.
     """
     if len(graph.inputs) != 1:
-        raise InvalidValue(f"inputs {', '.join(name for name, _ in graph.inputs)}: expected one, the pixels")
+        raise InvalidValue(f"inputs {', '.join(name for name, _ in graph.inputs)}: expected a single pixel input")
     return next((graph.outputs.index(name) for name in _FEATURES if name in graph.outputs), 0)
 
 
@@ -103,9 +103,9 @@ def _shape_of(tower: Any, graph: OnnxGraph, preprocessing: Preprocessing) -> tup
     try:
         result = tower(np.zeros(expected, np.float32))
     except Exception as error:  # ONNX Runtime's exceptions have no common base class.
-        raise InvalidValue(f"it cannot encode a picture of {expected[3]} × {expected[2]}: {error}") from error
+        raise InvalidValue(f"the model cannot encode an image of {expected[3]} × {expected[2]}: {error}") from error
     if result.ndim != 3 or result.shape[0] != 1 or not np.isfinite(result).all():
-        raise InvalidValue(f"for a black picture it returns {_shown(result)}, expected finite (1, tokens, dim)")
+        raise InvalidValue(f"for a blank image the model returns {_shown(result)}, expected finite (1, tokens, dim)")
     return result.shape[1], result.shape[2]
 
 

@@ -42,9 +42,11 @@ class Projector:
         try:
             if (family := config_in(directory).get("model_type")) not in FAMILIES:
                 expected = " or ".join(FAMILIES)
-                raise InvalidValue(f"a model of type {str(family)!a} has no texts: expected {expected}, or no ?output=")
+                raise InvalidValue(
+                    f"a model of type {str(family)!a} has no text tower: expected {expected}, or no ?output="
+                )
             if not (directory / TOKENIZER).exists():
-                raise InvalidValue(f"it lacks {TOKENIZER}, without which texts mean nothing to it")
+                raise InvalidValue(f"it lacks {TOKENIZER}, which is required to encode text")
             self._tokenizer = Tokenizer.from_file(str(directory / TOKENIZER))
             self.model, loading = transformers.AutoModel.from_pretrained(
                 directory, use_safetensors=True, trust_remote_code=False, dtype=torch.float32, output_loading_info=True
@@ -65,7 +67,7 @@ class Projector:
         if family == "siglip":  # SigLIP was trained on text padded to a fixed length.
             pad = _pad_token(directory)
             if (pad_id := self._tokenizer.token_to_id(pad)) is None:
-                raise InvalidValue(f"{TOKENIZER} has no token {pad!a}, with which {TOKENIZER_CONFIG} pads texts")
+                raise InvalidValue(f"{TOKENIZER} has no token {pad!a}, which {TOKENIZER_CONFIG} uses for padding")
             self._tokenizer.enable_padding(length=self._tokens_max, pad_id=pad_id, pad_token=pad)
 
     def picture(self, pixels: NDArray[np.float32]) -> NDArray[np.float32]:
@@ -77,7 +79,7 @@ class Projector:
         """Return the embedding (1, 1, dim) of `text`. Raises `ImageTooLarge` if it exceeds the context length."""
         tokens = self._tokenizer.encode(text.lower() if self._lowers else text).ids
         if len(tokens) > self._tokens_max:
-            raise ImageTooLarge(f"a text of {len(tokens)} tokens: this encoder reads {self._tokens_max} at most")
+            raise ImageTooLarge(f"text has {len(tokens)} tokens; the limit is {self._tokens_max}. Shorten it.")
         with torch.inference_mode():
             return _vector(self.model.get_text_features(input_ids=torch.tensor([tokens])))
 

@@ -265,7 +265,7 @@ def _perceptron(shape: VitShape) -> nn.Module:
 
 def _conv_stem(shape: VitShape) -> nn.Sequential:
     """Build a stem that maps (batch, 3, height, width) to (batch, dim, height / patch_side, width / patch_side)."""
-    assert 2 ** (len(shape.stem) - 1) == shape.patch_side, "every stage but the first halves the picture"
+    assert 2 ** (len(shape.stem) - 1) == shape.patch_side, "every stage but the first halves the resolution"
     stages: list[nn.Module] = [_Conv(3, shape.stem[0], stride=1)]
     for in_channels, out_channels in zip(shape.stem, shape.stem[1:], strict=False):
         stages += [_Conv(in_channels, out_channels, stride=2), _Residual(out_channels)]

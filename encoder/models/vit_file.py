@@ -38,7 +38,7 @@ def load(source: str) -> TorchEncoder:
     side = model.shape.image_side
     if (preprocessing.height, preprocessing.width) != (side, side):
         raise InvalidValue(
-            f"{path.name} is for {side} × {side} pixels but prepares {preprocessing.width} × {preprocessing.height}"
+            f"{path.name} expects {side} × {side} pixels but resizes to {preprocessing.width} × {preprocessing.height}"
         )
     shape = model.shape.extra_tokens + model.shape.grid_side**2, model.shape.dim
     fingerprint = fingerprint_of([(path.name, sha256(data).digest())], preprocessing, shape)
@@ -53,7 +53,7 @@ def model_of(weights: bytes) -> VisionTransformer:
         state = safetensors.torch.load(weights)
         shape = msgspec.convert(msgspec.json.decode(_header_of(weights)["vit"]), VitShape)
         if not 0 <= shape.depth <= DEPTH_MAX:
-            raise InvalidValue(f"a model of {shape.depth} blocks, at most {DEPTH_MAX}")
+            raise InvalidValue(f"model has {shape.depth} blocks; the limit is {DEPTH_MAX}")
         with torch.device("meta"):  # Allocate nothing until the shapes are known to match the file.
             model = VisionTransformer(shape)
         counters = {
@@ -74,7 +74,7 @@ def model_of(weights: bytes) -> VisionTransformer:
         ArithmeticError,
         AssertionError,
     ) as error:
-        raise InvalidValue(f"{len(weights)} bytes that are not a vision transformer's: {error}") from error
+        raise InvalidValue(f"{len(weights)} bytes are not valid vision transformer weights: {error}") from error
     refuse_broken_weights(model)
     return model.eval().requires_grad_()
 
@@ -97,7 +97,7 @@ def _preprocessing_of(weights: bytes) -> Preprocessing:
     try:
         return msgspec.convert(msgspec.json.decode(_header_of(weights)["preprocessing"]), Preprocessing)
     except (msgspec.MsgspecError, LookupError, TypeError) as error:
-        raise InvalidValue(f"{len(weights)} bytes that do not say how pixels are prepared: {error}") from error
+        raise InvalidValue(f"weights of {len(weights)} bytes have no valid preprocessing metadata: {error}") from error
 
 
 def _header_of(weights: bytes) -> dict[str, Any]:

@@ -22,4 +22,4 @@ def open_graph(runtime: Runtime, model: bytes, threads: int, *, is_bfloat16: boo
         with needing("onnx"):
             from .onnx_graph import OnnxGraph
         return OnnxGraph(model, threads)
-    raise InvalidValue(f"runtime {runtime}{' in bfloat16' if is_bfloat16 else ''}: it does not run ONNX files")
+    raise InvalidValue(f"runtime {runtime}{' in bfloat16' if is_bfloat16 else ''} cannot run ONNX files")

@@ -38,7 +38,7 @@ class OnnxGraph:
             )
         except Exception as error:  # ONNX Runtime's exceptions have no common base class.
             size = len(model) if nbytes is None else nbytes
-            raise InvalidValue(f"{size} bytes that are no ONNX model by themselves: {error}") from error
+            raise InvalidValue(f"{size} bytes are not a self-contained ONNX model: {error}") from error
         self._names = [node.name for node in self._session.get_inputs()]
 
     @classmethod

@@ -28,7 +28,7 @@ class OpenVinoGraph:
                 },
             )
         except RuntimeError as error:
-            raise InvalidValue(f"{len(model)} bytes that OpenVINO cannot read as an ONNX model: {error}") from error
+            raise InvalidValue(f"{len(model)} bytes are not an ONNX model that OpenVINO can read: {error}") from error
         self._request = self._compiled.create_infer_request()
 
     def run(self, *inputs: Array) -> list[Array]:

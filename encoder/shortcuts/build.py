@@ -68,7 +68,7 @@ def build(
     """
     needs_images = options.is_fitted or options.precision in (Precision.INT8_STATIC, Precision.INT8_BFLOAT16)
     if needs_images and images is None:
-        raise InvalidValue(f"{options}: needs images to fit on, and there are none")
+        raise InvalidValue(f"{options}: fitting requires sample images, but none were given")
     target = None
     if options.is_fitted:
         assert images is not None
@@ -109,7 +109,7 @@ def fitted(
         model = slim(model, options.slim, pixels)
     modules: dict[str, nn.Module] = {}
     if asked.agreement and not isinstance(model.head, nn.Linear):
-        raise InvalidValue(f"an agreement of {asked.agreement:g}: the model has no head that predicts classes")
+        raise InvalidValue(f"an agreement of {asked.agreement:g}: the model has no head for classification")
     if options.small_side:
         assert pixels is not None
         assert wanted is not None

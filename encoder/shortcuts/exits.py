@@ -79,7 +79,7 @@ class Stage(nn.Module):
 
     def __init__(self, reduced: ReducedVit, blocks: Sequence[int], is_first: bool):
         super().__init__()
-        assert not reduced.shortcuts.prune, "tokens set aside are not carried over"
+        assert not reduced.shortcuts.prune, "pruned tokens are not passed between stages"
         self.reduced, self.bridge = reduced, cast("nn.Module", nn.Identity())
         self.blocks = list(blocks)
         self.is_first = is_first

@@ -58,7 +58,7 @@ def error_of(module: nn.Module, graph: Graph, inputs: Sequence[Array]) -> float:
     worst = 0.0
     for expected, actual in zip(TorchGraph(module).run(*inputs), graph.run(*inputs), strict=True):
         if expected.shape != actual.shape:
-            raise InvalidValue(f"the exported model makes {actual.shape} where its origin makes {expected.shape}")
+            raise InvalidValue(f"the exported model outputs shape {actual.shape}, expected {expected.shape}")
         worst = max(worst, float(np.abs(expected - actual).max() / max(float(np.abs(expected).max()), 1e-12)))
     return worst
 
@@ -67,5 +67,7 @@ def check(module: nn.Module, graph: Graph, inputs: Sequence[Array]) -> float:
     """Return the relative error of `graph` against `module`. Raises `InvalidValue` if rounding cannot explain it."""
     error = error_of(module, graph, inputs)
     if not error <= ERROR_MAX:
-        raise InvalidValue(f"the exported model differs by {error:.2g} of the largest value, at most {ERROR_MAX:g}")
+        raise InvalidValue(
+            f"the exported model differs by {error:.2g} of the largest value, at most {ERROR_MAX:g} allowed"
+        )
     return error

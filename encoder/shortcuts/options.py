@@ -68,13 +68,13 @@ class Options:
     def __post_init__(self) -> None:
         if self.precision not in PRECISIONS[self.runtime]:
             supported = ", ".join(PRECISIONS[self.runtime])
-            raise InvalidValue(f"{self.runtime} in {self.precision}: on a CPU it has {supported}")
+            raise InvalidValue(f"{self.runtime} in {self.precision}: the supported CPU precisions are {supported}")
         if list(self.exits) != sorted(set(self.exits)):
-            raise InvalidValue(f"exits {self.exits}: expected numbers of blocks, ascending")
+            raise InvalidValue(f"exits {self.exits}: expected ascending block counts")
         if self.exits and self.shortcuts.prune:
             raise InvalidValue(f"exits {self.exits} and prune {self.shortcuts.prune}: choose one")
         if self.is_cascade and (not self.small_side or self.shortcuts.prune):
-            raise InvalidValue("a cascade needs a small_side, and no pruning")
+            raise InvalidValue("a cascade requires small_side and cannot be combined with pruning")
         if self.small_side and self.slim.kernels:
             raise InvalidValue(f"small_side {self.small_side} and kernels {self.slim.kernels}: choose one")
 

@@ -77,9 +77,9 @@ def read(path: Path) -> Profile:
     except msgspec.ValidationError as error:
         raise InvalidValue(f"profile {path}: {error}") from error
     if profile.format != FORMAT:
-        raise InvalidValue(f"profile {path.name} of format {profile.format}, this edgecache reads {FORMAT}")
+        raise InvalidValue(f"profile {path.name} has format {profile.format}, this edgecache reads {FORMAT}")
     if len(profile.graphs) > GRAPHS_MAX:
-        raise InvalidValue(f"profile {path.name} with {len(profile.graphs)} graphs, at most {GRAPHS_MAX}")
+        raise InvalidValue(f"profile {path.name} has {len(profile.graphs)} graphs, at most {GRAPHS_MAX} allowed")
     for graph in profile.graphs:
         # Prevent path traversal: an untrusted profile must not make the node read other files.
         if Path(graph.file).name != graph.file or graph.file in ("", ".", ".."):

@@ -67,14 +67,14 @@ def _with_torch(profile: Profile, load_plain: Callable[[str], object]) -> Tower:
     from ..models.torch_encoder import TorchEncoder
 
     if profile.encoder.spec.endswith(PROFILE_SUFFIX):
-        raise InvalidValue(f"a profile of a profile, {profile.encoder.spec!a}")
+        raise InvalidValue(f"a profile cannot be based on another profile: {profile.encoder.spec!a}")
     if profile.options.is_fitted:
-        raise InvalidValue(f"{profile.options}: with torch, fitted weights are in no file; choose another runtime")
+        raise InvalidValue(f"{profile.options}: a torch profile cannot store fitted weights; choose another runtime")
     baseline = load_plain(profile.encoder.spec)
     assert isinstance(baseline, TorchEncoder)
     if baseline.identity.fingerprint.hex() != profile.encoder.fingerprint:
         raise InvalidValue(
-            f"the profile is for {profile.encoder.name}@{profile.encoder.version} with other weights than "
+            f"the profile is for {profile.encoder.name}@{profile.encoder.version} with different weights than "
             f"{profile.encoder.spec} has here"
         )
     return build(baseline.model, profile.options).tower

@@ -43,7 +43,7 @@ class Shortcuts:
         if any(not 0 < fraction <= 1 for fraction in self.prune) or list(self.prune) != sorted(
             self.prune, reverse=True
         ):
-            raise InvalidValue(f"prune {self.prune}: expected shares from 1 down to above 0")
+            raise InvalidValue(f"prune {self.prune}: expected descending fractions in (0, 1]")
         if self.merge and self.prune:
             raise InvalidValue(f"merge {self.merge} and prune {self.prune}: choose one")
         if self.attention and (self.merge or self.prune or self.side):
@@ -69,7 +69,7 @@ class Slim:
         """Raise `InvalidValue` if the settings conflict with `shortcuts` or are invalid for `depth` blocks."""
         for name, fraction in (("heads", self.heads), ("channels", self.channels), ("rank", self.rank)):
             if not 0 < fraction <= 1:
-                raise InvalidValue(f"{name} {fraction:g}: expected a share above 0, at most 1")
+                raise InvalidValue(f"{name} {fraction:g}: expected a fraction in (0, 1]")
         if any(not 0 <= block < depth for block in self.kernels):
             raise InvalidValue(f"kernels {self.kernels}: blocks are 0 to {depth - 1}")
         if self.kernels and (shortcuts.merge or shortcuts.prune or shortcuts.side or shortcuts.attention):

@@ -25,7 +25,7 @@ def slim(model: VisionTransformer, what: Slim, pixels: Tensor) -> VisionTransfor
     Raises `InvalidValue` if channel pruning or factorization is requested for gated MLPs.
     """
     if (what.rank < 1 or what.channels < 1) and model.shape.activation == SWIGLU:
-        raise InvalidValue("channels and rank need perceptrons of two layers, and this model's are gated")
+        raise InvalidValue("channels and rank require two-layer MLPs, but this model's are gated")
     tokens = model.shape.extra_tokens + model.shape.grid_side**2
     pixels = pixels[: max(1, FITTED_TOKENS // tokens)]
     if what.kernels:

@@ -43,5 +43,5 @@ def way(name: str, shape: VitShape, block: int) -> Attend:
     if kind == "grouped" and shape.heads % number == 0:
         return lambda q, k, v: approximate.grouped(q, k, v, number)
     raise InvalidValue(
-        f"attention {name!a}: it does not fit a grid of {shape.grid_side} × {shape.grid_side} and {shape.heads} heads"
+        f"attention {name!a}: incompatible with a grid of {shape.grid_side} × {shape.grid_side} and {shape.heads} heads"
     )

@@ -27,11 +27,11 @@ def bench(
     workload = Bench.prepare(spec, images, count=count, threads=threads, batch=batch, say=log, minutes=minutes)
     trials = Trials(workload, cosine_min, with_memory=with_memory, minutes=minutes)
     installed = candidates.installed_runtimes()
-    log(f"runtimes alone: {', '.join(installed)}")
+    log(f"comparing runtimes without shortcuts: {', '.join(installed)}")
     trials.run(candidates.runtimes_alone(installed))
     if not trials.is_over:
         best = trials.strongest()
-        log(f"the fastest of them: {best}; now every shortcut on it, the promising ones first")
+        log(f"fastest runtime: {best}; trying shortcuts on it, most promising first")
         shortcuts = candidates.shortcuts(workload.model.shape, workload.least_needed)
         if batch > 1:  # Early exits and routing help only at a batch size of 1.
             shortcuts = [options for options in shortcuts if not options.exits and not options.small_side]

@@ -207,13 +207,13 @@ def _fit(options: argparse.Namespace) -> None:
     from .fit import fit
 
     if not -1.0 <= options.min_cosine <= 1.0:
-        raise InvalidValue(f"min-cosine {options.min_cosine}: a cosine is between -1 and 1")
+        raise InvalidValue(f"min-cosine {options.min_cosine}: expected a value between -1 and 1")
     images, _ = read_files(options.images, options.images_max)
     result = fit(load(options.source), load(options.target), images, options.min_cosine)
     conversion.save(result, options.out)
     print(
-        f"{options.out}: {result.source} to {result.target}, cosine {result.fidelity_mean:.4f} in the mean and at least "
-        f"{result.fidelity:.4f} over {result.pairs} images that it was not fitted on"
+        f"{options.out}: {result.source} to {result.target}, cosine {result.fidelity_mean:.4f} on average and at least "
+        f"{result.fidelity:.4f} over {result.pairs} held-out images"
     )
 
 
@@ -281,7 +281,7 @@ def _tune(options: argparse.Namespace) -> None:
 def _images_of(options: argparse.Namespace) -> Path:
     """Return the `--images` path. Raises `InvalidValue` if it was not given."""
     if options.images is None:
-        raise InvalidValue("measuring takes real images: name a directory with --images")
+        raise InvalidValue("measurements require real images: pass a directory with --images")
     images: Path = options.images
     return images
 

@@ -75,10 +75,10 @@ def student_of(teacher: VisionTransformer, depth: int, dim: int = 0, heads: int 
     """
     shape = teacher.shape
     if not 1 <= depth <= shape.depth:
-        raise InvalidValue(f"a student of {depth} blocks: expected 1 to {shape.depth}, as many as its teacher has")
+        raise InvalidValue(f"a student of {depth} blocks: expected 1 to {shape.depth}, the teacher's depth")
     dim, heads = dim or shape.dim, heads or (shape.heads if not dim else max(1, dim * shape.heads // shape.dim))
     if dim % heads:
-        raise InvalidValue(f"a student of dim {dim} with {heads} heads: they do not fit")
+        raise InvalidValue(f"a student of dim {dim} with {heads} heads: dim must be divisible by heads")
     stem = (*shape.stem[:-1], dim) if shape.stem else ()
     student = VisionTransformer(
         replace(shape, depth=depth, dim=dim, heads=heads, stem=stem, mlp_dim=_width(shape, dim))
@@ -158,7 +158,7 @@ class Distillation:
             distance = F.kl_div(made.attention, wanted.attention, log_target=True, reduction="none").sum(dim=-1).mean()
             losses["attention"] = recipe.attention * distance
         if not losses:
-            raise InvalidValue("logits alone have a weight, and the teacher has no head")
+            raise InvalidValue("only the logit loss is enabled, but the teacher has no head")
         return losses
 
     def finish(self) -> VisionTransformer:

@@ -56,7 +56,7 @@ def export(
         serialized = dynamic_int8(serialized)
     elif precision == "int8-static":
         if images is None:
-            raise InvalidValue("int8-static measures its ranges on images: name a directory with --images")
+            raise InvalidValue("int8-static requires calibration images: pass a directory with --images")
         serialized = static_int8(serialized, pixels)
     if precision != "float32":
         graph = open_graph(Runtime.ONNX, serialized, threads)
@@ -98,7 +98,7 @@ def square_encoder(spec: str) -> TorchEncoder:
     preprocessing, side = encoder.preprocessing, encoder.model.shape.image_side
     if (preprocessing.height, preprocessing.width) != (side, side):
         raise InvalidValue(
-            f"encoder {spec!a} sees {preprocessing.width} × {preprocessing.height} pixels, expected {side} × {side}"
+            f"encoder {spec!a} takes {preprocessing.width} × {preprocessing.height} pixels, expected {side} × {side}"
         )
     return encoder
 

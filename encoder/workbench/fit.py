@@ -32,8 +32,8 @@ def fit(source: Encoder, target: Encoder, images: Sequence[bytes], min_cosine: f
     """
     if source.shape[0] != target.shape[0]:
         raise InvalidValue(
-            f"{source.identity} makes {source.shape[0]} tokens and {target.identity} {target.shape[0]}: "
-            "there is no map from one to the other"
+            f"{source.identity} produces {source.shape[0]} tokens but {target.identity} produces {target.shape[0]}: "
+            "a linear map requires equal token counts"
         )
     equations, held_out = _Sums(source.shape[1], target.shape[1]), []
     readable = 0
@@ -47,14 +47,14 @@ def fit(source: Encoder, target: Encoder, images: Sequence[bytes], min_cosine: f
         else:
             held_out.append(pair)
     if len(held_out) < PAIRS_MIN:
-        raise InvalidValue(f"{readable} readable images, at least {PAIRS_MIN * HELD_OUT_EVERY}")
+        raise InvalidValue(f"{readable} readable images, at least {PAIRS_MIN * HELD_OUT_EVERY} required")
     weight, bias = equations.solved()
     cosines = [_cosine(old @ weight + bias, new) for old, new in held_out]
     minimum = min(cosines)
     if minimum < min_cosine:
         raise InvalidValue(
-            f"the map from {source.identity} to {target.identity} has a cosine of {minimum:.4f} for an image that it was "
-            f"not fitted on ({np.mean(cosines):.4f} in the mean), expected at least {min_cosine}"
+            f"the map from {source.identity} to {target.identity} has a cosine of {minimum:.4f} on a held-out "
+            f"image ({np.mean(cosines):.4f} on average), expected at least {min_cosine}"
         )
     return Conversion(
         source.identity, target.identity, weight, bias, minimum, max(minimum, float(np.mean(cosines))), len(cosines)

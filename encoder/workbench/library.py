@@ -84,7 +84,7 @@ def images_in(paths: Sequence[Path]) -> list[Path]:
         if path.is_dir():
             found = sorted(file for file in path.rglob("*") if file.suffix.lower() in SUFFIXES and file.is_file())
             if not found:
-                raise InvalidValue(f"{path}: no file of {', '.join(SUFFIXES)} in it")
+                raise InvalidValue(f"{path}: no image files ({', '.join(SUFFIXES)}) found")
             files.update(dict.fromkeys(found))
         elif path.is_file():
             files[path] = None
@@ -214,7 +214,7 @@ class Library:
         try:
             return await asyncio.wrap_future(self._workers.executor.submit(work, *arguments))
         except BrokenExecutor:
-            raise EdgeCacheError("an encoding process ended, perhaps out of memory: try fewer --processes") from None
+            raise EdgeCacheError("a worker process died, possibly out of memory: try fewer --processes") from None
 
     def _fail(self, path: Path, reason: str) -> None:
         self.built.failed += 1

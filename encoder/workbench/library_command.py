@@ -53,7 +53,7 @@ def run(options: argparse.Namespace) -> None:
 def summary(built: Built) -> str:
     """Return a one-line summary of a library build."""
     return (
-        f"{built.images} images: {built.encoded} encoded, {built.there} there already, {built.failed} failed; "
+        f"{built.images} images: {built.encoded} encoded, {built.there} already stored, {built.failed} failed; "
         f"{built.packs} packs, {built.nbytes / 1e6:.1f} MB uploaded"
     )
 
@@ -91,7 +91,7 @@ def _dask(address: str) -> Iterator[Workers]:
     try:
         client = distributed.Client(address, timeout=DASK_TIMEOUT_S)
     except (OSError, ValueError, TimeoutError) as error:
-        raise InvalidValue(f"--dask {address}: no scheduler answers: {error}") from None
+        raise InvalidValue(f"--dask {address}: cannot connect to the scheduler: {error}") from None
     try:
         threads = sum(client.nthreads().values())
         if not threads:

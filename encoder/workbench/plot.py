@@ -19,14 +19,14 @@ POINTS_BORNE = 0.5
 SLOW_SHOWN_MAX = 1.6
 """Results slower than this multiple of the baseline are omitted. bfloat16 is over ten times slower on some devices."""
 
-ALONE, TOGETHER, OTHER = "a runtime alone", "several together", "other"
+ALONE, TOGETHER, OTHER = "runtime only", "combined", "other"
 KINDS = {
     "smaller input": ("side ",),
-    "seen small if that will do": ("small ", "cascade "),
+    "adaptive resolution": ("small ", "cascade "),
     "fewer tokens": ("merge ", "prune ", "of the patches"),
-    "leaving early": ("exits ",),
+    "early exit": ("exits ",),
     "fewer blocks": ("skip ", "depth ", "trained on features", "half of the blocks"),
-    "another attention": ("window", "shifted", "linear:", "performer", "linformer", "grouped", "kernels ", "allowed"),
+    "attention variant": ("window", "shifted", "linear:", "performer", "linformer", "grouped", "kernels ", "allowed"),
     "fewer or smaller weights": ("heads", "channels", "products", "zeros", "groups of", "INT8 where", "float16"),
 }
 """The substrings of a configuration's name that identify each shortcut category."""
@@ -85,7 +85,7 @@ def draw(rows: Sequence[Row], title: str, path: Path, points: Sequence[float] | 
     axes.xaxis.set_major_locator(ticker.LogLocator(subs=(1, 2, 3, 5, 7)))
     axes.xaxis.set_major_formatter(ticker.FormatStrFormatter("%g"))
     axes.xaxis.set_minor_locator(ticker.NullLocator())
-    axes.set_xlabel(f"milliseconds per image (left is faster; up to {SLOW_SHOWN_MAX:g} × the plain model's)")
+    axes.set_xlabel(f"milliseconds per image (left is faster; up to {SLOW_SHOWN_MAX:g} × the baseline)")
     if points is None:
         axes.set_yscale("log")
         axes.set_ylim(1.1, LOSS_SHOWN_MIN * 0.75)
@@ -94,9 +94,9 @@ def draw(rows: Sequence[Row], title: str, path: Path, points: Sequence[float] | 
         formatter = ticker.FuncFormatter(lambda loss, _: f"{'≥ ' if loss < maximum else ''}{1 - loss:.4g}")
         axes.yaxis.set_major_formatter(formatter)
         axes.yaxis.set_minor_locator(ticker.NullLocator())
-        axes.set_ylabel("mean cosine to the plain model's features (up is truer)")
+        axes.set_ylabel("mean cosine similarity to the baseline (higher is better)")
     else:
-        axes.set_ylabel(f"points of top-1 above the plain model's; at the edge: {POINTS_SHOWN_MIN:g} or less")
+        axes.set_ylabel(f"top-1 change from the baseline (percentage points, clamped at {POINTS_SHOWN_MIN:g})")
         axes.axhline(-POINTS_BORNE, color="grey", lw=0.8, ls=":")
     axes.set_title(title, fontsize=11)
     axes.grid(alpha=0.25)

@@ -37,7 +37,7 @@ class FeaturePyramid(nn.Module):
             )
         if scales[0] > SCALE_MAX or round(scales[-1] * shape.grid_side) < 1:
             raise InvalidValue(
-                f"pyramid {_list(scales)}: scales are at most {SCALE_MAX:g} and leave a token of "
+                f"pyramid {_list(scales)}: scales must be at most {SCALE_MAX:g} and leave at least one token of "
                 f"{shape.grid_side} × {shape.grid_side}"
             )
         self.model = model

@@ -79,9 +79,9 @@ class Bench:
         else:
             everything = ImageSet.read(images, encoder.preprocessing, count)
             if (available := len(everything.pixels)) < 3:
-                raise InvalidValue(f"{available} images, at least 3: some to fit on and some to measure")
+                raise InvalidValue(f"{available} images, at least 3 required for fitting and evaluation")
             fitted, measured = everything.split(min(fitted_count or max(1, available // 3), available - 1))
-        say(f"{len(fitted.pixels)} images to fit on, {len(measured.pixels)} others to measure")
+        say(f"{len(fitted.pixels)} images for fitting, {len(measured.pixels)} for evaluation")
         return cls(spec, encoder, encoder.model, fitted, measured, threads, batch, say)
 
     @cached_property

@@ -48,13 +48,13 @@ def train(
     The cosine similarities are NaN if the student's width differs from the teacher's.
     """
     if out.suffix != SUFFIX:
-        raise InvalidValue(f"{out}: a student's name ends in {SUFFIX}")
+        raise InvalidValue(f"{out}: expected a file name that ends in {SUFFIX}")
     torch.set_num_threads(threads)
     encoder = square_encoder(teacher)
     model, preprocessing = encoder.model, encoder.preprocessing
     dataset = ImageSet.read(images, preprocessing, count, "train")
     if len(dataset.pixels) < 2:
-        raise InvalidValue(f"{len(dataset.pixels)} images, at least 2: some to learn from and some to measure")
+        raise InvalidValue(f"{len(dataset.pixels)} images, at least 2 required for training and evaluation")
     held_out, train_set = dataset.split(max(1, min(HELD_OUT_MAX, len(dataset.pixels) // 10)))
     student = student_of(model, size.depth or max(1, model.shape.depth // 2), size.dim, size.heads)
     before = _likened(Row("", 0.0), _tower(student), _tower(model), held_out.pixels).cosine_mean
@@ -64,8 +64,8 @@ def train(
     after = rows[1]
     line = (
         f"{out}: {student.shape.depth} blocks of {student.shape.dim}, {_weights(student):,} weights, "
-        f"{zeros_share(student):.0%} of the linear ones zero; {steps} steps; cosine to the teacher {before:.4f} at "
-        f"first, now {after.cosine_mean:.4f}, on {len(held_out.pixels)} images held out; {after.ms:.1f} ms an image, "
+        f"{zeros_share(student):.0%} linear-layer sparsity; {steps} steps; cosine to the teacher {before:.4f} at "
+        f"first, now {after.cosine_mean:.4f}, on {len(held_out.pixels)} images held out; {after.ms:.1f} ms per image, "
         f"the teacher {rows[0].ms:.1f}"
     )
     return line, rows, measure.about(encoder, len(held_out.pixels), threads=threads)

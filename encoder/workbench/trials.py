@@ -67,7 +67,7 @@ class Trials:
             try:
                 self._try(options)
             except InvalidValue as error:  # Not every runtime supports every graph.
-                self.work.say(f"  left out: {options}: {str(error)[:200]}")
+                self.work.say(f"  skipped: {options}: {str(error)[:200]}")
             except KeyboardInterrupt:
                 if not self.rows:
                     raise
@@ -96,7 +96,7 @@ class Trials:
             sample_features = measure.features_of(built.tower, sample, workload.batch)
             row = measure.fidelity(Row("", 0.0), sample_features, workload.plain_measured[: len(sample)], None, None)
             if row.cosine_mean < self.cosine_min - GLANCE_MARGIN:
-                workload.say(f"  {'':9}  cosine {row.cosine_mean:.4f}  {built.options}: too far")
+                workload.say(f"  {'':9}  cosine {row.cosine_mean:.4f}  {built.options}: below --min-cosine")
                 return
         ms, timed = self._timed(built)
         features = measure.features_of(built.tower, workload.measured.pixels, workload.batch)
@@ -147,4 +147,4 @@ class Trials:
             left = min(left, self.minutes * 60 - (self.clock() - self._began))
         if left > 0:
             estimate = f"{left / 60:.0f} minutes" if left >= 90 else f"{left:.0f} s"
-            self.work.say(f"  ({tried} of {wanted} tried, about {estimate} left; Ctrl-C keeps what there is)")
+            self.work.say(f"  ({tried} of {wanted} tried, about {estimate} left; Ctrl-C stops and keeps the results)")

@@ -44,7 +44,7 @@ def tune(
     if not 0 < cosine_min <= 1:
         raise InvalidValue(f"--min-cosine {cosine_min}: expected above 0, at most 1")
     if out.suffix != PROFILE_SUFFIX:
-        raise InvalidValue(f"{out}: a profile's name ends in {PROFILE_SUFFIX}")
+        raise InvalidValue(f"{out}: expected a file name that ends in {PROFILE_SUFFIX}")
     log: Say = lambda line: print(line, file=sys.stderr, flush=True)  # noqa: E731
     installed = candidates.installed_runtimes()
     for runtime in runtimes or []:
@@ -53,11 +53,11 @@ def tune(
     chosen = [runtime for runtime in installed if runtimes is None or runtime in runtimes]
     workload = Bench.prepare(spec, images, count=count, threads=threads, batch=1, say=log, minutes=minutes)
     trials = Trials(workload, cosine_min, is_choosing=True, minutes=minutes)
-    log(f"runtimes alone: {', '.join(chosen)}")
+    log(f"comparing runtimes without shortcuts: {', '.join(chosen)}")
     trials.run(candidates.runtimes_alone(chosen), until=RUNTIMES_SHARE)
     if not trials.is_over:
         best = trials.strongest()
-        log(f"the fastest of them: {best}; now shortcuts on it, the promising ones first")
+        log(f"fastest runtime: {best}; trying shortcuts on it, most promising first")
         shortcuts = candidates.shortcuts(workload.model.shape, workload.least_needed)
         if best.runtime is Runtime.TORCH:  # A torch profile cannot store fitted weights.
             shortcuts = [options for options in shortcuts if not options.is_fitted]
@@ -68,7 +68,7 @@ def tune(
     row = rows[index]
     if ms_max is not None and row.ms > ms_max:
         raise InvalidValue(
-            f"the fastest with a mean cosine of {cosine_min} takes {row.ms:.1f} ms, at most {ms_max:g}: {row.name}"
+            f"the best latency at cosine {cosine_min} is {row.ms:.1f} ms, above --max-ms {ms_max:g}: {row.name}"
         )
     measured = {name: value for name, value in asdict(row).items() if value is not None} | workload.about()
     profile.write(out, measure.profile_of(spec, workload.encoder, built, measured), built.files)

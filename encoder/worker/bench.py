@@ -32,7 +32,7 @@ async def measure(spec: str, threads: int | None, images: dict[str, bytes]) -> N
         started = time.perf_counter()
         first, *_ = images.values()
         tokens, dim = (await encoder.encode(first)).shape
-        print(f"{spec}: {tokens} × {dim}, first answer after {time.perf_counter() - started:.2f} s")
+        print(f"{spec}: {tokens} × {dim}, first response after {time.perf_counter() - started:.2f} s")
         rows = [("image", "kB", "median ms", "p90 ms", f"ms each of {WAITING_IMAGES_MAX}")]
         for name, image in images.items():
             idle_ms = [await _milliseconds(encoder, image, 1) for _ in range(ALONE)]

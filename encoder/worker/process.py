@@ -85,14 +85,14 @@ class WorkerProcess:
                 start_new_session=True,
             )
         except OSError as error:
-            raise WorkerFailed(f"its process does not start: {error}") from error
+            raise WorkerFailed(f"the worker failed to start: {error}") from error
         return cls(process)
 
     async def load(self) -> Description:
         """Wait until the encoder is loaded, and return its description."""
         message, _ = await self._receive(LOAD_TIMEOUT_S)
         if not isinstance(message, wire.Ready) or message.tokens < 1 or message.dim < 1:
-            raise WorkerFailed(f"its process began with {_shown(message)}")
+            raise WorkerFailed(f"the worker sent an invalid handshake: {_shown(message)}")
         try:
             identity = EncoderIdentity(message.name, message.version, message.fingerprint)
         except EdgeCacheError as error:
@@ -110,10 +110,10 @@ class WorkerProcess:
         if isinstance(message, wire.Stopped):
             return None
         if not isinstance(message, wire.Encoded) or len(message.faults) != len(images):
-            raise WorkerFailed(f"its process answered {len(images)} images with {_shown(message)}")
+            raise WorkerFailed(f"the worker responded to {len(images)} images with {_shown(message)}")
         succeeded = sum(fault is None for fault in message.faults)
         if len(body) != succeeded * shape[0] * shape[1] * 4:
-            raise WorkerFailed(f"its process sent {len(body)} bytes for {succeeded} features of shape {shape}")
+            raise WorkerFailed(f"the worker sent {len(body)} bytes for {succeeded} features of shape {shape}")
         features = iter(np.frombuffer(body, dtype="<f4").reshape(succeeded, *shape))
         return [_finite(next(features)) if fault is None else _error_of(fault) for fault in message.faults]
 
@@ -130,7 +130,7 @@ class WorkerProcess:
         finally:
             waiter.cancel()
         if not event.is_set():
-            raise WorkerFailed(f"its process ended: {await self._ending()}")
+            raise WorkerFailed(f"the worker exited: {await self._ending()}")
 
     async def kill(self) -> None:
         """Kill the process and wait for it to exit. The worker holds no state that needs saving."""
@@ -150,11 +150,11 @@ class WorkerProcess:
                 message = wire.message_of(await self._from.readexactly(head_bytes))
                 body = await self._from.readexactly(body_bytes)
         except TimeoutError:
-            raise WorkerFailed(f"its process did not answer in {timeout_s:g} s", is_late=True) from None
+            raise WorkerFailed(f"the worker did not respond within {timeout_s:g} s", is_late=True) from None
         except (asyncio.IncompleteReadError, OSError):
-            raise WorkerFailed(f"its process ended: {await self._ending()}") from None
+            raise WorkerFailed(f"the worker exited: {await self._ending()}") from None
         except ValueError as error:
-            raise WorkerFailed(f"its process sent no message: {error}") from error
+            raise WorkerFailed(f"the worker sent a malformed frame: {error}") from error
         if isinstance(message, wire.Failed):
             raise WorkerFailed(_printable(message.reason), message.is_final)
         return message, body
@@ -172,7 +172,7 @@ def _finite(features: NDArray[np.float32]) -> Outcome:
     """Return `features` if all values are finite, or an `EncoderUnavailable` error otherwise."""
     if np.isfinite(features).all():
         return features
-    return EncoderUnavailable("the encoder made features that are not finite")
+    return EncoderUnavailable("the encoder produced features that are not finite")
 
 
 def _error_of(fault: wire.Fault) -> ImageError:

@@ -59,7 +59,7 @@ class EncoderWorker:
         Raises `InvalidValue` if `spec` or `threads` is invalid.
         """
         if threads is not None and threads < 1:
-            raise InvalidValue(f"{threads} encoder threads, at least 1")
+            raise InvalidValue(f"{threads} encoder threads, at least 1 required")
         self.known: Description | None = identity_of(spec)
         self._spec = spec
         self._threads = threads if threads is not None else max(1, min(THREADS_MAX, len(os.sched_getaffinity(0)) - 1))
@@ -119,7 +119,7 @@ class EncoderWorker:
             EncoderUnavailable: If the worker has failed, is waiting to restart or has a full queue.
         """
         if len(image) > WAITING_BYTES_MAX:
-            raise ImageTooLarge(f"image of {len(image)} bytes, at most {WAITING_BYTES_MAX}")
+            raise ImageTooLarge(f"image of {len(image)} bytes, at most {WAITING_BYTES_MAX} allowed; reduce the size")
         loop = asyncio.get_running_loop()
         digest = await asyncio.to_thread(digest_of, image) if self._suspects.has_size(len(image)) else None
         if digest is not None and (retry_after_s := self._suspects.refused_s(loop.time(), digest)):
@@ -130,8 +130,8 @@ class EncoderWorker:
         waiting_bytes = self._waiting.waiting_bytes + sum(len(request.image) for request in self._apart)
         if waiting >= WAITING_IMAGES_MAX or waiting_bytes + len(image) > WAITING_BYTES_MAX:
             raise EncoderUnavailable(
-                f"{waiting} images of {waiting_bytes} bytes wait for the encoder, "
-                f"at most {WAITING_IMAGES_MAX} of {WAITING_BYTES_MAX} bytes"
+                f"{waiting} images of {waiting_bytes} bytes are queued for the encoder; "
+                f"the limit is {WAITING_IMAGES_MAX} images or {WAITING_BYTES_MAX} bytes. Retry later."
             )
         request = _Request(image, loop.create_future())
         if digest is not None and digest in self._suspects:
@@ -263,7 +263,7 @@ class EncoderWorker:
             if retry_after_s := self._suspects.refused_s(now, request.digest):
                 self._apart.remove(request)
                 _log.warning(
-                    "image %s… ends the encoder's process: refused for %d s", request.digest.hex()[:8], retry_after_s
+                    "image %s… crashes the encoder worker: refused for %d s", request.digest.hex()[:8], retry_after_s
                 )
                 request.resolve(_deadly(request.image, retry_after_s, f" ({failed})"))
 
@@ -321,7 +321,7 @@ class _Failure:
 def _deadly(image: bytes, refused_s: float, why: str = "") -> DeadlyImage:
     """Return the error for an image that is rejected for `retry_after_s` seconds because it crashes the worker."""
     return DeadlyImage(
-        f"image of {len(image)} bytes: the encoder's process ends when it is given this{why}, "
+        f"image of {len(image)} bytes crashes the encoder worker{why}, "
         f"so it is refused for {math.ceil(refused_s / 60)} min"
     )
 

@@ -129,12 +129,12 @@ def test_every_kind_of_attention_runs_in_a_copy_of_the_model(name: str) -> None:
     ("name", "says"),
     [
         ("window", "expected window:SIDE"),
-        ("window:3", "does not fit a grid of 8 × 8"),
+        ("window:3", "incompatible with a grid of 8 × 8"),
         ("linear:tanh", "expected window:SIDE"),
-        ("linformer:99", "does not fit"),
+        ("linformer:99", "incompatible with"),
         ("grouped:4", "6 heads"),
         ("performer:99999", "expected"),
-        ("magic:1", "does not fit"),
+        ("magic:1", "incompatible with"),
     ],
 )
 def test_a_kind_of_attention_that_does_not_fit_is_refused(name: str, says: str) -> None:

@@ -95,7 +95,7 @@ def test_an_answer_survives_the_next_one(onnx_file: bytes) -> None:
 
 @pytest.mark.parametrize("runtime", [Runtime.ONNX, Runtime.OPENVINO])
 def test_bytes_that_are_no_model_are_refused(runtime: Runtime) -> None:
-    with pytest.raises(InvalidValue, match="7 bytes that"):
+    with pytest.raises(InvalidValue, match="7 bytes are not"):
         open_graph(runtime, b"garbage", 1)
 
 

@@ -32,5 +32,5 @@ def test_what_is_new_is_doubtful() -> None:
 
 
 def test_pictures_fit_the_tokens() -> None:
-    with pytest.raises(InvalidValue, match="expected 8 pixels a side for each token"):
+    with pytest.raises(InvalidValue, match="expected 8 pixels per token along each side"):
         moved(TOKENS, BEFORE, BEFORE[1:])

@@ -63,7 +63,7 @@ def test_an_npz_of_jpeg_files_is_spread_evenly_and_split(tmp_path: Path) -> None
 
 
 def test_a_path_without_images_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(InvalidValue, match=r"no image of \.jpg"):
+    with pytest.raises(InvalidValue, match=r"no readable images \(\.jpg"):
         read(tmp_path)
     with pytest.raises(InvalidValue, match="neither a directory"):
         read(tmp_path / "gone")

@@ -192,7 +192,9 @@ def test_a_bomb_of_text_is_refused_by_its_size(pieces: int) -> None:
     text = PngImagePlugin.PngInfo()
     for piece in range(pieces):
         text.add_text(f"piece {piece}", "y" * (5_000_000 if pieces == 1 else 1_000_000), zip=True)
-    with pytest.raises(ImageTooLarge, match="its text unpacks to more than 1048576 bytes a piece or 67108864 in all"):
+    with pytest.raises(
+        ImageTooLarge, match="its text metadata decompresses to more than 1048576 bytes per chunk or 67108864 in total"
+    ):
         decoded(saved(Image.new("RGB", (8, 8)), pnginfo=text))
 
 

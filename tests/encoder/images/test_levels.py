@@ -89,5 +89,7 @@ def test_unsigned_32_bit_numbers_stay_unsigned() -> None:
     ],
 )
 def test_a_tiff_that_pillow_cannot_read_is_refused_with_advice(file: bytes, reason: str) -> None:
-    with pytest.raises(UnsupportedImage, match=reason + ".* is not read: save it as RGB or grey with 8 or 16 bits"):
+    with pytest.raises(
+        UnsupportedImage, match=reason + ".* is not supported: save it as RGB or grayscale with 8 or 16 bits"
+    ):
         pixels_of(file)

@@ -119,7 +119,7 @@ def test_weights_under_another_librarys_names_are_ignored(tmp_path: Path) -> Non
     assert checkpoint.weight_files(tmp_path) == own == [tmp_path / "model.safetensors"]
     checkpoint.load(tmp_path)
     others.rename(tmp_path / "adapter_model.safetensors")  # that would change the features
-    with pytest.raises(InvalidValue, match=r"no clip has: visual\.conv1\.weight"):
+    with pytest.raises(InvalidValue, match=r"unexpected tensors for clip: visual\.conv1\.weight"):
         checkpoint.load(tmp_path)
 
 
@@ -163,8 +163,8 @@ def test_what_does_not_fit_is_named(change: Callable[[dict[str, torch.Tensor]], 
         ({"num_attention_heads": 5}, "dim 32 with 5 heads"),
         ({"image_size": [32, 32]}, r"image_size \[32, 32\]"),
         ({"num_hidden_layers": "many"}, "num_hidden_layers 'many'"),
-        ({"num_hidden_layers": 10**9}, "num_hidden_layers 1000000000, expected one number from 1 to 512"),
-        ({"intermediate_size": 10**9}, "perceptrons of width 1000000000"),
+        ({"num_hidden_layers": 10**9}, "num_hidden_layers 1000000000, expected an integer from 1 to 512"),
+        ({"intermediate_size": 10**9}, "MLP width 1000000000"),
     ],
 )
 def test_another_architecture_is_refused(changes: dict[str, object], says: str, tmp_path: Path) -> None:

@@ -155,12 +155,12 @@ def test_a_processor_of_any_age_makes_the_same_encoder(config: dict[str, object]
     ("changes", "says"),
     [
         ({"do_resize": False}, r"do_resize: false.*set do_resize to true"),
-        ({"do_flip_channel_order": True}, "has do_flip_channel_order, which edgecache does not do"),
+        ({"do_flip_channel_order": True}, "has do_flip_channel_order, which edgecache does not support"),
         ({"do_pad": True, "pad_size": {"height": 48, "width": 48}}, "pads to .*48"),
         ({"resample": 9}, "resample 9, expected an integer from 0 to 5"),
-        ({"image_mean": [0.5]}, "image_mean .*expected a number for each of three colours"),
+        ({"image_mean": [0.5]}, "image_mean .*expected one number per RGB channel"),
         ({"size": {"shortest_edge": 10**6}, "crop_size": 10**6}, "a side of 1000000 pixels, expected 1 to 8192"),
-        ({"crop_size": {"height": 4, "width": 4}}, "pictures of 4 × 4 pixels, and a patch is 8 × 8"),
+        ({"crop_size": {"height": 4, "width": 4}}, "images of 4 × 4 pixels, but a patch is 8 × 8"),
         ({"image_processor_type": "TheirOwnProcessor"}, "its image processor cannot be read"),
     ],
 )
@@ -262,7 +262,7 @@ def test_a_damaged_directory_is_refused(own_clip: Path, file: str, content: str)
 
 
 def test_a_source_that_is_neither_directory_nor_id_is_refused() -> None:
-    with pytest.raises(InvalidValue, match="neither a directory nor a model's id"):
+    with pytest.raises(InvalidValue, match="neither a directory nor a model ID"):
         huggingface.load("/no/such/directory")
 
 

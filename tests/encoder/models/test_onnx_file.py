@@ -96,7 +96,7 @@ def test_a_file_without_metadata_is_read_with_the_configuration_beside_it(tmp_pa
     (tmp_path / "onnx").mkdir()
     path = tmp_path / "onnx" / "their model.onnx"
     path.write_bytes(exported(Pooled(), [torch.zeros(1, 3, 16, 16)], ["pooled"]))
-    with pytest.raises(InvalidValue, match=r"their model\.onnx does not say how to prepare pixels"):
+    with pytest.raises(InvalidValue, match=r"their model\.onnx does not specify its preprocessing"):
         onnx_file.load(str(path), 1)
     (tmp_path / "preprocessor_config.json").write_text(json.dumps(CONFIG))
     encoder = onnx_file.load(str(path), 1)
@@ -152,7 +152,7 @@ def test_files_that_are_no_encoder_are_refused(tmp_path: Path) -> None:
     with pytest.raises(InvalidValue, match="cannot be read"):
         onnx_file.load(str(tmp_path / "gone.onnx"), 1)
     (tmp_path / "m.onnx").write_bytes(b"garbage")
-    with pytest.raises(InvalidValue, match="7 bytes that are no ONNX model"):
+    with pytest.raises(InvalidValue, match="7 bytes are not a self-contained ONNX model"):
         onnx_file.load(str(tmp_path / "m.onnx"), 1)
     (tmp_path / "preprocessor_config.json").write_text(json.dumps(CONFIG))
     for weight in (float("nan"), float("inf")):

@@ -89,7 +89,7 @@ def test_a_wrong_one_fails_alone(model: Path) -> None:
     encoder = load(f"hf:{model}?output=projected")
     long, garbage, short = encoder.encode_batch([file_of("a cat " * 4), b"garbage", file_of("cat")])
     assert isinstance(long, ImageTooLarge)
-    assert "a text of 9 tokens: this encoder reads 8 at most" in str(long)
+    assert "text has 9 tokens; the limit is 8" in str(long)
     assert isinstance(garbage, ImageError)
     assert isinstance(short, np.ndarray)
 
@@ -114,11 +114,11 @@ def test_weights_that_are_not_there_are_not_drawn_at_random(model: Path, tmp_pat
 
 def test_a_model_without_texts_is_refused(tmp_path: Path) -> None:
     saved("dinov2", tmp_path)
-    with pytest.raises(InvalidValue, match="a model of type 'dinov2' has no texts: expected clip or siglip"):
+    with pytest.raises(InvalidValue, match="a model of type 'dinov2' has no text tower: expected clip or siglip"):
         load(f"hf:{tmp_path}?output=projected")
     shutil.rmtree(tmp_path)
     saved("clip", tmp_path)
     with pytest.raises(InvalidValue, match="it lacks tokenizer"):
         load(f"hf:{tmp_path}?output=projected")
-    with pytest.raises(InvalidValue, match=r"expected nothing or \?output=projected"):
+    with pytest.raises(InvalidValue, match=r"the only supported suffix is \?output=projected"):
         load(f"hf:{tmp_path}?output=pooled")

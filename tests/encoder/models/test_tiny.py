@@ -103,7 +103,7 @@ def test_pickled_weights_are_refused_and_never_run(tmp_path: Path) -> None:
     file = io.BytesIO()
     torch.save({"position": torch.zeros(1)}, file)
     for weights in (pickle.dumps(Trap()), file.getvalue()):
-        with pytest.raises(InvalidValue, match="that are not a vision transformer's"):
+        with pytest.raises(InvalidValue, match="are not valid vision transformer weights"):
             vit_file.model_of(weights)
     assert not trap.exists()
 
@@ -121,11 +121,11 @@ def test_weights_that_are_not_finite_are_refused_by_name(tmp_path: Path, broken:
 
 @pytest.mark.parametrize("cut", [0, 4, 8, 100, 5000])
 def test_truncated_weights_are_refused(cut: int) -> None:
-    with pytest.raises(InvalidValue, match=f"{cut} bytes that are not a vision transformer's"):
+    with pytest.raises(InvalidValue, match=f"{cut} bytes are not valid vision transformer weights"):
         vit_file.model_of(spec.TINY_WEIGHTS.read_bytes()[:cut])
 
 
 def test_weights_of_another_model_are_refused(tmp_path: Path) -> None:
     safetensors.torch.save_file({"other": torch.zeros(2)}, tmp_path / "w.safetensors")
-    with pytest.raises(InvalidValue, match="that are not a vision transformer's"):
+    with pytest.raises(InvalidValue, match="are not valid vision transformer weights"):
         vit_file.model_of((tmp_path / "w.safetensors").read_bytes())

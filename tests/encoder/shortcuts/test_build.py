@@ -74,7 +74,7 @@ def test_in_a_cascade_only_unsure_pictures_get_a_second_look(tiny_model: VisionT
     assert near[near <= 0.999].mean() > 0.85
     everybody = build(tiny_model, replace(cascade, shortcuts=Shortcuts(), small_sureness=-1.0), pictures)
     assert everybody.tower(pictures[:1]).shape == (1, 64, 192)
-    with pytest.raises(InvalidValue, match="a cascade needs a small_side, and no pruning"):
+    with pytest.raises(InvalidValue, match="a cascade requires small_side and cannot be combined with pruning"):
         Options(is_cascade=True)
 
 
@@ -99,12 +99,14 @@ def test_options_that_need_images_are_refused_without_them(tiny_model: VisionTra
         Options(shortcuts=Shortcuts(is_bridged=True)),
         Options(small_side=24),
     ):
-        with pytest.raises(InvalidValue, match="there are none"):
+        with pytest.raises(InvalidValue, match="none were given"):
             build(tiny_model, options)
 
 
 def test_a_precision_that_a_runtime_lacks_is_refused() -> None:
-    with pytest.raises(InvalidValue, match="onnx in bfloat16: on a CPU it has float32, int8, int8-static"):
+    with pytest.raises(
+        InvalidValue, match="onnx in bfloat16: the supported CPU precisions are float32, int8, int8-static"
+    ):
         Options(Runtime.ONNX, Precision.BFLOAT16)
     with pytest.raises(InvalidValue, match="torch in int8"):
         Options(Runtime.TORCH, Precision.INT8)

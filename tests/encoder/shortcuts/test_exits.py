@@ -123,9 +123,9 @@ def test_a_threshold_keeps_its_promise_on_pictures_that_it_was_not_found_on(tiny
 def test_exits_that_do_not_fit_are_refused(tiny_model: VisionTransformer, pictures: Array) -> None:
     with pytest.raises(InvalidValue, match="exit after 4 blocks: the model has 4"):
         build(tiny_model, Options(exits=(4,)), pictures)
-    with pytest.raises(InvalidValue, match="expected numbers of blocks, ascending"):
+    with pytest.raises(InvalidValue, match="expected ascending block counts"):
         Options(exits=(2, 1))
-    with pytest.raises(InvalidValue, match="there are none"):
+    with pytest.raises(InvalidValue, match="none were given"):
         build(tiny_model, Options(exits=(1,)))
     headless = VisionTransformer(VitShape(stem=(), dim=24, depth=3, classes=0)).eval()
     with pytest.raises(InvalidValue, match=r"an agreement of 0\.98: the model has no head"):

@@ -101,7 +101,7 @@ def test_a_profile_for_torch_takes_the_plain_models_weights(
     assert 1e-3 < np.abs(made - plain).max() < 5
     text = path.read_text().replace(ORIGIN.fingerprint, "0" * 64)
     path.write_text(text)
-    with pytest.raises(InvalidValue, match="with other weights than edgecache/tiny has here"):
+    with pytest.raises(InvalidValue, match="with different weights than edgecache/tiny has here"):
         load(str(path))
 
 
@@ -109,7 +109,7 @@ def test_a_torch_profile_cannot_hold_fitted_weights(
     tmp_path: Path, tiny_model: VisionTransformer, pictures: Array
 ) -> None:
     path = written(tmp_path, tiny_model, Options(shortcuts=Shortcuts(is_bridged=True)), pictures)
-    with pytest.raises(InvalidValue, match="in no file"):
+    with pytest.raises(InvalidValue, match="cannot store fitted weights"):
         load(str(path))
 
 
@@ -125,7 +125,7 @@ def respoilt(path: Path, directory: Path, before: str, after: str) -> Path:
 @pytest.mark.parametrize(
     ("before", "after", "says"),
     [
-        ("format = 1", "format = 2", "of format 2, this edgecache reads 1"),
+        ("format = 1", "format = 2", "has format 2, this edgecache reads 1"),
         ("fast.stage0.onnx", "../fast.stage0.onnx", "expected a file beside it"),
         ("fast.stage0.onnx", "gone.onnx", r"gone\.onnx cannot be read"),
         ('runtime = "onnx"', 'runtime = "tensorrt"', "tensorrt"),

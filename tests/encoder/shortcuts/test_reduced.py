@@ -86,7 +86,7 @@ def test_tokens_that_are_set_aside_keep_their_values() -> None:
         (Shortcuts(depth=5), "depth 5: the model has 4 blocks"),
         (Shortcuts(skip=(4,)), "blocks are 0 to 3"),
         (Shortcuts(merge=33), "merge 33: expected 0 to 32"),
-        (Shortcuts(prune=(0.5, 0.75)), "expected shares from 1 down"),
+        (Shortcuts(prune=(0.5, 0.75)), "expected descending fractions"),
         (Shortcuts(prune=(0.5,), prune_by="luck"), "expected attention or norm"),
         (Shortcuts(prune=(0.5,), merge=1), "choose one"),
     ],

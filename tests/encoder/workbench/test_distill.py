@@ -166,13 +166,13 @@ def test_a_header_that_asks_for_too_much_is_refused(depth: int, tmp_path: Path) 
     model = VisionTransformer(VitShape(stem=(), dim=24, depth=1))
     model.shape = replace(model.shape, depth=depth)
     vit_file.save(model, tmp_path / "w.safetensors")
-    with pytest.raises(InvalidValue, match=f"a model of {depth} blocks, at most 512"):
+    with pytest.raises(InvalidValue, match=f"model has {depth} blocks; the limit is 512"):
         load(f"vit:{tmp_path / 'w.safetensors'}")
 
 
 def test_a_file_that_does_not_say_how_pixels_are_prepared_is_refused(tmp_path: Path) -> None:
     vit_file.save(VisionTransformer(VitShape(stem=(), dim=24, depth=1)), tmp_path / "w.safetensors")
-    with pytest.raises(InvalidValue, match="how pixels are prepared"):
+    with pytest.raises(InvalidValue, match="no valid preprocessing metadata"):
         load(f"vit:{tmp_path / 'w.safetensors'}")
     with pytest.raises(InvalidValue, match=r"none\.safetensors cannot be read"):
         load(f"vit:{tmp_path / 'none.safetensors'}")

@@ -37,7 +37,7 @@ def test_an_exported_file_is_an_encoder(precision: str, tmp_path: Path, capsys: 
         (["--encoder", "module:tests.encoder.workbench.test_library:FakeEncoder"], "which torch runs"),
         (["--precision", "int8-static"], "--images"),
         (["--images", "/no/such/place"], "neither a directory"),
-        (["--json", "rows.json"], "takes real images"),
+        (["--json", "rows.json"], "require real images"),
     ],
 )
 def test_an_export_that_fails_is_one_line(

@@ -49,7 +49,7 @@ def test_a_rotation_and_a_shift_are_fitted_exactly() -> None:
 
 
 def test_a_map_that_is_wrong_for_unseen_images_is_refused() -> None:
-    with pytest.raises(InvalidValue, match=r"cosine of -?0\.\d+ for an image that it was not fitted on"):
+    with pytest.raises(InvalidValue, match=r"cosine of -?0\.\d+ on a held-out image"):
         fit(_Encoder("1", lambda seen: seen), _Encoder("2", lambda seen: np.sin(40 * seen)), IMAGES, 0.95)
 
 
@@ -60,7 +60,7 @@ def test_a_constant_column_does_not_break_the_fit() -> None:
 
 def test_other_tokens_and_too_few_images_are_refused() -> None:
     old = _Encoder("1", lambda seen: seen)
-    with pytest.raises(InvalidValue, match="makes 4 tokens and camera@2 5"):
+    with pytest.raises(InvalidValue, match="produces 4 tokens but camera@2 produces 5"):
         fit(old, _Encoder("2", lambda seen: seen, tokens=5), IMAGES, 0.9)
     with pytest.raises(InvalidValue, match="39 readable images, at least 40"):
         fit(old, _Encoder("2", lambda seen: seen), [*IMAGES[:39], b"broken"], 0.9)
@@ -78,10 +78,10 @@ def test_the_command_line_fits_a_map_and_writes_it(tmp_path: Path, capsys: pytes
         (images / f"{number}.png").write_bytes(image)
     command = ["fit", "--from", f"{module}old", "--to", f"{module}new", "--images", str(images), "--out", str(out)]
     assert cli.main(command) == 0
-    assert "camera@1 to camera@2, cosine 1.0000 in the mean" in capsys.readouterr().out
+    assert "camera@1 to camera@2, cosine 1.0000 on average" in capsys.readouterr().out
     assert conversion.load(out).pairs == 12
     assert cli.main([*command, "--min-cosine", "2"]) == 1
-    assert "min-cosine 2.0: a cosine is between -1 and 1" in capsys.readouterr().err
+    assert "min-cosine 2.0: expected a value between -1 and 1" in capsys.readouterr().err
 
 
 def old() -> _Encoder:

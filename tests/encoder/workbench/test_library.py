@@ -207,7 +207,7 @@ def test_directories_are_searched_and_files_taken_as_they_are(tmp_path: Path) ->
     with pytest.raises(InvalidValue, match="no such file"):
         images_in([tmp_path / "nowhere"])
     (tmp_path / "empty").mkdir()
-    with pytest.raises(InvalidValue, match=r"no file of \.jpg"):
+    with pytest.raises(InvalidValue, match=r"no image files \(\.jpg"):
         images_in([tmp_path / "empty"])
 
 

@@ -108,7 +108,7 @@ def test_a_table_has_no_blank_cells_and_a_plot_is_drawn(tmp_path: Path) -> None:
     [
         ("onnx int8", plot.ALONE),
         ("onnx int8, merge 4, bridged", "fewer tokens"),
-        ("onnx int8, cascade 112, bridged, at 0.9", "seen small if that will do"),
+        ("onnx int8, cascade 112, bridged, at 0.9", "adaptive resolution"),
         ("onnx int8, merge 4, exits 2,3, bridged, at 95% of the classes", plot.TOGETHER),
         ("onnx int8, bridged", plot.OTHER),
     ],

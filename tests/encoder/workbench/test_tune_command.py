@@ -49,7 +49,7 @@ def test_a_goal_out_of_reach_is_an_error(tmp_path: Path, capsys: pytest.CaptureF
     out = str(tmp_path / "fast.toml")
     common = ["tune", "--images", str(PHOTOS), "--runtime", "onnx", "--out"]
     for more, says in (
-        ([out, "--max-ms", "0.0001"], "ms, at most 0.0001"),
+        ([out, "--max-ms", "0.0001"], "ms, above --max-ms 0.0001"),
         ([out, "--min-cosine", "1.5"], "--min-cosine 1.5: expected above 0, at most 1"),
         ([str(tmp_path / "fast.json")], "name ends in .toml"),
     ):

@@ -29,7 +29,7 @@ def test_every_image_has_a_row(
     monkeypatch.setattr(sys, "argv", ["bench", "--encoder", "module:constant:Encoder", str(tmp_path / "one.jpg")])
     bench.main()
     title, columns, row = capsys.readouterr().out.splitlines()
-    assert title.startswith("module:constant:Encoder: 2 × 3, first answer after")
+    assert title.startswith("module:constant:Encoder: 2 × 3, first response after")
     assert columns.split()[0] == "image"
     assert row.split()[0] == "one.jpg"
     assert all(float(number) >= 0 for number in row.split()[1:])

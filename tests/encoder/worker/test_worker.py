@@ -175,7 +175,7 @@ async def test_a_picture_that_ends_the_process_is_refused_and_no_other_is(
 
     pid = await pid_of(obedient)
     for _ in range(20):
-        with pytest.raises(DeadlyImage, match=r"image of 5 bytes: the encoder's process ends .* refused for 10 min"):
+        with pytest.raises(DeadlyImage, match=r"image of 5 bytes crashes the encoder worker .* refused for 10 min"):
             await obedient.encode(b"abort")
     assert await pid_of(obedient) == pid
 
@@ -282,7 +282,7 @@ async def test_other_weights_behind_a_known_identity_are_never_used(monkeypatch:
 async def test_a_worker_that_hangs_is_killed(monkeypatch: pytest.MonkeyPatch, obedient: EncoderWorker) -> None:
     pid = await pid_of(obedient)
     monkeypatch.setattr(process, "ENCODE_TIMEOUT_S", 0.2)
-    with pytest.raises(DeadlyImage, match=r"did not answer in 0\.2 s"):
+    with pytest.raises(DeadlyImage, match=r"did not respond within 0\.2 s"):
         await obedient.encode(b"sleep 60")
     assert not is_running(pid)
 
@@ -293,7 +293,9 @@ async def test_the_queue_is_bounded(monkeypatch: pytest.MonkeyPatch, obedient: E
     await obedient.start()  # nothing is taken from the queue before it is loaded
     callers = [asyncio.create_task(obedient.encode(b"x" * 30)) for _ in range(2)]
     await asyncio.sleep(0)
-    with pytest.raises(EncoderUnavailable, match="2 images of 60 bytes wait for the encoder, at most 3 of 100"):
+    with pytest.raises(
+        EncoderUnavailable, match="2 images of 60 bytes are queued for the encoder; the limit is 3 images or 100"
+    ):
         await obedient.encode(b"x" * 50)
     callers.append(asyncio.create_task(obedient.encode(b"x")))
     await asyncio.sleep(0)

@@ -66,7 +66,7 @@ def test_an_error_in_a_file_is_no_traceback(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "edgecache.encoder.worker.worker_main", f"onnx:{tmp_path / 'text.onnx'}"]
     ended = subprocess.run(command, capture_output=True, check=False, stdin=subprocess.DEVNULL)
     assert (ended.returncode, ended.stderr) == (1, b"")
-    assert b"no ONNX model" in ended.stdout
+    assert b"not a self-contained ONNX model" in ended.stdout
 
 
 def test_its_last_message_says_why_it_cannot_start() -> None:
