@@ -1,4 +1,4 @@
-"""What several tests of the encoder need: the bundled model, and pictures for it."""
+"""Shared encoder fixtures: the bundled model and sample images."""
 
 from __future__ import annotations
 

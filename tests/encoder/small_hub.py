@@ -1,4 +1,4 @@
-"""A hub of models on this machine, for the real client of huggingface_hub: folders served as the hub's API has them."""
+"""A local mock of the Hugging Face Hub that serves directories to the real huggingface_hub client."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Approximate attention, compared with exact attention: equal where it should be, and near elsewhere."""
+"""Tests that compare attention variants with exact attention."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def error(made: Tensor, expected: Tensor) -> float:
 
 @pytest.mark.parametrize("extra", [0, 1, 3])
 @pytest.mark.parametrize("shift", [0, 2])
-def test_windows_are_full_attention_with_all_else_masked(extra: int, shift: int) -> None:
+def test_window_attention_equals_masked_attention(extra: int, shift: int) -> None:
     rows, side = 8, 4
     q, k, v = tensors(extra + rows * rows)
     mask = torch.zeros(extra + rows * rows, extra + rows * rows, dtype=torch.bool)
@@ -52,7 +52,7 @@ def test_windows_are_full_attention_with_all_else_masked(extra: int, shift: int)
 
 
 @pytest.mark.parametrize("name", KERNELS)
-def test_linear_attention_is_its_kernel_written_out(name: str) -> None:
+def test_linear_attention_matches_explicit_kernel(name: str) -> None:
     q, k, v = tensors()
     phi = KERNELS[name]
     weights = phi(q) @ phi(k).transpose(-1, -2)  # quadratic, as it should not be computed
@@ -60,7 +60,7 @@ def test_linear_attention_is_its_kernel_written_out(name: str) -> None:
     assert torch.allclose(approximate.linear(q, k, v, phi), expected, atol=1e-4)
 
 
-def test_random_features_come_nearer_with_their_number() -> None:
+def test_performer_converges_with_more_features() -> None:
     q, k, v = tensors()
     q, k = q / 2, k / 2
     errors = [
@@ -82,7 +82,7 @@ def test_features_are_orthogonal_within_a_block() -> None:
         assert torch.allclose(block @ block.T, torch.eye(end - start), atol=1e-5)
 
 
-def test_performer_survives_long_vectors() -> None:
+def test_performer_is_stable_for_large_norms() -> None:
     q, k, v = tensors()
     assert torch.isfinite(approximate.performer(30 * q, 30 * k, v, approximate.orthogonal_features(16, 64))).all()
 
@@ -101,7 +101,7 @@ def test_grouped_heads_are_exact_where_heads_are_equal() -> None:
     assert torch.allclose(approximate.grouped(q, k, v, 2), exact(q, k, v), atol=1e-5)
 
 
-def test_int8_scores_err_by_their_rounding() -> None:
+def test_int8_attention_has_only_rounding_error() -> None:
     q, k, v = tensors()
     assert 0 < error(approximate.int8(q, k, v), exact(q, k, v)) < 0.02
 
@@ -137,7 +137,7 @@ def test_every_kind_of_attention_runs_in_a_copy_of_the_model(name: str) -> None:
         ("magic:1", "incompatible with"),
     ],
 )
-def test_a_kind_of_attention_that_does_not_fit_is_refused(name: str, says: str) -> None:
+def test_incompatible_attention_variant_is_rejected(name: str, says: str) -> None:
     with pytest.raises(InvalidValue, match=says):
         way(name, SHAPE, 0)
 

@@ -1,4 +1,4 @@
-"""The kept lines of the encoders' bench: one process for each part."""
+"""Tests for locking the encoder benchmark's saved results."""
 
 from __future__ import annotations
 

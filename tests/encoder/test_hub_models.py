@@ -1,4 +1,4 @@
-"""Models of the hub, by id or from a partial cache: with the hub's own client, with and without a network."""
+"""Tests for loading Hub models online, offline and from a partial cache."""
 
 from __future__ import annotations
 
@@ -109,16 +109,14 @@ def test_a_model_is_loaded_at_the_given_revision(source: str, commit: str) -> No
         ("org/none", "no such model on the hub"),
     ],
 )
-def test_a_model_that_the_hub_lacks_is_named(source: str, says: str) -> None:
+def test_error_names_missing_hub_model(source: str, says: str) -> None:
     with pytest.raises(InvalidValue, match=says):
         huggingface.load(source)
 
 
 @pytest.mark.usefixtures("online")
 @pytest.mark.parametrize("config", [{"model_type": "vivit"}, {"architecture": "vivit"}])  # the second is timm's
-def test_a_model_that_we_do_not_run_is_refused_before_its_weights_are_fetched(
-    config: dict[str, str], hub: Path, cache: Path
-) -> None:
+def test_unsupported_model_is_rejected_before_weight_download(config: dict[str, str], hub: Path, cache: Path) -> None:
     (hub / "org/vit" / NEW / "config.json").write_text(json.dumps(config))
     with pytest.raises(InvalidValue, match=r"a model of type 'vivit', expected one of vit, .* runs as onnx:FILE"):
         huggingface.load("org/vit")
@@ -142,7 +140,7 @@ def nested(snapshot: Path) -> None:
 
 
 @pytest.mark.parametrize("change", [without(), nested])
-def test_a_whole_snapshot_in_the_cache_needs_no_hub(change: Callable[[Path], None], cache: Path, vit: Path) -> None:
+def test_complete_snapshot_loads_offline(change: Callable[[Path], None], cache: Path, vit: Path) -> None:
     change(cached(cache, vit, OLD))
     assert str(huggingface.load("org/vit").identity) == f"hf:org/vit@{OLD}"
     assert huggingface.load(f"org/vit@{OLD}").identity == huggingface.load("org/vit").identity
@@ -165,7 +163,7 @@ def test_a_partial_snapshot_is_completed_at_its_own_commit(
 
 
 @pytest.mark.parametrize(("change", "says"), LACKING)
-def test_without_a_network_a_partial_snapshot_says_what_it_lacks(
+def test_partial_snapshot_reports_missing_files_offline(
     change: Callable[[Path], None], says: str, cache: Path, hub: Path, vit: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     change(cached(cache, vit, OLD))

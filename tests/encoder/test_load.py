@@ -1,4 +1,4 @@
-"""Loading a SPEC, and the errors if it cannot be loaded."""
+"""Tests for loading encoders from specs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from edgecache.encoder.load import load
 from edgecache.protocol.errors import InvalidValue
 
 
-def test_a_users_own_factory_is_called(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_custom_factory_is_called(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mine = "class Mine:\n    identity, shape, encode_batch = 1, (1, 2), 2\n\ndef make(): return Mine()\n"
     (tmp_path / "some_users_encoder.py").write_text(mine)
     monkeypatch.syspath_prepend(tmp_path)
@@ -28,7 +28,7 @@ def test_a_missing_module_or_factory_is_named(source: str) -> None:
     ("source", "says"),
     [("os:sep", "is str, expected something to call"), ("os:getcwd", "str without identity, shape, encode_batch")],
 )
-def test_a_factory_that_makes_no_encoder_is_refused_for_good(source: str, says: str) -> None:
+def test_invalid_factory_is_a_permanent_error(source: str, says: str) -> None:
     with pytest.raises(InvalidValue, match=says):
         load(f"module:{source}")
 
@@ -41,7 +41,7 @@ def test_a_factory_that_makes_no_encoder_is_refused_for_good(source: str, says: 
         ("onnx:some.onnx", "onnxruntime", "onnx"),
     ],
 )
-def test_without_its_extra_an_encoder_says_what_to_install(spec: str, missing: str, extra: str) -> None:
+def test_missing_dependency_error_names_extra(spec: str, missing: str, extra: str) -> None:
     program = f"import sys; sys.modules[{missing!r}] = None; from edgecache.encoder.load import load; load({spec!r})"
     answer = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert f"InvalidValue: {missing} is not installed: pip install 'edgecache[{extra}]'" in answer.stderr

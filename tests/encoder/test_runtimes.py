@@ -1,4 +1,4 @@
-"""One model on three runtimes: tokens agree up to rounding, in INT8 and bfloat16 nearly; what fails is named."""
+"""Tests that torch, ONNX Runtime and OpenVINO agree at each precision."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ def cosine(made: Array, expected: Array) -> float:
 
 
 @pytest.mark.parametrize("runtime", [Runtime.ONNX, Runtime.OPENVINO])
-def test_an_exported_model_equals_its_origin(runtime: Runtime, model: VisionTransformer, onnx_file: bytes) -> None:
+def test_export_matches_original(runtime: Runtime, model: VisionTransformer, onnx_file: bytes) -> None:
     graph = open_graph(runtime, onnx_file, 1)
     for picture in pictures(3):
         assert error_of(model, graph, picture) < 1e-4
 
 
-def test_an_export_that_differs_from_its_origin_is_refused(model: VisionTransformer, onnx_file: bytes) -> None:
+def test_mismatched_export_is_rejected(model: VisionTransformer, onnx_file: bytes) -> None:
     torch.manual_seed(0)
     other = VisionTransformer(VitShape()).eval()
     with pytest.raises(InvalidValue, match=r"differs by .* of the largest value, at most 0\.001"):
@@ -59,7 +59,7 @@ def test_an_export_that_differs_from_its_origin_is_refused(model: VisionTransfor
 @pytest.mark.parametrize(
     ("runtime", "is_static"), [(Runtime.ONNX, True), (Runtime.ONNX, False), (Runtime.OPENVINO, True)]
 )
-def test_int8_is_smaller_and_stays_near(
+def test_int8_is_smaller_and_accurate(
     runtime: Runtime, is_static: bool, model: VisionTransformer, onnx_file: bytes
 ) -> None:
     small = quantization.static_int8(onnx_file, pictures(8)) if is_static else quantization.dynamic_int8(onnx_file)
@@ -70,21 +70,21 @@ def test_int8_is_smaller_and_stays_near(
         assert 0.98 < cosine(made, expected) < 1 - 1e-7
 
 
-def test_an_int8_file_uses_standard_operators_alone(onnx_file: bytes) -> None:
+def test_int8_file_uses_only_standard_operators(onnx_file: bytes) -> None:
     graph = onnx.load_from_string(quantization.dynamic_int8(onnx_file))
     assert [(one.domain, one.version) for one in graph.opset_import] == [("", OPSET)]
     assert {node.domain for node in graph.graph.node} == {""}
     assert not [node for node in graph.graph.node if node.op_type == "Constant"]
 
 
-def test_bfloat16_stays_near(model: VisionTransformer, onnx_file: bytes) -> None:
+def test_bfloat16_approximates_float32(model: VisionTransformer, onnx_file: bytes) -> None:
     for graph in (open_graph(Runtime.OPENVINO, onnx_file, 1, is_bfloat16=True), TorchGraph(model, is_bfloat16=True)):
         (made,), (expected,) = graph.run(*pictures(1)[0]), TorchGraph(model).run(*pictures(1)[0])
         assert made.dtype == np.float32
         assert cosine(made, expected) > 0.999
 
 
-def test_an_answer_survives_the_next_one(onnx_file: bytes) -> None:
+def test_output_is_not_overwritten_by_next_run(onnx_file: bytes) -> None:
     graph = open_graph(Runtime.OPENVINO, onnx_file, 1)
     one, other = pictures(2)
     (first,) = graph.run(*one)
@@ -94,7 +94,7 @@ def test_an_answer_survives_the_next_one(onnx_file: bytes) -> None:
 
 
 @pytest.mark.parametrize("runtime", [Runtime.ONNX, Runtime.OPENVINO])
-def test_bytes_that_are_no_model_are_refused(runtime: Runtime) -> None:
+def test_invalid_model_bytes_are_rejected(runtime: Runtime) -> None:
     with pytest.raises(InvalidValue, match="7 bytes are not"):
         open_graph(runtime, b"garbage", 1)
 

@@ -1,4 +1,4 @@
-"""Which encoder is meant, and its identity, known without loading anything."""
+"""Tests for parsing specs and describing encoders without loading them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ FILES = [("model.safetensors", sha256(b"weights").digest()), ("config.json", sha
         ("module:my.encoders:make", Spec(Kind.MODULE, "my.encoders:make")),
     ],
 )
-def test_every_kind_of_spec_is_understood(text: str, expected: Spec) -> None:
+def test_every_spec_kind_parses(text: str, expected: Spec) -> None:
     assert Spec.parse(text) == expected
 
 
@@ -51,7 +51,7 @@ def test_every_kind_of_spec_is_understood(text: str, expected: Spec) -> None:
         "hf:\0",
     ],
 )
-def test_the_error_for_a_wrong_spec_lists_the_right_ones(text: str) -> None:
+def test_invalid_spec_error_lists_valid_forms(text: str) -> None:
     with pytest.raises(InvalidValue, match="expected edgecache/tiny, hf:") as refused:
         identity_of(text)
     assert str(refused.value).isprintable()
@@ -67,12 +67,12 @@ def test_the_error_for_a_wrong_spec_lists_the_right_ones(text: str) -> None:
         ("edgecache/tyni", "edgecache/tiny"),
     ],
 )
-def test_a_model_without_its_kind_is_understood_in_the_error(text: str, meant: str) -> None:
+def test_missing_prefix_error_suggests_spec(text: str, meant: str) -> None:
     with pytest.raises(InvalidValue, match=re.escape(f"; did you mean {meant}?")):
         identity_of(text)
 
 
-def test_tiny_is_known_without_torch_and_without_pillow() -> None:
+def test_tiny_is_described_without_torch_or_pillow() -> None:
     program = (
         "import sys; from edgecache.encoder.describe import identity_of;"
         "from edgecache.encoder.worker.worker import EncoderWorker;"
@@ -89,12 +89,12 @@ def test_other_encoders_are_unknown_until_they_are_loaded() -> None:
 
 
 @pytest.mark.parametrize("text", ["onnx:gone.onnx", "vit:gone.safetensors", "hf:./gone", "hf:/gone", "gone.toml"])
-def test_a_file_that_is_not_there_is_a_wrong_spec(text: str) -> None:
+def test_missing_file_is_rejected(text: str) -> None:
     with pytest.raises(InvalidValue, match=r"gone.*: no such file or directory|gone\.toml: No such file or directory"):
         identity_of(text)
 
 
-def test_missing_weights_are_an_error_for_the_user(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_bundled_weights_are_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(describe, "TINY_WEIGHTS", tmp_path / "gone.safetensors")
     with pytest.raises(InvalidValue, match=r"gone\.safetensors"):
         identity_of("edgecache/tiny")
@@ -113,7 +113,7 @@ def test_the_identity_changes_with_the_weights(monkeypatch: pytest.MonkeyPatch, 
     assert str(after.identity) == str(before.identity)
 
 
-def test_every_part_of_a_fingerprint_counts() -> None:
+def test_every_input_affects_fingerprint() -> None:
     how = spec.TINY_PREPROCESSING
     made = [
         fingerprint_of(FILES, how, (64, 192)),

@@ -1,4 +1,4 @@
-"""Merging, pruning and resizing alone: which tokens are kept or averaged, and where each one goes."""
+"""Tests for token merging, pruning and resampling."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_the_most_similar_tokens_are_merged() -> None:
     assert (matching.go.tolist(), matching.into.tolist()) == ([[2]], [[0]])  # 4 is the third of A, 1 the first of B
 
 
-def test_pruning_keeps_important_and_protected_tokens_and_all_places() -> None:
+def test_pruning_keeps_important_and_protected_tokens_and_tracks_indexes() -> None:
     importance = torch.tensor([[0.0, 5.0, 1.0, 4.0, 3.0]])
     kept = pruning.keep(importance, 3, protected=1)
     assert kept.on.tolist() == [[0, 1, 3]]
@@ -65,20 +65,20 @@ def test_a_schedule_steps_down_over_the_depth() -> None:
 
 
 @pytest.mark.parametrize("smaller", [16, 24, 28])
-def test_shrinking_averages_like_an_antialiased_resize(smaller: int) -> None:
+def test_downsampling_matches_antialiased_resize(smaller: int) -> None:
     pixels = torch.randn(2, 3, 32, 32)
     expected = F.interpolate(pixels, (smaller, smaller), mode="bilinear", antialias=True)
     assert torch.allclose(Shrink(32, smaller)(pixels), expected, atol=1e-5)
 
 
-def test_a_grid_comes_back_row_by_row() -> None:
+def test_upsampled_grid_is_row_major() -> None:
     grid = torch.randn(1, 7, 4, 4)
     expected = F.interpolate(grid, (8, 8), mode="bilinear", align_corners=False)
     made = Regrid(4, 8)(grid.flatten(2).transpose(1, 2))
     assert torch.allclose(made.transpose(1, 2).reshape(1, 7, 8, 8), expected, atol=1e-5)
 
 
-def test_a_wall_has_no_detail_and_noise_much() -> None:
+def test_detail_is_zero_for_flat_image_and_high_for_noise() -> None:
     chance = np.random.default_rng(0)
     wall, noise = np.ones((3, 32, 32), np.float32), chance.normal(size=(3, 32, 32)).astype(np.float32)
     slope = np.linspace(-2, 2, 32, dtype=np.float32)[None, :, None].repeat(3, 0).repeat(32, 2)

@@ -1,4 +1,4 @@
-"""Smaller weights: which methods are exact, how much the others err, and how much memory is saved."""
+"""Tests for the accuracy and size of factorized, quantized and pruned weights."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def cosine(a: Tensor, b: Tensor) -> float:
     "shape",
     [PLAIN, replace(PLAIN, scales_layers=True), replace(PLAIN, activation="swiglu"), VitShape(stem=(4, 6, 8), dim=24)],
 )
-def test_rms_norms_change_no_features(shape: VitShape) -> None:
+def test_rms_norm_preserves_features(shape: VitShape) -> None:
     model, pixels = made(shape), torch.randn(2, 3, 32, 32)
     simpler = with_rms_norms(model)
     assert not any(isinstance(module, nn.LayerNorm) for module in simpler.modules())
@@ -44,7 +44,7 @@ def test_rms_norms_change_no_features(shape: VitShape) -> None:
         assert torch.allclose(simpler(pixels), model(pixels), atol=1e-4)
 
 
-def test_factors_err_by_the_singular_values_that_they_leave_out() -> None:
+def test_factorization_error_matches_dropped_singular_values() -> None:
     torch.manual_seed(0)
     layer = nn.Linear(20, 30)
     values = torch.linalg.svdvals(layer.weight)
@@ -56,7 +56,7 @@ def test_factors_err_by_the_singular_values_that_they_leave_out() -> None:
     assert torch.allclose(factored(layer, 20)(tokens), layer(tokens), atol=1e-5)
 
 
-def test_low_rank_perceptrons_are_smaller_and_nearer_with_more(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_low_rank_mlps_trade_size_for_accuracy(tiny_model: VisionTransformer, pictures: Array) -> None:
     pixels = torch.from_numpy(pictures[:8])
     with torch.inference_mode():
         near = [cosine(low_rank(tiny_model, share)(pixels), tiny_model(pixels)) for share in (0.3, 0.9)]
@@ -66,7 +66,7 @@ def test_low_rank_perceptrons_are_smaller_and_nearer_with_more(tiny_model: Visio
 
 
 @pytest.mark.parametrize("shape", [(7, 11), (8, 64)])
-def test_int4_is_an_eighth_and_errs_by_half_a_step(shape: tuple[int, int]) -> None:
+def test_int4_is_eighth_size_with_half_step_error(shape: tuple[int, int]) -> None:
     torch.manual_seed(0)
     weight = torch.randn(shape)
     weight[0, :5] = 0
@@ -77,7 +77,7 @@ def test_int4_is_an_eighth_and_errs_by_half_a_step(shape: tuple[int, int]) -> No
     assert packed.numel() + 2 * scales.numel() <= -(-weight.numel() // numbers.GROUP) * (numbers.GROUP / 2 + 2)
 
 
-def test_a_model_in_int4_stays_near_and_is_small(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_int4_model_is_small_and_accurate(tiny_model: VisionTransformer, pictures: Array) -> None:
     small = numbers.in_int4(tiny_model)
     with torch.inference_mode():
         assert 0.97 < cosine(small(torch.from_numpy(pictures)), tiny_model(torch.from_numpy(pictures))) < 1 - 1e-6
@@ -86,7 +86,7 @@ def test_a_model_in_int4_stays_near_and_is_small(tiny_model: VisionTransformer, 
     assert held < 0.15 * 4 * 192 * 768
 
 
-def test_masks_keep_the_largest() -> None:
+def test_masks_keep_largest_weights() -> None:
     torch.manual_seed(0)
     weight = torch.randn(32, 64)
     mask = numbers.magnitude_mask(weight, 0.3)
@@ -101,7 +101,7 @@ def test_masks_keep_the_largest() -> None:
     assert numbers.zeros_share(zeroed) == 0.5
 
 
-def test_cutting_removes_and_recovery_wins_back(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_pruning_removes_weights_and_refit_recovers_fidelity(tiny_model: VisionTransformer, pictures: Array) -> None:
     pixels = torch.from_numpy(pictures)
     smooth = nn.functional.avg_pool2d(pixels, 3, 1, 1)  # others than were fitted on
     near = {}
@@ -117,13 +117,13 @@ def test_cutting_removes_and_recovery_wins_back(tiny_model: VisionTransformer, p
     assert near[True] > near[False] + 0.005
 
 
-def test_slimming_by_nothing_changes_nothing(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_keeping_all_weights_preserves_output(tiny_model: VisionTransformer, pictures: Array) -> None:
     pixels = torch.from_numpy(pictures[:4])
     with torch.inference_mode():
         assert torch.equal(slimming.slimmed(tiny_model, pixels)(pixels), tiny_model(pixels))
 
 
-def test_slimming_goes_together_with_other_shortcuts(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_structured_pruning_combines_with_shortcuts(tiny_model: VisionTransformer, pictures: Array) -> None:
     pixels = torch.from_numpy(pictures)
     slim = slimming.slimmed(tiny_model, pixels, channels=0.7)
     with torch.inference_mode():
@@ -131,7 +131,7 @@ def test_slimming_goes_together_with_other_shortcuts(tiny_model: VisionTransform
 
 
 @pytest.mark.parametrize("importance", [slimming.head_norms, slimming.head_gradients, slimming.head_entropies])
-def test_every_importance_rates_each_head_and_a_dead_one_lowest(importance: slimming.Importance) -> None:
+def test_dead_head_has_lowest_importance(importance: slimming.Importance) -> None:
     torch.manual_seed(0)
     attention, tokens = Attention(24, 4), torch.randn(2, 10, 24)
     with torch.no_grad():

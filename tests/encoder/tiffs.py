@@ -1,4 +1,4 @@
-"""TIFF files by hand: Pillow writes few of those that scanners and measuring cameras do."""
+"""A minimal TIFF writer for the scanner and scientific camera variants that Pillow cannot write."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""New gates change nothing, a shut gate skips for good, and trained ones shut where it costs least."""
+"""Tests for dynamic block skipping."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def gates_of(gated: GatedVit) -> list[nn.Linear]:
     return [gate for gate in gated.gates if isinstance(gate, nn.Linear)]
 
 
-def test_new_gates_are_open_and_change_nothing(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_untrained_gates_preserve_output(tiny_model: VisionTransformer, pictures: Array) -> None:
     gated, pixels = GatedVit(tiny_model).eval(), torch.from_numpy(pictures[:3])
     with torch.inference_mode():
         assert torch.equal(gated(pixels), tiny_model(pixels))
@@ -25,7 +25,7 @@ def test_new_gates_are_open_and_change_nothing(tiny_model: VisionTransformer, pi
     assert gated.static_skips() == ()
 
 
-def test_a_shut_gate_leaves_its_block_out(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_closed_gate_skips_block(tiny_model: VisionTransformer, pictures: Array) -> None:
     gated, pixels = GatedVit(tiny_model).eval(), torch.from_numpy(pictures[:3])
     nn.init.constant_(gates_of(gated)[1].bias, -9.0)  # before block 2
     with torch.inference_mode():
@@ -36,7 +36,7 @@ def test_a_shut_gate_leaves_its_block_out(tiny_model: VisionTransformer, picture
     assert gated.static_skips() == (2,)
 
 
-def test_each_picture_of_a_batch_has_its_own_gates(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_gates_are_evaluated_per_image(tiny_model: VisionTransformer, pictures: Array) -> None:
     gated, pixels = GatedVit(tiny_model).eval(), torch.from_numpy(pictures[:8])
     torch.manual_seed(0)
     for gate in gates_of(gated):
@@ -49,7 +49,7 @@ def test_each_picture_of_a_batch_has_its_own_gates(tiny_model: VisionTransformer
     assert torch.allclose(together, alone, atol=1e-4)
 
 
-def test_gates_learn_to_shut_for_a_price_and_weights_stay(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_penalty_closes_gates_without_changing_model_weights(tiny_model: VisionTransformer, pictures: Array) -> None:
     pixels = torch.from_numpy(pictures[::4])
     with torch.no_grad():
         wanted = tiny_model(pixels)
@@ -68,5 +68,5 @@ def test_gates_learn_to_shut_for_a_price_and_weights_stay(tiny_model: VisionTran
     assert all(torch.equal(weight, before[name]) for name, weight in tiny_model.state_dict().items())
 
 
-def test_blocks_that_agree_are_left_out_but_never_the_first() -> None:
+def test_redundant_blocks_exclude_first_block() -> None:
     assert agreeing_blocks([0.99, 0.97, 0.985, 0.98]) == (2,)

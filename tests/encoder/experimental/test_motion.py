@@ -1,4 +1,4 @@
-"""Tokens that move along with the picture."""
+"""Tests for motion compensation of tokens."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ BEFORE = RNG.random((10 * PATCH, 12 * PATCH), dtype=np.float32)
 TOKENS = RNG.random((1 + 10 * 12, 6), dtype=np.float32)
 
 
-def test_a_still_picture_keeps_its_tokens() -> None:
+def test_static_frame_preserves_tokens() -> None:
     given = moved(TOKENS, BEFORE, BEFORE)
     assert np.array_equal(given.features, TOKENS)
     assert given.residual.max() == 0
 
 
-def test_tokens_follow_what_they_show() -> None:
+def test_tokens_follow_motion() -> None:
     given = moved(TOKENS, BEFORE, np.roll(BEFORE, PATCH, 1))
     before, after = (tokens[1:].reshape(10, 12, 6) for tokens in (TOKENS, given.features))
     assert np.allclose(after[:, 1:], before[:, :-1])
     assert np.array_equal(given.features[0], TOKENS[0])
 
 
-def test_what_is_new_is_doubtful() -> None:
+def test_new_content_has_high_residual() -> None:
     after = BEFORE.copy()
     after[:PATCH, :PATCH] = 1 - after[:PATCH, :PATCH]
     assert moved(TOKENS, BEFORE, after).residual.argmax() == 0
 
 
-def test_pictures_fit_the_tokens() -> None:
+def test_frame_size_must_match_token_grid() -> None:
     with pytest.raises(InvalidValue, match="expected 8 pixels per token along each side"):
         moved(TOKENS, BEFORE, BEFORE[1:])

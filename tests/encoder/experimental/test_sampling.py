@@ -1,4 +1,4 @@
-"""Patches tile the picture and are small where it is busy; with all of one size it is the plain model."""
+"""Tests for mixed-resolution tokenization."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def busy_corner(side: int = 32) -> Array:
 
 @pytest.mark.parametrize("score", SCORES)
 @pytest.mark.parametrize(("count", "made"), [(4, 4), (6, 4), (7, 7), (16, 16), (40, 40), (64, 64)])
-def test_patches_tile_the_picture_in_the_given_number(score: str, count: int, made: int) -> None:
+def test_patches_tile_image_within_budget(score: str, count: int, made: int) -> None:
     chance = np.random.default_rng(0).normal(size=(32, 32)).astype(np.float32)
     patches = quadtree(chance, 8, count, 4, SCORES[score])
     covered = np.zeros((8, 8), int)
@@ -35,7 +35,7 @@ def test_patches_tile_the_picture_in_the_given_number(score: str, count: int, ma
 
 
 @pytest.mark.parametrize("score", SCORES)
-def test_small_patches_are_where_the_detail_is(score: str) -> None:
+def test_detailed_regions_get_small_patches(score: str) -> None:
     patches = quadtree(busy_corner(), 8, 10, 4, SCORES[score])
     assert [patch for patch in patches if patch.side == 1] == [
         Patch(row, column, 1) for row in (0, 1) for column in (0, 1)
@@ -44,7 +44,7 @@ def test_small_patches_are_where_the_detail_is(score: str) -> None:
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_with_every_patch_at_the_models_own_size_it_is_the_model(shape: VitShape) -> None:
+def test_native_patch_size_matches_baseline(shape: VitShape) -> None:
     model, pixels = VisionTransformer(shape).eval(), torch.randn(2, 3, 32, 32)
     with torch.inference_mode():
         made = Sampled(model, 64, coarser=3)(pixels)
@@ -64,7 +64,7 @@ def test_features_keep_their_shape_and_cells_under_one_patch_are_equal(shape: Vi
     assert torch.allclose(made[0], made[1], atol=1e-5)
 
 
-def test_patches_smaller_than_the_models_are_averaged_in_their_cell() -> None:
+def test_subcell_patches_are_averaged() -> None:
     model, pixels = VisionTransformer(PLAIN).eval(), torch.randn(1, 3, 32, 32)
     sampled = Sampled(model, 256, coarser=0, finer=1)
     with torch.inference_mode():

@@ -1,4 +1,4 @@
-"""Transparent pixels show a white page; alpha that a program never filled in hides nothing."""
+"""Tests for alpha compositing."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def with_alpha(colours: NDArray[np.uint8], alpha: int) -> NDArray[np.uint8]:
     return np.dstack([colours, np.full(colours.shape[:2], alpha, np.uint8)])
 
 
-def test_a_bmp_without_any_opacity_has_no_alpha() -> None:
+def test_bmp_with_zero_alpha_is_opaque() -> None:
     colours = noise(6, 5)
     assert np.array_equal(pixels_of(bmp(with_alpha(colours, 0))), colours)
     assert (pixels_of(bmp(np.zeros((6, 5, 4), np.uint8))) == 0).all()  # a dark room
@@ -35,18 +35,18 @@ def test_a_bmp_without_any_opacity_has_no_alpha() -> None:
 
 
 @pytest.mark.parametrize("format", ["PNG", "TIFF", "WEBP"])
-def test_colours_behind_full_transparency_are_shown(format: str) -> None:
+def test_zero_alpha_is_ignored_if_colors_are_set(format: str) -> None:
     colours = noise(6, 5)
     hidden = Image.fromarray(with_alpha(colours, 0))
     assert np.array_equal(pixels_of(saved(hidden, format, lossless=True, exact=True)), colours)
 
 
 @pytest.mark.parametrize("format", ["PNG", "TIFF", "WEBP"])
-def test_an_empty_canvas_is_a_white_page(format: str) -> None:
+def test_blank_transparent_image_becomes_white(format: str) -> None:
     assert (pixels_of(saved(Image.new("RGBA", (6, 5)), format, lossless=True, exact=True)) == 255).all()
 
 
-def test_colours_that_were_multiplied_by_their_alpha_are_not_darkened_twice() -> None:
+def test_premultiplied_alpha_is_applied_once() -> None:
     red = Image.new("RGBA", (1, 1), (255, 0, 0, 128))
     multiplied = saved(red, "TIFF").replace(struct.pack("<HHIH", 338, 3, 1, 2), struct.pack("<HHIH", 338, 3, 1, 1))
     multiplied = multiplied.replace(b"\xff\0\0\x80", b"\x80\0\0\x80")

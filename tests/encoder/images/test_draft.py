@@ -1,4 +1,4 @@
-"""JPEGs above the limit of pixels are reduced, and still show the whole picture. The limits are small here."""
+"""Tests for size limits and reduced JPEG decoding, using lowered limits."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("size", [(1600, 1200), (1601, 1200), (1600, 1207), (1607, 1207)])
 @pytest.mark.parametrize("orientation", [1, 6])
-def test_a_reduced_jpeg_shows_the_whole_picture(size: tuple[int, int], orientation: int) -> None:
+def test_reduced_jpeg_is_not_cropped(size: tuple[int, int], orientation: int) -> None:
     exif = Image.Exif()
     exif[0x0112] = orientation
     file = saved(SMOOTH.crop((0, 0, *size)), "JPEG", quality=95, exif=exif)
@@ -35,26 +35,26 @@ def test_a_reduced_jpeg_shows_the_whole_picture(size: tuple[int, int], orientati
     assert abs(a - b).max() <= 3
 
 
-def test_a_large_jpeg_is_reduced_even_below_the_wanted_side() -> None:
+def test_oversized_jpeg_is_reduced_below_side_min() -> None:
     file = saved(SMOOTH, "JPEG")
     assert decoded(file).size == decoded(file, 1000).size == (803, 603)
 
 
-def test_there_is_a_limit_for_jpegs_and_a_lower_one_for_the_rest() -> None:
+def test_jpeg_has_higher_pixel_limit() -> None:
     with pytest.raises(ImageTooLarge, match="image of 1607 × 1207 = 1939649 pixels, at most 1000000"):
         decoded(saved(SMOOTH))
     with pytest.raises(ImageTooLarge, match="image of 2000 × 1501 = 3002000 pixels, at most 3000000"):
         decoded(saved(Image.new("L", (2000, 1501)), "JPEG"))
 
 
-def test_the_memory_to_decode_a_progressive_jpeg_is_limited() -> None:
+def test_progressive_jpeg_memory_is_limited() -> None:
     assert decoded(saved(SMOOTH, "JPEG", progressive=True), 32).size == (200, 150)  # colours halved: 5.8 MB
     assert decoded(saved(SMOOTH, "JPEG", subsampling=0), 32).size == (200, 150)
     with pytest.raises(ImageTooLarge, match=r"it takes 11637894 bytes to decode, at most 10000000; jpegtran -copy all"):
         decoded(saved(SMOOTH, "JPEG", progressive=True, subsampling=0), 32)
 
 
-def test_a_jpeg_with_a_scan_for_each_colour_is_limited_like_a_progressive_one() -> None:
+def test_multiscan_jpeg_memory_is_limited() -> None:
     frame = b"\xff\xc0\0\x11\x08" + bytes([0, 100, 0, 200]) + b"\x03\x01\x22\0\x02\x11\0\x03\x11\0"
     together, apart = b"\xff\xda\0\x0c\x03", b"\xff\xda\0\x08\x01"
     assert draft._coefficients_bytes(b"\xff\xd8" + frame + together + bytes(9)) == 0

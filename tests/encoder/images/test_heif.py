@@ -1,4 +1,4 @@
-"""HEIC and AVIF files, as phones make them: read under any brand, upright and whole."""
+"""Tests for HEIC and AVIF decoding."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def shows_corners(picture: Image.Image) -> bool:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_file_is_read_under_any_name(kind: str) -> None:
+def test_decodes_regardless_of_brand(kind: str) -> None:
     file = file_of(kind)
     names_end = int.from_bytes(file[:4], "big")
     assert shows_corners(decoded(file))
@@ -62,13 +62,13 @@ def test_a_file_is_read_under_any_name(kind: str) -> None:
 
 @pytest.mark.parametrize("orientation", TURNED)
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_picture_is_turned_once(kind: str, orientation: int) -> None:
+def test_orientation_is_applied_once(kind: str, orientation: int) -> None:
     turn = TURNED[orientation]
     assert shows_corners(decoded(file_of(kind, CORNERS if turn is None else CORNERS.transpose(turn), orientation)))
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_file_that_was_cut_off_is_undecodable(kind: str) -> None:
+def test_truncated_file_is_undecodable(kind: str) -> None:
     file = file_of(kind)
     for end in range(40, len(file), 97):
         with pytest.raises(UndecodableImage):
@@ -77,7 +77,7 @@ def test_a_file_that_was_cut_off_is_undecodable(kind: str) -> None:
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Pillow's, of each broken tag
 @pytest.mark.parametrize("kind", KINDS)
-def test_broken_metadata_does_not_cost_the_picture(kind: str) -> None:
+def test_corrupt_metadata_is_ignored(kind: str) -> None:
     file = file_of(kind)
     notes = file.rindex(b"MM\0*")
     for place in range(notes, notes + 30):
@@ -85,13 +85,13 @@ def test_broken_metadata_does_not_cost_the_picture(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_size_is_checked_before_a_picture_is_decoded(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_size_is_checked_before_decoding(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("edgecache.encoder.images.draft.PIXELS_MAX", 128 * 96 - 1)
     with pytest.raises(ImageTooLarge, match="image of 128 × 96 = 12288 pixels, at most 12287"):
         decoded(file_of(kind))
 
 
-def test_a_device_without_the_library_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_decoder_error_names_package(monkeypatch: pytest.MonkeyPatch) -> None:
     heic, avif = (file_of(kind) for kind in KINDS)
     monkeypatch.setitem(sys.modules, "pillow_heif", None)
     monkeypatch.setattr(features, "check", lambda _: False)
@@ -104,6 +104,6 @@ def test_a_device_without_the_library_says_what_to_install(monkeypatch: pytest.M
     ("start", "name"),
     [(b"ftypisom", "video"), (b"ftypqt  ", "video"), (b"ftypcrx ", r"a camera's raw file \(CR3\)")],
 )
-def test_other_files_with_such_boxes_are_refused_by_name(start: bytes, name: str) -> None:
+def test_other_iso_media_formats_are_rejected_by_name(start: bytes, name: str) -> None:
     with pytest.raises(UnsupportedImage, match=f"looks like .*{name}"):
         decoded(b"\0\0\0\x10" + start + bytes(40))

@@ -1,4 +1,4 @@
-"""Which pictures are measured on, and which labels they have."""
+"""Tests for loading evaluation images and labels."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_folders_are_classes(tmp_path: Path) -> None:
     assert images.labels.tolist() == [0, 0, 0, 1, 1, 1]
 
 
-def test_an_npz_of_jpeg_files_is_spread_evenly_and_split(tmp_path: Path) -> None:
+def test_npz_is_sampled_evenly_and_split(tmp_path: Path) -> None:
     files = [grey(level * 20, "JPEG") for level in range(10)]
     np.savez(
         tmp_path / "set.npz",

@@ -1,4 +1,4 @@
-"""An image file becomes the right pixels, or an error that says what is wrong with it."""
+"""Tests for image decoding and its errors."""
 
 from __future__ import annotations
 
@@ -53,18 +53,18 @@ def test_lossless_formats_keep_every_pixel(format: str) -> None:
     assert np.array_equal(pixels_of(saved(Image.fromarray(original), format, lossless=True)), original)
 
 
-def test_a_jpeg_keeps_nearly_every_pixel() -> None:
+def test_jpeg_decodes_with_small_error() -> None:
     smooth = Image.fromarray(noise(4, 4)).resize((64, 64), Image.Resampling.BICUBIC)
     error = np.asarray(smooth).astype(int) - pixels_of(saved(smooth, "JPEG", quality=95))
     assert abs(error).mean() < 4
 
 
-def test_one_pixel_is_a_picture() -> None:
+def test_single_pixel_image_decodes() -> None:
     assert pixels_of(saved(Image.new("RGB", (1, 1), RED))).tolist() == [[list(RED)]]
 
 
 @pytest.mark.parametrize("orientation", range(1, 9))
-def test_every_exif_orientation_is_turned_upright(orientation: int) -> None:
+def test_every_exif_orientation_is_applied(orientation: int) -> None:
     upright = noise(4, 6)
     stored = {
         1: upright,
@@ -82,7 +82,7 @@ def test_every_exif_orientation_is_turned_upright(orientation: int) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:Corrupt EXIF data")
-def test_an_unknown_orientation_and_broken_exif_change_nothing() -> None:
+def test_invalid_exif_orientation_is_ignored() -> None:
     exif = Image.Exif()
     exif[0x0112] = 77
     original = noise(4, 6)
@@ -90,7 +90,7 @@ def test_an_unknown_orientation_and_broken_exif_change_nothing() -> None:
     assert np.array_equal(pixels_of(saved(Image.fromarray(original), exif=b"Exif\0\0MM\0*garbage")), original)
 
 
-def test_grey_becomes_three_equal_channels() -> None:
+def test_grayscale_becomes_three_equal_channels() -> None:
     grey = noise(3, 5, 1)[:, :, 0]
     assert np.array_equal(pixels_of(saved(Image.fromarray(grey))), np.stack([grey] * 3, axis=2))
 
@@ -99,19 +99,19 @@ def test_black_and_white_becomes_0_and_255() -> None:
     assert pixels_of(saved(Image.new("1", (2, 1), 1))).tolist() == [[[255] * 3] * 2]
 
 
-def test_16_bit_grey_is_scaled_and_not_clipped() -> None:
+def test_16_bit_grayscale_is_scaled_without_clipping() -> None:
     ramp = np.array([[0, 257, 128 * 257, 0xFFFF]], dtype=np.uint16)
     assert pixels_of(saved(Image.fromarray(ramp)))[0, :, 0].tolist() == [0, 1, 128, 255]
 
 
-def test_a_palette_is_looked_up() -> None:
+def test_palette_is_converted_to_rgb() -> None:
     picture = Image.new("P", (2, 1))
     picture.putpalette([*RED, *BLUE])
     picture.putpixel((1, 0), 1)
     assert pixels_of(saved(picture)).tolist() == [[list(RED), list(BLUE)]]
 
 
-def test_cmyk_becomes_the_colour_it_prints() -> None:
+def test_cmyk_is_converted_to_rgb() -> None:
     red = pixels_of(saved(Image.new("CMYK", (16, 16), (0, 255, 255, 0)), "JPEG", quality=100))[8, 8]
     assert red[0] > 240
     assert red[1] < 15
@@ -128,7 +128,7 @@ def test_transparent_pixels_become_white(format: str) -> None:
     assert half == [255, 127, 127]
 
 
-def test_transparent_grey_and_palettes_become_white() -> None:
+def test_transparent_grayscale_and_palette_become_white() -> None:
     grey_with_alpha = Image.new("LA", (1, 1), (0, 0))
     assert pixels_of(saved(grey_with_alpha)).tolist() == [[list(WHITE)]]
     palette = Image.new("P", (1, 1))
@@ -137,7 +137,7 @@ def test_transparent_grey_and_palettes_become_white() -> None:
 
 
 @pytest.mark.parametrize("format", ["PNG", "WEBP", "GIF", "TIFF"])
-def test_the_first_of_several_pictures_is_decoded(format: str) -> None:
+def test_first_frame_is_decoded(format: str) -> None:
     frames = [Image.new("RGB", (4, 4), colour) for colour in (RED, BLUE)]
     animation = saved(frames[0], format, save_all=True, append_images=frames[1:], lossless=True)
     assert (pixels_of(animation) == RED).all()
@@ -171,7 +171,7 @@ def test_a_truncated_image_is_undecodable_wherever_it_ends(format: str) -> None:
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("format", FORMATS)
-def test_a_damaged_image_is_decoded_or_refused_and_nothing_else(format: str) -> None:
+def test_corrupt_image_raises_only_image_errors(format: str) -> None:
     chance = np.random.default_rng(2)
     whole = np.frombuffer(saved(Image.fromarray(noise(24, 24)), format), np.uint8)
     for _ in range(200):
@@ -182,13 +182,13 @@ def test_a_damaged_image_is_decoded_or_refused_and_nothing_else(format: str) -> 
 
 
 @pytest.mark.parametrize(("width", "height"), [(50_000, 50_000), (PIXELS_MAX + 1, 1), (2**31 - 1, 2**31 - 1)])
-def test_a_bomb_is_refused_by_its_header(width: int, height: int) -> None:
+def test_decompression_bomb_is_rejected_from_header(width: int, height: int) -> None:
     with pytest.raises(ImageTooLarge, match=f"{width * height} pixels, at most {PIXELS_MAX}"):
         decoded(png_claiming(width, height))
 
 
 @pytest.mark.parametrize("pieces", [1, 80])
-def test_a_bomb_of_text_is_refused_by_its_size(pieces: int) -> None:
+def test_text_chunk_bomb_is_rejected(pieces: int) -> None:
     text = PngImagePlugin.PngInfo()
     for piece in range(pieces):
         text.add_text(f"piece {piece}", "y" * (5_000_000 if pieces == 1 else 1_000_000), zip=True)
@@ -209,14 +209,12 @@ def test_a_bomb_of_text_is_refused_by_its_size(pieces: int) -> None:
         ((1023, 767), 32, (1023, 767)),
     ],
 )
-def test_a_jpeg_may_be_reduced_but_never_too_far(
-    size: tuple[int, int], side_min: int | None, expected: tuple[int, int]
-) -> None:
+def test_jpeg_reduction_respects_margin(size: tuple[int, int], side_min: int | None, expected: tuple[int, int]) -> None:
     assert decoded(saved(Image.new("RGB", size, RED), "JPEG"), side_min).size == expected
 
 
 @pytest.mark.parametrize("photo", sorted(PHOTOS.glob("*.[jp][pn]g")), ids=lambda photo: photo.name)
-def test_photographs_are_decoded_as_when_their_features_were_made(photo: Path) -> None:
+def test_decoding_stays_compatible_with_cached_features(photo: Path) -> None:
     """Stored features answer for the same file for ever: a change here has to raise DECODING_REVISION."""
     original = Image.open(photo).convert("RGB").crop((0, 0, 400, 296))  # both divisible by 8
     exif = Image.Exif()
@@ -228,7 +226,7 @@ def test_photographs_are_decoded_as_when_their_features_were_made(photo: Path) -
         assert decoded(file, 12).tobytes() == ImageOps.exif_transpose(expected).convert("RGB").tobytes()
 
 
-def test_a_reduced_jpeg_looks_like_the_whole_one() -> None:
+def test_reduced_jpeg_approximates_full_decode() -> None:
     smooth = Image.fromarray(noise(6, 8)).resize((1600, 1200), Image.Resampling.BICUBIC)
     file = saved(smooth, "JPEG", quality=95)
     whole, small = (np.asarray(decoded(file, side).resize((40, 30))).astype(int) for side in (None, 32))

@@ -1,4 +1,4 @@
-"""Numbers of any range become grey, and none is cut off."""
+"""Tests for converting high-bit-depth samples to grayscale."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def levels(file: bytes) -> list[int]:
         (np.array([7, 7], np.float32), [0, 0]),
     ],
 )
-def test_numbers_fill_a_usual_range_or_are_stretched(numbers: Any, expected: list[int]) -> None:
+def test_samples_use_conventional_range_or_min_max(numbers: Any, expected: list[int]) -> None:
     assert levels(saved(Image.fromarray(numbers[None]), "TIFF")) == expected
 
 
@@ -46,7 +46,7 @@ def test_a_16_bit_png_is_never_stretched() -> None:
     assert levels(saved(counts)) == [28, 32]
 
 
-def test_a_picture_in_several_strips_has_one_range(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_strips_share_one_range(monkeypatch: pytest.MonkeyPatch) -> None:
     numbers = np.random.default_rng(0).normal(size=(37, 50)).astype(np.float32)
     file = saved(Image.fromarray(numbers), "TIFF")
     whole = pixels_of(file)
@@ -71,7 +71,7 @@ def test_both_byte_orders_are_read(compression: int, order: str, kind: str, bits
     assert levels(file) == [0, 64, 128, 255]
 
 
-def test_grey_is_inverted_if_zero_means_white() -> None:
+def test_white_is_zero_is_inverted() -> None:
     assert levels(tiff((2, 1), np.array([0, 65535], np.uint16).tobytes(), 16, photometric=0)) == [255, 0]
     assert levels(tiff((2, 1), np.array([0, 1], np.float32).tobytes(), 32, photometric=0, t339=3)) == [255, 0]
 

@@ -1,4 +1,4 @@
-"""Broken or odd metadata from a camera neither breaks the picture nor turns it the wrong way."""
+"""Tests for decoding images with malformed metadata."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def exif() -> Image.Exif:
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Pillow's, of each broken tag
 @pytest.mark.parametrize("format", ["PNG", "WEBP", "JPEG"])
-def test_one_wrong_byte_beside_the_orientation_changes_nothing(format: str, exif: Image.Exif) -> None:
+def test_orientation_survives_corruption_of_other_exif_bytes(format: str, exif: Image.Exif) -> None:
     options = {"quality": 100} if format == "JPEG" else {"lossless": True}
     whole = saved(LYING, format, exif=exif, **options)
     expected = pixels_of(whole)

@@ -1,4 +1,4 @@
-"""A picture is scaled, cropped and normalised as its model expects, whatever its proportions."""
+"""Tests for resizing, cropping and normalization."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def picture(width: int, height: int) -> Image.Image:
     return Image.fromarray(chance.integers(0, 256, (height, width, 3), dtype=np.uint8))
 
 
-def test_a_picture_of_the_right_size_is_only_normalised() -> None:
+def test_image_at_input_size_is_only_normalized() -> None:
     original = picture(8, 8)
     made = prepared(original, replace(PLAIN, mean=(0.5, 0.25, 0.0), std=(0.5, 1.0, 2.0)))
     assert made.dtype == np.float32
@@ -35,20 +35,20 @@ def test_scaling_and_cropping_in_one_step_equals_two_steps(width: int, height: i
     assert np.abs(prepared(original, replace(PLAIN, shorter_side=10)) - cropped).max() <= 1.01 / 255
 
 
-def test_a_picture_may_be_squeezed_and_then_cropped() -> None:
+def test_resize_to_fixed_size_then_crop() -> None:
     original = picture(30, 20)
     squeezed = original.resize((12, 10), Image.Resampling.BICUBIC).crop((2, 1, 10, 9))
     made = prepared(original, replace(PLAIN, shorter_side=(10, 12)))
     assert np.abs(made - np.asarray(squeezed).transpose(2, 0, 1) / 255).max() <= 1.01 / 255
 
 
-def test_without_a_shorter_side_the_whole_picture_is_squeezed_in() -> None:
+def test_no_crop_without_shorter_side() -> None:
     original = picture(30, 10)
     squeezed = np.asarray(original.resize((8, 8), Image.Resampling.BICUBIC)).transpose(2, 0, 1) / 255
     assert np.allclose(prepared(original, replace(PLAIN, shorter_side=None)), squeezed, atol=1e-6)
 
 
-def test_a_very_thin_picture_costs_no_more_than_another() -> None:
+def test_extreme_aspect_ratio_has_bounded_cost() -> None:
     # Scaled whole until its shorter side is 8 pixels, it would have 64 million.
     assert prepared(Image.new("RGB", (1_000_000, 1)), PLAIN).shape == (3, 8, 8)
     assert prepared(Image.new("RGB", (1, 1)), PLAIN).shape == (3, 8, 8)

@@ -1,4 +1,4 @@
-"""TIFF files that hold pictures are read, whatever mode they have; the others are refused in words."""
+"""Tests for supported and unsupported TIFF variants."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ def of_mode(mode: str) -> Image.Image:
 
 @pytest.mark.parametrize("compression", [None, "tiff_lzw", "tiff_adobe_deflate", "jpeg"])
 @pytest.mark.parametrize("mode", ["RGB", "RGBX", "RGBA", "CMYK", "YCbCr", "LAB"])
-def test_every_colour_mode_and_compression_gives_equal_pixels(mode: str, compression: str | None) -> None:
+def test_color_modes_and_compressions_decode_identically(mode: str, compression: str | None) -> None:
     options = {} if compression is None else {"compression": compression}
     seen = pixels_of(saved(of_mode(mode), "TIFF", **options)).astype(int)
     assert np.abs(seen - np.asarray(COLOURS)).mean() < (12 if compression == "jpeg" else 3)
 
 
 @pytest.mark.parametrize("mode", ["1", "L", "LA", "P", "PA"])
-def test_grey_and_palettes_are_read(mode: str) -> None:
+def test_grayscale_and_palette_decode(mode: str) -> None:
     picture = COLOURS.convert("P").convert("PA") if mode == "PA" else COLOURS.convert(mode)
     assert np.array_equal(pixels_of(saved(picture, "TIFF")), np.asarray(picture.convert("RGB")))
 
 
 @pytest.mark.parametrize("compression", [None, "tiff_lzw"])
-def test_a_page_is_turned_once(compression: str | None) -> None:
+def test_orientation_is_applied_once(compression: str | None) -> None:
     exif = Image.Exif()
     exif[0x0112] = 6
     lying = COLOURS.transpose(Image.Transpose.ROTATE_90)
@@ -45,7 +45,7 @@ def test_a_page_is_turned_once(compression: str | None) -> None:
     assert np.array_equal(pixels_of(saved(lying, "TIFF", exif=exif, **options)), np.asarray(COLOURS))
 
 
-def test_a_cameras_raw_file_is_not_its_small_copy() -> None:
+def test_raw_file_thumbnail_is_rejected() -> None:
     small = tiff((1, 1), bytes(3), (8, 8, 8), photometric=2, t254=1)
     assert pixels_of(small).shape == (1, 1, 3)  # a copy of nothing that is there
     for raw in (

@@ -1,4 +1,4 @@
-"""Weights that transformers saved make equal tokens in our own model; those that do not fit are named."""
+"""Tests for loading transformers checkpoints into `VisionTransformer`."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def saved(kind: str, directory: Path) -> Any:
 
 
 @pytest.mark.parametrize("kind", MODELS)
-def test_tokens_are_those_of_transformers(kind: str, tmp_path: Path) -> None:
+def test_tokens_match_transformers(kind: str, tmp_path: Path) -> None:
     theirs, ours = saved(kind, tmp_path), checkpoint.load(tmp_path)
     pixels = torch.randn(2, 3, 32, 32)
     with torch.inference_mode():
@@ -64,7 +64,7 @@ def test_tokens_are_those_of_transformers(kind: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["dinov2", "dinov2 with registers"])
-def test_positions_are_interpolated_as_transformers_does(kind: str, tmp_path: Path) -> None:
+def test_position_interpolation_matches_transformers(kind: str, tmp_path: Path) -> None:
     theirs, ours = saved(kind, tmp_path), checkpoint.load(tmp_path)
     pixels = torch.randn(1, 3, 56, 56)
     with torch.inference_mode():
@@ -84,7 +84,7 @@ CONFIGS: dict[str, Any] = {
 }
 
 
-def test_defaults_of_a_configuration_are_those_of_transformers() -> None:
+def test_config_defaults_match_transformers() -> None:
     assert checkpoint.DEFAULTS.keys() == CONFIGS.keys()
     for family, defaults in checkpoint.DEFAULTS.items():
         theirs = CONFIGS[family]().to_dict()
@@ -94,7 +94,7 @@ def test_defaults_of_a_configuration_are_those_of_transformers() -> None:
 
 
 @pytest.mark.parametrize("kind", ["vit", "deit", "clip", "clip alone", "siglip", "siglip alone", "dinov2"])
-def test_a_short_configuration_is_enough(kind: str, tmp_path: Path) -> None:
+def test_minimal_config_loads(kind: str, tmp_path: Path) -> None:
     saved(kind, tmp_path)
     config = json.loads((tmp_path / "config.json").read_text())
     expected = checkpoint.shape_of(config)
@@ -148,7 +148,9 @@ def respoiled(directory: Path, change: Callable[[dict[str, torch.Tensor]], objec
         (lambda w: w.update({"embeddings.position_embeddings": torch.ones(3)}), "shapes that no vit has"),
     ],
 )
-def test_what_does_not_fit_is_named(change: Callable[[dict[str, torch.Tensor]], object], says: str, tmp_path: Path):  # type: ignore[no-untyped-def]
+def test_error_names_checkpoint_mismatch(
+    change: Callable[[dict[str, torch.Tensor]], object], says: str, tmp_path: Path
+):  # type: ignore[no-untyped-def]
     saved("vit", tmp_path)
     respoiled(tmp_path, change)
     with pytest.raises(InvalidValue, match=says):
@@ -167,7 +169,7 @@ def test_what_does_not_fit_is_named(change: Callable[[dict[str, torch.Tensor]], 
         ({"intermediate_size": 10**9}, "MLP width 1000000000"),
     ],
 )
-def test_another_architecture_is_refused(changes: dict[str, object], says: str, tmp_path: Path) -> None:
+def test_unsupported_architecture_is_rejected(changes: dict[str, object], says: str, tmp_path: Path) -> None:
     saved("vit", tmp_path)
     config = json.loads((tmp_path / "config.json").read_text())
     (tmp_path / "config.json").write_text(json.dumps(config | changes))

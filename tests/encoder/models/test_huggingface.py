@@ -1,4 +1,4 @@
-"""Vision towers as transformers saves them: small ones, made here without a download."""
+"""Tests for `hf:` encoders, using small locally generated models."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def encoded(directory: Path, image: bytes) -> NDArray[np.float32]:
         ("deit", "DeiTModel", 18),
     ],
 )
-def test_features_are_those_of_transformers_itself(kind: str, tower: str, tokens: int, tmp_path: Path) -> None:
+def test_features_match_transformers(kind: str, tower: str, tokens: int, tmp_path: Path) -> None:
     directory = saved(kind, tmp_path / kind)
     picture, image = photograph()
     encoder = huggingface.load(str(directory))
@@ -140,7 +140,7 @@ FAST = {
 
 
 @pytest.mark.parametrize("config", [OF_2022, FAST, {}])
-def test_a_processor_of_any_age_makes_the_same_encoder(config: dict[str, object], own_clip: Path) -> None:
+def test_legacy_processor_configs_give_same_encoder(config: dict[str, object], own_clip: Path) -> None:
     expected = huggingface.load(str(own_clip)).identity
     written = own_clip / "preprocessor_config.json"
     config = config or {"image_processor": json.loads(written.read_text())}
@@ -164,13 +164,13 @@ def test_a_processor_of_any_age_makes_the_same_encoder(config: dict[str, object]
         ({"image_processor_type": "TheirOwnProcessor"}, "its image processor cannot be read"),
     ],
 )
-def test_a_processor_that_does_more_or_other_is_refused(changes: dict[str, Any], says: str, own_clip: Path) -> None:
+def test_unsupported_processor_is_rejected(changes: dict[str, Any], says: str, own_clip: Path) -> None:
     changed_config(own_clip, "preprocessor_config.json", **changes)
     with pytest.raises(InvalidValue, match=says):
         huggingface.load(str(own_clip))
 
 
-def test_a_broken_torchvision_is_named(clip: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_broken_torchvision_is_reported(clip: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def imported(*_: object, **__: object) -> None:
         raise ModuleNotFoundError("no AutoImageProcessor") from RuntimeError("operator torchvision::nms does not exist")
 
@@ -179,19 +179,19 @@ def test_a_broken_torchvision_is_named(clip: Path, monkeypatch: pytest.MonkeyPat
         huggingface.load(str(clip))
 
 
-def test_a_model_for_larger_pictures_adapts_to_its_processors_size(own_clip: Path) -> None:
+def test_model_adapts_to_processor_size(own_clip: Path) -> None:
     changed_config(own_clip, "preprocessor_config.json", crop_size={"height": 24, "width": 24})
     encoder = huggingface.load(str(own_clip))
     assert encoder.model.shape.image_side == 24
     assert encoder.shape == (1 + 9, 32)
 
 
-def test_its_name_fits_a_header_and_its_version_is_local(clip: Path) -> None:
+def test_local_model_has_header_safe_name_and_local_version(clip: Path) -> None:
     encoder = huggingface.load(str(clip))
     assert str(encoder.identity) == "hf:my-clip-home@local"
 
 
-def test_garbage_in_a_batch_fails_alone(clip: Path) -> None:
+def test_invalid_image_does_not_fail_batch(clip: Path) -> None:
     _, image = photograph()
     good, bad, same = huggingface.load(str(clip)).encode_batch([image, b"garbage", image])
     assert isinstance(bad, UndecodableImage)
@@ -236,7 +236,7 @@ def test_nan_weights_are_refused_by_name(own_clip: Path) -> None:
         huggingface.load(str(own_clip))
 
 
-def test_missing_weights_are_refused_and_not_drawn_at_random(own_clip: Path) -> None:
+def test_missing_weights_are_rejected(own_clip: Path) -> None:
     weights = safetensors.torch.load_file(own_clip / "model.safetensors")
     del weights["vision_model.encoder.layers.1.layer_norm2.bias"]
     safetensors.torch.save_file(weights, own_clip / "model.safetensors", metadata={"format": "pt"})
@@ -266,7 +266,7 @@ def test_a_source_that_is_neither_directory_nor_id_is_refused() -> None:
         huggingface.load("/no/such/directory")
 
 
-def test_a_hub_out_of_reach_is_worth_another_try(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_hub_is_retryable(monkeypatch: pytest.MonkeyPatch) -> None:
     def unreachable(_source: str, local_files_only: bool = False, **_options: object) -> str:
         raise LocalEntryNotFoundError("not cached") if local_files_only else ConnectionError("no route")
 
@@ -275,9 +275,7 @@ def test_a_hub_out_of_reach_is_worth_another_try(monkeypatch: pytest.MonkeyPatch
         huggingface.load("somebody/some-model")
 
 
-def test_a_cached_model_is_used_without_asking_the_hub(
-    clip: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_cached_model_loads_without_hub_request(clip: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     commit = "0123456789abcdef0123456789abcdef01234567"
     snapshot = Path(shutil.copytree(clip, tmp_path / commit))
 
@@ -300,7 +298,7 @@ def test_a_cached_model_is_used_without_asking_the_hub(
         ("ConvNextImageProcessor", {"size": 96, "crop_pct": 0.9}),
     ],
 )
-def test_pixels_are_prepared_as_the_models_own_processor_would(processor: str, options: dict[str, Any]) -> None:
+def test_preprocessing_matches_transformers(processor: str, options: dict[str, Any]) -> None:
     own = getattr(transformers, processor)(**options)
     picture, _ = photograph()
     expected = own(images=picture, return_tensors="np")["pixel_values"][0]
@@ -312,7 +310,7 @@ def test_pixels_are_prepared_as_the_models_own_processor_would(processor: str, o
 
 
 @pytest.mark.parametrize("kind", ["LevitImageProcessor", "PerceiverImageProcessor", "PoolFormerImageProcessor"])
-def test_a_processor_with_rules_of_its_own_is_refused(kind: str) -> None:
+def test_processor_with_custom_cropping_is_rejected(kind: str) -> None:
     with pytest.raises(InvalidValue, match=f"it has a {kind}"):
         preprocessing_of(getattr(transformers, kind)().to_dict())
 
@@ -327,7 +325,7 @@ def test_a_processor_with_rules_of_its_own_is_refused(kind: str) -> None:
         {"size": {}},
     ],
 )
-def test_a_processor_that_leaves_the_shape_open_is_refused(config: dict[str, Any]) -> None:
+def test_processor_without_fixed_size_is_rejected(config: dict[str, Any]) -> None:
     with pytest.raises(InvalidValue, match="expected a height and width"):
         preprocessing_of(
             {"image_mean": [0, 0, 0], "image_std": [1, 1, 1], "resample": 3, "rescale_factor": 1.0, **config}

@@ -1,4 +1,4 @@
-"""`onnx:FILE`: a file with an identity, one without, and files that are no encoder."""
+"""Tests for `onnx:FILE` encoders."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def picture() -> bytes:
     return file.getvalue()
 
 
-def test_its_features_are_those_of_the_exported_model(tiny_file: Path) -> None:
+def test_features_match_original_model(tiny_file: Path) -> None:
     encoder = load(f"onnx:{tiny_file}")
     assert encoder.shape == (64, 192)
     made, wrong = encoder.encode_batch([picture(), b"garbage"])
@@ -69,13 +69,13 @@ def test_its_features_are_those_of_the_exported_model(tiny_file: Path) -> None:
     assert np.abs(made - expected).max() < 1e-4
 
 
-def test_it_keeps_its_name_and_has_another_identity_than_its_origin(tiny_file: Path) -> None:
+def test_export_keeps_name_but_changes_identity(tiny_file: Path) -> None:
     identity, origin = load(f"onnx:{tiny_file}").identity, tiny.load().identity
     assert str(identity) == str(origin)
     assert identity.digest != origin.digest  # other kernels, other last bits: features of the two never mix
 
 
-async def test_a_node_without_torch_can_run_it(tiny_file: Path) -> None:
+async def test_runs_on_node_without_torch(tiny_file: Path) -> None:
     worker = EncoderWorker(f"onnx:{tiny_file}", threads=1)
     try:
         assert (await worker.encode(picture())).shape == (64, 192)
@@ -83,7 +83,7 @@ async def test_a_node_without_torch_can_run_it(tiny_file: Path) -> None:
         await worker.close()
 
 
-def test_neither_torch_nor_onnx_is_imported_to_run_it(tiny_file: Path) -> None:
+def test_inference_imports_neither_torch_nor_onnx(tiny_file: Path) -> None:
     program = (
         "import sys; sys.modules['torch'] = None; from edgecache.encoder.load import load;"
         f"encoder = load('onnx:{tiny_file}'); print(encoder.shape, 'onnx' in sys.modules)"
@@ -92,7 +92,7 @@ def test_neither_torch_nor_onnx_is_imported_to_run_it(tiny_file: Path) -> None:
     assert answer.stdout == "(64, 192) False\n"
 
 
-def test_a_file_without_metadata_is_read_with_the_configuration_beside_it(tmp_path: Path) -> None:
+def test_file_without_metadata_uses_adjacent_config(tmp_path: Path) -> None:
     (tmp_path / "onnx").mkdir()
     path = tmp_path / "onnx" / "their model.onnx"
     path.write_bytes(exported(Pooled(), [torch.zeros(1, 3, 16, 16)], ["pooled"]))
@@ -105,7 +105,7 @@ def test_a_file_without_metadata_is_read_with_the_configuration_beside_it(tmp_pa
     assert encoder.preprocessing.height == 16
 
 
-def test_a_grid_of_a_convolutional_model_becomes_its_tokens(tmp_path: Path) -> None:
+def test_convolutional_feature_map_becomes_tokens(tmp_path: Path) -> None:
     torch.manual_seed(0)
     model = nn.Conv2d(3, 5, kernel_size=4, stride=8)
     (tmp_path / "m.onnx").write_bytes(exported(model, [torch.zeros(1, 3, 16, 32)], ["last_hidden_state"]))
@@ -119,7 +119,7 @@ def test_a_grid_of_a_convolutional_model_becomes_its_tokens(tmp_path: Path) -> N
     assert np.abs(features[5] - grid[:, 1, 1]).max() < 1e-5
 
 
-def test_other_weights_or_pixels_make_another_encoder(tmp_path: Path) -> None:
+def test_weights_and_preprocessing_change_identity(tmp_path: Path) -> None:
     made = []
     for factor, mean in ((1.0, 0.5), (2.0, 0.5), (1.0, 0.4)):
         (tmp_path / "m.onnx").write_bytes(exported(Pooled(factor), [torch.zeros(1, 3, 16, 16)], ["features"]))
@@ -138,7 +138,7 @@ def test_other_weights_or_pixels_make_another_encoder(tmp_path: Path) -> None:
         ({"resample": None}, "int"),
     ],
 )
-def test_a_configuration_that_does_not_fit_is_refused(config: dict[str, object], says: str, tmp_path: Path) -> None:
+def test_incompatible_config_is_rejected(config: dict[str, object], says: str, tmp_path: Path) -> None:
     (tmp_path / "m.onnx").write_bytes(exported(Pooled(), [torch.zeros(1, 3, 16, 16)], ["features"]))
     (tmp_path / "preprocessor_config.json").write_text(json.dumps(CONFIG | config))
     if says:
@@ -148,7 +148,7 @@ def test_a_configuration_that_does_not_fit_is_refused(config: dict[str, object],
         assert onnx_file.load(str(tmp_path / "m.onnx"), 1).shape == (1, 3)
 
 
-def test_files_that_are_no_encoder_are_refused(tmp_path: Path) -> None:
+def test_non_encoder_files_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(InvalidValue, match="cannot be read"):
         onnx_file.load(str(tmp_path / "gone.onnx"), 1)
     (tmp_path / "m.onnx").write_bytes(b"garbage")

@@ -1,4 +1,4 @@
-"""Pictures and texts in one space, by small models with random weights that are made here."""
+"""Tests for joint image-text embeddings, using small random models."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def unit(vector: NDArray[np.float32]) -> NDArray[np.float32]:
     return scaled
 
 
-def test_both_are_what_the_whole_model_compares(model: Path) -> None:
+def test_image_and_text_embeddings_match_transformers(model: Path) -> None:
     picture, file = photograph()
     encoder = load(f"hf:{model}?output=projected")
     made = encoder.encode_batch([file_of("A photo of a cat"), file, file_of("a dog")])
@@ -85,7 +85,7 @@ def test_the_output_is_part_of_the_identity(model: Path, tmp_path: Path) -> None
     assert load(f"hf:{own}").identity == plain.identity
 
 
-def test_a_wrong_one_fails_alone(model: Path) -> None:
+def test_invalid_input_does_not_fail_batch(model: Path) -> None:
     encoder = load(f"hf:{model}?output=projected")
     long, garbage, short = encoder.encode_batch([file_of("a cat " * 4), b"garbage", file_of("cat")])
     assert isinstance(long, ImageTooLarge)
@@ -94,13 +94,13 @@ def test_a_wrong_one_fails_alone(model: Path) -> None:
     assert isinstance(short, np.ndarray)
 
 
-def test_an_encoder_of_pictures_alone_refuses_texts(model: Path) -> None:
+def test_image_only_encoder_rejects_text(model: Path) -> None:
     (refused,) = load(f"hf:{model}").encode_batch([file_of("a cat")])
     assert isinstance(refused, ImageError)
     assert "run CLIP or SigLIP as hf:ID?output=projected" in str(refused)
 
 
-def test_weights_that_are_not_there_are_not_drawn_at_random(model: Path, tmp_path: Path) -> None:
+def test_missing_weights_are_rejected(model: Path, tmp_path: Path) -> None:
     own = Path(shutil.copytree(model, tmp_path / "own"))
     import safetensors.torch
 
@@ -112,7 +112,7 @@ def test_weights_that_are_not_there_are_not_drawn_at_random(model: Path, tmp_pat
         load(f"hf:{own}?output=projected")
 
 
-def test_a_model_without_texts_is_refused(tmp_path: Path) -> None:
+def test_model_without_text_tower_is_rejected(tmp_path: Path) -> None:
     saved("dinov2", tmp_path)
     with pytest.raises(InvalidValue, match="a model of type 'dinov2' has no text tower: expected clip or siglip"):
         load(f"hf:{tmp_path}?output=projected")

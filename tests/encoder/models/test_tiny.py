@@ -1,4 +1,4 @@
-"""The bundled encoder: an image always gives the same bits, and other weights are refused."""
+"""Tests for the bundled encoder's determinism and weight validation."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def features_of(encoder: TorchEncoder, images: list[bytes]) -> list[NDArray[np.f
     return made
 
 
-def test_it_is_what_its_description_says(encoder: TorchEncoder) -> None:
+def test_encoder_matches_description(encoder: TorchEncoder) -> None:
     known = spec.identity_of("edgecache/tiny")
     assert known is not None
     assert (encoder.identity, encoder.shape) == (known.identity, known.shape)
@@ -48,7 +48,7 @@ def test_it_is_what_its_description_says(encoder: TorchEncoder) -> None:
     assert np.isfinite(features).all()
 
 
-def test_features_are_the_same_bits_whatever_else_is_in_the_batch(encoder: TorchEncoder) -> None:
+def test_features_are_independent_of_batch(encoder: TorchEncoder) -> None:
     images = [image(seed) for seed in range(9)]
     alone = [features_of(encoder, [one])[0] for one in images]
     for batch in (images, images[::-1], images[:2], images * 2):
@@ -56,7 +56,7 @@ def test_features_are_the_same_bits_whatever_else_is_in_the_batch(encoder: Torch
             assert np.array_equal(features, alone[images.index(one)])
 
 
-def test_garbage_does_not_spoil_the_good_images_beside_it(encoder: TorchEncoder) -> None:
+def test_invalid_image_does_not_fail_batch(encoder: TorchEncoder) -> None:
     before, wrong, after = encoder.encode_batch([image(1), b"garbage", image(2)])
     assert isinstance(wrong, UndecodableImage)
     assert isinstance(before, np.ndarray)
@@ -69,7 +69,7 @@ def test_different_images_have_different_features(encoder: TorchEncoder) -> None
     assert not np.array_equal(one, other)
 
 
-def test_a_jpeg_decoded_small_has_nearly_the_features_of_the_whole(encoder: TorchEncoder) -> None:
+def test_reduced_jpeg_decode_preserves_features(encoder: TorchEncoder) -> None:
     picture, file = Image.open(io.BytesIO(image(5, side=1024))), io.BytesIO()
     picture.save(file, "JPEG", quality=95)
     small, whole = (made.ravel() for made in features_of(encoder, [file.getvalue(), image(5, side=1024)]))

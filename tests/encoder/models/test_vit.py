@@ -1,4 +1,4 @@
-"""The model's shapes, with and without a stem, at its own size and at others."""
+"""Tests for the vision transformer's output shapes and token order."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_pixels_become_a_token_per_patch(shape: VitShape, height: int, width: in
 
 
 @pytest.mark.parametrize("shape", [SMALL, PLAIN])
-def test_set_side_changes_no_features(shape: VitShape) -> None:
+def test_set_side_preserves_features(shape: VitShape) -> None:
     model, pixels = VisionTransformer(shape).eval(), torch.randn(2, 3, 48, 48)
     with torch.inference_mode():
         before = model(pixels)
@@ -30,7 +30,7 @@ def test_set_side_changes_no_features(shape: VitShape) -> None:
     assert model.position.shape[-1] == 12
 
 
-def test_tokens_go_row_by_row_from_the_top_left() -> None:
+def test_tokens_are_in_row_major_order() -> None:
     torch.manual_seed(0)
     model = VisionTransformer(VitShape(stem=(), dim=24, depth=0)).eval()  # no attention: a patch moves its own token
     blank, marked = torch.zeros(1, 3, 32, 32), torch.zeros(1, 3, 32, 32)

@@ -1,4 +1,4 @@
-"""Options become towers: near the plain model, equal on every runtime, and refused if they are impossible."""
+"""Tests for building optimized towers from options."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ def cosines(model: VisionTransformer, options: Options, pictures: Array) -> Arra
         (Runtime.OPENVINO, Precision.INT8_BFLOAT16, 0.98),
     ],
 )
-def test_every_precision_stays_near_the_plain_model(
+def test_every_precision_approximates_baseline(
     runtime: Runtime, precision: Precision, nearest: float, tiny_model: VisionTransformer, pictures: Array
 ) -> None:
     assert cosines(tiny_model, Options(runtime, precision), pictures[:12]).mean() > nearest
 
 
-def test_a_bridge_wins_back_some_of_what_a_shortcut_costs(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_bridge_recovers_fidelity(tiny_model: VisionTransformer, pictures: Array) -> None:
     fitted, held_out = pictures[::2], pictures[1::2]
     wanted = through(tiny_model, torch.from_numpy(held_out))
     made = [
@@ -49,7 +49,7 @@ def test_a_bridge_wins_back_some_of_what_a_shortcut_costs(tiny_model: VisionTran
     assert made[1] > made[0] + 0.01
 
 
-def test_plain_pictures_are_seen_small_and_busy_ones_whole(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_only_low_detail_images_use_low_resolution(tiny_model: VisionTransformer, pictures: Array) -> None:
     options = Options(small_side=24, small_bits=2.5)
     tower = build(tiny_model, options, pictures).tower
     assert isinstance(tower, Routed)
@@ -62,7 +62,7 @@ def test_plain_pictures_are_seen_small_and_busy_ones_whole(tiny_model: VisionTra
     assert np.abs(features[0] - plain[0]).max() > 1e-3
 
 
-def test_in_a_cascade_only_unsure_pictures_get_a_second_look(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_cascade_reruns_only_low_confidence_images(tiny_model: VisionTransformer, pictures: Array) -> None:
     cascade = Options(Runtime.ONNX, shortcuts=Shortcuts(is_bridged=True), small_side=24, is_cascade=True)
     built = build(tiny_model, cascade, pictures, asked=Asked(0.85))
     assert isinstance(built.tower, Cascade)
@@ -78,7 +78,9 @@ def test_in_a_cascade_only_unsure_pictures_get_a_second_look(tiny_model: VisionT
         Options(is_cascade=True)
 
 
-def test_less_fidelity_lets_more_pictures_be_seen_small(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_lower_fidelity_target_routes_more_images_to_low_resolution(
+    tiny_model: VisionTransformer, pictures: Array
+) -> None:
     options = Options(small_side=24)
     bits = [build(tiny_model, options, pictures, asked=Asked(wanted)).options.small_bits for wanted in (0.5, 0.97, 1.1)]
     assert bits[0] >= bits[1] >= bits[2]
@@ -103,7 +105,7 @@ def test_options_that_need_images_are_refused_without_them(tiny_model: VisionTra
             build(tiny_model, options)
 
 
-def test_a_precision_that_a_runtime_lacks_is_refused() -> None:
+def test_unsupported_precision_is_rejected() -> None:
     with pytest.raises(
         InvalidValue, match="onnx in bfloat16: the supported CPU precisions are float32, int8, int8-static"
     ):
@@ -112,7 +114,7 @@ def test_a_precision_that_a_runtime_lacks_is_refused() -> None:
         Options(Runtime.TORCH, Precision.INT8)
 
 
-def test_pictures_that_are_seen_whole_may_still_leave_early(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_full_resolution_images_can_exit_early(tiny_model: VisionTransformer, pictures: Array) -> None:
     cuts = Shortcuts(merge=4)
     options = Options(Runtime.ONNX, shortcuts=cuts, exits=(2,), exit_sureness=(-2.0,), small_side=24, small_bits=2.5)
     tower = build(tiny_model, options, pictures).tower

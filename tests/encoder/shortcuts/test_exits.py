@@ -1,4 +1,4 @@
-"""Early exits: which pictures leave where, with which features, and what the thresholds promise."""
+"""Tests for early exits and threshold calibration."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def exiting(built: object) -> Exiting:
 
 
 @pytest.mark.parametrize("sureness", [(2.0, 2.0), (0.0, 0.0), (2.0, 0.0)])
-def test_each_picture_leaves_at_the_first_exit_where_it_is_sure(
+def test_image_takes_first_confident_exit(
     sureness: tuple[float, ...], tiny_model: VisionTransformer, pictures: Array
 ) -> None:
     options = Options(exits=(1, 2), exit_sureness=sureness, shortcuts=Shortcuts(merge=4))
@@ -45,13 +45,13 @@ def test_each_picture_leaves_at_the_first_exit_where_it_is_sure(
     assert tower.left_at == [24 if stage == first else 0 for stage in range(3)]
 
 
-def test_without_a_shortcut_the_last_stage_is_the_plain_model(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_last_stage_matches_baseline_without_shortcuts(tiny_model: VisionTransformer, pictures: Array) -> None:
     options = Options(exits=(1, 3), exit_sureness=(2.0, 2.0), shortcuts=Shortcuts(is_bridged=True))
     made = build(tiny_model, options, pictures).tower(pictures[:5])
     assert np.abs(made - through(tiny_model, torch.from_numpy(pictures[:5])).numpy()).max() < 1e-5
 
 
-def test_a_picture_gets_equal_features_alone_and_in_a_batch(fitted: Built, pictures: Array) -> None:
+def test_features_are_independent_of_batch(fitted: Built, pictures: Array) -> None:
     tower = exiting(fitted.tower)
     together = tower(pictures)
     assert sum(left > 0 for left in tower.left_at) > 1  # some leave early and some late
@@ -59,7 +59,7 @@ def test_a_picture_gets_equal_features_alone_and_in_a_batch(fitted: Built, pictu
     assert np.abs(together - alone).max() < 1e-4
 
 
-def test_other_thresholds_follow_without_another_fit(
+def test_thresholds_recalibrate_without_refitting(
     fitted: Built, tiny_model: VisionTransformer, pictures: Array
 ) -> None:
     other = build(tiny_model, EXITS, pictures, asked=Asked(0.5))
@@ -69,7 +69,7 @@ def test_other_thresholds_follow_without_another_fit(
 
 
 @pytest.mark.parametrize("runtime", [Runtime.ONNX, Runtime.OPENVINO])
-def test_pictures_leave_at_the_same_exit_on_every_runtime(
+def test_exit_choice_matches_across_runtimes(
     runtime: Runtime, fitted: Built, tiny_model: VisionTransformer, pictures: Array
 ) -> None:
     built = build(tiny_model, replace(fitted.options, runtime=runtime), pictures)
@@ -78,7 +78,7 @@ def test_pictures_leave_at_the_same_exit_on_every_runtime(
     assert worst < 1e-2
 
 
-def test_a_model_without_a_head_is_sure_when_its_blocks_agree() -> None:
+def test_headless_model_uses_block_similarity_as_confidence() -> None:
     torch.manual_seed(0)
     model = VisionTransformer(VitShape(stem=(), dim=24, depth=3, classes=0, class_tokens=1)).eval()
     images = torch.randn(16, 3, 32, 32).numpy()
@@ -89,7 +89,7 @@ def test_a_model_without_a_head_is_sure_when_its_blocks_agree() -> None:
     assert all(0 < cosine <= 1 for cosine in agreement)
 
 
-def test_a_threshold_lets_as_many_leave_as_the_cosine_allows() -> None:
+def test_threshold_maximizes_exits_within_fidelity_target() -> None:
     sure = [np.array([0.9, 0.8, 0.7, 0.6], np.float32), np.array([0.5, 0.9, 0.8, 0.7], np.float32)]
     cosines = [np.array([1.0, 0.9, 0.5, 0.5], np.float32), np.array([1.0, 0.0, 0.99, 0.99], np.float32)]
     same = [np.array([1, 0, 1, 1], np.float32), np.array([1, 1, 1, 0], np.float32)]
@@ -104,7 +104,7 @@ def test_a_threshold_lets_as_many_leave_as_the_cosine_allows() -> None:
     assert thresholds_for(sure[:1], worths[:1], Asked(1.01)) == [2.0]
 
 
-def test_a_threshold_keeps_its_promise_on_pictures_that_it_was_not_found_on(tiny_model: VisionTransformer) -> None:
+def test_threshold_generalizes_to_unseen_images(tiny_model: VisionTransformer) -> None:
     """On pictures that a bridge was fitted on, early features look truer than on others."""
     chance = np.random.default_rng(1)
     sides = chance.choice((2, 4, 8), 240)
@@ -120,7 +120,7 @@ def test_a_threshold_keeps_its_promise_on_pictures_that_it_was_not_found_on(tiny
     assert left.mean() > 0.89
 
 
-def test_exits_that_do_not_fit_are_refused(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_invalid_exits_are_rejected(tiny_model: VisionTransformer, pictures: Array) -> None:
     with pytest.raises(InvalidValue, match="exit after 4 blocks: the model has 4"):
         build(tiny_model, Options(exits=(4,)), pictures)
     with pytest.raises(InvalidValue, match="expected ascending block counts"):

@@ -1,4 +1,4 @@
-"""Attention or a kernel: the chosen one is exact, the counters count, and routers that hurt are removed."""
+"""Tests for routing between attention and convolution."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def tokens_of(shape: VitShape, images: int = 6) -> Tensor:
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_a_new_layer_computes_the_attention_that_it_was_made_from(shape: VitShape) -> None:
+def test_new_layer_matches_original_attention(shape: VitShape) -> None:
     attention, tokens = Attention(shape.dim, shape.heads), tokens_of(shape)
     made = Hybrid(attention, shape.grid_side, shape.extra_tokens)
     assert torch.equal(made(tokens), attention(tokens))
@@ -38,7 +38,7 @@ def test_a_new_layer_computes_the_attention_that_it_was_made_from(shape: VitShap
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_the_kernel_convolves_the_values_of_neighbours(shape: VitShape) -> None:
+def test_kernel_convolves_neighboring_values(shape: VitShape) -> None:
     made, tokens = layer(shape, Gating.CONVOLUTION), tokens_of(shape, 1)
     with torch.no_grad():
         made.mean_scale.zero_()  # the mean is the one thing that all share
@@ -52,7 +52,7 @@ def test_the_kernel_convolves_the_values_of_neighbours(shape: VitShape) -> None:
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_hard_gates_treat_each_image_as_if_it_were_alone(shape: VitShape) -> None:
+def test_hard_gating_is_independent_of_batch(shape: VitShape) -> None:
     made, tokens = layer(shape, Gating.HARD), tokens_of(shape)
     with torch.no_grad():
         attends = made.gate(tokens) > 0.5
@@ -87,9 +87,7 @@ def test_a_hard_gate_in_training_has_the_soft_gates_gradient() -> None:
     assert float(made.router.weight.grad.abs().sum()) > 0
 
 
-def test_a_fitted_kernel_comes_nearer_and_settling_reaches_the_cosine(
-    tiny_model: VisionTransformer, pictures: Array
-) -> None:
+def test_fitting_reduces_error_and_router_pruning_meets_target(tiny_model: VisionTransformer, pictures: Array) -> None:
     pixels = torch.from_numpy(pictures)[:24]
     with torch.no_grad():
         wanted = tiny_model(pixels)
@@ -122,5 +120,5 @@ def test_an_image_that_the_kernel_cannot_approximate_gets_attention(
 @pytest.mark.parametrize(
     ("rate", "choice"), [(0.0, "convolution"), (0.04, "convolution"), (0.5, "hard"), (0.96, "attention")]
 )
-def test_a_router_that_nearly_always_decides_alike_is_removed(rate: float, choice: str) -> None:
+def test_nearly_constant_router_is_removed(rate: float, choice: str) -> None:
     assert static_choice(rate, Gating.HARD) == choice

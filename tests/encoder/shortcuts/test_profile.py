@@ -1,4 +1,4 @@
-"""A profile on disk: it is read as written, it has its own identity, and a damaged one is refused."""
+"""Tests for profile serialization, identity and validation."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def exiting(tmp_path_factory: pytest.TempPathFactory, tiny_model: VisionTransfor
     return written(tmp_path_factory.mktemp("profile"), tiny_model, EXITING, pictures)
 
 
-def test_a_profile_is_read_as_it_was_written(exiting: Path) -> None:
+def test_profile_round_trip(exiting: Path) -> None:
     profile = profiles.read(exiting)
     assert profile.options == EXITING
     assert profile.preprocessing == TINY_PREPROCESSING
@@ -57,7 +57,7 @@ def test_a_profile_is_read_as_it_was_written(exiting: Path) -> None:
     assert set(profiles.graphs_of(profile, exiting)) == {"stage0", "leave0", "stage1"}
 
 
-async def test_a_nodes_worker_runs_it_under_an_identity_of_its_own(exiting: Path) -> None:
+async def test_worker_runs_profile_with_distinct_identity(exiting: Path) -> None:
     worker = EncoderWorker(str(exiting), threads=1)
     known = worker.known  # before anything is loaded
     try:
@@ -90,9 +90,7 @@ def test_every_option_and_every_graph_is_in_the_identity(exiting: Path) -> None:
     assert measured.description == profile.description  # measured again, still the same features
 
 
-def test_a_profile_for_torch_takes_the_plain_models_weights(
-    tmp_path: Path, tiny_model: VisionTransformer, pictures: Array
-) -> None:
+def test_torch_profile_uses_baseline_weights(tmp_path: Path, tiny_model: VisionTransformer, pictures: Array) -> None:
     path = written(tmp_path, tiny_model, Options(shortcuts=Shortcuts(merge=4)), pictures)
     (made,) = load(str(path)).encode_batch([picture()])
     (plain,) = PLAIN.encode_batch([picture()])
@@ -137,7 +135,7 @@ def respoilt(path: Path, directory: Path, before: str, after: str) -> Path:
         ('name = "leave0"', 'name = "former"', "need a graph 'leave0'"),  # one made when stages made the features
     ],
 )
-def test_a_spoilt_profile_is_refused(before: str, after: str, says: str, exiting: Path, tmp_path: Path) -> None:
+def test_invalid_profile_is_rejected(before: str, after: str, says: str, exiting: Path, tmp_path: Path) -> None:
     with pytest.raises(InvalidValue, match=says):
         load(str(respoilt(exiting, tmp_path, before, after)))
 
@@ -149,7 +147,7 @@ def test_a_graph_that_was_replaced_is_refused(exiting: Path, tmp_path: Path) -> 
         load(str(path))
 
 
-def test_a_file_that_is_no_profile_is_refused(tmp_path: Path) -> None:
+def test_non_profile_file_is_rejected(tmp_path: Path) -> None:
     for content in (b"garbage", b"\xff\xfe", b"format = 1", b"\0" * 2_000_000):
         (tmp_path / "p.toml").write_bytes(content)
         with pytest.raises(InvalidValue, match=r"profile .*p\.toml"):

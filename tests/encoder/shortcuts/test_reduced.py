@@ -1,4 +1,4 @@
-"""Every shortcut keeps the features' shape, changes nothing at its default, and exports as it computes."""
+"""Tests for the output shape, defaults and export of `ReducedVit`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def made(shape: VitShape) -> VisionTransformer:
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_without_shortcuts_it_is_the_plain_model(shape: VitShape) -> None:
+def test_default_shortcuts_match_baseline(shape: VitShape) -> None:
     model, pixels = made(shape), torch.randn(2, 3, 32, 32)
     with torch.inference_mode():
         for nothing in (Shortcuts(), Shortcuts(side=32, depth=4), Shortcuts(prune=(1.0,))):
@@ -68,7 +68,7 @@ def test_equal_tokens_are_merged_without_loss() -> None:
         assert torch.allclose(ReducedVit(model, Shortcuts(merge=15))(pixels), model(pixels), atol=1e-5)
 
 
-def test_tokens_that_are_set_aside_keep_their_values() -> None:
+def test_pruned_tokens_keep_their_values() -> None:
     model, pixels = made(PLAIN), torch.randn(1, 3, 32, 32)
     with torch.inference_mode():
         after_one = ReducedVit(model, Shortcuts(depth=1))(pixels)
@@ -91,6 +91,6 @@ def test_tokens_that_are_set_aside_keep_their_values() -> None:
         (Shortcuts(prune=(0.5,), merge=1), "choose one"),
     ],
 )
-def test_shortcuts_that_a_model_cannot_take_are_refused(shortcuts: Shortcuts, says: str) -> None:
+def test_invalid_shortcuts_are_rejected(shortcuts: Shortcuts, says: str) -> None:
     with pytest.raises(InvalidValue, match=says):
         ReducedVit(made(PLAIN), shortcuts)

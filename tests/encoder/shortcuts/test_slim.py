@@ -1,4 +1,4 @@
-"""Fewer weights as options: on every runtime, near the plain model, smaller, and refused where they do not fit."""
+"""Tests for the weight reduction options."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ON_ONNX = Options(Runtime.ONNX, shortcuts=Shortcuts(is_bridged=True))
     ("what", "nearest"),
     [(Slim(channels=0.75), 0.95), (Slim(rank=0.75), 0.7), (Slim(heads=2 / 3), 0.6), (Slim(kernels=(1,)), 0.8)],
 )
-def test_a_slim_model_runs_without_torch_and_stays_near(
+def test_exported_slim_model_approximates_baseline(
     what: Slim, nearest: float, tiny_model: VisionTransformer, pictures: Array
 ) -> None:
     built = build(tiny_model, replace(ON_ONNX, slim=what), pictures)
@@ -51,7 +51,7 @@ def test_a_slim_model_has_fewer_weights(tiny_model: VisionTransformer, pictures:
         (Options(slim=Slim(kernels=(1,)), shortcuts=Shortcuts(merge=4)), "kernels .* and fewer tokens"),
     ],
 )
-def test_what_does_not_fit_is_refused(
+def test_invalid_slim_options_are_rejected(
     options: Options, says: str, tiny_model: VisionTransformer, pictures: Array
 ) -> None:
     with pytest.raises(InvalidValue, match=says):
@@ -60,7 +60,7 @@ def test_what_does_not_fit_is_refused(
         Options(slim=Slim(kernels=(1,)), small_side=24)
 
 
-def test_gated_perceptrons_have_no_channels_to_cut(pictures: Array) -> None:
+def test_gated_mlp_rejects_channel_pruning(pictures: Array) -> None:
     gated = VisionTransformer(VitShape(activation=SWIGLU))
     with pytest.raises(InvalidValue, match="this model's are gated"):
         slim(gated, Slim(channels=0.5), torch.from_numpy(pictures))
@@ -68,7 +68,7 @@ def test_gated_perceptrons_have_no_channels_to_cut(pictures: Array) -> None:
     assert all(what.channels == what.rank == 1 for what in offered)
 
 
-def test_options_that_are_older_than_slim_models_keep_their_identity() -> None:
+def test_default_slim_options_preserve_fingerprint() -> None:
     assert b"slim" not in Options().canonical()
     assert Options(slim=Slim(heads=0.5)).canonical() != Options(slim=Slim(channels=0.5)).canonical()
     assert not Options(slim=Slim(heads=0.5)).is_whole

@@ -1,4 +1,4 @@
-"""`edgecache-encoder`: wrong usage ends it before anything runs, with one line and exit status 2."""
+"""Tests for the usage errors and exit statuses of `edgecache-encoder`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from edgecache.encoder.workbench import cli
         (["fly"], "'fly' is not one of export"),
     ],
 )
-def test_wrong_usage_is_one_line(arguments: list[str], says: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_usage_error_prints_one_line(arguments: list[str], says: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         cli.main(arguments)
     assert ended.value.code == WRONG_USAGE

@@ -1,4 +1,4 @@
-"""A student equal to its teacher has nothing to learn; another comes nearer; zeros and rounding follow the recipe."""
+"""Tests for distillation, gradual pruning and quantization-aware training."""
 
 from __future__ import annotations
 
@@ -63,12 +63,12 @@ def test_a_student_equal_to_its_teacher_has_no_loss() -> None:
 
 
 @pytest.mark.parametrize("size", [{"depth": 2}, {"depth": 3, "dim": 16, "heads": 2}])
-def test_lessons_bring_a_student_nearer(size: dict[str, int]) -> None:
+def test_training_improves_student(size: dict[str, int]) -> None:
     _, sums = taught(Recipe(learning_rate=2e-3), student_of(teacher(), **size))
     assert np.mean(sums[-8:]) < 0.8 * np.mean(sums[:8])
 
 
-def test_a_student_as_wide_starts_from_evenly_chosen_blocks() -> None:
+def test_same_width_student_inherits_evenly_spaced_blocks() -> None:
     model = teacher()
     student = student_of(model, 2)
     for made, index in zip(student.blocks, (0, 2), strict=True):
@@ -77,7 +77,7 @@ def test_a_student_as_wide_starts_from_evenly_chosen_blocks() -> None:
     assert torch.equal(student.position, model.position)
 
 
-def test_a_student_is_pruned_on_the_way_and_its_zeros_stay() -> None:
+def test_pruned_weights_stay_zero() -> None:
     student, sums = taught(Recipe(sparsity=0.5, learning_rate=2e-3), student_of(teacher(), 2))
     assert zeros_share(student) == pytest.approx(0.5, abs=0.02)
     assert sums[-1] < max(sums)
@@ -88,7 +88,7 @@ def test_pruning_is_fast_at_first_and_done_before_the_end(progress: float, share
     assert sparsity_at(progress, 0.8) == pytest.approx(share)
 
 
-def test_in_the_last_third_a_student_rounds_as_int8_and_still_learns() -> None:
+def test_student_learns_with_fake_quantization_in_last_third() -> None:
     student = student_of(teacher(), 2)
     pixels = torch.randn(2, 3, 32, 32)
     with torch.no_grad():
@@ -106,7 +106,7 @@ def test_in_the_last_third_a_student_rounds_as_int8_and_still_learns() -> None:
     assert "parametrizations" not in " ".join(kept.state_dict())
 
 
-def test_temperature_softens_and_keeps_the_gradients_size() -> None:
+def test_temperature_preserves_gradient_scale() -> None:
     logits, wanted = torch.tensor([[1.0, 0.0]], requires_grad=True), torch.tensor([[0.0, 1.0]])
     sizes = []
     for temperature in (4.0, 8.0):
@@ -119,18 +119,18 @@ def test_temperature_softens_and_keeps_the_gradients_size() -> None:
 @pytest.mark.parametrize(
     "wrong", [{"temperature": 0.0}, {"sparsity": 1.0}, {"features": -1.0}, {"batch": 0}, {"learning_rate": 0.0}]
 )
-def test_an_impossible_recipe_is_refused(wrong: dict[str, float]) -> None:
+def test_invalid_recipe_is_rejected(wrong: dict[str, float]) -> None:
     with pytest.raises(InvalidValue, match="expected"):
         Recipe(**wrong)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("size", [{"depth": 0}, {"depth": 5}, {"depth": 2, "dim": 16, "heads": 3}])
-def test_an_impossible_student_is_refused(size: dict[str, int]) -> None:
+def test_invalid_student_size_is_rejected(size: dict[str, int]) -> None:
     with pytest.raises(InvalidValue, match="a student of"):
         student_of(teacher(), **size)
 
 
-def test_a_loss_of_logits_alone_needs_a_head() -> None:
+def test_logit_only_loss_requires_head() -> None:
     model = VisionTransformer(replace(TEACHER, classes=0)).eval()
     lessons = Distillation(model, student_of(model, 2), Recipe(features=0, attention=0))
     with pytest.raises(InvalidValue, match="the teacher has no head"):
@@ -162,7 +162,7 @@ def test_the_command_makes_an_encoder_that_a_node_can_load(
 
 
 @pytest.mark.parametrize("depth", [-1, 10**9])
-def test_a_header_that_asks_for_too_much_is_refused(depth: int, tmp_path: Path) -> None:
+def test_oversized_model_header_is_rejected(depth: int, tmp_path: Path) -> None:
     model = VisionTransformer(VitShape(stem=(), dim=24, depth=1))
     model.shape = replace(model.shape, depth=depth)
     vit_file.save(model, tmp_path / "w.safetensors")
@@ -170,7 +170,7 @@ def test_a_header_that_asks_for_too_much_is_refused(depth: int, tmp_path: Path) 
         load(f"vit:{tmp_path / 'w.safetensors'}")
 
 
-def test_a_file_that_does_not_say_how_pixels_are_prepared_is_refused(tmp_path: Path) -> None:
+def test_file_without_preprocessing_is_rejected(tmp_path: Path) -> None:
     vit_file.save(VisionTransformer(VitShape(stem=(), dim=24, depth=1)), tmp_path / "w.safetensors")
     with pytest.raises(InvalidValue, match="no valid preprocessing metadata"):
         load(f"vit:{tmp_path / 'w.safetensors'}")

@@ -1,4 +1,4 @@
-"""`edgecache-encoder export` from the command line to a file that a node runs."""
+"""End-to-end tests for `edgecache-encoder export`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PHOTOS = Path(__file__).parents[3] / "docs" / "photos"
 
 
 @pytest.mark.parametrize("precision", ["float32", "int8", "int8-static"])
-def test_an_exported_file_is_an_encoder(precision: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_exported_file_loads_as_encoder(precision: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "tiny.onnx"
     rows = tmp_path / "rows.json"
     given = ["--precision", precision, "--images", str(PHOTOS), "--json", str(rows)]
@@ -40,7 +40,7 @@ def test_an_exported_file_is_an_encoder(precision: str, tmp_path: Path, capsys: 
         (["--json", "rows.json"], "require real images"),
     ],
 )
-def test_an_export_that_fails_is_one_line(
+def test_export_error_prints_one_line(
     arguments: list[str], says: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert cli.main(["export", "--out", str(tmp_path / "m.onnx"), *arguments]) == 1

@@ -1,4 +1,4 @@
-"""encoder/workbench/fit.py: a map between two encoders, measured on images that it was not fitted on."""
+"""Tests for fitting linear maps between encoders."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_constant_column_does_not_break_the_fit() -> None:
     assert fit(flat, _Encoder("2", lambda seen: seen * [1, 1, 1, 1, 1, 1, 0, 0]), IMAGES, 0.99).fidelity > 0.999
 
 
-def test_other_tokens_and_too_few_images_are_refused() -> None:
+def test_token_mismatch_and_too_few_images_are_rejected() -> None:
     old = _Encoder("1", lambda seen: seen)
     with pytest.raises(InvalidValue, match="produces 4 tokens but camera@2 produces 5"):
         fit(old, _Encoder("2", lambda seen: seen, tokens=5), IMAGES, 0.9)

@@ -1,4 +1,4 @@
-"""Feature libraries: only what is missing is made, whatever interrupted the run before, and nodes read them."""
+"""Tests for building, resuming and reading feature libraries."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ async def test_every_image_is_found_in_the_packs_with_its_features(
     assert objects.held[names.encoder(IDENTITY.digest)] == names.described(IDENTITY)
 
 
-async def test_a_second_run_makes_only_what_is_missing(
+async def test_second_run_encodes_only_missing_images(
     objects: FaultyObjects, executor: Executor, tmp_path: Path
 ) -> None:
     await build(objects, executor, images(tmp_path, "a", "b"))
@@ -123,7 +123,7 @@ async def test_a_second_run_makes_only_what_is_missing(
     assert (again.encoded, again.there, again.packs, len(packs(objects))) == (0, 3, 0, 2)
 
 
-async def test_a_full_pack_is_uploaded_and_the_next_begun(
+async def test_full_pack_is_uploaded_and_rotated(
     objects: FaultyObjects, executor: Executor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pack, "ENTRIES_MAX", 10)
@@ -132,7 +132,7 @@ async def test_a_full_pack_is_uploaded_and_the_next_begun(
     assert len(await features_in(objects)) == 45
 
 
-async def test_images_that_cannot_be_encoded_are_named_and_the_others_made(
+async def test_failed_images_are_reported_and_others_encoded(
     objects: FaultyObjects, executor: Executor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(library, "IMAGE_BYTES_MAX", 100)
@@ -145,7 +145,7 @@ async def test_images_that_cannot_be_encoded_are_named_and_the_others_made(
     assert any(failure.endswith("gone.jpg: No such file or directory") for failure in built.failures)
 
 
-async def test_an_interrupted_run_leaves_what_it_made(
+async def test_interrupted_run_keeps_finished_work(
     objects: FaultyObjects, executor: Executor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paths = images(tmp_path, *(f"image {number}" for number in range(80)))
@@ -164,7 +164,7 @@ async def test_an_interrupted_run_leaves_what_it_made(
     assert (again.encoded, again.there) == (80 - made, made)
 
 
-async def test_a_store_that_fails_now_and_then_is_tried_again_and_one_that_is_out_ends_the_run(
+async def test_transient_store_errors_are_retried_and_outage_aborts(
     objects: FaultyObjects, executor: Executor, tmp_path: Path
 ) -> None:
     original, failures = objects.put, [0]
@@ -182,14 +182,14 @@ async def test_a_store_that_fails_now_and_then_is_tried_again_and_one_that_is_ou
         await build(objects, executor, images(tmp_path, "b"))
 
 
-async def test_a_damaged_pack_is_made_anew(objects: FaultyObjects, executor: Executor, tmp_path: Path) -> None:
+async def test_corrupt_pack_is_rebuilt(objects: FaultyObjects, executor: Executor, tmp_path: Path) -> None:
     await build(objects, executor, images(tmp_path, "a"))
     (name,) = packs(objects)
     objects.held[name] = objects.held[name][:-64] + bytes(64)
     assert (await build(objects, executor, images(tmp_path, "a"))).encoded == 1
 
 
-async def test_a_process_that_dies_is_an_error_for_the_user(objects: FaultyObjects, tmp_path: Path) -> None:
+async def test_worker_crash_is_reported(objects: FaultyObjects, tmp_path: Path) -> None:
     class Dying(ThreadPoolExecutor):
         def submit(self, *arguments: Any, **named: Any) -> Any:
             raise BrokenProcessPool("killed")
@@ -198,7 +198,7 @@ async def test_a_process_that_dies_is_an_error_for_the_user(objects: FaultyObjec
         await build(objects, executor, images(tmp_path, "a"))
 
 
-def test_directories_are_searched_and_files_taken_as_they_are(tmp_path: Path) -> None:
+def test_directories_are_expanded_and_files_kept(tmp_path: Path) -> None:
     (tmp_path / "deep").mkdir()
     for name in ("b.jpg", "a.PNG", "deep/c.webp", "notes.txt"):
         (tmp_path / name).write_text(name)
@@ -211,7 +211,7 @@ def test_directories_are_searched_and_files_taken_as_they_are(tmp_path: Path) ->
         images_in([tmp_path / "empty"])
 
 
-def test_progress_shows_the_share_done_and_the_time_left(capsys: pytest.CaptureFixture[str]) -> None:
+def test_progress_shows_fraction_done_and_time_left(capsys: pytest.CaptureFixture[str]) -> None:
     with ProgressBar(total=1000, unit="image", log_interval_s=0) as bar:
         show_progress(bar, Built())
         show_progress(bar, Built(encoded=100, there=90, failed=10))
@@ -258,7 +258,7 @@ def test_the_command_builds_a_library_that_a_node_finds(tmp_path: Path) -> None:
         nodes.kill_all()
 
 
-def test_ctrl_c_ends_the_command_and_what_was_made_stays(tmp_path: Path) -> None:
+def test_ctrl_c_exits_and_keeps_finished_work(tmp_path: Path) -> None:
     directory, bucket = photos(tmp_path / "photos", 3000), tmp_path / "bucket"
     words = [sys.executable, "-c", BUILD, "library", "build", directory, "--to", f"file://{bucket}", "--processes", "1"]
     process = subprocess.Popen([str(word) for word in words], stderr=subprocess.PIPE, text=True, start_new_session=True)
@@ -275,7 +275,7 @@ def test_ctrl_c_ends_the_command_and_what_was_made_stays(tmp_path: Path) -> None
     assert 0 < footer.entries < 3000
 
 
-def test_wrong_use_is_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_usage_error_prints_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "a.jpg").write_text("a")
     for arguments, complaint in (
         ([str(tmp_path), "--to", "ftp://host"], "expected s3://"),
@@ -288,7 +288,7 @@ def test_wrong_use_is_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str
         assert errors.count("\n") == 1
 
 
-def test_without_dask_the_error_says_how_to_get_it(
+def test_missing_dask_error_names_extra(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "distributed", None)

@@ -1,4 +1,4 @@
-"""The rows of a table, for towers with a known speed and known errors."""
+"""Tests for measurements and reports, using towers with known latency and error."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Slow:
 
 
 @pytest.mark.parametrize("batch", [1, 4])
-def test_towers_take_turns_and_the_fastest_round_counts(batch: int) -> None:
+def test_timing_interleaves_towers_and_uses_fastest_round(batch: int) -> None:
     clock = Clock()
     order: list[str] = []
     towers = {name: Slow(clock, seconds, order, name) for name, seconds in (("fast", 0.001), ("slow", 0.003))}
@@ -46,12 +46,12 @@ def test_towers_take_turns_and_the_fastest_round_counts(batch: int) -> None:
     assert order == ["fast", "slow"] * (1 + 2 * 8 // batch)
 
 
-def test_features_of_a_last_batch_that_is_short_are_there_too() -> None:
+def test_partial_last_batch_is_included() -> None:
     pixels = np.arange(7, dtype=np.float32)[:, None]
     assert np.array_equal(measure.features_of(lambda batch: batch * 2, pixels, batch=3), pixels * 2)
 
 
-def test_fidelity_is_measured_against_the_plain_features() -> None:
+def test_fidelity_is_relative_to_baseline() -> None:
     chance = np.random.default_rng(0)
     plain = chance.normal(size=(10, 4, 8)).astype(np.float32)
     exact = measure.fidelity(Row("", 1.0), plain, plain, None, None)
@@ -66,7 +66,7 @@ def test_fidelity_is_measured_against_the_plain_features() -> None:
     assert row.top1 == pytest.approx(0.9)
 
 
-def test_speed_is_relative_to_the_plain_model_and_the_strongest_runtime() -> None:
+def test_speedups_are_relative_to_baseline_and_fastest_runtime() -> None:
     rows = measure.relate([Row("plain", 8.0), Row("runtime", 4.0), Row("merged", 2.0)], [True, True, False])
     assert [row.speedup for row in rows] == [1, 2, 4]
     assert [row.over_strongest for row in rows] == [0.5, 1, 2]
@@ -113,12 +113,12 @@ def test_a_table_has_no_blank_cells_and_a_plot_is_drawn(tmp_path: Path) -> None:
         ("onnx int8, bridged", plot.OTHER),
     ],
 )
-def test_a_plot_knows_each_kind_of_shortcut(name: str, kind: str) -> None:
+def test_plot_categorizes_every_shortcut(name: str, kind: str) -> None:
     assert plot.kind_of(name) == kind
 
 
 @pytest.mark.parametrize("shape", [VitShape(), VitShape(image_side=224, patch_side=16, stem=(), depth=12)])
-def test_every_candidate_fits_its_model(shape: VitShape) -> None:
+def test_every_candidate_is_valid_for_its_model(shape: VitShape) -> None:
     needed = list(range(shape.depth))
     made = [*candidates.shortcuts_alone(shape, needed), *candidates.combinations(shape)]
     assert len(set(map(str, made))) == len(made)
@@ -132,5 +132,5 @@ def test_every_candidate_fits_its_model(shape: VitShape) -> None:
     ("depth", "exits"),
     [(1, []), (2, [(1,)]), (4, [(2,), (1, 2, 3), (2, 3)]), (12, [(6,), (3, 6, 9), (6, 8, 9, 11)])],
 )
-def test_an_image_may_leave_half_way_after_each_quarter_or_late(depth: int, exits: list[tuple[int, ...]]) -> None:
+def test_exit_candidates_are_halfway_quarterly_or_late(depth: int, exits: list[tuple[int, ...]]) -> None:
     assert candidates.exits_of(depth) == exits

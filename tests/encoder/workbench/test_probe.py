@@ -1,4 +1,4 @@
-"""Features know everything if classes lie apart, and nothing if labels are random."""
+"""Tests for the linear probe and k-NN classifier."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Probe = Callable[[Tensor, Tensor, Tensor, Tensor], float]
 
 
 @pytest.mark.parametrize("probe", [ridge_accuracy, neighbour_accuracy])
-def test_classes_that_lie_apart_are_recognised(probe: Probe) -> None:
+def test_separable_classes_are_recognized(probe: Probe) -> None:
     torch.manual_seed(0)
     labels = torch.arange(400) % 4
     features = 5 * torch.eye(8)[labels] + torch.randn(400, 8)
@@ -21,7 +21,7 @@ def test_classes_that_lie_apart_are_recognised(probe: Probe) -> None:
 
 
 @pytest.mark.parametrize("probe", [ridge_accuracy, neighbour_accuracy])
-def test_random_labels_are_not_learnt(probe: Probe) -> None:
+def test_random_labels_are_not_learned(probe: Probe) -> None:
     torch.manual_seed(0)
     labels, features = torch.randint(4, (800,)), torch.randn(800, 8)
     assert 0.1 < probe(features[:400], labels[:400], features[400:], labels[400:]) < 0.4

@@ -1,4 +1,4 @@
-"""Every level has its grid, a plain picture stays plain at every scale, and the levels of a file are those of torch."""
+"""Tests for feature pyramids and their export."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from edgecache.protocol.errors import InvalidValue
 SHAPE = VitShape(stem=(), dim=24, depth=4, heads=3, class_tokens=1, registers=2, classes=0)
 
 
-def test_levels_are_the_blocks_tokens_on_the_given_grids() -> None:
+def test_levels_are_resampled_block_outputs() -> None:
     model, pixels = VisionTransformer(SHAPE).eval(), torch.randn(2, 3, 32, 32)
     pyramid = FeaturePyramid(model, (2, 1, 0.5, 0.25)).eval()
     with torch.inference_mode():
@@ -44,7 +44,7 @@ def test_one_level_at_full_scale_is_the_models_own_grid() -> None:
         assert torch.allclose(FeaturePyramid(model, (1,))(pixels), model(pixels)[:, 3:], atol=1e-6)
 
 
-def test_it_exports_as_it_computes(tiny_model: VisionTransformer, pictures: Array) -> None:
+def test_export_matches_torch(tiny_model: VisionTransformer, pictures: Array) -> None:
     pyramid = FeaturePyramid(tiny_model, (2, 1, 0.5)).eval()
     graph = open_graph(Runtime.ONNX, exported(pyramid, [torch.from_numpy(pictures[:1])], ["features"]), 1)
     check(pyramid, graph, [pictures[1:2]])
@@ -61,12 +61,12 @@ def test_a_file_with_a_pyramid_has_its_own_identity(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("scales", [(), (1, 2), (1, 1), (8,), (1, 0.01), (4, 2, 1, 0.5, 0.25)])
-def test_scales_that_make_no_pyramid_are_refused(scales: tuple[float, ...]) -> None:
+def test_invalid_scales_are_rejected(scales: tuple[float, ...]) -> None:
     with pytest.raises(InvalidValue, match="pyramid"):
         FeaturePyramid(VisionTransformer(SHAPE), scales)
 
 
-def test_scales_are_read_from_text() -> None:
+def test_scales_are_parsed() -> None:
     assert scales_of("2,1,0.5") == (2.0, 1.0, 0.5)
     with pytest.raises(InvalidValue, match="pyramid 'x'"):
         scales_of("x")

@@ -1,4 +1,4 @@
-"""The training script on a handful of pictures: it trains, saves, resumes and measures."""
+"""Tests for training, saving and resuming the bundled model on a few images."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ def data(tmp_path: Path) -> Path:
     return tmp_path / "colours.npz"
 
 
-def test_training_prepares_pictures_as_the_node_does(data: Path) -> None:
+def test_training_preprocessing_matches_node(data: Path) -> None:
     train = Labelled.read(data, "train")
     assert train.pixels.shape == (64, 3, spec.TINY_PREPROCESSING.height, spec.TINY_PREPROCESSING.width)
     assert train.labels.shape == (64,)
     assert float(train.pixels.float().abs().max()) < 4
 
 
-def test_pictures_are_shifted_and_mirrored_and_nothing_else() -> None:
+def test_augmentation_only_shifts_and_flips() -> None:
     columns = torch.arange(32.0).expand(200, 3, 32, 32).contiguous()
     varied = train_tiny._varied(columns, torch.Generator().manual_seed(0))
     steps = varied[:, 0, 16, 16] - varied[:, 0, 16, 15]
@@ -68,7 +68,7 @@ def test_a_short_run_lowers_the_loss_and_leaves_weights_that_load(
         assert line in printed
 
 
-def test_an_interrupted_run_continues_where_it_was(data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_run_resumes_from_checkpoint(data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(train_tiny, "CHECKPOINT_EVERY_S", 0.0)
     train = Labelled.read(data, "train")
     first = Training(VisionTransformer(SMALL), 0.01, tmp_path / "run.checkpoint")

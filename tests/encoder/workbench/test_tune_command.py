@@ -1,4 +1,4 @@
-"""`edgecache-encoder tune` on real images ends with a profile that a node's worker takes; `bench` with a table."""
+"""End-to-end tests for `edgecache-encoder tune` and `bench`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _few(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(candidates, "combinations", lambda _shape: [])
 
 
-async def test_tuning_ends_with_a_profile_that_a_node_takes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_tune_writes_loadable_profile(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "fast.toml"
     arguments = ["--images", str(PHOTOS), "--out", str(out), "--min-cosine", "0.98", "--runtime", "onnx"]
     assert cli.main(["tune", *arguments, "--json", str(tmp_path / "rows.json")]) == 0
@@ -45,7 +45,7 @@ async def test_tuning_ends_with_a_profile_that_a_node_takes(tmp_path: Path, caps
         await worker.close()
 
 
-def test_a_goal_out_of_reach_is_an_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unreachable_target_is_an_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = str(tmp_path / "fast.toml")
     common = ["tune", "--images", str(PHOTOS), "--runtime", "onnx", "--out"]
     for more, says in (
@@ -87,7 +87,7 @@ def test_ctrl_c_keeps_the_rows_that_were_measured(
     assert "onnx float32" in capsys.readouterr().out
 
 
-def test_the_time_is_kept_and_the_fastest_so_far_is_written(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_time_limit_writes_fastest_so_far(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "fast.toml"
     assert cli.main(["tune", "--images", str(PHOTOS), "--out", str(out), "--minutes", "0.0001"]) == 0
     assert profile.read(out).options == Options()  # the plain encoder is always measured

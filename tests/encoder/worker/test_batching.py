@@ -1,4 +1,4 @@
-"""How many images go together, which go first, and that none waits for ever: on virtual time."""
+"""Tests for adaptive batch sizes and scheduling, using virtual time."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def called(batches: Batcher[str], each_s: float, calls: int = 1) -> list[int]:
 
 
 @pytest.mark.parametrize(("each_s", "settles"), [(0.001, 8), (0.05, 5), (0.12, 2), (3.0, 1)])
-def test_a_call_has_as_many_as_fit_into_the_target(each_s: float, settles: int) -> None:
+def test_batch_size_meets_latency_target(each_s: float, settles: int) -> None:
     sizes = called(batcher(), each_s, calls=12)
     assert sizes[-3:] == [settles] * 3
 
 
-def test_after_a_slow_moment_calls_grow_again_and_never_more_than_twofold() -> None:
+def test_batch_size_recovers_at_most_twofold_per_step() -> None:
     batches = batcher(images_max=64)
     assert called(batches, 10.0, calls=7)[-1] == 1
     sizes = called(batches, 0.001, calls=8)
@@ -42,7 +42,7 @@ def test_after_a_slow_moment_calls_grow_again_and_never_more_than_twofold() -> N
     assert all(after <= 2 * before for before, after in pairwise(sizes))
 
 
-def test_single_images_go_at_once_and_in_order() -> None:
+def test_single_images_dispatch_immediately_in_order() -> None:
     batches = batcher()
     assert batches.take(0.0) == []
     for name in "abc":
@@ -51,7 +51,7 @@ def test_single_images_go_at_once_and_in_order() -> None:
     assert len(batches) == batches.waiting_bytes == 0
 
 
-def test_small_images_do_not_wait_behind_large_ones_until_those_have_waited_long_enough() -> None:
+def test_small_images_have_priority_without_starving_large_ones() -> None:
     batches = batcher()
     for nbytes, each_s in ((SMALL, 0.01), (LARGE, 1.0)):  # it has seen some of both
         for _ in range(30):
@@ -71,7 +71,7 @@ def test_small_images_do_not_wait_behind_large_ones_until_those_have_waited_long
     assert 3 < now < 7  # its ratio passes theirs, 6, after five seconds
 
 
-def test_sizes_do_not_mix_and_a_call_has_so_many_bytes_at_most() -> None:
+def test_batches_use_one_bucket_and_respect_byte_limit() -> None:
     batches = batcher(bytes_max=3 * SMALL)
     for number in range(5):
         batches.add(0.0, f"small {number}", SMALL)
@@ -80,7 +80,7 @@ def test_sizes_do_not_mix_and_a_call_has_so_many_bytes_at_most() -> None:
     assert sorted(calls, key=len) == [["large"], ["small 3", "small 4"], ["small 0", "small 1", "small 2"]]
 
 
-def test_removed_images_are_forgotten_and_the_counts_agree() -> None:
+def test_removal_keeps_counts_consistent() -> None:
     chance, batches = random.Random(0), batcher()
     waiting: dict[str, int] = {}
     for step in range(2000):

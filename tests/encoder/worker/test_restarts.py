@@ -1,4 +1,4 @@
-"""However often its process ends, a device is not kept busy with loading a model."""
+"""Tests for rate limiting worker restarts."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from edgecache.encoder.worker.restarts import LOADING_SHARE, Restarts
 
 
 @pytest.mark.parametrize("load_s", [0.2, 2.0, 60.0])
-def test_the_first_restarts_are_immediate_and_then_loading_takes_its_share(load_s: float) -> None:
+def test_restarts_are_throttled_after_initial_burst(load_s: float) -> None:
     restarts, now, waits = Restarts(), 1000.0, []
     for _ in range(200):
         now += load_s
@@ -18,7 +18,7 @@ def test_the_first_restarts_are_immediate_and_then_loading_takes_its_share(load_
     assert 200 * load_s / (now - 1000) == pytest.approx(LOADING_SHARE, rel=0.05)
 
 
-def test_time_makes_up_for_what_was_loaded() -> None:
+def test_load_debt_drains_over_time() -> None:
     restarts = Restarts()
     for _ in range(20):
         restarts.loaded(0, 10)
@@ -26,7 +26,7 @@ def test_time_makes_up_for_what_was_loaded() -> None:
     assert restarts.wait_s(1000) == 0
 
 
-def test_a_first_load_from_a_cold_disk_delays_no_later_one() -> None:
+def test_slow_first_load_does_not_delay_restarts() -> None:
     restarts = Restarts()
     for load_s in (20.0, 0.5, 0.5, 0.5):
         restarts.loaded(0, load_s)

@@ -1,4 +1,4 @@
-"""A picture that ends the encoder's process is found and refused, and no other one for long."""
+"""Tests for quarantining images that crash the worker."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def sized(*digests: bytes) -> dict[bytes, int]:
     return dict.fromkeys(digests, 7)
 
 
-def test_pictures_of_a_fatal_call_are_tried_alone_and_cleared_once_encoded() -> None:
+def test_crashed_batch_is_isolated_until_encoded() -> None:
     known = Suspects()
     known.died(0, sized(A, B, C))
     assert [known.refused_s(0, digest) for digest in (A, B, C)] == [0, 0, 0]
@@ -28,7 +28,7 @@ def test_pictures_of_a_fatal_call_are_tried_alone_and_cleared_once_encoded() -> 
     assert B not in known
 
 
-def test_one_death_refuses_no_picture_and_two_not_for_ever() -> None:
+def test_rejection_needs_two_crashes_and_expires() -> None:
     known, now = Suspects(), 0.0
     known.died(now, sized(A))
     assert known.refused_s(now, A) == 0
@@ -45,7 +45,7 @@ def test_one_death_refuses_no_picture_and_two_not_for_ever() -> None:
     assert len(known) == 0
 
 
-def test_a_picture_that_hangs_alone_is_refused_at_once() -> None:
+def test_lone_image_timeout_is_rejected_immediately() -> None:
     known = Suspects()
     known.died(0, sized(A, B), is_proof=True)
     assert known.refused_s(0, A) == 0
@@ -53,7 +53,7 @@ def test_a_picture_that_hangs_alone_is_refused_at_once() -> None:
     assert known.refused_s(0, C) == REFUSED_FIRST_S
 
 
-def test_an_encoder_that_ends_with_every_picture_is_itself_at_fault() -> None:
+def test_consecutive_rejections_blame_encoder() -> None:
     known = Suspects()
     for digest in (A, A, B, B, C):
         known.died(0, sized(digest))
@@ -68,7 +68,7 @@ def test_an_encoder_that_ends_with_every_picture_is_itself_at_fault() -> None:
     assert not known.is_encoder_at_fault
 
 
-def test_pictures_to_blame_stay_refused_while_others_are_encoded() -> None:
+def test_rejections_persist_while_other_images_succeed() -> None:
     known = Suspects()
     for digest in (A, B, C):
         known.died(0, sized(digest))
@@ -77,7 +77,7 @@ def test_pictures_to_blame_stay_refused_while_others_are_encoded() -> None:
     assert all(known.refused_s(0, digest) for digest in (A, B, C))
 
 
-def test_the_number_of_remembered_pictures_is_bounded() -> None:
+def test_suspect_table_is_bounded() -> None:
     known = Suspects()
     digests = [number.to_bytes(32) for number in range(suspects.REMEMBERED_MAX + 5)]
     for digest in digests:

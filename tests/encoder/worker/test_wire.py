@@ -1,4 +1,4 @@
-"""Frames between the node and its worker: what goes in comes out, and limits hold before a byte is kept."""
+"""Tests for the worker protocol's framing and size limits."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def written(message: wire.Message, body: bytes) -> bytes:
 
 
 @pytest.mark.parametrize(("message", "body"), MESSAGES)
-def test_a_frame_is_read_as_it_was_written(message: wire.Message, body: bytes) -> None:
+def test_frame_round_trip(message: wire.Message, body: bytes) -> None:
     stream = io.BytesIO(written(message, body) * 2)
     assert wire.read(stream) == (message, body)
     assert wire.read(stream) == (message, body)
@@ -30,7 +30,7 @@ def test_a_frame_is_read_as_it_was_written(message: wire.Message, body: bytes) -
 
 
 @pytest.mark.parametrize("cut", range(len(written(*MESSAGES[2]))))
-def test_a_stream_that_ends_within_a_frame_has_ended(cut: int) -> None:
+def test_truncated_frame_is_end_of_stream(cut: int) -> None:
     assert wire.read(io.BytesIO(written(*MESSAGES[2])[:cut])) is None
 
 
@@ -43,6 +43,6 @@ def test_lengths_past_the_limits_are_refused(lengths: tuple[int, int]) -> None:
 
 
 @pytest.mark.parametrize("head", [b"", b"\xc1", b"\x80", b"\x81\xa4type\xa5other", b"junk"])
-def test_a_head_that_is_no_message_is_refused(head: bytes) -> None:
+def test_invalid_header_is_rejected(head: bytes) -> None:
     with pytest.raises(ValueError, match=r".+"):
         wire.message_of(head)

@@ -1,4 +1,4 @@
-"""Whatever happens to the process that encodes, callers get features or a reason, and the next caller gets features.
+"""Tests for request handling and crash recovery in `EncoderWorker`.
 
 Most tests use an encoder of their own without torch, whose images are orders: it starts in a fifth of a second and
 fails on demand.
@@ -100,7 +100,7 @@ def is_running(pid: int) -> bool:
     return False
 
 
-async def test_the_bundled_encoder_answers_a_photograph() -> None:
+async def test_bundled_encoder_encodes_photograph() -> None:
     file = io.BytesIO()
     Image.new("RGB", (64, 48), (200, 100, 50)).save(file, "JPEG")
     encoder = EncoderWorker("edgecache/tiny", threads=1)
@@ -123,7 +123,7 @@ async def test_the_bundled_encoder_answers_a_photograph() -> None:
         await encoder.close()
 
 
-async def test_a_users_encoder_is_described_once_loaded(obedient: EncoderWorker) -> None:
+async def test_custom_encoder_is_described_after_loading(obedient: EncoderWorker) -> None:
     assert obedient.known is None
     described = await obedient.described()
     assert (str(described.identity), described.shape) == ("obedient@1", (2, 3))
@@ -131,7 +131,7 @@ async def test_a_users_encoder_is_described_once_loaded(obedient: EncoderWorker)
     assert (await obedient.encode(b"image")).tolist() == [[5.0] * 3] * 2
 
 
-async def test_waiting_images_go_together_and_come_back_in_order(obedient: EncoderWorker) -> None:
+async def test_queued_images_are_batched_in_order(obedient: EncoderWorker) -> None:
     await obedient.encode(b"warm up")
     busy = asyncio.create_task(obedient.encode(b"sleep 0.5"))
     await asyncio.sleep(0.05)
@@ -141,14 +141,14 @@ async def test_waiting_images_go_together_and_come_back_in_order(obedient: Encod
     assert batches() == [1, 1, 4, 8, 7]  # half as many after a call that took twice the target, or more
 
 
-async def test_a_bad_image_fails_for_its_caller_alone(obedient: EncoderWorker) -> None:
+async def test_invalid_image_fails_only_its_request(obedient: EncoderWorker) -> None:
     pid = await pid_of(obedient)
     with pytest.raises(UndecodableImage, match="bad, as ordered"):
         await obedient.encode(b"bad")
     assert await pid_of(obedient) == pid
 
 
-async def test_callers_of_a_killed_process_are_served_by_the_next(obedient: EncoderWorker) -> None:
+async def test_requests_survive_worker_kill(obedient: EncoderWorker) -> None:
     pid = await pid_of(obedient)
     encoding = asyncio.create_task(obedient.encode(b"sleep 0.5"))
     await asyncio.sleep(0.1)
@@ -161,7 +161,7 @@ async def test_callers_of_a_killed_process_are_served_by_the_next(obedient: Enco
     assert not is_running(pid)
 
 
-async def test_a_picture_that_ends_the_process_is_refused_and_no_other_is(
+async def test_only_crashing_image_is_rejected(
     obedient: EncoderWorker,
 ) -> None:
     await obedient.encode(b"warm up")
@@ -180,14 +180,12 @@ async def test_a_picture_that_ends_the_process_is_refused_and_no_other_is(
     assert await pid_of(obedient) == pid
 
 
-async def test_a_process_that_dies_of_something_else_refuses_no_picture(obedient: EncoderWorker) -> None:
+async def test_unrelated_crash_rejects_no_image(obedient: EncoderWorker) -> None:
     assert (await obedient.encode(b"once killed"))[0, 0] == 11
     assert (await obedient.encode(b"once killed"))[0, 0] == 11
 
 
-async def test_an_encoder_that_dies_of_every_picture_is_unavailable(
-    obedient: EncoderWorker, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_always_crashing_encoder_is_unavailable(obedient: EncoderWorker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restarts, "LOADS_AT_ONCE", 100)
     monkeypatch.setattr(worker, "BACKOFF_FIRST_S", 0.1)
     errors: list[type] = []
@@ -213,7 +211,7 @@ async def test_a_process_killed_while_idle_is_replaced_unnoticed(obedient: Encod
     ("order", "reason"),
     [(b"raise", r"raised,\\nas ordered"), (b"memory", "MemoryError"), (b"exit", "exit status 7")],
 )
-async def test_a_worker_that_fails_says_why_and_is_replaced(obedient: EncoderWorker, order: bytes, reason: str) -> None:
+async def test_failed_worker_reports_reason_and_restarts(obedient: EncoderWorker, order: bytes, reason: str) -> None:
     pid = await pid_of(obedient)
     with pytest.raises(DeadlyImage, match=reason):
         await obedient.encode(order)
@@ -227,14 +225,14 @@ async def test_features_that_are_not_finite_are_never_returned(obedient: Encoder
 
 
 @pytest.mark.parametrize("order", [b"shape", b"double"])
-async def test_an_encoder_with_features_of_another_shape_is_given_up(obedient: EncoderWorker, order: bytes) -> None:
+async def test_wrong_feature_shape_is_a_permanent_failure(obedient: EncoderWorker, order: bytes) -> None:
     with pytest.raises(EncoderUnavailable, match=r"expected \(2, 3\) and float32"):
         await obedient.encode(order)
     with pytest.raises(EncoderUnavailable, match=r"expected \(2, 3\) and float32"):
         await obedient.encode(b"fine")
 
 
-async def test_an_encoder_that_keeps_failing_is_started_ever_more_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_repeated_failures_back_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "BACKOFF_FIRST_S", 0.6)
     encoder = EncoderWorker("module:obedient:make_after_failing")
     try:
@@ -252,7 +250,7 @@ async def test_an_encoder_that_keeps_failing_is_started_ever_more_rarely(monkeyp
         await encoder.close()
 
 
-async def test_a_failure_that_no_restart_can_mend_is_final() -> None:
+async def test_permanent_failure_is_not_retried() -> None:
     encoder = EncoderWorker("module:no_such_module:make")
     try:
         for _ in range(2):
@@ -262,14 +260,14 @@ async def test_a_failure_that_no_restart_can_mend_is_final() -> None:
         await encoder.close()
 
 
-def test_a_wrong_spec_and_a_wrong_number_of_threads_are_refused_at_once() -> None:
+def test_invalid_spec_and_thread_count_fail_immediately() -> None:
     with pytest.raises(InvalidValue, match="expected edgecache/tiny"):
         EncoderWorker("tensorrt:model.plan")
     with pytest.raises(InvalidValue, match="0 encoder threads, at least 1"):
         EncoderWorker("edgecache/tiny", threads=0)
 
 
-async def test_other_weights_behind_a_known_identity_are_never_used(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_changed_weights_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     encoder = EncoderWorker("module:obedient:Encoder")
     encoder.known = EncoderWorker("edgecache/tiny").known
     try:
@@ -306,7 +304,7 @@ async def test_the_queue_is_bounded(monkeypatch: pytest.MonkeyPatch, obedient: E
     assert [int((await caller)[0, 0]) for caller in callers] == [30, 30, 1]
 
 
-async def test_images_leave_the_queue_with_their_callers(obedient: EncoderWorker) -> None:
+async def test_canceled_requests_leave_queue(obedient: EncoderWorker) -> None:
     await obedient.encode(b"warm up")
     busy = asyncio.create_task(obedient.encode(b"sleep 0.5"))
     await asyncio.sleep(0.05)
@@ -320,7 +318,7 @@ async def test_images_leave_the_queue_with_their_callers(obedient: EncoderWorker
     assert batches() == [1, 1, 1]
 
 
-async def test_a_caller_that_leaves_in_mid_encode_disturbs_no_other(obedient: EncoderWorker) -> None:
+async def test_cancellation_does_not_affect_other_requests(obedient: EncoderWorker) -> None:
     pid = await pid_of(obedient)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.1):
@@ -328,7 +326,7 @@ async def test_a_caller_that_leaves_in_mid_encode_disturbs_no_other(obedient: En
     assert await pid_of(obedient) == pid
 
 
-async def test_a_call_without_callers_is_stopped_and_the_next_goes_at_once(obedient: EncoderWorker) -> None:
+async def test_abandoned_batch_is_canceled_promptly(obedient: EncoderWorker) -> None:
     pid = await pid_of(obedient)
     await obedient.encode(b"sleep 0.5")
     for order in (b"sleep 60", b"sleep 50"):
@@ -341,7 +339,7 @@ async def test_a_call_without_callers_is_stopped_and_the_next_goes_at_once(obedi
     assert await pid_of(obedient) == pid
 
 
-async def test_a_call_goes_on_while_one_of_its_callers_waits(obedient: EncoderWorker) -> None:
+async def test_batch_continues_while_any_caller_waits(obedient: EncoderWorker) -> None:
     await obedient.encode(b"warm up")
     busy = asyncio.create_task(obedient.encode(b"sleep 0.2"))
     await asyncio.sleep(0.05)
@@ -353,7 +351,7 @@ async def test_a_call_goes_on_while_one_of_its_callers_waits(obedient: EncoderWo
     assert batches() == [1, 1, 2]
 
 
-async def test_a_worker_remembers_an_encoder_that_does_not_stop(obedient: EncoderWorker) -> None:
+async def test_slow_cancellation_is_detected(obedient: EncoderWorker) -> None:
     await obedient.encode(b"warm up")
     for _ in range(2):
         leaving = asyncio.create_task(obedient.encode(b"deaf 0.3"))
@@ -366,7 +364,7 @@ async def test_a_worker_remembers_an_encoder_that_does_not_stop(obedient: Encode
     assert is_finishing
 
 
-async def test_what_an_encoder_prints_does_not_disturb_the_frames(obedient: EncoderWorker) -> None:
+async def test_encoder_stdout_does_not_corrupt_frames(obedient: EncoderWorker) -> None:
     assert (await obedient.encode(b"print"))[0, 0] == 5
     assert (await obedient.encode(b"fine"))[0, 0] == 4
 
@@ -380,7 +378,7 @@ async def test_threads_are_bounded_and_do_not_spin() -> None:
         await encoder.close()
 
 
-async def test_closing_ends_the_process_and_answers_all_callers(obedient: EncoderWorker) -> None:
+async def test_close_stops_worker_and_fails_pending_requests(obedient: EncoderWorker) -> None:
     pid = await pid_of(obedient)
     callers = [asyncio.create_task(obedient.encode(order)) for order in (b"sleep 60", b"waits")]
     await asyncio.sleep(0.1)
@@ -394,7 +392,7 @@ async def test_closing_ends_the_process_and_answers_all_callers(obedient: Encode
     assert not is_running(pid)
 
 
-async def test_closing_before_it_has_loaded_is_fine() -> None:
+async def test_close_during_load() -> None:
     encoder = EncoderWorker("module:obedient:Encoder")
     caller = asyncio.create_task(encoder.encode(b"image"))
     await asyncio.sleep(0)
@@ -403,7 +401,7 @@ async def test_closing_before_it_has_loaded_is_fine() -> None:
         await caller
 
 
-async def test_it_starts_without_a_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_starts_without_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "gone").mkdir()
     monkeypatch.chdir(tmp_path / "gone")
     (tmp_path / "gone").rmdir()
@@ -414,6 +412,6 @@ async def test_it_starts_without_a_working_directory(tmp_path: Path, monkeypatch
         await started.kill()
 
 
-async def test_ctrl_c_at_the_terminal_is_not_for_the_worker(obedient: EncoderWorker) -> None:
+async def test_ctrl_c_does_not_reach_worker(obedient: EncoderWorker) -> None:
     pid = await pid_of(obedient)
     assert os.getpgid(pid) != os.getpgid(0)

@@ -1,4 +1,4 @@
-"""The worker process alone: it speaks frames on its pipes, and ends with the process that started it."""
+"""Tests for the worker process's protocol and lifetime."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def worker(spec: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
 
 
-def test_it_is_ready_then_answers_then_ends_with_its_input() -> None:
+def test_worker_sends_ready_responds_and_exits_on_eof() -> None:
     with worker("module:plain:Encoder") as process:
         assert process.stdin is not None
         assert process.stdout is not None
@@ -50,7 +50,7 @@ def test_it_is_ready_then_answers_then_ends_with_its_input() -> None:
         assert process.wait(10) == 0
 
 
-def test_a_module_may_lie_in_the_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_module_loads_from_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONPATH")
     monkeypatch.chdir(tmp_path)
     command = [sys.executable, "-P", "-m", "edgecache.encoder.worker.worker_main", "module:plain:Encoder"]
@@ -61,7 +61,7 @@ def test_a_module_may_lie_in_the_working_directory(tmp_path: Path, monkeypatch: 
         process.communicate()
 
 
-def test_an_error_in_a_file_is_no_traceback(tmp_path: Path) -> None:
+def test_invalid_model_file_prints_no_traceback(tmp_path: Path) -> None:
     (tmp_path / "text.onnx").write_text("no model")
     command = [sys.executable, "-m", "edgecache.encoder.worker.worker_main", f"onnx:{tmp_path / 'text.onnx'}"]
     ended = subprocess.run(command, capture_output=True, check=False, stdin=subprocess.DEVNULL)
@@ -69,7 +69,7 @@ def test_an_error_in_a_file_is_no_traceback(tmp_path: Path) -> None:
     assert b"not a self-contained ONNX model" in ended.stdout
 
 
-def test_its_last_message_says_why_it_cannot_start() -> None:
+def test_startup_failure_is_reported() -> None:
     with worker("module:plain:missing") as process:
         assert process.stdout is not None
         failed, _ = wire.read(process.stdout) or (None, b"")  # type: ignore[arg-type]
@@ -78,7 +78,7 @@ def test_its_last_message_says_why_it_cannot_start() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux says whom it ends first")
-def test_the_kernel_ends_it_before_the_node_when_memory_runs_out() -> None:
+def test_oom_killer_prefers_worker() -> None:
     with worker("module:plain:Encoder") as process:
         assert process.stdout is not None
         wire.read(process.stdout)  # type: ignore[arg-type]
@@ -88,7 +88,7 @@ def test_the_kernel_ends_it_before_the_node_when_memory_runs_out() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="PR_SET_PDEATHSIG is Linux's")
-def test_it_ends_with_a_killed_parent_even_while_busy(tmp_path: Path) -> None:
+def test_busy_worker_exits_when_parent_is_killed(tmp_path: Path) -> None:
     pid_file = tmp_path / "pid"
     parent = subprocess.Popen(
         [
