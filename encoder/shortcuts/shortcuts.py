@@ -69,7 +69,7 @@ class Slim:
         """Raise `InvalidValue` if the settings conflict with `shortcuts` or are invalid for `depth` blocks."""
         for name, fraction in (("heads", self.heads), ("channels", self.channels), ("rank", self.rank)):
             if not 0 < fraction <= 1:
-                raise InvalidValue(f"{name} {fraction:g}: expected a fraction in (0, 1]")
+                raise InvalidValue(f"{name} {fraction:g}: expected a fraction above 0 and at most 1")
         if any(not 0 <= block < depth for block in self.kernels):
             raise InvalidValue(f"kernels {self.kernels}: blocks are 0 to {depth - 1}")
         if self.kernels and (shortcuts.merge or shortcuts.prune or shortcuts.side or shortcuts.attention):

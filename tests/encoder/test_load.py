@@ -26,7 +26,7 @@ def test_a_missing_module_or_factory_is_named(source: str) -> None:
 
 @pytest.mark.parametrize(
     ("source", "says"),
-    [("os:sep", "is str, expected something to call"), ("os:getcwd", "str without identity, shape, encode_batch")],
+    [("os:sep", "is str, expected a callable"), ("os:getcwd", "str without identity, shape, encode_batch")],
 )
 def test_invalid_factory_is_a_permanent_error(source: str, says: str) -> None:
     with pytest.raises(InvalidValue, match=says):

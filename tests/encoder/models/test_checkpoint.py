@@ -134,10 +134,13 @@ def respoiled(directory: Path, change: Callable[[dict[str, torch.Tensor]], objec
     [
         (lambda w: w.pop("encoder.layer.1.output.dense.weight"), r"lack blocks\.1\.mlp\.2\.weight"),
         (lambda w: w.pop("encoder.layer.0.attention.attention.key.bias"), r"lack blocks\.0\.attention\.query_key_val"),
-        (lambda w: w.update({"encoder.layer.0.gate.weight": torch.ones(1)}), r"no vit has: encoder\.layer\.0\.gate"),
+        (
+            lambda w: w.update({"encoder.layer.0.gate.weight": torch.ones(1)}),
+            r"unexpected tensors for vit: encoder\.layer\.0\.gate",
+        ),
         (
             lambda w: w.update({"encoder.layer.2.layernorm_before.bias": torch.ones(32)}),
-            r"have blocks\.2\.attention_norm\.bias, for which its config\.json has no place",
+            r"have blocks\.2\.attention_norm\.bias, which its config\.json does not account for",
         ),
         (lambda w: w.update({"layernorm.bias": torch.ones(31)}), r"norm\.bias of shape \(31,\), expected \(32,\)"),
         (lambda w: w["layernorm.weight"].fill_(torch.nan), r"32 of 32 weights in norm\.weight are not finite"),
@@ -145,7 +148,10 @@ def respoiled(directory: Path, change: Callable[[dict[str, torch.Tensor]], objec
             lambda w: w.update({"embeddings.position_embeddings": torch.ones(1, 10, 32)}),
             r"10 positions, expected 1 and 4 × 4",
         ),
-        (lambda w: w.update({"embeddings.position_embeddings": torch.ones(3)}), "shapes that no vit has"),
+        (
+            lambda w: w.update({"embeddings.position_embeddings": torch.ones(3)}),
+            "invalid tensor shapes for a vit model",
+        ),
     ],
 )
 def test_error_names_checkpoint_mismatch(
@@ -162,7 +168,7 @@ def test_error_names_checkpoint_mismatch(
     [
         ({"model_type": "swin"}, "type 'swin', expected one of vit, deit"),
         ({"hidden_act": "relu6"}, "activation 'relu6'"),
-        ({"num_attention_heads": 5}, "dim 32 with 5 heads"),
+        ({"num_attention_heads": 5}, "dim 32 must be divisible by 5 heads"),
         ({"image_size": [32, 32]}, r"image_size \[32, 32\]"),
         ({"num_hidden_layers": "many"}, "num_hidden_layers 'many'"),
         ({"num_hidden_layers": 10**9}, "num_hidden_layers 1000000000, expected an integer from 1 to 512"),

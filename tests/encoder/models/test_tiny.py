@@ -11,6 +11,7 @@ import pytest
 import safetensors.torch
 import torch
 from edgecache.encoder import spec
+from edgecache.encoder.describe import identity_of
 from edgecache.encoder.models import tiny, vit_file
 from edgecache.encoder.models.torch_encoder import TorchEncoder
 from edgecache.encoder.models.vit import VisionTransformer, VitShape
@@ -39,7 +40,7 @@ def features_of(encoder: TorchEncoder, images: list[bytes]) -> list[NDArray[np.f
 
 
 def test_encoder_matches_description(encoder: TorchEncoder) -> None:
-    known = spec.identity_of("edgecache/tiny")
+    known = identity_of("edgecache/tiny")
     assert known is not None
     assert (encoder.identity, encoder.shape) == (known.identity, known.shape)
     (features,) = features_of(encoder, [image(0)])

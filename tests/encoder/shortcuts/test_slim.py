@@ -44,8 +44,8 @@ def test_a_slim_model_has_fewer_weights(tiny_model: VisionTransformer, pictures:
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        (Options(slim=Slim(channels=0.0)), "channels 0: expected a fraction in (0, 1]"),
-        (Options(slim=Slim(rank=1.5)), "rank 1.5: expected a fraction in (0, 1]"),
+        (Options(slim=Slim(channels=0.0)), "channels 0: expected a fraction above 0 and at most 1"),
+        (Options(slim=Slim(rank=1.5)), "rank 1.5: expected a fraction above 0 and at most 1"),
         (Options(slim=Slim(kernels=(7,))), r"kernels \(7,\): blocks are 0 to 3"),
         (Options(slim=Slim(kernels=(1,), heads=0.5)), "kernels .* and heads 0.5: choose one"),
         (Options(slim=Slim(kernels=(1,)), shortcuts=Shortcuts(merge=4)), "kernels .* and fewer tokens"),

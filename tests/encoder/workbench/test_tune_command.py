@@ -51,7 +51,7 @@ def test_unreachable_target_is_an_error(tmp_path: Path, capsys: pytest.CaptureFi
     for more, says in (
         ([out, "--max-ms", "0.0001"], "ms, above --max-ms 0.0001"),
         ([out, "--min-cosine", "1.5"], "--min-cosine 1.5: expected above 0, at most 1"),
-        ([str(tmp_path / "fast.json")], "name ends in .toml"),
+        ([str(tmp_path / "fast.json")], "name that ends in .toml"),
     ):
         assert cli.main([*common, *more]) == 1
         assert says in capsys.readouterr().err.splitlines()[-1]

@@ -175,7 +175,9 @@ async def test_only_crashing_image_is_rejected(
 
     pid = await pid_of(obedient)
     for _ in range(20):
-        with pytest.raises(DeadlyImage, match=r"image of 5 bytes crashes the encoder worker .* refused for 10 min"):
+        with pytest.raises(
+            DeadlyImage, match=r"image of 5 bytes crashes the encoder worker.*, so it is refused for 10 min"
+        ):
             await obedient.encode(b"abort")
     assert await pid_of(obedient) == pid
 
