@@ -254,7 +254,10 @@ class Node:
         if machine.shared is not None:
             self.versions.revision.on_change = machine.shared.meaning_changed
             self.sharing = Sharing(
-                machine.shared, group=settings.share_with, on_uses=self.lookup.were_used, tidy=memory.take_back
+                machine.shared,
+                group=settings.share_with,
+                on_uses=self.lookup.memory_reader().record_shared_hits,
+                tidy=memory.take_back,
             )
         self.responder = Responder(
             store=self.store,

@@ -126,7 +126,7 @@ def test_installed_wheel_shares_features_between_three_nodes(wheel: Path, tmp_pa
 
     assert Path(run("-c", "import edgecache; print(edgecache.__file__)")).is_relative_to(there)
     shown = run("-m", "edgecache.client.cli.demo", "--exit", "--photos", str(photos))
-    assert "2 of 2 answers by digest are there, the same to the last bit" in shown
+    assert "2 of 2 lookups by digest returned bit-identical features" in shown
 
 
 @pytest.mark.soak

@@ -14,7 +14,7 @@ from .formats import opened
 from .metadata import without_notes
 from .orientation import upright
 
-__all__ = ["PIXELS_MAX", "decoded"]
+__all__ = ["PIXELS_MAX", "decode_image"]
 
 # Pillow's limit is higher than ours but is checked first, so its error would report the wrong limit.
 Image.MAX_IMAGE_PIXELS = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ...protocol.errors import InvalidValue
 from .graph import Array, Graph, Runtime, needing
 
-__all__ = ["Array", "Graph", "Runtime", "needing", "open_graph"]
+__all__ = ["Array", "Graph", "Runtime", "open_graph", "require_extra"]
 
 
 def open_graph(runtime: Runtime, model: bytes, threads: int, *, is_bfloat16: bool = False) -> Graph:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.keys import FeatureKey
     from ..eviction.policy import Facts
-    from ..peers.streams import Streams
+    from ..peers.stream_ids import StreamIds
     from ..store.tiers import Tiers
     from ..validity.write_order import WriteOrder
     from .here import Here
@@ -53,7 +53,7 @@ class Batch:
         search: SearchMany,
         keeping: Keeping,
         order: WriteOrder,
-        streams: Streams,
+        streams: StreamIds,
         doubt: Callable[[], Unanswered | None],
         now: Callable[[], float],
         stats: Stats,

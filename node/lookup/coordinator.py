@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from ..eviction.policy import Facts
     from ..members.ring import NodeId
     from ..peers.peer_selector import Neighbourhood
-    from ..peers.streams import Streams
+    from ..peers.stream_ids import StreamIds
     from ..placement.copies import Copies
     from ..store.tiers import Tiers
     from ..validity.admission import Validity
@@ -61,7 +61,7 @@ class Coordinator:
         keeping: Keeping,
         validity: Validity,
         persistence: Persistence,
-        streams: Streams,
+        streams: StreamIds,
         doubt: Callable[[], Unanswered | None],
         now: Callable[[], float],
         stats: Stats,

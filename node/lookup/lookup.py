@@ -32,6 +32,7 @@ from ...protocol.errors import EncoderUnavailable, ImageError
 from ...protocol.features import Source
 from ...protocol.texts import is_text
 from ..eviction.policy import NO_FACTS, Facts
+from ..peers.stream_ids import StreamIds
 from ..peers.streams import Streams
 from .batch import Batch
 from .coordinator import Coordinator, Persistence
@@ -132,14 +133,13 @@ class Lookup:
         self._now = now
         self._stats = stats
         self._feed = PrefetchFeed(streams.asked, on_asked)
-        self.were_used = self.memory_reader().record_shared_hits
         self._encoding = 0
         self._encoding_for_users = 0
         self._served = asyncio.Event()  # Set while no image from a local client is being encoded.
         self._served.set()
         self._image_at = 0.0  # The time of the last request that might need the encoder.
         self._flights: dict[object, asyncio.Task[FoundFeatures | None]] = {}
-        self._streams = streams
+        self._streams = StreamIds()
         batch = Batch(
             self._here,
             store=store,

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from ...protocol.keys import DIGEST_BYTES
-from .stream_ids import StreamIds
 
 # The number of streams whose latest key is tracked.
 STREAMS_MAX = 1024
@@ -17,11 +16,10 @@ STREAMS_MAX = 1024
 ASKED_MAX = 1024
 
 
-class Streams(StreamIds):
+class Streams:
     """A bounded LRU table that maps each recently requested key to its predecessor in the same stream."""
 
     def __init__(self) -> None:
-        super().__init__()
         self._last: OrderedDict[str, bytes] = OrderedDict()
         self._before: OrderedDict[bytes, bytes] = OrderedDict()
 

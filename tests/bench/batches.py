@@ -3,7 +3,7 @@
     python -m tests.bench.batches --images cifar10_jpeg.npz [--encoder vit:FILE.safetensors] [--fitted N] [--timed N]
 
 Of plain torch, of ONNX Runtime in INT8, and of same-exit batching: a batch of torch in which sure pictures leave and
-the others go on together (`towers.Exiting`). Milliseconds on the clock, so the machine is to be quiet.
+the others go on together (`towers.EarlyExitTower`). Milliseconds on the clock, so the machine is to be quiet.
 """
 
 from __future__ import annotations

@@ -187,7 +187,7 @@ def _states() -> States:
         states = {member["name"]: member["state"] for member in members(connection)}
         connection.request("GET", f"/v1/features/{DIGEST}?encoder=watched")
         answer = connection.getresponse()
-        detail = json.loads(answer.read())["detail"]  # of a 404: "watched@VERSION: this node has not heard of ..."
+        detail = json.loads(answer.read())["detail"]  # of a 404: "watched@VERSION: this node does not know ..."
         return states | {"version": detail.partition("@")[2].partition(":")[0]}
     finally:
         connection.close()

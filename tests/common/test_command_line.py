@@ -121,7 +121,7 @@ def test_missing_subcommand_prints_help(command: str, capsys: pytest.CaptureFixt
         ("edgecache encode --encodr x a.jpg", "unrecognized arguments: --encodr.*; did you mean --encoder"),
         ("edgecache-node --lsten=1", "unrecognized arguments: --lsten=1; did you mean --listen"),
         ("edgecache-encoder tune --runtime trch", "'trch' is not one of torch, onnx, openvino; did you mean torch"),
-        ("edgecache-sim policies --trace x.csv --policy siev", "there is no policy 'siev'; .*; did you mean sieve"),
+        ("edgecache-sim policies --trace x.csv --policy siev", "unknown policy 'siev'; .*; did you mean sieve"),
         ("edgecache-sim xyz", r"is not one of cluster, plan, sweep, record, policies, soak \("),
     ],
 )

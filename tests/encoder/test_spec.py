@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from edgecache.encoder import describe, spec
-from edgecache.encoder.describe import identity_of
+from edgecache.encoder.describe import describe_encoder
 from edgecache.encoder.description import fingerprint_of
 from edgecache.encoder.spec import Kind, Spec
 from edgecache.protocol.errors import InvalidValue
@@ -53,7 +53,7 @@ def test_every_spec_kind_parses(text: str, expected: Spec) -> None:
 )
 def test_invalid_spec_error_lists_valid_forms(text: str) -> None:
     with pytest.raises(InvalidValue, match="expected edgecache/tiny, hf:") as refused:
-        identity_of(text)
+        describe_encoder(text)
     assert str(refused.value).isprintable()
 
 
@@ -69,14 +69,14 @@ def test_invalid_spec_error_lists_valid_forms(text: str) -> None:
 )
 def test_missing_prefix_error_suggests_spec(text: str, meant: str) -> None:
     with pytest.raises(InvalidValue, match=re.escape(f"; did you mean {meant}?")):
-        identity_of(text)
+        describe_encoder(text)
 
 
 def test_tiny_is_described_without_torch_or_pillow() -> None:
     program = (
-        "import sys; from edgecache.encoder.describe import identity_of;"
+        "import sys; from edgecache.encoder.describe import describe_encoder;"
         "from edgecache.encoder.worker.worker import EncoderWorker;"
-        "known = EncoderWorker('edgecache/tiny').known; assert known == identity_of('edgecache/tiny');"
+        "known = EncoderWorker('edgecache/tiny').known; assert known == describe_encoder('edgecache/tiny');"
         "print(known.identity, known.shape, len(known.identity.fingerprint), *{'torch', 'PIL'} & set(sys.modules))"
     )
     answer = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
@@ -84,30 +84,30 @@ def test_tiny_is_described_without_torch_or_pillow() -> None:
 
 
 def test_other_encoders_are_unknown_until_they_are_loaded() -> None:
-    assert identity_of("hf:some/model") is None
-    assert identity_of("module:some.path:factory") is None
+    assert describe_encoder("hf:some/model") is None
+    assert describe_encoder("module:some.path:factory") is None
 
 
 @pytest.mark.parametrize("text", ["onnx:gone.onnx", "vit:gone.safetensors", "hf:./gone", "hf:/gone", "gone.toml"])
 def test_missing_file_is_rejected(text: str) -> None:
     with pytest.raises(InvalidValue, match=r"gone.*: no such file or directory|gone\.toml: No such file or directory"):
-        identity_of(text)
+        describe_encoder(text)
 
 
 def test_missing_bundled_weights_are_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(describe, "TINY_WEIGHTS", tmp_path / "gone.safetensors")
     with pytest.raises(InvalidValue, match=r"gone\.safetensors"):
-        identity_of("edgecache/tiny")
+        describe_encoder("edgecache/tiny")
 
 
 def test_the_identity_changes_with_the_weights(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    before = identity_of("edgecache/tiny")
+    before = describe_encoder("edgecache/tiny")
     assert before is not None
     weights = bytearray(spec.TINY_WEIGHTS.read_bytes())
     weights[-1] ^= 1
     (tmp_path / "other.safetensors").write_bytes(weights)
     monkeypatch.setattr(describe, "TINY_WEIGHTS", tmp_path / "other.safetensors")
-    after = identity_of("edgecache/tiny")
+    after = describe_encoder("edgecache/tiny")
     assert after is not None
     assert after.identity.digest != before.identity.digest
     assert str(after.identity) == str(before.identity)

@@ -201,7 +201,7 @@ async def test_request_fails_fast_if_no_member_can_encode() -> None:
     async with Cluster(3, encoder=devices(0.06, None, None)) as cluster:
         key = cluster.key(PHOTO)
         await cluster.leave(0)
-        with pytest.raises(EncoderUnavailable, match=r"does not run modelled@1; .*nor does any member"):
+        with pytest.raises(EncoderUnavailable, match=r"does not run modelled@1; .*no reachable member runs"):
             await asyncio.wait_for(cluster.nodes[1].lookup.get(key, PHOTO), 1.0)
 
 
@@ -218,7 +218,7 @@ async def test_images_are_not_sent_when_delegation_is_disallowed() -> None:
 @in_virtual_time
 async def test_nodes_of_the_first_release_are_not_sent_images() -> None:
     async with Cluster(2, encoder=devices(0.06, None), abilities=CUT | PAYLOAD_2) as cluster:
-        with pytest.raises(EncoderUnavailable, match="nor does any member"):
+        with pytest.raises(EncoderUnavailable, match="no reachable member runs"):
             await put(cluster, 1)
         assert all(node.stats.protocol_errors == 0 for node in cluster.nodes)
 

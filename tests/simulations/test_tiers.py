@@ -122,7 +122,7 @@ async def test_hung_cloud_barely_delays_encode_and_times_out_on_miss() -> None:
         assert loop.time() - started < 0.6
         await asyncio.sleep(CATCH_UP_TIMEOUT_S)
         started = loop.time()
-        with pytest.raises(Unanswered, match="the cloud does not answer"):
+        with pytest.raises(Unanswered, match="the cloud did not respond"):
             await node.lookup.get(cluster.key(b"another"))
         assert loop.time() - started < 5.1
 

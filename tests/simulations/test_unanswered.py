@@ -126,7 +126,7 @@ async def test_hung_replica_is_awaited_until_request_timeout() -> None:
         asker.keeping.forget([made.key.packed])
         cluster.network.freeze(holder.name)
         for ask in (asker.lookup.get, asker.lookup.has, lambda key, **more: asker.lookup.get_many([key], **more)):
-            with pytest.raises(Unanswered, match=f"^{holder.name} does not answer"):
+            with pytest.raises(Unanswered, match=f"^{holder.name} did not respond"):
                 await ask(made.key, patience_s=0.5)
         asking = asyncio.ensure_future(asker.lookup.get(made.key, patience_s=20.0))
         await asyncio.sleep(1)

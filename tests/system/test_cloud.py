@@ -153,7 +153,7 @@ def test_bucket_works_without_list_permission(nodes: Nodes, tmp_path: Path) -> N
         ("", "http://host/dir", "expected s3://"),
         ("", "s3://key:secret@bucket", "credentials come from the environment"),
         ("import sys; sys.modules['obstore'] = None; ", "file:///tmp/x", "pip install 'edgecache[cloud]'"),
-        ("", "file:///nowhere/at/all", "/nowhere/at/all does not exist: make it, or mount what it is on"),
+        ("", "file:///nowhere/at/all", "/nowhere/at/all does not exist. Create it or mount its volume"),
     ],
 )
 def test_invalid_cloud_url_exits_with_status_2(prelude: str, url: str, expected: str, tmp_path: Path) -> None:

@@ -95,7 +95,7 @@ def test_rolling_key_rotation_keeps_all_members(nodes: Nodes, keys: tuple[str, s
 def test_unusable_key_exits_with_status_2(tmp_path: Path, keys: tuple[str, str]) -> None:
     (tmp_path / "no-key").write_text("a shopping list\n")
     for flags, complaint in (
-        (["--cluster-key", str(tmp_path / "none")], "edgecache key new FILE makes one"),
+        (["--cluster-key", str(tmp_path / "none")], "create one with edgecache key new FILE"),
         (["--cluster-key", str(tmp_path / "no-key")], "expected one line, edgecache-key-1:"),
         (["--cluster-key", keys[0], "--insecure"], "--cluster-key and --insecure exclude each other"),
     ):

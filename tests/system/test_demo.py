@@ -23,7 +23,7 @@ def test_demo_finds_every_photo_on_every_node(tmp_path: Path) -> None:
         encoded, *asked = (row[3] for row in rows if row[0] == f"photo-{number}.jpg")
         assert encoded == "encoder"
         assert set(asked) <= {"memory", "peer"}  # both from memory, where a copy was so slow that the next got one too
-    assert "4 of 4 answers by digest are there, the same to the last bit" in shown.stdout
+    assert "4 of 4 lookups by digest returned bit-identical features" in shown.stdout
 
 
 def test_missing_photos_give_a_one_line_error(tmp_path: Path) -> None:

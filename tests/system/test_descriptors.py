@@ -48,7 +48,7 @@ def test_descriptor_exhaustion_does_not_affect_connected_clients(nodes: Nodes, i
     log = node.log.read_text()
     assert log.count("\n") < 200, "one line, not thousands of tracebacks"
     assert "Traceback" not in log
-    assert f"this process may have {LIMIT} files and connections open" in log
+    assert f"this process is limited to {LIMIT} open files" in log
     assert log.count("no connection with anybody: no more files") == is_secured
     served.close()
 

@@ -142,7 +142,7 @@ def test_local_socket_allows_only_lookups(nodes: Processes) -> None:
     wire = Wire(way, way.addresses[0], Sockets())
     assert isinstance(wire.ask(messages.Look(DIGESTS[0], "mine", "1"))[0], messages.Found)
     for request in (messages.Forget([DIGESTS[0]]), messages.GetState(), messages.Leave()):
-        with pytest.raises(Exception, match="this socket only answers"):
+        with pytest.raises(Exception, match="this socket only accepts"):
             Wire(way, way.addresses[0], Sockets()).ask(request)
     assert isinstance(wire.ask(messages.Look(DIGESTS[0], "mine", "1"))[0], messages.Found)
 
@@ -172,7 +172,7 @@ def test_different_node_at_the_same_address_is_not_queried(nodes: Processes, nod
     other = nodes.start("--no-encoder", "--no-mdns")
     with SyncClient(other.url) as client:
         elsewhere = Way.to(other.url, client.cluster())
-    with pytest.raises(Exception, match="another node answers there"):
+    with pytest.raises(Exception, match="a different node is listening at this address"):
         Wire(way, elsewhere.addresses[-1], Sockets())
     with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises((TimeoutError, BlockingIOError)):
         Wire(way, silent.getsockname(), Sockets())

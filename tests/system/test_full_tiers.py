@@ -126,7 +126,7 @@ def fed_and_restarted(nodes: Nodes, memory_mib: int, disk_mib: int, fed_mib: int
         time.sleep(1.1)  # the disk is told of uses each second, and several in one are one
     assert node.terminate() == 0
     node = nodes.start(*flags)
-    until(lambda: "features are back in memory" in node.log.read_text(), "a warm memory")
+    until(lambda: "features from disk into memory" in node.log.read_text(), "a warm memory")
     asking = Asking(node)
     after = Counter(asking.get(image) for image in hot)
     local_before, local_after = (counted["memory"] + counted["disk"] for counted in (before, after))

@@ -48,11 +48,11 @@ def test_sighup_reloads_the_memory_limit(nodes: Nodes, tmp_path: Path) -> None:
     until(lambda: capacity(node) == 4 * MIB and "only `memory` was reloaded" in node.log.read_text(), "4 MiB")
     file.write_text('memory = "4XB"\n')
     node.process.send_signal(signal.SIGHUP)
-    until(lambda: "the settings stay as they were" in node.log.read_text(), "a complaint")
+    until(lambda: "keeping the previous settings" in node.log.read_text(), "a complaint")
     file.write_text('memory = "1GiB"\n')
     node.process.send_signal(signal.SIGHUP)
     until(
-        lambda: f"memory of {1024 * MIB} bytes: must be between 1378 and {16 * MIB}" in node.log.read_text(),
+        lambda: f"capacity is {1024 * MIB} bytes; it must be between 1378 and {16 * MIB}" in node.log.read_text(),
         "a complaint",
     )
     assert capacity(node) == 4 * MIB

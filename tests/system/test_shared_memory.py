@@ -248,7 +248,7 @@ def test_hung_node_memory_is_not_trusted(node) -> None:
         node.process.send_signal(signal.SIGSTOP)
         try:
             until(lambda: not memory.is_alive, "its last word is old")
-            with pytest.raises(Exception, match="answer"):
+            with pytest.raises(Exception, match="did not respond"):
                 client.get(DIGESTS[0], **MINE)
         finally:
             node.process.send_signal(signal.SIGCONT)

@@ -25,7 +25,7 @@ PHOTOS = [b"1", b"2", b"3"]
 WHERE = "memory of camera-1 by edgecache/tiny@1"
 HELD = [digest_of(photo).hex() for photo in PHOTOS]
 MISSING = "00" * 32
-MALFORMED = "expected 64 hexadecimal digits, 'sha256:' before them or not, or a file"
+MALFORMED = "expected 64 hexadecimal digits with an optional 'sha256:' prefix, or a file"
 
 
 @pytest.fixture(autouse=True)

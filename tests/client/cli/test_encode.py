@@ -76,7 +76,7 @@ def digests(output: str) -> list[str]:
 GOOD = [format_digest(digest_of(photo(name))) for name in ("1.jpg", "2.jpg", "deep/3.jpg")]
 FAULTS = """\
 edgecache: photos/broken.jpg: cut off (422)
-edgecache: photos/gone.jpg: a link to /nowhere/gone.jpg, which is not there
+edgecache: photos/gone.jpg: broken symlink to /nowhere/gone.jpg
 edgecache: photos/nil.jpg: the file is empty
 edgecache: 3 images done, 3 failed
 """
@@ -99,7 +99,7 @@ async def test_json_includes_failures(run: Run) -> None:
     assert [one["image"] for one in rows if one["found"]] == ["photos/1.jpg", "photos/2.jpg", "photos/deep/3.jpg"]
     assert {one["image"]: (one["status"], one["detail"]) for one in rows if not one["found"]} == {
         "photos/broken.jpg": (422, "cut off"),
-        "photos/gone.jpg": (None, "a link to /nowhere/gone.jpg, which is not there"),
+        "photos/gone.jpg": (None, "broken symlink to /nowhere/gone.jpg"),
         "photos/nil.jpg": (None, "the file is empty"),
     }
 
@@ -138,7 +138,7 @@ async def test_file_names_are_escaped(run: Run, folder: Path) -> None:
     ("named", "status", "said"),
     [
         (["empty"], 1, "edgecache: empty: no images found\n"),
-        (["photos/gone.jpg"], 1, "edgecache: photos/gone.jpg: a link to /nowhere/gone.jpg, which is not there\n"),
+        (["photos/gone.jpg"], 1, "edgecache: photos/gone.jpg: broken symlink to /nowhere/gone.jpg\n"),
         (["photo/*.jpg"], 2, "edgecache: photo/*.jpg: No such file or directory\n"),
         (["x.npy"], 1, "edgecache: x.npy: contains features, not an image; use edgecache put --features FILE IMAGE\n"),
     ],
@@ -158,7 +158,7 @@ async def test_dead_node_aborts_with_one_line(run: Run, folder: Path) -> None:
     assert (status, output, errors) == (
         3,
         "",
-        f"edgecache: {NOWHERE}: Connection refused: no node runs there, edgecache-node starts one\n",
+        f"edgecache: {NOWHERE}: Connection refused; start a node there with edgecache-node\n",
     )
 
 
@@ -177,7 +177,7 @@ async def test_repeated_errors_are_counted(run: Run, serve: Serve, bare_node: Fa
     lines = errors.splitlines()
     assert (status, len(lines)) == (1, 12)
     assert lines[-2].startswith(
-        "edgecache: and 20 more: this node runs no encoder and has not heard of any: use a node"
+        "edgecache: and 20 more: this node runs no encoder and does not know of any: use a node"
     )
     assert lines[-1] == "edgecache: 0 images done, 30 failed"
 

@@ -305,7 +305,8 @@ async def test_a_new_key_is_written_once_and_its_token_is_printed_for_curl(run: 
     token = read_keys(file)[0].token
     assert await run("key", "token", file) == (0, f"{token}\n", "")
     assert json.loads((await run("key", "token", file, "--json"))[1]) == {"token": token}
-    assert await run("key", "new", file) == (1, "", f"edgecache: {file}: exists; a key is never overwritten\n")
+    error = f"edgecache: {file}: the file already exists, and a key is never overwritten. Choose another path.\n"
+    assert await run("key", "new", file) == (1, "", error)
     assert secret not in output
     assert token not in output
     for missing in (("key", "token", tmp_path / "none"), ("key", "new", tmp_path / "no" / "directory")):

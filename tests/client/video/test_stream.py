@@ -79,7 +79,7 @@ async def test_new_version_stops_reuse_of_older_features() -> None:
         camera = cache.stream("cam1")
         for _ in range(20):
             await camera.encode(seen(CORRIDOR))
-        cache._version = "2"
+        cache._options.version = "2"
         made = [await camera.encode(seen(CORRIDOR)) for _ in range(40)]
         versions = [features.key.encoder.version for features in made]
         assert versions == sorted(versions)

@@ -52,6 +52,6 @@ def test_an_interrupt_ends_with_exit_status_130(
     def interrupted(options: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(cli, "_bench", interrupted)
+    monkeypatch.setattr(cli, "_run_bench", interrupted)
     assert cli.main(["bench"]) == cli.INTERRUPTED
     assert capsys.readouterr().err == "edgecache-encoder: interrupted\n"

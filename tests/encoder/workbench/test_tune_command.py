@@ -22,10 +22,10 @@ from ..conftest import PHOTOS
 def _few(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fewer configurations, so that a test takes seconds."""
     monkeypatch.setattr(trials, "TIMED_IMAGES", 2)
-    monkeypatch.setattr(candidates, "runtimes_alone", lambda _installed: [Options(), Options(Runtime.ONNX)])
+    monkeypatch.setattr(candidates, "list_runtime_options", lambda _installed: [Options(), Options(Runtime.ONNX)])
     few = [Options(shortcuts=Shortcuts(merge=2)), Options(shortcuts=Shortcuts(depth=1, is_bridged=True))]
-    monkeypatch.setattr(candidates, "shortcuts_alone", lambda _shape, _needed: few)
-    monkeypatch.setattr(candidates, "combinations", lambda _shape: [])
+    monkeypatch.setattr(candidates, "list_single_shortcuts", lambda _shape, _needed: few)
+    monkeypatch.setattr(candidates, "list_combinations", lambda _shape: [])
 
 
 async def test_tune_writes_loadable_profile(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

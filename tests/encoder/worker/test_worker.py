@@ -188,7 +188,7 @@ async def test_unrelated_crash_rejects_no_image(obedient: EncoderWorker) -> None
 
 
 async def test_always_crashing_encoder_is_unavailable(obedient: EncoderWorker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(restarts, "LOADS_AT_ONCE", 100)
+    monkeypatch.setattr(restarts, "LOAD_BURST", 100)
     monkeypatch.setattr(worker, "BACKOFF_FIRST_S", 0.1)
     errors: list[type] = []
     for number in range(4):

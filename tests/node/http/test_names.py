@@ -118,7 +118,7 @@ async def test_cli_assigns_a_name(run: Run, tmp_path: Path) -> None:
     photo = tmp_path / "photo.jpg"
     photo.write_bytes(b"a photograph")
     status, output, _ = await run("put", str(photo), "--name", "shelf-17/2026-12-17")
-    assert (status, output.splitlines()[-1]) == (0, f"{NAME}  kept on 1 node(s)")
+    assert (status, output.splitlines()[-1]) == (0, f"{NAME}  stored on 1 node(s)")
     assert (await run("has", NAME))[0] == 0
     assert json.loads((await run("put", str(photo), "--name", NAME, "--json"))[1])[0]["name"] == NAME
     assert (await run("put", str(photo), str(photo), "--name", "a"))[0] == 2

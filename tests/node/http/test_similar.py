@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 from edgecache import Refused
-from edgecache.client import answers
+from edgecache.client import responses
 from edgecache.client.transports.http import Answer
 from edgecache.node.lookup import similar as module
 from edgecache.protocol import payload as payloads
@@ -138,7 +138,7 @@ async def test_response_counts_participating_members(run: Run, node: FakeNode, m
         ["sha256:" + "39" * 32, format_digest(digest("kitten"))],
     )
     assert (told["compared"], told["unread"], told["asked"], told["answered"]) == (11, 1, 2, 1)
-    assert "1 of 2 other members answered" in errors
+    assert "1 of 2 other members responded" in errors
 
 
 async def test_index_is_bounded_and_reports_skipped_entries(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,7 +166,7 @@ async def test_client_searches_by_digest_or_image(node: FakeNode, connect: Conne
     assert node.encoder.images[-1] == b"a photograph 2"
     described = await cache.similar(text="a cat")
     assert (len(described), node.encoder.images[-1]) == (6, file_of("a cat"))
-    with pytest.raises(InvalidValue, match="one of them"):
+    with pytest.raises(InvalidValue, match="but not both"):
         await cache.similar()
 
 
@@ -189,7 +189,7 @@ async def test_namespaced_client_searches_among_given_candidates(
         await private.put(bytes([at]) * 32, np.ones((1, width)), encoder="unnamed")
     alike = await private.similar(bytes(32), among=[b"\1" * 32, b"\2" * 32], encoder="unnamed")
     assert alike == []  # nothing to compare with
-    with pytest.raises(Refused, match="nobody holds"):
+    with pytest.raises(Refused, match="no node holds"):
         await private.similar("name:unknown", among=known)
     with pytest.raises(InvalidValue, match="k 0"):
         await private.similar(digest("cat"), 0, among=known)
@@ -238,5 +238,5 @@ def test_older_node_without_similarity_search_is_reported() -> None:
     answer = Answer(
         400, {"Content-Type": "application/problem+json"}, b'{"detail": "digest \'00/similar\': expected 64"}'
     )
-    with pytest.raises(Refused, match="of an older release"):
-        answers.similar(answer)
+    with pytest.raises(Refused, match="runs an older release"):
+        responses.parse_similar(answer)

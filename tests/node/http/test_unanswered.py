@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 from edgecache import NoNodeAnswers
-from edgecache.client.client import ASK_FIRST_BYTES
+from edgecache.client.read_through import ASK_FIRST_BYTES
 from edgecache.node.lookup import unanswered
 from edgecache.node.lookup.unanswered import Unanswered
 from edgecache.protocol import payload as payloads
@@ -135,7 +135,7 @@ async def cache(node: FakeNode, connect: Connect) -> Cache:
 async def test_client_raises_on_an_inconclusive_miss(cache: Cache, node: FakeNode) -> None:
     with pytest.raises(NoNodeAnswers, match="the kitchen did not respond"):
         await cache.get(DIGEST)
-    with pytest.raises(NoNodeAnswers, match="does not answer"):
+    with pytest.raises(NoNodeAnswers, match="is unresponsive"):
         await cache.has(DIGEST)
     with pytest.raises(NoNodeAnswers):
         await cache.get_many([DIGEST])
@@ -168,4 +168,4 @@ async def test_cli_names_unresponsive_nodes(node: FakeNode, run: Run) -> None:
     status, _, output = await run("get", OTHER)
     assert (status, "the kitchen did not respond" in output) == (1, True)
     status, _, output = await run("get", DIGEST, OTHER)
-    assert (status, "a node that may hold them does not answer" in output) == (1, True)
+    assert (status, "a node that may have the features is unresponsive" in output) == (1, True)

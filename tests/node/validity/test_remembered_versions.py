@@ -68,7 +68,7 @@ async def test_a_file_that_cannot_be_used_is_set_aside(
     path.write_bytes(content)
     assert recalled(path) == {}
     assert (tmp_path / "versions.json.corrupt").exists()
-    assert "set aside" in caplog.text
+    assert "renamed it to" in caplog.text
 
 
 async def test_invalid_entries_in_the_file_are_ignored(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -82,7 +82,7 @@ async def test_a_failing_disk_is_logged_once(tmp_path: Path, caplog: pytest.LogC
     remembered = RememberedVersions(tmp_path / "missing" / "versions.json")
     for _ in range(3):
         assert not await remembered.save(invalidated())
-    assert caplog.text.count("not remembered") == 1
+    assert caplog.text.count("not persisted") == 1
 
 
 async def test_nothing_is_persisted_without_path() -> None:
