@@ -9,7 +9,10 @@ from types import ModuleType
 
 # Old path -> current path, both relative to this package.
 ALIASES = {
-    "node.client.alike.Similar": "client.alike.Similar",
+    "node.client.alike.Similar": "client.similarity.Similar",
+    "node.client.answers.Alike": "client.similarity.SimilarMatch",
+    "node.client.answers.Many": "client.models.BatchResult",
+    "node.client.answers.Similar": "client.similarity.Similar",
     "node.client.client.Client": "client.client.Client",
     "node.client.nodes.NoNodeAnswers": "client.errors.NoNodeAnswers",
     "node.client.nodes.Refused": "client.errors.Refused",
@@ -28,6 +31,17 @@ ALIASES = {
     "node.client.vlm.connector.EdgecacheConnector": "client.integrations.connector.EdgecacheConnector",
     "node.client.vlm.vision_cache.VisionCache": "client.integrations.vision_cache.VisionCache",
     "node.client.vlm.vision_cache.vision_cache": "client.integrations.vision_cache.vision_cache",
+    # Internal names that occur in pickles.
+    "node.client.video.shots.Photograph": "client.video.raw_frames.FileFrame",
+    "node.client.vlm.asking.Asking": "client.integrations.cached_vision_tower.CachedVisionTower",
+    "node.client.vlm.outputs.ImageFeatures": "client.integrations.outputs.ImageFeatures",
+    "node.client.vlm.sharing.Patience": "client.integrations.model_cache.AdaptiveTimeout",
+    "node.client.vlm.sharing._again": "client.integrations.model_cache._unpickle",
+    "node.client.vlm.tower.Tower": "client.integrations.tower.TowerIdentity",
+    "node.client.vlm.tower.Towers": "client.integrations.tower.TowerTracker",
+    "protocol.given.Decoded": "protocol.input_tensor.DecodedTensor",
+    "protocol.given.FloatType": "protocol.input_tensor.FloatType",
+    "protocol.given.Given": "protocol.input_tensor.InputTensor",
 }
 
 

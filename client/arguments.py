@@ -27,7 +27,7 @@ It may be a coroutine function. To store a note as well, return a dict: `{"featu
 DigestT = TypeVar("DigestT", str, bytes)
 
 
-def version_text(version: str | int | None) -> str | None:
+def normalize_version(version: str | int | None) -> str | None:
     """Convert an integer version to a string.
 
     Raises `InvalidValue` unless `version` is a string, an integer or None.
@@ -40,14 +40,14 @@ def version_text(version: str | int | None) -> str | None:
         raise InvalidValue(f"version {version!a:.80}: expected a string or an integer") from None
 
 
-def check_share(name: str, given: float | None) -> None:
+def check_fraction(name: str, value: float | None) -> None:
     """Raise `InvalidValue` unless the argument called `name` is None or a number from 0 to 1."""
     try:
-        is_invalid = given is not None and not 0.0 <= given <= 1.0
+        is_invalid = value is not None and not 0.0 <= value <= 1.0
     except (TypeError, ValueError):  # For example, a string or an array.
         is_invalid = True
     if is_invalid:
-        raise InvalidValue(f"{name} {given!a:.80}: expected a number from 0 to 1")
+        raise InvalidValue(f"{name} {value!a:.80}: expected a number from 0 to 1")
 
 
 def check_callable(encode: Encode | None) -> None:
@@ -65,7 +65,7 @@ def digest_bytes(digest: Digest) -> bytes:
     return digest
 
 
-def is_digest_given(image: object) -> TypeGuard[Digest]:
+def is_digest_or_name(image: object) -> TypeGuard[Digest]:
     """Return whether `image` is a digest or a name, as opposed to a path or the contents of a file."""
     if isinstance(image, str):
         return is_name(image) or is_digest(image)
@@ -93,7 +93,7 @@ def batches(digests: list[bytes], size: int = BATCH_DIGESTS_MAX) -> list[list[by
     return [digests[start : start + size] for start in range(0, len(digests), size)]
 
 
-def whose(features: Features) -> tuple[str | None, str | None]:
+def get_encoder_arguments(features: Features) -> tuple[str | None, str | None]:
     """Return the `encoder` and `version` arguments that select the encoder of `features`, or Nones if it is unnamed."""
     encoder = features.key.encoder
     if encoder.name == UNNAMED:

@@ -16,39 +16,39 @@ from typing import TYPE_CHECKING, Any
 
 from ..common.network.cluster_key import read_keys
 from ..protocol.errors import InvalidValue
-from ..protocol.features import Features, given_of
+from ..protocol.features import Features, to_input_tensor
 from ..protocol.keys import (
     check_names,
 )
 from ..protocol.namespaces import Namespace
-from ..protocol.texts import file_of
+from ..protocol.texts import wrap_text
 from . import environment, responses, tensors
-from .alike import Similar, rank_candidates
-from .answers import Holding, Many, Wanted
 from .arguments import (
     Digest,
     DigestT,
     Encode,
     check_callable,
-    check_share,
+    check_fraction,
     digest_bytes,
-    is_digest_given,
+    get_encoder_arguments,
+    is_digest_or_name,
+    normalize_version,
     parse_digests,
-    version_text,
-    whose,
 )
-from .calls import Calls
 from .errors import Refused
-from .images.snapshot import ImageLike, held
+from .images.snapshot import ImageLike, take_snapshot
+from .models import BatchResult, FeatureLocation, RequestOptions
 from .options import OptionResolver, WarningLog
+from .pipeline import RequestPipeline
 from .read_through import ReadThroughEncoder
 from .requests import FILL_HEADERS, JSON_HEADERS, GetManyRequest, GetRequest, LocateRequest, PutRequest, features_path
-from .transports.http import Nodes
-from .transports.urls import urls_of_members
+from .similarity import Similar, rank_candidates
+from .transports.http import HttpTransport
+from .transports.urls import list_members
 from .video.key_frames import KeyFrameStore
 from .video.reuse import PROMISE
 from .video.sampling import FPS
-from .video.shared import Shared
+from .video.shared_key_frames import SharedKeyFrames
 from .video.stream import Stream
 from .video.watch import Watch
 
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from ..common.network.cluster_key import ClusterKey
     from .tensors import FeaturesLike
 
-TIMEOUT_S = 30.0
+DEFAULT_TIMEOUT_S = 30.0
 # Each stream holds up to 64 MiB of features. The least recently used stream is evicted.
 STREAMS_MAX = 64
 
@@ -95,12 +95,12 @@ class Client:
         encode: Encode | None = None,
         encoder: str | None = None,
         version: str | int | None = None,
-        timeout_s: float = TIMEOUT_S,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
         cluster_key: str | Path | None = None,
         token: str | None = None,
         namespace: str | None = None,
     ) -> None:
-        version = version_text(version)
+        version = normalize_version(version)
         check_names(encoder, version)
         check_callable(encode)
         if cluster_key is not None and token is not None:
@@ -109,11 +109,11 @@ class Client:
         if cluster_key is not None:
             keys = read_keys(Path(cluster_key))
         elif token is None:
-            keys = environment.cluster_keys()
-        url = environment.said(environment.URL) if url is None else url
-        namespace = environment.namespace() if namespace is None else namespace
-        self._nodes = Nodes(url, timeout_s, [key.token for key in keys] if token is None else [token], keys)
-        self._pipeline = Calls(self._nodes, fail_open=encode is not None)
+            keys = environment.load_cluster_keys()
+        url = environment.get_variable(environment.URL) if url is None else url
+        namespace = environment.load_namespace() if namespace is None else namespace
+        self._http = HttpTransport(url, timeout_s, [key.token for key in keys] if token is None else [token], keys)
+        self._pipeline = RequestPipeline(self._http, fail_open=encode is not None)
         self._encode = encode
         self._warnings = WarningLog()
         scope = None if namespace is None else Namespace(namespace)
@@ -132,7 +132,7 @@ class Client:
     async def close(self) -> None:
         """Close all connections."""
         await asyncio.gather(*(stream.close() for stream in self._streams.values()))
-        await self._nodes.close()
+        await self._http.close()
 
     # -- features -----------------------------------------------------------------------------------------------
 
@@ -162,7 +162,7 @@ class Client:
         check_callable(encode)
         encode = encode or self._encode
         options = self._options.resolve(encoder, version, min_fidelity, exact)
-        snapshot = await held(image, for_node=encode is None)
+        snapshot = await take_snapshot(image, for_node=encode is None)
         if encode is None:
             return await self._read_through.encode_on_node(snapshot, options)
         return await self._read_through.encode_locally(snapshot, options, encode)
@@ -204,7 +204,7 @@ class Client:
         exact: bool = False,
         reuse: float | None = None,
         copy: bool = True,
-    ) -> Many[DigestT]:
+    ) -> BatchResult[DigestT]:
         """Return the cached features of several images, keyed by the digests as you passed them.
 
         Misses are omitted. The result's `unanswered` lists the misses that an unresponsive node may hold. The options
@@ -262,9 +262,13 @@ class Client:
         """Validate the arguments of `put` and return a request that holds a private copy of `array`."""
         fidelity = 1.0
         if isinstance(array, Features):
-            encoder, version = whose(array) if encoder is None else (encoder, version)
-            fidelity, note, array = array.fidelity, array.entries if note is None else note, given_of(array)
-        tensor, entries, options = tensors.given(array), tensors.note(note), self._options.resolve(encoder, version)
+            encoder, version = get_encoder_arguments(array) if encoder is None else (encoder, version)
+            fidelity, note, array = array.fidelity, array.entries if note is None else note, to_input_tensor(array)
+        tensor, entries, options = (
+            tensors.convert_features(array),
+            tensors.convert_note(note),
+            self._options.resolve(encoder, version),
+        )
         return PutRequest(digest, tensor, options, note=entries, fidelity=fidelity, warnings=self._warnings, **flags)
 
     async def link(
@@ -286,14 +290,16 @@ class Client:
             Refused: If the node rejects the link, as older releases do.
             NoNodeAnswers: If no node responds.
         """
-        check_share("promise", promise)
-        return await self._link(self._options.resolve(encoder, version), promise, {}, digest, earlier)
+        check_fraction("promise", promise)
+        return await self._put_link(self._options.resolve(encoder, version), promise, {}, digest, earlier)
 
-    async def _link(self, ask: Wanted, promise: float, headers: dict[str, str], digest: Digest, earlier: Digest) -> int:
+    async def _put_link(
+        self, options: RequestOptions, promise: float, headers: dict[str, str], digest: Digest, earlier: Digest
+    ) -> int:
         """Store a link from `digest` to `earlier` and return the number of nodes that hold it."""
-        path, headers = features_path(digest_bytes(digest)), ask.headers() | headers
-        query = ask.query() | {"reused_from": digest_bytes(earlier).hex(), "reuse": f"{promise:.9f}"}
-        return (await self._nodes.ask("PUT", path, responses.parse_stored, query=query, headers=headers)).copies
+        path, headers = features_path(digest_bytes(digest)), options.headers() | headers
+        query = options.query() | {"reused_from": digest_bytes(earlier).hex(), "reuse": f"{promise:.9f}"}
+        return (await self._http.request("PUT", path, responses.parse_stored, query=query, headers=headers)).copies
 
     async def has(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
         """Return whether any node holds the features, without transferring them. Raises the same errors as `get`."""
@@ -301,7 +307,7 @@ class Client:
 
     async def held(
         self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None
-    ) -> Holding | None:
+    ) -> FeatureLocation | None:
         """Return the node, tier and encoder of the features, or None on a miss. Raises the same errors as `get`."""
         return await self._pipeline.run(LocateRequest(digest, self._options.for_read(encoder, version)))
 
@@ -327,17 +333,17 @@ class Client:
             Refused: If the node rejects the request, or no node holds the features of `image`.
             NoNodeAnswers: If no node responds.
         """
-        subject = image if text is None else file_of(text)
+        subject = image if text is None else wrap_text(text)
         if subject is None or (image is not None and text is not None):
             raise InvalidValue("similar: pass either an image or text=, but not both")
         if among is not None:
             return await self._similar_among(subject, among, k, encoder, version)
-        if not is_digest_given(subject):
+        if not is_digest_or_name(subject):
             subject = (await self.encode(subject, encoder=encoder, version=version)).key.digest
         options = self._options.for_read(encoder, version)
         path = f"{features_path(digest_bytes(subject))}/similar"
         query = options.query() | {"k": str(k)}
-        return await self._nodes.ask("GET", path, responses.parse_similar, query=query, headers=options.headers())
+        return await self._http.request("GET", path, responses.parse_similar, query=query, headers=options.headers())
 
     async def _similar_among(
         self,
@@ -352,11 +358,11 @@ class Client:
         if not isinstance(k, int) or k < 1:
             raise InvalidValue(f"k {k!a:.80}: expected a positive integer")
         query: Features | None
-        if not is_digest_given(image):
+        if not is_digest_or_name(image):
             query = await self.encode(image, encoder=encoder, version=version)
         elif (query := await self.get(image, encoder=encoder, version=version)) is None:
             raise Refused(404, f"no node holds features for {image if isinstance(image, str) else image.hex()}")
-        encoder, version = whose(query)
+        encoder, version = get_encoder_arguments(query)
         fetch = partial(self.get_many, encoder=encoder, version=version, copy=False)
         return await rank_candidates(query, dict(zip(digests, spellings, strict=True)), k, fetch)
 
@@ -369,8 +375,8 @@ class Client:
             Refused: If the node rejects the request.
             NoNodeAnswers: If no node responds, even if the client has an `encode` function, since nothing was deleted.
         """
-        options = Wanted(encoder, version_text(version), None, self._options.namespace)
-        return await self._nodes.ask(
+        options = RequestOptions(encoder, normalize_version(version), None, self._options.namespace)
+        return await self._http.request(
             "DELETE",
             features_path(digest_bytes(digest)),
             responses.parse_deleted,
@@ -387,14 +393,16 @@ class Client:
         same `name` and `promise` return the same stream, and devices that use the same name share its latest key
         frames. The stream uses this client's `encoder`, as `Client.encode` does.
         """
-        return self._stream(name, promise, Shared(name, KeyFrameStore(self._pipeline, self._options.for_read)))
+        return self._get_or_create_stream(
+            name, promise, SharedKeyFrames(name, KeyFrameStore(self._pipeline, self._options.for_read))
+        )
 
-    def _stream(self, name: str, promise: float, shared: Shared | None) -> Stream:
+    def _get_or_create_stream(self, name: str, promise: float, shared: SharedKeyFrames | None) -> Stream:
         """Return the cached stream for `name` and `promise`, creating it and evicting the least recently used if
         needed.
         """
         stream = self._streams.pop((name, promise), None) or Stream(
-            self.encode, promise, is_probed=self._encode is None, shared=shared
+            self.encode, promise, probe_crop=self._encode is None, shared=shared
         )
         self._streams[name, promise] = stream
         if len(self._streams) > STREAMS_MAX:
@@ -419,10 +427,10 @@ class Client:
         With `links`, other devices can find a reused frame's features by its own digest with `get(reuse=...)`.
         """
         if name is None:
-            stream = self._stream(f"watch {os.fspath(source)}", promise, None)
+            stream = self._get_or_create_stream(f"watch {os.fspath(source)}", promise, None)
         else:
             stream = self.stream(name, promise=promise)
-        link = partial(self._link, self._options.resolve(), promise, FILL_HEADERS)
+        link = partial(self._put_link, self._options.resolve(), promise, FILL_HEADERS)
         return Watch(source, fps, stream, link if links else None)
 
     # -- the cluster --------------------------------------------------------------------------------------------
@@ -443,12 +451,12 @@ class Client:
         Raises:
             Refused: If `known` is set and `encoder` is unknown but resembles a known name, which suggests a typo.
         """
-        version = version_text(version)
+        version = normalize_version(version)
         body: dict[str, Any] = {"encoder": encoder}
         body |= {"version": version} if version is not None else {}
         # Omit flags that are false, because older nodes do not recognize them.
         body |= {name: True for name, is_true in {"now": now, "known": known}.items() if is_true}
-        return await self._nodes.ask(
+        return await self._http.request(
             "POST",
             "/v1/invalidations",
             responses.parse_invalidation,
@@ -467,7 +475,7 @@ class Client:
         body = json.dumps({"encoder": encoder, "clear": True, "known": known}).encode()
         headers = JSON_HEADERS | self._options.resolve(encoder).headers()
         try:
-            result = await self._nodes.ask(
+            result = await self._http.request(
                 "POST", "/v1/invalidations", responses.parse_invalidation, headers=headers, body=body
             )
         except Refused as error:
@@ -478,20 +486,20 @@ class Client:
 
     async def cluster(self) -> dict[str, Any]:
         """Return the body of GET /v1/cluster, which includes `node`, `members` and `ring`."""
-        return await self._nodes.ask("GET", "/v1/cluster", responses.parse_cluster)
+        return await self._http.request("GET", "/v1/cluster", responses.parse_cluster)
 
     async def stats(self) -> dict[str, Any]:
         """Return the current node's counters, from GET /v1/stats."""
-        return await self._nodes.ask("GET", "/v1/stats", responses.parse_stats)
+        return await self._http.request("GET", "/v1/stats", responses.parse_stats)
 
     async def members(self) -> tuple[dict[str, Any], dict[str, str]]:
         """Return the result of `cluster`, and a mapping from each live member's ID to its URL as seen from this
         machine.
         """
         cluster = await self.cluster()
-        current_url = self._nodes.known[0]
-        return cluster, dict(urls_of_members(cluster, current_url)) | {cluster["node"]["id"]: current_url}
+        current_url = self._http.urls[0]
+        return cluster, dict(list_members(cluster, current_url)) | {cluster["node"]["id"]: current_url}
 
     async def stats_of(self, urls: Collection[str]) -> dict[str, Any]:
         """Return the `stats` of the node at each of `urls`, keyed by URL. Nodes that do not respond are omitted."""
-        return await self._nodes.ask_each(urls, "/v1/stats", responses.parse_stats)
+        return await self._http.get_from_each(urls, "/v1/stats", responses.parse_stats)

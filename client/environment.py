@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ..common.network.cluster_key import read_keys
-from ..common.text_files import text_of
+from ..common.text_files import decode_text
 from ..protocol.errors import InvalidValue
 
 if TYPE_CHECKING:
@@ -19,22 +19,22 @@ URL, CLUSTER_KEY, NAMESPACE = "EDGECACHE_URL", "EDGECACHE_CLUSTER_KEY", "EDGECAC
 _log = logging.getLogger(__name__)
 
 
-def said(variable: str) -> str | None:
+def get_variable(variable: str) -> str | None:
     """Return an environment variable, or None if it is unset or empty, as service configurations may leave it."""
     return os.environ.get(variable) or None
 
 
-def secret_in(file: str) -> str:
+def read_secret(file: str) -> str:
     """Read a namespace secret from `file`. Raises `OSError` if the file cannot be read."""
-    return text_of(Path(file).read_bytes()).strip()
+    return decode_text(Path(file).read_bytes()).strip()
 
 
-def cluster_keys() -> tuple[ClusterKey, ...]:
+def load_cluster_keys() -> tuple[ClusterKey, ...]:
     """Load the keys in the file named by EDGECACHE_CLUSTER_KEY, if it is set.
 
     An unusable file only logs a warning and yields no keys, because the node on this machine does not require one.
     """
-    if (file := said(CLUSTER_KEY)) is None:
+    if (file := get_variable(CLUSTER_KEY)) is None:
         return ()
     try:
         return read_keys(Path(file))
@@ -43,15 +43,15 @@ def cluster_keys() -> tuple[ClusterKey, ...]:
         return ()
 
 
-def namespace() -> str | None:
+def load_namespace() -> str | None:
     """Load the secret in the file named by EDGECACHE_NAMESPACE, or return None if the variable is unset.
 
     Raises:
         InvalidValue: If the file cannot be read. Continuing without it would expose private features to everyone.
     """
-    if (file := said(NAMESPACE)) is None:
+    if (file := get_variable(NAMESPACE)) is None:
         return None
     try:
-        return secret_in(file)
+        return read_secret(file)
     except OSError as error:
         raise InvalidValue(f"{NAMESPACE} {file!a}: {error.strerror}") from None

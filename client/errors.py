@@ -11,7 +11,7 @@ class NoNodeAnswers(EdgeCacheError):
     """No node was reachable, or none responded in time."""
 
 
-class HolderSilent(NoNodeAnswers):
+class InconclusiveMiss(NoNodeAnswers):
     """The responding node did not find the features, but another node that may hold them is unresponsive."""
 
 

@@ -8,8 +8,8 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from ..protocol.keys import UNNAMED, check_names
-from .answers import Wanted
-from .arguments import check_share, version_text
+from .arguments import check_fraction, normalize_version
+from .models import RequestOptions
 
 if TYPE_CHECKING:
     from ..protocol.namespaces import Namespace
@@ -64,21 +64,21 @@ class OptionResolver:
         min_fidelity: float | None = None,
         exact: bool = False,
         reuse: float | None = None,
-    ) -> Wanted:
+    ) -> RequestOptions:
         """Return the options of a call, using the client's encoder and version if the call names no encoder.
 
         Raises:
             InvalidValue: If an argument is malformed or out of range.
         """
-        version = version_text(version)
+        version = normalize_version(version)
         if encoder is None:
             encoder, version = self.encoder, version or self.version
         if exact:
             min_fidelity = 1.0
         check_names(encoder, version)
-        check_share("min_fidelity", min_fidelity)
-        check_share("reuse", reuse)
-        return Wanted(encoder, version, min_fidelity, self.namespace, reuse)
+        check_fraction("min_fidelity", min_fidelity)
+        check_fraction("reuse", reuse)
+        return RequestOptions(encoder, version, min_fidelity, self.namespace, reuse)
 
     def for_read(
         self,
@@ -87,7 +87,7 @@ class OptionResolver:
         min_fidelity: float | None = None,
         exact: bool = False,
         reuse: float | None = None,
-    ) -> Wanted:
+    ) -> RequestOptions:
         """Return the options of a read-only call, validated as in `resolve`.
 
         A client with an unnamed `encode` function reads the features that were stored without an encoder name, and not
@@ -105,7 +105,7 @@ class OptionResolver:
         min_fidelity: float | None,
         exact: bool,
         reuse: float | None,
-    ) -> Wanted:
+    ) -> RequestOptions:
         options = self.resolve(encoder, version, min_fidelity, exact, reuse)
         if not self._has_local_encoder or options.encoder is not None:
             return options

@@ -13,24 +13,24 @@ import secrets
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from ..common.tasks import aside
+from ..common.tasks import offload_if_large
 from ..protocol.features import Features, Source
 from ..protocol.keys import DIGEST_BYTES, UNNAMED, VERSION_USUAL, EncoderIdentity, FeatureKey, without_fingerprint
 from . import tensors
-from .errors import HolderSilent, NoNodeAnswers, Refused
+from .errors import InconclusiveMiss, NoNodeAnswers, Refused
 from .requests import EncodeRequest, PutRequest, SharedMemoryProbe
 
 if TYPE_CHECKING:
-    from ..protocol.given import Given
+    from ..protocol.input_tensor import InputTensor
     from ..protocol.notes import Note
-    from .answers import Wanted
     from .arguments import Encode
-    from .calls import Calls
-    from .images.snapshot import Held, ImageLike
+    from .images.snapshot import ImageLike, ImageSnapshot
+    from .models import RequestOptions
     from .options import WarningLog
+    from .pipeline import RequestPipeline
 
 # On a LAN, uploading an image up to this size costs less than first checking whether it is cached.
-ASK_FIRST_BYTES = 64 * 1024
+EAGER_UPLOAD_BYTES_MAX = 64 * 1024
 TRACKED_FUNCTIONS_MAX = 64
 
 # The output of an unnamed function gets a random identity, so that two processes never share it by mistake.
@@ -40,14 +40,14 @@ _ANONYMOUS_ENCODER = EncoderIdentity(UNNAMED, "0", secrets.token_bytes(DIGEST_BY
 class ReadThroughEncoder:
     """Returns the cached features of an image, and computes and caches them on a miss."""
 
-    def __init__(self, pipeline: Calls, warnings: WarningLog) -> None:
+    def __init__(self, pipeline: RequestPipeline, warnings: WarningLog) -> None:
         self._pipeline = pipeline
         self._warnings = warnings
         self._nodes_read_tiff = True
         # The dimensions that each `encode` function has produced. A different model may use the same encoder name.
         self._dimensions: dict[tuple[str | None, str | None, object], set[int]] = {}
 
-    async def encode_on_node(self, image: Held, options: Wanted) -> Features:
+    async def encode_on_node(self, image: ImageSnapshot, options: RequestOptions) -> Features:
         """Return the features of `image`, uploading it to a node's encoder on a miss.
 
         Raises:
@@ -55,47 +55,47 @@ class ReadThroughEncoder:
             NoNodeAnswers: If no node responds.
         """
         if not self._nodes_read_tiff:
-            image = await image.for_older_node() or image
+            image = await image.to_legacy_format() or image
         hit = None
-        if image.file.nbytes > ASK_FIRST_BYTES:
-            with suppress(HolderSilent):
-                hit = await self._pipeline.get(image.digest, options, has_image=True)
+        if image.file.nbytes > EAGER_UPLOAD_BYTES_MAX:
+            with suppress(InconclusiveMiss):
+                hit = await self._pipeline.get(image.digest, options, no_wait=True)
         else:
             hit = await self._pipeline.run(SharedMemoryProbe(image.digest, options))
         if hit is not None and hit.key.encoder.name != UNNAMED:  # Unnamed features did not come from a node's encoder.
             return hit
         try:
-            data = await aside(image.file.nbytes, image.file.whole)
+            data = await offload_if_large(image.file.nbytes, image.file.to_bytes)
             return await self._pipeline.run(EncodeRequest(image.digest, data, options), strict=True)
         except Refused as error:
             if error.status == 413 and image.is_pixels:
                 remedy = "Downscale the image, or pass the path of a JPEG, which has a higher pixel limit."
                 raise Refused(413, f"{error.detail.rstrip('.')}. {remedy}") from None
-            if error.status != 415 or (fallback := await image.for_older_node()) is None:
+            if error.status != 415 or (fallback := await image.to_legacy_format()) is None:
                 raise
         self._nodes_read_tiff = False  # The next grayscale image is then uploaded only once.
         return await self.encode_on_node(fallback, options)
 
-    async def encode_locally(self, image: Held, options: Wanted, encode: Encode) -> Features:
+    async def encode_locally(self, image: ImageSnapshot, options: RequestOptions, encode: Encode) -> Features:
         """Return the features of `image`, calling `encode` and storing its output on a miss.
 
         A cluster that is unreachable or rejects the request counts as a miss.
         """
         if options.encoder is None:
             self._warnings.warn_unnamed_encoder()
-            tensor, note = tensors.made(await _call_encoder(encode, image))
+            tensor, note = tensors.convert_encoder_output(await _call_encoder(encode, image))
             return _wrap_output(tensor, note, FeatureKey(image.digest, _ANONYMOUS_ENCODER))
         function = options.encoder, options.version, getattr(encode, "__code__", type(encode))
         hit, is_reachable = None, True
         try:
-            hit = await self._pipeline.get(image.digest, options, has_image=True)
-        except (Refused, HolderSilent):
+            hit = await self._pipeline.get(image.digest, options, no_wait=True)
+        except (Refused, InconclusiveMiss):
             pass
         except NoNodeAnswers:
             is_reachable = False
         if hit is not None and (function not in self._dimensions or hit.shape[1] in self._dimensions[function]):
             return hit
-        tensor, note = tensors.made(await _call_encoder(encode, image))
+        tensor, note = tensors.convert_encoder_output(await _call_encoder(encode, image))
         if function in self._dimensions or len(self._dimensions) < TRACKED_FUNCTIONS_MAX:
             self._dimensions.setdefault(function, set()).add(tensor.dim)
         version = options.version
@@ -121,7 +121,7 @@ class ReadThroughEncoder:
         return None
 
 
-async def _call_encoder(encode: Encode, image: Held) -> object:
+async def _call_encoder(encode: Encode, image: ImageSnapshot) -> object:
     """Call the user's encoder on `image` and return its output. Plain functions may block, so they get a thread."""
 
     async def call(argument: ImageLike) -> Any:
@@ -130,9 +130,9 @@ async def _call_encoder(encode: Encode, image: Held) -> object:
         output = await asyncio.to_thread(encode, argument)
         return await output if inspect.isawaitable(output) else output
 
-    return await image.seen_by(call)
+    return await image.encode_with(call)
 
 
-def _wrap_output(tensor: Given, note: Note, key: FeatureKey) -> Features:
+def _wrap_output(tensor: InputTensor, note: Note, key: FeatureKey) -> Features:
     """Wrap the output of a local encoder as lossless `Features`."""
     return Features(tensor, key, 1.0, tensor.type.label, Source.ENCODER, "", note=note)

@@ -16,18 +16,18 @@ import msgspec
 from ..protocol import api
 from ..protocol.errors import CorruptPayload, InvalidValue
 from ..protocol.keys import parse_digest
-from ..protocol.tensor_files import NotATensor, safetensors_entries
-from .alike import Alike, Similar
-from .answers import Holding, Many, Wanted
-from .errors import NO_DETAILS, HolderSilent, Refused
-from .transports.payload_decoder import checked
+from ..protocol.tensor_files import InvalidTensor, safetensors_entries
+from .errors import NO_DETAILS, InconclusiveMiss, Refused
+from .models import BatchResult, FeatureLocation, RequestOptions
+from .similarity import Similar, SimilarMatch
+from .transports.payload_decoder import verify_payload
 from .transports.urls import parse_membership
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from ..protocol.features import Features
-    from .transports.http import Answer
+    from .transports.http import HttpResponse
 
 _T = TypeVar("_T")
 
@@ -35,25 +35,25 @@ _NODE_FIELDS = ("id", "name", "http")
 _MEMBER_FIELDS = (*_NODE_FIELDS, "peer", "state", "capacity_bytes", "used_bytes")
 
 
-def parse_features(response: Answer, digest: bytes, options: Wanted) -> Features:
+def parse_features(response: HttpResponse, digest: bytes, options: RequestOptions) -> Features:
     """Return the features in `response`, after verifying their checksum and that they match `digest` and `options`."""
     if response.status != 200:
-        raise response.refusal()
+        raise response.to_error()
     headers = response.headers
     source, node = headers.get("EdgeCache-Source", ""), unquote(headers.get("EdgeCache-Node", ""))
-    return checked(response.body, digest, options, source, node, headers.get("EdgeCache-Converted-From"))
+    return verify_payload(response.body, digest, options, source, node, headers.get("EdgeCache-Converted-From"))
 
 
-def parse_optional_features(response: Answer, digest: bytes, options: Wanted) -> Features | None:
+def parse_optional_features(response: HttpResponse, digest: bytes, options: RequestOptions) -> Features | None:
     """Return the verified features in `response`, or None if the node reports a definite miss."""
     if response.status == 404:
-        response.refusal()  # This raises CorruptPayload if the 404 did not come from a node.
+        response.to_error()  # This raises CorruptPayload if the 404 did not come from a node.
         return None
     _raise_if_inconclusive(response)
     return parse_features(response, digest, options)
 
 
-def parse_linked_features(response: Answer, digest: bytes, options: Wanted) -> Features | None:
+def parse_linked_features(response: HttpResponse, digest: bytes, options: RequestOptions) -> Features | None:
     """Return the verified features of `digest` or of the earlier image that it links to, or None on a miss."""
     if (earlier := response.headers.get("EdgeCache-Reused-From")) is None or response.status != 200:
         return parse_optional_features(response, digest, options)
@@ -65,74 +65,76 @@ def parse_linked_features(response: Answer, digest: bytes, options: Wanted) -> F
     return features
 
 
-def parse_batch(response: Answer, digests: list[bytes], options: Wanted) -> Many[bytes]:
+def parse_batch(response: HttpResponse, digests: list[bytes], options: RequestOptions) -> BatchResult[bytes]:
     """Return the verified features in a batchGet response, keyed by digest. Misses are omitted."""
     _raise_if_inconclusive(response)
     if response.status != 200:
-        raise response.refusal()
+        raise response.to_error()
     try:
         metadata, entries = safetensors_entries(response.body)
         origin = json.loads(metadata["origin"])
-        hits: Many[bytes] = Many()
+        hits: BatchResult[bytes] = BatchResult()
         hits.unanswered = frozenset(map(bytes.fromhex, json.loads(metadata.get("unanswered", "[]"))))
         for digest in digests:
             if (data := entries.get(digest.hex())) is not None:
                 source, node = origin[digest.hex()]
-                hits[digest] = checked(bytes(data), digest, options, str(source), str(node))
+                hits[digest] = verify_payload(bytes(data), digest, options, str(source), str(node))
         return hits
-    except (NotATensor, KeyError, TypeError, ValueError) as error:
+    except (InvalidTensor, KeyError, TypeError, ValueError) as error:
         raise CorruptPayload(f"malformed batch response: {error}") from None
 
 
-def parse_location(response: Answer) -> Holding | None:
+def parse_location(response: HttpResponse) -> FeatureLocation | None:
     """Return where the features are stored according to a HEAD response, or None on a miss."""
     _raise_if_inconclusive(response)
     if not _is_found(response, is_from_node="EdgeCache-Digest" in response.headers):
         return None
-    return Holding(*(unquote(response.headers.get(f"EdgeCache-{name}", "")) for name in ("Source", "Node", "Encoder")))
+    return FeatureLocation(
+        *(unquote(response.headers.get(f"EdgeCache-{name}", "")) for name in ("Source", "Node", "Encoder"))
+    )
 
 
-def parse_deleted(response: Answer) -> bool:
+def parse_deleted(response: HttpResponse) -> bool:
     """Return whether a DELETE response reports that any node had the features."""
     return _is_found(response, is_from_node=response.status == 204)
 
 
-def parse_similar(response: Answer) -> Similar:
+def parse_similar(response: HttpResponse) -> Similar:
     """Return the matches and the coverage counters of a similarity search."""
     # Older releases treat "/similar" as part of the digest.
-    if response.status == 400 and "/similar" in (error := response.refusal()).detail:
+    if response.status == 400 and "/similar" in (error := response.to_error()).detail:
         raise Refused(400, "the node runs an older release without similarity search; upgrade it") from error
     body: api.Similar = _parse_json(response, partial(msgspec.convert, type=api.Similar))[1]
-    matches = Similar(Alike(match.digest.removeprefix("sha256:"), match.cosine) for match in body.similar)
+    matches = Similar(SimilarMatch(match.digest.removeprefix("sha256:"), match.cosine) for match in body.similar)
     matches.compared, matches.unread = body.compared, body.unread
     matches.asked, matches.answered = body.asked, body.answered
     return matches
 
 
-def parse_stored(response: Answer) -> api.Stored:
+def parse_stored(response: HttpResponse) -> api.Stored:
     """Return the result of a put or a link."""
     return _parse_json(response, lambda body: msgspec.convert(body, api.Stored))[1]
 
 
-def parse_invalidation(response: Answer) -> dict[str, Any]:
+def parse_invalidation(response: HttpResponse) -> dict[str, Any]:
     """Return the validated body of POST /v1/invalidations."""
     return _parse_json(response, partial(msgspec.convert, type=api.InvalidationResult))[0]
 
 
-def parse_cluster(response: Answer) -> dict[str, Any]:
+def parse_cluster(response: HttpResponse) -> dict[str, Any]:
     """Return the body of GET /v1/cluster, which must describe the node and its members."""
     return _parse_json(response, partial(parse_membership, node_fields=_NODE_FIELDS, member_fields=_MEMBER_FIELDS))[0]
 
 
-def parse_stats(response: Answer) -> dict[str, Any]:
+def parse_stats(response: HttpResponse) -> dict[str, Any]:
     """Return the body of GET /v1/stats, which must contain the counters that every release reports."""
     return _parse_json(response, partial(msgspec.convert, type=api.BaseStats))[0]
 
 
-def _parse_json(response: Answer, convert: Callable[[Any], _T]) -> tuple[dict[str, Any], _T]:
+def _parse_json(response: HttpResponse, convert: Callable[[Any], _T]) -> tuple[dict[str, Any], _T]:
     """Return the JSON body of a successful response, and the struct that `convert` builds from it."""
     if response.status >= 300:
-        raise response.refusal()
+        raise response.to_error()
     body = response.json()
     try:
         return body, convert(body)
@@ -140,18 +142,18 @@ def _parse_json(response: Answer, convert: Callable[[Any], _T]) -> tuple[dict[st
         raise CorruptPayload(f"the server is not an edgecache node: {error}") from None
 
 
-def _raise_if_inconclusive(response: Answer) -> None:
+def _raise_if_inconclusive(response: HttpResponse) -> None:
     """Raise `InconclusiveMiss` if the response reports that a node that may hold the features is unresponsive."""
     if response.status == 504:
-        detail = response.refusal().detail
-        raise HolderSilent("a node that may have the features is unresponsive" if detail == NO_DETAILS else detail)
+        detail = response.to_error().detail
+        raise InconclusiveMiss("a node that may have the features is unresponsive" if detail == NO_DETAILS else detail)
 
 
-def _is_found(response: Answer, *, is_from_node: bool) -> bool:
+def _is_found(response: HttpResponse, *, is_from_node: bool) -> bool:
     """Return True for a node's success response and False for its 404. Raise for any other response."""
     if response.status < 300 and is_from_node:
         return True
-    error = response.refusal()
+    error = response.to_error()
     if error.status != 404:
         raise error
     return False

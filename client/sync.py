@@ -17,11 +17,11 @@ from concurrent.futures import CancelledError
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .alike import Similar
-from .answers import Holding, Many
 from .arguments import Digest, DigestT, Encode
-from .client import TIMEOUT_S, Client
+from .client import DEFAULT_TIMEOUT_S, Client
+from .models import BatchResult, FeatureLocation
 from .requests import GetManyRequest, GetRequest, LocateRequest
+from .similarity import Similar
 from .video import watch as watches
 from .video.reuse import PROMISE
 from .video.sampling import FPS
@@ -41,18 +41,18 @@ _T = TypeVar("_T")
 # How long to wait for connections to close when the process exits.
 CLOSE_TIMEOUT_S = 1.0
 
-_after_fork = threading.Lock()
+_restart_lock = threading.Lock()
 _pid = os.getpid()  # Cached to avoid a system call per request.
 
 
-def _forked() -> None:
+def _refresh_pid() -> None:
     """Update the cached process ID in a forked child."""
     global _pid
     _pid = os.getpid()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forked)
+    os.register_at_fork(after_in_child=_refresh_pid)
 
 
 class SyncClient:
@@ -68,12 +68,12 @@ class SyncClient:
         encode: Encode | None = None,
         encoder: str | None = None,
         version: str | int | None = None,
-        timeout_s: float = TIMEOUT_S,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
         cluster_key: str | Path | None = None,
         token: str | None = None,
         namespace: str | None = None,
     ) -> None:
-        self._make = partial(
+        self._client_factory = partial(
             Client,
             url,
             encode=encode,
@@ -86,23 +86,23 @@ class SyncClient:
         )
         self._is_closed = False
         # Clients inherited through a fork are never closed, because the parent shares their sockets and selector.
-        self._of_parents: list[object] = []
+        self._inherited: list[object] = []
         self._start()
 
     def _start(self) -> None:
         """Create this process's async client and start the thread that runs its event loop."""
         self._lock = threading.Lock()  # Guards `_is_closed`, so that no call starts after `close`.
-        self._client = self._make()
+        self._client = self._client_factory()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="edgecache client", daemon=True)
         self._thread.start()
         self._pid = _pid
         # If `close` is never called, clean up quietly on garbage collection or at exit.
-        self._forgotten = weakref.finalize(self, _end_forgotten, self._client, self._loop, self._thread, self._pid)
+        self._finalizer = weakref.finalize(self, _close_abandoned, self._client, self._loop, self._thread, self._pid)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle only the constructor arguments, so that a spawned data loader worker gets its own client."""
-        return _again, (self._make.args, self._make.keywords)
+        return _again, (self._client_factory.args, self._client_factory.keywords)
 
     def __enter__(self) -> Self:
         return self
@@ -118,15 +118,15 @@ class SyncClient:
             raise RuntimeError("a SyncClient cannot be closed by its own encode= coroutine")
         with self._lock:
             was_closed, self._is_closed = self._is_closed, True
-        self._forgotten.detach()
+        self._finalizer.detach()
         if was_closed or self._pid != _pid:
             return
-        asyncio.run_coroutine_threadsafe(self._end(), self._loop).result()
+        asyncio.run_coroutine_threadsafe(self._shut_down(), self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
 
-    async def _end(self) -> None:
+    async def _shut_down(self) -> None:
         """Cancel the calls in flight and close the async client."""
         in_flight = asyncio.all_tasks() - {asyncio.current_task()}
         for call in in_flight:
@@ -145,8 +145,8 @@ class SyncClient:
         exact: bool = False,
     ) -> Features:
         """Return the features of `image`, encoding it on a miss. See `Client.encode`."""
-        call = self._here().encode
-        return self._wait(
+        call = self._get_client().encode
+        return self._run_on_loop(
             call(image, encode=encode, encoder=encoder, version=version, min_fidelity=min_fidelity, exact=exact)
         )
 
@@ -162,9 +162,9 @@ class SyncClient:
         copy: bool = True,
     ) -> Features | None:
         """Return the cached features of the image with `digest`, or None on a miss. See `Client.get`."""
-        client = self._here()
+        client = self._get_client()
         options = client._options.for_read(encoder, version, min_fidelity, exact, reuse)
-        return client._pipeline.run_blocking(GetRequest(digest, options, copy), self._wait)
+        return client._pipeline.run_blocking(GetRequest(digest, options, copy), self._run_on_loop)
 
     def get_many(
         self,
@@ -176,11 +176,11 @@ class SyncClient:
         exact: bool = False,
         reuse: float | None = None,
         copy: bool = True,
-    ) -> Many[DigestT]:
+    ) -> BatchResult[DigestT]:
         """Return the cached features of several images, keyed by digest. See `Client.get_many`."""
-        client = self._here()
+        client = self._get_client()
         options = client._options.for_read(encoder, version, min_fidelity, exact, reuse)
-        return client._pipeline.run_blocking(GetManyRequest(digests, options, copy), self._wait)
+        return client._pipeline.run_blocking(GetManyRequest(digests, options, copy), self._run_on_loop)
 
     def put(
         self,
@@ -195,9 +195,9 @@ class SyncClient:
         fill: bool = False,
     ) -> int:
         """Store features and return the number of nodes that now hold them. See `Client.put`."""
-        client = self._here()
+        client = self._get_client()
         request = client._build_put(digest, array, encoder, version, note, durable=durable, exact=exact, fill=fill)
-        return client._pipeline.run_blocking(request, self._wait).copies
+        return client._pipeline.run_blocking(request, self._run_on_loop).copies
 
     def link(
         self,
@@ -209,14 +209,16 @@ class SyncClient:
         version: str | int | None = None,
     ) -> int:
         """Let `digest` reuse the features of `earlier`, and return the link's replica count. See `Client.link`."""
-        link = self._here().link
-        return self._wait(link(digest, earlier, promise=promise, encoder=encoder, version=version))
+        link = self._get_client().link
+        return self._run_on_loop(link(digest, earlier, promise=promise, encoder=encoder, version=version))
 
-    def held(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> Holding | None:
+    def held(
+        self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None
+    ) -> FeatureLocation | None:
         """Return the node, tier and encoder of the features, or None on a miss. See `Client.held`."""
-        client = self._here()
+        client = self._get_client()
         request = LocateRequest(digest, client._options.for_read(encoder, version))
-        return client._pipeline.run_blocking(request, self._wait)
+        return client._pipeline.run_blocking(request, self._run_on_loop)
 
     def has(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
         """Return whether any node holds the features. See `Client.has`."""
@@ -233,11 +235,13 @@ class SyncClient:
         version: str | int | None = None,
     ) -> Similar:
         """Return the `k` cached images most similar to `image` or `text`. See `Client.similar`."""
-        return self._wait(self._here().similar(image, k, text=text, among=among, encoder=encoder, version=version))
+        return self._run_on_loop(
+            self._get_client().similar(image, k, text=text, among=among, encoder=encoder, version=version)
+        )
 
     def forget(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
         """Delete an image's features from every node, and return whether any had them. See `Client.forget`."""
-        return self._wait(self._here().forget(digest, encoder=encoder, version=version))
+        return self._run_on_loop(self._get_client().forget(digest, encoder=encoder, version=version))
 
     def stream(self, name: str, *, promise: float = PROMISE) -> Stream:
         """Return a stream that reuses features across near-identical frames. See `Client.stream`."""
@@ -257,50 +261,50 @@ class SyncClient:
         async def begin(client: Client) -> watches.Watch:
             return client.watch(source, fps=fps, promise=promise, name=name, links=links)
 
-        return Watch(self, self._wait(begin(self._here())))
+        return Watch(self, self._run_on_loop(begin(self._get_client())))
 
     def invalidate(self, encoder: str, version: str | int | None = None, *, now: bool = False) -> int:
         """Make `version` current and return the number of entries deleted. See `Client.invalidate`."""
-        return self._wait(self._here().invalidate(encoder, version, now=now))
+        return self._run_on_loop(self._get_client().invalidate(encoder, version, now=now))
 
     def invalidation(
         self, encoder: str, version: str | int | None = None, *, now: bool = False, known: bool = False
     ) -> dict[str, Any]:
         """Make `version` current and return the node's full response. See `Client.invalidation`."""
-        return self._wait(self._here().invalidation(encoder, version, now=now, known=known))
+        return self._run_on_loop(self._get_client().invalidation(encoder, version, now=now, known=known))
 
     def clear(self, encoder: str, *, known: bool = False) -> int:
         """Delete all features of `encoder` and return the number of copies dropped. See `Client.clear`."""
-        return self._wait(self._here().clear(encoder, known=known))
+        return self._run_on_loop(self._get_client().clear(encoder, known=known))
 
     def cluster(self) -> dict[str, Any]:
         """Return the body of GET /v1/cluster. See `Client.cluster`."""
-        return self._wait(self._here().cluster())
+        return self._run_on_loop(self._get_client().cluster())
 
     def stats(self) -> dict[str, Any]:
         """Return the current node's counters. See `Client.stats`."""
-        return self._wait(self._here().stats())
+        return self._run_on_loop(self._get_client().stats())
 
     def members(self) -> tuple[dict[str, Any], dict[str, str]]:
         """Return the cluster description and the URL of each live member. See `Client.members`."""
-        return self._wait(self._here().members())
+        return self._run_on_loop(self._get_client().members())
 
     def stats_of(self, urls: Collection[str]) -> dict[str, Any]:
         """Return the counters of each responding node in `urls`. See `Client.stats_of`."""
-        return self._wait(self._here().stats_of(urls))
+        return self._run_on_loop(self._get_client().stats_of(urls))
 
-    def _here(self) -> Client:
+    def _get_client(self) -> Client:
         """Return this process's async client, starting a new one after a fork. Raises `RuntimeError` after `close`."""
         if self._is_closed:
             raise RuntimeError("this client is closed")
         if self._pid != _pid:
-            with _after_fork:
+            with _restart_lock:
                 if self._pid != _pid and not self._is_closed:
-                    self._of_parents.append((self._client, self._loop))
+                    self._inherited.append((self._client, self._loop))
                     self._start()
         return self._client
 
-    def _wait(self, call: Coroutine[Any, Any, _T]) -> _T:
+    def _run_on_loop(self, call: Coroutine[Any, Any, _T]) -> _T:
         """Run `call` on the background event loop and block until it returns.
 
         Raises:
@@ -325,12 +329,12 @@ class SyncClient:
             raise
 
 
-def _again(arguments: tuple[Any, ...], named: dict[str, Any]) -> SyncClient:
+def _again(args: tuple[Any, ...], kwargs: dict[str, Any]) -> SyncClient:
     """Rebuild a pickled `SyncClient`. Existing pickles refer to this function by name."""
-    return SyncClient(*arguments, **named)
+    return SyncClient(*args, **kwargs)
 
 
-def _end_forgotten(client: Client, loop: asyncio.AbstractEventLoop, thread: threading.Thread, pid: int) -> None:
+def _close_abandoned(client: Client, loop: asyncio.AbstractEventLoop, thread: threading.Thread, pid: int) -> None:
     """Close the connections and stop the loop of a `SyncClient` that was garbage collected or left open at exit."""
     if pid != os.getpid() or not thread.is_alive():
         return

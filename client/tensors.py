@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from ..protocol import notes
 from ..protocol.errors import InvalidValue
-from ..protocol.given import FloatType, Given
+from ..protocol.input_tensor import FloatType, InputTensor
 from ..protocol.notes import Entry, NoteArray
 from ..protocol.tensor_files import FEATURES_TENSOR
 
@@ -22,26 +22,26 @@ It may be a numpy array, a torch tensor on any device, nested lists, or anything
 """
 
 # float32 represents every integer up to this magnitude exactly.
-_WHOLE_MAX = 2**24
+_EXACT_INTEGER_MAX = 2**24
 
 
-def given(features: FeaturesLike) -> Given:
+def convert_features(features: FeaturesLike) -> InputTensor:
     """Return a private copy of `features`, preserving its float type. Raises `InvalidValue` if it is not numeric."""
-    if isinstance(features, Given):  # It was read from a file and needs no conversion.
+    if isinstance(features, InputTensor):  # It was read from a file and needs no conversion.
         return features
-    array, is_bfloat16 = _array("features", features)
+    array, is_bfloat16 = _to_numpy("features", features)
     if is_bfloat16:
-        return Given.of_one_image(np.array(array, np.uint16, order="C"), FloatType.BFLOAT16)
+        return InputTensor.from_model_output(np.array(array, np.uint16, order="C"), FloatType.BFLOAT16)
     if array.dtype.kind in "biu":
-        array = _whole(array)
+        array = _integers_to_float32(array)
     if array.dtype.kind != "f":
         raise InvalidValue(f"features of type {array.dtype}: expected float32, float16, bfloat16 or float64")
     if array.dtype.itemsize > 8:
         array = array.astype(np.float64)
-    return Given.of_one_image(np.array(array, array.dtype.newbyteorder("="), order="C"))
+    return InputTensor.from_model_output(np.array(array, array.dtype.newbyteorder("="), order="C"))
 
 
-def made(result: object) -> tuple[Given, dict[str, Entry]]:
+def convert_encoder_output(result: object) -> tuple[InputTensor, dict[str, Entry]]:
     """Split the return value of a user's `encode` function into features and a note.
 
     Raises:
@@ -50,35 +50,35 @@ def made(result: object) -> tuple[Given, dict[str, Entry]]:
     if result is None:
         raise InvalidValue("encode= returned None: expected the features")
     if not isinstance(result, Mapping):
-        return given(result), {}
+        return convert_features(result), {}
     if FEATURES_TENSOR not in result:
         raise InvalidValue(f"encode= returned a dict without {FEATURES_TENSOR!r}: {', '.join(map(repr, result))[:200]}")
-    return given(result[FEATURES_TENSOR]), note(
+    return convert_features(result[FEATURES_TENSOR]), convert_note(
         {name: value for name, value in result.items() if name != FEATURES_TENSOR}
     )
 
 
-def note(given: Mapping[str, object] | None) -> dict[str, Entry]:
+def convert_note(values: Mapping[str, object] | None) -> dict[str, Entry]:
     """Convert a caller's note to storable entries. Raises `InvalidValue` for an entry that cannot be stored."""
     entries = {}
-    if not isinstance(given, Mapping | None):
-        raise InvalidValue(f"note of type {type(given).__name__}: expected a dict of small arrays and strings")
-    for name, value in (given or {}).items():
+    if not isinstance(values, Mapping | None):
+        raise InvalidValue(f"note of type {type(values).__name__}: expected a dict of small arrays and strings")
+    for name, value in (values or {}).items():
         if not isinstance(name, str):
             raise InvalidValue(f"note {name!a:.80}: the name must be a string")
         if name == FEATURES_TENSOR:
             raise InvalidValue(f"note {name!a}: this name is reserved for the features; choose another")
         if isinstance(value, str | NoteArray):
-            entries[name] = notes.entry(name, value)
+            entries[name] = notes.to_note_entry(name, value)
             continue
-        array, is_bfloat16 = _array(f"note {name[:80]!a}", value)
-        entries[name] = notes.entry(name, array)
+        array, is_bfloat16 = _to_numpy(f"note {name[:80]!a}", value)
+        entries[name] = notes.to_note_entry(name, array)
         if is_bfloat16:
             entries[name] = NoteArray("BF16", list(array.shape), array.astype("<u2").tobytes())
     return entries
 
 
-def _array(what: str, value: Any) -> tuple[NDArray[Any], bool]:
+def _to_numpy(label: str, value: Any) -> tuple[NDArray[Any], bool]:
     """Convert `value` to a numpy array, and also return whether the array holds bfloat16 bit patterns as uint16.
 
     Raises:
@@ -87,7 +87,7 @@ def _array(what: str, value: Any) -> tuple[NDArray[Any], bool]:
     if isinstance(value, np.ma.MaskedArray):
         if np.ma.is_masked(value):
             raise InvalidValue(
-                f"{what}: a masked array would lose its mask; pass array.filled(VALUE) and store the mask in a note"
+                f"{label}: a masked array would lose its mask; pass array.filled(VALUE) and store the mask in a note"
             )
         value = value.data
     torch = sys.modules.get("torch")  # A caller that has a tensor has already imported torch.
@@ -96,16 +96,16 @@ def _array(what: str, value: Any) -> tuple[NDArray[Any], bool]:
             if isinstance(value, list | tuple) and value and all(isinstance(item, torch.Tensor) for item in value):
                 value = torch.stack(tuple(value))  # Models often return a batch as a sequence of tensors.
             if isinstance(value, torch.Tensor):
-                return _array_of_torch(torch, value)
+                return _torch_to_numpy(torch, value)
         array = np.asarray(value)
     except (TypeError, ValueError, RuntimeError) as error:  # A tensor nested in a list can also raise these.
-        raise InvalidValue(f"{what}: {error}") from None
+        raise InvalidValue(f"{label}: {error}") from None
     if array.dtype.name == "bfloat16":  # JAX uses this dtype.
         return array.view(np.uint16), True
     return array, False
 
 
-def _array_of_torch(torch: Any, value: Any) -> tuple[NDArray[Any], bool]:
+def _torch_to_numpy(torch: Any, value: Any) -> tuple[NDArray[Any], bool]:
     """Convert a dense torch tensor to numpy, and also return whether it holds bfloat16 bit patterns as uint16."""
     if value.layout is not torch.strided or value.is_nested or value.is_quantized or value.is_meta:
         raise ValueError("sparse, nested, quantized and meta tensors are not supported; pass tensor.to_dense()")
@@ -118,10 +118,11 @@ def _array_of_torch(torch: Any, value: Any) -> tuple[NDArray[Any], bool]:
         raise TypeError(f"a tensor of {tensor.dtype}: convert it to float32, float16 or bfloat16 first") from None
 
 
-def _whole(array: NDArray[Any]) -> NDArray[np.float32]:
+def _integers_to_float32(array: NDArray[Any]) -> NDArray[np.float32]:
     """Convert integers or booleans to float32. Raises `InvalidValue` if a value is too large to convert exactly."""
-    if array.size and array.dtype.itemsize > 2 and max(int(array.max()), -int(array.min())) > _WHOLE_MAX:
+    if array.size and array.dtype.itemsize > 2 and max(int(array.max()), -int(array.min())) > _EXACT_INTEGER_MAX:
         raise InvalidValue(
-            f"features of type {array.dtype} beyond ±{_WHOLE_MAX} do not fit float32 exactly; convert them first"
+            f"features of type {array.dtype} beyond ±{_EXACT_INTEGER_MAX} do not fit float32 exactly; "
+            f"convert them first"
         )
     return array.astype(np.float32)

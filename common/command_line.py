@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any, NoReturn
 
-WRONG_USAGE = 2
+USAGE_ERROR = 2
 
 
 class OneLineParser(argparse.ArgumentParser):
@@ -25,7 +25,7 @@ class OneLineParser(argparse.ArgumentParser):
         # Shared with subparsers, because an option may appear both before and after the subcommand.
         self.given = {} if given is None else given
         for action in (None, "store"):
-            self.register("action", action, _Store)
+            self.register("action", action, _StoreAction)
 
     def parse_args(self, *args: Any, **kwargs: Any) -> Any:
         """Reset the accumulated values and parse the arguments. Only the top-level parser receives this call."""
@@ -47,29 +47,29 @@ class OneLineParser(argparse.ArgumentParser):
 
     def add_version(self) -> None:
         """Add a `--version` option that prints the package version and exits."""
-        self.add_argument("--version", action=_Version, help="print the version of edgecache and exit")
+        self.add_argument("--version", action=_VersionAction, help="print the version of edgecache and exit")
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         """Raise `ArgumentError`, suggesting the closest match, if `value` is not one of the action's choices."""
         if action.choices is not None and value not in action.choices:
             choices = [str(choice) for choice in action.choices]
-            message = f"{value!r} is not one of {', '.join(choices)}{nearest(value, choices)}"
+            message = f"{value!r} is not one of {', '.join(choices)}{suggest_closest(value, choices)}"
             raise argparse.ArgumentError(action, message)
 
     def error(self, message: str) -> NoReturn:
         """Print `message`, or the help if the subcommand is missing, and exit with status 2."""
         if message.endswith("required: COMMAND"):
             self.print_help(sys.stderr)
-            self.exit(WRONG_USAGE)
+            self.exit(USAGE_ERROR)
         if message.startswith("unrecognized arguments: "):
             words = (word.partition("=")[0] for word in message.split(" ") if word.startswith("-"))
             unknown = next(words, "")
-            message += nearest(unknown, _options_of(self)) if unknown.isprintable() else ""
+            message += suggest_closest(unknown, _iter_options(self)) if unknown.isprintable() else ""
         sanitized = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in message)
-        self.exit(WRONG_USAGE, f"{self.prog}: {sanitized} (see {self.prog} --help)\n")
+        self.exit(USAGE_ERROR, f"{self.prog}: {sanitized} (see {self.prog} --help)\n")
 
 
-def nearest(word: object, choices: Iterable[str]) -> str:
+def suggest_closest(word: object, choices: Iterable[str]) -> str:
     """Return `; did you mean X?` for the choice closest to `word`, or "" if none is close."""
     import difflib  # Deferred because only error messages need it.
 
@@ -80,16 +80,16 @@ def nearest(word: object, choices: Iterable[str]) -> str:
     return f"; did you mean {by_name[matches[0]]}?" if matches else ""
 
 
-def _options_of(parser: argparse.ArgumentParser) -> Iterator[str]:
+def _iter_options(parser: argparse.ArgumentParser) -> Iterator[str]:
     """Yield the option strings of `parser` and of all its subcommands."""
     for action in parser._actions:
         yield from action.option_strings
         if isinstance(action, argparse._SubParsersAction):
             for command in action.choices.values():
-                yield from _options_of(command)
+                yield from _iter_options(command)
 
 
-class _Store(argparse.Action):
+class _StoreAction(argparse.Action):
     """Stores an option's value. Lists from repeated options are merged without duplicates."""
 
     def __call__(self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, value: Any, *_: Any) -> None:
@@ -102,7 +102,7 @@ class _Store(argparse.Action):
         setattr(namespace, self.dest, value)
 
 
-class _Version(argparse.Action):
+class _VersionAction(argparse.Action):
     """Prints the package version and exits."""
 
     def __init__(self, option_strings: list[str], dest: str, help: str) -> None:
@@ -134,7 +134,7 @@ def prepare_streams() -> None:
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
-def let_go_of_stdout() -> None:
+def discard_stdout() -> None:
     """Redirect standard output to /dev/null after a failed write, so that the flush at exit does not fail too."""
     devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull, 1)

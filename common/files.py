@@ -65,18 +65,18 @@ def replace_small_file(path: Path, content: bytes) -> None:
         os.close(directory)
 
 
-def set_aside(path: Path, why: object) -> None:
+def quarantine_file(path: Path, reason: object) -> None:
     """Rename an unusable file to `NAME.corrupt` for later inspection, and log a warning."""
     target = path.with_name(path.name + ".corrupt")
     try:
         path.rename(target)
     except OSError as error:
-        _log.warning("%s cannot be used (%s) and could not be renamed (%s)", path, why, error)
+        _log.warning("%s cannot be used (%s) and could not be renamed (%s)", path, reason, error)
     else:
-        _log.warning("%s cannot be used (%s); renamed it to %s", path, why, target.name)
+        _log.warning("%s cannot be used (%s); renamed it to %s", path, reason, target.name)
 
 
-def decoded_small_file(path: Path, bytes_max: int, decode: Callable[[bytes], _T]) -> _T | None:
+def load_small_file(path: Path, bytes_max: int, decode: Callable[[bytes], _T]) -> _T | None:
     """Return `decode(contents)`, or None if the file is missing or unusable.
 
     An unusable file is logged and renamed to `NAME.corrupt`. A permission error is only logged.
@@ -87,23 +87,23 @@ def decoded_small_file(path: Path, bytes_max: int, decode: Callable[[bytes], _T]
     except PermissionError as error:
         _log.warning("%s cannot be read: %s", path, error)
     except (OSError, msgspec.DecodeError) as error:
-        set_aside(path, error)
+        quarantine_file(path, error)
     return None
 
 
-class SmallFiles:
+class SmallFileWriter:
     """Replaces small files on a worker thread, logging only the first of consecutive failures."""
 
-    def __init__(self, what: str) -> None:
+    def __init__(self, description: str) -> None:
         """Create a writer. `description` is a plural noun for the contents, such as "peers", used in warnings."""
         self.lock = asyncio.Lock()
         """Hold this from reading the state until it has been written, so that there is only one writer."""
-        self._what = what
+        self._description = description
         self._is_failing = False
         self._retry_at = 0.0
 
     @property
-    def are_due(self) -> bool:
+    def is_ready(self) -> bool:
         """Whether a write should be attempted. This is False for `RETRY_S` seconds after a failure."""
         return asyncio.get_running_loop().time() >= self._retry_at
 
@@ -114,7 +114,7 @@ class SmallFiles:
             await asyncio.shield(task)
         except OSError as error:
             if not self._is_failing:
-                _log.warning("%s are not persisted: %s cannot be written (%s)", self._what, path, error)
+                _log.warning("%s are not persisted: %s cannot be written (%s)", self._description, path, error)
             self._is_failing = True
             self._retry_at = asyncio.get_running_loop().time() + RETRY_S
             return False

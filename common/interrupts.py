@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 @contextlib.contextmanager
-def ending_at_once() -> Iterator[None]:
+def exit_on_interrupt() -> Iterator[None]:
     """Make Ctrl-C within the block exit immediately with status 130 and no traceback."""
     # A script's background jobs ignore SIGINT.
     has_default_handler = signal.getsignal(signal.SIGINT) is signal.default_int_handler

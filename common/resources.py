@@ -13,12 +13,12 @@ DESCRIPTORS = 8192
 DESCRIPTORS_MIN = 512
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h
 # A trim takes 1 to 10 ms for a 40 MiB heap, and reusing a released page costs a page fault.
-TRIM_S = 20.0
+TRIM_INTERVAL_S = 20.0
 
 _log = logging.getLogger(__name__)
 
 
-def allow_descriptors() -> None:
+def raise_descriptor_limit() -> None:
     """Raise the soft limit on file descriptors to `DESCRIPTORS`, and warn if the hard limit is too low.
 
     Each connection needs a descriptor. The default of 1,024 exists only for programs that use select().
@@ -34,7 +34,7 @@ def allow_descriptors() -> None:
             )  # fmt: skip
 
 
-def keep_freed_memory() -> None:
+def tune_allocator() -> None:
     """Configure glibc to reuse freed memory instead of returning it to the kernel immediately.
 
     By default, an entry freed at the top of the heap is released, and the next one costs 37 page faults. These settings
@@ -52,7 +52,7 @@ def keep_freed_memory() -> None:
     mallopt(_M_MMAP_THRESHOLD, 256 * 1024)
 
 
-async def give_back_freed_memory() -> None:
+async def trim_heap_periodically() -> None:
     """Return free heap pages to the kernel every `TRIM_INTERVAL_S` seconds until canceled.
 
     Each load peak grows the heap, and one small live block at its end prevents it from shrinking. Without trimming, 24
@@ -63,5 +63,5 @@ async def give_back_freed_memory() -> None:
     except (OSError, AttributeError):  # not glibc
         return
     while True:
-        await asyncio.sleep(TRIM_S)
+        await asyncio.sleep(TRIM_INTERVAL_S)
         await asyncio.to_thread(malloc_trim, 0)

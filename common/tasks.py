@@ -14,7 +14,7 @@ _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 
-class Tasks(Generic[_T]):
+class TaskSet(Generic[_T]):
     """Keeps references to background tasks until they finish, in the order they were started.
 
     A plain set would cancel tasks in the order of their memory addresses, making seeded simulations irreproducible.
@@ -35,10 +35,10 @@ class Tasks(Generic[_T]):
         """Start `work` as a task, track it until it finishes and return it."""
         task = asyncio.ensure_future(work)
         self._tasks[task] = None
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._discard)
         return task
 
-    def _ended(self, task: asyncio.Task[_T]) -> None:
+    def _discard(self, task: asyncio.Task[_T]) -> None:
         """Stop tracking a finished task."""
         self._tasks.pop(task, None)
 
@@ -53,7 +53,7 @@ class Tasks(Generic[_T]):
         await asyncio.gather(*self, return_exceptions=True)
 
 
-async def first_of(attempts: Sequence[Callable[[], Coroutine[Any, Any, _T]]], gap_s: float) -> _T:
+async def race_staggered(attempts: Sequence[Callable[[], Coroutine[Any, Any, _T]]], gap_s: float) -> _T:
     """Race `attempts` with staggered starts, as in Happy Eyeballs, and return the first successful result.
 
     Each attempt starts `gap_s` after the previous one, or as soon as one fails. A success cancels the others. If all
@@ -65,7 +65,7 @@ async def first_of(attempts: Sequence[Callable[[], Coroutine[Any, Any, _T]]], ga
         while True:
             if pending:
                 started.append(asyncio.ensure_future(pending.pop(0)()))
-                started[-1].add_done_callback(_look_at)
+                started[-1].add_done_callback(_consume_exception)
             running = [task for task in started if not task.done()]
             if running:
                 await asyncio.wait(running, timeout=gap_s if pending else None, return_when=asyncio.FIRST_COMPLETED)
@@ -79,13 +79,13 @@ async def first_of(attempts: Sequence[Callable[[], Coroutine[Any, Any, _T]]], ga
             task.cancel()
 
 
-def _look_at(task: asyncio.Task[Any]) -> None:
+def _consume_exception(task: asyncio.Task[Any]) -> None:
     """Retrieve the task's exception so that asyncio does not log it as unhandled."""
     if not task.cancelled():
         task.exception()
 
 
-async def aside(nbytes: int, work: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
+async def offload_if_large(nbytes: int, work: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
     """Return `work(*args, **kwargs)`, running it on a worker thread if `nbytes` exceeds `INLINE_BYTES_MAX`."""
     if nbytes <= INLINE_BYTES_MAX:
         return work(*args, **kwargs)

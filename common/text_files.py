@@ -12,7 +12,7 @@ from ..protocol.errors import InvalidValue
 
 TOML_BYTES_MAX = 1 << 20
 # UTF-32 comes first because its byte-order mark starts with that of UTF-16.
-_MARKS = {
+_BYTE_ORDER_MARKS = {
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
     codecs.BOM_UTF16_LE: "utf-16",
@@ -25,24 +25,24 @@ _AT_LINE = re.compile(r"\(at line (\d+), column \d+\)")
 _SETTING = re.compile(r"\s*([\w.\"'-]+)\s*([=:])\s*(.*?)\s*(?:#.*)?")
 
 
-def encoding_of(start: bytes) -> str:
+def detect_encoding(start: bytes) -> str:
     """Return the encoding of a text that begins with `start`, based on its byte-order mark. The default is UTF-8."""
-    for mark, encoding in _MARKS.items():
+    for mark, encoding in _BYTE_ORDER_MARKS.items():
         if start.startswith(mark):
             return encoding
     # UTF-16 without a byte-order mark has a zero byte next to each ASCII character.
     return "utf-16-le" if start[1:2] == b"\0" else "utf-16-be" if start[:1] == b"\0" else "utf-8"
 
 
-def errors_of(encoding: str) -> str:
+def choose_error_handler(encoding: str) -> str:
     """Return the codec error handler for `encoding`. Invalid UTF-8 bytes are preserved, as in `os.fsdecode`."""
     return "surrogateescape" if encoding.startswith("utf-8") else "replace"
 
 
-def text_of(data: bytes) -> str:
+def decode_text(data: bytes) -> str:
     """Decode `data` in its detected encoding, dropping any byte-order mark."""
-    encoding = encoding_of(data)
-    return data.decode(encoding, errors_of(encoding))
+    encoding = detect_encoding(data)
+    return data.decode(encoding, choose_error_handler(encoding))
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -52,7 +52,7 @@ def read_toml(path: Path) -> dict[str, Any]:
             data = file.read(TOML_BYTES_MAX + 1)
         if len(data) > TOML_BYTES_MAX:
             raise InvalidValue(f"{path}: the file has more than {TOML_BYTES_MAX} bytes, the limit for TOML")
-        text = data.decode(encoding_of(data))
+        text = data.decode(detect_encoding(data))
     except OSError as error:
         raise InvalidValue(f"{path}: {error.strerror or error}") from None
     except UnicodeDecodeError as error:
@@ -62,12 +62,12 @@ def read_toml(path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
-        raise InvalidValue(f"{path}: {error}{_hint(str(error), text)}") from None
+        raise InvalidValue(f"{path}: {error}{_suggest_fix(str(error), text)}") from None
 
 
-def _hint(why: str, text: str) -> str:
+def _suggest_fix(message: str, text: str) -> str:
     """Return a hint to append to the TOML error `message`, based on the offending line of `text`, or ""."""
-    location = _AT_LINE.search(why)
+    location = _AT_LINE.search(message)
     lines = text.split("\n")
     line = lines[int(location[1]) - 1] if location is not None and int(location[1]) <= len(lines) else ""
     if re.search("[“”„«»‘’]", line):

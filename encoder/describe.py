@@ -6,10 +6,10 @@ from pathlib import Path
 
 from ..protocol.errors import InvalidValue
 from .description import Description
-from .spec import TINY, TINY_WEIGHTS, Kind, Spec, tiny_description
+from .spec import TINY, TINY_WEIGHTS, Kind, Spec, describe_tiny
 
 
-def identity_of(spec: str) -> Description | None:
+def describe_encoder(spec: str) -> Description | None:
     """Return the description of the encoder named by `spec`, or None if the encoder must be loaded to find out.
 
     Only a profile or the bundled weights are read.
@@ -28,6 +28,6 @@ def identity_of(spec: str) -> Description | None:
             raise InvalidValue(f"encoder {spec!a}: no such file or directory")
         return None
     try:
-        return tiny_description(TINY_WEIGHTS.read_bytes())
+        return describe_tiny(TINY_WEIGHTS.read_bytes())
     except OSError as error:
         raise InvalidValue(f"encoder {TINY}: cannot read the bundled weights: {error}") from error

@@ -18,7 +18,9 @@ class Description:
     shape: tuple[int, int]
 
 
-def fingerprint_of(files: Iterable[tuple[str, bytes]], preprocessing: Preprocessing, shape: tuple[int, int]) -> bytes:
+def compute_fingerprint(
+    files: Iterable[tuple[str, bytes]], preprocessing: Preprocessing, shape: tuple[int, int]
+) -> bytes:
     """Return a SHA-256 digest of everything that determines an encoder's features.
 
     `files` contains the name and SHA-256 digest of each model file, and `shape` is the output shape.

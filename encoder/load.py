@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from ..protocol.errors import ImageError, InvalidValue
 from ..protocol.keys import EncoderIdentity
-from .runtimes import needing
+from .runtimes import require_extra
 from .spec import Kind, Spec
 
 
@@ -42,30 +42,30 @@ def load(text: str, threads: int = 1) -> Encoder:
     spec = Spec.parse(text)
     match spec.kind:
         case Kind.TINY:
-            with needing("encoder"):
+            with require_extra("encoder"):
                 from .models import tiny
             return tiny.load()
         case Kind.HUGGINGFACE:
-            with needing("hf"):
+            with require_extra("hf"):
                 from .models import huggingface
             return huggingface.load_projected(spec.source) if spec.is_projected else huggingface.load(spec.source)
         case Kind.VIT:
-            with needing("encoder"):
+            with require_extra("encoder"):
                 from .models import vit_file
             return vit_file.load(spec.source)
         case Kind.ONNX:
-            with needing("onnx"):
+            with require_extra("onnx"):
                 from .models import onnx_file
             return onnx_file.load(spec.source, threads)
         case Kind.PROFILE:
-            with needing("onnx"):
-                from .shortcuts import profiled
-            return profiled.load(spec.source, threads, load)
+            with require_extra("onnx"):
+                from .shortcuts import profile_loader
+            return profile_loader.load(spec.source, threads, load)
         case Kind.MODULE:
-            return _made_by(spec.source)
+            return _load_from_factory(spec.source)
 
 
-def _made_by(source: str) -> Encoder:
+def _load_from_factory(source: str) -> Encoder:
     """Import and call `python.path:factory`. Raises `InvalidValue` unless the factory returns an `Encoder`."""
     path, _, factory = source.partition(":")
     if (cwd := str(Path.cwd())) not in sys.path:

@@ -7,15 +7,15 @@ from enum import StrEnum
 from hashlib import sha256
 from pathlib import Path
 
-from ..common.command_line import nearest
+from ..common.command_line import suggest_closest
 from ..protocol.errors import InvalidValue
 from ..protocol.keys import EncoderIdentity
-from .description import Description, fingerprint_of
+from .description import Description, compute_fingerprint
 from .images.preprocessing import Preprocessing
 
 TINY = "edgecache/tiny"
-EXPECTED = f"{TINY}, hf:ID-or-directory, vit:FILE, onnx:FILE, PROFILE.toml or module:python.path:factory"
-PROJECTED = "?output=projected"
+SPEC_SYNTAX = f"{TINY}, hf:ID-or-directory, vit:FILE, onnx:FILE, PROFILE.toml or module:python.path:factory"
+PROJECTED_SUFFIX = "?output=projected"
 """Suffix of a model ID that selects the joint image-text embedding space."""
 PROFILE_SUFFIX = ".toml"
 TINY_VERSION = "1"
@@ -58,19 +58,19 @@ class Spec:
         kind, _, source = text.partition(":")
         if source and text.isprintable():
             if kind == Kind.HUGGINGFACE and "?" in source:
-                if not source.endswith(PROJECTED) or source == PROJECTED:
-                    raise InvalidValue(f"encoder {text!a}: the only supported suffix is {PROJECTED}")
-                return cls(Kind(kind), source.removesuffix(PROJECTED), is_projected=True)
+                if not source.endswith(PROJECTED_SUFFIX) or source == PROJECTED_SUFFIX:
+                    raise InvalidValue(f"encoder {text!a}: the only supported suffix is {PROJECTED_SUFFIX}")
+                return cls(Kind(kind), source.removesuffix(PROJECTED_SUFFIX), is_projected=True)
             if kind in (Kind.HUGGINGFACE, Kind.VIT, Kind.ONNX):
                 return cls(Kind(kind), source)
             if kind == Kind.MODULE and all(source.partition(":")):
                 return cls(Kind.MODULE, source)
-        raise InvalidValue(f"encoder {text!a}: expected {EXPECTED}{_meant(text)}")
+        raise InvalidValue(f"encoder {text!a}: expected {SPEC_SYNTAX}{_suggest_spec(text)}")
 
 
-def _meant(text: str) -> str:
+def _suggest_spec(text: str) -> str:
     """Return a "did you mean" hint for a typo or a bare path, model ID or Hub URL, or "" if none applies."""
-    if near := nearest(text, [TINY]):
+    if near := suggest_closest(text, [TINY]):
         return near
     name = text.removeprefix("https://huggingface.co/")
     kind = {".onnx": Kind.ONNX, ".safetensors": Kind.VIT}.get(Path(name).suffix)
@@ -79,7 +79,7 @@ def _meant(text: str) -> str:
     return f"; did you mean {kind}:{name}?" if kind and ":" not in name and name.isprintable() else ""
 
 
-def tiny_description(weights: bytes) -> Description:
+def describe_tiny(weights: bytes) -> Description:
     """Return the description of `edgecache/tiny`, given the contents of its safetensors file."""
-    fingerprint = fingerprint_of([("tiny.safetensors", sha256(weights).digest())], TINY_PREPROCESSING, TINY_SHAPE)
+    fingerprint = compute_fingerprint([("tiny.safetensors", sha256(weights).digest())], TINY_PREPROCESSING, TINY_SHAPE)
     return Description(EncoderIdentity(TINY, TINY_VERSION, fingerprint), TINY_SHAPE)

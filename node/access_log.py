@@ -21,9 +21,9 @@ FILE_BYTES_MAX = 64 * 1024 * 1024
 """About 700,000 requests. A larger file is rotated to `NAME.1.csv`, replacing the previous one."""
 ROWS_MAX = 65_536
 MISSED_MAX = 4096
-PAUSE_S = 1.0
-CLOSE_S = 2.0
-_HEADING = b"time,device,digest\n"
+WRITE_INTERVAL_S = 1.0
+CLOSE_TIMEOUT_S = 2.0
+_CSV_HEADER = b"time,device,digest\n"
 # Clock corrections cause small backward steps. After a larger jump, the log is rotated to keep each file in order.
 _JITTER_S = 60.0
 _TAIL_BYTES = 4096
@@ -43,27 +43,27 @@ class AccessLog:
         self._last: float | None = None  # The timestamp of the file's last row, once known.
         self._is_failing = False
         self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._keep_writing, name="access log", daemon=True)
+        self._thread = threading.Thread(target=self._write_loop, name="access log", daemon=True)
 
     # -- requests -------------------------------------------------------------------------------------------------
 
-    def asked(self, digests: Iterable[bytes]) -> None:
+    def record_requests(self, digests: Iterable[bytes]) -> None:
         """Record that a client requested the features of these images."""
         now = self._clock()
         self._rows.extend((now, digest) for digest in digests)
 
-    def missed(self, digests: Iterable[bytes]) -> None:
+    def record_misses(self, digests: Iterable[bytes]) -> None:
         """Record cache misses, so that the uploads that follow them are not logged as new requests."""
         self._missed.update(dict.fromkeys(digests))
         while len(self._missed) > MISSED_MAX:
             self._missed.popitem(last=False)
 
-    def sent(self, digest: bytes) -> None:
+    def record_upload(self, digest: bytes) -> None:
         """Record an image upload as a request, unless it follows a miss for the same image."""
         if digest in self._missed:
             del self._missed[digest]
         else:
-            self.asked([digest])
+            self.record_requests([digest])
 
     # -- the file -------------------------------------------------------------------------------------------------
 
@@ -75,10 +75,10 @@ class AccessLog:
         """Stop the writer thread, waiting up to `CLOSE_TIMEOUT_S` for it to write the remaining rows."""
         self._closing.set()
         if self._thread.is_alive():
-            self._thread.join(CLOSE_S)
+            self._thread.join(CLOSE_TIMEOUT_S)
 
-    def _keep_writing(self) -> None:
-        while not self._closing.wait(PAUSE_S):
+    def _write_loop(self) -> None:
+        while not self._closing.wait(WRITE_INTERVAL_S):
             self.write()
         self.write()
 
@@ -99,13 +99,13 @@ class AccessLog:
     def _append(self, rows: Iterable[tuple[float, bytes]]) -> None:
         """Write (time, digest) rows with non-decreasing timestamps, rotating the file if the clock jumped back."""
         if self._last is None:
-            self._last = self._resumed()
+            self._last = self._recover()
         text = io.StringIO()
         writer = csv.writer(text, lineterminator="\n")
         for now, digest in rows:
             if now < self._last - _JITTER_S:
                 self._flush(text)
-                self._set_aside()
+                self._rotate()
             self._last = max(now, self._last)
             writer.writerow((f"{self._last:.3f}", self._device, digest.hex()))
         self._flush(text)
@@ -121,11 +121,11 @@ class AccessLog:
         try:
             size = os.fstat(descriptor).st_size
             if size and size + len(data) > FILE_BYTES_MAX:
-                self._path.replace(self._former)
+                self._path.replace(self._rotated_path)
                 os.close(descriptor)
                 descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
                 size = 0
-            data = data if size else _HEADING + data
+            data = data if size else _CSV_HEADER + data
             if os.write(descriptor, data) != len(data):
                 os.ftruncate(descriptor, size)
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -133,15 +133,15 @@ class AccessLog:
             os.close(descriptor)
 
     @property
-    def _former(self) -> Path:
+    def _rotated_path(self) -> Path:
         return self._path.with_suffix(f".1{self._path.suffix}")
 
-    def _set_aside(self) -> None:
+    def _rotate(self) -> None:
         if self._path.exists():
-            self._path.replace(self._former)
+            self._path.replace(self._rotated_path)
         self._last = 0.0
 
-    def _resumed(self) -> float:
+    def _recover(self) -> float:
         """Truncate any partial line left by a power failure and return the last row's timestamp, or 0."""
         try:
             file = self._path.open("r+b")
@@ -150,16 +150,16 @@ class AccessLog:
         with file:
             size = file.seek(0, os.SEEK_END)
             file.seek(0)
-            if size and file.readline(len(_HEADING)) != _HEADING:
+            if size and file.readline(len(_CSV_HEADER)) != _CSV_HEADER:
                 raise OSError(errno.EEXIST, "the file exists and is not an access log")
             file.seek(max(0, size - _TAIL_BYTES))
             whole, _, torn = file.read().rpartition(b"\n")
             file.truncate(size - len(torn))
         last = whole.rpartition(b"\n")[2]
-        if last in (b"", _HEADING.strip()):
+        if last in (b"", _CSV_HEADER.strip()):
             return 0.0
         try:
             return float(last.partition(b",")[0])
         except ValueError:  # More than the last line is damaged.
-            self._set_aside()
+            self._rotate()
             return 0.0

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 def node_main() -> int:
     """Run a node and return the exit status: 0 after a clean shutdown, 1 if it cannot start, 2 for a usage error."""
-    _end_on_signals()  # Before the imports, which dominate startup time.
+    _exit_on_signals()  # Before the imports, which dominate startup time.
     from ..common import command_line
 
     command_line.prepare_streams()
@@ -27,7 +27,7 @@ def node_main() -> int:
         config = configuration.load(sys.argv[1:], os.environ)
     except InvalidValue as error:
         return _fail(2, error)
-    logs.set_up(config.log_format)
+    logs.configure_logging(config.log_format)
     # Imported objects are never freed. Scanning them for garbage takes a fifth of the startup time and recurs later.
     gc.disable()
     from . import process  # Imported late to keep --help fast.
@@ -43,7 +43,7 @@ def node_main() -> int:
     return 0
 
 
-def _end_on_signals() -> None:
+def _exit_on_signals() -> None:
     """Exit immediately on SIGTERM or SIGINT. While no node is running, there are no peers to notify."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: os._exit(0))
@@ -61,12 +61,12 @@ def _run(main: Coroutine[Any, Any, None]) -> None:
     try:
         run(main)
     finally:
-        _end_on_signals()  # the event loop removed its handlers
+        _exit_on_signals()  # the event loop removed its handlers
 
 
 def _fail(status: int, error: Exception) -> int:
     """Print `error` to stderr and return the exit code `status`."""
     from ..common import logs
 
-    print(f"edgecache-node: {logs.escaped(str(error))}", file=sys.stderr)
+    print(f"edgecache-node: {logs.escape_unprintable(str(error))}", file=sys.stderr)
     return status

@@ -10,21 +10,21 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..common.command_line import OneLineParser, nearest
+from ..common.command_line import OneLineParser, suggest_closest
 from ..common.discovery.interfaces import is_loopback
 from ..common.text_files import read_toml
 from ..protocol.errors import InvalidValue
-from .eviction.policies import POLICIES, POLICY_USUAL
-from .peers.cost import ONLY_TIME, Prices
-from .peers.offers import Delegate
-from .setting_values import DISK_BYTES_MIN, HTTP_PORT, MEMORY_BYTES_MIN, READERS, Address, cloud_node_address
-from .store.memory.addresses import fitting
-from .store.memory.readings import MemoryReadings
+from .eviction.policies import DEFAULT_POLICY, POLICIES
+from .peers.cost_model import LATENCY_ONLY, EnergyPrices
+from .peers.offer_table import DelegationPolicy
+from .setting_values import DISK_BYTES_MIN, HTTP_PORT, MEMORY_BYTES_MIN, PARSERS, Address, cloud_node_address
+from .store.memory.address_space import clamp_to_address_space
+from .store.memory.monitor import MemoryMonitor
 
 MEMORY_SHARE = 0.25
 DISK_SHARE = 0.1
 CLOUD_DISK_SHARE = 0.8  # A cloud node's disk is dedicated to the cache.
-DISK_BYTES_USUAL_MAX = 4 * 1024**3
+DEFAULT_DISK_BYTES_MAX = 4 * 1024**3
 
 # Settings whose `Config` field has a different name.
 _RENAMED = {
@@ -59,13 +59,13 @@ class Config:
     """The size of the disk tier, or 0 to disable it. Defaults to 10% of the free space, up to 4 GiB."""
     disk_admit: str = "always"
     """The disk admission policy: `always`, or `second-use` for features requested twice (`docs/disk.md`)."""
-    eviction: str = POLICY_USUAL
+    eviction: str = DEFAULT_POLICY
     """The eviction policy of the memory tier (`docs/eviction.md`)."""
     encoder: str | None = None
     """The spec of the encoder to run on a miss. Defaults to `edgecache/tiny` if torch is installed."""
     no_encoder: bool = False
     """Run no encoder: only store, serve and share features."""
-    delegate: Delegate = Delegate.AUTO
+    delegate: DelegationPolicy = DelegationPolicy.AUTO
     """When to delegate encoding to another member (`docs/encoders.md`).
 
     `auto` delegates if this node cannot encode or, with a cluster key, if another member would finish sooner. `always`
@@ -89,7 +89,7 @@ class Config:
     """Disable mDNS announcements and discovery."""
     replicas: int = 2
     """The number of nodes that store each entry."""
-    energy: Prices = ONLY_TIME
+    energy: EnergyPrices = LATENCY_ONLY
     """The cost of a joule in seconds, and the joules per received byte and per encode (`docs/waiting.md`)."""
     share_with: int | None = None
     """The ID of a group that may map this node's memory, in addition to the node's own user (`docs/memory.md`)."""
@@ -121,10 +121,10 @@ def load(argv: Sequence[str], environment: Mapping[str, str], parser: argparse.A
 
     Raises `InvalidValue` naming any invalid setting. As usual with argparse, an unknown flag or `--help` exits.
     """
-    parsed = vars((parser or flag_parser()).parse_args(argv))
+    parsed = vars((parser or build_parser()).parse_args(argv))
     flags = {f"--{key.replace('_', '-')}": (key, value) for key, value in parsed.items() if value is not None}
     variables = {
-        name: (key, environment[name]) for key in READERS if (name := f"EDGECACHE_{key.upper()}") in environment
+        name: (key, environment[name]) for key in PARSERS if (name := f"EDGECACHE_{key.upper()}") in environment
     }
     layers: list[dict[str, tuple[str, Any]]] = [flags, variables]
     _, config_file = flags.pop("--config", ("", environment.get("EDGECACHE_CONFIG")))
@@ -136,7 +136,7 @@ def load(argv: Sequence[str], environment: Mapping[str, str], parser: argparse.A
         layer_values = {}
         for source, (key, raw) in layer.items():
             try:
-                layer_values[key] = READERS[key](raw)
+                layer_values[key] = PARSERS[key](raw)
             except InvalidValue as error:
                 raise InvalidValue(f"{source}: {error}") from None
         if "encoder" in layer_values and layer_values.get("no_encoder"):
@@ -182,7 +182,7 @@ def _check_cloud(config: Config) -> None:
         )
 
 
-def flag_parser() -> argparse.ArgumentParser:
+def build_parser() -> argparse.ArgumentParser:
     """Build the `edgecache-node` parser. Values stay strings, so that all three sources share their validation."""
     parser = OneLineParser(
         prog="edgecache-node",
@@ -217,7 +217,7 @@ def flag_parser() -> argparse.ArgumentParser:
     add("--strict-width", action="store_true", default=None, help="refuse a put whose width differs from that of its "
         "encoder's other features (default: accept it with a warning)")  # fmt: skip
     add("--eviction", metavar="POLICY", help="eviction policy of the memory tier: one of "
-        f"{', '.join(POLICIES)} (default: {POLICY_USUAL})")  # fmt: skip
+        f"{', '.join(POLICIES)} (default: {DEFAULT_POLICY})")  # fmt: skip
     add("--encoder", metavar="SPEC", help="edgecache/tiny, hf:ID-or-directory, vit:FILE, onnx:FILE, PROFILE.toml or "
         "module:python.path:factory (default: edgecache/tiny if torch is installed)")  # fmt: skip
     add("--no-encoder", action="store_true", default=None, help="run no encoder: only store, serve and share features")
@@ -265,19 +265,19 @@ def flag_parser() -> argparse.ArgumentParser:
 
 def default_memory_bytes() -> int:
     """Return 25% of the memory available to this process, as limited by the machine, cgroup or address space."""
-    usable = MemoryReadings().limit_bytes or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    return max(MEMORY_BYTES_MIN, fitting(int(min(usable, 2 * sys.maxsize) * MEMORY_SHARE)))
+    usable = MemoryMonitor().limit_bytes or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    return max(MEMORY_BYTES_MIN, clamp_to_address_space(int(min(usable, 2 * sys.maxsize) * MEMORY_SHARE)))
 
 
-def default_disk_bytes(directory: Path, held_bytes: int, *, is_cloud: bool = False) -> int:
+def default_disk_bytes(directory: Path, used_bytes: int, *, is_cloud: bool = False) -> int:
     """Return the default disk tier size, or 0 if it would be too small to be useful.
 
     The default is 10% of the free space up to 4 GiB, or 80% without a cap for a cloud node. `used_bytes`, which the
     tier already occupies, counts as free.
     """
     fs = os.statvfs(directory)
-    free_bytes = fs.f_bavail * fs.f_frsize + held_bytes
-    size = int(free_bytes * CLOUD_DISK_SHARE) if is_cloud else min(int(free_bytes * DISK_SHARE), DISK_BYTES_USUAL_MAX)
+    free_bytes = fs.f_bavail * fs.f_frsize + used_bytes
+    size = int(free_bytes * CLOUD_DISK_SHARE) if is_cloud else min(int(free_bytes * DISK_SHARE), DEFAULT_DISK_BYTES_MAX)
     return size if size >= DISK_BYTES_MIN else 0
 
 
@@ -287,8 +287,8 @@ def _read_toml(path: Path) -> dict[str, Any]:
         table = {key.replace("-", "_"): value for key, value in read_toml(path).items()}
     except InvalidValue as error:
         raise InvalidValue(f"--config {error}") from None
-    unknown = sorted(table.keys() - READERS.keys())
+    unknown = sorted(table.keys() - PARSERS.keys())
     if unknown:
-        hint = nearest(unknown[0], READERS)
-        raise InvalidValue(f"{path}: {unknown[0]}: no such setting; expected one of {', '.join(sorted(READERS))}{hint}")
+        hint = suggest_closest(unknown[0], PARSERS)
+        raise InvalidValue(f"{path}: {unknown[0]}: no such setting; expected one of {', '.join(sorted(PARSERS))}{hint}")
     return table

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ..common.discovery.address_book import AddressBook
-from ..common.discovery.interfaces import own_addresses
+from ..common.discovery.interfaces import get_local_addresses
 from ..common.discovery.mdns import MdnsDiscovery
 from ..common.network.cluster_key import ClusterKey
 from ..common.network.routes import has_route
@@ -24,14 +24,14 @@ from .identity import Identity
 from .machine import Machine
 from .setting_values import DISK_BYTES_MIN, cloud_node_address
 from .settings import Settings
-from .store.disk.disk import READS_MAX, DiskStore
-from .store.disk.files import RealDirectory, held_bytes
+from .store.disk.disk_store import READS_MAX, DiskStore
+from .store.disk.executors import ThreadedExecutor
+from .store.disk.files import RealDirectory, disk_usage_bytes
 from .store.disk.index import ENTRY_MEMORY_BYTES
-from .store.disk.threads import RealThreads
-from .store.memory.readings import MemoryReadings
+from .store.memory.monitor import MemoryMonitor
 from .store.memory.shared import SharedMemory
 from .validity.legacy import read_removals_file
-from .validity.remembered_versions import RememberedVersions
+from .validity.version_store import VersionStore
 from .validity.write_log import WriteLog
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from ..common.network.base import Network
     from ..protocol.conversion import Conversion
     from .access_log import AccessLog
-    from .store.cloud.cloud import Remote
+    from .store.cloud.cloud_tier import CloudBackend
     from .store.tier import Cloud
 
 TINY = "edgecache/tiny"
@@ -55,7 +55,7 @@ ENTRIES_MIN = 1024
 _log = logging.getLogger(__name__)
 
 
-async def machine_of(
+async def build_machine(
     config: Config,
     keys: Sequence[ClusterKey],
     identity: Identity,
@@ -64,10 +64,10 @@ async def machine_of(
 ) -> Machine:
     """Create the network, storage and encoder for a node. Raises `InvalidValue` for an unusable file or cloud URL."""
     stats = Stats()
-    network = _network(keys, identity.id, stats)
-    conversions = await asyncio.to_thread(_conversions, config)
-    cloud = await _cloud(config, settings, identity, network)
-    disk = await asyncio.to_thread(_disk, config, identity, settings.memory_bytes)
+    network = _create_network(keys, identity.id, stats)
+    conversions = await asyncio.to_thread(_load_conversions, config)
+    cloud = await _create_cloud(config, settings, identity, network)
+    disk = await asyncio.to_thread(_create_disk, config, identity, settings.memory_bytes)
     no_disk = None
     if isinstance(disk, str):
         disk, no_disk = None, disk
@@ -76,33 +76,33 @@ async def machine_of(
     host = settings.peer_listen[0]
     return Machine(
         network=network,
-        own_addresses=partial(own_addresses, host),
+        own_addresses=partial(get_local_addresses, host),
         discovery=None if config.no_mdns else MdnsDiscovery(host, random.Random()),
-        encoder=_encoder(config),
-        address_book=AddressBook(_kept(identity, "peers.json") if config.role == "edge" else None),
+        encoder=_create_encoder(config),
+        address_book=AddressBook(_data_path(identity, "peers.json") if config.role == "edge" else None),
         seed=identity.boot,
         stats=stats,
         access_log=access_log,
         cloud=cloud,
         conversions=conversions,
-        shared=_shared(config, settings.memory_bytes),
-        pressure=MemoryReadings().read,
+        shared=_create_shared_memory(config, settings.memory_bytes),
+        pressure=MemoryMonitor().read,
         disk=disk,
-        no_disk=no_disk,
+        disk_error=no_disk,
         has_route=has_route,
-        remembered=RememberedVersions(_kept(identity, "versions.json")),
-        write_log=_write_log(identity),
+        version_store=VersionStore(_data_path(identity, "versions.json")),
+        write_log=_create_write_log(identity),
     )
 
 
-def _write_log(identity: Identity) -> WriteLog | None:
+def _create_write_log(identity: Identity) -> WriteLog | None:
     if identity.data_dir is None:
         return None
     legacy = read_removals_file(identity.data_dir / "removals.msgpack")
-    return WriteLog(partial(RealDirectory, identity.data_dir / WRITES_DIRECTORY), RealThreads(1), legacy)
+    return WriteLog(partial(RealDirectory, identity.data_dir / WRITES_DIRECTORY), ThreadedExecutor(1), legacy)
 
 
-def _shared(config: Config, memory_bytes: int) -> SharedMemory | None:
+def _create_shared_memory(config: Config, memory_bytes: int) -> SharedMemory | None:
     """Create the memory shared with local clients, or return None if it is disabled or unavailable."""
     if config.no_shared_memory or config.access_log is not None:  # Shared-memory hits would bypass the access log.
         return None
@@ -113,7 +113,7 @@ def _shared(config: Config, memory_bytes: int) -> SharedMemory | None:
         return None
 
 
-def _disk(config: Config, identity: Identity, memory_bytes: int) -> DiskStore | str | None:
+def _create_disk(config: Config, identity: Identity, memory_bytes: int) -> DiskStore | str | None:
     """Create the disk tier. Return None if it is disabled, or a string that explains why it is unavailable."""
     if config.disk_bytes == 0:
         return None
@@ -122,7 +122,7 @@ def _disk(config: Config, identity: Identity, memory_bytes: int) -> DiskStore | 
     path = identity.data_dir / DISK_DIRECTORY
     capacity_bytes = config.disk_bytes
     if capacity_bytes is None:
-        capacity_bytes = default_disk_bytes(identity.data_dir, held_bytes(path), is_cloud=config.role == "cloud")
+        capacity_bytes = default_disk_bytes(identity.data_dir, disk_usage_bytes(path), is_cloud=config.role == "cloud")
         if capacity_bytes == 0:
             reason = f"no disk tier: the default size for {identity.data_dir} is under {DISK_BYTES_MIN} bytes"
             _log.warning("degraded: %s; memory only", reason)
@@ -131,12 +131,12 @@ def _disk(config: Config, identity: Identity, memory_bytes: int) -> DiskStore | 
         lambda: RealDirectory(path),
         capacity_bytes,
         lambda: POLICIES[DISK_POLICY](capacity_bytes),
-        threads=RealThreads(READS_MAX),
+        threads=ThreadedExecutor(READS_MAX),
         entries_max=max(ENTRIES_MIN, memory_bytes // INDEX_SHARE // ENTRY_MEMORY_BYTES),
     )
 
 
-def _conversions(config: Config) -> list[Conversion]:
+def _load_conversions(config: Config) -> list[Conversion]:
     """Load the `--convert` files. Raises `InvalidValue` for an invalid file."""
     if not config.conversions:
         return []
@@ -145,30 +145,32 @@ def _conversions(config: Config) -> list[Conversion]:
     return [load(path) for path in config.conversions]
 
 
-def _network(keys: Sequence[ClusterKey], node: str, stats: Stats) -> Network:
+def _create_network(keys: Sequence[ClusterKey], node: str, stats: Stats) -> Network:
     """Create a TLS network if there are cluster keys, otherwise a plain TCP network."""
     if not keys:
         return TcpNetwork()
-    from ..common.network.certificates import contexts  # Lazy, because cryptography takes 16 MB.
+    from ..common.network.certificates import create_tls_contexts  # Lazy, because cryptography takes 16 MB.
     from ..common.network.tls import TlsNetwork
 
-    return TlsNetwork(contexts(keys, node), [key.datagrams for key in keys], stats)
+    return TlsNetwork(create_tls_contexts(keys, node), [key.datagrams for key in keys], stats)
 
 
-async def _cloud(config: Config, settings: Settings, identity: Identity, network: Network) -> Cloud | None:
+async def _create_cloud(config: Config, settings: Settings, identity: Identity, network: Network) -> Cloud | None:
     """Create the cloud tier, or return None if none is configured."""
     if config.cloud is None:
         return None
-    from .store.cloud.cloud import CloudTier
+    from .store.cloud.cloud_tier import CloudTier
     from .store.cloud.queue import WriteQueue, puts_bytes_max
 
     now = asyncio.get_running_loop().time
-    remote = _cloud_node(config, settings, identity, network)
+    remote = _create_node_remote(config, settings, identity, network)
     if remote is None:
-        from .store.cloud.objects import ObjectsRemote
-        from .store.cloud.remembered import open_cloud
+        from .store.cloud.mount_check import open_cloud
+        from .store.cloud.object_backend import ObjectBackend
 
-        remote = ObjectsRemote(await asyncio.to_thread(open_cloud, config.cloud, _kept(identity, "cloud.txt")), now)
+        remote = ObjectBackend(
+            await asyncio.to_thread(open_cloud, config.cloud, _data_path(identity, "cloud.txt")), now
+        )
     return CloudTier(
         remote,
         now=now,
@@ -177,24 +179,26 @@ async def _cloud(config: Config, settings: Settings, identity: Identity, network
     )
 
 
-def _cloud_node(config: Config, settings: Settings, identity: Identity, network: Network) -> Remote | None:
+def _create_node_remote(
+    config: Config, settings: Settings, identity: Identity, network: Network
+) -> CloudBackend | None:
     """Create the client for a cloud node, or return None unless the cloud URL starts with edgecache://."""
     address = cloud_node_address(config.cloud or "")
     if address is None:
         return None
-    from ..common.network.partials import Partials
+    from ..common.network.partial_transfers import PartialTransfers
     from ..protocol.messages import PAYLOAD_2, PROTOCOL_VERSION, ZSTD, Hello
-    from .store.cloud.cloud_node import NodeRemote, cloud_cluster
+    from .store.cloud.node_backend import NodeBackend, cloud_cluster
 
     # No ports, since the other side never calls back.
     hello = Hello(
         PROTOCOL_VERSION, cloud_cluster(config.cluster), identity.id, identity.boot, settings.name,
         peer_host="", peer_port=0, http_host="", http_port=0, capacity_bytes=0, abilities=ZSTD | PAYLOAD_2,
     )  # fmt: skip
-    return NodeRemote(network, address, hello, Partials.beside(settings.memory_bytes))
+    return NodeBackend(network, address, hello, PartialTransfers.for_memory_size(settings.memory_bytes))
 
 
-def _encoder(config: Config) -> EncoderWorker | None:
+def _create_encoder(config: Config) -> EncoderWorker | None:
     """Create the configured or default encoder worker. Return None if it is disabled or lacks dependencies."""
     if config.no_encoder:
         return None
@@ -210,6 +214,6 @@ def _encoder(config: Config) -> EncoderWorker | None:
     return EncoderWorker(TINY)
 
 
-def _kept(identity: Identity, name: str) -> Path | None:
+def _data_path(identity: Identity, name: str) -> Path | None:
     """Return the path of `name` in the data directory, or None if the node has no data directory."""
     return identity.data_dir / name if identity.data_dir is not None else None

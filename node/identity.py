@@ -29,20 +29,20 @@ from typing import NamedTuple
 import msgspec
 
 from ..common.discovery.interfaces import is_virtual
-from ..common.files import read_small_file, replace_small_file, set_aside
+from ..common.files import quarantine_file, read_small_file, replace_small_file
 from ..protocol.errors import InvalidValue
 
 # Only tests run more nodes than this on one machine, and they specify their directories.
 SLOTS_MAX = 64
 NODE_FILE_BYTES_MAX = 64 * 1024
-MARKS_MAX = 64
+IDENTIFIERS_MAX = 64
 
 _NO_SLOT = 0
 _NODE_FILE = "node.json"
 _LOCK_FILE = "lock"
 _ID_DIGITS = 32
 _BOOT_TIME_DIGITS = 12
-_NOT_SERIALS = frozenset(
+_PLACEHOLDER_SERIALS = frozenset(
     {
         "none",
         "default string",
@@ -74,7 +74,7 @@ class Identity:
     slot: int
 
 
-class Marks(msgspec.Struct, frozen=True):
+class HardwareFingerprint(msgspec.Struct, frozen=True):
     """Hashes of this machine's hardware identifiers. The identifiers themselves are private.
 
     `serials` and `cards` (permanent MAC addresses of physical interfaces, excluding randomized ones) are tied to the
@@ -86,7 +86,7 @@ class Marks(msgspec.Struct, frozen=True):
     virtual: tuple[str, ...] = ()
 
 
-class Kin(enum.Enum):
+class DirectoryOrigin(enum.Enum):
     """Where a data directory was created, judging by its hardware fingerprint."""
 
     HERE = "here"
@@ -94,19 +94,19 @@ class Kin(enum.Enum):
     UNSURE = "unsure"
 
 
-def kin(stored: Marks, mine: Marks) -> Kin:
+def detect_origin(stored: HardwareFingerprint, local: HardwareFingerprint) -> DirectoryOrigin:
     """Decide whether the `stored` fingerprint belongs to the machine whose fingerprint is `local`.
 
     Every kind of hardware identifier known to both must have a value in common. Adding or removing a USB adapter
     therefore changes nothing, and a board serial shared by a whole product line is not enough. Without hardware
     identifiers, differing virtual addresses give UNSURE. With nothing to compare, the result is HERE.
     """
-    known = [(a, b) for a, b in ((stored.serials, mine.serials), (stored.cards, mine.cards)) if a and b]
+    known = [(a, b) for a, b in ((stored.serials, local.serials), (stored.cards, local.cards)) if a and b]
     if known:
-        return Kin.HERE if all(set(a) & set(b) for a, b in known) else Kin.ELSEWHERE
-    if stored.virtual and mine.virtual and not set(stored.virtual) & set(mine.virtual):
-        return Kin.UNSURE
-    return Kin.HERE
+        return DirectoryOrigin.HERE if all(set(a) & set(b) for a, b in known) else DirectoryOrigin.ELSEWHERE
+    if stored.virtual and local.virtual and not set(stored.virtual) & set(local.virtual):
+        return DirectoryOrigin.UNSURE
+    return DirectoryOrigin.HERE
 
 
 class _NodeFile(msgspec.Struct, frozen=True):
@@ -114,7 +114,7 @@ class _NodeFile(msgspec.Struct, frozen=True):
 
     id: str
     boot: str
-    marks: Marks
+    marks: HardwareFingerprint
     inode: int
 
     def __post_init__(self) -> None:
@@ -123,10 +123,10 @@ class _NodeFile(msgspec.Struct, frozen=True):
                 raise ValueError(f"{name} is not {_ID_DIGITS} hexadecimal digits")
 
 
-class HeldIdentity:
+class IdentityLock:
     """An identity whose data directory stays locked until `release` is called or the process exits."""
 
-    def __init__(self, identity: Identity, marks: Marks, lock: int | None) -> None:
+    def __init__(self, identity: Identity, marks: HardwareFingerprint, lock: int | None) -> None:
         self.identity = identity
         self._marks = marks
         self._lock = lock
@@ -137,12 +137,12 @@ class HeldIdentity:
         self.identity = replace(old, id=_new_id(), boot=_next_boot(old.boot))
         _log.warning("node id %s is in use by another live node: using %s from now on", old.id, self.identity.id)
         try:
-            self.remember()
+            self.persist()
         except OSError as error:
             _log.warning("the new node id cannot be written (%s): it lasts until this node stops", error)
         return self.identity
 
-    def remember(self) -> None:
+    def persist(self) -> None:
         """Write the identity to its data directory, if it has one. Raises `OSError` on failure."""
         if (directory := self.identity.data_dir) is None:
             return
@@ -156,46 +156,48 @@ class HeldIdentity:
             self._lock = None
 
 
-def claim(data_dir: Path | None, default_root: Path | None, marks: Marks | None = None) -> HeldIdentity:
+def claim(data_dir: Path | None, default_root: Path | None, marks: HardwareFingerprint | None = None) -> IdentityLock:
     """Lock `data_dir`, or else a slot under `default_root`, and load or create its identity. This call blocks.
 
     Without a writable directory, the node gets a temporary ID. Tests can override the hardware fingerprint with
     `marks`. Raises `InvalidValue` if another node has locked `data_dir`.
     """
-    marks = machine_marks() if marks is None else marks
+    marks = read_hardware_fingerprint() if marks is None else marks
     try:
         if data_dir is not None:
             if (lock := _lock(data_dir)) is None:
-                raise InvalidValue(f"data directory {data_dir} is in use by process {_holder(data_dir)}")
-            return _settle(data_dir, _NO_SLOT, marks, lock)
+                raise InvalidValue(f"data directory {data_dir} is in use by process {_lock_holder(data_dir)}")
+            return _load_or_create(data_dir, _NO_SLOT, marks, lock)
         if default_root is None:
             raise FileNotFoundError("this user has no home directory: use --data-dir DIR")
         return _claim_slot(default_root, marks)
     except OSError as error:
         _log.warning("degraded: no data directory (%s): memory only, and the node id is a temporary one", error)
-        return HeldIdentity(Identity(_new_id(), _next_boot(""), None, _NO_SLOT), marks, None)
+        return IdentityLock(Identity(_new_id(), _next_boot(""), None, _NO_SLOT), marks, None)
 
 
-def machine_marks(system: Path = Path("/sys"), device_tree: Path = Path("/proc/device-tree")) -> Marks:
+def read_hardware_fingerprint(
+    system: Path = Path("/sys"), device_tree: Path = Path("/proc/device-tree")
+) -> HardwareFingerprint:
     """Read the hardware identifiers that this user can access. The result is empty without /sys."""
     # Only root can read the product UUID, so the available identifiers depend on the user.
     sources = [system / "class/dmi/id" / name for name in ("product_uuid", "product_serial", "board_serial")]
     sources.append(device_tree / "serial-number")
-    serials = [text for source in sources if _is_serial(text := _line(source))]
+    serials = [text for source in sources if _is_serial(text := _read_text(source))]
     cards, virtual = [], []
-    for interface in _listed(system / "class/net"):
-        address = _line(interface / "address").lower()
-        if _line(interface / "type") != "1" or address in ("", "00:00:00:00:00:00"):  # 1 is ARPHRD_ETHER
+    for interface in _list_directory(system / "class/net"):
+        address = _read_text(interface / "address").lower()
+        if _read_text(interface / "type") != "1" or address in ("", "00:00:00:00:00:00"):  # 1 is ARPHRD_ETHER
             continue
         if not (interface / "device").exists():
             if not is_virtual(interface.name):
                 virtual.append(address)
-        elif _line(interface / "addr_assign_type") == "0":  # NET_ADDR_PERM: factory-assigned
+        elif _read_text(interface / "addr_assign_type") == "0":  # NET_ADDR_PERM: factory-assigned
             cards.append(address)
-    return Marks(_digests(serials), _digests(cards), _digests(virtual))
+    return HardwareFingerprint(_hash_identifiers(serials), _hash_identifiers(cards), _hash_identifiers(virtual))
 
 
-def _claim_slot(root: Path, marks: Marks) -> HeldIdentity:
+def _claim_slot(root: Path, marks: HardwareFingerprint) -> IdentityLock:
     """Claim a free slot, preferring one created on this machine, then a new one, then the least recently used.
 
     Other machines' slots come last, because several machines or network namespaces may share this root and the owner
@@ -206,14 +208,14 @@ def _claim_slot(root: Path, marks: Marks) -> HeldIdentity:
     root_lock = _open_lock(root)
     try:
         fcntl.flock(root_lock, fcntl.LOCK_EX)
-        found = [_slot_found(root, slot, marks) for slot in range(1, SLOTS_MAX + 1)]
+        found = [_inspect_slot(root, slot, marks) for slot in range(1, SLOTS_MAX + 1)]
         free = sorted(slot for slot in found if slot is not None)
-        if free and free[0].kinship != _OURS and any(slot.kinship == _STRANGE for slot in free):
+        if free and free[0].origin != _LOCAL and any(slot.origin == _FOREIGN for slot in free):
             _log.warning("%s holds node directories made on another machine: is this disk a copy?", root)
         for _, _, slot in free:
             directory = root / f"node-{slot}"
             if (lock := _lock(directory)) is not None:
-                return _settle(directory, slot, marks, lock)
+                return _load_or_create(directory, slot, marks, lock)
     finally:
         os.close(root_lock)
     raise OSError(f"all {SLOTS_MAX} slots of {root} are in use: name a directory with --data-dir")
@@ -222,15 +224,15 @@ def _claim_slot(root: Path, marks: Marks) -> HeldIdentity:
 class _Slot(NamedTuple):
     """A free slot. The best sorts first: the closest match among local slots, the oldest among foreign ones."""
 
-    kinship: int
+    origin: int
     order: float
     number: int
 
 
-_OURS, _FRESH, _STRANGE = range(3)
+_LOCAL, _FRESH, _FOREIGN = range(3)
 
 
-def _slot_found(root: Path, number: int, marks: Marks) -> _Slot | None:
+def _inspect_slot(root: Path, number: int, marks: HardwareFingerprint) -> _Slot | None:
     """Classify slot `number` as local, new or foreign. Return None if it is locked or unusable."""
     directory = root / f"node-{number}"
     if not directory.exists():
@@ -239,19 +241,19 @@ def _slot_found(root: Path, number: int, marks: Marks) -> _Slot | None:
         if (lock := _lock(directory)) is None:
             return None
         with os.fdopen(lock):
-            if (stored := _recall(directory)) is None:
+            if (stored := _read_node_file(directory)) is None:
                 return _Slot(_FRESH, 0, number)
-            if kin(stored.marks, marks) is Kin.HERE:
-                return _Slot(_OURS, -_in_common(stored.marks, marks), number)
-            return _Slot(_STRANGE, (directory / _NODE_FILE).stat().st_mtime, number)
+            if detect_origin(stored.marks, marks) is DirectoryOrigin.HERE:
+                return _Slot(_LOCAL, -_count_shared_identifiers(stored.marks, marks), number)
+            return _Slot(_FOREIGN, (directory / _NODE_FILE).stat().st_mtime, number)
     except OSError as error:
         _log.warning("skipping %s: %s", directory, error)
         return None
 
 
-def _settle(directory: Path, slot: int, marks: Marks, lock: int) -> HeldIdentity:
+def _load_or_create(directory: Path, slot: int, marks: HardwareFingerprint, lock: int) -> IdentityLock:
     """Load the identity in a locked directory, or create one if it is missing or belongs to another machine."""
-    stored = _recall(directory)
+    stored = _read_node_file(directory)
     inode = directory.stat().st_ino
     if stored is None:
         identity = Identity(_new_id(), _next_boot(""), directory, slot)
@@ -266,14 +268,14 @@ def _settle(directory: Path, slot: int, marks: Marks, lock: int) -> HeldIdentity
     else:
         identity = Identity(stored.id, _next_boot(stored.boot), directory, slot)
         # Keep stored identifiers that are missing now: they may be unreadable, or an adapter may be unplugged.
-        marks = Marks(
+        marks = HardwareFingerprint(
             serials=marks.serials or stored.marks.serials,
             cards=marks.cards or stored.marks.cards,
             virtual=marks.virtual or stored.marks.virtual,
         )
-    locked = HeldIdentity(identity, marks, lock)
+    locked = IdentityLock(identity, marks, lock)
     try:
-        locked.remember()
+        locked.persist()
     except OSError as error:
         if stored is None or stored.id != identity.id:
             locked.release()
@@ -282,27 +284,27 @@ def _settle(directory: Path, slot: int, marks: Marks, lock: int) -> HeldIdentity
     return locked
 
 
-def _is_copy(stored: _NodeFile, mine: Marks, inode: int, slot: int) -> bool:
+def _is_copy(stored: _NodeFile, local: HardwareFingerprint, inode: int, slot: int) -> bool:
     """Return whether the data directory was copied from another machine and needs a new ID."""
-    match kin(stored.marks, mine):
-        case Kin.HERE:
+    match detect_origin(stored.marks, local):
+        case DirectoryOrigin.HERE:
             return False
-        case Kin.ELSEWHERE:
+        case DirectoryOrigin.ELSEWHERE:
             return True
-        case Kin.UNSURE:
+        case DirectoryOrigin.UNSURE:
             # Probably a container recreated on its old volume, unless the inode changed too. An uncertain slot is
             # claimed only as a last resort, and its previous node may still return.
             return slot != _NO_SLOT or stored.inode != inode
 
 
-def _recall(directory: Path) -> _NodeFile | None:
+def _read_node_file(directory: Path) -> _NodeFile | None:
     """Read `node.json`, or return None if it is missing. A corrupt file is renamed and treated as missing."""
     path = directory / _NODE_FILE
     try:
         content = read_small_file(path, NODE_FILE_BYTES_MAX)
         return None if content is None else msgspec.json.decode(content, type=_NodeFile)
     except (OSError, msgspec.DecodeError) as error:
-        set_aside(path, error)
+        quarantine_file(path, error)
         return None
 
 
@@ -327,7 +329,7 @@ def _lock(directory: Path) -> int | None:
     return lock
 
 
-def _holder(directory: Path) -> str:
+def _lock_holder(directory: Path) -> str:
     """Return the PID in the directory's lock file as a string, or "unknown"."""
     try:
         content = read_small_file(directory / _LOCK_FILE, 32)
@@ -350,22 +352,22 @@ def _next_boot(last: str) -> str:
     return f"{milliseconds:0{_BOOT_TIME_DIGITS}x}{secrets.token_hex((_ID_DIGITS - _BOOT_TIME_DIGITS) // 2)}"
 
 
-def _in_common(stored: Marks, mine: Marks) -> int:
-    pairs = ((stored.serials, mine.serials), (stored.cards, mine.cards), (stored.virtual, mine.virtual))
+def _count_shared_identifiers(stored: HardwareFingerprint, local: HardwareFingerprint) -> int:
+    pairs = ((stored.serials, local.serials), (stored.cards, local.cards), (stored.virtual, local.virtual))
     return sum(len(set(a) & set(b)) for a, b in pairs)
 
 
 def _is_serial(text: str) -> bool:
     """Return whether `text` looks like a unique serial number rather than a vendor's placeholder."""
-    return len(text) >= 6 and text.lower() not in _NOT_SERIALS and len(set(text) - set(" -.0fF")) >= 2
+    return len(text) >= 6 and text.lower() not in _PLACEHOLDER_SERIALS and len(set(text) - set(" -.0fF")) >= 2
 
 
-def _digests(values: Iterable[str]) -> tuple[str, ...]:
+def _hash_identifiers(values: Iterable[str]) -> tuple[str, ...]:
     # Without the prefix, a precomputed table of MAC addresses would reveal them.
-    return tuple(sorted({sha256(f"edgecache {value}".encode()).hexdigest()[:16] for value in values})[:MARKS_MAX])
+    return tuple(sorted({sha256(f"edgecache {value}".encode()).hexdigest()[:16] for value in values})[:IDENTIFIERS_MAX])
 
 
-def _line(path: Path) -> str:
+def _read_text(path: Path) -> str:
     """Return the stripped content of a text file, or an empty string if it is unreadable."""
     try:
         return path.read_text("utf-8", "replace").strip(" \t\r\n\0")
@@ -373,7 +375,7 @@ def _line(path: Path) -> str:
         return ""
 
 
-def _listed(directory: Path) -> list[Path]:
+def _list_directory(directory: Path) -> list[Path]:
     try:
         return sorted(directory.iterdir())
     except OSError:

@@ -8,21 +8,21 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from ..common.discovery.address_book import AddressBook
-from ..common.discovery.interfaces import OwnAddresses
+from ..common.discovery.interfaces import LocalAddresses
 from ..common.stats import Stats
 from ..protocol import payload as payloads
-from .validity.remembered_versions import RememberedVersions
 from .validity.retention import uptime_s
+from .validity.version_store import VersionStore
 
 if TYPE_CHECKING:
-    from ..common.discovery.sightings import Discovery
+    from ..common.discovery.candidates import Discovery
     from ..common.network.base import Address, Network
     from ..protocol.conversion import Conversion
     from ..protocol.payload import Payload
     from .access_log import AccessLog
     from .settings import LocalEncoder
-    from .store.memory.memory import MemoryStore
-    from .store.memory.pressure import Reading
+    from .store.memory.memory_store import MemoryStore
+    from .store.memory.pressure import MemoryReading
     from .store.memory.shared import SharedMemory
     from .store.tier import Cloud, DiskTier
     from .validity.write_log import WriteLog
@@ -40,7 +40,7 @@ class Machine:
     seed: str
     """The seed for all of the node's random choices."""
     discovery: Discovery | None = None
-    own_addresses: Callable[[], OwnAddresses] = OwnAddresses
+    own_addresses: Callable[[], LocalAddresses] = LocalAddresses
     """Returns the device's current addresses. Not needed if the node listens on a single address."""
     encoder: LocalEncoder | None = None
     stats: Stats = field(default_factory=Stats)
@@ -60,10 +60,10 @@ class Machine:
     """Overrides the default memory tier. Simulations supply one that stores no payload bodies."""
     shared: SharedMemory | None = None
     """Backs the default memory tier, so that local clients can read features directly."""
-    pressure: Callable[[], Reading] | None = None
+    pressure: Callable[[], MemoryReading] | None = None
     """Reports the device's available memory. Without it, the memory tier never shrinks."""
     disk: DiskTier | None = None
-    no_disk: str | None = None
+    disk_error: str | None = None
     """The reason why `disk` is None even though a disk tier was requested."""
     cloud: Cloud | None = None
 
@@ -74,5 +74,5 @@ class Machine:
 
     address_book: AddressBook = field(default_factory=lambda: AddressBook(None))
     """Peer addresses from the previous run. The next two fields hold the remaining persistent state."""
-    remembered: RememberedVersions = field(default_factory=lambda: RememberedVersions(None))
+    version_store: VersionStore = field(default_factory=lambda: VersionStore(None))
     write_log: WriteLog | None = None

@@ -16,21 +16,21 @@ from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 
-from ..common.command_line import let_go_of_stdout
+from ..common.command_line import discard_stdout
 from ..common.discovery.interfaces import is_loopback
 from ..common.network import local
-from ..common.network.base import shown
+from ..common.network.base import format_address
 from ..common.network.cluster_key import ClusterKey, read_keys
-from ..common.network.sockets import opened
-from ..common.resources import allow_descriptors, give_back_freed_memory, keep_freed_memory
+from ..common.network.sockets import bind_sockets
+from ..common.resources import raise_descriptor_limit, trim_heap_periodically, tune_allocator
 from ..protocol.errors import EdgeCacheError, InvalidValue
 from ..protocol.http import BODY_BYTES_MAX
 from .config import Config, default_memory_bytes
-from .device import machine_of
+from .device import build_machine
 from .http.app import http_app
 from .http.bodies import BODY_BYTES_SMALL
 from .http.server import http_runner
-from .identity import HeldIdentity, Identity, claim
+from .identity import Identity, IdentityLock, claim
 from .node import Node
 from .settings import Settings
 
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from .access_log import AccessLog
 
 # The node reports that it is ready once its disk tier is open, or after this timeout.
-REMEMBER_PATIENCE_S = 0.5
+RESTORE_TIMEOUT_S = 0.5
 HTTP_BACKLOG = 128
 
 _log = logging.getLogger(__name__)
@@ -51,21 +51,23 @@ class PortInUse(EdgeCacheError):
     """The node cannot bind its HTTP or peer port."""
 
 
-async def run(given: Config, environment: Mapping[str, str], read_again: Callable[[], Config]) -> None:
+async def run(requested: Config, environment: Mapping[str, str], reload_config: Callable[[], Config]) -> None:
     """Run a node until SIGTERM or SIGINT. `reload_config` is called on SIGHUP.
 
     Raises `PortInUse` if a port cannot be bound, and `InvalidValue` if the configuration is unusable.
     """
-    keys = read_keys(given.cluster_key) if given.cluster_key is not None else ()
-    config = _kept_to_loopback(_in_its_role(given))
-    announce = _Announcement(_confined(given, config))
-    allow_descriptors()
-    keep_freed_memory()
+    keys = read_keys(requested.cluster_key) if requested.cluster_key is not None else ()
+    config = _restrict_to_loopback(_apply_role(requested))
+    announce = _ReadyAnnouncer(_loopback_log_level(requested, config))
+    raise_descriptor_limit()
+    tune_allocator()
     identity_lock = await asyncio.to_thread(claim, config.data_dir, default_data_root(environment))
     stop = _stop_on_signals()
     try:
         while (
-            await _live(config, keys, identity_lock, stop, announce, partial(_reload_on_hangup, given, read_again))
+            await _serve(
+                config, keys, identity_lock, stop, announce, partial(_reload_on_hangup, requested, reload_config)
+            )
             == "duplicate"
         ):
             identity_lock.renew()
@@ -73,27 +75,27 @@ async def run(given: Config, environment: Mapping[str, str], read_again: Callabl
         identity_lock.release()
 
 
-async def _live(
+async def _serve(
     config: Config,
     keys: Sequence[ClusterKey],
-    held: HeldIdentity,
+    identity_lock: IdentityLock,
     stop: asyncio.Event,
-    announce: _Announcement,
+    announce: _ReadyAnnouncer,
     reload: Callable[[Node], Coroutine[Any, Any, None]],
 ) -> str:
     """Serve under one node ID, calling `announce` with the URL once ready.
 
     Returns "stopped" when `stop` is set, or "duplicate" if an older node turns out to have the same ID.
     """
-    identity = held.identity
+    identity = identity_lock.identity
     sockets = await _bind(config.listen)
     http_host, http_port = sockets[0].getsockname()[:2]
     node: Node | None = None
     runner: web.AppRunner | None = None
     unix_server: asyncio.Server | None = None
-    access_log = _access_log(config, identity)
+    access_log = _start_access_log(config, identity)
     try:
-        node = await _start_node(config, keys, held, http_port, access_log)
+        node = await _start_node(config, keys, identity_lock, http_port, access_log)
         names = [config.listen[0], *config.host_names]
         body_bytes_max = min(BODY_BYTES_MAX, max(BODY_BYTES_SMALL, node.store.capacity_bytes))
         tokens = [key.token for key in keys]
@@ -102,19 +104,25 @@ async def _live(
         await runner.setup()
         for sock in sockets:
             await web.SockSite(runner, sock, backlog=HTTP_BACKLOG).start()
-        if local.CAN_BE:
-            unix_socket = local.listening(identity.id, identity.boot)
-            unix_server = await asyncio.get_running_loop().create_unix_server(node.programs.protocol, sock=unix_socket)
-        if node.sharing is not None:
-            node.sharing.listen(local.listening(identity.id, identity.boot + local.MEMORY))
+        if local.HAS_ABSTRACT_SOCKETS:
+            unix_socket = local.listen_unix(identity.id, identity.boot)
+            unix_server = await asyncio.get_running_loop().create_unix_server(
+                node.client_handler.create_protocol, sock=unix_socket
+            )
+        if node.shared_memory_server is not None:
+            node.shared_memory_server.listen(local.listen_unix(identity.id, identity.boot + local.MEMORY_SUFFIX))
         with contextlib.suppress(TimeoutError):  # a large or slow disk continues in the background
-            await asyncio.wait_for(node.lasting.has_recalled.wait(), REMEMBER_PATIENCE_S)
+            await asyncio.wait_for(node.persistence.is_restored.wait(), RESTORE_TIMEOUT_S)
         members = len(node.membership.in_ring()) + 1
         member_count = "1 member" if members == 1 else f"{members} members"
-        _log.info("node %s, peers at %s, data in %s", identity.id[:8], shown(node.peer_address), identity.data_dir)
-        announce(node.name, f"http://{shown((http_host, http_port))}", f"cluster {config.cluster}, {member_count}")
-        background = [asyncio.ensure_future(reload(node)), asyncio.ensure_future(give_back_freed_memory())]
-        stop_waiters = [asyncio.ensure_future(event.wait()) for event in (stop, node.twin)]
+        _log.info(
+            "node %s, peers at %s, data in %s", identity.id[:8], format_address(node.peer_address), identity.data_dir
+        )
+        announce(
+            node.name, f"http://{format_address((http_host, http_port))}", f"cluster {config.cluster}, {member_count}"
+        )
+        background = [asyncio.ensure_future(reload(node)), asyncio.ensure_future(trim_heap_periodically())]
+        stop_waiters = [asyncio.ensure_future(event.wait()) for event in (stop, node.id_conflict)]
         await asyncio.wait(stop_waiters, return_when=asyncio.FIRST_COMPLETED)
         for task in (*stop_waiters, *background):
             task.cancel()
@@ -136,26 +144,30 @@ async def _live(
             await asyncio.to_thread(access_log.close)
 
 
-def _access_log(config: Config, identity: Identity) -> AccessLog | None:
+def _start_access_log(config: Config, identity: Identity) -> AccessLog | None:
     if config.access_log is None:
         return None
     from .access_log import AccessLog
 
-    access_log = AccessLog(config.access_log, _name(config, identity))
+    access_log = AccessLog(config.access_log, _node_name(config, identity))
     access_log.start()
     return access_log
 
 
-def _name(config: Config, identity: Identity) -> str:
+def _node_name(config: Config, identity: Identity) -> str:
     return config.name or _default_name(identity.slot)
 
 
 async def _start_node(
-    config: Config, keys: Sequence[ClusterKey], held: HeldIdentity, http_port: int, access_log: AccessLog | None
+    config: Config,
+    keys: Sequence[ClusterKey],
+    identity_lock: IdentityLock,
+    http_port: int,
+    access_log: AccessLog | None,
 ) -> Node:
     """Create and start a node on the first available peer address. Raises `PortInUse` if there is none."""
-    identity = held.identity
-    name = _name(config, identity)
+    identity = identity_lock.identity
+    name = _node_name(config, identity)
     is_http_reachable = not is_loopback(config.listen[0])
     addresses = config.peer_candidates(http_port)
     while True:
@@ -165,7 +177,7 @@ async def _start_node(
         settings = Settings(
             name=name,
             cluster=config.cluster,
-            copies=config.replicas,
+            replicas=config.replicas,
             memory_bytes=config.memory_bytes or default_memory_bytes(),
             peer_listen=address,
             http=(config.listen[0], http_port_for_peers),
@@ -181,88 +193,90 @@ async def _start_node(
             max_age_s=config.max_age_s,
             strict_width=config.strict_width,
         )
-        node = Node(settings, identity, await machine_of(config, keys, identity, settings, access_log))
+        node = Node(settings, identity, await build_machine(config, keys, identity, settings, access_log))
         try:
             await node.start()
             return node
         except OSError as error:
             await node.stop()
             if not addresses:
-                raise PortInUse(f"cannot listen for peers at {address[0]}:{address[1]}: {_reason(error)}") from None
+                raise PortInUse(
+                    f"cannot listen for peers at {address[0]}:{address[1]}: {_describe_bind_error(error)}"
+                ) from None
             _log.info("peer port %d is taken: using a free one", address[1])
 
 
 async def _bind(address: Address) -> list[socket.socket]:
     """Return TCP sockets listening on `address`. Raises `PortInUse` on failure."""
     try:
-        return await opened(address, socket.SOCK_STREAM, HTTP_BACKLOG)
+        return await bind_sockets(address, socket.SOCK_STREAM, HTTP_BACKLOG)
     except OSError as error:
-        raise PortInUse(f"cannot listen at {shown(address)}: {_reason(error)}") from None
+        raise PortInUse(f"cannot listen at {format_address(address)}: {_describe_bind_error(error)}") from None
 
 
-def _reason(error: OSError) -> str:
+def _describe_bind_error(error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
         return "the port is in use, possibly by another node. Stop it or choose another port"
     return error.strerror or str(error)
 
 
-def _kept_to_loopback(config: Config) -> Config:
+def _restrict_to_loopback(config: Config) -> Config:
     """Return `config` restricted to loopback, unless it has a cluster key or `--insecure`."""
     if config.insecure or config.cluster_key is not None:
         return config
-    listen, peer_listen = _on_loopback(config.listen), config.peer_listen and _on_loopback(config.peer_listen)
+    listen, peer_listen = _to_loopback(config.listen), config.peer_listen and _to_loopback(config.peer_listen)
     return replace(config, listen=listen, peer_listen=peer_listen)
 
 
-class _Announcement:
+class _ReadyAnnouncer:
     """Prints the `ready at` line to stdout, and repeats it only if the URL changes.
 
     Unless `loopback_log_level` is None, it also logs why the node is restricted to loopback.
     """
 
-    def __init__(self, confined: int | None) -> None:
-        self._confined = confined
+    def __init__(self, loopback_log_level: int | None) -> None:
+        self._log_level = loopback_log_level
         self._url = ""
 
-    def __call__(self, name: str, url: str, more: str) -> None:
+    def __call__(self, name: str, url: str, details: str) -> None:
         if url == self._url:
             return
         self._url = url
-        if self._confined is not None:
+        if self._log_level is not None:
             _log.log(
-                self._confined,
+                self._log_level,
                 "listening on loopback only%s: --cluster-key FILE admits other devices with the same key (edgecache "
                 "key new FILE makes one), --insecure admits everybody",
-                ", not at the requested address" if self._confined == logging.WARNING else "",
+                ", not at the requested address" if self._log_level == logging.WARNING else "",
             )
         try:
-            print(f"edgecache-node {name} ready at {url} ({more})", flush=True)
+            print(f"edgecache-node {name} ready at {url} ({details})", flush=True)
         except OSError as error:  # Keep serving if the disk is full or the pipe is closed.
-            let_go_of_stdout()
+            discard_stdout()
             _log.warning("ready at %s; standard output does not work: %s", url, error.strerror)
 
 
-def _confined(given: Config, config: Config) -> int | None:
+def _loopback_log_level(requested: Config, config: Config) -> int | None:
     """Return the log level for the "loopback only" notice, or None if the node is not restricted.
 
     The level is WARNING if the user requested another address, otherwise INFO.
     """
     if config.insecure or config.cluster_key is not None:
         return None
-    is_unchanged = (given.listen, given.peer_listen) == (config.listen, config.peer_listen)
+    is_unchanged = (requested.listen, requested.peer_listen) == (config.listen, config.peer_listen)
     return logging.INFO if is_unchanged else logging.WARNING
 
 
-def _in_its_role(config: Config) -> Config:
+def _apply_role(config: Config) -> Config:
     """Adjust `config` for its role. A cloud node has no mDNS, no encoder, and a cluster name that excludes members."""
     if config.role == "edge":
         return config
-    from .store.cloud.cloud_node import cloud_cluster
+    from .store.cloud.node_backend import cloud_cluster
 
     return replace(config, cluster=cloud_cluster(config.cluster), no_mdns=True, no_encoder=True)
 
 
-def _on_loopback(address: Address) -> Address:
+def _to_loopback(address: Address) -> Address:
     return address if is_loopback(address[0]) else ("127.0.0.1", address[1])
 
 
@@ -280,12 +294,12 @@ def default_data_root(environment: Mapping[str, str]) -> Path | None:
     return Path(base) / "edgecache" if os.path.isabs(base) else None
 
 
-async def _reload_on_hangup(given: Config, read_again: Callable[[], Config], node: Node) -> None:
+async def _reload_on_hangup(initial: Config, reload_config: Callable[[], Config], node: Node) -> None:
     """Reload the configuration file and resize the memory tier on each SIGHUP, until canceled.
 
     Without a configuration file, SIGHUP keeps its default action and terminates the process.
     """
-    if given.config_file is None:
+    if initial.config_file is None:
         return
     hangup = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, hangup.set)
@@ -293,14 +307,14 @@ async def _reload_on_hangup(given: Config, read_again: Callable[[], Config], nod
         await hangup.wait()
         hangup.clear()
         try:
-            new = await asyncio.to_thread(read_again)
+            new = await asyncio.to_thread(reload_config)
             memory_bytes = new.memory_bytes or default_memory_bytes()
-            await node.resizing.give(memory_bytes)
+            await node.resizer.configure(memory_bytes)
         except InvalidValue as error:
             _log.error("SIGHUP: keeping the previous settings: %s", error)
             continue
         _log.info("SIGHUP: %d bytes of memory for features", memory_bytes)
-        if replace(new, memory_bytes=given.memory_bytes) != given:
+        if replace(new, memory_bytes=initial.memory_bytes) != initial:
             _log.warning("SIGHUP: only `memory` was reloaded; restart the node to apply the other changes")
 
 

@@ -10,13 +10,13 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any
 
-from ..common.command_line import nearest
-from ..common.discovery.interfaces import EVERYWHERE
-from ..common.objectstore.objects import SCHEMES, checked_url
+from ..common.command_line import suggest_closest
+from ..common.discovery.interfaces import WILDCARD_HOSTS
+from ..common.objectstore.base import SCHEMES, parse_store_url
 from ..protocol.errors import InvalidValue
 from .eviction.policies import POLICIES
-from .peers.cost import Prices
-from .peers.offers import Delegate
+from .peers.cost_model import EnergyPrices
+from .peers.offer_table import DelegationPolicy
 
 Address = tuple[str, int]
 
@@ -26,7 +26,7 @@ ROLES = ("edge", "cloud")
 LOG_FORMATS = ("text", "json")
 ADMISSIONS = ("always", "second-use")
 CLOUD_NODE_SCHEME = "edgecache"
-COPIES_MAX = 16
+REPLICAS_MAX = 16
 NAME_BYTES_MAX = 200  # Must fit in an mDNS announcement and a table row.
 MEMORY_BYTES_MIN = 1024 * 1024
 MEMORY_BYTES_MAX = 1024**4  # The page table takes 1/1024 of this, and no edge device has more.
@@ -60,7 +60,7 @@ def parse_address(text: str) -> Address:
     is_port = port.isascii() and port.isdigit() and len(port) <= 5 and int(port) <= 65535
     if not colon or not host or not host.isprintable() or len(host) > 253 or not is_port:
         raise InvalidValue(f"{text[:80]!a}: expected HOST:PORT with a port from 0 to 65535")
-    if not _may_be_a_host(host):
+    if not _is_valid_host(host):
         raise InvalidValue(f"{text[:80]!a}: invalid host name")
     return host, int(port)
 
@@ -73,7 +73,7 @@ def _with_port(text: str, port: int) -> str:
         return text
 
 
-def _may_be_a_host(host: str) -> bool:
+def _is_valid_host(host: str) -> bool:
     """Return whether `host` is syntactically valid for a DNS lookup. For example, `a..b` is not."""
     try:
         return bool(host.encode("idna"))
@@ -94,20 +94,20 @@ def cloud_node_address(url: str) -> Address | None:
         ) from None
 
 
-def _text(value: object) -> str:
+def _parse_text(value: object) -> str:
     if not isinstance(value, str) or not value or not value.isprintable():
         raise InvalidValue(f"{value!a}: expected printable text")
     return value
 
 
-def _name(value: object) -> str:
-    text = _text(value)
+def _parse_name(value: object) -> str:
+    text = _parse_text(value)
     if len(text.encode()) > NAME_BYTES_MAX:
         raise InvalidValue(f"name of {len(text.encode())} bytes: at most {NAME_BYTES_MAX}")
     return text
 
 
-def _max_age(value: object) -> float | None:
+def _parse_max_age(value: object) -> float | None:
     """Parse a duration such as `7d` into seconds, or `off` into None."""
     text = str(value).strip()
     if text == "off":
@@ -120,30 +120,32 @@ def _max_age(value: object) -> float | None:
     return seconds
 
 
-def _cloud(value: object) -> str:
-    url = _text(value)
+def _parse_cloud_url(value: object) -> str:
+    url = _parse_text(value)
     if cloud_node_address(url) is None:
         try:
-            checked_url(url)
+            parse_store_url(url)
         except InvalidValue as error:
             hint = f" or {CLOUD_NODE_SCHEME}://" if url.partition(":")[0] not in SCHEMES else ""
             raise InvalidValue(f"{error}{hint}") from None
     return url
 
 
-def _delegate(value: object) -> Delegate:
-    if not isinstance(value, str) or value not in tuple(Delegate):
-        raise InvalidValue(f"{value!a}: expected {', '.join(Delegate)}{nearest(value, Delegate)}")
-    return Delegate(value)
+def _parse_delegate(value: object) -> DelegationPolicy:
+    if not isinstance(value, str) or value not in tuple(DelegationPolicy):
+        raise InvalidValue(
+            f"{value!a}: expected {', '.join(DelegationPolicy)}{suggest_closest(value, DelegationPolicy)}"
+        )
+    return DelegationPolicy(value)
 
 
-def _role(value: object) -> str:
+def _parse_role(value: object) -> str:
     if value not in ROLES:
-        raise InvalidValue(f"{value!a}: expected {' or '.join(ROLES)}{nearest(value, ROLES)}")
+        raise InvalidValue(f"{value!a}: expected {' or '.join(ROLES)}{suggest_closest(value, ROLES)}")
     return str(value)
 
 
-def _flag(value: object) -> bool:
+def _parse_bool(value: object) -> bool:
     if isinstance(value, bool):
         return value
     if isinstance(value, str) and value.lower() in ("1", "true", "yes", "on"):
@@ -153,8 +155,8 @@ def _flag(value: object) -> bool:
     raise InvalidValue(f"{value!a}: expected true or false")
 
 
-def _memory(value: object) -> int:
-    size = value if isinstance(value, int) and not isinstance(value, bool) else parse_size(_text(value))
+def _parse_memory_size(value: object) -> int:
+    size = value if isinstance(value, int) and not isinstance(value, bool) else parse_size(_parse_text(value))
     if size < MEMORY_BYTES_MIN:
         raise InvalidValue(f"{value!a}: at least {MEMORY_BYTES_MIN} bytes")
     if size > MEMORY_BYTES_MAX:
@@ -162,47 +164,47 @@ def _memory(value: object) -> int:
     return size
 
 
-def _disk(value: object) -> int:
-    size = value if isinstance(value, int) and not isinstance(value, bool) else parse_size(_text(value))
+def _parse_disk_size(value: object) -> int:
+    size = value if isinstance(value, int) and not isinstance(value, bool) else parse_size(_parse_text(value))
     if size != 0 and size < DISK_BYTES_MIN:
         raise InvalidValue(f"{value!a}: at least {DISK_BYTES_MIN} bytes, or 0 for no disk")
     return size
 
 
-def _disk_admit(value: object) -> str:
+def _parse_disk_admit(value: object) -> str:
     if value not in ADMISSIONS:
-        raise InvalidValue(f"{value!a}: expected {' or '.join(ADMISSIONS)}{nearest(value, ADMISSIONS)}")
+        raise InvalidValue(f"{value!a}: expected {' or '.join(ADMISSIONS)}{suggest_closest(value, ADMISSIONS)}")
     return str(value)
 
 
-def _eviction(value: object) -> str:
+def _parse_eviction(value: object) -> str:
     if not isinstance(value, str) or value not in POLICIES:
-        raise InvalidValue(f"{value!a}: expected one of {', '.join(POLICIES)}{nearest(value, POLICIES)}")
+        raise InvalidValue(f"{value!a}: expected one of {', '.join(POLICIES)}{suggest_closest(value, POLICIES)}")
     return value
 
 
-def _seeds(value: object) -> tuple[Address, ...]:
+def _parse_seeds(value: object) -> tuple[Address, ...]:
     items = value.split(",") if isinstance(value, str) else value
     if not isinstance(items, list):
         raise InvalidValue(f"{value!a}: expected a list of HOST:PORT")
-    return tuple(_seed(_text(seed).strip()) for seed in items)
+    return tuple(_parse_seed(_parse_text(seed).strip()) for seed in items)
 
 
-def _seed(text: str) -> Address:
+def _parse_seed(text: str) -> Address:
     address = parse_address(_with_port(text, PEER_PORT))
     if address[1] == 0:
         raise InvalidValue(f"{text[:80]!a}: expected the port of a peer, from 1 to 65535")
     return address
 
 
-def _host_names(value: object) -> tuple[str, ...]:
+def _parse_host_names(value: object) -> tuple[str, ...]:
     items = value.split(",") if isinstance(value, str) else value
     if not isinstance(items, list):
         raise InvalidValue(f"{value!a}: expected a list of names")
-    return tuple(_host_name(_text(name).strip()) for name in items)
+    return tuple(_parse_host_name(_parse_text(name).strip()) for name in items)
 
 
-def _host_name(text: str) -> str:
+def _parse_host_name(text: str) -> str:
     """Validate a hostname and normalize it as browsers do, to lowercase ASCII (RFC 5891)."""
     try:
         name = text.removesuffix(".").encode("idna").decode().lower()
@@ -213,16 +215,16 @@ def _host_name(text: str) -> str:
     return name
 
 
-def _replicas(value: object) -> int:
+def _parse_replicas(value: object) -> int:
     text = str(value)
-    if not (text.isascii() and text.isdigit() and len(text) <= 4 and 1 <= int(text) <= COPIES_MAX):
-        raise InvalidValue(f"{value!a}: expected a number from 1 to {COPIES_MAX}")
+    if not (text.isascii() and text.isdigit() and len(text) <= 4 and 1 <= int(text) <= REPLICAS_MAX):
+        raise InvalidValue(f"{value!a}: expected a number from 1 to {REPLICAS_MAX}")
     return int(text)
 
 
-def _group(value: object) -> int:
+def _parse_group(value: object) -> int:
     """Return the ID of the Unix group named `value`."""
-    name = _text(value)
+    name = _parse_text(value)
     try:
         import grp
 
@@ -231,87 +233,87 @@ def _group(value: object) -> int:
         raise InvalidValue(f"{value!a}: this device has no group of that name") from None
 
 
-def _energy(value: object) -> Prices:
+def _parse_energy(value: object) -> EnergyPrices:
     try:
-        per_joule, per_byte, per_encode = (float(part) for part in _text(value).split(","))
+        per_joule, per_byte, per_encode = (float(part) for part in _parse_text(value).split(","))
     except ValueError:
         per_joule = per_byte = per_encode = math.nan
     if not all(0 <= number < math.inf for number in (per_joule, per_byte, per_encode)):
         raise InvalidValue(f"{value!a}: expected seconds per joule, joules per byte and per encode: 0.1,1e-6,2.4")
-    return Prices(per_joule, per_byte, per_encode)
+    return EnergyPrices(per_joule, per_byte, per_encode)
 
 
-def _log_format(value: object) -> str:
+def _parse_log_format(value: object) -> str:
     if value not in LOG_FORMATS:
-        raise InvalidValue(f"{value!a}: expected {' or '.join(LOG_FORMATS)}{nearest(value, LOG_FORMATS)}")
+        raise InvalidValue(f"{value!a}: expected {' or '.join(LOG_FORMATS)}{suggest_closest(value, LOG_FORMATS)}")
     return str(value)
 
 
-def _access_log(value: object) -> Path:
-    path = _path(value)
+def _parse_access_log_path(value: object) -> Path:
+    path = _parse_path(value)
     if path.suffix.lower() != ".csv":
         raise InvalidValue(f"{value!a}: expected a name that ends in .csv")
     return path
 
 
-def _listen(value: object) -> Address:
-    return parse_address(_with_port(_text(value), HTTP_PORT))
+def _parse_listen(value: object) -> Address:
+    return parse_address(_with_port(_parse_text(value), HTTP_PORT))
 
 
-def _address(value: object) -> Address:
-    return parse_address(_text(value))
+def _parse_peer_listen(value: object) -> Address:
+    return parse_address(_parse_text(value))
 
 
-def _advertise(value: object) -> Address:
-    host, port = parse_address(_text(value))
-    if port == 0 or host in EVERYWHERE:
+def _parse_advertise(value: object) -> Address:
+    host, port = parse_address(_parse_text(value))
+    if port == 0 or host in WILDCARD_HOSTS:
         raise InvalidValue(f"{value!a}: expected an address at which other devices reach this node")
     return host, port
 
 
-def _path(value: object) -> Path:
-    path = Path(_text(value))
+def _parse_path(value: object) -> Path:
+    path = Path(_parse_text(value))
     try:
         return path.expanduser()
     except RuntimeError:
         raise InvalidValue(f"{value!a}: the home directory of {path.parts[0]} is unknown") from None
 
 
-def _paths(value: object) -> tuple[Path, ...]:
+def _parse_paths(value: object) -> tuple[Path, ...]:
     items = value.split(os.pathsep) if isinstance(value, str) else value
     if not isinstance(items, list):
         raise InvalidValue(f"{value!a}: expected a list of files")
-    return tuple(_path(path) for path in items)
+    return tuple(_parse_path(path) for path in items)
 
 
-READERS: dict[str, Callable[[object], Any]] = {
-    "name": _name,
-    "listen": _listen,
-    "peer_listen": _address,
-    "advertise": _advertise,
-    "host_name": _host_names,
-    "data_dir": _path,
-    "memory": _memory,
-    "disk": _disk,
-    "disk_admit": _disk_admit,
-    "max_age": _max_age,
-    "strict_width": _flag,
-    "eviction": _eviction,
-    "encoder": _text,
-    "no_encoder": _flag,
-    "delegate": _delegate,
-    "convert": _paths,
-    "cloud": _cloud,
-    "role": _role,
-    "cluster": _name,
-    "cluster_key": _path,
-    "insecure": _flag,
-    "seed": _seeds,
-    "no_mdns": _flag,
-    "replicas": _replicas,
-    "energy": _energy,
-    "share_with": _group,
-    "no_shared_memory": _flag,
-    "access_log": _access_log,
-    "log_format": _log_format,
+PARSERS: dict[str, Callable[[object], Any]] = {
+    "name": _parse_name,
+    "listen": _parse_listen,
+    "peer_listen": _parse_peer_listen,
+    "advertise": _parse_advertise,
+    "host_name": _parse_host_names,
+    "data_dir": _parse_path,
+    "memory": _parse_memory_size,
+    "disk": _parse_disk_size,
+    "disk_admit": _parse_disk_admit,
+    "max_age": _parse_max_age,
+    "strict_width": _parse_bool,
+    "eviction": _parse_eviction,
+    "encoder": _parse_text,
+    "no_encoder": _parse_bool,
+    "delegate": _parse_delegate,
+    "convert": _parse_paths,
+    "cloud": _parse_cloud_url,
+    "role": _parse_role,
+    "cluster": _parse_name,
+    "cluster_key": _parse_path,
+    "insecure": _parse_bool,
+    "seed": _parse_seeds,
+    "no_mdns": _parse_bool,
+    "replicas": _parse_replicas,
+    "energy": _parse_energy,
+    "share_with": _parse_group,
+    "no_shared_memory": _parse_bool,
+    "access_log": _parse_access_log_path,
+    "log_format": _parse_log_format,
 }

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 from ..protocol import messages
-from .eviction.policies import POLICY_USUAL
+from .eviction.policies import DEFAULT_POLICY
 from .lookup.lookup import Encoder
-from .peers.cost import ONLY_TIME, Prices
-from .peers.offers import Delegate
+from .peers.cost_model import LATENCY_ONLY, EnergyPrices
+from .peers.offer_table import DelegationPolicy
 from .validity.write_order import TOMBSTONES_MAX
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from ..protocol.keys import EncoderIdentity
 
 
-class _Described(Protocol):
+class _EncoderDescription(Protocol):
     @property
     def identity(self) -> EncoderIdentity: ...
 
@@ -29,13 +29,13 @@ class LocalEncoder(Encoder, Protocol):
     """The interface of a node's encoder, implemented by `EncoderWorker` and by simulated encoders."""
 
     @property
-    def known(self) -> _Described | None:
+    def known(self) -> _EncoderDescription | None:
         """The encoder's identity and output shape, or None if the model must be loaded to determine them."""
 
     async def start(self) -> None:
         """Start loading the model in the background."""
 
-    async def described(self) -> _Described:
+    async def describe(self) -> _EncoderDescription:
         """Wait for and return the encoder's identity and output shape. Raises `EncoderUnavailable` on failure."""
 
     async def close(self) -> None:
@@ -48,7 +48,7 @@ class Settings:
 
     name: str
     cluster: str
-    copies: int
+    replicas: int
     memory_bytes: int
     peer_listen: Address
     http: Address
@@ -56,7 +56,7 @@ class Settings:
     advertise: Address | None = None
     """The address that peers should use, if it differs from `peer_listen`."""
     seeds: tuple[Address, ...] = ()
-    eviction: str = POLICY_USUAL
+    eviction: str = DEFAULT_POLICY
     """The name of the memory tier's eviction policy, a key of `POLICIES`."""
     spares_disk: bool = False
     """Whether features are written to disk only on their second access."""
@@ -64,9 +64,9 @@ class Settings:
     """Whether `network` accepts only peers with the cluster key."""
     is_cloud: bool = False
     """Whether this is a cloud node, which serves incoming connections and has no members."""
-    prices: Prices = ONLY_TIME
+    prices: EnergyPrices = LATENCY_ONLY
     """The energy costs to weigh against latency."""
-    delegate: Delegate = Delegate.AUTO
+    delegate: DelegationPolicy = DelegationPolicy.AUTO
     """When to delegate encoding to another member."""
     share_with: int | None = None
     """The ID of a group that may map this node's memory, in addition to the node's own user."""
@@ -77,13 +77,13 @@ class Settings:
     tombstones_max: int = TOMBSTONES_MAX
     abilities: int = (
         messages.ZSTD
-        | messages.CUT
+        | messages.ABORT
         | messages.DELTA
         | messages.PAYLOAD_2
         | messages.IMAGES
-        | messages.LOOKS
+        | messages.CLIENT_GETS
         | messages.ACTIVITY
-        | messages.ALIKE
+        | messages.SIMILARITY
         | messages.ORDERED
     )
     """The capability flags that this node announces in its Hello."""

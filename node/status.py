@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..common.network.base import shown
+from ..common.network.base import format_address
 from ..protocol import messages
 from ..protocol.api import EVICTION_REASONS
-from .members.membership import State
+from .members.membership import MemberState
 
 if TYPE_CHECKING:
     from ..common.network.base import Address
@@ -19,19 +19,19 @@ if TYPE_CHECKING:
     from .members.membership import Member
     from .members.ring import Ring
     from .store.tier import DiskTier
-    from .store.tiers import Tiers
+    from .store.tiered_store import TieredStore
     from .validity.versions import Versions
 
 
-def member(
+def describe_member(
     id: str, name: str, http: Address, peer: Address, state: str, capacity_bytes: int, used_bytes: int, boot: str
 ) -> dict[str, Any]:
     """Return a member as `api.MemberInfo` JSON. The sizes cover its memory and disk together."""
     return {
         "id": id,
         "name": name,
-        "http": f"http://{shown(http)}" if http[1] else "",
-        "peer": shown(peer),
+        "http": f"http://{format_address(http)}" if http[1] else "",
+        "peer": format_address(peer),
         "state": state,
         "capacity_bytes": capacity_bytes,
         "used_bytes": used_bytes,
@@ -39,8 +39,8 @@ def member(
     }
 
 
-def cluster(
-    me: dict[str, Any],
+def describe_cluster(
+    local_member: dict[str, Any],
     others: Iterable[Member],
     ring: Ring,
     versions: Versions,
@@ -54,31 +54,33 @@ def cluster(
     own = versions.registry.own
     return {
         "node": {
-            **me,
+            **local_member,
             "cluster": name,
             "secured": is_secured,
-            "listens": shown(listens),
+            "listens": format_address(listens),
             "mdns": has_mdns,
             "protocol": messages.PROTOCOL_VERSION,
-            "encoder": versions.registry.shown(own) if own is not None else None,
+            "encoder": versions.registry.display_name(own) if own is not None else None,
         },
         "members": [
-            me,
+            local_member,
             *(
-                member(m.id, m.name, m.http, m.peer, str(m.state), m.capacity_bytes, m.used_bytes, m.boot)
+                describe_member(m.id, m.name, m.http, m.peer, str(m.state), m.capacity_bytes, m.used_bytes, m.boot)
                 for m in others
             ),
         ],
-        "ring": {"copies": ring.copies, "virtual_nodes": ring.virtual_nodes},
-        "coming": {name: one.version for name, one in versions.table.coming().items()},
-        "encoders": [versions.registry.shown(known) for known in versions.registry.known()],
+        "ring": {"copies": ring.replicas, "virtual_nodes": ring.virtual_nodes},
+        "coming": {name: one.version for name, one in versions.table.pending().items()},
+        "encoders": [versions.registry.display_name(known) for known in versions.registry.known()],
     }
 
 
-def parts(others: Iterable[Member], store: Tiers, *, encoder: str, no_disk: str | None) -> dict[str, str]:
+def component_states(
+    others: Iterable[Member], store: TieredStore, *, encoder: str, disk_error: str | None
+) -> dict[str, str]:
     """Return each component's state for `/readyz`. `disk_error` explains why the node has no disk tier."""
-    alive = sum(member.state is State.ALIVE for member in others)
-    error, is_open = no_disk if store.disk is None else store.disk.tier.trouble, store.is_disk_open
+    alive = sum(member.state is MemberState.ALIVE for member in others)
+    error, is_open = disk_error if store.disk is None else store.disk.tier.last_error, store.is_disk_readable
     disk = "none" if store.disk is None else "ok" if is_open else "opening"
     states = {"encoder": encoder, "members": str(alive + 1), "disk": f"degraded: {error}" if error else disk}
     if (cloud := store.cloud_state) is not None:
@@ -88,7 +90,7 @@ def parts(others: Iterable[Member], store: Tiers, *, encoder: str, no_disk: str 
     return states
 
 
-def activity(stats: Stats, encoder: str, encode_s: float | None) -> messages.Activity:
+def summarize_activity(stats: Stats, encoder: str, encode_s: float | None) -> messages.Activity:
     """Return the counters that this node reports to its peers. `encoder` is NAME@VERSION, or empty."""
     hits, encode_ms = sum(stats.hits.values()), 0 if encode_s is None else max(1, round(1000 * encode_s))
     return messages.Activity(
@@ -96,16 +98,16 @@ def activity(stats: Stats, encoder: str, encode_s: float | None) -> messages.Act
     )
 
 
-def active(rows: Iterable[dict[str, Any]], said: Mapping[str, messages.Activity]) -> list[dict[str, Any]]:
+def merge_activity(rows: Iterable[dict[str, Any]], activities: Mapping[str, messages.Activity]) -> list[dict[str, Any]]:
     """Return the member `rows` with their activity counters added. Members that did not respond get None.
 
     `saved_ms` estimates how long a member's hits would have taken to encode. A member that has never encoded uses the
     median encode time of the others.
     """
-    encode_times_ms = sorted(activity.encode_ms for activity in said.values() if activity.encode_ms)
+    encode_times_ms = sorted(activity.encode_ms for activity in activities.values() if activity.encode_ms)
     merged = []
     for row in rows:
-        activity = said.get(row["id"])
+        activity = activities.get(row["id"])
         fields = dict.fromkeys((*messages.Activity.__struct_fields__, "saved_ms"))
         if activity is not None:
             encode_ms = activity.encode_ms or (encode_times_ms[len(encode_times_ms) // 2] if encode_times_ms else 0)
@@ -115,9 +117,9 @@ def active(rows: Iterable[dict[str, Any]], said: Mapping[str, messages.Activity]
     return merged
 
 
-def counters(
+def collect_stats(
     stats: Stats,
-    store: Tiers,
+    store: TieredStore,
     *,
     peer_connections: int,
     prefetch: dict[str, Any] | None = None,
@@ -161,7 +163,7 @@ def counters(
         "given_bytes": memory.capacity_bytes if given_bytes is None else given_bytes,
         "resident_bytes": memory.resident_bytes,
         "pinned_bytes": memory.pinned_bytes,
-        "utilisation": memory.utilisation,
+        "utilisation": memory.utilization,
         "eviction": dict(memory.policy_counters()),
         "prefetch": prefetch or {},
         "tiers": {
@@ -170,20 +172,20 @@ def counters(
                 "used_bytes": lower.tier.used_bytes,
                 "capacity_bytes": lower.tier.capacity_bytes,
                 "queued_bytes": lower.tier.queued_bytes,
-                "reads": lower.reads,
+                "reads": lower.pending_reads,
                 **asdict(lower.counters),
-                **(_disk(store.disk.tier) if store.disk is not None and name == "disk" else {}),
+                **(_disk_counters(store.disk.tier) if store.disk is not None and name == "disk" else {}),
                 **(store.cloud_counters if name == "cloud" else {}),
             }
-            for name, lower in store.lower
+            for name, lower in store.lower_tiers
         },
     }
 
 
-def _disk(tier: DiskTier) -> dict[str, int]:
+def _disk_counters(tier: DiskTier) -> dict[str, int]:
     """Return the disk-only counters. `file_bytes` includes free slots in addition to `used_bytes`."""
     return {
-        "degraded": int(tier.trouble is not None),
+        "degraded": int(tier.last_error is not None),
         "evictions": tier.evictions,
         "file_bytes": tier.file_bytes,
         "written_bytes": tier.written_bytes,

@@ -19,12 +19,12 @@ WORD_BYTES = 8
 IS_ORDERED = platform.machine() in ("x86_64", "AMD64")
 
 
-def can_be() -> bool:
+def is_supported() -> bool:
     """Return whether ordered loads and stores are available in this process."""
     return IS_ORDERED or native.is_built
 
 
-def loading(memory: mmap.mmap) -> Callable[[int], int]:
+def make_word_reader(memory: mmap.mmap) -> Callable[[int], int]:
     """Return a function that loads a u64 from `memory` by word index, ordered with respect to all other reads."""
     if IS_ORDERED:
         return memoryview(memory).cast("Q").__getitem__
@@ -36,7 +36,7 @@ def loading(memory: mmap.mmap) -> Callable[[int], int]:
     return load
 
 
-def storing(memory: mmap.mmap) -> Callable[[int, int], None]:
+def make_word_writer(memory: mmap.mmap) -> Callable[[int, int], None]:
     """Return a function that stores a u64 in `memory` by word index, ordered with respect to all other writes."""
     if IS_ORDERED:
         return memoryview(memory).cast("Q").__setitem__

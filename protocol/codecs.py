@@ -17,9 +17,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from . import native
-from .fidelity import INEXACT_MAX, Channels, check_finite, nearness_of
-from .given import FloatType, Given, in_type, narrowed, spans, widened
-from .quantization import CODE_MAX, dequantize, quantized_and_left, restored
+from .fidelity import INEXACT_MAX, ChannelStats, check_finite, fidelity_from_error
+from .input_tensor import FloatType, InputTensor, cast_floats, from_bfloat16, to_bfloat16, token_chunks
+from .quantization import CODE_MAX, dequantize, quantize_with_residuals, unstandardize
 
 FLOAT32_MAX = float(np.finfo(np.float32).max)
 
@@ -46,7 +46,7 @@ class Codec(IntEnum):
         return tokens * dim * (4 if self is Codec.FLOAT32 else 2)
 
 
-EXACT = {
+LOSSLESS_CODECS = {
     FloatType.FLOAT32: Codec.FLOAT32,
     FloatType.FLOAT16: Codec.FLOAT16,
     FloatType.BFLOAT16: Codec.BFLOAT16,
@@ -54,7 +54,7 @@ EXACT = {
 """The lossless codec for each float type."""
 
 # Per codec: the unsigned integer dtype, a mask that clears the sign, and the bits of infinity. NaNs compare greater.
-_ENDLESS = {
+_INFINITY_BITS = {
     Codec.FLOAT32: ("<u4", 0x7FFF_FFFF, 0x7F80_0000),
     Codec.FLOAT16: ("<u2", 0x7FFF, 0x7C00),
     Codec.BFLOAT16: ("<u2", 0x7FFF, 0x7F80),
@@ -98,16 +98,16 @@ class Body:
             case Codec.FLOAT16:
                 return values.astype(np.float32)
             case Codec.BFLOAT16:
-                return widened(values)
+                return from_bfloat16(values)
         decoded = dequantize(values, self.scales[start:end:step])
-        return restored(decoded, self.centre, self.deviation) if self.codec is Codec.CHANNELS else decoded
+        return unstandardize(decoded, self.centre, self.deviation) if self.codec is Codec.CHANNELS else decoded
 
     def array(self) -> NDArray[np.float32]:
         """Decode all values to a float32 array of shape (tokens, dim)."""
         # numpy decodes most codecs without temporary arrays, so they need no chunking.
         if native.is_built or self.codec not in (Codec.BFLOAT16, Codec.CHANNELS):
             return self.rows(0, self.tokens)
-        chunks = list(spans(self.tokens, self.dim))
+        chunks = list(token_chunks(self.tokens, self.dim))
         if len(chunks) == 1:
             return self.rows(0, self.tokens)
         array = np.empty((self.tokens, self.dim), np.float32)
@@ -115,7 +115,7 @@ class Body:
             array[start:end] = self.rows(start, end)
         return array
 
-    def complaint(self) -> str:
+    def find_error(self) -> str:
         """Return an error message if a scale is invalid or a value is not finite, otherwise an empty string."""
         if self.codec in _FLOATS:
             return "" if self._is_finite() else "a value is NaN or infinite"
@@ -137,67 +137,69 @@ class Body:
 
     def _is_finite(self) -> bool:
         if self.codec in _FLOATS:  # Testing for an all-ones exponent takes a third of the time of `isfinite`.
-            unsigned, without_sign, infinity = _ENDLESS[self.codec]
+            unsigned, without_sign, infinity = _INFINITY_BITS[self.codec]
             bits = self.values.view(unsigned)
-            chunks = spans(self.tokens, self.dim)
+            chunks = token_chunks(self.tokens, self.dim)
             return all(int((bits[start:end] & without_sign).max()) < infinity for start, end in chunks)
         with np.errstate(over="ignore", invalid="ignore"):
-            return all(np.isfinite(self.rows(*span)).all() for span in spans(self.tokens, self.dim))
+            return all(np.isfinite(self.rows(*span)).all() for span in token_chunks(self.tokens, self.dim))
 
     # -- writing ------------------------------------------------------------------------------------------------
 
-    def write(self, given: Given, min_fidelity: float = -1.0, channels: Channels | None = None) -> float:
+    def write(self, tensor: InputTensor, min_fidelity: float = -1.0, channels: ChannelStats | None = None) -> float:
         """Encode `tensor` into the buffer and return the fidelity of the result.
 
         Encoding stops early once the fidelity falls below `min_fidelity`. Raises `InvalidValue` for a non-finite value.
         """
-        if EXACT[given.type] is self.codec and not given.is_double:
-            self.values[:] = given.values
+        if LOSSLESS_CODECS[tensor.type] is self.codec and not tensor.is_double:
+            self.values[:] = tensor.values
             if not self._is_finite():
-                for start, end in spans(self.tokens, self.dim):
-                    check_finite(given.rows(start, end), start)
+                for start, end in token_chunks(self.tokens, self.dim):
+                    check_finite(tensor.rows(start, end), start)
             return 1.0
-        channels = Channels(given) if channels is None else channels
+        channels = ChannelStats(tensor) if channels is None else channels
         if self.codec is Codec.CHANNELS:
             self.centre[:], self.deviation[:] = channels.centre, channels.deviation
             if not (self.deviation.min() > 0 and np.isfinite(self.deviation).all()):
                 return -1.0  # The float64 deviations do not fit in float32.
-        if native.is_built and channels.is_usual and not given.is_double:
-            return self._write_natively(given, min_fidelity, channels)
+        if native.is_built and channels.fits_float32 and not tensor.is_double:
+            return self._write_natively(tensor, min_fidelity, channels)
         fidelity = 1.0
-        for start, end in spans(self.tokens, self.dim):
-            rows = given.rows(start, end)
+        for start, end in token_chunks(self.tokens, self.dim):
+            rows = tensor.rows(start, end)
             with np.errstate(over="ignore", invalid="ignore", divide="ignore"):
                 fidelity = min(fidelity, self._write_rows(start, end, rows, channels))
-                if given.type is not FloatType.FLOAT32:  # Callers that read the original dtype see a second rounding.
-                    round_trip = Given(in_type(self.rows(start, end), given.type), given.type).rows(0, end - start)
-                    fidelity = min(fidelity, channels.nearness(start, rows, round_trip))
+                if tensor.type is not FloatType.FLOAT32:  # Callers that read the original dtype see a second rounding.
+                    round_trip = InputTensor(cast_floats(self.rows(start, end), tensor.type), tensor.type).rows(
+                        0, end - start
+                    )
+                    fidelity = min(fidelity, channels.fidelity(start, rows, round_trip))
             if fidelity < min_fidelity:
                 break
         # Values that were rounded twice match only by chance, so do not report 1.0.
-        return min(fidelity, INEXACT_MAX) if given.is_double and self.codec is not Codec.FLOAT32 else fidelity
+        return min(fidelity, INEXACT_MAX) if tensor.is_double and self.codec is not Codec.FLOAT32 else fidelity
 
-    def _write_natively(self, given: Given, min_fidelity: float, channels: Channels) -> float:
+    def _write_natively(self, tensor: InputTensor, min_fidelity: float, channels: ChannelStats) -> float:
         """Encode `tensor` with the C extension and return the fidelity of the result."""
         error_max = 1 - min_fidelity**2 if min_fidelity > 0 else math.inf
-        lengths = channels.lengths.astype(np.float64, copy=False)
-        return nearness_of(
+        lengths = channels.squared_norms.astype(np.float64, copy=False)
+        return fidelity_from_error(
             native.encode(
-                given.values, given.type, self.tokens, self.dim, self.codec,
+                tensor.values, tensor.type, self.tokens, self.dim, self.codec,
                 self._buffer, channels.weights, lengths, error_max,
             )
         )  # fmt: skip
 
-    def _write_rows(self, start: int, end: int, rows: NDArray[Any], channels: Channels) -> float:
+    def _write_rows(self, start: int, end: int, rows: NDArray[Any], channels: ChannelStats) -> float:
         """Encode `rows` as the tokens `[start:end]` and return their fidelity."""
         fidelity = None
         if self.codec in _FLOATS:
-            self.values[start:end] = narrowed(rows) if self.codec is Codec.BFLOAT16 else rows
+            self.values[start:end] = to_bfloat16(rows) if self.codec is Codec.BFLOAT16 else rows
         else:
-            values = channels.standardized(rows) if self.codec is Codec.CHANNELS else rows
-            (codes, scales), residuals = quantized_and_left(values.astype(np.float32, copy=False))
+            values = channels.standardize(rows) if self.codec is Codec.CHANNELS else rows
+            (codes, scales), residuals = quantize_with_residuals(values.astype(np.float32, copy=False))
             self.scales[start:end] = scales
             self.values[start:end] = codes
             if self.codec is Codec.INT8:
-                fidelity = channels.nearness_of_codes(start, residuals, scales)
-        return channels.nearness(start, rows, self.rows(start, end)) if fidelity is None else fidelity
+                fidelity = channels.fidelity_from_residuals(start, residuals, scales)
+        return channels.fidelity(start, rows, self.rows(start, end)) if fidelity is None else fidelity

@@ -13,16 +13,16 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from .coding import Coder, PaceMeter
+from .compression import AdaptiveCompressor, BandwidthMeter
 from .errors import RemoteProtocolError
-from .frames import DATA, Buffer, Frame, FrameReader, FrameWriter, uninitialized
+from .frames import DATA, Buffer, Frame, FrameReader, FrameWriter, allocate_uninitialized
 from .messages import (
-    ANSWERS,
-    CUT,
+    ABORT,
     MESSAGES,
     PAYLOAD_2,
     PROTOCOL_VERSION,
     REQUESTS,
+    RESPONSES,
     WITH_BLOB,
     ZSTD,
     Cancel,
@@ -53,16 +53,16 @@ REASON_CHARS_MAX = 200
 # The features of a large photograph take seconds on any network, so the deadline of a response above this size is
 # extended while it keeps arriving. It may stall for as long as it has been in flight, up to STALL_TIMEOUT_S.
 LARGE_BYTES = 4 * 1024 * 1024
-COMING_S = 1.0
+STALL_TIMEOUT_S = 1.0
 
 
-class Opened(msgspec.Struct, frozen=True):
+class HandshakeCompleted(msgspec.Struct, frozen=True):
     """The handshake succeeded. `hello` describes the peer."""
 
     hello: Hello
 
 
-class Asked(msgspec.Struct, frozen=True):
+class RequestReceived(msgspec.Struct, frozen=True):
     """A complete request arrived and awaits a response on `stream`."""
 
     stream: int
@@ -70,26 +70,26 @@ class Asked(msgspec.Struct, frozen=True):
     blob: memoryview
 
 
-class Answered(msgspec.Struct, frozen=True):
+class ResponseReceived(msgspec.Struct, frozen=True):
     """The response to the request on `stream`. `response` is None if the request timed out.
 
     After a timeout, `partial` may hold a partially received response, and `blob` the bytes received so far.
     """
 
     stream: int
-    answer: Message | None
+    response: Message | None
     blob: memoryview
-    begun: Message | None = None
+    partial: Message | None = None
 
 
-Event = Opened | Asked | Answered
+Event = HandshakeCompleted | RequestReceived | ResponseReceived
 
 _EMPTY = memoryview(b"")
-PAYLOADS = frozenset({Found.kind, Put.kind, Encoded.kind})  # Messages whose blob is a single payload.
+PAYLOAD_KINDS = frozenset({Found.kind, Put.kind, Encoded.kind})  # Messages whose blob is a single payload.
 
 
 @dataclass(slots=True)
-class _Arriving:
+class _PartialMessage:
     """A message whose blob is still arriving. `blob` is None if the dialer has canceled the request."""
 
     message: Message
@@ -108,8 +108,8 @@ class Connection:
         now: float,
         *,
         is_dialer: bool,
-        receive_into: Callable[[int], memoryview] = uninitialized,
-        received_there: frozenset[int] = PAYLOADS,
+        receive_into: Callable[[int], memoryview] = allocate_uninitialized,
+        zero_copy_kinds: frozenset[int] = PAYLOAD_KINDS,
     ) -> None:
         """Create the connection and queue the Hello `me`.
 
@@ -118,25 +118,25 @@ class Connection:
         """
         self._me = me
         self._receive_into = receive_into
-        self._received_there = received_there
+        self._zero_copy_kinds = zero_copy_kinds
         self._is_dialer = is_dialer
         self._reader = FrameReader(BLOB_BYTES_MAX)
         self._writer = FrameWriter(ARRIVING_BYTES_MAX)
-        self._may_cut = False
-        self._meter: PaceMeter | None = None  # Set if both sides support compression.
+        self._can_abort = False
+        self._meter: BandwidthMeter | None = None  # Set if both sides support compression.
         self._peer: Hello | None = None
         self._opened_at = now
-        self._heard_at = now
+        self._last_received_at = now
         self._progress_at = now
-        self._arriving: dict[int, _Arriving] = {}
+        self._arriving: dict[int, _PartialMessage] = {}
         self._arriving_bytes = 0
-        self._is_elsewhere = False  # Whether the last `buffer()` pointed into a blob.
+        self._is_direct_read = False  # Whether the last `buffer()` pointed into a blob.
         self._deadlines: dict[int, float] = {}  # Dialer: the deadline of each stream.
-        self._answering: set[int] = set()  # Listener: streams that await a response.
+        self._pending_responses: set[int] = set()  # Listener: streams that await a response.
         self._abandoned: set[int] = set()  # Dialer: canceled streams whose late response is discarded.
         self._next_stream = 1
         self._next_expiry = math.inf  # A lower bound on all request deadlines.
-        self._said = ANSWERS if is_dialer else REQUESTS
+        self._accepted_kinds = RESPONSES if is_dialer else REQUESTS
         self._send(0, me)
 
     @property
@@ -145,38 +145,40 @@ class Connection:
         return self._peer
 
     @property
-    def heard_at(self) -> float:
+    def last_received_at(self) -> float:
         """The time at which data last arrived from the peer."""
-        return self._heard_at
+        return self._last_received_at
 
     @property
-    def pace(self) -> float | None:
+    def bandwidth(self) -> float | None:
         """The incoming bandwidth in bytes per second, or None if the link is fast or has not been measured."""
-        return self._meter.pace if self._meter is not None else None
+        return self._meter.bandwidth if self._meter is not None else None
 
     @property
     def pending_bytes(self) -> int:
         """The number of bytes queued for sending."""
         return self._writer.pending_bytes
 
-    def is_sending(self, now: float) -> bool:
+    def is_receiving_large_response(self, now: float) -> bool:
         """Return whether a large response that has not been canceled is still making progress."""
-        idle_s = now - self._heard_at
-        return idle_s < COMING_S and any(
+        idle_s = now - self._last_received_at
+        return idle_s < STALL_TIMEOUT_S and any(
             arriving.blob is not None
             and arriving.blob_bytes > LARGE_BYTES
-            and idle_s < self._heard_at - arriving.began_at
+            and idle_s < self._last_received_at - arriving.began_at
             for arriving in self._arriving.values()
         )
 
     @property
     def requests_in_flight(self) -> int:
         """The number of requests that await a response."""
-        return len(self._deadlines) if self._is_dialer else len(self._answering)
+        return len(self._deadlines) if self._is_dialer else len(self._pending_responses)
 
     # -- out ----------------------------------------------------------------------------------------------------
 
-    def ask(self, request: Message, deadline: float, blob: Sequence[Buffer] = (), blob_bytes: int = 0) -> int | None:
+    def send_request(
+        self, request: Message, deadline: float, blob: Sequence[Buffer] = (), blob_bytes: int = 0
+    ) -> int | None:
         """Queue a request and return its stream ID, or None if too many requests are in flight."""
         assert self._is_dialer
         if len(self._deadlines) + len(self._abandoned) >= STREAMS_MAX:
@@ -198,23 +200,23 @@ class Connection:
             return  # the request was never sent
         self._abandon(stream)
 
-    def answer(self, stream: int, answer: Message, blob: Sequence[Buffer] = (), blob_bytes: int = 0) -> None:
+    def send_response(self, stream: int, response: Message, blob: Sequence[Buffer] = (), blob_bytes: int = 0) -> None:
         """Queue the response to the request on `stream`, unless the dialer has canceled it."""
         assert not self._is_dialer
-        if stream in self._answering:
-            self._answering.discard(stream)
-            self._send(stream, answer, blob, blob_bytes)
+        if stream in self._pending_responses:
+            self._pending_responses.discard(stream)
+            self._send(stream, response, blob, blob_bytes)
 
     def refuse(self, reason: str) -> None:
         """Queue a Refused message with `reason`. The caller closes the connection once it has been sent."""
         self._send(0, Refused(reason[:REASON_CHARS_MAX]))
 
-    def take(self, bytes_wanted: int) -> list[Buffer]:
+    def data_to_send(self, bytes_wanted: int) -> list[Buffer]:
         """Dequeue about `bytes_wanted` bytes and return the buffers to write to the socket."""
         return self._writer.take(bytes_wanted)
 
     def _send(self, stream: int, message: Message, blob: Sequence[Buffer] = (), blob_bytes: int = 0) -> None:
-        self._writer.send(message.kind, stream, encode(message), blob, blob_bytes, is_coded=message.is_coded)
+        self._writer.send(message.kind, stream, encode(message), blob, blob_bytes, is_compressed=message.is_compressed)
 
     def _abandon(self, stream: int) -> None:
         """Send Cancel for `stream` and discard whatever arrives of its response."""
@@ -231,60 +233,65 @@ class Connection:
         """Return the buffer for the next socket read. The rest of a large frame is read directly into its blob."""
         missing = self._reader.missing
         arriving = self._arriving.get(self._reader.split_stream) if missing else None
-        self._is_elsewhere = arriving is not None and arriving.blob is not None
+        self._is_direct_read = arriving is not None and arriving.blob is not None
         if arriving is None or arriving.blob is None:
             return self._reader.buffer()
         return arriving.blob[arriving.filled : arriving.filled + missing]
 
-    def alone(self, now: float, count: int) -> bytes | None:
+    def peek_if_idle(self, now: float, count: int) -> bytes | None:
         """Return the `count` bytes just read if the connection is idle and uncompressed, otherwise None.
 
         This lets a fast path handle a request itself, in which case it must not call `receive` for those bytes.
         """
-        is_busy = self._arriving or self._answering or self._writer.pending_bytes or not self._reader.is_between_frames
-        if is_busy or self._peer is None or self._writer.coder is not None:
+        is_busy = (
+            self._arriving
+            or self._pending_responses
+            or self._writer.pending_bytes
+            or not self._reader.is_between_frames
+        )
+        if is_busy or self._peer is None or self._writer.compressor is not None:
             return None
-        self._heard_at = now
-        return self._reader.came(count)
+        self._last_received_at = now
+        return self._reader.peek(count)
 
-    def received(self, now: float, count: int) -> list[Event]:
+    def receive(self, now: float, count: int) -> list[Event]:
         """Process `count` bytes that were read into `buffer()` and return the resulting events."""
         if self._meter is not None and self._is_mid_message:
-            self._measure(count, now - self._heard_at)
-        self._heard_at = now
-        if self._is_elsewhere:
-            self._is_elsewhere = False
-            self._reader.received_elsewhere(count)
+            self._measure(count, now - self._last_received_at)
+        self._last_received_at = now
+        if self._is_direct_read:
+            self._is_direct_read = False
+            self._reader.record_direct_read(count)
             if not self._reader.missing:
                 self._progress_at = now
-            event = self._grown(self._reader.split_stream, count)
+            event = self._advance_blob(self._reader.split_stream, count)
             return [event] if event is not None else []
         was_between = not self._is_mid_message
-        frames = self._reader.received(count)
+        frames = self._reader.receive(count)
         if (frames and not self._reader.missing) or was_between:  # A trickle within one frame is not progress.
             self._progress_at = now
         events: list[Event] = []
         for frame in frames:
-            if (event := self._frame(frame)) is not None:
+            if (event := self._handle_frame(frame)) is not None:
                 events.append(event)
         if (partial := self._reader.split()) is not None:
-            self._frame(partial)
+            self._handle_frame(partial)
         return events
 
     def _measure(self, count: int, seconds: float) -> None:
         """Record a read and, if the bandwidth estimate has changed, report it to the peer."""
         assert self._meter is not None
-        if (bandwidth := self._meter.came(count, seconds)) is not None:
+        if (bandwidth := self._meter.record(count, seconds)) is not None:
             self._send(0, Pace(bandwidth))
 
-    def _frame(self, frame: Frame) -> Event | None:
+    def _handle_frame(self, frame: Frame) -> Event | None:
         """Validate and process one frame. Return an event if it completes a message."""
         kind, stream, head, blob_bytes, piece, missing = frame
         piece_bytes = len(piece) + missing
         if kind == DATA:
             if not piece_bytes or head or blob_bytes:
                 raise RemoteProtocolError(f"DATA of {piece_bytes} bytes with a head of {len(head)}")
-            return self._continued(stream, piece, missing)
+            return self._append_blob(stream, piece, missing)
         if kind not in MESSAGES:
             raise RemoteProtocolError(f"message of kind {kind}: protocol {PROTOCOL_VERSION} has none")
         if piece_bytes > blob_bytes or (blob_bytes and kind not in WITH_BLOB):
@@ -292,22 +299,22 @@ class Connection:
         message = decode(kind, head)
         if self._peer is None:
             return self._handshake(message)
-        if kind not in self._said:
-            self._aside(stream, message)
+        if kind not in self._accepted_kinds:
+            self._handle_control(stream, message)
             return None
-        if self._may_cut and kind == Refused.kind and stream in self._abandoned:
+        if self._can_abort and kind == Refused.kind and stream in self._abandoned:
             self._arriving.pop(stream, None)  # The peer aborted the blob.
         if stream in self._arriving:
             raise RemoteProtocolError(f"{type(message).__name__} on stream {stream}, where a blob is still arriving")
         if len(piece) == blob_bytes:
-            return self._complete(stream, message, self._copied(message, piece) if blob_bytes else _EMPTY)
-        self._open(stream, message, blob_bytes)
-        return self._continued(stream, piece, missing)
+            return self._complete(stream, message, self._copy_blob(message, piece) if blob_bytes else _EMPTY)
+        self._start_blob(stream, message, blob_bytes)
+        return self._append_blob(stream, piece, missing)
 
-    def _handshake(self, message: Message) -> Opened:
+    def _handshake(self, message: Message) -> HandshakeCompleted:
         """Validate the peer's first message and enable the capabilities that both sides support."""
         if isinstance(message, Refused):
-            raise _refused(message)
+            raise _refusal_error(message)
         if not isinstance(message, Hello):
             raise RemoteProtocolError(f"{type(message).__name__} before Hello")
         if message.protocol != PROTOCOL_VERSION:
@@ -315,28 +322,28 @@ class Connection:
         if message.cluster != self._me.cluster:
             raise RemoteProtocolError(f"cluster {message.cluster[:64]!r}: this node is in {self._me.cluster!r}")
         self._peer = message
-        self._reader.settle()
-        self._may_cut = bool(self._me.abilities & message.abilities & CUT)
+        self._reader.shrink_buffer()
+        self._can_abort = bool(self._me.abilities & message.abilities & ABORT)
         if not message.abilities & PAYLOAD_2:
-            self._writer.underway_bytes_max = min(self._writer.underway_bytes_max, 2 * BATCH_BYTES_MAX)
+            self._writer.in_flight_bytes_max = min(self._writer.in_flight_bytes_max, 2 * BATCH_BYTES_MAX)
         if self._me.abilities & message.abilities & ZSTD:
-            self._meter = PaceMeter()
-            self._writer.coder = Coder()
-        return Opened(message)
+            self._meter = BandwidthMeter()
+            self._writer.compressor = AdaptiveCompressor()
+        return HandshakeCompleted(message)
 
-    def _aside(self, stream: int, message: Message) -> None:
+    def _handle_control(self, stream: int, message: Message) -> None:
         """Handle a message that is neither a request nor a response. Raise if the peer may not send it."""
         if isinstance(message, Refused):
-            raise _refused(message)
-        if isinstance(message, Pace) and self._writer.coder is not None:
-            self._writer.coder.set_pace(message.bytes_per_s)
+            raise _refusal_error(message)
+        if isinstance(message, Pace) and self._writer.compressor is not None:
+            self._writer.compressor.set_bandwidth(message.bytes_per_s)
             return
         if self._is_dialer or not isinstance(message, Cancel):
             side = "listening" if self._is_dialer else "dialing"
             raise RemoteProtocolError(f"{type(message).__name__} from the {side} side")
-        self._cancelled(stream)
+        self._handle_cancel(stream)
 
-    def _open(self, stream: int, message: Message, blob_bytes: int) -> None:
+    def _start_blob(self, stream: int, message: Message, blob_bytes: int) -> None:
         """Check the limits and allocate a buffer for an incoming blob. A canceled stream gets no buffer."""
         wanted = stream not in self._abandoned
         if not self._is_dialer:
@@ -350,18 +357,18 @@ class Connection:
             self._arriving_bytes = arriving_bytes
         blob = None
         if wanted:
-            blob = self._memory(message, blob_bytes)
-        self._arriving[stream] = _Arriving(message, blob, blob_bytes, self._heard_at)
+            blob = self._allocate_blob(message, blob_bytes)
+        self._arriving[stream] = _PartialMessage(message, blob, blob_bytes, self._last_received_at)
 
-    def _memory(self, message: Message, blob_bytes: int) -> memoryview:
-        return (self._receive_into if message.kind in self._received_there else uninitialized)(blob_bytes)
+    def _allocate_blob(self, message: Message, blob_bytes: int) -> memoryview:
+        return (self._receive_into if message.kind in self._zero_copy_kinds else allocate_uninitialized)(blob_bytes)
 
-    def _copied(self, message: Message, piece: memoryview) -> memoryview:
-        blob = self._memory(message, len(piece))
+    def _copy_blob(self, message: Message, piece: memoryview) -> memoryview:
+        blob = self._allocate_blob(message, len(piece))
         blob[:] = piece
         return blob.toreadonly()
 
-    def _continued(self, stream: int, piece: memoryview, missing: int) -> Event | None:
+    def _append_blob(self, stream: int, piece: memoryview, missing: int) -> Event | None:
         """Append `piece` to the blob on `stream`. `missing` bytes of its frame have yet to arrive."""
         arriving = self._arriving.get(stream)
         if arriving is None:
@@ -371,9 +378,9 @@ class Connection:
             raise RemoteProtocolError(f"{end + missing} bytes of a blob of {arriving.blob_bytes}")
         if arriving.blob is not None:
             arriving.blob[arriving.filled : end] = piece
-        return self._grown(stream, len(piece))
+        return self._advance_blob(stream, len(piece))
 
-    def _grown(self, stream: int, count: int) -> Event | None:
+    def _advance_blob(self, stream: int, count: int) -> Event | None:
         """Record `count` more bytes of the blob on `stream`, and return an event if it is now complete."""
         arriving = self._arriving[stream]
         arriving.filled += count
@@ -390,12 +397,12 @@ class Connection:
         """Return the event for a fully received message, or None if its request was canceled."""
         if not self._is_dialer:
             self._check_request(stream)
-            self._answering.add(stream)
-            return Asked(stream, message, blob)
+            self._pending_responses.add(stream)
+            return RequestReceived(stream, message, blob)
         if stream == 0 and isinstance(message, Refused):
-            raise _refused(message)
+            raise _refusal_error(message)
         if self._deadlines.pop(stream, None) is not None:
-            return Answered(stream, message, blob)
+            return ResponseReceived(stream, message, blob)
         if stream not in self._abandoned:
             raise RemoteProtocolError(f"response on stream {stream}, which has no request")
         self._abandoned.discard(stream)
@@ -403,17 +410,17 @@ class Connection:
 
     def _check_request(self, stream: int) -> None:
         """Raise `RemoteProtocolError` if `stream` is in use or too many requests are in flight."""
-        if stream == 0 or stream in self._answering:
+        if stream == 0 or stream in self._pending_responses:
             raise RemoteProtocolError(f"request on stream {stream}, which is in use")
         # The dialer counts a request as in flight until it has the whole response, so queued responses count too.
-        if len(self._answering) + len(self._arriving) + self._writer.pending_messages > STREAMS_MAX:
+        if len(self._pending_responses) + len(self._arriving) + self._writer.pending_messages > STREAMS_MAX:
             raise RemoteProtocolError(f"more than {STREAMS_MAX} requests in flight")
 
-    def _cancelled(self, stream: int) -> None:
+    def _handle_cancel(self, stream: int) -> None:
         """Drop the response to a canceled request. Abort a partially sent one if the dialer supports that."""
-        unsent = stream in self._answering or self._writer.drop(stream)
-        self._answering.discard(stream)
-        if unsent or (self._may_cut and self._writer.cut(stream)):
+        unsent = stream in self._pending_responses or self._writer.drop(stream)
+        self._pending_responses.discard(stream)
+        if unsent or (self._can_abort and self._writer.abort(stream)):
             self._send(stream, Refused("cancelled"))
 
     # -- time ---------------------------------------------------------------------------------------------------
@@ -424,7 +431,7 @@ class Connection:
         if self._peer is None:
             deadline = min(deadline, self._opened_at + HANDSHAKE_TIMEOUT_S)
         if self._arriving or not self._reader.is_between_frames:
-            deadline = min(deadline, self._progress_at + FRAME_TIMEOUT_S, self._arriving_until)
+            deadline = min(deadline, self._progress_at + FRAME_TIMEOUT_S, self._message_deadline)
         return deadline
 
     def tick(self, now: float) -> Sequence[Event]:
@@ -436,25 +443,25 @@ class Connection:
             raise RemoteProtocolError(f"no Hello within {HANDSHAKE_TIMEOUT_S} s")
         if self._is_mid_message and now >= self._progress_at + FRAME_TIMEOUT_S:
             raise RemoteProtocolError(f"partial message made no progress within {FRAME_TIMEOUT_S} s")
-        if now >= self._arriving_until:
-            allowed_s = self._arriving_until - next(iter(self._arriving.values())).began_at
+        if now >= self._message_deadline:
+            allowed_s = self._message_deadline - next(iter(self._arriving.values())).began_at
             raise RemoteProtocolError(f"message was not fully received within {allowed_s} s")
-        if self.is_sending(now):
+        if self.is_receiving_large_response(now):
             for stream, arriving in self._arriving.items():
                 if arriving.blob_bytes > LARGE_BYTES and self._deadlines.get(stream, math.inf) <= now:
-                    self._deadlines[stream] = now + COMING_S
-        expired = [self.broken(stream) for stream, deadline in self._deadlines.items() if deadline <= now]
+                    self._deadlines[stream] = now + STALL_TIMEOUT_S
+        expired = [self.partial_response(stream) for stream, deadline in self._deadlines.items() if deadline <= now]
         for event in expired:
             self.cancel(event.stream)
         self._next_expiry = min(self._deadlines.values(), default=math.inf)
         return expired
 
-    def broken(self, stream: int) -> Answered:
+    def partial_response(self, stream: int) -> ResponseReceived:
         """Return a failure event for `stream` that includes any part of the response received so far."""
         arriving = self._arriving.get(stream)
         if arriving is None or arriving.blob is None:
-            return Answered(stream, None, _EMPTY)
-        return Answered(stream, None, arriving.blob[: arriving.filled].toreadonly(), arriving.message)
+            return ResponseReceived(stream, None, _EMPTY)
+        return ResponseReceived(stream, None, arriving.blob[: arriving.filled].toreadonly(), arriving.message)
 
     def check(self) -> None:
         """Assert the internal invariants."""
@@ -463,9 +470,9 @@ class Connection:
         assert self._next_expiry <= min(self._deadlines.values(), default=math.inf)
         assert not self._deadlines.keys() & self._abandoned
         assert len(self._deadlines) + len(self._abandoned) <= STREAMS_MAX
-        assert not self._answering & self._arriving.keys()
+        assert not self._pending_responses & self._arriving.keys()
         if self._is_dialer:
-            assert not self._answering
+            assert not self._pending_responses
             assert self._arriving.keys() <= self._deadlines.keys() | self._abandoned
         else:
             assert not self._deadlines
@@ -476,7 +483,7 @@ class Connection:
         return bool(self._arriving) or not self._reader.is_between_frames
 
     @property
-    def _arriving_until(self) -> float:
+    def _message_deadline(self) -> float:
         """The deadline of the oldest partially received message."""
         if not self._arriving:
             return math.inf
@@ -484,5 +491,5 @@ class Connection:
         return oldest.began_at + MESSAGE_TIMEOUT_S * max(1.0, oldest.blob_bytes / BATCH_BYTES_MAX)
 
 
-def _refused(message: Refused) -> RemoteProtocolError:
+def _refusal_error(message: Refused) -> RemoteProtocolError:
     return RemoteProtocolError(f"refused by the peer: {message.reason[:REASON_CHARS_MAX]!a}")

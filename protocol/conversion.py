@@ -64,8 +64,8 @@ def save(conversion: Conversion, path: Path) -> None:
     """Write `conversion` to a safetensors file. Raises `OSError` on failure."""
     metadata = {
         "format": _FORMAT,
-        **_fields("source", conversion.source),
-        **_fields("target", conversion.target),
+        **_identity_to_metadata("source", conversion.source),
+        **_identity_to_metadata("target", conversion.target),
         "fidelity": repr(conversion.fidelity),
         "fidelity_mean": repr(conversion.fidelity_mean),
         "pairs": str(conversion.pairs),
@@ -86,12 +86,12 @@ def load(path: Path) -> Conversion:
         if weight.dtype != np.float32 or bias.dtype != np.float32:
             raise InvalidValue(f"conversion {path}: of type {weight.dtype}, expected float32")
         return Conversion(
-            _identity("source", metadata),
-            _identity("target", metadata),
+            _identity_from_metadata("source", metadata),
+            _identity_from_metadata("target", metadata),
             weight,
             bias,
-            _number(metadata["fidelity"]),
-            _number(metadata["fidelity_mean"]),
+            _parse_fidelity(metadata["fidelity"]),
+            _parse_fidelity(metadata["fidelity_mean"]),
             int(metadata["pairs"]),
         )
     except InvalidValue:
@@ -102,7 +102,7 @@ def load(path: Path) -> Conversion:
         raise InvalidValue(f"conversion {path}: not a file written by edgecache-encoder fit: {error}") from None
 
 
-def _fields(role: str, identity: EncoderIdentity) -> dict[str, str]:
+def _identity_to_metadata(role: str, identity: EncoderIdentity) -> dict[str, str]:
     return {
         f"{role}_name": identity.name,
         f"{role}_version": identity.version,
@@ -110,12 +110,12 @@ def _fields(role: str, identity: EncoderIdentity) -> dict[str, str]:
     }
 
 
-def _identity(role: str, metadata: dict[str, str]) -> EncoderIdentity:
+def _identity_from_metadata(role: str, metadata: dict[str, str]) -> EncoderIdentity:
     fingerprint = bytes.fromhex(metadata[f"{role}_fingerprint"])
     return EncoderIdentity(metadata[f"{role}_name"], metadata[f"{role}_version"], fingerprint)
 
 
-def _number(text: str) -> float:
+def _parse_fidelity(text: str) -> float:
     number = float(text)
     if not math.isfinite(number):
         raise ValueError(f"{text} is not a valid fidelity")

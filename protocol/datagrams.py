@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from .errors import RemoteProtocolError
-from .messages import CHANGES_BYTES_MAX, INCARNATION_MAX, Age, Host, Id, Length, ListVersion, Name, Port
+from .messages import CHANGES_BYTES_MAX, INCARNATION_MAX, Age, DimensionRecord, Host, Id, ListVersion, Name, Port
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -52,7 +52,7 @@ class Gone(msgspec.Struct, frozen=True, array_like=True, tag=2):
     has_left: bool
 
 
-class NowCurrent(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class VersionRumor(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Announces an invalidation. See `messages.CurrentVersion`."""
 
     encoder: Annotated[str, Meta(max_length=255)]
@@ -61,16 +61,16 @@ class NowCurrent(msgspec.Struct, frozen=True, array_like=True, tag=3):
     by: Name = ""
 
 
-class Exists(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class EncoderRumor(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Announces an encoder. See `messages.Encoder`."""
 
     name: Annotated[str, Meta(max_length=255)]
     version: Annotated[str, Meta(max_length=255)]
     fingerprint: bytes
-    length: Length = Length()
+    length: DimensionRecord = DimensionRecord()
 
 
-class Removed(msgspec.Struct, frozen=True, array_like=True, tag=5):
+class DeleteRumor(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Reports that a key (64 bytes) or image (32 bytes) was deleted `age_s` ago. `by` names the user in logs."""
 
     name: bytes
@@ -79,7 +79,7 @@ class Removed(msgspec.Struct, frozen=True, array_like=True, tag=5):
     by: Name = ""
 
 
-Rumor = Alive | Suspected | Gone | NowCurrent | Exists | Removed
+Rumor = Alive | Suspected | Gone | VersionRumor | EncoderRumor | DeleteRumor
 
 Number = Annotated[int, Meta(ge=0, lt=2**32)]
 Digest = Annotated[bytes, Meta(max_length=64)]
@@ -94,7 +94,7 @@ class Probe(msgspec.Struct, frozen=True, array_like=True, tag=0):
     digest: Digest
 
 
-class Here(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class ProbeAck(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Acknowledges the probe with the same `number`."""
 
     number: Number
@@ -102,7 +102,7 @@ class Here(msgspec.Struct, frozen=True, array_like=True, tag=1):
     used_bytes: Annotated[int, Meta(ge=0)]
 
 
-class ProbeFor(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class IndirectProbe(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Asks the receiver to probe an unresponsive `target` for the sender. Response: ProbeAck or ProbeNack."""
 
     number: Number
@@ -111,17 +111,17 @@ class ProbeFor(msgspec.Struct, frozen=True, array_like=True, tag=2):
     peer_port: Port
 
 
-class NotHere(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class ProbeNack(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Reports that an IndirectProbe arrived, but that its target has not responded yet."""
 
     number: Number
 
 
-class News(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class GossipMessage(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """An empty message, sent only to carry rumors."""
 
 
-Said = Probe | Here | ProbeFor | NotHere | News
+DatagramMessage = Probe | ProbeAck | IndirectProbe | ProbeNack | GossipMessage
 
 Fingerprints = Annotated[bytes, Meta(max_length=CHANGES_BYTES_MAX)]
 
@@ -134,7 +134,7 @@ class Changes(msgspec.Struct, frozen=True, array_like=True):
     removed: Fingerprints
 
 
-class ListNews(msgspec.Struct, frozen=True, array_like=True):
+class DirectoryUpdate(msgspec.Struct, frozen=True, array_like=True):
     """The versions of both nodes' key lists as the sender knows them, and the sender's recent changes.
 
     `has` is the sender's version of the receiver's list: 0 if it has none yet, None if it does not want one. `changes`
@@ -149,14 +149,14 @@ class ListNews(msgspec.Struct, frozen=True, array_like=True):
 class _Datagram(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The wire format. Rumors are encoded separately because each is sent and received many times."""
 
-    said: Said
+    said: DatagramMessage
     rumors: list[msgspec.Raw] = []
-    news: ListNews | None = None
+    news: DirectoryUpdate | None = None
 
 
 _encoder: Final = msgspec.msgpack.Encoder()
-_datagrams: Final = msgspec.msgpack.Decoder(_Datagram)
-_rumors: Final[msgspec.msgpack.Decoder[Rumor]] = msgspec.msgpack.Decoder(Rumor)
+_datagram_decoder: Final = msgspec.msgpack.Decoder(_Datagram)
+_rumor_decoder: Final[msgspec.msgpack.Decoder[Rumor]] = msgspec.msgpack.Decoder(Rumor)
 
 
 def encode_rumor(rumor: Rumor) -> bytes:
@@ -164,23 +164,23 @@ def encode_rumor(rumor: Rumor) -> bytes:
     return _encoder.encode(rumor)
 
 
-def encode_datagram(said: Said, rumors: list[bytes], news: ListNews | None = None) -> bytes:
+def encode_datagram(message: DatagramMessage, rumors: list[bytes], update: DirectoryUpdate | None = None) -> bytes:
     """Serialize a datagram. `rumors` must come from `encode_rumor` and fit within `rumor_budget_bytes`."""
-    return _encoder.encode(_Datagram(said, [msgspec.Raw(rumor) for rumor in rumors] if rumors else [], news))
+    return _encoder.encode(_Datagram(message, [msgspec.Raw(rumor) for rumor in rumors] if rumors else [], update))
 
 
-def rumors_room(said: Said, news: ListNews | None = None) -> int:
+def rumor_budget_bytes(message: DatagramMessage, update: DirectoryUpdate | None = None) -> int:
     """Return the number of bytes left for rumors in a datagram that carries `message` and `update`."""
-    return DATAGRAM_BYTES_MAX - len(_encoder.encode(said)) - len(_encoder.encode(news)) - 4  # two array headers
+    return DATAGRAM_BYTES_MAX - len(_encoder.encode(message)) - len(_encoder.encode(update)) - 4  # two array headers
 
 
-def decode_datagram(data: bytes) -> tuple[Said, Sequence[msgspec.Raw], ListNews | None]:
+def decode_datagram(data: bytes) -> tuple[DatagramMessage, Sequence[msgspec.Raw], DirectoryUpdate | None]:
     """Parse a datagram and return its message, its still encoded rumors and its directory update.
 
     Raises `RemoteProtocolError` if `data` is malformed.
     """
     try:
-        datagram = _datagrams.decode(data)
+        datagram = _datagram_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise RemoteProtocolError(f"datagram cannot be decoded: {error}") from None
     return datagram.said, datagram.rumors, datagram.news
@@ -189,6 +189,6 @@ def decode_datagram(data: bytes) -> tuple[Said, Sequence[msgspec.Raw], ListNews 
 def decode_rumor(encoded: Buffer) -> Rumor:
     """Parse one rumor from a datagram. Raises `RemoteProtocolError` if it is malformed."""
     try:
-        return _rumors.decode(encoded)
+        return _rumor_decoder.decode(encoded)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise RemoteProtocolError(f"rumor cannot be decoded: {error}") from None

@@ -15,72 +15,72 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .codecs import Body, Codec
-from .coding import WINDOW_BYTES_MAX, Buffer, pack, pays, unpack
+from .compression import WINDOW_BYTES_MAX, Buffer, compress, decompress, is_compression_worthwhile
 from .errors import CorruptPayload, RemoteProtocolError
-from .payload import SAME_BYTES, Compression, Payload, start_of_body
+from .payload import PAYLOAD_TAG_BYTES, Compression, Payload, read_body_offset
 
 # Larger payloads are sent whole, so that neither side's event loop spends more than a millisecond on one.
 BODY_BYTES_MAX = WINDOW_BYTES_MAX
 # A delta larger than this fraction of the payload is not worth the CPU time.
-DIFFERENCE_SHARE_MAX = 0.8
+DELTA_FRACTION_MAX = 0.8
 # A useful delta halves the size. Given its CPU cost, that helps on links below about 60 MB/s.
 GAIN = 2.0
 SECONDS_PER_BYTE = 5e-9
 
 
-def is_worth_it(bytes_per_s: float) -> bool:
+def is_worthwhile(bytes_per_s: float) -> bool:
     """Return whether requesting deltas saves time on a link with this bandwidth."""
-    return pays(bytes_per_s, GAIN, SECONDS_PER_BYTE)
+    return is_compression_worthwhile(bytes_per_s, GAIN, SECONDS_PER_BYTE)
 
 
 def may_be_base(base: Payload) -> bool:
     """Return whether `base` supports delta encoding: it must be small, uncompressed INT8 without a note."""
     is_plain = base.codec in (Codec.INT8, Codec.CHANNELS) and base.compression is Compression.NONE
-    return is_plain and base.nbytes - base.body_at <= BODY_BYTES_MAX and not base.note_bytes
+    return is_plain and base.nbytes - base.body_offset <= BODY_BYTES_MAX and not base.note_bytes
 
 
-def same(payload: Payload) -> bytes:
+def payload_tag(payload: Payload) -> bytes:
     """Return the first 16 bytes of `payload`, which distinguish it from other payloads with the same key."""
-    return bytes(payload.data[:SAME_BYTES])
+    return bytes(payload.data[:PAYLOAD_TAG_BYTES])
 
 
-def difference(base: Payload, payload: Payload) -> bytes | None:
+def encode_delta(base: Payload, payload: Payload) -> bytes | None:
     """Encode `payload` as a delta from `base`. Return None if that is impossible or saves too little."""
     if not (may_be_base(base) and may_be_base(payload)):
         return None
     if (base.codec, base.tokens, base.dim) != (payload.codec, payload.tokens, payload.dim):
         return None
     body = payload.body()
-    expected = _expected(base, body)
+    expected = _predict_codes(base, body)
     start = payload.nbytes - body.values.nbytes
-    compressed = pack((body.values.view(np.uint8) - expected.view(np.uint8)).data)
-    if start + len(compressed) > DIFFERENCE_SHARE_MAX * payload.nbytes:
+    compressed = compress((body.values.view(np.uint8) - expected.view(np.uint8)).data)
+    if start + len(compressed) > DELTA_FRACTION_MAX * payload.nbytes:
         return None
     return bytes(payload.data[:start]) + compressed
 
 
-def applied(base: Payload, received: Buffer) -> bytes:
+def apply_delta(base: Payload, received: Buffer) -> bytes:
     """Reconstruct a payload's bytes from `base` and the delta `received`.
 
     The caller must verify the checksum. Raises `CorruptPayload` if the delta is malformed.
     """
-    body_at = start_of_body(received)
+    body_at = read_body_offset(received)
     size = base.tokens * base.dim
     start = body_at + base.codec.body_bytes(base.tokens, base.dim) - size
     if start >= len(received):
         raise CorruptPayload(f"delta of {len(received)} bytes: the header and scales alone take {start}")
     view = memoryview(received)
     try:
-        residuals = unpack(view[start:], size, ratio_max=size)
+        residuals = decompress(view[start:], size, ratio_max=size)
     except RemoteProtocolError as error:
         raise CorruptPayload(f"invalid delta: {error}") from None
     if len(residuals) != size:
         raise CorruptPayload(f"delta has {len(residuals)} codes, expected {size}")
     body = Body(base.codec, b"".join((view[body_at:start], residuals)), base.tokens, base.dim)
-    return b"".join((view[:start], (body.values.view(np.uint8) + _expected(base, body).view(np.uint8)).data))
+    return b"".join((view[:start], (body.values.view(np.uint8) + _predict_codes(base, body).view(np.uint8)).data))
 
 
-def _expected(base: Payload, newer: Body) -> NDArray[np.int8]:
+def _predict_codes(base: Payload, newer: Body) -> NDArray[np.int8]:
     """Requantize `base` with the scales of `newer` and return the codes, int8 (tokens, dim).
 
     Each step is a single float32 operation, so all devices compute the same result.

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from .codecs import Codec
-from .given import Decoded, FloatType, Given
-from .notes import NOTHING, Note, shown
+from .input_tensor import DecodedTensor, FloatType, InputTensor
+from .notes import EMPTY_NOTE, Note, note_to_dict
 from .payload import Payload
 
 if TYPE_CHECKING:
@@ -59,17 +59,17 @@ class Features:
 
     def __init__(
         self,
-        array: NDArray[np.float32] | Given | Payload | Decoded,
+        array: NDArray[np.float32] | InputTensor | Payload | DecodedTensor,
         key: FeatureKey,
         fidelity: float,
         codec: str,
         source: Source,
         node: str,
         converted_from: str | None = None,
-        note: Note = NOTHING,
+        note: Note = EMPTY_NOTE,
     ) -> None:
         """Wrap feature values. A `Payload` is decoded on first access to `array` and supplies its own `note`."""
-        self._values = Given(array) if isinstance(array, np.ndarray) else array
+        self._values = InputTensor(array) if isinstance(array, np.ndarray) else array
         self._array: NDArray[np.float32] | None = None
         self._note = array.note() if isinstance(array, Payload) else note
         self.key = key
@@ -135,7 +135,7 @@ class Features:
         """A new torch tensor of shape (tokens, dim) in the original dtype. Requires torch."""
         import torch
 
-        values = given_of(self).values
+        values = to_input_tensor(self).values
         if self._values.type is FloatType.BFLOAT16:
             return torch.from_numpy(np.array(values, np.uint16).view(np.int16)).view(torch.bfloat16)
         return torch.from_numpy(np.array(values, self.dtype))
@@ -143,7 +143,7 @@ class Features:
     @property
     def note(self) -> dict[str, str | NDArray[Any]]:
         """The metadata stored with the features: named strings and small arrays, exactly as passed to `put`."""
-        return shown(self._note)
+        return note_to_dict(self._note)
 
     @property
     def entries(self) -> Note:
@@ -156,7 +156,7 @@ class Features:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the decoded values, because the payload may be a view of a node's shared memory."""
-        values = Decoded(np.asarray(self), self._values.type)
+        values = DecodedTensor(np.asarray(self), self._values.type)
         fields = self.key, self.fidelity, self.codec, self.source, self.node, self.converted_from, dict(self._note)
         return _again, (values, *fields, self.reused_from)
 
@@ -173,7 +173,7 @@ def _again(*state: Any) -> Features:
     return features
 
 
-def given_of(features: Features) -> Given:
+def to_input_tensor(features: Features) -> InputTensor:
     """Return the values of `features` in the model's original dtype."""
     values = features._values
-    return values if isinstance(values, Given) else values.given()
+    return values if isinstance(values, InputTensor) else values.to_input_tensor()

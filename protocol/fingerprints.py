@@ -34,12 +34,12 @@ def fingerprint(key: bytes) -> int:
     return xxhash.xxh32_intdigest(key)
 
 
-def listed(fingerprints: Sequence[int]) -> bytes:
+def encode_list(fingerprints: Sequence[int]) -> bytes:
     """Serialize fingerprints as consecutive little-endian u32 values."""
     return struct.pack(f"<{len(fingerprints)}I", *fingerprints)
 
 
-def from_list(data: bytes | memoryview) -> list[int]:
+def decode_list(data: bytes | memoryview) -> list[int]:
     """Parse the output of `encode_list`. Raises `RemoteProtocolError` if its size is not a multiple of 4."""
     if len(data) % FINGERPRINT_BYTES:
         raise RemoteProtocolError(f"list of fingerprints of {len(data)} bytes: a multiple of 4 expected")

@@ -20,11 +20,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .coding import Coder, unpack
+from .compression import AdaptiveCompressor, decompress
 from .errors import RemoteProtocolError
 
 DATA = 0
-PLAIN, CODED = 0, 1
+PLAIN, COMPRESSED = 0, 1
 
 # Typical features fit in one frame, most of which is received directly into its final buffer. With 64 KB chunks,
 # receiving 64 concurrent payloads of 151 KB took 20% longer.
@@ -47,14 +47,14 @@ HEADER_BYTES = HEADER.size
 _READER_BYTES = (1024, 8 * 1024, HEADER_BYTES + BODY_BYTES_MAX)
 
 # The first bytes of other protocols that reach this port by mistake, and would be read as a frame size.
-_STRANGERS = {b"\x16\x03": " (it speaks TLS: its node has a cluster key, and this one has none)"} | dict.fromkeys(
-    (b"GE", b"PO", b"PU", b"HE"), " (it speaks HTTP: this is the port for peers)"
-)
+_WRONG_PROTOCOL_HINTS = {
+    b"\x16\x03": " (it speaks TLS: its node has a cluster key, and this one has none)"
+} | dict.fromkeys((b"GE", b"PO", b"PU", b"HE"), " (it speaks HTTP: this is the port for peers)")
 
 Buffer = bytes | bytearray | memoryview
 
 
-def uninitialized(size: int) -> memoryview:
+def allocate_uninitialized(size: int) -> memoryview:
     """Return an uninitialized buffer of `size` bytes. The OS commits its pages only as they are written."""
     return np.empty(size, np.uint8).data
 
@@ -83,7 +83,7 @@ class FrameReader:
 
     def __init__(self, blob_bytes_max: int) -> None:
         self._blob_bytes_max = blob_bytes_max
-        self._view = uninitialized(_READER_BYTES[1])
+        self._view = allocate_uninitialized(_READER_BYTES[1])
         self._start = 0  # Offset of the first unparsed byte.
         self._end = 0
         self._is_too_small = False
@@ -100,26 +100,26 @@ class FrameReader:
             self._view[:rest] = self._view[self._start : self._end]
             self._start, self._end = 0, rest
         if self._end == len(self._view) or self._is_too_small:  # An unsplit frame must fit entirely.
-            view = uninitialized(next(size for size in _READER_BYTES if size > len(self._view)))
+            view = allocate_uninitialized(next(size for size in _READER_BYTES if size > len(self._view)))
             view[: self._end] = self._view[: self._end]
             self._view, self._is_too_small = view, False
         return self._view[self._end : _READ_BYTES if self._end < _READ_BYTES else None]
 
-    def settle(self) -> None:
+    def shrink_buffer(self) -> None:
         """Switch to the smallest buffer unless data is pending. Later frames will be small or read directly."""
         if self._start == self._end:
-            self._view = uninitialized(_READER_BYTES[0])
+            self._view = allocate_uninitialized(_READER_BYTES[0])
 
     @property
     def is_between_frames(self) -> bool:
         """Whether no frame is partially received."""
         return self._start == self._end and not self.missing
 
-    def came(self, count: int) -> bytes:
+    def peek(self, count: int) -> bytes:
         """Return a copy of the `count` bytes just read. Call this before `receive`."""
         return bytes(self._view[self._end : self._end + count])
 
-    def received(self, count: int) -> list[Frame]:
+    def receive(self, count: int) -> list[Frame]:
         """Process `count` bytes that were read into `buffer()` and return the completed frames.
 
         Raises `RemoteProtocolError` for an invalid frame.
@@ -136,17 +136,17 @@ class FrameReader:
             if (
                 body_bytes > BODY_BYTES_MAX
                 or head_bytes > body_bytes
-                or coding > CODED
+                or coding > COMPRESSED
                 or blob_bytes > self._blob_bytes_max
             ):
-                raise RemoteProtocolError(self._complaint(body_bytes, coding, head_bytes, blob_bytes))
+                raise RemoteProtocolError(self._describe_error(body_bytes, coding, head_bytes, blob_bytes))
             head_at = offset + HEADER_BYTES
             piece_at, next_at = head_at + head_bytes, head_at + body_bytes
             if next_at > end:
                 break
             piece = view[piece_at:next_at]
-            if coding == CODED:
-                piece = memoryview(unpack(piece, CHUNK_BYTES))
+            if coding == COMPRESSED:
+                piece = memoryview(decompress(piece, CHUNK_BYTES))
             frames.append(Frame(kind, stream, view[head_at:piece_at], blob_bytes, piece))
             offset = next_at
         self._start = offset
@@ -167,14 +167,14 @@ class FrameReader:
         head_at = at + HEADER_BYTES
         piece_at = head_at + head_bytes
         missing = head_at + body_bytes - end
-        if piece_at > end or missing < _SPLIT_BYTES_MIN or coding == CODED:
+        if piece_at > end or missing < _SPLIT_BYTES_MIN or coding == COMPRESSED:
             return None
         self._start, self.split_stream, self.missing = end, stream, missing
         if len(view) < _READER_BYTES[-1] and HEADER_BYTES + body_bytes <= _READ_BYTES:
             self._is_too_small = True
         return Frame(kind, stream, view[head_at:piece_at], blob_bytes, view[piece_at:end], missing)
 
-    def received_elsewhere(self, count: int) -> None:
+    def record_direct_read(self, count: int) -> None:
         """Record that the caller read `count` bytes of the split frame into its own buffer."""
         assert count <= self.missing
         self.missing -= count
@@ -188,24 +188,24 @@ class FrameReader:
             count = min(len(buffer), len(view))
             buffer[:count] = view[:count]
             view = view[count:]
-            for frame in self.received(count):
+            for frame in self.receive(count):
                 head, piece = memoryview(bytes(frame.head)), memoryview(bytes(frame.piece))
                 frames.append(frame._replace(head=head, piece=piece))
         return frames
 
-    def _complaint(self, body_bytes: int, coding: int, head_bytes: int, blob_bytes: int) -> str:
+    def _describe_error(self, body_bytes: int, coding: int, head_bytes: int, blob_bytes: int) -> str:
         """Return the error message for an invalid frame header."""
         if body_bytes > BODY_BYTES_MAX:
-            hint = _STRANGERS.get(body_bytes.to_bytes(4, "little")[:2], "")
+            hint = _WRONG_PROTOCOL_HINTS.get(body_bytes.to_bytes(4, "little")[:2], "")
             return f"frame of {body_bytes} bytes, at most {BODY_BYTES_MAX}{hint}"
-        if coding > CODED:
-            return f"unknown frame compression {coding}: expected {PLAIN} or {CODED}"
+        if coding > COMPRESSED:
+            return f"unknown frame compression {coding}: expected {PLAIN} or {COMPRESSED}"
         if head_bytes > body_bytes:
             return f"frame of {body_bytes} bytes with a head of {head_bytes}"
         return f"blob of {blob_bytes} bytes, at most {self._blob_bytes_max}"
 
 
-class _Outgoing:
+class _OutgoingMessage:
     """A queued message and the unsent part of its blob."""
 
     __slots__ = ("blob", "blob_bytes", "head", "is_compressed", "kind", "left", "stream")
@@ -221,14 +221,18 @@ class _Outgoing:
         self.left = blob_bytes
         self.is_compressed = is_compressed
 
-    def next_frame(self, out: list[Buffer], coder: Coder | None) -> int:
+    def next_frame(self, out: list[Buffer], compressor: AdaptiveCompressor | None) -> int:
         """Append the next frame's buffers to `out` and return their size in bytes."""
         size = min(self.left, CHUNK_BYTES)
         self.left -= size
         parts = self._next_parts(size)
         coding = PLAIN
-        if coder is not None and not self.is_compressed and (compressed := coder.coded(parts, size)) is not None:
-            parts, size, coding = [compressed], len(compressed), CODED
+        if (
+            compressor is not None
+            and not self.is_compressed
+            and (compressed := compressor.maybe_compress(parts, size)) is not None
+        ):
+            parts, size, coding = [compressed], len(compressed), COMPRESSED
         if self.kind == DATA:
             out.append(HEADER.pack(size, DATA, coding, 0, self.stream, 0))
             sent = HEADER_BYTES + size
@@ -268,16 +272,16 @@ class FrameWriter:
     If `compressor` is set, it decides which frames to compress.
     """
 
-    def __init__(self, underway_bytes_max: int) -> None:
-        self.coder: Coder | None = None
-        self.underway_bytes_max = underway_bytes_max
-        self._underway_bytes = 0
+    def __init__(self, in_flight_bytes_max: int) -> None:
+        self.compressor: AdaptiveCompressor | None = None
+        self.in_flight_bytes_max = in_flight_bytes_max
+        self._in_flight_bytes = 0
         self._ready: list[Buffer] = []  # small messages, whole
         self._ready_bytes = 0
         self.pending_bytes = 0
         """The number of bytes queued for sending."""
-        self._short: deque[_Outgoing] = deque()  # one frame each
-        self._long: deque[_Outgoing] = deque()  # served round-robin
+        self._short: deque[_OutgoingMessage] = deque()  # one frame each
+        self._long: deque[_OutgoingMessage] = deque()  # served round-robin
 
     @property
     def pending_messages(self) -> int:
@@ -292,7 +296,7 @@ class FrameWriter:
         blob: Sequence[Buffer] = (),
         blob_bytes: int = 0,
         *,
-        is_coded: bool = False,
+        is_compressed: bool = False,
     ) -> None:
         """Queue a message. Small blobs are copied; larger ones are referenced until they are dequeued.
 
@@ -307,7 +311,7 @@ class FrameWriter:
             self.pending_bytes += len(frame)
         else:
             queue = self._short if blob_bytes <= SHORT_BYTES_MAX else self._long
-            queue.append(_Outgoing(kind, stream, head, blob, blob_bytes, is_coded))
+            queue.append(_OutgoingMessage(kind, stream, head, blob, blob_bytes, is_compressed))
             self.pending_bytes += blob_bytes
 
     def drop(self, stream: int) -> bool:
@@ -320,13 +324,13 @@ class FrameWriter:
                     return True
         return False
 
-    def cut(self, stream: int) -> bool:
+    def abort(self, stream: int) -> bool:
         """Discard the rest of a partially sent blob and return whether there was one. The caller notifies the peer."""
         for outgoing in self._long:
             if outgoing.stream == stream and outgoing.kind == DATA:
                 self._long.remove(outgoing)
                 self.pending_bytes -= outgoing.left
-                self._underway_bytes -= outgoing.blob_bytes
+                self._in_flight_bytes -= outgoing.blob_bytes
                 return True
         return False
 
@@ -340,7 +344,7 @@ class FrameWriter:
         while taken < bytes_wanted and (self._short or self._long):
             if self._short:
                 outgoing = self._short.popleft()
-                taken += outgoing.next_frame(out, self.coder)
+                taken += outgoing.next_frame(out, self.compressor)
                 self.pending_bytes -= outgoing.blob_bytes
             if self._long:
                 taken += self._take_chunk(out)
@@ -349,17 +353,17 @@ class FrameWriter:
     def _take_chunk(self, out: list[Buffer]) -> int:
         """Append a chunk of the next long message to `out` and return its size in bytes."""
         while (outgoing := self._long[0]).kind != DATA:
-            in_flight_bytes = self._underway_bytes + outgoing.blob_bytes
-            if not self._underway_bytes or in_flight_bytes <= self.underway_bytes_max:
-                self._underway_bytes = in_flight_bytes
+            in_flight_bytes = self._in_flight_bytes + outgoing.blob_bytes
+            if not self._in_flight_bytes or in_flight_bytes <= self.in_flight_bytes_max:
+                self._in_flight_bytes = in_flight_bytes
                 break
             self._long.rotate(-1)  # Terminates because the queue also contains the messages in flight.
         remaining = outgoing.left
-        taken = outgoing.next_frame(out, self.coder)
+        taken = outgoing.next_frame(out, self.compressor)
         self.pending_bytes -= remaining - outgoing.left
         if not outgoing.left:
             self._long.popleft()
-            self._underway_bytes -= outgoing.blob_bytes
+            self._in_flight_bytes -= outgoing.blob_bytes
         else:
             self._long.rotate(-1)
         return taken

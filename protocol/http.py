@@ -16,7 +16,7 @@ from .payload import PAYLOAD_BYTES_MAX
 BATCH_BYTES_MAX = 640 * 1024 * 1024
 
 
-class Form(StrEnum):
+class MediaType(StrEnum):
     """The media types for one image's features. The first is the default."""
 
     NPY = "application/x-npy"
@@ -40,7 +40,7 @@ UNBOUND_OPEN_KEY = OpenKey(UNBOUND_KEY.digest, UNBOUND_KEY.encoder)
 FILL_HEADER = "EdgeCache-Fill"
 
 
-class BatchForm(StrEnum):
+class BatchMediaType(StrEnum):
     """The media types of a batch: safetensors files of float32 tensors, or of stored payloads as bytes."""
 
     SAFETENSORS = "application/vnd.safetensors"
@@ -50,7 +50,7 @@ class BatchForm(StrEnum):
 # The features of a 12-megapixel image take up to 770 MB as float32, and the raw pixels of a 64-megapixel image up to
 # 256 MB. A small device accepts only features that it could store, but any image that it could encode.
 BODY_BYTES_MAX = 2 * PAYLOAD_BYTES_MAX
-PICTURE_BYTES_MAX = 256 * 1024 * 1024
+UPLOAD_IMAGE_BYTES_MAX = 256 * 1024 * 1024
 
 
 NAMESPACE_HEADER = "EdgeCache-Namespace"  # A header, because query strings end up in logs.

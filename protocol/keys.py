@@ -61,7 +61,7 @@ def parse_digest(text: str) -> bytes:
         return bytes.fromhex(match[1])
     if isinstance(text, str) and is_name(text):
         return digest_of_name(text)
-    raise InvalidValue(f"digest {_shown(text)}: expected {DIGEST_EXPECTED}, or name: and a name of your own")
+    raise InvalidValue(f"digest {_safe_repr(text)}: expected {DIGEST_EXPECTED}, or name: and a name of your own")
 
 
 def format_digest(digest: bytes) -> str:
@@ -83,14 +83,14 @@ class EncoderIdentity:
     digest: bytes = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        if not _is_spelt(self.name, _NAME, ENCODER_NAME_CHARS_MAX):
+        if not _is_valid_string(self.name, _NAME, ENCODER_NAME_CHARS_MAX):
             raise InvalidValue(
-                f"encoder name {_shown(self.name)}: "
+                f"encoder name {_safe_repr(self.name)}: "
                 f"expected 1 to {ENCODER_NAME_CHARS_MAX} visible ASCII characters, no '@'"
             )
-        if not _is_spelt(self.version, _VERSION, ENCODER_VERSION_CHARS_MAX):
+        if not _is_valid_string(self.version, _VERSION, ENCODER_VERSION_CHARS_MAX):
             raise InvalidValue(
-                f"encoder version {_shown(self.version)}: "
+                f"encoder version {_safe_repr(self.version)}: "
                 f"expected 1 to {ENCODER_VERSION_CHARS_MAX} visible ASCII characters"
             )
         if len(self.fingerprint) != DIGEST_BYTES:
@@ -182,10 +182,10 @@ class OpenKey(FeatureKey):
     __slots__ = ()
 
 
-def _is_spelt(text: object, pattern: re.Pattern[str], chars_max: int) -> bool:
+def _is_valid_string(text: object, pattern: re.Pattern[str], chars_max: int) -> bool:
     return isinstance(text, str) and len(text) <= chars_max and pattern.fullmatch(text) is not None
 
 
-def _shown(given: object) -> str:
+def _safe_repr(value: object) -> str:
     """Return a truncated, escaped representation of `value` for error messages."""
-    return ascii(given if not isinstance(given, str) or len(given) <= 80 else given[:77] + "...")[:240]
+    return ascii(value if not isinstance(value, str) or len(value) <= 80 else value[:77] + "...")[:240]

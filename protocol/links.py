@@ -17,47 +17,47 @@ if TYPE_CHECKING:
     from .payload import Payload
 
 _ROUNDING = 1e-6  # Tolerance for storing the similarity as float32.
-_LINKER = "reuse/"
+_PSEUDO_ENCODER_PREFIX = "reuse/"
 _TARGET_STAMP = "target stamp"
 
 
-def linker(encoder: EncoderIdentity) -> EncoderIdentity:
+def link_encoder(encoder: EncoderIdentity) -> EncoderIdentity:
     """Return the pseudo-encoder under which links to the features of `encoder` are stored."""
-    return EncoderIdentity.declared(f"{_LINKER}{encoder.digest.hex()}", "1")
+    return EncoderIdentity.declared(f"{_PSEUDO_ENCODER_PREFIX}{encoder.digest.hex()}", "1")
 
 
-def thumbnailer(encoder: EncoderIdentity) -> EncoderIdentity:
+def thumbnail_identity(encoder: EncoderIdentity) -> EncoderIdentity:
     """Return the pseudo-encoder under which streams store the thumbnails of their key frames."""
-    return EncoderIdentity.declared(f"{_LINKER}thumbnails/{encoder.digest.hex()}", "1")
+    return EncoderIdentity.declared(f"{_PSEUDO_ENCODER_PREFIX}thumbnails/{encoder.digest.hex()}", "1")
 
 
 def with_derived(encoder: EncoderIdentity) -> tuple[EncoderIdentity, ...]:
     """Return `encoder` and the pseudo-encoders whose entries are deleted along with its features."""
-    return (encoder,) if is_linker(encoder) else (encoder, linker(encoder), thumbnailer(encoder))
+    return (encoder,) if is_pseudo_encoder(encoder) else (encoder, link_encoder(encoder), thumbnail_identity(encoder))
 
 
-def is_linker(encoder: EncoderIdentity) -> bool:
+def is_pseudo_encoder(encoder: EncoderIdentity) -> bool:
     """Return whether `encoder` is a pseudo-encoder for links or thumbnails."""
-    return encoder.is_declared and encoder.name.startswith(_LINKER)
+    return encoder.is_declared and encoder.name.startswith(_PSEUDO_ENCODER_PREFIX)
 
 
-def link(key: FeatureKey, earlier: bytes, promise: float, target_stamp: int = 0) -> Payload:
+def create_link(key: FeatureKey, target_digest: bytes, similarity: float, target_stamp: int = 0) -> Payload:
     """Create a link from `key` to the image `target_digest`, promising a cosine of at least `similarity`."""
-    values = np.array([[*earlier, promise]], np.float32)
+    values = np.array([[*target_digest, similarity]], np.float32)
     note = {_TARGET_STAMP: str(target_stamp)} if target_stamp else {}
-    return payloads.encode(values, FeatureKey(key.digest, linker(key.encoder)), exact=True, note=note)
+    return payloads.encode(values, FeatureKey(key.digest, link_encoder(key.encoder)), exact=True, note=note)
 
 
 def is_intact(link: Payload, target: Payload) -> bool:
     """Return whether `target` has not been written since `link` was created."""
     stamp = link.note().get(_TARGET_STAMP)
-    return stamp == str(target.knows) if isinstance(stamp, str) else target.knows < payloads.ORDERED_STAMP_MIN
+    return stamp == str(target.stamp) if isinstance(stamp, str) else target.stamp < payloads.ORDERED_STAMP_MIN
 
 
-def earlier_of(payload: Payload, promise: float) -> bytes | None:
+def link_target(payload: Payload, min_similarity: float) -> bytes | None:
     """Return the digest that a link points to, or None if it is malformed or promises less than `min_similarity`."""
     values = payload.array()
-    if values.shape != (1, DIGEST_BYTES + 1) or not values[0, -1] >= promise - _ROUNDING:
+    if values.shape != (1, DIGEST_BYTES + 1) or not values[0, -1] >= min_similarity - _ROUNDING:
         return None
     digest = values[0, :-1]
     is_digest = bool(((digest >= 0) & (digest <= 255) & (digest == np.floor(digest))).all())

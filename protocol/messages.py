@@ -11,25 +11,25 @@ from typing import Annotated, Any, ClassVar, Final
 import msgspec
 from msgspec import Meta
 
-from .coding import PACE_MAX
+from .compression import BANDWIDTH_MAX
 from .errors import RemoteProtocolError
 
 PROTOCOL_VERSION: Final = 1
 
 KEYS_MAX = 512  # Per BatchGet, Has or Drop. Each takes 66 bytes, and a message head is limited to 65,535.
 MEMBERS_MAX = 1024
-NOT_HERE, DID_NOT_FIT = -1, -2  # Sentinels in Batch.sizes.
+NOT_STORED, DID_NOT_FIT = -1, -2  # Sentinels in Batch.sizes.
 ENCODERS_MAX = 64
 INCARNATION_MAX = 2**53
 # Capability flags in Hello.abilities.
 ZSTD: Final = 1  # Reads compressed frames (`compression.py`).
-CUT: Final = 2  # Lets the peer abort a partially sent response after a Cancel.
+ABORT: Final = 2  # Lets the peer abort a partially sent response after a Cancel.
 DELTA: Final = 4  # Can respond with a delta from a payload that the requester has (`delta.py`).
 PAYLOAD_2: Final = 8  # Reads payload format version 2, which also allows larger payloads (`payload.py`).
 IMAGES: Final = 16  # Supports remote encoding (GetEstimate, Encode).
-LOOKS: Final = 32  # Serves clients (ClientGet, ClientBatchGet).
+CLIENT_GETS: Final = 32  # Serves clients (ClientGet, ClientBatchGet).
 ACTIVITY: Final = 64  # Reports its counters (GetActivity).
-ALIKE: Final = 128  # Supports similarity search (FindSimilar).
+SIMILARITY: Final = 128  # Supports similarity search (FindSimilar).
 ORDERED: Final = 256  # Orders puts as well as deletes (Apply, GetTombstones, Put.previous).
 
 # Names and addresses of nodes end up in tables, logs and calls to connect, so they are checked when they arrive.
@@ -41,14 +41,14 @@ Stamp = Annotated[int, Meta(ge=0, le=2**53)]
 Age = Annotated[int, Meta(ge=0, le=2**31)]
 # The requester's remaining timeout, counted from the request's arrival. 0 means unknown.
 MS_MAX = 2**31 - 1
-LeftMs = Annotated[int, Meta(ge=0, le=MS_MAX)]
+DurationMs = Annotated[int, Meta(ge=0, le=MS_MAX)]
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True):
     """Base class of all messages."""
 
     kind: ClassVar[int]
-    is_coded: ClassVar[bool] = False
+    is_compressed: ClassVar[bool] = False
     """Whether the blob is already compressed, so that framing must not compress it again."""
 
 
@@ -59,7 +59,7 @@ HOLDS: Final = 1
 RUNS: Final = 2
 
 
-class Length(msgspec.Struct, frozen=True, array_like=True, order=True):
+class DimensionRecord(msgspec.Struct, frozen=True, array_like=True, order=True):
     """An encoder's feature dimension, if known. The greater record wins (`node/validity/feature_dimensions.py`)."""
 
     ends: Annotated[int, Meta(ge=0, le=2**53)] = 0
@@ -73,7 +73,7 @@ class Encoder(msgspec.Struct, frozen=True, array_like=True):
     name: str
     version: str
     fingerprint: bytes
-    length: Length = Length()
+    length: DimensionRecord = DimensionRecord()
 
 
 # -- handshake and connection control ---------------------- ---------------------------------------------------
@@ -122,20 +122,20 @@ class Pace(Message, frozen=True, array_like=True):
 
     kind = 4
 
-    bytes_per_s: Annotated[int, Meta(ge=1, le=PACE_MAX)]
+    bytes_per_s: Annotated[int, Meta(ge=1, le=BANDWIDTH_MAX)]
 
 
 # -- features --------------------------------------------------------------------------------------------------
 
 
-class Begun(msgspec.Struct, frozen=True, array_like=True):
+class ResumePoint(msgspec.Struct, frozen=True, array_like=True):
     """Resumes a transfer: the requester has the first `size` bytes of the payload whose first 16 are `same`."""
 
     size: Annotated[int, Meta(ge=1, lt=2**32)]
     same: Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 
-class Like(msgspec.Struct, frozen=True, array_like=True):
+class DeltaBase(msgspec.Struct, frozen=True, array_like=True):
     """A payload that the requester has and offers as a delta base: its packed key and its first 16 bytes."""
 
     key: Annotated[bytes, Meta(min_length=64, max_length=64)]
@@ -151,9 +151,9 @@ class Get(Message, frozen=True, array_like=True):
     kind = 10
 
     key: bytes
-    left_ms: LeftMs = 0
-    begun: Begun | None = None
-    like: Like | None = None
+    left_ms: DurationMs = 0
+    begun: ResumePoint | None = None
+    like: DeltaBase | None = None
 
 
 class Found(Message, frozen=True, array_like=True):
@@ -176,7 +176,7 @@ class BatchGet(Message, frozen=True, array_like=True):
     kind = 13
 
     keys: list[bytes]
-    left_ms: LeftMs = 0
+    left_ms: DurationMs = 0
 
 
 class Batch(Message, frozen=True, array_like=True):
@@ -196,11 +196,11 @@ class Has(Message, frozen=True, array_like=True):
     kind = 15
 
     keys: list[bytes]
-    left_ms: LeftMs = 0
+    left_ms: DurationMs = 0
     encoders: list[bytes] = []
 
 
-class Held(Message, frozen=True, array_like=True):
+class HasResult(Message, frozen=True, array_like=True):
     """One byte per requested key (1 if stored), followed by one byte of HOLDS and RUNS flags per encoder.
 
     Older nodes omit the encoder bytes.
@@ -223,7 +223,7 @@ class Put(Message, frozen=True, array_like=True):
     previous: Stamp | None = None
 
 
-class Forget(Message, frozen=True, array_like=True):
+class Drop(Message, frozen=True, array_like=True):
     """Drops keys (64 bytes), images (32 bytes) and all features of encoders (32 bytes). Response: Done."""
 
     kind = 18
@@ -268,10 +268,10 @@ class Claim(Message, frozen=True, array_like=True):
     kind = 22
 
     key: bytes
-    encode_ms: LeftMs
-    left_ms: LeftMs = 0
-    begun: Begun | None = None
-    like: Like | None = None
+    encode_ms: DurationMs
+    left_ms: DurationMs = 0
+    begun: ResumePoint | None = None
+    like: DeltaBase | None = None
 
 
 class Granted(Message, frozen=True, array_like=True):
@@ -279,7 +279,7 @@ class Granted(Message, frozen=True, array_like=True):
 
     kind = 23
 
-    lease_ms: LeftMs
+    lease_ms: DurationMs
 
 
 class Leased(Message, frozen=True, array_like=True):
@@ -287,7 +287,7 @@ class Leased(Message, frozen=True, array_like=True):
 
     kind = 24
 
-    expected_ms: LeftMs
+    expected_ms: DurationMs
 
 
 class Await(Message, frozen=True, array_like=True):
@@ -296,7 +296,7 @@ class Await(Message, frozen=True, array_like=True):
     kind = 25
 
     key: bytes
-    left_ms: LeftMs
+    left_ms: DurationMs
 
 
 class Release(Message, frozen=True, array_like=True):
@@ -311,7 +311,7 @@ class Difference(Message, frozen=True, array_like=True):
     """A hit whose blob is a delta from the requester's base payload (`delta.py`)."""
 
     kind = 27
-    is_coded = True
+    is_compressed = True
 
 
 # -- the cluster -----------------------------------------------------------------------------------------------
@@ -385,7 +385,7 @@ class Leave(Message, frozen=True, array_like=True):
     kind = 34
 
 
-class RemovedSums(Message, frozen=True, array_like=True):
+class TombstoneChecksums(Message, frozen=True, array_like=True):
     """An 8-byte checksum for each partition of the sender's tombstones. The response is the receiver's checksums."""
 
     kind = 35
@@ -395,7 +395,7 @@ class RemovedSums(Message, frozen=True, array_like=True):
     """The highest stamp of an expired tombstone, or 0 if there is none. Older nodes omit it."""
 
 
-class RemovedPart(Message, frozen=True, array_like=True):
+class TombstonePartition(Message, frozen=True, array_like=True):
     """Up to 512 tombstones of one partition, with ages in seconds. The response is the receiver's partition."""
 
     kind = 36
@@ -508,7 +508,7 @@ class Keys(Message, frozen=True, array_like=True):
 # -- images that one member encodes for another: only to nodes with the ability IMAGES --------------------------
 
 
-class HowSoon(Message, frozen=True, array_like=True):
+class GetEstimate(Message, frozen=True, array_like=True):
     """Asks how soon the receiver could run `encoder`. Response: EncodeEstimate, or Missing if it does not run it."""
 
     kind = 50
@@ -516,7 +516,7 @@ class HowSoon(Message, frozen=True, array_like=True):
     encoder: Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
-class Soon(Message, frozen=True, array_like=True):
+class EncodeEstimate(Message, frozen=True, array_like=True):
     """The expected queueing time (`wait_ms`) and inference time (`encode_ms`, 0 if unknown).
 
     `room_bytes` is the largest image that the node accepts now. It is 0 if its queue for other members is full.
@@ -524,8 +524,8 @@ class Soon(Message, frozen=True, array_like=True):
 
     kind = 51
 
-    wait_ms: LeftMs
-    encode_ms: LeftMs
+    wait_ms: DurationMs
+    encode_ms: DurationMs
     room_bytes: Annotated[int, Meta(ge=0)]
 
 
@@ -539,7 +539,7 @@ class Encode(Message, frozen=True, array_like=True):
 
     key: Annotated[bytes, Meta(min_length=64, max_length=64)]
     digest: Annotated[bytes, Meta(min_length=32, max_length=32)]
-    left_ms: LeftMs
+    left_ms: DurationMs
     min_fidelity: Annotated[float, Meta(ge=-1, le=1)] = -1.0
     is_leased: bool = False
     """Whether the sender holds the lease for `key` and delegates it to the receiver."""
@@ -561,16 +561,16 @@ class NotEncoded(Message, frozen=True, array_like=True):
 
     why: Annotated[int, Meta(ge=0, le=255)]
     reason: str
-    retry_ms: LeftMs = 0
+    retry_ms: DurationMs = 0
 
 
 # -- client lookups by encoder name: only to nodes with the ability CLIENT_GETS -----------------------------------
 
 # A user-supplied name or version. The node checks it against the limits in `keys.py`.
-Named = Annotated[str, Meta(max_length=255)]
+EncoderField = Annotated[str, Meta(max_length=255)]
 
 
-class Look(Message, frozen=True, array_like=True):
+class ClientGet(Message, frozen=True, array_like=True):
     """Requests the features of the image `digest` from the node's memory. Response: Found or Missing.
 
     `encoder` and `version` are empty if unspecified. After Missing, the client retries over HTTP, which also searches
@@ -580,19 +580,19 @@ class Look(Message, frozen=True, array_like=True):
     kind = 60
 
     digest: Annotated[bytes, Meta(min_length=32, max_length=32)]
-    encoder: Named = ""
-    version: Named = ""
+    encoder: EncoderField = ""
+    version: EncoderField = ""
     min_fidelity: Annotated[float, Meta(ge=-1, le=1)] = -1.0
 
 
-class LookMany(Message, frozen=True, array_like=True):
+class ClientBatchGet(Message, frozen=True, array_like=True):
     """A ClientGet for several images. Response: Batch."""
 
     kind = 61
 
     digests: list[Annotated[bytes, Meta(min_length=32, max_length=32)]]
-    encoder: Named = ""
-    version: Named = ""
+    encoder: EncoderField = ""
+    version: EncoderField = ""
 
 
 # -- member counters for the dashboard: only to nodes with the ability ACTIVITY ---------------------------
@@ -625,20 +625,20 @@ class Activity(Message, frozen=True, array_like=True):
 
 # -- similarity search: only to nodes with the ability SIMILARITY -------------------------------------------------
 
-ALIKE_MAX: Final = 1000
+SIMILAR_RESULTS_MAX: Final = 1000
 
 
-class FindAlike(Message, frozen=True, array_like=True):
+class FindSimilar(Message, frozen=True, array_like=True):
     """Requests the images most similar to `key`. The blob is its float32 mean token. Response: SimilarResult."""
 
     kind = 80
 
     key: Annotated[bytes, Meta(min_length=64, max_length=64)]
-    count: Annotated[int, Meta(ge=1, le=ALIKE_MAX)]
-    left_ms: LeftMs
+    count: Annotated[int, Meta(ge=1, le=SIMILAR_RESULTS_MAX)]
+    left_ms: DurationMs
 
 
-class Alike(Message, frozen=True, array_like=True):
+class SimilarResult(Message, frozen=True, array_like=True):
     """Concatenated image digests, most similar first, with their cosine similarities.
 
     `compared` counts the images searched, and `unread` those that the sender has not indexed yet.
@@ -646,8 +646,8 @@ class Alike(Message, frozen=True, array_like=True):
 
     kind = 81
 
-    digests: Annotated[bytes, Meta(max_length=32 * ALIKE_MAX)]
-    cosines: Annotated[list[Annotated[float, Meta(ge=-1, le=1)]], Meta(max_length=ALIKE_MAX)]
+    digests: Annotated[bytes, Meta(max_length=32 * SIMILAR_RESULTS_MAX)]
+    cosines: Annotated[list[Annotated[float, Meta(ge=-1, le=1)]], Meta(max_length=SIMILAR_RESULTS_MAX)]
     compared: Count
     unread: Count
 
@@ -655,31 +655,75 @@ class Alike(Message, frozen=True, array_like=True):
 MESSAGES: Final[dict[int, type[Message]]] = {
     message.kind: message
     for message in (
-        Hello, Refused, Cancel, Pace, Get, Found, Missing, BatchGet, Batch, Has, Held, Put, Forget, Done,
+        Hello, Refused, Cancel, Pace, Get, Found, Missing, BatchGet, Batch, Has, HasResult, Put, Drop, Done,
         Remove, Applied, Claim, Granted, Leased, Await, Release, Difference,
-        Ping, Ack, GetState, State, Leave, RemovedSums, RemovedPart, GetKeys, Keys,
-        HowSoon, Soon, Encode, Encoded, NotEncoded, Look, LookMany,
-        GetActivity, Activity, FindAlike, Alike, Apply, GetTombstones, Tombstones,
+        Ping, Ack, GetState, State, Leave, TombstoneChecksums, TombstonePartition, GetKeys, Keys,
+        GetEstimate, EncodeEstimate, Encode, Encoded, NotEncoded, ClientGet, ClientBatchGet,
+        GetActivity, Activity, FindSimilar, SimilarResult, Apply, GetTombstones, Tombstones,
     )
 }  # fmt: skip
 
 REQUESTS: Final = frozenset(
-    m.kind for m in (
-        Get, BatchGet, Has, Put, Forget, Remove, Claim, Await, Release,
-        Ping, GetState, State, Leave, RemovedSums, RemovedPart, GetKeys, HowSoon, Encode, Look, LookMany,
-        GetActivity, FindAlike, Apply, GetTombstones,
+    m.kind
+    for m in (
+        Get,
+        BatchGet,
+        Has,
+        Put,
+        Drop,
+        Remove,
+        Claim,
+        Await,
+        Release,
+        Ping,
+        GetState,
+        State,
+        Leave,
+        TombstoneChecksums,
+        TombstonePartition,
+        GetKeys,
+        GetEstimate,
+        Encode,
+        ClientGet,
+        ClientBatchGet,
+        GetActivity,
+        FindSimilar,
+        Apply,
+        GetTombstones,
     )
-)  # fmt: skip
-ANSWERS: Final = frozenset(
-    m.kind for m in (
-        Found, Difference, Missing, Batch, Held, Done, Applied, Granted, Leased,
-        Ack, State, Refused, RemovedSums, RemovedPart, Keys, Soon, Encoded, NotEncoded, Activity, Alike, Tombstones,
+)
+RESPONSES: Final = frozenset(
+    m.kind
+    for m in (
+        Found,
+        Difference,
+        Missing,
+        Batch,
+        HasResult,
+        Done,
+        Applied,
+        Granted,
+        Leased,
+        Ack,
+        State,
+        Refused,
+        TombstoneChecksums,
+        TombstonePartition,
+        Keys,
+        EncodeEstimate,
+        Encoded,
+        NotEncoded,
+        Activity,
+        SimilarResult,
+        Tombstones,
     )
-)  # fmt: skip
-TO_CLOUD_NODE: Final = frozenset(m.kind for m in (Get, BatchGet, Has, Put, Forget, Ping, GetState, Look, LookMany))
-TO_PROGRAMS: Final = frozenset(m.kind for m in (Look, LookMany))
+)
+CLOUD_NODE_REQUESTS: Final = frozenset(
+    m.kind for m in (Get, BatchGet, Has, Put, Drop, Ping, GetState, ClientGet, ClientBatchGet)
+)
+CLIENT_REQUESTS: Final = frozenset(m.kind for m in (ClientGet, ClientBatchGet))
 WITH_BLOB: Final = frozenset(
-    m.kind for m in (Found, Difference, Batch, Put, Keys, Encode, Encoded, FindAlike, Tombstones)
+    m.kind for m in (Found, Difference, Batch, Put, Keys, Encode, Encoded, FindSimilar, Tombstones)
 )
 
 _encoder = msgspec.msgpack.Encoder()

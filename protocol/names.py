@@ -19,7 +19,7 @@ PREFIX: Final = "name:"
 NAME_CHARS_MAX: Final = 200
 EXPECTED: Final = f"1 to {NAME_CHARS_MAX} printable characters after {PREFIX}, separated only by single spaces"
 
-_HASHED_FIRST = b"edgecache name\0"
+_HASH_PREFIX = b"edgecache name\0"
 _NAME = re.compile(r"\S+(?: \S+)*")
 
 
@@ -37,4 +37,4 @@ def digest_of_name(text: str) -> bytes:
     if len(name) > NAME_CHARS_MAX or not name.isprintable() or _NAME.fullmatch(name) is None:
         truncated = text if len(text) <= 80 else text[:77] + "..."
         raise InvalidValue(f"{truncated!a}: expected {EXPECTED}")
-    return sha256(_HASHED_FIRST + name.encode()).digest()
+    return sha256(_HASH_PREFIX + name.encode()).digest()

@@ -34,11 +34,11 @@ class Namespace:
                 f"expected {SECRET_CHARS_MIN} to {SECRET_CHARS_MAX} visible ASCII characters"
             )
 
-    def salted(self, digest: bytes) -> bytes:
+    def salt(self, digest: bytes) -> bytes:
         """Return the HMAC-SHA-256 (RFC 2104) of `digest`, under which this namespace stores the image's features."""
         return hmac.digest(self.secret.encode(), digest, "sha256")
 
 
-def kept_as(digest: bytes, namespace: Namespace | None) -> bytes:
+def storage_digest(digest: bytes, namespace: Namespace | None) -> bytes:
     """Return `digest` salted for `namespace`, or unchanged if there is no namespace."""
-    return digest if namespace is None else namespace.salted(digest)
+    return digest if namespace is None else namespace.salt(digest)

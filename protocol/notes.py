@@ -20,7 +20,7 @@ from msgspec import Meta
 from numpy.typing import NDArray
 
 from .errors import CorruptPayload, InvalidValue
-from .given import widened
+from .input_tensor import from_bfloat16
 
 NOTE_BYTES_MAX: Final = 1024 * 1024
 ENTRIES_MAX: Final = 64
@@ -50,7 +50,7 @@ class NoteArray(msgspec.Struct, frozen=True, array_like=True):
         bits = np.frombuffer(self.data, TYPES[self.type]).reshape(self.shape)
         if self.type != "BF16":
             return bits
-        wide = np.asarray(widened(bits))  # Arithmetic turns a 0-d array into a scalar.
+        wide = np.asarray(from_bfloat16(bits))  # Arithmetic turns a 0-d array into a scalar.
         wide.flags.writeable = False
         return wide
 
@@ -58,13 +58,13 @@ class NoteArray(msgspec.Struct, frozen=True, array_like=True):
 Entry: TypeAlias = str | NoteArray
 Note: TypeAlias = Mapping[str, Entry]
 
-NOTHING: Final[Note] = MappingProxyType({})
+EMPTY_NOTE: Final[Note] = MappingProxyType({})
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(dict[str, str | NoteArray])
 
 
-def entry(name: str, value: object) -> Entry:
+def to_note_entry(name: str, value: object) -> Entry:
     """Convert a string or numeric array-like to a note entry.
 
     Raises `InvalidValue`, citing `name`, for other values.
@@ -85,7 +85,7 @@ def entry(name: str, value: object) -> Entry:
     return NoteArray(_NAMES[dtype], list(array.shape), array.astype(dtype, copy=False).tobytes())
 
 
-def packed(note: Note) -> bytes:
+def pack_note(note: Note) -> bytes:
     """Serialize `note`. An empty note yields no bytes. Raises `InvalidValue` if it exceeds a limit."""
     if not note:
         return b""
@@ -109,7 +109,7 @@ def packed(note: Note) -> bytes:
     return data
 
 
-def unpacked(data: bytes | memoryview) -> dict[str, Entry]:
+def unpack_note(data: bytes | memoryview) -> dict[str, Entry]:
     """Parse a serialized note. Raises `CorruptPayload` if it is malformed."""
     if not len(data):
         return {}
@@ -126,6 +126,6 @@ def unpacked(data: bytes | memoryview) -> dict[str, Entry]:
     return note
 
 
-def shown(note: Note) -> dict[str, str | NDArray[Any]]:
+def note_to_dict(note: Note) -> dict[str, str | NDArray[Any]]:
     """Convert `note` to the dict of strings and numpy arrays that users receive."""
     return {name: value if isinstance(value, str) else value.array() for name, value in note.items()}

@@ -36,36 +36,44 @@ import xxhash
 from numpy.typing import NDArray
 
 from . import native
-from .codecs import EXACT, Body
+from .codecs import LOSSLESS_CODECS, Body
 from .codecs import Codec as Codec  # for users of payloads
 from .errors import CorruptPayload, InvalidValue
-from .fidelity import Channels, check_range
-from .given import DIM_MAX, TOKENS_MAX, FloatType, Given, in_type, spans
+from .fidelity import ChannelStats, check_range
+from .input_tensor import DIM_MAX, TOKENS_MAX, FloatType, InputTensor, cast_floats, token_chunks
 from .keys import DIGEST_BYTES, EncoderIdentity, FeatureKey, OpenKey
-from .notes import NOTE_BYTES_MAX, NOTHING, Entry, Note, packed, unpacked
+from .notes import EMPTY_NOTE, NOTE_BYTES_MAX, Entry, Note, pack_note, unpack_note
 
 MAGIC = b"ECFP"
 FORMAT_VERSION = 2
 # The features of a 12-megapixel photograph take up to 385 MB in the 16-bit dtypes that models use.
 PAYLOAD_BYTES_MAX = 512 * 1024 * 1024
 VERSION_1_BODY_BYTES_MAX = 64 * 1024 * 1024
-FIDELITY_USUAL = 0.99
+DEFAULT_FIDELITY = 0.99
 # The default for single embeddings. Their cosines to texts differ by hundredths, and INT8 shifts them by up to 0.003.
-FIDELITY_OF_VECTOR = 0.9999
+EMBEDDING_FIDELITY = 0.9999
 STAMP_MAX = 2**53
 ORDERED_STAMP_MIN = 2**32  # Lower stamps were issued by releases that did not order puts.
-SAME_BYTES = 16  # Magic, version and checksum: payloads of one key that share this prefix are identical.
+PAYLOAD_TAG_BYTES = 16  # Magic, version and checksum: payloads of one key that share this prefix are identical.
 
 _HEADER = struct.Struct("<4sIQIIIfQBBBBQB3xI4x32s32s")
-_BODY_AT_AT, _FIDELITY_AT, _NAME_BYTES_AT, _KNOWS_AT, _TYPE_AT, _NOTE_BYTES_AT, _DIGEST_AT = 16, 28, 42, 44, 52, 56, 64
+_BODY_OFFSET_AT, _FIDELITY_AT, _NAME_BYTES_AT, _STAMP_AT, _TYPE_AT, _NOTE_BYTES_AT, _DIGEST_AT = (
+    16,
+    28,
+    42,
+    44,
+    52,
+    56,
+    64,
+)
 _OPEN_AT, _CREATED_AT = 53, 60
 _LABEL = struct.Struct("<4s40xQ8xI")
 LABEL_BYTES = _LABEL.size
 _ALIGNMENT = 64
-_CHECKED_FROM = SAME_BYTES
+_CHECKED_FROM = PAYLOAD_TAG_BYTES
 
 # lz4 shrinks INT8 ViT features by only 0-4% and slows every read, so it must reach this fraction to be used.
-STORED_SHARE_MAX = 0.9
+LZ4_FRACTION_MAX = 0.9
 _SAMPLE_BYTES = 4096
 # Larger bodies are stored uncompressed, which bounds the size of a decompression bomb.
 _UNPACKED_BYTES_MAX = 64 * 1024 * 1024
@@ -106,7 +114,7 @@ def read_label(data: bytes | bytearray | memoryview) -> Label:
 class Payload:
     """Validated payload bytes and their parsed header. Create one with `encode` or `parse`."""
 
-    held: memoryview | NDArray[np.uint8]
+    buffer: memoryview | NDArray[np.uint8]
     """The underlying memory. A memoryview is as large as a small payload, so `data` creates one on demand."""
     key: FeatureKey
     codec: Codec
@@ -115,13 +123,13 @@ class Payload:
     dim: int
     fidelity: float
     checksum: int
-    body_at: int
-    knows: int = 0
+    body_offset: int
+    stamp: int = 0
 
     @property
     def data(self) -> memoryview:
         """A read-only view of the serialized payload."""
-        held = self.held
+        held = self.buffer
         if isinstance(held, np.ndarray):
             return held.data.toreadonly()
         return held if held.readonly else held.toreadonly()
@@ -129,18 +137,18 @@ class Payload:
     @property
     def sendable(self) -> memoryview:
         """The underlying buffer, for sending without the cost of the view that `data` creates."""
-        return self.held  # type: ignore[return-value]  # Connections also accept arrays.
+        return self.buffer  # type: ignore[return-value]  # Connections also accept arrays.
 
     @property
     def nbytes(self) -> int:
         """The total size in bytes, including the header."""
-        return len(self.held)
+        return len(self.buffer)
 
-    def at(self, held: memoryview | NDArray[np.uint8]) -> Payload:
+    def with_buffer(self, buffer: memoryview | NDArray[np.uint8]) -> Payload:
         """Return this payload backed by `buffer`, which must already contain its bytes and must not change."""
         return Payload(
-            held, self.key, self.codec, self.compression, self.tokens, self.dim, self.fidelity,
-            self.checksum, self.body_at, self.knows,
+            buffer, self.key, self.codec, self.compression, self.tokens, self.dim, self.fidelity,
+            self.checksum, self.body_offset, self.stamp,
         )  # fmt: skip
 
     @property
@@ -148,48 +156,48 @@ class Payload:
         """The write stamp and creation time from the header."""
         return read_label(self.sendable)
 
-    def labelled(self, label: Label) -> Payload:
+    def with_label(self, label: Label) -> Payload:
         """Return this payload with `label`. The bytes are copied unless the label is unchanged."""
         if label == self.label:
             return self
         data = bytearray(self.data)
-        struct.pack_into("<Q", data, _KNOWS_AT, label.stamp)
+        struct.pack_into("<Q", data, _STAMP_AT, label.stamp)
         struct.pack_into("<I", data, _CREATED_AT, label.created_s)
-        return self._rewritten(data, self.fidelity)
+        return self._finalize_copy(data, self.fidelity)
 
-    def knowing(self, knows: int) -> Payload:
+    def with_stamp(self, stamp: int) -> Payload:
         """Return this payload with the write stamp `stamp` and the same creation time."""
-        return self.labelled(Label(knows, self.label.created_s))
+        return self.with_label(Label(stamp, self.label.created_s))
 
-    def of_fidelity(self, fidelity: float) -> Payload:
+    def with_fidelity(self, fidelity: float) -> Payload:
         """Return a copy with a different `fidelity`, for features that were already lossy before encoding."""
-        return self._rewritten(bytearray(self.data), _float32_below(fidelity))
+        return self._finalize_copy(bytearray(self.data), _float32_below(fidelity))
 
-    def under(self, key: FeatureKey) -> Payload:
+    def with_key(self, key: FeatureKey) -> Payload:
         """Return a copy whose header contains `key`."""
-        body_at, name, version = _body_at(key), key.encoder.name.encode(), key.encoder.version.encode()
-        rest = self.data[self.body_at :]
+        body_at, name, version = _body_offset(key), key.encoder.name.encode(), key.encoder.version.encode()
+        rest = self.data[self.body_offset :]
         data = np.empty(body_at + len(rest), np.uint8)
         view = data.data
         data[body_at:] = np.frombuffer(rest, np.uint8)
         names = (name + version).ljust(body_at - _HEADER.size, b"\0")
         view[: _HEADER.size], view[_HEADER.size : body_at] = self.data[: _HEADER.size], names
         view[_DIGEST_AT : _HEADER.size] = key.digest + key.encoder.fingerprint
-        struct.pack_into("<I", view, _BODY_AT_AT, body_at)
+        struct.pack_into("<I", view, _BODY_OFFSET_AT, body_at)
         struct.pack_into("<BB", view, _NAME_BYTES_AT, len(name), len(version))
         view[_OPEN_AT] = isinstance(key, OpenKey)
         checksum = xxhash.xxh3_64_intdigest(view[_CHECKED_FROM:])
         struct.pack_into("<Q", view, 8, checksum)
-        return replace(self, held=view, key=key, checksum=checksum, body_at=body_at)
+        return replace(self, buffer=view, key=key, checksum=checksum, body_offset=body_at)
 
-    def _rewritten(self, data: bytearray, fidelity: float) -> Payload:
+    def _finalize_copy(self, data: bytearray, fidelity: float) -> Payload:
         """Write `fidelity` and a new checksum into `data`, a modified copy of this payload, and wrap it."""
         struct.pack_into("<f", data, _FIDELITY_AT, fidelity)
         checksum = xxhash.xxh3_64_intdigest(memoryview(data)[_CHECKED_FROM:])
         struct.pack_into("<Q", data, 8, checksum)
         return Payload(
             memoryview(data), self.key, self.codec, self.compression, self.tokens, self.dim, fidelity,
-            checksum, self.body_at, read_label(data).stamp,
+            checksum, self.body_offset, read_label(data).stamp,
         )  # fmt: skip
 
     @property
@@ -205,7 +213,7 @@ class Payload:
     @property
     def type(self) -> FloatType:
         """The model's compute dtype."""
-        return _TYPES[self.held[_TYPE_AT]]
+        return _TYPES[self.buffer[_TYPE_AT]]
 
     @property
     def note_bytes(self) -> int:
@@ -216,7 +224,7 @@ class Payload:
     def note(self) -> dict[str, Entry]:
         """Parse and return the metadata stored with the features."""
         size = self.note_bytes
-        return unpacked(self.data[len(self.held) - size :]) if size else {}
+        return unpack_note(self.data[len(self.buffer) - size :]) if size else {}
 
     def body(self) -> Body:
         """Return a view of the body for decoding token ranges. Only a compressed payload is copied."""
@@ -227,23 +235,23 @@ class Payload:
         if native.is_built and self.codec is not Codec.FLOAT32 and self.compression is Compression.NONE:
             # Creating a Body would cost more than a small decode.
             array = np.empty((self.tokens, self.dim), np.float32)
-            native.decode(self.held, self.body_at, self.codec, self.tokens, self.dim, array)
+            native.decode(self.buffer, self.body_offset, self.codec, self.tokens, self.dim, array)
         else:
             array = self.body().array()
         array.flags.writeable = False
         return array
 
-    def given(self) -> Given:
+    def to_input_tensor(self) -> InputTensor:
         """Decode to the model's original dtype. The result is bit-exact if the payload is lossless."""
         body, kind = self.body(), self.type
-        if body.codec is EXACT[kind]:
-            return Given(body.values, kind)
-        return Given(in_type(body.array(), kind), kind)
+        if body.codec is LOSSLESS_CODECS[kind]:
+            return InputTensor(body.values, kind)
+        return InputTensor(cast_floats(body.array(), kind), kind)
 
     def mean(self) -> NDArray[np.float32]:
         """Return the mean of all tokens, float32 (dim,), which similarity search compares."""
         body = self.body()
-        total = sum(body.rows(*span).sum(axis=0, dtype=np.float32) for span in spans(self.tokens, self.dim))
+        total = sum(body.rows(*span).sum(axis=0, dtype=np.float32) for span in token_chunks(self.tokens, self.dim))
         return np.asarray(total / np.float32(self.tokens), np.float32)
 
     def mean_token(self, tokens_max: int) -> NDArray[np.float32]:
@@ -254,7 +262,7 @@ class Payload:
 
     def _body(self) -> memoryview | bytes:
         """Return the uncompressed body. Raises `CorruptPayload` if decompression fails."""
-        stored = self.data[self.body_at : len(self.held) - self.note_bytes]
+        stored = self.data[self.body_offset : len(self.buffer) - self.note_bytes]
         if self.compression is Compression.NONE:
             return stored
         size = self.codec.body_bytes(self.tokens, self.dim)
@@ -268,13 +276,13 @@ class Payload:
 
 
 def encode(
-    array: NDArray[np.floating] | Given,
+    array: NDArray[np.floating] | InputTensor,
     key: FeatureKey,
     *,
     codec: Codec | None = None,
-    min_fidelity: float = FIDELITY_USUAL,
+    min_fidelity: float = DEFAULT_FIDELITY,
     exact: bool = False,
-    note: Note = NOTHING,
+    note: Note = EMPTY_NOTE,
 ) -> Payload:
     """Serialize `array` (tokens, dim) and its `note` as a payload for `key`.
 
@@ -285,18 +293,18 @@ def encode(
         InvalidValue: If the shape is invalid or too large, a value is not finite, or `exact` is set for float64 values
             that float32 cannot represent.
     """
-    tensor = array if isinstance(array, Given) else Given.of(array)
-    note_data, lossless = packed(note), EXACT[tensor.type]
-    candidates = _usual(tensor.type, tensor.tokens, tensor.dim)
+    tensor = array if isinstance(array, InputTensor) else InputTensor.from_array(array)
+    note_data, lossless = pack_note(note), LOSSLESS_CODECS[tensor.type]
+    candidates = _candidate_codecs(tensor.type, tensor.tokens, tensor.dim)
     codecs = _within_limit(
         [lossless] if exact else [codec] if codec is not None else candidates, tensor, len(note_data)
     )
-    tensor = tensor.in_order()  # This may copy, so it comes after the size check.
+    tensor = tensor.contiguous()  # This may copy, so it comes after the size check.
     if tensor.is_double:
         check_range(tensor)
     required = 1.0 if exact else -1.0 if codec is not None else min_fidelity
-    channels = Channels(tensor) if codecs[0] is not lossless or tensor.is_double else None
-    body_at = _body_at(key)
+    channels = ChannelStats(tensor) if codecs[0] is not lossless or tensor.is_double else None
+    body_at = _body_offset(key)
     for candidate in codecs:
         size = candidate.body_bytes(tensor.tokens, tensor.dim)
         end = body_at + size
@@ -306,9 +314,9 @@ def encode(
         fidelity = _float32_below(body.write(tensor, stop_below, channels))
         if fidelity >= required:
             break
-    _check_kept(tensor, body, fidelity, exact=exact)
+    _check_representable(tensor, body, fidelity, exact=exact)
     compression = Compression.NONE
-    if size <= _UNPACKED_BYTES_MAX and (compressed := _compressed(data[body_at:end].data)) is not None:
+    if size <= _UNPACKED_BYTES_MAX and (compressed := _maybe_compress(data[body_at:end].data)) is not None:
         compression, size = Compression.LZ4, len(compressed)
         end = body_at + size
         data = np.empty(end + len(note_data), np.uint8)
@@ -316,7 +324,7 @@ def encode(
     view = data.data
     view[end:] = note_data
     checksum = _write_header(view, key, candidate, compression, tensor, fidelity, size, len(note_data))
-    tokens, dim, body_at = _shape(tensor.tokens, tensor.dim, body_at)
+    tokens, dim, body_at = _intern_shape(tensor.tokens, tensor.dim, body_at)
     return Payload(view.toreadonly(), key, candidate, compression, tokens, dim, fidelity, checksum, body_at)
 
 
@@ -325,7 +333,7 @@ def is_version_1(data: memoryview) -> bool:
     return bool(data[4] == 1)
 
 
-def for_version_1(payload: Payload) -> Payload | None:
+def to_version_1(payload: Payload) -> Payload | None:
     """Convert `payload` to format version 1 for older nodes, or return None if it is too large.
 
     The note is dropped, and an unsupported codec is replaced by a larger one of comparable fidelity.
@@ -336,21 +344,21 @@ def for_version_1(payload: Payload) -> Payload | None:
     if codec.body_bytes(payload.tokens, payload.dim) > VERSION_1_BODY_BYTES_MAX:
         return None
     if codec is payload.codec:
-        size = payload.nbytes - payload.body_at - payload.note_bytes
-        data = bytearray(payload.data[: payload.body_at + size])
+        size = payload.nbytes - payload.body_offset - payload.note_bytes
+        data = bytearray(payload.data[: payload.body_offset + size])
         struct.pack_into("<I", data, 4, 1)
         struct.pack_into("<I", data, _NOTE_BYTES_AT, 0)
         struct.pack_into("<Q", data, 8, xxhash.xxh3_64_intdigest(memoryview(data)[_CHECKED_FROM:]))
         return parse(data)
-    tensor = Given(payload.array())
+    tensor = InputTensor(payload.array())
     try:
         converted = encode(tensor, payload.key, codec=codec)
     except InvalidValue:  # float16 cannot hold the values
         converted = encode(tensor, payload.key, codec=Codec.FLOAT32)
-    return converted.of_fidelity(chained(payload.fidelity, converted.fidelity)).labelled(payload.label)
+    return converted.with_fidelity(combine_fidelities(payload.fidelity, converted.fidelity)).with_label(payload.label)
 
 
-def chained(*fidelities: float) -> float:
+def combine_fidelities(*fidelities: float) -> float:
     """Return the worst-case fidelity after several lossy steps, assuming that their error angles add up."""
     if max(fidelities) == 1.0:
         return min(fidelities)
@@ -376,7 +384,7 @@ def parse(data: bytes | bytearray | memoryview, expected: bytes | None = None) -
         raise CorruptPayload(f"payload format version {version}: this node reads versions 1 to {FORMAT_VERSION}")
     if xxhash.xxh3_64_intdigest(view[_CHECKED_FROM:]) != checksum:
         raise CorruptPayload("payload does not match its checksum")
-    if body_at != _aligned(_HEADER.size + name_bytes + version_bytes) or (
+    if body_at != _align_up(_HEADER.size + name_bytes + version_bytes) or (
         len(view) != body_at + body_bytes + note_bytes
     ):
         raise CorruptPayload(f"payload of {len(view)} bytes, its header says {body_at} + {body_bytes} + {note_bytes}")
@@ -384,9 +392,9 @@ def parse(data: bytes | bytearray | memoryview, expected: bytes | None = None) -
         raise CorruptPayload(f"shape ({tokens}, {dim}): at most ({TOKENS_MAX}, {DIM_MAX}) and at least (1, 1)")
     try:
         codec, compression, _ = _CODECS[codec_number], _COMPRESSIONS[compression_number], _TYPES[type_number]
-        tokens, dim, body_at = _shape(tokens, dim, body_at)
+        tokens, dim, body_at = _intern_shape(tokens, dim, body_at)
         names = bytes(view[_HEADER.size : _HEADER.size + name_bytes + version_bytes])
-        encoder = _identity(names[:name_bytes], names[name_bytes:], fingerprint)
+        encoder = _parse_identity(names[:name_bytes], names[name_bytes:], fingerprint)
     except KeyError as error:
         numbers = {"Codec": codec_number in _CODECS, "Compression": compression_number in _COMPRESSIONS}
         unknown = next((kind for kind, is_known in numbers.items() if not is_known), "FloatType")
@@ -412,14 +420,14 @@ def parse(data: bytes | bytearray | memoryview, expected: bytes | None = None) -
     if expected is not None and key.packed != expected:
         raise CorruptPayload(f"payload of {key}: a different key was requested")
     payload = Payload(view, key, codec, compression, tokens, dim, fidelity, checksum, body_at, stamp)
-    if problem := payload.body().complaint():
+    if problem := payload.body().find_error():
         raise CorruptPayload(f"payload of {key}: {problem}")
     if note_bytes:
         payload.note()
     return payload
 
 
-def start_of_body(data: bytes | bytearray | memoryview) -> int:
+def read_body_offset(data: bytes | bytearray | memoryview) -> int:
     """Read the body offset from a payload's header. Raises `CorruptPayload` if the header is truncated or invalid."""
     if len(data) < _HEADER.size:
         raise CorruptPayload(f"payload of {len(data)} bytes: its header alone has {_HEADER.size}")
@@ -430,42 +438,42 @@ def start_of_body(data: bytes | bytearray | memoryview) -> int:
 
 
 @lru_cache(maxsize=256)  # an encoder's features have few shapes
-def _usual(kind: FloatType, tokens: int, dim: int) -> tuple[Codec, ...]:
+def _candidate_codecs(kind: FloatType, tokens: int, dim: int) -> tuple[Codec, ...]:
     """Return the codecs to try, smallest first. The last one is lossless."""
-    lossless = EXACT[kind]
+    lossless = LOSSLESS_CODECS[kind]
     sizes = {codec: codec.body_bytes(tokens, dim) for codec in (Codec.INT8, Codec.CHANNELS, Codec.FLOAT16)}
     smaller = [codec for codec, size in sizes.items() if size < lossless.body_bytes(tokens, dim)]
     return (*sorted(smaller, key=sizes.__getitem__), lossless)
 
 
-def _within_limit(codecs: Sequence[Codec], given: Given, note_bytes: int) -> Sequence[Codec]:
+def _within_limit(codecs: Sequence[Codec], tensor: InputTensor, note_bytes: int) -> Sequence[Codec]:
     """Return the `codecs` whose payload would fit the size limit. Raises `InvalidValue` if none does."""
-    if 4 * given.tokens * (given.dim + 1) + 8 * given.dim + note_bytes <= PAYLOAD_BYTES_MAX:
+    if 4 * tensor.tokens * (tensor.dim + 1) + 8 * tensor.dim + note_bytes <= PAYLOAD_BYTES_MAX:
         return codecs  # Even the largest codec fits.
-    sizes = {codec: codec.body_bytes(given.tokens, given.dim) + note_bytes for codec in codecs}
+    sizes = {codec: codec.body_bytes(tensor.tokens, tensor.dim) + note_bytes for codec in codecs}
     if min(sizes.values()) > PAYLOAD_BYTES_MAX:
         smallest = min(codecs, key=sizes.__getitem__)
         raise InvalidValue(f"features of {sizes[smallest]} bytes as {smallest.label}: at most {PAYLOAD_BYTES_MAX}")
     return [codec for codec in codecs if sizes[codec] <= PAYLOAD_BYTES_MAX]
 
 
-def _check_kept(given: Given, body: Body, fidelity: float, *, exact: bool) -> None:
+def _check_representable(tensor: InputTensor, body: Body, fidelity: float, *, exact: bool) -> None:
     """Raise `InvalidValue` if encoding `tensor` into `body` overflowed or lost too much float64 precision."""
     if fidelity < 0:
         end = " is limited to 65504" if body.codec is Codec.FLOAT16 else " cannot represent it"
-        raise InvalidValue(f"value {np.abs(given.array()).max()}: {body.codec.label}{end}")
-    if given.is_double and exact and fidelity < 1.0:
+        raise InvalidValue(f"value {np.abs(tensor.array()).max()}: {body.codec.label}{end}")
+    if tensor.is_double and exact and fidelity < 1.0:
         raise InvalidValue(
             "float64 features: only float32, float16 and bfloat16 are stored exactly; convert them first"
         )
-    if given.is_double and body.codec is Codec.FLOAT32 and fidelity < FIDELITY_USUAL:
+    if tensor.is_double and body.codec is Codec.FLOAT32 and fidelity < DEFAULT_FIDELITY:
         raise InvalidValue(
             f"float64 features stored as float32 have a fidelity of only {fidelity:.5f}: the offset that their "
             "tokens share is too large relative to their differences; subtract it first"
         )
 
 
-def _compressed(body: memoryview) -> bytes | None:
+def _maybe_compress(body: memoryview) -> bytes | None:
     """Compress `body` with lz4, or return None if that saves too little.
 
     Most features are incompressible, so a sample is tried first.
@@ -473,23 +481,23 @@ def _compressed(body: memoryview) -> bytes | None:
     if len(body) > 4 * _SAMPLE_BYTES:
         step = len(body) // 4
         sample = b"".join(body[at : at + _SAMPLE_BYTES] for at in range(0, 4 * step, step))
-        if len(lz4.block.compress(sample, store_size=False)) > STORED_SHARE_MAX * len(sample):
+        if len(lz4.block.compress(sample, store_size=False)) > LZ4_FRACTION_MAX * len(sample):
             return None
     compressed: bytes = lz4.block.compress(body, store_size=False)
-    return compressed if len(compressed) <= STORED_SHARE_MAX * len(body) else None
+    return compressed if len(compressed) <= LZ4_FRACTION_MAX * len(body) else None
 
 
 def _write_header(
-    data: memoryview, key: FeatureKey, codec: Codec, compression: Compression, given: Given, fidelity: float,
+    data: memoryview, key: FeatureKey, codec: Codec, compression: Compression, tensor: InputTensor, fidelity: float,
     body_bytes: int, note_bytes: int,
 ) -> int:  # fmt: skip
     """Write the header into `data`, which already contains the body and note, and return the checksum."""
-    name, version, body_at = key.encoder.name.encode(), key.encoder.version.encode(), _body_at(key)
-    unpacked_bytes = codec.body_bytes(given.tokens, given.dim)
+    name, version, body_at = key.encoder.name.encode(), key.encoder.version.encode(), _body_offset(key)
+    unpacked_bytes = codec.body_bytes(tensor.tokens, tensor.dim)
     is_version_1 = codec <= Codec.INT8 and not note_bytes and unpacked_bytes <= VERSION_1_BODY_BYTES_MAX
     fixed = _HEADER.pack(
-        MAGIC, 1 if is_version_1 else FORMAT_VERSION, 0, body_at, given.tokens, given.dim, fidelity, body_bytes,
-        codec, compression, len(name), len(version), 0, given.type, note_bytes, key.digest, key.encoder.fingerprint,
+        MAGIC, 1 if is_version_1 else FORMAT_VERSION, 0, body_at, tensor.tokens, tensor.dim, fidelity, body_bytes,
+        codec, compression, len(name), len(version), 0, tensor.type, note_bytes, key.digest, key.encoder.fingerprint,
     )  # fmt: skip
     data[:body_at] = (fixed + name + version).ljust(body_at, b"\0")
     data[_OPEN_AT] = isinstance(key, OpenKey)
@@ -498,8 +506,8 @@ def _write_header(
     return checksum
 
 
-def _body_at(key: FeatureKey) -> int:
-    return _aligned(_HEADER.size + len(key.encoder.name) + len(key.encoder.version))
+def _body_offset(key: FeatureKey) -> int:
+    return _align_up(_HEADER.size + len(key.encoder.name) + len(key.encoder.version))
 
 
 def _float32_below(fidelity: float) -> float:
@@ -508,18 +516,18 @@ def _float32_below(fidelity: float) -> float:
     return float(nearest if float(nearest) <= fidelity else np.nextafter(nearest, np.float32(-math.inf)))
 
 
-def _aligned(size: int) -> int:
+def _align_up(size: int) -> int:
     return -(-size // _ALIGNMENT) * _ALIGNMENT
 
 
 @lru_cache(maxsize=256)
-def _shape(tokens: int, dim: int, body_at: int) -> tuple[int, int, int]:
+def _intern_shape(tokens: int, dim: int, body_at: int) -> tuple[int, int, int]:
     """Intern these integers so that an encoder's payloads share them. Each int object takes 32 bytes."""
     return tokens, dim, body_at
 
 
 @lru_cache(maxsize=256)  # A cluster has few encoders, and creating an identity computes a hash.
-def _identity(name: bytes, version: bytes, fingerprint: bytes) -> EncoderIdentity:
+def _parse_identity(name: bytes, version: bytes, fingerprint: bytes) -> EncoderIdentity:
     return EncoderIdentity(name.decode("ascii"), version.decode("ascii"), fingerprint)
 
 

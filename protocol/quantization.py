@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .fidelity import check_finite
-from .given import scratch
+from .input_tensor import scratch
 
 CODE_MAX = 127
 SMALLEST_NORMAL = np.finfo(np.float32).smallest_normal
@@ -35,10 +35,10 @@ class Quantized(NamedTuple):
 
 def quantize(array: NDArray[np.float32]) -> Quantized:
     """Quantize `array` (tokens, dim) to INT8. Raises `InvalidValue` with the position of any NaN or infinity."""
-    return quantized_and_left(array)[0]
+    return quantize_with_residuals(array)[0]
 
 
-def quantized_and_left(array: NDArray[np.float32]) -> tuple[Quantized, NDArray[np.float32]]:
+def quantize_with_residuals(array: NDArray[np.float32]) -> tuple[Quantized, NDArray[np.float32]]:
     """Quantize `array` and also return the rounding errors, in units of the scales and in a scratch buffer."""
     # (tokens,); NaN and infinity survive a maximum
     largest = np.maximum(np.maximum.reduce(array, axis=1), -np.minimum.reduce(array, axis=1))
@@ -67,11 +67,11 @@ def dequantize(codes: NDArray[np.int8], scales: NDArray[np.float32]) -> NDArray[
     return np.multiply(codes, scales[:, None], dtype=np.float32)
 
 
-def restored(
-    standardized: NDArray[np.float32], centre: NDArray[np.float32], deviation: NDArray[np.float32]
+def unstandardize(
+    standardized: NDArray[np.float32], center: NDArray[np.float32], deviation: NDArray[np.float32]
 ) -> NDArray[np.float32]:
     """Undo per-channel standardization in place and return the array."""
     with np.errstate(over="ignore", invalid="ignore"):  # the writer checked that none exceeds float32
         standardized *= deviation
-        standardized += centre
+        standardized += center
     return standardized

@@ -25,7 +25,7 @@ from .atomics import WORD_BYTES
 ALIGNMENT = 64
 
 
-def rounded(size: int) -> int:
+def align_size(size: int) -> int:
     """Round `size` up to a multiple of `ALIGNMENT`."""
     return (size + ALIGNMENT - 1) & -ALIGNMENT
 
@@ -37,21 +37,21 @@ _SIZE_BITS = 28
 _SIZE_MASK = (1 << _SIZE_BITS) - 1
 
 
-def pin_of(at: int, size: int) -> int:
+def pack_pin(offset: int, size: int) -> int:
     """Pack a payload's shared-memory `offset` and `size` into one pin word."""
-    return at // ALIGNMENT << _SIZE_BITS | rounded(size) // ALIGNMENT
+    return offset // ALIGNMENT << _SIZE_BITS | align_size(size) // ALIGNMENT
 
 
 LAYOUT = 0x6563_6D65_6D00_0002
 """The first word of the header. Change it whenever the layout changes."""
-LAYOUT_WORD, CHAINS_WORD, ENTRIES_AT_WORD, BEAT_WORD, MEANING_WORD = range(5)
+LAYOUT_WORD, CHAINS_WORD, ENTRIES_AT_WORD, HEARTBEAT_WORD, GENERATION_WORD = range(5)
 CHAINS_AT = 65536  # A multiple of every page size.
 ENTRY_BYTES = 128
 ENTRY_WORDS = ENTRY_BYTES // WORD_BYTES
 NEXT_WORD, FIELDS_AT, KEY_AT = 1, 16, 64
-FACTS = struct.Struct("<QQIIIBBBxdI4x")
+ENTRY_METADATA = struct.Struct("<QQIIIBBBxdI4x")
 """Payload offset and size, tokens, dim, body offset, codec, compression, dtype, fidelity and note size."""
-FIELDS = struct.Struct(f"{FACTS.format}64s")
+FIELDS = struct.Struct(f"{ENTRY_METADATA.format}64s")
 """The entry metadata followed by the packed key."""
 CHAIN_MAX = 32
 """The maximum chain length, even for adversarial digests. Clients fetch any further entries over the socket."""
@@ -59,18 +59,18 @@ CHAIN_MAX = 32
 # A client's page, in u64 words: the access count, a ring of recent accesses (the entry index and half of its seq), and
 # the pins.
 PAGE_BYTES = 8192
-USES_WORD, RING_WORD, RING = 0, 8, 512
+ACCESS_COUNT_WORD, RING_WORD, RING = 0, 8, 512
 assert PINS_WORD >= RING_WORD + RING
 assert PINS_WORD + PINS <= PAGE_BYTES // WORD_BYTES
 SEQ_BITS = 32
 SEQ_MASK = (1 << SEQ_BITS) - 1
 
-_EIGHT = struct.Struct("<8Q")
+_KEY_WORDS = struct.Struct("<8Q")
 
 
-def chain_of(packed: bytes, chains: int) -> int:
+def chain_index(packed: bytes, chains: int) -> int:
     """Return the hash chain index of a packed key. Every byte contributes, because users can choose digests."""
-    return sum(_EIGHT.unpack(packed)) % 2**64 % chains
+    return sum(_KEY_WORDS.unpack(packed)) % 2**64 % chains
 
 
 def pinned_bytes(pin: int) -> int:

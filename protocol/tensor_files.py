@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 
 from . import notes
 from .errors import EdgeCacheError
-from .given import FloatType, Given
+from .input_tensor import FloatType, InputTensor
 from .notes import Entry, Note, NoteArray
 
 NPY_MAGIC = b"\x93NUMPY"
@@ -36,7 +36,7 @@ _AXES_MAX = 8
 _NPY_STRINGS = re.compile(r"""(['"])(?:descr|fortran_order|shape|[<>=|]?f[248])\1""")
 _STRING = re.compile(r"""['"]([^'"]*)""")
 # Metadata that libraries add automatically.
-_WRITTEN_BY = {("format", library) for library in ("pt", "np", "tf", "flax", "mlx", "paddle")}
+_LIBRARY_METADATA = {("format", library) for library in ("pt", "np", "tf", "flax", "mlx", "paddle")}
 _SAFETENSORS_FLOATS = {"F64": "<f8", "F32": "<f4", "F16": "<f2"}
 _SAFETENSORS_ALIGNMENT = 8
 
@@ -50,54 +50,59 @@ class _Entry:
     data: bytes
 
 
-class NotATensor(EdgeCacheError):
+class InvalidTensor(EdgeCacheError):
     """The data is malformed, or its tensor has an unsupported type or shape."""
 
 
-def npy_array(data: bytes) -> NDArray[np.floating[Any]]:
+def parse_npy(data: bytes) -> NDArray[np.floating[Any]]:
     """Return the float array in an npy file as a view of `data`, in any byte order and layout.
 
     Raises `InvalidTensor` if the file is malformed or contains another type.
     """
     if not data.startswith(NPY_MAGIC) or len(data) < 10:
-        raise NotATensor("npy: the body does not start like an npy file")
+        raise InvalidTensor("npy: the body does not start like an npy file")
     version = data[6]
     if version not in (1, 2, 3):
-        raise NotATensor(f"npy: format version {version}, expected 1, 2 or 3")
+        raise InvalidTensor(f"npy: format version {version}, expected 1, 2 or 3")
     start, length = (10, data[8:10]) if version == 1 else (12, data[8:12])
     size = int.from_bytes(length, "little")
     if size > min(NPY_HEADER_BYTES_MAX, len(data) - start):
-        raise NotATensor(f"npy: the header ({size} bytes) exceeds the body or the limit of {NPY_HEADER_BYTES_MAX}")
+        raise InvalidTensor(f"npy: the header ({size} bytes) exceeds the body or the limit of {NPY_HEADER_BYTES_MAX}")
     shape, fortran_order, dtype = _parse_npy_header(data[start : start + size])
-    if len(shape) > _AXES_MAX or not all(map(_is_length, shape)):
-        raise NotATensor(f"npy: shape is not a tuple of at most {_AXES_MAX} non-negative integers")
+    if len(shape) > _AXES_MAX or not all(map(_is_valid_dimension, shape)):
+        raise InvalidTensor(f"npy: shape is not a tuple of at most {_AXES_MAX} non-negative integers")
     _check_shape("npy", shape, dtype.itemsize, len(data) - start - size)
     return np.frombuffer(data, dtype, offset=start + size).reshape(shape, order="F" if fortran_order else "C")
 
 
 def _parse_npy_header(header: bytes) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
-    """Return the shape, Fortran-order flag and dtype. Raises `NotATensor` unless `header` describes a float array."""
+    """Return the shape, Fortran-order flag and dtype.
+
+    Raises `InvalidTensor` unless `header` describes a float array.
+    """
     # NumPy must never see an untrusted type string: `np.dtype("m8[s/0]")` kills the process with SIGFPE.
     if unexpected := _STRING.search(_NPY_STRINGS.sub("", header.decode("latin-1"))):
-        kind = "a structured type" if b"[(" in header else _shown(unexpected[1])
-        raise NotATensor(f"npy: the header contains {kind}; expected float16, float32 or float64")
+        kind = "a structured type" if b"[(" in header else _quote(unexpected[1])
+        raise InvalidTensor(f"npy: the header contains {kind}; expected float16, float32 or float64")
     # NumPy has no public reader for version 3. Versions differ only in the length prefix and the text encoding, and
     # the header of a float array is ASCII, so the version 2 reader handles all three.
     stream = io.BytesIO(struct.pack("<I", len(header)) + header)
     try:
         shape, fortran_order, dtype = npy_format.read_array_header_2_0(stream)
     except Exception:  # Besides ValueError, NumPy lets errors from Python's tokenizer and parser escape.
-        raise NotATensor("npy: the header must be a dictionary with a valid descr, fortran_order and shape") from None
+        raise InvalidTensor(
+            "npy: the header must be a dictionary with a valid descr, fortran_order and shape"
+        ) from None
     if dtype.kind != "f" or dtype.names is not None:
-        raise NotATensor("npy: the header contains a structured type; expected float16, float32 or float64")
+        raise InvalidTensor("npy: the header contains a structured type; expected float16, float32 or float64")
     return shape, fortran_order, dtype
 
 
-def _is_length(value: object) -> bool:
+def _is_valid_dimension(value: object) -> bool:
     return type(value) is int and 0 <= value < 2**63
 
 
-def safetensors_features(data: bytes) -> tuple[Given, Note]:
+def parse_safetensors(data: bytes) -> tuple[InputTensor, Note]:
     """Return the features in a safetensors file, and its remaining contents as metadata.
 
     The features are the tensor named `features`, or the only tensor. Raises `InvalidTensor` if the file is malformed or
@@ -105,48 +110,48 @@ def safetensors_features(data: bytes) -> tuple[Given, Note]:
     """
     size = int.from_bytes(data[:8], "little")
     if len(data) < 8 or size > min(SAFETENSORS_HEADER_BYTES_MAX, len(data) - 8):
-        raise NotATensor(
+        raise InvalidTensor(
             f"safetensors: the header ({size} bytes) exceeds the body or the limit of {SAFETENSORS_HEADER_BYTES_MAX}"
         )
     try:
         tensors = {name: _Entry(**entry) for name, entry in safetensors.deserialize(data)}  # type: ignore[no-untyped-call]
     except safetensors.SafetensorError as error:
-        raise NotATensor(f"safetensors: {_shown(str(error))}") from None
+        raise InvalidTensor(f"safetensors: {_quote(str(error))}") from None
     if FEATURES_TENSOR not in tensors and len(tensors) != 1:
-        raise NotATensor(
-            f"safetensors: {len(tensors)} tensors, none of them {FEATURES_TENSOR!r}: {_shown(', '.join(tensors))}"
+        raise InvalidTensor(
+            f"safetensors: {len(tensors)} tensors, none of them {FEATURES_TENSOR!r}: {_quote(', '.join(tensors))}"
         )
     name = FEATURES_TENSOR if FEATURES_TENSOR in tensors else next(iter(tensors))
-    features = _given(tensors.pop(name))
+    features = _to_input_tensor(tensors.pop(name))
     metadata: dict[str, Entry] = {}
     for key, value in safetensors_metadata(data).items():
-        if (key, value) not in _WRITTEN_BY:
+        if (key, value) not in _LIBRARY_METADATA:
             metadata[key] = value
     for other, tensor in tensors.items():
         if tensor.dtype not in notes.TYPES:
-            raise NotATensor(f"safetensors: {_shown(other)} is {_shown(tensor.dtype)}: not supported as metadata")
+            raise InvalidTensor(f"safetensors: {_quote(other)} is {_quote(tensor.dtype)}: not supported as metadata")
         if other in metadata:
-            raise NotATensor(f"safetensors: {_shown(other)} names both a tensor and a text: rename one")
+            raise InvalidTensor(f"safetensors: {_quote(other)} names both a tensor and a text: rename one")
         if len(tensor.data) > notes.NOTE_BYTES_MAX:
-            raise NotATensor(
-                f"safetensors: {_shown(other)} of {len(tensor.data)} bytes: "
-                f"at most {notes.NOTE_BYTES_MAX} beside {_shown(name)}"
+            raise InvalidTensor(
+                f"safetensors: {_quote(other)} of {len(tensor.data)} bytes: "
+                f"at most {notes.NOTE_BYTES_MAX} beside {_quote(name)}"
             )
         metadata[other] = NoteArray(tensor.dtype, list(tensor.shape), bytes(tensor.data))
     return features, metadata
 
 
-def _given(tensor: _Entry) -> Given:
+def _to_input_tensor(tensor: _Entry) -> InputTensor:
     """Convert a safetensors entry to one image's features. Raises `InvalidTensor` for a wrong type or size."""
     shape = tuple(tensor.shape)
     if tensor.dtype == "BF16":
         _check_shape("safetensors", shape, 2, len(tensor.data))
-        return Given.of_one_image(np.frombuffer(tensor.data, "<u2").reshape(shape), FloatType.BFLOAT16)
+        return InputTensor.from_model_output(np.frombuffer(tensor.data, "<u2").reshape(shape), FloatType.BFLOAT16)
     if tensor.dtype not in _SAFETENSORS_FLOATS:
-        raise NotATensor(f"safetensors: type {_shown(tensor.dtype)}, expected F64, F32, F16 or BF16")
+        raise InvalidTensor(f"safetensors: type {_quote(tensor.dtype)}, expected F64, F32, F16 or BF16")
     dtype = np.dtype(_SAFETENSORS_FLOATS[tensor.dtype])
     _check_shape("safetensors", shape, dtype.itemsize, len(tensor.data))
-    return Given.of_one_image(np.frombuffer(tensor.data, dtype).reshape(shape))
+    return InputTensor.from_model_output(np.frombuffer(tensor.data, dtype).reshape(shape))
 
 
 def is_safetensors(data: bytes) -> bool:
@@ -155,14 +160,14 @@ def is_safetensors(data: bytes) -> bool:
 
 
 @lru_cache(256)  # A node sends few distinct shapes.
-def npy_head(shape: tuple[int, ...]) -> bytes:
+def npy_header(shape: tuple[int, ...]) -> bytes:
     """Return the npy header for a little-endian, C-order float32 array of `shape`."""
     header = io.BytesIO()
     npy_format.write_array_header_1_0(header, {"descr": "<f4", "fortran_order": False, "shape": shape})
     return header.getvalue()
 
 
-class Tensor(NamedTuple):
+class TensorInfo(NamedTuple):
     """An entry in a safetensors header. `dtype` uses that format's names, such as `F32` or `U8`."""
 
     dtype: str
@@ -170,7 +175,7 @@ class Tensor(NamedTuple):
     nbytes: int
 
 
-def safetensors_head(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> bytes:
+def safetensors_header(tensors: Mapping[str, TensorInfo], metadata: Mapping[str, str]) -> bytes:
     """Return a safetensors header. The data of `tensors` must follow in order, without gaps.
 
     Writing the header separately lets the node stream a file while it is still decoding tensors.
@@ -207,21 +212,23 @@ def safetensors_entries(data: bytes) -> tuple[dict[str, str], dict[str, memoryvi
         metadata = msgspec.convert(header.pop("__metadata__", {}), dict[str, str])
         offsets = {name: msgspec.convert(entry.get("data_offsets"), tuple[int, int]) for name, entry in header.items()}
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise NotATensor(f"safetensors: {error}") from None
+        raise InvalidTensor(f"safetensors: {error}") from None
     values = memoryview(data)[8 + size :]
     if not all(0 <= start <= end <= len(values) for start, end in offsets.values()):
-        raise NotATensor("safetensors: a tensor extends beyond the end of the file")
+        raise InvalidTensor("safetensors: a tensor extends beyond the end of the file")
     return metadata, {name: values[start:end] for name, (start, end) in offsets.items()}
 
 
-def _check_shape(kind: str, shape: tuple[int, ...], itemsize: int, nbytes: int) -> None:
+def _check_shape(file_format: str, shape: tuple[int, ...], itemsize: int, nbytes: int) -> None:
     """Raise `InvalidTensor` unless `nbytes` is exactly the size that `shape` requires."""
     expected = math.prod(shape) * itemsize  # Python integers cannot overflow, so a huge shape cannot wrap around.
     if expected != nbytes:
-        raise NotATensor(f"{kind}: {nbytes} bytes of values, but shape {_shown(shape)} needs {_shown(expected)}")
+        raise InvalidTensor(
+            f"{file_format}: {nbytes} bytes of values, but shape {_quote(shape)} needs {_quote(expected)}"
+        )
 
 
-def _shown(value: object) -> str:
+def _quote(value: object) -> str:
     """Quote `value` for an error message, truncated to 80 characters."""
     text = ascii(value)
     return text if len(text) <= 80 else text[:77] + "..."

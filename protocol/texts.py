@@ -8,19 +8,19 @@ from __future__ import annotations
 
 from typing import Final
 
-_BEGINNING: Final = b"edgecache text\0"
+_MAGIC: Final = b"edgecache text\0"
 
 
-def file_of(text: str) -> bytes:
+def wrap_text(text: str) -> bytes:
     """Wrap `text` in a file that can be sent in place of an image."""
-    return _BEGINNING + text.encode()
+    return _MAGIC + text.encode()
 
 
 def is_text(file: bytes) -> bool:
     """Return whether `file` contains wrapped text rather than an image."""
-    return file.startswith(_BEGINNING)
+    return file.startswith(_MAGIC)
 
 
-def text_in(file: bytes) -> str:
+def unwrap_text(file: bytes) -> str:
     """Extract the text from a file created by `wrap_text`. Invalid UTF-8 becomes U+FFFD."""
-    return file.removeprefix(_BEGINNING).decode(errors="replace")
+    return file.removeprefix(_MAGIC).decode(errors="replace")

@@ -37,55 +37,55 @@ _MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct",
 _DATE_WITH_SECONDS = re.compile(r"\d{4}-?\d\d-?\d\d[T ]\d\d:?\d\d:?\d\d", re.ASCII)
 
 
-class Unclear(ValueError):
+class AmbiguousValue(ValueError):
     """A cell has more than one possible meaning, or has lost precision to rounding."""
 
 
-class Numbers:
+class NumberParser:
     """Parses the numbers in one file and infers whether its decimal separator is a point or a comma."""
 
     def __init__(self, separator: str) -> None:
         self._decimal = ""  # Empty until the separator is known.
         # Assume decimal points in a comma-separated file until a decimal comma appears.
-        self._is_usual = separator == ","
+        self._uses_decimal_point = separator == ","
 
-    def read(self, text: str) -> float:
+    def parse(self, text: str) -> float:
         """Parse `text` as a number. Raises `AmbiguousValue` if it is ambiguous and `ValueError` if it is invalid."""
         try:
-            if self._is_usual:
+            if self._uses_decimal_point:
                 return float(text)
             if self._decimal == "," and "." not in text:
                 return float(text.replace(",", "."))
         except ValueError:
             pass
-        return self._marked(text)
+        return self._parse_with_separators(text)
 
-    def learn(self, texts: Iterable[str]) -> None:
+    def infer_separator(self, texts: Iterable[str]) -> None:
         """Infer the decimal separator from sample cells, because a value such as 1,234 is ambiguous by itself."""
         for text in texts:
             with contextlib.suppress(ValueError):
-                self.read(text)
+                self.parse(text)
 
-    def whole(self, text: str) -> int:
+    def parse_int(self, text: str) -> int:
         """Parse an integer such as 120000, 120000.0 or 1.2E+5. Raises `ValueError` if it is invalid or ambiguous."""
-        number = float(text) if text.isascii() and text.isdigit() else self._marked(text)
+        number = float(text) if text.isascii() and text.isdigit() else self._parse_with_separators(text)
         if not number.is_integer():
             raise ValueError
         return int(number)
 
-    def size(self, text: str, name: str, largest: int) -> int:
+    def parse_size(self, text: str, column: str, maximum: int) -> int:
         """Parse an integer from 1 to `maximum`. Raises a `ValueError` that names `column` otherwise."""
         try:
-            size = self.whole(text)
-        except Unclear as error:
-            raise ValueError(f"{name} {error}") from None
+            size = self.parse_int(text)
+        except AmbiguousValue as error:
+            raise ValueError(f"{column} {error}") from None
         except ValueError:
             size = 0
-        if not 1 <= size <= largest:
-            raise ValueError(f"{name} {text[:80]!r} is not an integer from 1 to {largest}")
+        if not 1 <= size <= maximum:
+            raise ValueError(f"{column} {text[:80]!r} is not an integer from 1 to {maximum}")
         return size
 
-    def _marked(self, text: str) -> float:
+    def _parse_with_separators(self, text: str) -> float:
         """Parse a number that may contain decimal and thousands separators, and record the decimal separator."""
         text = _BLANK_IN_NUMBER.sub("", text.strip())
         separators = [char for char in text if char in ".,"]
@@ -97,53 +97,55 @@ class Numbers:
         elif len(separators) == 1 and _ONE_GROUP.fullmatch(text):
             if not self._decimal:
                 thousands = text.replace(decimal, "")
-                raise Unclear(
+                raise AmbiguousValue(
                     f"{text!r} is ambiguous: it may be {text.replace(',', '.')} or {thousands}. Write one of these."
                 )
             decimal = self._decimal
         if self._decimal not in ("", decimal):
-            raise Unclear(f"{text[:80]!r} conflicts with the earlier decimal separator {self._decimal!r}")
+            raise AmbiguousValue(f"{text[:80]!r} conflicts with the earlier decimal separator {self._decimal!r}")
         whole, _, fraction = text.partition(decimal)
         if "." in whole or "," in whole:
             if not _GROUPED.fullmatch(whole):
                 raise ValueError
             whole = whole.replace(".", "").replace(",", "")
         number = float(f"{whole}.{fraction}")
-        self._decimal, self._is_usual = decimal, decimal == "."
+        self._decimal, self._uses_decimal_point = decimal, decimal == "."
         return number
 
 
-class Times:
+class TimeParser:
     """Parses the timestamps in one file. The unit of numeric timestamps is inferred after all have been read."""
 
-    def __init__(self, numbers: Numbers, unit: str | None = None) -> None:
+    def __init__(self, numbers: NumberParser, unit: str | None = None) -> None:
         """Create a parser. `unit` is a key of `UNITS`, or None if the header does not name a unit."""
         self._numbers = numbers
         self._unit = unit
         self._are_dates: bool | None = None
         self._have_zones: bool | None = None
 
-    def read(self, text: str) -> float:
+    def parse(self, text: str) -> float:
         """Parse a date as Unix time, or a number in the file's own unit. Raises `ValueError` if `text` is invalid."""
         if self._are_dates is not True:
             try:
-                time = self._numbers.read(text)
+                time = self._numbers.parse(text)
                 if not abs(time) <= _NUMBER_MAX:
                     raise ValueError
                 if ("E" in text or "e" in text) and _is_rounded(text, time):
-                    raise Unclear(f"{text[:80]!r} has lost its seconds to spreadsheet rounding. Export all digits.")
+                    raise AmbiguousValue(
+                        f"{text[:80]!r} has lost its seconds to spreadsheet rounding. Export all digits."
+                    )
                 self._are_dates = False
                 return time
-            except Unclear as error:
-                raise Unclear(f"time {error}") from None
+            except AmbiguousValue as error:
+                raise AmbiguousValue(f"time {error}") from None
             except ValueError:
                 if self._are_dates is False:
                     raise ValueError(f"time {text[:80]!r} is not a number") from None
-        time = self._date(text.strip())
+        time = self._parse_date(text.strip())
         self._are_dates = True
         return time
 
-    def seconds(self, times: NDArray[np.float64]) -> NDArray[np.float64]:
+    def to_seconds(self, times: NDArray[np.float64]) -> NDArray[np.float64]:
         """Convert ascending `times` to seconds. Raises `AmbiguousValue` if they are rounded or the unit is unclear."""
         if self._are_dates or len(times) < 2:
             return times
@@ -153,37 +155,37 @@ class Times:
         for unit in (1.0, 1e-3, 1e-6, 1e-9):
             if _EPOCH_S[0] <= first * unit and last * unit < _EPOCH_S[1]:
                 if not np.any(np.round(times * unit, 3) % 1000):
-                    raise Unclear("all times end in 000, so a spreadsheet has rounded them. Export all digits.")
+                    raise AmbiguousValue("all times end in 000, so a spreadsheet has rounded them. Export all digits.")
                 return times * unit
         if _SHEET_DAYS[0] <= first and last < _SHEET_DAYS[1] and last - first <= _YEAR_DAYS:
-            return _from_days(times)
+            return _serial_days_to_seconds(times)
         if max(-first, last) > TIME_MAX_S:
-            raise Unclear(
+            raise AmbiguousValue(
                 f"times from {first:g} to {last:g} fit no known unit. Put the unit in the header, as in time_ms."
             )
         return times
 
-    def _date(self, text: str) -> float:
+    def _parse_date(self, text: str) -> float:
         """Parse a date and time as Unix time, assuming UTC if it has no time zone."""
         try:
             try:
                 date = datetime.fromisoformat(text)
             except ValueError:
-                date = datetime.fromisoformat(text := _iso(text))
+                date = datetime.fromisoformat(text := _to_iso_8601(text))
         except ValueError:
             raise ValueError(
                 f"time {text[:80]!r} is not a number of seconds, or a date such as 2026-12-18T09:00:00Z"
             ) from None
         if not _DATE_WITH_SECONDS.match(text):
-            raise Unclear(f"time {text!r} has no seconds. Format the column with seconds before exporting it.")
+            raise AmbiguousValue(f"time {text!r} has no seconds. Format the column with seconds before exporting it.")
         has_zone = date.tzinfo is not None
         if self._have_zones not in (None, has_zone):
-            raise Unclear(f"time {text!r}: either all times or none must have a time zone")
+            raise AmbiguousValue(f"time {text!r}: either all times or none must have a time zone")
         self._have_zones = has_zone
         return (date if has_zone else date.replace(tzinfo=UTC)).timestamp()
 
 
-def _iso(text: str) -> str:
+def _to_iso_8601(text: str) -> str:
     """Rewrite a date in one of the other supported formats as ISO 8601. Return any other text unchanged."""
     if (match := _SERVER_DATE.fullmatch(text)) is not None and match[2] in _MONTHS:
         return f"{match[3]}-{_MONTHS.index(match[2]) + 1:02}-{match[1]}T{match[4]}{match[5]}"
@@ -195,8 +197,8 @@ def _iso(text: str) -> str:
 def is_time(text: str) -> bool:
     """Return whether `text` looks like a timestamp, even an ambiguous one."""
     try:
-        Times(Numbers(";")).read(text)
-    except Unclear:
+        TimeParser(NumberParser(";")).parse(text)
+    except AmbiguousValue:
         return True
     except ValueError:
         return False
@@ -209,7 +211,7 @@ def _is_rounded(text: str, time: float) -> bool:
     return exponent is not None and abs(time) >= 1e4 and int(exponent[2]) > len(exponent[1] or "")
 
 
-def _from_days(times: NDArray[np.float64]) -> NDArray[np.float64]:
+def _serial_days_to_seconds(times: NDArray[np.float64]) -> NDArray[np.float64]:
     """Convert spreadsheet serial days to seconds.
 
     Values from 36,526 to 73,050 could also be seconds since midnight (about 10:00 to 20:00). They are taken as days
@@ -221,4 +223,6 @@ def _from_days(times: NDArray[np.float64]) -> NDArray[np.float64]:
     ms = times * 86_400_000
     if np.all(np.abs(ms - np.round(ms)) < 0.05) and np.any(np.abs(times * 1000 - np.round(times * 1000)) > 1e-3):
         return np.round(ms) / 1000
-    raise Unclear("times may be seconds or (possibly rounded) spreadsheet days. Name the column time_s or time_days.")
+    raise AmbiguousValue(
+        "times may be seconds or (possibly rounded) spreadsheet days. Name the column time_s or time_days."
+    )

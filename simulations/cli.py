@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from ..common import command_line
-from ..common.command_line import WRONG_USAGE, OneLineParser, nearest
+from ..common.command_line import USAGE_ERROR, OneLineParser, suggest_closest
 from ..protocol.errors import EdgeCacheError, InvalidValue
 from . import outputs, processes, soak
 from .consistency.checker import check_history
@@ -25,13 +25,13 @@ from .machines.devices import DEVICES, MODELS
 from .machines.links import LINKS
 from .policies import policies, policies_report, traces
 from .results import measure, plan, plots, report, sweep, sweep_plots
-from .scenario import SCENARIOS, Scenario, changed, scenario_named
-from .workloads.catalogue import WORKLOADS
-from .world import InvariantBroken, simulate
+from .scenario import SCENARIOS, Scenario, apply_overrides, load_scenario
+from .workloads.catalog import WORKLOADS
+from .world import InvariantViolation, simulate
 
-DONE, FAILED, INTERRUPTED = 0, 1, 130
+EXIT_OK, EXIT_FAILURE, EXIT_INTERRUPTED = 0, 1, 130
 JOBS_MAX = 1024
-ALONE_MAX = 1_000_000
+SERIAL_REQUESTS_MAX = 1_000_000
 """Without `--jobs`, `policies` uses a single process for up to this many requests."""
 PLAN_SEEDS_MAX = 100
 SOAK_MINUTES_MAX = 24.0 * 60
@@ -40,30 +40,30 @@ SOAK_MINUTES_MAX = 24.0 * 60
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command and return its exit status. Raises `SystemExit(2)` if the arguments cannot be parsed."""
     command_line.prepare_streams()
-    previous_handler = signal.signal(signal.SIGINT, _interrupted)
+    previous_handler = signal.signal(signal.SIGINT, _handle_sigint)
     try:
-        arguments = _parser().parse_args(argv)
+        arguments = _build_parser().parse_args(argv)
         status: int = arguments.run(arguments)
         sys.stdout.flush()
         return status
     except InvalidValue as error:
-        return _fail(WRONG_USAGE, str(error))
-    except InvariantBroken as error:
-        return _fail(FAILED, f"invariant violated: {error}")
+        return _fail(USAGE_ERROR, str(error))
+    except InvariantViolation as error:
+        return _fail(EXIT_FAILURE, f"invariant violated: {error}")
     except EdgeCacheError as error:  # Raised by the node that `record` connects to.
-        return _fail(FAILED, str(error))
+        return _fail(EXIT_FAILURE, str(error))
     except BrokenPipeError:  # `edgecache-sim policies ... | head -1`
-        command_line.let_go_of_stdout()
-        return FAILED
+        command_line.discard_stdout()
+        return EXIT_FAILURE
     except OSError as error:
-        return _fail(FAILED, f"{error.filename}: {error.strerror}" if error.filename else str(error))
+        return _fail(EXIT_FAILURE, f"{error.filename}: {error.strerror}" if error.filename else str(error))
     except KeyboardInterrupt:
-        return _fail(INTERRUPTED, "interrupted")
+        return _fail(EXIT_INTERRUPTED, "interrupted")
     finally:
         signal.signal(signal.SIGINT, previous_handler)
 
 
-def _interrupted(*_: object) -> NoReturn:
+def _handle_sigint(*_: object) -> NoReturn:
     """Exit immediately on Ctrl-C, or raise `KeyboardInterrupt` if worker processes must be stopped first.
 
     Nothing else needs cleanup, because a sweep saves each row as it completes. asyncio's own handler would cancel the
@@ -73,29 +73,29 @@ def _interrupted(*_: object) -> NoReturn:
         raise KeyboardInterrupt
     # Bypass Python's streams, which may be in the middle of a write.
     os.write(2, (b"\r\x1b[K" if os.isatty(2) else b"") + b"edgecache-sim: interrupted\n")
-    os._exit(INTERRUPTED)
+    os._exit(EXIT_INTERRUPTED)
 
 
 def compare_policies(arguments: argparse.Namespace) -> int:
     """Print the hit ratios of policies on traces as a table, and write the requested files."""
-    _check_files(arguments)
+    _check_output_files(arguments)
     loaded = [traces.read(path) for path in arguments.trace]
     # Starting worker processes takes about as long as replaying a million requests.
     sizes = 1 if arguments.lru_at else len(arguments.size)
     requests = sum(len(trace.keys) for trace in loaded) * sizes * len(arguments.policy)
-    jobs = arguments.jobs or (os.cpu_count() or 1 if requests > ALONE_MAX else 1)
+    jobs = arguments.jobs or (os.cpu_count() or 1 if requests > SERIAL_REQUESTS_MAX else 1)
 
     def log(message: str) -> None:
         if not arguments.quiet:
             print(message, file=sys.stderr, flush=True)
 
     if arguments.lru_at:
-        lru_sizes = _lru_sizes(loaded, arguments.lru_at, jobs, log)
-        experiments = policies.cells_where(loaded, arguments.policy, lru_sizes)
+        lru_sizes = _find_lru_sizes(loaded, arguments.lru_at, jobs, log)
+        experiments = policies.experiments_at_sizes(loaded, arguments.policy, lru_sizes)
     else:
-        experiments = policies.cells(loaded, arguments.policy, arguments.size)
+        experiments = policies.experiments_at_fractions(loaded, arguments.policy, arguments.size)
     done: dict[int, policies.Result] = {}
-    for index, result in processes.each(policies.Cell.run, experiments, jobs):
+    for index, result in processes.map_unordered(policies.Experiment.run, experiments, jobs):
         done[index] = result
         log(f"[{len(done)}/{len(experiments)}] {result.trace} at {result.size_fraction:.3%}, {result.policy}")
     results = [done[index] for index in range(len(experiments))]
@@ -104,66 +104,66 @@ def compare_policies(arguments: argparse.Namespace) -> int:
         outputs.write_json({"results": rows}, arguments.json)
     if arguments.plot is not None:
         policies_report.plot(results, arguments.plot)
-    print(policies_report.table(results))
-    return DONE
+    print(policies_report.format_table(results))
+    return EXIT_OK
 
 
-def _lru_sizes(
-    read: Sequence[traces.Trace], hit_ratio: float, jobs: int, tell: Callable[[str], None]
+def _find_lru_sizes(
+    loaded: Sequence[traces.Trace], hit_ratio: float, jobs: int, log: Callable[[str], None]
 ) -> list[int | None]:
     """Return the cache size at which LRU reaches `hit_ratio` on each trace, or None where it never does.
 
     Raises `InvalidValue` if no trace reaches the ratio.
     """
     sizes: dict[int, int | None] = {}
-    for index, size in processes.each(partial(policies.lru_size, hit_ratio=hit_ratio), read, jobs):
-        sizes[index], trace = size, read[index]
+    for index, size in processes.map_unordered(partial(policies.find_lru_size, hit_ratio=hit_ratio), loaded, jobs):
+        sizes[index], trace = size, loaded[index]
         if size is None:
-            tell(f"{trace.name} skipped: its hit ratio cannot exceed {1 - len(trace.sizes) / len(trace.keys):.1%}")
+            log(f"{trace.name} skipped: its hit ratio cannot exceed {1 - len(trace.sizes) / len(trace.keys):.1%}")
         else:
-            tell(f"{trace.name}: LRU has {hit_ratio:.1%} at {size / sum(trace.sizes):.3%}")
+            log(f"{trace.name}: LRU has {hit_ratio:.1%} at {size / sum(trace.sizes):.3%}")
     if not any(sizes.values()):
         raise InvalidValue(
             f"--lru-at {hit_ratio * 100:g}%: LRU never reaches this hit ratio on these traces. Lower it."
         )
-    return [sizes[index] for index in range(len(read))]
+    return [sizes[index] for index in range(len(loaded))]
 
 
 def run_cluster(arguments: argparse.Namespace) -> int:
     """Simulate one scenario, print a report and write the requested files."""
-    _check_files(arguments)
+    _check_output_files(arguments)
     names = ("workload", "device", "devices", "memory", "link", "hours", "seed", "helper", "no_encoder")
     overrides = {name: value for name in names if (value := getattr(arguments, name)) is not None}
     if arguments.scenario is not None:
-        scenario = scenario_named(arguments.scenario, overrides)
+        scenario = load_scenario(arguments.scenario, overrides)
     elif arguments.workload is not None:
-        scenario = changed(Scenario(name=Path(arguments.workload).name), overrides)
+        scenario = apply_overrides(Scenario(name=Path(arguments.workload).name), overrides)
     else:
         raise InvalidValue("expected --scenario NAME, or --workload FILE for a request log")
     with outputs.progress_bar(scenario.name, quiet=arguments.quiet) as progress:
         record = simulate(scenario, progress.update)
-    result = measure.summary(record)
+    result = measure.summarize(record)
     if arguments.json is not None:
         outputs.write_json(result, arguments.json)
     if arguments.plot is not None:
         plots.plot(record, result, arguments.plot)
-    print(report.table(result))
-    return DONE
+    print(report.format_report(result))
+    return EXIT_OK
 
 
-def _check_files(arguments: argparse.Namespace) -> None:
+def _check_output_files(arguments: argparse.Namespace) -> None:
     """Check that the `--json` and `--plot` files can be written, before a long run starts."""
     if (path := getattr(arguments, "json", None)) is not None:
         outputs.check_writable(path)
     if (path := getattr(arguments, "plot", None)) is not None:
-        outputs.check_picture(path)
+        outputs.check_plot_path(path)
 
 
 def run_sweep(arguments: argparse.Namespace) -> int:
     """Simulate every combination in a parameter grid and write the results to one file."""
-    sweep.check_out(arguments.out)
-    _check_files(arguments)
-    scenarios = sweep.scenarios_of(arguments.grid)
+    sweep.check_output_path(arguments.out)
+    _check_output_files(arguments)
+    scenarios = sweep.load_grid(arguments.grid)
     rows = {}
     with outputs.progress_bar(arguments.grid.stem, quiet=arguments.quiet) as progress:
         for number, row in sweep.run(scenarios, arguments.out, arguments.jobs, arguments.dask):
@@ -172,13 +172,13 @@ def run_sweep(arguments: argparse.Namespace) -> int:
     in_order = [row for _, row in sorted(rows.items())]
     if arguments.plot is not None:
         sweep_plots.plot_sweep(in_order, arguments.plot)
-    print(report.sweep_table(in_order))
-    return DONE
+    print(report.format_sweep(in_order))
+    return EXIT_OK
 
 
 def run_plan(arguments: argparse.Namespace) -> int:
     """Print the cheapest configuration that meets the p95 latency target. Return 1 if there is none."""
-    _check_files(arguments)
+    _check_output_files(arguments)
     if not 0 < arguments.p95_ms < math.inf:
         raise InvalidValue(f"--p95-ms {arguments.p95_ms:g}: expected more than 0 and a finite value")
     if not 1 <= arguments.seeds <= PLAN_SEEDS_MAX:
@@ -187,7 +187,7 @@ def run_plan(arguments: argparse.Namespace) -> int:
     overrides = {name: value for name in names if (value := getattr(arguments, name)) is not None}
     if arguments.encode_ms is not None:
         overrides["device"] = {"kind": arguments.device or "rpi5", "encode_ms": arguments.encode_ms}
-    scenario = changed(Scenario(name="plan", hours=4.0), overrides)
+    scenario = apply_overrides(Scenario(name="plan", hours=4.0), overrides)
     dataclasses.replace(scenario, seed=scenario.seed + arguments.seeds - 1)  # Fail now rather than hours into the run.
 
     def log(message: str) -> None:
@@ -197,8 +197,8 @@ def run_plan(arguments: argparse.Namespace) -> int:
     result = plan.plan(scenario, arguments.p95_ms, arguments.seeds, log)
     if arguments.json is not None:
         outputs.write_json(plan.as_json(result), arguments.json)
-    print(plan.report(result, scenario, arguments.p95_ms, arguments.seeds))
-    return DONE if result.best is not None else FAILED
+    print(plan.format_report(result, scenario, arguments.p95_ms, arguments.seeds))
+    return EXIT_OK if result.best is not None else EXIT_FAILURE
 
 
 def run_soak(arguments: argparse.Namespace) -> int:
@@ -216,10 +216,10 @@ def run_soak(arguments: argparse.Namespace) -> int:
             progress.update((number + 1) / arguments.seeds, f"{number + 1} of {arguments.seeds} seeds")
     totals = ", ".join(f"{count:,} × {event}" for event, count in events.most_common())
     print(f"{arguments.seeds} seeds of {arguments.minutes:g} virtual minutes, no invariant violated: {totals}")
-    return DONE
+    return EXIT_OK
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = OneLineParser(prog="edgecache-sim", description="Simulate edgecache on recorded or synthetic workloads.")
     subparsers = parser.add_subparsers(required=True, metavar="COMMAND")
 
@@ -265,8 +265,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--policy", metavar="NAME", help="eviction policy (default: same as edgecache-node)")
     add("--hours", type=float, metavar="H", help="hours to simulate (default: 4)")
     add("--seed", type=int, metavar="S", help="first seed (default: 1)")
-    seeds_help = f"number of seeds that must all meet the target (default: {plan.SEEDS})"
-    add("--seeds", type=int, default=plan.SEEDS, metavar="N", help=seeds_help)
+    seeds_help = f"number of seeds that must all meet the target (default: {plan.DEFAULT_SEEDS})"
+    add("--seeds", type=int, default=plan.DEFAULT_SEEDS, metavar="N", help=seeds_help)
     add("--json", type=Path, metavar="FILE", help="write the results to this file")
     add("--quiet", action="store_true", help="do not show progress")
 
@@ -279,13 +279,13 @@ def _parser() -> argparse.ArgumentParser:
     add("grid", type=Path, metavar="GRID.toml", help="scenario settings, with lists of values to try under [grid]")
     add("--out", type=Path, default=Path("sweep.csv"), metavar="FILE", help=".csv or .parquet (default: sweep.csv)")
     add("--plot", type=Path, metavar="FILE.png", help="save a plot of hit rate against memory and uplink traffic")
-    add("--jobs", type=_jobs, default=os.cpu_count() or 1, metavar="N", help="processes (default: one per core)")
+    add("--jobs", type=_parse_jobs, default=os.cpu_count() or 1, metavar="N", help="processes (default: one per core)")
     add("--dask", metavar="tcp://HOST:PORT", help="run on the workers of a Dask cluster instead")
     add("--quiet", action="store_true", help="do not show progress")
 
     description = "Record the distances between a video's frames, without the pixels, for the `video` workload."
     recording = subparsers.add_parser("record", help=description, description=description)
-    recording.set_defaults(run=_record)
+    recording.set_defaults(run=_run_record)
     add = recording.add_argument
     add(
         "source",
@@ -308,28 +308,37 @@ def _parser() -> argparse.ArgumentParser:
     compare = subparsers.add_parser("policies", help=description, description=description)
     compare.set_defaults(run=compare_policies)
     add = compare.add_argument
-    names = ", ".join(policies.MAKERS)
+    names = ", ".join(policies.POLICY_FACTORIES)
     add(
         "--trace",
         type=Path,
         nargs="+",
         required=True,
         metavar="FILE",
-        help=f"request logs, or 64-bit keys in {traces.U64}",
+        help=f"request logs, or 64-bit keys in {traces.U64_SUFFIX}",
     )
-    add("--policy", type=_policy, nargs="+", default=[*policies.MAKERS], metavar="NAME", help=f"any of: {names}")
+    add(
+        "--policy",
+        type=_parse_policy,
+        nargs="+",
+        default=[*policies.POLICY_FACTORIES],
+        metavar="NAME",
+        help=f"any of: {names}",
+    )
     size = compare.add_mutually_exclusive_group().add_argument
     size(
         "--size",
-        type=_sizes,
+        type=_parse_percentages,
         default="1%,5%,10%",
         metavar="P%,...",
         help="cache sizes, relative to the trace's footprint",
     )
-    size("--lru-at", type=_size, metavar="P%", help="use the cache size at which LRU reaches this hit ratio")
+    size(
+        "--lru-at", type=_parse_percentage, metavar="P%", help="use the cache size at which LRU reaches this hit ratio"
+    )
     add("--json", type=Path, metavar="FILE", help="write the results to this file")
     add("--plot", type=Path, metavar="FILE.png", help="save a plot of hit ratio against cache size")
-    add("--jobs", type=_jobs, metavar="N", help="processes (default: one per core, or one for short traces)")
+    add("--jobs", type=_parse_jobs, metavar="N", help="processes (default: one per core, or one for short traces)")
     add("--quiet", action="store_true", help="do not show progress")
 
     description = (
@@ -345,32 +354,33 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _record(arguments: argparse.Namespace) -> int:
+def _run_record(arguments: argparse.Namespace) -> int:
     from .workloads import recording  # Deferred: no other command needs the client.
 
     return recording.run(arguments)
 
 
-def _policy(name: str) -> str:
-    if name not in policies.MAKERS:
+def _parse_policy(name: str) -> str:
+    if name not in policies.POLICY_FACTORIES:
         raise argparse.ArgumentTypeError(
-            f"unknown policy {name!r}; choose from {', '.join(policies.MAKERS)}{nearest(name, policies.MAKERS)}"
+            f"unknown policy {name!r}; choose from {', '.join(policies.POLICY_FACTORIES)}"
+            f"{suggest_closest(name, policies.POLICY_FACTORIES)}"
         )
     return name
 
 
-def _jobs(text: str) -> int:
+def _parse_jobs(text: str) -> int:
     jobs = int(text) if text.isascii() and text.isdigit() and len(text) < 10 else 0
     if not 1 <= jobs <= JOBS_MAX:
         raise argparse.ArgumentTypeError(f"{text!r} is not an integer from 1 to {JOBS_MAX}")
     return jobs
 
 
-def _sizes(text: str) -> list[float]:
-    return [_size(part.strip()) for part in text.split(",")]
+def _parse_percentages(text: str) -> list[float]:
+    return [_parse_percentage(part.strip()) for part in text.split(",")]
 
 
-def _size(text: str) -> float:
+def _parse_percentage(text: str) -> float:
     """Parse a percentage such as "5%" into a fraction in (0, 1]."""
     try:
         percent = float(text.removesuffix("%")) if text.endswith("%") else 0.0
@@ -381,7 +391,7 @@ def _size(text: str) -> float:
     return percent / 100
 
 
-def _fail(status: int, why: str) -> int:
+def _fail(status: int, message: str) -> int:
     """Print `message` to standard error and return `status`."""
-    print(f"edgecache-sim: {why}", file=sys.stderr)
+    print(f"edgecache-sim: {message}", file=sys.stderr)
     return status

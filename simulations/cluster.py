@@ -13,15 +13,15 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ..common.discovery.interfaces import OwnAddresses
+from ..common.discovery.interfaces import LocalAddresses
 from ..common.network.base import Address
 from ..node.identity import Identity
 from ..node.machine import Machine
-from ..node.members.membership import State
+from ..node.members.membership import MemberState
 from ..node.node import Node
-from ..node.peers.offers import Delegate
+from ..node.peers.offer_table import DelegationPolicy
 from ..node.settings import Settings
-from ..node.store.memory.memory import MemoryStore
+from ..node.store.memory.memory_store import MemoryStore
 from ..node.store.tier import Cloud, DiskTier
 from ..node.validity.write_log import WriteLog
 from ..protocol import payload as payloads
@@ -29,11 +29,11 @@ from ..protocol.conversion import Conversion
 from ..protocol.errors import UndecodableImage
 from ..protocol.fingerprints import fingerprint
 from ..protocol.keys import EncoderIdentity, FeatureKey, digest_of
-from ..protocol.messages import CUT, IMAGES, ORDERED, PAYLOAD_2
+from ..protocol.messages import ABORT, IMAGES, ORDERED, PAYLOAD_2
 from ..protocol.payload import Payload
 from .machines.discovery import InMemoryDiscovery, Lan
 from .machines.links import LINKS, Link
-from .machines.modelled import Description, DeviceEncoder
+from .machines.modeled import Description, DeviceEncoder
 from .machines.network import InMemoryNetwork
 from .machines.virtual_time import hour_of_the_day
 
@@ -41,11 +41,11 @@ PEER_PORT = 7441
 EPOCH_S = 1_800_000_000  # The Unix time at which virtual time starts.
 # This many devices start together and the rest are staggered. If 100 start without knowing each other, every pair
 # connects, which took 8.1 s to simulate instead of 5.2 s.
-AT_ONCE_MAX = 32
+SIMULTANEOUS_STARTS_MAX = 32
 START_GAP_S = 0.05
 
 
-class ModelledEncoder:
+class ModeledEncoder:
     """A fake local encoder that sleeps for `encode_s` and returns features that depend only on the image."""
 
     def __init__(self, encode_s: float = 0.06, tokens: int = 4, dim: int = 8, version: str = "1") -> None:
@@ -63,7 +63,7 @@ class ModelledEncoder:
     async def start(self) -> None:
         """Do nothing: there is no model to load."""
 
-    async def described(self) -> Description:
+    async def describe(self) -> Description:
         """Return the encoder's identity and output shape without waiting."""
         return self.known
 
@@ -98,14 +98,14 @@ class Cluster:
         spares_disk: bool = False,
         disk: Callable[[int], DiskTier | None] = lambda index: None,
         cloud: Callable[[int], Cloud | None] = lambda index: None,
-        encoder: Callable[[int], ModelledEncoder | DeviceEncoder | None] = lambda index: ModelledEncoder(),
+        encoder: Callable[[int], ModeledEncoder | DeviceEncoder | None] = lambda index: ModeledEncoder(),
         link: Callable[[int], Link] = lambda index: LINKS["lan"],
         memory: Callable[[int], MemoryStore | None] = lambda index: None,
         pack: Callable[[int], Callable[..., Payload]] = lambda index: payloads.encode,
         conversions: Sequence[Conversion] = (),
-        delegate: Delegate = Delegate.AUTO,
+        delegate: DelegationPolicy = DelegationPolicy.AUTO,
         is_secured: bool = False,
-        abilities: int = CUT | PAYLOAD_2 | IMAGES,
+        abilities: int = ABORT | PAYLOAD_2 | IMAGES,
         write_log: Callable[[int], WriteLog | None] = lambda index: None,
         can_move: bool = False,
         **settings: Any,
@@ -125,7 +125,7 @@ class Cluster:
         """
         self.network = InMemoryNetwork(seed=seed)
         self.nodes: list[Node] = []
-        self.encoders: list[ModelledEncoder | DeviceEncoder | None] = []
+        self.encoders: list[ModeledEncoder | DeviceEncoder | None] = []
         self.clock_errors_s: dict[int, float] = {}
         """How far the wall clock of each device is ahead."""
         self._size = size
@@ -156,9 +156,9 @@ class Cluster:
     async def __aenter__(self) -> Cluster:
         for index in range(self._size):
             await self.join(node_id=self._ids[index] if index < len(self._ids) else None)
-            if index >= AT_ONCE_MAX:
+            if index >= SIMULTANEOUS_STARTS_MAX:
                 await asyncio.sleep(START_GAP_S)
-        await self.until(self.has_met)
+        await self.wait_until(self.membership_converged)
         return self
 
     async def __aexit__(
@@ -182,12 +182,12 @@ class Cluster:
         index = len(self.nodes)
         self.encoders.append(self._encoder(index))
         node_id = node_id or f"{self._rng.getrandbits(128):032x}"
-        self.nodes.append(await self._start(index, node_id, cluster, discovery, seeds))
+        self.nodes.append(await self._start_node(index, node_id, cluster, discovery, seeds))
         return self.nodes[-1]
 
     async def restart(self, index: int) -> Node:
         """Restart a stopped node with the same ID and disk and an empty memory tier."""
-        self.nodes[index] = await self._start(index, self.nodes[index].id)
+        self.nodes[index] = await self._start_node(index, self.nodes[index].id)
         self._down.discard(index)
         return self.nodes[index]
 
@@ -198,20 +198,20 @@ class Cluster:
         self.network.crash(f"n{index}")
         await self.nodes[index].stop()
 
-    def move(self, index: int) -> None:
+    def change_address(self, index: int) -> None:
         """Give a device a previously unused address. The cluster must have been created with `can_move`."""
         assert self._can_move
         self._moves += 1
         host = self.network.host(f"n{index}")
-        self.network.move(host.name, f"{host.name}.{self._moves}")
-        self._lan.moved(host)
+        self.network.change_address(host.name, f"{host.name}.{self._moves}")
+        self._lan.reannounce(host)
 
     async def leave(self, index: int) -> None:
         """Shut a node down gracefully, as SIGTERM would. It first hands off entries that have no other replica."""
         self._down.add(index)
         await self.nodes[index].leave()
 
-    async def _start(
+    async def _start_node(
         self,
         index: int,
         node_id: str,
@@ -227,7 +227,7 @@ class Cluster:
             Settings(
                 name=f"n{index}",
                 cluster=cluster,
-                copies=self._copies,
+                replicas=self._copies,
                 memory_bytes=self._memory_bytes,
                 spares_disk=self._spares_disk,
                 peer_listen=(listen_host, PEER_PORT),
@@ -241,7 +241,7 @@ class Cluster:
             Identity(node_id, f"{self._boots:032x}", None, 0),
             Machine(
                 network=host,
-                own_addresses=lambda: OwnAddresses((host.address,), frozenset((host.address,))),
+                own_addresses=lambda: LocalAddresses((host.address,), frozenset((host.address,))),
                 discovery=InMemoryDiscovery(self._lan, host) if discovery else None,
                 encoder=self.encoders[index],
                 seed=str(self._seed),
@@ -259,21 +259,21 @@ class Cluster:
         await node.start()
         return node
 
-    def has_met(self) -> bool:
+    def membership_converged(self) -> bool:
         """Return whether every running node sees exactly the other running nodes as alive."""
         running = [node for index, node in enumerate(self.nodes) if self.is_running(index)]
         ids = {node.id for node in running}
         return all(node.membership.size == len(running) for node in running) and all(
-            {m.id for m in node.membership.all() if m.state is State.ALIVE} == ids - {node.id} for node in running
+            {m.id for m in node.membership.all() if m.state is MemberState.ALIVE} == ids - {node.id} for node in running
         )
 
-    def has_found(self) -> bool:
+    def addresses_converged(self) -> bool:
         """Return whether every running node has the current address of every member of its ring."""
         running = [node for index, node in enumerate(self.nodes) if self.is_running(index)]
         addresses = {node.id: self.network.host(node.name).address for node in running}
         return all(member.peer[0] == addresses[member.id] for node in running for member in node.membership.in_ring())
 
-    def has_told(self) -> bool:
+    def directories_converged(self) -> bool:
         """Return whether every running node's directory matches the keys stored on each peer that it follows."""
         running = [node for index, node in enumerate(self.nodes) if self.is_running(index)]
         keys = {node.id: node.store.keys() for node in running}
@@ -282,7 +282,7 @@ class Cluster:
             node.directory.fingerprints(other.id) == fingerprints[other.id]
             for node in running
             for other in running
-            if node is not other and node.directory.is_followed(other.id, len(running))
+            if node is not other and node.directory.is_tracked(other.id, len(running))
         )
 
     def is_running(self, index: int) -> bool:
@@ -294,7 +294,7 @@ class Cluster:
         first = next(encoder for encoder in self.encoders if encoder is not None)
         return FeatureKey(digest_of(image), first.known.identity)
 
-    async def until(self, condition: Callable[[], bool], timeout_s: float = 60.0) -> float:
+    async def wait_until(self, condition: Callable[[], bool], timeout_s: float = 60.0) -> float:
         """Wait until `condition` is true and return the elapsed seconds. Raises `TimeoutError` after `timeout_s`."""
         loop = asyncio.get_running_loop()
         started = loop.time()

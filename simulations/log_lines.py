@@ -6,17 +6,17 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 
-from ..client.images.files import looks_like_a_picture
+from ..client.images.files import has_image_extension
 
-WEB_COLUMNS = ("time", "device", "image", "bytes")
+ACCESS_LOG_COLUMNS = ("time", "device", "image", "bytes")
 # Matches the start of the nginx and Apache combined log format. Apache may prepend the virtual host.
-_WEB = re.compile(
+_ACCESS_LOG_LINE = re.compile(
     r"(?:\S+:\d+ )?(?P<device>\S+) \S+ [^\[]*\[(?P<time>\d\d/[A-Z][a-z]{2}/\d{4}:[\d:]{8} [+-]\d{4})\] "
     r'"(?:(?P<method>[A-Z]+) (?P<url>\S+)[^"]*|[^"]*)" (?P<status>\d{3}) (?P<bytes>\d+|-)',
     re.ASCII,
 )
 # OK, Partial Content and Not Modified all mean that someone viewed the image.
-_SEEN = ("200", "206", "304")
+_VIEWED_STATUSES = ("200", "206", "304")
 
 
 def is_json(line: str) -> bool:
@@ -24,12 +24,12 @@ def is_json(line: str) -> bool:
     return line.lstrip().startswith(("{", "["))
 
 
-def is_web(line: str) -> bool:
+def is_access_log(line: str) -> bool:
     """Return whether `line` is in the format of a web server access log."""
-    return _WEB.match(line) is not None
+    return _ACCESS_LOG_LINE.match(line) is not None
 
 
-def json_objects(lines: Iterable[str]) -> Iterator[tuple[int, dict[str, object]]]:
+def parse_json_lines(lines: Iterable[str]) -> Iterator[tuple[int, dict[str, object]]]:
     """Yield the line number and parsed object for each line. A JSON array with one object per line also works.
 
     Raises `ValueError` if a line is not a JSON object.
@@ -47,12 +47,12 @@ def json_objects(lines: Iterable[str]) -> Iterator[tuple[int, dict[str, object]]
         yield number, parsed
 
 
-def web_requests(lines: Iterable[str]) -> Iterator[tuple[int, tuple[str, ...]]]:
+def parse_access_log(lines: Iterable[str]) -> Iterator[tuple[int, tuple[str, ...]]]:
     """Yield the line number and the `ACCESS_LOG_COLUMNS` values of each successful GET of an image."""
     for number, line in enumerate(lines, 1):
-        match = _WEB.match(line)
-        if match is None or match["method"] != "GET" or match["status"] not in _SEEN:
+        match = _ACCESS_LOG_LINE.match(line)
+        if match is None or match["method"] != "GET" or match["status"] not in _VIEWED_STATUSES:
             continue
-        if looks_like_a_picture(match["url"].partition("?")[0]):
+        if has_image_extension(match["url"].partition("?")[0]):
             size = match["bytes"] if match["status"] == "200" else ""
             yield number, (match["time"], match["device"], match["url"], "" if size in ("0", "-") else size)

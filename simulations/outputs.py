@@ -11,7 +11,7 @@ from ..common.progress import ProgressBar
 from ..encoder.workbench.outputs import check_writable as check_writable
 from ..protocol.errors import InvalidValue
 
-PICTURES = (".png", ".pdf", ".svg")
+PLOT_SUFFIXES = (".png", ".pdf", ".svg")
 PROGRESS_LOG_INTERVAL_S = 30.0
 
 
@@ -20,10 +20,10 @@ def progress_bar(label: str, *, quiet: bool) -> ProgressBar:
     return ProgressBar(label, quiet=quiet, log_interval_s=PROGRESS_LOG_INTERVAL_S)
 
 
-def check_picture(path: Path) -> None:
+def check_plot_path(path: Path) -> None:
     """Raise `InvalidValue` unless `path` is writable, has a supported suffix and matplotlib is installed."""
-    if path.suffix.lower() not in PICTURES:
-        raise InvalidValue(f"{path}: a plot file must end in one of {', '.join(PICTURES)}")
+    if path.suffix.lower() not in PLOT_SUFFIXES:
+        raise InvalidValue(f"{path}: a plot file must end in one of {', '.join(PLOT_SUFFIXES)}")
     check_writable(path)
     require_matplotlib()
 

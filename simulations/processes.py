@@ -8,19 +8,21 @@ from concurrent.futures import Future, ProcessPoolExecutor, as_completed
 from multiprocessing import active_children, get_context
 from typing import TypeVar
 
-_Work = TypeVar("_Work")
+_Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 
-def each(run: Callable[[_Work], _Result], work: Sequence[_Work], jobs: int) -> Iterator[tuple[int, _Result]]:
+def map_unordered(
+    function: Callable[[_Item], _Result], items: Sequence[_Item], jobs: int
+) -> Iterator[tuple[int, _Result]]:
     """Apply `function` to `items` in up to `jobs` processes, yielding (index, result) in completion order.
 
     A single job or item runs in the current process. `function` must be picklable.
     """
-    jobs = min(jobs, len(work))
+    jobs = min(jobs, len(items))
     if jobs <= 1:
-        for index, item in enumerate(work):
-            yield index, run(item)
+        for index, item in enumerate(items):
+            yield index, function(item)
         return
     existing_children = active_children()
     with ProcessPoolExecutor(jobs, get_context("spawn")) as pool:
@@ -30,7 +32,7 @@ def each(run: Callable[[_Work], _Result], work: Sequence[_Work], jobs: int) -> I
             previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
             try:
                 futures: dict[Future[_Result], int] = {
-                    pool.submit(run, item): position for position, item in enumerate(work)
+                    pool.submit(function, item): position for position, item in enumerate(items)
                 }
             finally:
                 signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)

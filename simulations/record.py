@@ -12,7 +12,7 @@ from .scenario import Scenario
 from .workloads.requests import Requests
 
 
-class Answer(IntEnum):
+class Outcome(IntEnum):
     """The tier that served a request, or the reason why none did."""
 
     MEMORY = 0
@@ -48,12 +48,12 @@ class Meter:
 
 
 @dataclass(slots=True, eq=False)
-class Record:
+class RunRecord:
     """The requests, outcomes and resource usage of one run. Times are in seconds since the first request."""
 
     scenario: Scenario
     requests: Requests
-    answers: NDArray[np.int8]
+    outcomes: NDArray[np.int8]
     latencies: NDArray[np.float64]
     encodes: NDArray[np.int64] = field(default_factory=lambda: np.zeros(0, np.int64))
     """The number of images that each device encoded."""
@@ -65,7 +65,7 @@ class Record:
     delegated: int = 0
     """The number of images sent to another device for encoding."""
     evictions: int = 0
-    fetched_ahead: int = 0
+    prefetched: int = 0
     """The number of entries that the devices have prefetched since they last started."""
-    fetched_in_time: int = 0
+    prefetch_hits: int = 0
     """How many of the prefetched entries were later requested."""

@@ -8,19 +8,19 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from ..common.command_line import nearest
+from ..common.command_line import suggest_closest
 from ..common.text_files import read_toml
-from ..node.eviction.policies import POLICIES, POLICY_USUAL
+from ..node.eviction.policies import DEFAULT_POLICY, POLICIES
 from ..node.members.membership import MEMBERS_MAX
 from ..node.setting_values import parse_size
-from ..node.store.memory.memory import ENTRY_OVERHEAD_BYTES
+from ..node.store.memory.memory_store import ENTRY_OVERHEAD_BYTES
 from ..protocol.errors import InvalidValue
 from ..protocol.payload import Codec
 from .faults import FAULTS
-from .machines.devices import DEVICES, Device, device_named, measured, model_named
-from .machines.links import link_named
+from .machines.devices import DEVICES, DeviceProfile, apply_measurements, get_device_profile, get_model_shape
+from .machines.links import get_link
 from .tables import is_path
-from .workloads.catalogue import WORKLOADS, workload
+from .workloads.catalog import WORKLOADS, create_workload
 from .workloads.log import IMAGE_BYTES_MAX
 
 HEADER_BYTES = 192  # The payload header size for a short encoder name, such as the modeled encoder's.
@@ -64,38 +64,41 @@ class Scenario:
     """The memory tier's capacity per device. 0 selects the profile's default."""
     disk_bytes: int = 0
     """The disk tier's capacity per device. 0 disables the tier."""
-    policy: str = POLICY_USUAL
+    policy: str = DEFAULT_POLICY
     replicas: int = 2
     image_bytes: int = 120_000
     """The upload size of an image, unless a log provides it. The default is a 640 × 480 JPEG."""
     faults: tuple[str, ...] = ()
 
-    def checked(self) -> Scenario:
+    def validate(self) -> Scenario:
         """Validate the scenario and return it. Raises `InvalidValue` for the first invalid setting."""
-        model_named(self.model)
-        measured(device_named(self.device), self.model, self.device_numbers)
+        get_model_shape(self.model)
+        apply_measurements(get_device_profile(self.device), self.model, self.device_numbers)
         if self.helper:
-            device_named(self.helper)
+            get_device_profile(self.helper)
         elif self.no_encoder:
             raise InvalidValue(f"no_encoder requires a helper; choose from {', '.join(DEVICES)}")
-        link_named(self.link)
-        link_named(self.uplink)
+        get_link(self.link)
+        get_link(self.uplink)
         for fault in self.faults:
             if fault not in FAULTS:
-                raise InvalidValue(f"unknown fault {fault!r}; choose from {', '.join(FAULTS)}{nearest(fault, FAULTS)}")
+                raise InvalidValue(
+                    f"unknown fault {fault!r}; choose from {', '.join(FAULTS)}{suggest_closest(fault, FAULTS)}"
+                )
         if self.policy not in POLICIES:
             raise InvalidValue(
-                f"unknown policy {self.policy!r}; choose from {', '.join(POLICIES)}{nearest(self.policy, POLICIES)}"
+                f"unknown policy {self.policy!r}; "
+                f"choose from {', '.join(POLICIES)}{suggest_closest(self.policy, POLICIES)}"
             )
         if self.is_log:
             if self.parameters:
                 raise InvalidValue(f"a log takes no workload parameters; remove {next(iter(self.parameters))!r}")
         else:
-            workload(self.workload, self.parameters)
-        _between("devices", self.devices, 1, DEVICES_MAX - bool(self.helper))
-        _between("replicas", self.replicas, 1, REPLICAS_MAX)
-        _between("image_bytes", self.image_bytes, 1, IMAGE_BYTES_MAX)
-        _between("seed", self.seed, 0, SEED_MAX)
+            create_workload(self.workload, self.parameters)
+        _check_range("devices", self.devices, 1, DEVICES_MAX - bool(self.helper))
+        _check_range("replicas", self.replicas, 1, REPLICAS_MAX)
+        _check_range("image_bytes", self.image_bytes, 1, IMAGE_BYTES_MAX)
+        _check_range("seed", self.seed, 0, SEED_MAX)
         if not 0 < self.hours <= HOURS_MAX:
             raise InvalidValue(f"hours = {self.hours:g}: expected more than 0 and at most {HOURS_MAX:g}")
         smallest = entry_bytes(self.model)
@@ -121,84 +124,87 @@ class Scenario:
         """The number of nodes, including the helper."""
         return self.devices + bool(self.helper)
 
-    def profile_of(self, index: int) -> Device:
+    def profile_of(self, index: int) -> DeviceProfile:
         """Return the hardware profile of device `index`. The helper has the last index."""
-        return self.profile if index < self.devices else device_named(self.helper)
+        return self.profile if index < self.devices else get_device_profile(self.helper)
 
     @property
-    def profile(self) -> Device:
+    def profile(self) -> DeviceProfile:
         """The devices' hardware profile, with `device_numbers` applied."""
-        device = device_named(self.device)
-        return measured(device, self.model, self.device_numbers) if self.device_numbers else device
+        device = get_device_profile(self.device)
+        return apply_measurements(device, self.model, self.device_numbers) if self.device_numbers else device
 
 
 def entry_bytes(model: str) -> int:
     """Return the cache space that one image's features from `model` occupy, including overhead."""
-    tokens, dim = model_named(model)
+    tokens, dim = get_model_shape(model)
     return HEADER_BYTES + Codec.INT8.body_bytes(tokens, dim) + ENTRY_OVERHEAD_BYTES
 
 
-_SMALL = 64 * _MIB
+_SMALL_MEMORY_BYTES = 64 * _MIB
 SCENARIOS: Mapping[str, Scenario] = MappingProxyType(
     {
         scenario.name: scenario
         for scenario in (
             Scenario("retail", "a shop floor of Raspberry Pis: product photographs and recurring scenes", "retail",
-                     cloud=True, memory_bytes=_SMALL),
+                     cloud=True, memory_bytes=_SMALL_MEMORY_BYTES),
             Scenario("warehouse", "robots on the same routes", "warehouse", devices=12, hours=8,
-                     device="jetson-orin-nano", memory_bytes=_SMALL),
+                     device="jetson-orin-nano", memory_bytes=_SMALL_MEMORY_BYTES),
             Scenario("street", "cameras along a street track vehicles", "street", devices=10, hours=12, link="lan",
-                     uplink="4g", memory_bytes=_SMALL),
+                     uplink="4g", memory_bytes=_SMALL_MEMORY_BYTES),
             Scenario("kiosks", "a fleet of kiosks shows images from a catalog", "kiosks", devices=16, hours=12,
                      device="x86-mini-pc", link="lan", cloud=True, memory_bytes=128 * _MIB),
             Scenario("drones", "drones survey adjacent strips of ground", "drones", devices=6, hours=4,
                      device="jetson-orin-nano", link="5g", uplink="5g", memory_bytes=512 * _MIB),
             Scenario("video", "cameras that encode a frame only when something has changed", "video",
-                     {"frames_per_s": 5.0}, devices=8, hours=0.5, model="vit-s16", memory_bytes=_SMALL),
+                     {"frames_per_s": 5.0}, devices=8, hours=0.5, model="vit-s16", memory_bytes=_SMALL_MEMORY_BYTES),
             Scenario("cameras", "a site's cameras, whose scenes recur by the hour", "cameras", devices=6, hours=12,
                      device="x86-mini-pc", link="lan", memory_bytes=128 * _MIB),
             Scenario("chat", "users chat about images with a vision-language model", "chat", devices=6, hours=8,
                      device="x86-mini-pc", model="smolvlm-256m", memory_bytes=128 * _MIB),
             Scenario("flash-crowd", "a mid-run traffic spike for the same five images", "flash-crowd",
-                     devices=16, hours=4, device="rpi5", cloud=True, memory_bytes=_SMALL),
+                     devices=16, hours=4, device="rpi5", cloud=True, memory_bytes=_SMALL_MEMORY_BYTES),
             Scenario("jetson", "one Jetson encodes for eight slow cameras", "cameras", devices=8,
-                     hours=4, helper="jetson-orin-nano", memory_bytes=_SMALL),
+                     hours=4, helper="jetson-orin-nano", memory_bytes=_SMALL_MEMORY_BYTES),
             Scenario("churn", "a device crashes and restarts every few minutes", "kiosks", devices=10, hours=4,
-                     device="rpi5", memory_bytes=_SMALL, faults=("churn",)),
+                     device="rpi5", memory_bytes=_SMALL_MEMORY_BYTES, faults=("churn",)),
             Scenario("partition", "the network splits in half twice", "kiosks", devices=10, hours=2,
-                     device="rpi5", memory_bytes=_SMALL, faults=("partition",)),
+                     device="rpi5", memory_bytes=_SMALL_MEMORY_BYTES, faults=("partition",)),
             Scenario("slow-device", "one device has 300 ms of extra latency", "kiosks", devices=10, hours=2,
-                     device="rpi5", memory_bytes=_SMALL, faults=("slow-device",)),
+                     device="rpi5", memory_bytes=_SMALL_MEMORY_BYTES, faults=("slow-device",)),
             Scenario("cloud-outage", "the cloud is unreachable for a third of the run", "retail", devices=8, hours=6,
-                     cloud=True, memory_bytes=_SMALL, faults=("cloud-outage",)),
+                     cloud=True, memory_bytes=_SMALL_MEMORY_BYTES, faults=("cloud-outage",)),
             Scenario("rolling-upgrade", "devices upgrade their encoder one at a time", "retail",
-                     devices=8, hours=6, memory_bytes=_SMALL, faults=("rolling-upgrade",)),
+                     devices=8, hours=6, memory_bytes=_SMALL_MEMORY_BYTES, faults=("rolling-upgrade",)),
         )
     }
 )  # fmt: skip
 
 
-def scenario_named(text: str, changes: Mapping[str, Any]) -> Scenario:
+def load_scenario(name_or_path: str, overrides: Mapping[str, Any]) -> Scenario:
     """Load a built-in scenario or a `.toml` file and apply `overrides`. Raises `InvalidValue` if either is invalid."""
-    if text.lower().endswith(".toml"):
-        scenario = _from_file(Path(text))
-    elif text in SCENARIOS:
-        scenario = SCENARIOS[text]
+    if name_or_path.lower().endswith(".toml"):
+        scenario = _load_scenario_file(Path(name_or_path))
+    elif name_or_path in SCENARIOS:
+        scenario = SCENARIOS[name_or_path]
     else:
         raise InvalidValue(
-            f"unknown scenario {text!r}; choose from {', '.join(SCENARIOS)}, or FILE.toml{nearest(text, SCENARIOS)}"
+            f"unknown scenario {name_or_path!r}; choose from {', '.join(SCENARIOS)}, "
+            f"or FILE.toml{suggest_closest(name_or_path, SCENARIOS)}"
         )
-    return changed(scenario, changes)
+    return apply_overrides(scenario, overrides)
 
 
-def preset(name: object) -> Scenario:
+def get_preset(name: object) -> Scenario:
     """Return the built-in scenario `name`. Raises `InvalidValue` if it is unknown."""
     if not isinstance(name, str) or name not in SCENARIOS:
-        raise InvalidValue(f"unknown scenario {name!r}; choose from {', '.join(SCENARIOS)}{nearest(name, SCENARIOS)}")
+        raise InvalidValue(
+            f"unknown scenario {name!r}; choose from {', '.join(SCENARIOS)}{suggest_closest(name, SCENARIOS)}"
+        )
     return SCENARIOS[name]
 
 
-def changed(scenario: Scenario, changes: Mapping[str, Any]) -> Scenario:
+def apply_overrides(scenario: Scenario, overrides: Mapping[str, Any]) -> Scenario:
     """Return a validated copy of `scenario` with settings from a TOML file or the command line applied.
 
     Raises `InvalidValue` for an unknown key or an invalid value.
@@ -206,88 +212,88 @@ def changed(scenario: Scenario, changes: Mapping[str, Any]) -> Scenario:
     parsed: dict[str, Any] = {}
     parameters = dict(scenario.parameters)
     # Apply the workload first, because other keys may be its parameters.
-    for key, value in sorted(changes.items(), key=lambda change: change[0] != "workload"):
+    for key, value in sorted(overrides.items(), key=lambda change: change[0] != "workload"):
         if key == "workload" and isinstance(value, Mapping):
             parameters = {name: setting for name, setting in value.items() if name != "kind"}
-            parsed["workload"] = _text("workload.kind", value.get("kind", scenario.workload))
+            parsed["workload"] = _parse_name("workload.kind", value.get("kind", scenario.workload))
         elif key == "workload":
-            parsed["workload"], parameters = _text(key, value), {}
+            parsed["workload"], parameters = _parse_name(key, value), {}
         elif key == "device":
             table = value if isinstance(value, Mapping) else {"kind": value}
-            parsed["device"] = _text(key, table.get("kind", scenario.device))
+            parsed["device"] = _parse_name(key, table.get("kind", scenario.device))
             parsed["device_numbers"] = {
-                name: _number(name, setting) for name, setting in table.items() if name != "kind"
+                name: _parse_float(name, setting) for name, setting in table.items() if name != "kind"
             }
-        elif key in ("overlap", *_parameters_of(parsed.get("workload", scenario.workload))):
+        elif key in ("overlap", *_workload_parameter_names(parsed.get("workload", scenario.workload))):
             parameters[key] = value
-        elif key in _READERS:
-            name, parse = _READERS[key]
+        elif key in _PARSERS:
+            name, parse = _PARSERS[key]
             parsed[name] = parse(key, value)
         else:
             raise InvalidValue(
-                f"{key}: unknown setting; choose from {', '.join(sorted(_SETTINGS))}{nearest(key, _SETTINGS)}"
+                f"{key}: unknown setting; choose from {', '.join(sorted(_SETTINGS))}{suggest_closest(key, _SETTINGS)}"
             )
-    return replace(scenario, parameters=parameters, **parsed).checked()
+    return replace(scenario, parameters=parameters, **parsed).validate()
 
 
-def _from_file(path: Path) -> Scenario:
+def _load_scenario_file(path: Path) -> Scenario:
     table = read_toml(path)
     try:
-        base = preset(table.pop("scenario")) if "scenario" in table else Scenario()
-        return changed(replace(base, name=path.stem), table)
+        base = get_preset(table.pop("scenario")) if "scenario" in table else Scenario()
+        return apply_overrides(replace(base, name=path.stem), table)
     except InvalidValue as error:
         raise InvalidValue(f"{path}: {error}") from None
 
 
-def _parameters_of(name: str) -> list[str]:
+def _workload_parameter_names(name: str) -> list[str]:
     return [parameter.name for parameter in fields(WORKLOADS[name])] if name in WORKLOADS else []
 
 
-def _between(what: str, value: int, least: int, most: int) -> None:
-    if not least <= value <= most:
-        raise InvalidValue(f"{what} = {value}: expected {least} to {most}")
+def _check_range(name: str, value: int, minimum: int, maximum: int) -> None:
+    if not minimum <= value <= maximum:
+        raise InvalidValue(f"{name} = {value}: expected {minimum} to {maximum}")
 
 
-def _text(key: str, value: object) -> str:
+def _parse_name(key: str, value: object) -> str:
     if not isinstance(value, str) or not value:
         raise InvalidValue(f"{key} = {value!r}: expected a name")
     return value
 
 
-def _helper(key: str, value: object) -> str:
+def _parse_helper(key: str, value: object) -> str:
     """Parse the helper's profile name, mapping "none" to an empty string."""
-    return "" if value == "none" else _text(key, value)
+    return "" if value == "none" else _parse_name(key, value)
 
 
-def _whole(key: str, value: object) -> int:
+def _parse_int(key: str, value: object) -> int:
     if isinstance(value, bool) or not isinstance(value, int):
         raise InvalidValue(f"{key} = {value!r}: expected an integer")
     return value
 
 
-def _number(key: str, value: object) -> float:
+def _parse_float(key: str, value: object) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise InvalidValue(f"{key} = {value!r}: expected a number")
     return float(value)
 
 
-def _flag(key: str, value: object) -> bool:
+def _parse_bool(key: str, value: object) -> bool:
     if not isinstance(value, bool):
         raise InvalidValue(f"{key} = {value!r}: expected true or false")
     return value
 
 
-def _memory(key: str, value: object) -> int:
-    size = _size(key, value)
+def _parse_memory_size(key: str, value: object) -> int:
+    size = _parse_size(key, value)
     if size <= 0:
         raise InvalidValue(f"{key} = {value!r}: expected a positive size such as 128MiB")
     return size
 
 
-def _size(key: str, value: object) -> int:
+def _parse_size(key: str, value: object) -> int:
     """Parse a non-negative byte count, given as an integer or as text such as "512MiB"."""
     if not isinstance(value, str):
-        size = _whole(key, value)
+        size = _parse_int(key, value)
     else:
         try:
             size = parse_size(value)
@@ -298,28 +304,28 @@ def _size(key: str, value: object) -> int:
     return size
 
 
-def _names(key: str, value: object) -> tuple[str, ...]:
+def _parse_names(key: str, value: object) -> tuple[str, ...]:
     if not isinstance(value, list):
         raise InvalidValue(f"{key} = {value!r}: expected a list of names")
-    return tuple(_text(key, name) for name in value)
+    return tuple(_parse_name(key, name) for name in value)
 
 
-_READERS = {
-    "about": ("about", _text),
-    "devices": ("devices", _whole),
-    "hours": ("hours", _number),
-    "seed": ("seed", _whole),
-    "helper": ("helper", _helper),
-    "no_encoder": ("no_encoder", _flag),
-    "model": ("model", _text),
-    "link": ("link", _text),
-    "uplink": ("uplink", _text),
-    "cloud": ("cloud", _flag),
-    "memory": ("memory_bytes", _memory),
-    "disk": ("disk_bytes", _size),
-    "policy": ("policy", _text),
-    "replicas": ("replicas", _whole),
-    "image_bytes": ("image_bytes", _whole),
-    "faults": ("faults", _names),
+_PARSERS = {
+    "about": ("about", _parse_name),
+    "devices": ("devices", _parse_int),
+    "hours": ("hours", _parse_float),
+    "seed": ("seed", _parse_int),
+    "helper": ("helper", _parse_helper),
+    "no_encoder": ("no_encoder", _parse_bool),
+    "model": ("model", _parse_name),
+    "link": ("link", _parse_name),
+    "uplink": ("uplink", _parse_name),
+    "cloud": ("cloud", _parse_bool),
+    "memory": ("memory_bytes", _parse_memory_size),
+    "disk": ("disk_bytes", _parse_size),
+    "policy": ("policy", _parse_name),
+    "replicas": ("replicas", _parse_int),
+    "image_bytes": ("image_bytes", _parse_int),
+    "faults": ("faults", _parse_names),
 }
-_SETTINGS = ("device", "workload", *_READERS)
+_SETTINGS = ("device", "workload", *_PARSERS)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from ..common.interrupts import ending_at_once
+from ..common.interrupts import exit_on_interrupt
 
 
 def main() -> int:
     """Run the command line and return its exit status. Ctrl-C during the imports exits with status 130."""
-    with ending_at_once():
+    with exit_on_interrupt():
         from .cli import main as run
     return run()

@@ -13,16 +13,16 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, NoReturn, TextIO
 
-from ..common.text_files import encoding_of, errors_of
+from ..common.text_files import choose_error_handler, detect_encoding
 from ..protocol.errors import InvalidValue
 from . import log_lines
-from .cells import UNITS, Numbers, Times, is_time
+from .cells import UNITS, NumberParser, TimeParser, is_time
 
 SEPARATORS = (",", ";", "\t", "|")
 HEAD_LINES = 50
 """The number of lines to search for a header, since an export may begin with a title or other preamble."""
 # Alternative column names in order of preference, normalized to lowercase without separators.
-_ALSO_CALLED = {
+_COLUMN_ALIASES = {
     "time": ("timestamp", "ts", "@timestamp", "datetime", "timelocal", "timeiso8601"),
     "device": (
         *("deviceid", "devicename", "camera", "cameraid", "robot", "kiosk"),
@@ -34,8 +34,8 @@ _ALSO_CALLED = {
     ),
     "bytes": ("size", "filesize", "length", "contentlength", "bodybytessent", "bytessent"),
 }
-_ALSO_CALLED |= {"key": ("digest", *_ALSO_CALLED["digest"]), "size": ("bytes", *_ALSO_CALLED["bytes"])}
-_BETWEEN_WORDS = re.compile(r"[\s_-]+")
+_COLUMN_ALIASES |= {"key": ("digest", *_COLUMN_ALIASES["digest"]), "size": ("bytes", *_COLUMN_ALIASES["bytes"])}
+_WORD_SEPARATORS = re.compile(r"[\s_-]+")
 _GZIP, _WORKBOOK = b"\x1f\x8b", b"PK\x03\x04"
 
 _UNIT = re.compile(rf"(.+?)[ _]*[ _(\[/](?:in )?({'|'.join(UNITS)})[)\]]?")
@@ -48,7 +48,7 @@ def is_path(text: str) -> bool:
     return "." in text or "/" in text or "\\" in text
 
 
-class Table:
+class TableReader:
     """Reads the `required` and `optional` columns of a file. The first required column is the timestamp.
 
     A header may list the columns in any order and include others. Without a header they must be in the given order.
@@ -57,14 +57,14 @@ class Table:
     def __init__(self, path: Path, required: Sequence[str], optional: Sequence[str]) -> None:
         self.path = path
         self.names = (*required, *optional)
-        self.called: Sequence[str] = self.names
+        self.header_names: Sequence[str] = self.names
         """Each column's name in the file, or "" if it is absent. Equal to `names` if there is no header."""
-        self.numbers = Numbers(",")
-        self.times = Times(self.numbers)
+        self.numbers = NumberParser(",")
+        self.times = TimeParser(self.numbers)
         self.first_line = 0
         """The line number of the first data row, once it has been read."""
         self._required = len(required)
-        self._shown = ",".join(required) + "".join(f"[,{name}]" for name in optional)
+        self._expected_columns = ",".join(required) + "".join(f"[,{name}]" for name in optional)
 
     def rows(self) -> Iterator[Row]:
         """Yield the line number and cells of each row, with "" for missing cells.
@@ -75,7 +75,7 @@ class Table:
             InvalidValue: If the file is unreadable or malformed. The message includes the file and line.
         """
         try:
-            rows = self._parquet() if self.path.name.lower().endswith(".parquet") else self._text()
+            rows = self._read_parquet() if self.path.name.lower().endswith(".parquet") else self._read_text()
             for first in rows:
                 self.first_line = first[0]
                 yield first
@@ -83,7 +83,7 @@ class Table:
         except (OSError, EOFError, zlib.error) as error:
             raise InvalidValue(f"{self.path}: {getattr(error, 'strerror', None) or error}") from error
 
-    def _text(self) -> Iterator[Row]:
+    def _read_text(self) -> Iterator[Row]:
         """Yield the rows of a plain or gzipped text file. The format is detected from the content, not the name."""
         with self.path.open("rb") as start:
             magic = start.read(4)
@@ -91,133 +91,137 @@ class Table:
             raise InvalidValue(f"{self.path}: a workbook or ZIP archive cannot be read. Save the table as CSV.")
         open_file: Any = gzip.open if magic.startswith(_GZIP) else open
         with open_file(self.path, "rb") as start:
-            encoding = encoding_of(start.read(4))
-        with open_file(self.path, "rt", newline="", encoding=encoding, errors=errors_of(encoding)) as file:
+            encoding = detect_encoding(start.read(4))
+        with open_file(self.path, "rt", newline="", encoding=encoding, errors=choose_error_handler(encoding)) as file:
             head = list(itertools.islice(file, HEAD_LINES))
             file.seek(0)
             first = next(filter(str.strip, head), "")
             if log_lines.is_json(first):
-                yield from self._json(file)
-            elif log_lines.is_web(first):
-                yield from self._web(file)
+                yield from self._read_json(file)
+            elif log_lines.is_access_log(first):
+                yield from self._read_access_log(file)
             else:
-                yield from self._csv(file, head)
+                yield from self._read_csv(file, head)
 
     # -- JSON Lines and access logs - ------------------------------------------------------------------------------
 
-    def _json(self, file: TextIO) -> Iterator[Row]:
+    def _read_json(self, file: TextIO) -> Iterator[Row]:
         """Yield rows from JSON Lines. Objects that lack a required column are skipped as unrelated log events."""
         pickers: dict[tuple[str, ...], Any] = {}
         try:
-            for line, event in log_lines.json_objects(file):
+            for line, event in log_lines.parse_json_lines(file):
                 if (keys := tuple(event)) not in pickers:
-                    indices = self._places(keys)
+                    indices = self._match_columns(keys)
                     is_request = -1 not in indices[: self._required]
                     if is_request and not any(pickers.values()):
-                        self._read_cells(",", keys[indices[0]])
+                        self._configure_parsers(",", keys[indices[0]])
                     pickers[keys] = itemgetter(*indices) if is_request else None
                 if (pick := pickers[keys]) is not None:
                     yield line, ["" if cell is None else str(cell) for cell in pick((*event.values(), None))]
         except ValueError as error:
             raise error if isinstance(error, InvalidValue) else InvalidValue(f"{self.path}, {error}") from None
         if pickers and not any(pickers.values()):
-            self._lacks(next(iter(pickers)))
+            self._raise_missing_column(next(iter(pickers)))
 
-    def _web(self, file: TextIO) -> Iterator[Row]:
-        pick, line = itemgetter(*self._places(log_lines.WEB_COLUMNS)), 0
-        self._read_cells(",", "")
-        for line, cells in log_lines.web_requests(file):
+    def _read_access_log(self, file: TextIO) -> Iterator[Row]:
+        pick, line = itemgetter(*self._match_columns(log_lines.ACCESS_LOG_COLUMNS)), 0
+        self._configure_parsers(",", "")
+        for line, cells in log_lines.parse_access_log(file):
             yield line, pick((*cells, ""))
         if not line:
             raise InvalidValue(f"{self.path}: no image requests found; expected URLs that end in .jpg, .png or similar")
 
     # -- CSV ------------------------------------------------------------------------------------------------------
 
-    def _csv(self, file: TextIO, head: Sequence[str]) -> Iterator[Row]:
-        separator, header_line, indices = self._layout(head)
+    def _read_csv(self, file: TextIO, head: Sequence[str]) -> Iterator[Row]:
+        separator, header_line, indices = self._detect_layout(head)
         first = next(filter(str.strip, head), "").strip()
         if first and not header_line and not any(map(str.isdigit, first)):  # A data row would have a timestamp.
-            expected = self._shown.replace("digest", "image")  # An image column accepts names and digests.
+            expected = self._expected_columns.replace("digest", "image")  # An image column accepts names and digests.
             raise InvalidValue(f"{self.path}: unrecognized header {first[:80]!r}; name the columns {expected}")
         reader = csv.reader(file, delimiter=separator)
         try:
-            yield from self._cells(reader, header_line, indices)
+            yield from self._read_csv_rows(reader, header_line, indices)
         except csv.Error as error:
             raise InvalidValue(f"{self.path}, line {reader.line_num}: {error}") from None
 
-    def _layout(self, head: Sequence[str]) -> tuple[str, int, list[int]]:
+    def _detect_layout(self, head: Sequence[str]) -> tuple[str, int, list[int]]:
         """Return the CSV separator, the header's line number (0 if there is none) and the index of each column."""
         headerless = ",", 0, list(range(len(self.names)))
         for separator in SEPARATORS:
             reader = csv.reader(head, delimiter=separator)
             try:
                 for number, row in enumerate(filter(_has_text, reader)):
-                    if (indices := self._heading(row)) is not None:
+                    if (indices := self._parse_header(row)) is not None:
                         line = reader.line_num
-                        self._read_cells(separator, row[indices[0]])
+                        self._configure_parsers(separator, row[indices[0]])
                         if separator != ",":
-                            self.numbers.learn(sample[indices[0]] for sample in reader if len(sample) > indices[0])
+                            self.numbers.infer_separator(
+                                sample[indices[0]] for sample in reader if len(sample) > indices[0]
+                            )
                         return separator, line, indices
                     if number == 0 and separator != "," and len(row) >= self._required and is_time(row[0]):
                         headerless = separator, 0, headerless[2]
             except csv.Error:  # Reported later, when the rows are read.
                 continue
-        self._read_cells(headerless[0], "")
+        self._configure_parsers(headerless[0], "")
         return headerless
 
-    def _read_cells(self, separator: str, time: str) -> None:
+    def _configure_parsers(self, separator: str, time_column: str) -> None:
         """Create the number and time parsers for the file's separator and the unit in its time column's name."""
-        self.numbers = Numbers(separator)
-        self.times = Times(self.numbers, _unit_of(time)[1])
+        self.numbers = NumberParser(separator)
+        self.times = TimeParser(self.numbers, _split_unit(time_column)[1])
 
-    def _heading(self, row: Sequence[str]) -> list[int] | None:
+    def _parse_header(self, row: Sequence[str]) -> list[int] | None:
         """Return the index of each column (-1 if absent), or None if `row` is not a header.
 
         Raises `InvalidValue` if `row` names several known columns but lacks a required one.
         """
-        indices = self._places(row)
+        indices = self._match_columns(row)
         if -1 in indices[: self._required]:
             if len(indices) - indices.count(-1) > 1:
-                self._lacks(row)
+                self._raise_missing_column(row)
             return None
         return indices
 
-    def _places(self, row: Sequence[str]) -> list[int]:
+    def _match_columns(self, row: Sequence[str]) -> list[int]:
         """Return the index of each column in `row` (-1 if absent), and set `header_names` if all required ones exist.
 
         Raises `InvalidValue` if a column appears more than once.
         """
-        cells = [_plain(cell) for cell in row]
+        cells = [_normalize_column_name(cell) for cell in row]
         indices = []
         for name in self.names:
-            candidates = [_plain(_unit_of(cell)[0]) for cell in row] if name == self.names[0] else cells
-            matched = next((alias for alias in (name, *_ALSO_CALLED.get(name, ())) if alias in candidates), None)
+            candidates = (
+                [_normalize_column_name(_split_unit(cell)[0]) for cell in row] if name == self.names[0] else cells
+            )
+            matched = next((alias for alias in (name, *_COLUMN_ALIASES.get(name, ())) if alias in candidates), None)
             if matched is not None and candidates.count(matched) > 1:
                 raise InvalidValue(
                     f"{self.path}: {candidates.count(matched)} columns are called {matched}; rename all but one"
                 )
             indices.append(-1 if matched is None else candidates.index(matched))
         if -1 not in indices[: self._required]:
-            self.called = ["" if index < 0 else cells[index] for index in indices]
+            self.header_names = ["" if index < 0 else cells[index] for index in indices]
         return indices
 
-    def _lacks(self, row: Sequence[str]) -> NoReturn:
-        indices = self._places(row)
+    def _raise_missing_column(self, row: Sequence[str]) -> NoReturn:
+        indices = self._match_columns(row)
         missing = next(name for name, index in zip(self.names, indices, strict=True) if index < 0)
         available = ", ".join(" ".join(cell.split()) for cell in row if cell.strip())
         raise InvalidValue(f"{self.path}: missing column {missing}; found {available[:200]}")
 
-    def _cells(self, reader: Any, heading_line: int, places: list[int]) -> Iterator[Row]:
+    def _read_csv_rows(self, reader: Any, header_line: int, indices: list[int]) -> Iterator[Row]:
         """Yield the cells at `indices` from each CSV row after the header.
 
         Raises `InvalidValue` for a malformed row.
         """
         header: list[str] = []
-        while reader.line_num < heading_line:
+        while reader.line_num < header_line:
             header = next(reader)
         width = len(header) or len(self.names)
-        first, width_min = places[0], max(places[: self._required]) + 1
-        pick = itemgetter(*places)  # Index -1 selects the empty cell appended to each row below.
+        first, width_min = indices[0], max(indices[: self._required]) + 1
+        pick = itemgetter(*indices)  # Index -1 selects the empty cell appended to each row below.
         for row in reader:
             if len(row) != width or not row[first] or row[first].isspace():
                 if not _has_text(row):
@@ -226,7 +230,7 @@ class Table:
                     row.pop()
                 if not width_min <= len(row) <= width:
                     excerpt = ",".join(row)[:80]
-                    expected = f"not the {width} cells of the header" if header else f"not {self._shown}"
+                    expected = f"not the {width} cells of the header" if header else f"not {self._expected_columns}"
                     raise InvalidValue(f"{self.path}, line {reader.line_num}: {excerpt!r} is {expected}")
                 row += [""] * (width - len(row))
             if row == header:  # Concatenated files repeat the header.
@@ -236,7 +240,7 @@ class Table:
 
     # -- Parquet --------------------------------------------------------------------------------------------------
 
-    def _parquet(self) -> Iterator[Row]:
+    def _read_parquet(self) -> Iterator[Row]:
         """Yield the rows of a Parquet file, numbered from 1, with every cell converted to a string."""
         try:
             arrow: Any = importlib.import_module("pyarrow")
@@ -246,11 +250,13 @@ class Table:
         try:
             file = parquet.ParquetFile(self.path)
             header = file.schema_arrow.names
-            indices = self._heading(header) or self._lacks(header)
-            self._read_cells(",", header[indices[0]])
+            indices = self._parse_header(header) or self._raise_missing_column(header)
+            self._configure_parsers(",", header[indices[0]])
             line = 0
             for batch in file.iter_batches(columns=[header[index] for index in indices if index >= 0]):
-                columns = [_texts(arrow, batch.column(header[index])) if index >= 0 else None for index in indices]
+                columns = [
+                    _column_to_strings(arrow, batch.column(header[index])) if index >= 0 else None for index in indices
+                ]
                 for cells in zip(*(column or [""] * len(batch) for column in columns), strict=True):
                     line += 1
                     yield line, cells
@@ -262,18 +268,18 @@ def _has_text(row: Sequence[str]) -> bool:
     return any(cell and not cell.isspace() for cell in row)
 
 
-def _plain(cell: str) -> str:
-    return _BETWEEN_WORDS.sub("", cell.lower())
+def _normalize_column_name(cell: str) -> str:
+    return _WORD_SEPARATORS.sub("", cell.lower())
 
 
-def _unit_of(cell: str) -> tuple[str, str | None]:
+def _split_unit(cell: str) -> tuple[str, str | None]:
     """Split a header such as `time_ms` or `Time (ms)` into its name and its unit, which may be None."""
     name = " ".join(cell.lower().split())
     match = _UNIT.fullmatch(name)
     return (match[1], match[2]) if match is not None else (name, None)
 
 
-def _texts(arrow: Any, column: Any) -> list[str]:
+def _column_to_strings(arrow: Any, column: Any) -> list[str]:
     if arrow.types.is_timestamp(column.type):  # `datetime` has only microsecond resolution.
         column = column.cast(arrow.timestamp("us", column.type.tz), safe=False)
     return ["" if cell is None else cell.hex() if isinstance(cell, bytes) else str(cell) for cell in column.to_pylist()]

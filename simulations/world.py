@@ -12,11 +12,11 @@ from pathlib import Path
 
 import numpy as np
 
-from ..common.tasks import Tasks
+from ..common.tasks import TaskSet
 from ..node.eviction.policies import POLICIES
-from ..node.lookup.found import FoundFeatures
-from ..node.peers.offers import Delegate
-from ..node.store.cloud.cloud import CloudTier
+from ..node.lookup.results import FoundFeatures
+from ..node.peers.offer_table import DelegationPolicy
+from ..node.store.cloud.cloud_tier import CloudTier
 from ..node.store.cloud.queue import WriteQueue, puts_bytes_max
 from ..protocol.errors import EdgeCacheError, EncoderUnavailable, InvalidValue
 from ..protocol.features import Source
@@ -25,36 +25,36 @@ from .cluster import Cluster
 from .faults import FAULTS
 from .machines import virtual_time
 from .machines.cloud import CloudService, Site, SiteRemote
-from .machines.devices import MODELS, Device
-from .machines.disk import ModelledDisk
+from .machines.devices import MODELS, DeviceProfile
+from .machines.disk import ModeledDisk
 from .machines.links import LINKS
-from .machines.modelled import WAITING_IMAGES_MAX, Bodies, DeviceEncoder, FeatureModel, HeadsStore
+from .machines.modeled import WAITING_IMAGES_MAX, BodyPool, CompactMemoryStore, DeviceEncoder, FeatureModel
 from .machines.network import Host
-from .machines.process_memory import garbage_looked_for_seldom, give_buffers_no_used_memory, settle
-from .record import Answer, Meter, Record
+from .machines.process_memory import freeze_heap, reduce_gc_frequency, use_mmap_for_buffers
+from .record import Meter, Outcome, RunRecord
 from .scenario import Scenario
-from .workloads.catalogue import workload
+from .workloads.catalog import create_workload
 from .workloads.log import read_log
 from .workloads.requests import HOUR_S, Requests
 
 # A request counts as hung after this long, not including encoding. A get with an image waits for peers for a fraction
 # of the encode time, and a get without one for up to 2 s.
 DEADLINE_S = 4.0
-CONVERGES_WITHIN_S = 90.0
+CONVERGENCE_TIMEOUT_S = 90.0
 # Each device has one local client. This is the stream ID that the HTTP API would give it (see `docs/eviction.md`).
-PROGRAM = "127.0.0.1"
+CLIENT_STREAM = "127.0.0.1"
 
 
-class InvariantBroken(EdgeCacheError):
+class InvariantViolation(EdgeCacheError):
     """A simulated cluster violated one of its guarantees."""
 
 
-_ANSWERS = {
-    Source.MEMORY: Answer.MEMORY,
-    Source.DISK: Answer.DISK,
-    Source.PEER: Answer.PEER,
-    Source.CLOUD: Answer.CLOUD,
-    Source.ENCODER: Answer.ENCODER,
+_OUTCOMES = {
+    Source.MEMORY: Outcome.MEMORY,
+    Source.DISK: Outcome.DISK,
+    Source.PEER: Outcome.PEER,
+    Source.CLOUD: Outcome.CLOUD,
+    Source.ENCODER: Outcome.ENCODER,
 }
 
 
@@ -62,7 +62,7 @@ def simulate(
     scenario: Scenario,
     progress: Callable[[float, str], None] = lambda fraction, status: None,
     requests: Requests | None = None,
-) -> Record:
+) -> RunRecord:
     """Run `scenario` on virtual time and return its measurements.
 
     `progress` receives the completed fraction and a status text. If given, `requests` replaces the scenario's workload.
@@ -70,14 +70,14 @@ def simulate(
     Raises:
         InvariantViolation: If a check fails. The message includes the seed.
     """
-    give_buffers_no_used_memory()
-    world = World(scenario, requests_of(scenario) if requests is None else requests, progress)
-    with garbage_looked_for_seldom(), _logging_nothing():
+    use_mmap_for_buffers()
+    world = World(scenario, load_requests(scenario) if requests is None else requests, progress)
+    with reduce_gc_frequency(), _suppress_logging():
         return virtual_time.run(world.run())
 
 
 @contextmanager
-def _logging_nothing() -> Iterator[None]:
+def _suppress_logging() -> Iterator[None]:
     """Suppress the nodes' log messages, since failures are injected on purpose."""
     logger = logging.getLogger("edgecache")
     before = logger.level
@@ -88,10 +88,10 @@ def _logging_nothing() -> Iterator[None]:
         logger.setLevel(before)
 
 
-def requests_of(scenario: Scenario) -> Requests:
+def load_requests(scenario: Scenario) -> Requests:
     """Generate the scenario's synthetic requests, or read them from its log."""
     if not scenario.is_log:
-        generator = workload(scenario.workload, scenario.parameters)
+        generator = create_workload(scenario.workload, scenario.parameters)
         return generator.requests(scenario.devices, scenario.hours, np.random.default_rng([scenario.seed, 1]))
     recorded = read_log(Path(scenario.workload))
     is_within = recorded.times < scenario.hours * HOUR_S
@@ -109,7 +109,7 @@ class World:
         requests: Requests,
         progress: Callable[[float, str], None] = lambda fraction, status: None,
         *,
-        device: Device | None = None,
+        device: DeviceProfile | None = None,
         ids: Sequence[str] = (),
     ) -> None:
         """Set up a simulation. Pass the `device` profile and `ids` of real nodes to compare it with a real cluster."""
@@ -122,108 +122,110 @@ class World:
         self._requests = requests
         self._progress = progress
         self._device = device or scenario.profile
-        self._bodies = Bodies()
+        self._bodies = BodyPool()
         self._models: dict[str, FeatureModel] = {}
         self._versions = ["1"] * self.devices
         self.site = Site(LINKS[scenario.uplink], CloudService(), self._bodies, scenario.seed)
-        self._disks = [ModelledDisk(scenario.disk_bytes, self._device, self._bodies) for _ in range(self.devices)]
+        self._disks = [ModeledDisk(scenario.disk_bytes, self._device, self._bodies) for _ in range(self.devices)]
         self.cluster = Cluster(
             self.devices,
             ids=ids,
             seed=scenario.seed,
             copies=scenario.replicas,
-            encoder=lambda index: self._encoder(index),
+            encoder=lambda index: self._create_encoder(index),
             link=lambda index: LINKS[scenario.link],
-            memory=lambda index: HeadsStore(scenario.memory, POLICIES[scenario.policy](scenario.memory), self._bodies),
+            memory=lambda index: CompactMemoryStore(
+                scenario.memory, POLICIES[scenario.policy](scenario.memory), self._bodies
+            ),
             disk=lambda index: self._disks[index] if scenario.disk_bytes else None,
-            cloud=lambda index: self._cloud(index) if scenario.cloud else None,
+            cloud=lambda index: self._create_cloud_tier(index) if scenario.cloud else None,
             pack=lambda index: self._model(self._versions[index]).pack,
-            delegate=Delegate.ALWAYS if scenario.helper else Delegate.NEVER,
+            delegate=DelegationPolicy.ALWAYS if scenario.helper else DelegationPolicy.NEVER,
         )
         # A simulated image is just its digest. Pad it to a realistic size if it may be sent to the helper.
-        self._rest_of_image = bytes(max(0, scenario.image_bytes - DIGEST_BYTES)) if scenario.helper else b""
+        self._image_padding = bytes(max(0, scenario.image_bytes - DIGEST_BYTES)) if scenario.helper else b""
         count = len(requests)
-        self.record = Record(scenario, requests, np.full(count, -1, np.int8), np.zeros(count))
+        self.record = RunRecord(scenario, requests, np.full(count, -1, np.int8), np.zeros(count))
         self._keys: dict[tuple[int, str], FeatureKey] = {}
-        self._broken: InvariantBroken | None = None
+        self._violation: InvariantViolation | None = None
         self._started_at = 0.0
         self._done = 0
         self._encoded_before = [0] * self.devices
 
     # -- the run ------------------------------------------------------------------------------------------------
 
-    async def run(self) -> Record:
+    async def run(self) -> RunRecord:
         """Replay the workload with the scenario's faults, check recovery, and return the measurements."""
         async with self.cluster as cluster:
             for index in range(self.devices):
-                cluster.network.host(f"n{index}").access.extra_delay_s = self._kind(index).message_s
-            settle()
+                cluster.network.host(f"n{index}").access.extra_delay_s = self._device_profile(index).message_s
+            freeze_heap()
             self._started_at = asyncio.get_running_loop().time()
             self._progress(0.0, f"{self.devices} devices connected")
             faults = [asyncio.ensure_future(FAULTS[name](self)) for name in self._scenario.faults]
-            sampler = asyncio.ensure_future(self._sample())
-            await self._ask_all()
+            sampler = asyncio.ensure_future(self._read_meter_hourly())
+            await self._send_requests()
             self._progress(1.0, "all requests completed")
-            await asyncio.sleep(max(0.0, self.minutes * 60 - self._now() if faults else 0.0))
+            await asyncio.sleep(max(0.0, self.minutes * 60 - self._elapsed_s() if faults else 0.0))
             sampler.cancel()
-            await self._end(faults)
+            await self._stop_faults(faults)
             if faults:
                 await self._check_convergence()
-            self._count()
+            self._record_totals()
         return self.record
 
-    async def _ask_all(self) -> None:
+    async def _send_requests(self) -> None:
         """Send each request at its scheduled time without waiting for earlier responses (open-loop load)."""
         loop = asyncio.get_running_loop()
         times = self._requests.times.tolist()
-        in_flight: Tasks[None] = Tasks()
+        in_flight: TaskSet[None] = TaskSet()
         for index, at in enumerate(times):
             wait_s = self._started_at + at - loop.time()
             if wait_s > 0:
                 await asyncio.sleep(wait_s)
-            if self._broken is not None:
-                raise self._broken
-            in_flight.start(self._ask(index))
+            if self._violation is not None:
+                raise self._violation
+            in_flight.start(self._send_request(index))
             if index % 256 == 0:
                 self._progress(at / times[-1] if times[-1] else 1.0, f"{at / HOUR_S:.1f} h, {index:,} requests")
         while in_flight:
             await asyncio.wait(tuple(in_flight))
-        if self._broken is not None:
-            raise self._broken
+        if self._violation is not None:
+            raise self._violation
 
-    async def _ask(self, number: int) -> None:
+    async def _send_request(self, index: int) -> None:
         """Send request `index` of the workload, verify the response, and record its outcome and latency."""
-        device = int(self._requests.devices[number])
+        device = int(self._requests.devices[index])
         if not self.cluster.is_running(device):
-            self.record.answers[number] = Answer.DOWN
+            self.record.outcomes[index] = Outcome.DOWN
             return
         node, version = self.cluster.nodes[device], self._versions[device]
-        key = self._key(int(self._requests.images[number]), version)
+        key = self._key(int(self._requests.images[index]), version)
         loop = asyncio.get_running_loop()
         sent_at = loop.time()
-        outcome = Answer.FAILED
+        outcome = Outcome.FAILED
         found, failure = None, None
         try:
-            found = await node.lookup.get(key, key.digest + self._rest_of_image, stream=PROGRAM)
+            found = await node.lookup.get(key, key.digest + self._image_padding, stream=CLIENT_STREAM)
         except EncoderUnavailable:
             pass
         except Exception as error:  # Report every error together with the seed.
             failure = error
         elapsed_s = loop.time() - sent_at
         if self.cluster.nodes[device] is not node or not self.cluster.is_running(device):
-            self.record.answers[number] = Answer.DOWN
+            self.record.outcomes[index] = Outcome.DOWN
             return
         if failure is not None:
-            self._break(f"device {device} raised {failure!r}")
+            self._record_violation(f"device {device} raised {failure!r}")
         if found is not None:
-            outcome = _ANSWERS[found.source]
-            self._check(found, key, version)
+            outcome = _OUTCOMES[found.source]
+            self._check_response(found, key, version)
         if elapsed_s > DEADLINE_S + (WAITING_IMAGES_MAX + 1) * self._device.encode_s[self._scenario.model]:
-            self._break(f"device {device} waited {elapsed_s:.2f} s for a response")
-        self.record.answers[number] = outcome
-        self.record.latencies[number] = elapsed_s + self._device.answer_s
+            self._record_violation(f"device {device} waited {elapsed_s:.2f} s for a response")
+        self.record.outcomes[index] = outcome
+        self.record.latencies[index] = elapsed_s + self._device.answer_s
 
-    async def _sample(self) -> None:
+    async def _read_meter_hourly(self) -> None:
         while True:
             await asyncio.sleep(HOUR_S)
             self._read_meter()
@@ -233,29 +235,29 @@ class World:
         hosts = self._hosts()
         self.record.meters.append(
             Meter(
-                encodes=sum(self._encodes()),
-                helper_encodes=sum(self._encodes()[self._scenario.devices :]),
+                encodes=sum(self._encode_counts()),
+                helper_encodes=sum(self._encode_counts()[self._scenario.devices :]),
                 lan_sent=sum(host.bytes_sent for host in hosts),
                 lan_received=sum(host.bytes_received for host in hosts),
                 uplink_up=self.site.bytes_up,
                 uplink_down=self.site.bytes_down,
-                store_usd=self.site.store_price(),
+                store_usd=self.site.store_cost_usd(),
             )
         )
 
     def _hosts(self) -> list[Host]:
         return [self.cluster.network.host(f"n{index}") for index in range(self.devices)]
 
-    def _encodes(self) -> list[int]:
+    def _encode_counts(self) -> list[int]:
         """Return the number of images that each device has encoded, including before upgrades."""
         current = [len(encoder.encoded) if encoder is not None else 0 for encoder in self.cluster.encoders]
         return [before + count for before, count in zip(self._encoded_before, current, strict=True)]
 
-    async def _end(self, faults: list[asyncio.Task[None]]) -> None:
+    async def _stop_faults(self, faults: list[asyncio.Task[None]]) -> None:
         """Cancel the fault tasks, record their errors, and restore the network and all devices."""
         for name, fault in zip(self._scenario.faults, faults, strict=True):
             if fault.done() and (error := fault.exception()) is not None:
-                self._break(f"{name} raised {error!r}")
+                self._record_violation(f"{name} raised {error!r}")
             fault.cancel()
         await asyncio.gather(*faults, return_exceptions=True)
         self.heal()
@@ -264,17 +266,17 @@ class World:
             self.slow_down(device, 0.0)
             await self.restart(device)
 
-    def _count(self) -> None:
+    def _record_totals(self) -> None:
         self._read_meter()
         hosts = self._hosts()
-        self.record.encodes = np.array(self._encodes(), np.int64)
+        self.record.encodes = np.array(self._encode_counts(), np.int64)
         self.record.bytes_sent = np.array([host.bytes_sent for host in hosts], np.int64)
         self.record.bytes_received = np.array([host.bytes_received for host in hosts], np.int64)
         self.record.delegated = sum(node.stats.delegated_out for node in self.cluster.nodes)
         self.record.evictions = sum(node.store.memory.evictions for node in self.cluster.nodes)
         prefetch = [counts for node in self.cluster.nodes for counts in node.counters()["prefetch"].values()]
-        self.record.fetched_ahead = sum(counts["issued"] for counts in prefetch)
-        self.record.fetched_in_time = sum(counts["used"] for counts in prefetch)
+        self.record.prefetched = sum(counts["issued"] for counts in prefetch)
+        self.record.prefetch_hits = sum(counts["used"] for counts in prefetch)
 
     def _key(self, image: int, version: str) -> FeatureKey:
         """Return the cache key of image number `image` under an encoder version, memoizing the result."""
@@ -289,17 +291,17 @@ class World:
             self._models[version] = FeatureModel(*MODELS[self._scenario.model], version=version)
         return self._models[version]
 
-    def _kind(self, index: int) -> Device:
+    def _device_profile(self, index: int) -> DeviceProfile:
         return self._device if index < self._scenario.devices else self._scenario.profile_of(index)
 
-    def _encoder(self, index: int) -> DeviceEncoder | None:
+    def _create_encoder(self, index: int) -> DeviceEncoder | None:
         if self._scenario.no_encoder and index < self._scenario.devices:
             return None
-        encode_s = self._kind(index).encode_s[self._scenario.model]
+        encode_s = self._device_profile(index).encode_s[self._scenario.model]
         model = self._model(self._versions[index])
         return DeviceEncoder(model, encode_s, digest=lambda image: image[:DIGEST_BYTES], is_packed_later=True)
 
-    def _cloud(self, index: int) -> CloudTier:
+    def _create_cloud_tier(self, index: int) -> CloudTier:
         return CloudTier(
             SiteRemote(self.site),
             now=asyncio.get_running_loop().time,
@@ -309,34 +311,36 @@ class World:
 
     # -- invariants ---------------------------------------------------------------------------------------------
 
-    def _check(self, found: FoundFeatures, key: FeatureKey, version: str) -> None:
+    def _check_response(self, found: FoundFeatures, key: FeatureKey, version: str) -> None:
         """Record a violation unless `found` has the requested key and the expected features."""
         if found.payload.key != key:
-            self._break(f"{found.node} returned {found.payload.key} for {key}")
-        elif not self._model(version).made(found.payload, key.digest):
-            self._break(f"{found.node} returned the wrong features for {key}")
+            self._record_violation(f"{found.node} returned {found.payload.key} for {key}")
+        elif not self._model(version).matches(found.payload, key.digest):
+            self._record_violation(f"{found.node} returned the wrong features for {key}")
 
     async def _check_convergence(self) -> None:
         """Raise `InvariantViolation` unless the nodes agree on members and ring and store no invalidated entries."""
         try:
-            await self.cluster.until(self.cluster.has_met, CONVERGES_WITHIN_S)
+            await self.cluster.wait_until(self.cluster.membership_converged, CONVERGENCE_TIMEOUT_S)
         except TimeoutError:
-            self._break(f"members do not agree {CONVERGES_WITHIN_S:g} s after the last fault")
+            self._record_violation(f"members do not agree {CONVERGENCE_TIMEOUT_S:g} s after the last fault")
         rings = {tuple(sorted(node.cluster()["ring"]["virtual_nodes"].items())) for node in self.cluster.nodes}
         if len(rings) != 1:
-            self._break(f"{len(rings)} different rings after the last fault")
+            self._record_violation(f"{len(rings)} different rings after the last fault")
         for node in self.cluster.nodes:
             for payload in node.store.memory:
                 if not node.versions.table.is_current(payload.key.encoder):
-                    self._break(f"{node.name} still holds {payload.key}")
-        if self._broken is not None:
-            raise self._broken
+                    self._record_violation(f"{node.name} still holds {payload.key}")
+        if self._violation is not None:
+            raise self._violation
 
-    def _break(self, what: str) -> None:
+    def _record_violation(self, message: str) -> None:
         """Record an invariant violation with the time and seed. Only the first one is reported."""
-        if self._broken is None:
+        if self._violation is None:
             seed = self._scenario.seed
-            self._broken = InvariantBroken(f"{what}, {self._now():.3f} s after the start (--seed {seed})")
+            self._violation = InvariantViolation(
+                f"{message}, {self._elapsed_s():.3f} s after the start (--seed {seed})"
+            )
 
     # -- fault injection -- --------------------------------------------------------------------------------------
 
@@ -370,7 +374,7 @@ class World:
         previous = self.cluster.encoders[device]
         self._encoded_before[device] += len(previous.encoded) if previous is not None else 0
         self._versions[device] = version
-        self.cluster.encoders[device] = self._encoder(device)
+        self.cluster.encoders[device] = self._create_encoder(device)
 
     async def invalidate_all_but(self, version: str) -> None:
         """Invalidate every encoder version except `version`, through a random node."""
@@ -390,7 +394,7 @@ class World:
 
     def slow_down(self, device: int, extra_delay_s: float) -> None:
         """Delay all messages to and from the device."""
-        self.cluster.network.slow_down(f"n{device}", self._kind(device).message_s + extra_delay_s)
+        self.cluster.network.slow_down(f"n{device}", self._device_profile(device).message_s + extra_delay_s)
 
     def cut_cloud(self) -> None:
         """Make the cloud unreachable."""
@@ -400,5 +404,5 @@ class World:
         """Make the cloud reachable again."""
         self.site.heal()
 
-    def _now(self) -> float:
+    def _elapsed_s(self) -> float:
         return asyncio.get_running_loop().time() - self._started_at

@@ -14,26 +14,26 @@ from edgecache.common.stats import Stats
 from edgecache.node import status
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.eviction.policy import EvictionPolicy
-from edgecache.node.lookup.keeping import Keeping
+from edgecache.node.lookup.local_writer import LocalWriter
 from edgecache.node.lookup.lookup import Lookup
 from edgecache.node.members.membership import Membership
 from edgecache.node.members.ring import Ring
 from edgecache.node.members.ring_history import RingHistory
-from edgecache.node.members.rumors import Rumors
-from edgecache.node.peers.cost import Costs
-from edgecache.node.peers.lease_coordinator import LeaseDesk
-from edgecache.node.peers.leases import Grant
-from edgecache.node.peers.peer_selector import Neighbourhood
+from edgecache.node.members.rumor_queue import RumorQueue
+from edgecache.node.peers.cost_model import CostModel
+from edgecache.node.peers.lease_coordinator import LeaseCoordinator
+from edgecache.node.peers.lease_table import LeaseGrant
+from edgecache.node.peers.peer_selector import PeerSelector
 from edgecache.node.peers.peers import Reply
-from edgecache.node.peers.streams import Streams
-from edgecache.node.placement.copies import Copies
-from edgecache.node.store.memory.memory import MemoryStore
-from edgecache.node.store.tiers import Tiers
-from edgecache.node.validity.admission import Validity
-from edgecache.node.validity.conversions import Conversions
+from edgecache.node.peers.stream_history import StreamHistory
+from edgecache.node.placement.replicator import Replicator
+from edgecache.node.store.memory.memory_store import MemoryStore
+from edgecache.node.store.tiered_store import TieredStore
+from edgecache.node.validity.admission import ValidityChecker
+from edgecache.node.validity.conversions import ConversionTable
 from edgecache.node.validity.retention import Retention
-from edgecache.node.validity.sweep import Sweep
-from edgecache.node.validity.version_table import Invalidated
+from edgecache.node.validity.sweeper import Sweeper
+from edgecache.node.validity.version_table import InvalidationResult
 from edgecache.node.validity.versions import Versions
 from edgecache.node.validity.write_order import WriteOrder, clear_name
 from edgecache.protocol import messages
@@ -50,21 +50,21 @@ class FakePeers:
     """Peers that respond immediately with the entries that a test gives them."""
 
     def __init__(self) -> None:
-        self.held: dict[str, dict[bytes, Payload]] = {}
+        self.entries: dict[str, dict[bytes, Payload]] = {}
         self.lists: dict[bytes, list[str]] = {}
-        self.silent: set[str] = set()
+        self.unresponsive: set[str] = set()
 
-    def others(self) -> Sequence[str]:
-        return list(self.held)
+    def peer_ids(self) -> Sequence[str]:
+        return list(self.entries)
 
-    def believed(self, key: bytes) -> Sequence[str]:
+    def reported_holders(self, key: bytes) -> Sequence[str]:
         return self.lists.get(key, ())
 
-    def unlisted(self) -> Sequence[str]:
-        return list(self.held)
+    def unsynced_peers(self) -> Sequence[str]:
+        return list(self.entries)
 
     def is_healthy(self, node: str) -> bool:
-        return node not in self.silent
+        return node not in self.unresponsive
 
     def is_sending(self, node: str) -> bool:
         return False
@@ -73,42 +73,42 @@ class FakePeers:
         return f"the {node}"
 
     async def get(self, node: str, key: bytes, timeout_s: float) -> Reply | None:
-        return Reply(self.held[node].get(key)) if node not in self.silent else None
+        return Reply(self.entries[node].get(key)) if node not in self.unresponsive else None
 
     async def claim(self, node: str, key: bytes, encode_s: float, timeout_s: float) -> Reply | None:
-        held = self.held[node].get(key)
-        return Reply(held, Grant(2 * encode_s) if held is None else None)
+        held = self.entries[node].get(key)
+        return Reply(held, LeaseGrant(2 * encode_s) if held is None else None)
 
     async def wait_for(self, node: str, key: bytes, timeout_s: float) -> Reply | None:
-        return Reply(self.held[node].get(key))
+        return Reply(self.entries[node].get(key))
 
     async def release(self, node: str, key: bytes, timeout_s: float) -> None:
         pass
 
     async def get_many(self, node: str, keys: Sequence[bytes], timeout_s: float) -> dict[bytes, Payload | None] | None:
-        return None if node in self.silent else {key: self.held[node].get(key) for key in keys}
+        return None if node in self.unresponsive else {key: self.entries[node].get(key) for key in keys}
 
-    def away(self) -> Sequence[str]:
+    def describe_unreachable(self) -> Sequence[str]:
         return ()
 
     async def has(self, node: str, keys: Sequence[bytes], timeout_s: float) -> set[bytes] | None:
-        return set(keys) & set(self.held[node]) if node in self.held and node not in self.silent else None
+        return set(keys) & set(self.entries[node]) if node in self.entries and node not in self.unresponsive else None
 
     async def put(self, node, payload, age_s, timeout_s, previous=None):
-        self.held[node][payload.key.packed] = payload
-        return messages.Applied(1, 0 if previous is None else payload.knows)
+        self.entries[node][payload.key.packed] = payload
+        return messages.Applied(1, 0 if previous is None else payload.stamp)
 
-    async def alike(
+    async def find_similar(
         self, node: str, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float
-    ) -> messages.Alike | None:
+    ) -> messages.SimilarResult | None:
         return None
 
     async def apply(self, node, write):
-        if node in self.silent:
+        if node in self.unresponsive:
             return None
-        gone = [key for key in self.held[node] if key in write.names or key[:32] in write.names]
+        gone = [key for key in self.entries[node] if key in write.names or key[:32] in write.names]
         for key in gone:
-            del self.held[node][key]
+            del self.entries[node][key]
         return messages.Applied(len(gone), write.stamp)
 
 
@@ -116,12 +116,12 @@ class FakeRings(RingHistory):
     """A ring of this node and the current fake peers, without history."""
 
     def __init__(self, me: str, peers: FakePeers) -> None:
-        super().__init__(Membership(me, "boot", Rumors()), 1 << 30, 2, time.monotonic)
+        super().__init__(Membership(me, "boot", RumorQueue()), 1 << 30, 2, time.monotonic)
         self._me = me
         self._peers = peers
 
     def ring(self) -> Ring:
-        return Ring(dict.fromkeys([self._me, *self._peers.held], 1 << 30), copies=2)
+        return Ring(dict.fromkeys([self._me, *self._peers.entries], 1 << 30), replicas=2)
 
 
 class FakeEncoder:
@@ -155,11 +155,11 @@ class FakeTier:
     """A scriptable disk or cloud tier. Each read is recorded and waits for `gate`."""
 
     def __init__(self, capacity_bytes: int = 1 << 30) -> None:
-        self.held: dict[bytes, bytes] = {}
+        self.entries: dict[bytes, bytes] = {}
         self.capacity_bytes = capacity_bytes
         self.queued_bytes = 0
         self.error: OSError | None = None
-        self.takes = True
+        self.accepts_writes = True
         self.is_durable = True
         self.is_closed = False
         self.reads: list[bytes] = []
@@ -168,7 +168,7 @@ class FakeTier:
         self.removed: list[bytes] = []
         self.withdrawn: list[bytes] = []
         self.touched: list[bytes] = []
-        self.trouble: str | None = None
+        self.last_error: str | None = None
         self.on_drop: Callable[[bytes], None] | None = None
         self.evictions = 0
         self.written_bytes = 0
@@ -177,32 +177,32 @@ class FakeTier:
 
     @property
     def used_bytes(self) -> int:
-        return sum(map(len, self.held.values()))
+        return sum(map(len, self.entries.values()))
 
     @property
     def file_bytes(self) -> int:
         return self.capacity_bytes
 
     def __len__(self) -> int:
-        return len(self.held)
+        return len(self.entries)
 
     def __contains__(self, key: object) -> bool:
-        return key in self.held
+        return key in self.entries
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(list(self.held))
+        return iter(list(self.entries))
 
     def keys_of_image(self, digest: bytes) -> list[bytes]:
-        return [key for key in self.held if key.startswith(digest)]
+        return [key for key in self.entries if key.startswith(digest)]
 
     def count_of(self, encoder: bytes) -> int:
-        return sum(key.endswith(encoder) for key in self.held)
+        return sum(key.endswith(encoder) for key in self.entries)
 
     async def get(self, key: bytes) -> bytes | None:
         self.reads.append(key)
         self.reading += 1
         self.reading_max = max(self.reading, self.reading_max)
-        data = self.held.get(key)
+        data = self.entries.get(key)
         try:
             await self.gate.wait()
         finally:
@@ -212,14 +212,14 @@ class FakeTier:
         return data
 
     def put(self, key: bytes, data: memoryview) -> bool:
-        if self.takes:
-            self.held[key] = bytes(data)
+        if self.accepts_writes:
+            self.entries[key] = bytes(data)
             self.written_bytes += len(data)
-        return self.takes
+        return self.accepts_writes
 
     def remove(self, key: bytes) -> bool:
         self.removed.append(key)
-        return self.held.pop(key, None) is not None
+        return self.entries.pop(key, None) is not None
 
     def remove_image(self, digest: bytes) -> int:
         self.removed.append(digest)
@@ -228,23 +228,23 @@ class FakeTier:
     # The cloud tier's interface.
 
     is_degraded = False
-    miss_s = 0.0
+    miss_latency_s = 0.0
     is_available = False  # Disables background repair.
 
     def mark_missing(self, key):
         pass
 
-    def use_names_of(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
+    def set_fallback_encoders(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
         pass
 
-    def pays(self, key: bytes, instead_s: float | None) -> bool:
+    def should_query(self, key: bytes, encode_s: float | None) -> bool:
         return True
 
-    def lacks(self, key: bytes) -> bool:
-        return self.error is None and self.gate.is_set() and key not in self.held
+    def is_known_missing(self, key: bytes) -> bool:
+        return self.error is None and self.gate.is_set() and key not in self.entries
 
     async def has(self, key: bytes) -> bool:
-        return key in self.held
+        return key in self.entries
 
     async def encoders(self) -> list[EncoderIdentity]:
         return []
@@ -252,14 +252,14 @@ class FakeTier:
     async def has_encoder(self, encoder: bytes) -> bool:
         return self.count_of(encoder) > 0
 
-    def withdraw(self, name: bytes) -> None:
+    def cancel_uploads(self, name: bytes) -> None:
         self.withdrawn.append(name)
 
-    async def remove_now(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
+    async def remove_and_wait(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
         return sum(self.remove(name) if len(name) == 64 else self.remove_image(name) for name in names)
 
     def remove_encoder(self, encoder: bytes) -> None:
-        self.held = {key: data for key, data in self.held.items() if not key.endswith(encoder)}
+        self.entries = {key: data for key, data in self.entries.items() if not key.endswith(encoder)}
 
     def counters(self) -> Mapping[str, Any]:
         return {"state": "closed"}
@@ -267,10 +267,10 @@ class FakeTier:
     # The disk tier's interface.
 
     async def flush(self, key: bytes | None = None) -> bool:
-        return self.is_durable and (key is None or key in self.held)
+        return self.is_durable and (key is None or key in self.entries)
 
     def label_of(self, key):
-        return read_label(self.held[key]) if key in self.held else None
+        return read_label(self.entries[key]) if key in self.entries else None
 
     async def ready(self) -> None:
         await asyncio.sleep(0)
@@ -278,10 +278,10 @@ class FakeTier:
     def touch(self, key: bytes) -> None:
         self.touched.append(key)
 
-    def by_worth(self) -> list[bytes]:
-        return list(self.held)
+    def ranked_keys(self) -> list[bytes]:
+        return list(self.entries)
 
-    def uses(self) -> Iterator[bytes]:
+    def recent_accesses(self) -> Iterator[bytes]:
         return iter(())
 
     async def close(self) -> None:
@@ -313,41 +313,41 @@ class FakeNode:
         self.http = "http://127.0.0.1:1"  # Nothing listens on this port.
         self.other_members: list[dict[str, Any]] = []
         self.stats = Stats()
-        self.store = Tiers(
+        self.store = TieredStore(
             MemoryStore(capacity, LRU() if policy is None else policy), disk=disk, cloud=cloud, hour=lambda: 9
         )
-        self.versions = Versions(own, held=self.store.count_of)
+        self.versions = Versions(own, count_entries=self.store.count_of)
         self.order = WriteOrder(random.Random(1))
         self.rings = FakeRings(self.id, self.peers)
-        self.neighbourhood = Neighbourhood(
+        self.selector = PeerSelector(
             self.id,
             peers=self.peers,
             rings=self.rings,
-            costs=Costs(),
+            costs=CostModel(),
             rng=random.Random(name),
             now=time.monotonic,
         )
-        self.desk = LeaseDesk(self.neighbourhood, held=self.store.peek, now=time.monotonic)
-        self.validity = validity = Validity(self.versions, self.order, Conversions(conversions), Retention())
-        self.sweep = Sweep(validity, self.store)
-        self.copies = Copies(self.neighbourhood, time.monotonic)
-        self.keeping = Keeping(self.store, validity, self.sweep, self.desk, self.copies, time.monotonic)
+        self.leases = LeaseCoordinator(self.selector, peek=self.store.peek, now=time.monotonic)
+        self.validity = validity = ValidityChecker(self.versions, self.order, ConversionTable(conversions), Retention())
+        self.sweep = Sweeper(validity, self.store)
+        self.replicator = Replicator(self.selector, time.monotonic)
+        self.writer = LocalWriter(self.store, validity, self.sweep, self.leases, self.replicator, time.monotonic)
         self.streams: list[str] = []
         self.lookup = Lookup(
             name=name,
             store=self.store,
-            neighbourhood=self.neighbourhood,
-            desk=self.desk,
-            copies=self.copies,
-            streams=Streams(),
-            keeping=self.keeping,
+            selector=self.selector,
+            leases=self.leases,
+            replicator=self.replicator,
+            streams=StreamHistory(),
+            writer=self.writer,
             validity=validity,
             persistence=self,
             encoder=None if own is None else self.encoder,
-            delegation=delegation,
+            delegator=delegation,
             now=time.monotonic,
             stats=self.stats,
-            on_asked=lambda stream, key: self.streams.append(stream),
+            on_request=lambda stream, key: self.streams.append(stream),
         )
 
     async def wait_until_writable(self):
@@ -357,31 +357,31 @@ class FakeNode:
         return True
 
     async def clear(self, name, *, by):
-        return await self.lookup.forget([clear_name(name)], by)
+        return await self.lookup.delete([clear_name(name)], by)
 
     async def own_encoder(self) -> EncoderIdentity | None:
         if self.own_error is not None:
             raise self.own_error
         if self.own is not None:
-            self.versions.registry.use(self.own)
+            self.versions.registry.set_local(self.own)
         return self.own
 
-    async def ask_cloud_for(self, name: str | None, version: str | None) -> bool:
+    async def fetch_cloud_encoders(self, name: str | None, version: str | None) -> bool:
         return False
 
-    async def caught_up(self) -> None:
+    async def wait_for_initial_sync(self) -> None:
         pass
 
-    async def ask_who_runs(self) -> None:
+    async def refresh_encoder_usage(self) -> None:
         pass
 
-    async def introduce(self, encoder: EncoderIdentity, dim: int = 0) -> None:
-        self.versions.registry.bring(encoder, dim)
+    async def announce_encoder(self, encoder: EncoderIdentity, dim: int = 0) -> None:
+        self.versions.registry.register_put(encoder, dim)
 
-    async def invalidate(self, name: str, version: str, *, at_once: bool, by: str) -> Invalidated:
+    async def invalidate(self, name: str, version: str, *, immediately: bool, by: str) -> InvalidationResult:
         self.versions.table.make_current(name, version, by)
         gone = self.store.remove_outdated(self.versions.table.is_current, self.versions.registry.known())
-        return Invalidated(version, is_current=True, forgotten=gone)
+        return InvalidationResult(version, is_current=True, dropped=gone)
 
     def is_serving(self) -> tuple[bool, Mapping[str, str]]:
         return self.serving
@@ -394,7 +394,9 @@ class FakeNode:
         return {"node": me, "members": [me, *self.other_members], "ring": {"copies": 2}}
 
     async def members(self) -> list[dict[str, Any]]:
-        return status.active(self.cluster()["members"], {self.id: status.activity(self.stats, "", 0.1)})
+        return status.merge_activity(
+            self.cluster()["members"], {self.id: status.summarize_activity(self.stats, "", 0.1)}
+        )
 
     def counters(self) -> dict[str, Any]:
-        return status.counters(self.stats, self.store, peer_connections=0)
+        return status.collect_stats(self.stats, self.store, peer_connections=0)

@@ -39,7 +39,7 @@ LIMITS = {
     "memory": f"{setting_values.MEMORY_BYTES_MIN // _MIB}MiB to {setting_values.MEMORY_BYTES_MAX // _MIB**2}TiB",
     "disk": f"0, or at least {setting_values.DISK_BYTES_MIN // _MIB}MiB",
     "max_age": f"{setting_values.AGE_S_MIN}s to {setting_values.AGE_DAYS_MAX}d",
-    "replicas": f"1 to {setting_values.COPIES_MAX}",
+    "replicas": f"1 to {setting_values.REPLICAS_MAX}",
     "access_log": "a name that ends in .csv",
 }
 MORE = {
@@ -52,7 +52,7 @@ MORE = {
 
 def tables() -> str:
     """Render the node settings as one Markdown table per group."""
-    actions = {action.dest: action for action in config.flag_parser()._actions if action.dest.isidentifier()}
+    actions = {action.dest: action for action in config.build_parser()._actions if action.dest.isidentifier()}
     del actions["help"]
     text = ""
     for group, names in GROUPS.items():

@@ -69,7 +69,7 @@ def test_node_settings_are_documented() -> None:
 
 def test_client_settings_are_documented() -> None:
     rows = _rows(settings.PAGE.read_text().partition(settings.END)[2])
-    flags = {name for action in cli._everywhere()._actions for name in action.option_strings}
+    flags = {name for action in cli._build_common_options()._actions for name in action.option_strings}
     variables = set(re.findall(r"\bEDGECACHE_\w+", inspect.getsource(cli)))
     arguments = {
         name for made in (edgecache.Client, edgecache.SyncClient) for name in inspect.signature(made).parameters
@@ -86,7 +86,7 @@ def test_example_config_file_loads(tmp_path: Path) -> None:
 def test_every_command_is_documented() -> None:
     text = (DOCS / "command-line.md").read_text().partition("exit status")[0]
     told = [re.match(r"[a-z-]+( [a-z][a-z-]*)*", name)[0] for name in _rows(text) if name.startswith("edgecache")]
-    parsers = (config.flag_parser(), cli._parser(), workbench._parser(), simulations._parser())
+    parsers = (config.build_parser(), cli._build_parser(), workbench._build_parser(), simulations._build_parser())
     assert sorted(told) == sorted(name for parser in parsers for name in _commands(parser))
 
 
@@ -110,4 +110,4 @@ def test_example_scenarios_and_grids_load(tmp_path: Path) -> None:
     file = tmp_path / "one.toml"
     for text in re.findall(r"```toml\n(.*?)```", (DOCS / "simulations.md").read_text(), re.S):
         file.write_text(re.sub(r', film = "[^"]*"', "", text))
-        assert sweep.scenarios_of(file) if "grid" in text else scenario.scenario_named(str(file), {})
+        assert sweep.load_grid(file) if "grid" in text else scenario.load_scenario(str(file), {})

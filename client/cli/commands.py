@@ -13,15 +13,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...common.logs import escaped
-from ...common.network.cluster_key import new_key, read_keys, retire, rotate
+from ...common.logs import escape_unprintable
+from ...common.network.cluster_key import create_key_file, read_keys, retire, rotate
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import check_names
 from ..errors import NoNodeAnswers, Refused
-from ..transports.urls import checked
+from ..transports.urls import normalize_url
 from . import top as client_top
-from .keyboard import keys
-from .show import DONE, NO_NODE, NOT_FOUND, checks_lines, peers_lines, status_lines
+from .formatting import NO_NODE, NOT_FOUND, SUCCESS, format_checks, format_peers, format_status
+from .keyboard import capture_keys
 
 if TYPE_CHECKING:
     from ..client import Client
@@ -44,8 +44,8 @@ async def invalidate(cache: Client, arguments: argparse.Namespace) -> int:
     message = (
         f"{arguments.encoder}: deleted {response['forgotten']} outdated feature(s) from this node and notified peers"
     )
-    print(json.dumps(response) if arguments.json else escaped(str(response.get("detail", message))))
-    return DONE
+    print(json.dumps(response) if arguments.json else escape_unprintable(str(response.get("detail", message))))
+    return SUCCESS
 
 
 async def clear(cache: Client, arguments: argparse.Namespace) -> int:
@@ -58,7 +58,7 @@ async def clear(cache: Client, arguments: argparse.Namespace) -> int:
     dropped = await cache.clear(name, known=not arguments.new)
     done = f"Cleared {name}. Copies deleted: {dropped}. Devices that are off will delete theirs when they return."
     print(json.dumps({"encoder": name, "forgotten": dropped}) if arguments.json else done)
-    return DONE
+    return SUCCESS
 
 
 def _confirm(question: str) -> bool:
@@ -75,16 +75,16 @@ def _confirm(question: str) -> bool:
 async def status(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache status`: print the node's identity and counters."""
     cluster, stats = await cache.cluster(), await cache.stats()
-    lines = [json.dumps({"cluster": cluster, "stats": stats})] if arguments.json else status_lines(cluster, stats)
+    lines = [json.dumps({"cluster": cluster, "stats": stats})] if arguments.json else format_status(cluster, stats)
     print("\n".join(lines))
-    return DONE
+    return SUCCESS
 
 
 async def peers(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache peers`: list the cluster members."""
     cluster = await cache.cluster()
-    print(json.dumps(cluster["members"]) if arguments.json else "\n".join(peers_lines(cluster)))
-    return DONE
+    print(json.dumps(cluster["members"]) if arguments.json else "\n".join(format_peers(cluster)))
+    return SUCCESS
 
 
 async def top(cache: Client, arguments: argparse.Namespace) -> int:
@@ -92,39 +92,41 @@ async def top(cache: Client, arguments: argparse.Namespace) -> int:
     interval_s = arguments.interval
     if not TOP_INTERVAL_MIN_S <= interval_s <= TOP_INTERVAL_MAX_S:
         raise InvalidValue(f"interval {interval_s}: expected {TOP_INTERVAL_MIN_S} to {TOP_INTERVAL_MAX_S:g} seconds")
-    before = await _reading(cache)
+    before = await _take_snapshot(cache)
     if arguments.json or not sys.stdout.isatty():
         await asyncio.sleep(interval_s)
-        now = await _reading(cache)
-        rows = client_top.members(before, now)
-        print(json.dumps(rows) if arguments.json else "\n".join(client_top.lines(rows)))
+        now = await _take_snapshot(cache)
+        rows = client_top.compute_rates(before, now)
+        print(json.dumps(rows) if arguments.json else "\n".join(client_top.format_table(rows)))
         if not arguments.cluster_key and client_top.needs_key(now):
             print(f"edgecache: {client_top.NEEDS_KEY}", file=sys.stderr)
-        return DONE
-    with keys() as pressed:
+        return SUCCESS
+    with capture_keys() as pressed:
         try:
-            await _top_until(pressed, cache, before, interval_s, has_key=bool(arguments.cluster_key))
+            await _refresh_until_quit(pressed, cache, before, interval_s, has_key=bool(arguments.cluster_key))
         except asyncio.CancelledError:  # Ctrl-C
             print()
-    return DONE
+    return SUCCESS
 
 
-async def _top_until(
-    pressed: asyncio.Queue[str], cache: Client, before: client_top.Reading, interval_s: float, *, has_key: bool
+async def _refresh_until_quit(
+    pressed: asyncio.Queue[str], cache: Client, before: client_top.ClusterSnapshot, interval_s: float, *, has_key: bool
 ) -> None:
     """Redraw the activity table every `interval_s` seconds until the user presses q."""
-    while await _pause(pressed, interval_s) != "q":
+    while await _wait_for_key(pressed, interval_s) != "q":
         size = shutil.get_terminal_size()
         try:
-            now = await _reading(cache)
-            lines = client_top.lines(client_top.members(before, now), size.columns)
+            now = await _take_snapshot(cache)
+            lines = client_top.format_table(client_top.compute_rates(before, now), size.columns)
             if not has_key and client_top.needs_key(now):
                 lines += ["", client_top.NEEDS_KEY]
             before = now
         except NoNodeAnswers as error:  # Keep polling, because the node may recover.
-            lines = [escaped(str(error))]
+            lines = [escape_unprintable(str(error))]
         node = before.cluster["node"]
-        title = escaped(f"cluster {node.get('cluster', '?')}, as seen by {node['name']}, {time.strftime('%H:%M:%S')}")
+        title = escape_unprintable(
+            f"cluster {node.get('cluster', '?')}, as seen by {node['name']}, {time.strftime('%H:%M:%S')}"
+        )
         title += "; press q to quit"
         visible = [title, "", *lines][: size.lines - 1]
         # Overwrite the screen in place to avoid flicker: move the cursor home, clear the rest of each line, then clear
@@ -133,7 +135,7 @@ async def _top_until(
         sys.stdout.flush()
 
 
-async def _pause(pressed: asyncio.Queue[str], interval_s: float) -> str:
+async def _wait_for_key(pressed: asyncio.Queue[str], interval_s: float) -> str:
     """Wait up to `interval_s` seconds for a key press. Return the key, or "" on timeout."""
     try:
         async with asyncio.timeout(interval_s):
@@ -142,11 +144,13 @@ async def _pause(pressed: asyncio.Queue[str], interval_s: float) -> str:
         return ""
 
 
-async def _reading(cache: Client) -> client_top.Reading:
+async def _take_snapshot(cache: Client) -> client_top.ClusterSnapshot:
     """Fetch the member list and the current counters of every member."""
     cluster, urls = await cache.members()
     stats = await cache.stats_of(set(urls.values()))
-    return client_top.Reading(time.monotonic(), cluster, {member: stats.get(url) for member, url in urls.items()})
+    return client_top.ClusterSnapshot(
+        time.monotonic(), cluster, {member: stats.get(url) for member, url in urls.items()}
+    )
 
 
 async def bench(cache: Client, arguments: argparse.Namespace) -> int:
@@ -154,22 +158,22 @@ async def bench(cache: Client, arguments: argparse.Namespace) -> int:
     from .bench import bench as measure
 
     times = await measure(cache, arguments.client_factory, arguments.count)
-    print(json.dumps(times.fields()) if arguments.json else "\n".join(times.lines()))
-    return DONE
+    print(json.dumps(times.to_dict()) if arguments.json else "\n".join(times.format_lines()))
+    return SUCCESS
 
 
 async def doctor(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache doctor`: diagnose node and network problems."""
-    from .doctor import ask_cluster, examine  # Deferred because no other command needs zeroconf.
+    from .doctor import fetch_cluster, run_checks  # Deferred because no other command needs zeroconf.
 
     key_file = arguments.cluster_key
     tokens = [key.token for key in read_keys(Path(key_file))] if key_file is not None else []
-    url = checked(arguments.url)
-    checks = await examine(url, tokens)
-    print("\n".join(checks_lines(checks, as_json=arguments.json)))
+    url = normalize_url(arguments.url)
+    checks = await run_checks(url, tokens)
+    print("\n".join(format_checks(checks, as_json=arguments.json)))
     if all(check.ok is not False for check in checks):
-        return DONE
-    return NO_NODE if isinstance(await ask_cluster(url, tokens), str) else NOT_FOUND
+        return SUCCESS
+    return NO_NODE if isinstance(await fetch_cluster(url, tokens), str) else NOT_FOUND
 
 
 # -- keys -------------------------------------------------------------------------------------------------------
@@ -177,13 +181,13 @@ async def doctor(cache: Client, arguments: argparse.Namespace) -> int:
 
 def key_new(arguments: argparse.Namespace) -> int:
     """Run `edgecache key new`: write a new cluster key to a file."""
-    new_key(Path(arguments.file))
+    create_key_file(Path(arguments.file))
     if arguments.json:
         print(json.dumps({"file": arguments.file}))
     else:
         print(f"{arguments.file}: created a new cluster key. Copy it to every device (scp -p) and start each node with")
         print(f"edgecache-node --cluster-key {arguments.file} --listen 0.0.0.0:7440")
-    return DONE
+    return SUCCESS
 
 
 def key_rotate(arguments: argparse.Namespace) -> int:
@@ -194,7 +198,7 @@ def key_rotate(arguments: argparse.Namespace) -> int:
     else:
         print(f"{arguments.file}: added a new key; the previous key is still valid. Copy the file to every device")
         print(f"(scp -p) and restart the nodes one at a time. Then run edgecache key retire {arguments.file}")
-    return DONE
+    return SUCCESS
 
 
 def key_retire(arguments: argparse.Namespace) -> int:
@@ -205,11 +209,11 @@ def key_retire(arguments: argparse.Namespace) -> int:
     else:
         print(f"{arguments.file}: removed the previous key. Copy the file to every device (scp -p) and restart")
         print("the nodes one at a time. After that, the previous key is rejected.")
-    return DONE
+    return SUCCESS
 
 
 def key_token(arguments: argparse.Namespace) -> int:
     """Run `edgecache key token`: print the bearer token derived from a cluster key."""
     token = read_keys(Path(arguments.file))[0].token
     print(json.dumps({"token": token}) if arguments.json else token)
-    return DONE
+    return SUCCESS

@@ -24,18 +24,18 @@ complete -o default -F _edgecache edgecache
 """
 
 
-def script(parser: argparse.ArgumentParser) -> str:
+def generate_script(parser: argparse.ArgumentParser) -> str:
     """Return a bash completion script for `parser`. It also works in zsh after `bashcompinit`."""
-    words = dict(_words(parser, ""))
+    words = dict(_iter_completions(parser, ""))
     cases = (f'        "{command}") words="{" ".join(each)}" ;;' for command, each in words.items())
     return _SCRIPT.format(commands="|".join(f'"{command}"' for command in words if command), cases="\n".join(cases))
 
 
-def _words(parser: argparse.ArgumentParser, command: str) -> Iterator[tuple[str, list[str]]]:
+def _iter_completions(parser: argparse.ArgumentParser, command: str) -> Iterator[tuple[str, list[str]]]:
     """Yield `command` and each nested subcommand with its completions: subcommands first, then options."""
     options = [option for action in parser._actions for option in action.option_strings]
     groups = [action.choices for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
     yield command, [*(name for commands in groups for name in commands), *options]
     for commands in groups:
         for name, subparser in commands.items():
-            yield from _words(subparser, f"{command} {name}")
+            yield from _iter_completions(subparser, f"{command} {name}")

@@ -29,7 +29,7 @@ NAMES = ("demo-1", "demo-2", "demo-3")
 PHOTOS = Path(__file__).parents[2] / "docs" / "photos"
 FIRST_ADDRESS = "127.0.0.1:7440"
 READY_TIMEOUT_S = 60.0
-MEET_TIMEOUT_S = 30.0
+DISCOVERY_TIMEOUT_S = 30.0
 # Encoded first so that the encoder's startup time is not attributed to the first photograph.
 WARM_UP = np.zeros((8, 8, 3), np.uint8)
 
@@ -55,35 +55,37 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"no JPEG or PNG in {arguments.photos}", file=sys.stderr)
         return 2
     try:
-        return asyncio.run(_demo({path.name: path.read_bytes() for path in images}, serve_on=not arguments.exit))
+        return asyncio.run(
+            _run_demo({path.name: path.read_bytes() for path in images}, keep_serving=not arguments.exit)
+        )
     except (KeyboardInterrupt, asyncio.CancelledError):
         return 0
 
 
-async def _demo(images: Mapping[str, bytes], *, serve_on: bool) -> int:
+async def _run_demo(images: Mapping[str, bytes], *, keep_serving: bool) -> int:
     """Start the nodes, request every image from each node, print the results and return the exit status."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # Otherwise the nodes would be orphaned.
     async with contextlib.AsyncExitStack() as stack:
         print(f"Starting {len(NAMES)} nodes ...", flush=True)
-        urls = await stack.enter_async_context(_nodes())
+        urls = await stack.enter_async_context(_run_nodes())
         clients = [await stack.enter_async_context(Client(url)) for url in urls]
-        await _until_met(clients)
+        await _wait_for_cluster(clients)
         print(f"The nodes found each other over mDNS. {NAMES[0]} encodes; the others receive only the digest.\n")
         await clients[0].encode(WARM_UP)
-        rows = [row for name, image in images.items() for row in await _ask_all(clients, name, image)]
+        rows = [row for name, image in images.items() for row in await _query_nodes(clients, name, image)]
         _print_table(rows)
         found = _print_summary(rows)
         print(f"\nDashboard: {urls[0]}/", flush=True)
-        if serve_on:
+        if keep_serving:
             print("Still serving. Press Ctrl-C to stop.", flush=True)
             await asyncio.Event().wait()
     return 0 if found else 1
 
 
 @contextlib.asynccontextmanager
-async def _nodes() -> AsyncIterator[list[str]]:
+async def _run_nodes() -> AsyncIterator[list[str]]:
     """Run the nodes in a private cluster with temporary data directories, and yield their URLs."""
     cluster = f"demo-{secrets.token_hex(4)}"
     with tempfile.TemporaryDirectory(prefix="edgecache-demo-") as data:
@@ -93,7 +95,7 @@ async def _nodes() -> AsyncIterator[list[str]]:
                 address = FIRST_ADDRESS if index == 0 and await _is_free(FIRST_ADDRESS) else "127.0.0.1:0"
                 flags = ("--listen", address, "--peer-listen", "127.0.0.1:0", "--data-dir", f"{data}/{name}")
                 processes.append(await _spawn("--name", name, "--cluster", cluster, "--replicas", "1", *flags))
-            yield [await _url_of(process) for process in processes]
+            yield [await _read_ready_url(process) for process in processes]
         finally:
             for process in processes:
                 with contextlib.suppress(ProcessLookupError):
@@ -109,7 +111,7 @@ async def _spawn(*flags: str) -> asyncio.subprocess.Process:
     )
 
 
-async def _url_of(process: asyncio.subprocess.Process) -> str:
+async def _read_ready_url(process: asyncio.subprocess.Process) -> str:
     """Wait for a node's `ready at` line and return its URL. Raises `SystemExit` if the node fails to start."""
     assert process.stdout is not None
     line = (await asyncio.wait_for(process.stdout.readline(), READY_TIMEOUT_S)).decode()
@@ -130,9 +132,9 @@ async def _is_free(address: str) -> bool:
     return True
 
 
-async def _until_met(clients: Sequence[Client]) -> None:
+async def _wait_for_cluster(clients: Sequence[Client]) -> None:
     """Wait until every node sees all the others as alive. Raises `SystemExit` on timeout."""
-    deadline = time.monotonic() + MEET_TIMEOUT_S
+    deadline = time.monotonic() + DISCOVERY_TIMEOUT_S
     for client in clients:
         while sum(member["state"] == "alive" for member in (await client.cluster())["members"]) < len(clients):
             if time.monotonic() > deadline:
@@ -140,7 +142,7 @@ async def _until_met(clients: Sequence[Client]) -> None:
             await asyncio.sleep(0.1)
 
 
-async def _ask_all(clients: Sequence[Client], name: str, image: bytes) -> list[Row]:
+async def _query_nodes(clients: Sequence[Client], name: str, image: bytes) -> list[Row]:
     """Encode `image` on the first node, get it by digest from the others and return one row per node."""
     digest = digest_of(image)
     rows = []

@@ -17,13 +17,18 @@ from typing import TypeVar
 import aiohttp
 import msgspec
 
-from ...common.discovery.interfaces import InterfaceAddress, announced, is_loopback, present_addresses
-from ...common.discovery.mdns import hear_nodes
-from ...common.discovery.multicast import echo
-from ...common.discovery.sightings import Claim
+from ...common.discovery.candidates import ServiceRecord
+from ...common.discovery.interfaces import (
+    InterfaceAddress,
+    addresses_to_announce,
+    is_loopback,
+    list_interface_addresses,
+)
+from ...common.discovery.mdns import browse_nodes
+from ...common.discovery.multicast import probe_multicast
 from ...protocol.api import ClusterInfo, NodeInfo, Readiness
-from ..transports.http import in_words
-from ..transports.socket import kind_of
+from ..transports.http import describe_connection_error
+from ..transports.socket import detect_transport
 
 HTTP_TIMEOUT_S = 3.0
 CLUSTER_BYTES_MAX = 4 * 1024 * 1024
@@ -37,15 +42,15 @@ NEEDS_TOKEN = "the node requires the token of its cluster key"
 
 _LISTEN = "--listen 0.0.0.0:7440"
 _WITH_KEY = f"--cluster-key FILE {_LISTEN}"
-_EVERYWHERE = ("0.0.0.0", "::")
-_FIREWALL = "allow UDP port 5353 (mDNS) in this device's firewall"
+_WILDCARD_HOSTS = ("0.0.0.0", "::")
+_FIREWALL_HINT = "allow UDP port 5353 (mDNS) in this device's firewall"
 # The consequence and the remedy for each degraded component.
-_WITHOUT = {
+_DEGRADED_HINTS = {
     "disk": "the node still serves what it has; check that its --data-dir is writable and has free space",
     "cloud": "features stay on the devices, and uploads resume when the cloud recovers (docs/cloud.md)",
     "encoder": "cached features are still served; see the node's log for details",
 }
-_SeenT = TypeVar("_SeenT", bound=msgspec.Struct)
+_ResponseT = TypeVar("_ResponseT", bound=msgspec.Struct)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +74,7 @@ def _is_local_only(node: NodeInfo) -> bool:
     return not _listen_host(node) or is_loopback(_listen_host(node))
 
 
-async def examine(url: str, tokens: Sequence[str] = ()) -> list[Check]:
+async def run_checks(url: str, tokens: Sequence[str] = ()) -> list[Check]:
     """Check the node at `url` and the local network, taking at most 5 s. Faults are returned, never raised.
 
     A node on another machine requires the token of its cluster key to be among `tokens`.
@@ -77,14 +82,15 @@ async def examine(url: str, tokens: Sequence[str] = ()) -> list[Check]:
     The network is probed from this machine, so run this on the node's device. Probes use only the interfaces that the
     node listens on, or every interface if there is no node.
     """
-    cluster = await ask_cluster(url, tokens)
+    cluster = await fetch_cluster(url, tokens)
     is_local_only = cluster.startswith(NEEDS_TOKEN) if isinstance(cluster, str) else _is_local_only(cluster.node)
-    interfaces = announced("127.0.0.1" if is_local_only else "0.0.0.0", present_addresses())
+    interfaces = addresses_to_announce("127.0.0.1" if is_local_only else "0.0.0.0", list_interface_addresses())
     echoes, announcements = await asyncio.gather(
-        asyncio.gather(*(echo(interface) for interface in interfaces)), hear_nodes(LISTEN_S, present=interfaces)
+        asyncio.gather(*(probe_multicast(interface) for interface in interfaces)),
+        browse_nodes(LISTEN_S, available=interfaces),
     )
-    transport = "" if isinstance(cluster, str) else await kind_of(url, msgspec.to_builtins(cluster))
-    readiness = await _ask(url, "/readyz", Readiness, {})
+    transport = "" if isinstance(cluster, str) else await detect_transport(url, msgspec.to_builtins(cluster))
+    readiness = await _get_json(url, "/readyz", Readiness, {})
     own_id = cluster.node.id if isinstance(cluster, ClusterInfo) else ""
     others = [announcement for announcement in announcements if announcement.id != own_id]
     dials = await asyncio.gather(*(dial(announcement.address) for announcement in others))
@@ -92,32 +98,32 @@ async def examine(url: str, tokens: Sequence[str] = ()) -> list[Check]:
         announcement for announcement, seconds in zip(others, dials, strict=True) if not isinstance(seconds, str)
     ]
     return [
-        judge_node(url, cluster),
-        *judge_hits(cluster, transport),
-        *judge_parts(readiness),
-        *judge_key(cluster),
-        *judge_interfaces(cluster, interfaces, announcements),
-        *(judge_echo(interface, error) for interface, error in zip(interfaces, echoes, strict=True)),
-        judge_others(cluster, others),
-        *judge_neighbours(cluster, reachable),
-        *(judge_dial(announcement, seconds) for announcement, seconds in zip(others, dials, strict=True)),
-        *judge_agreement(cluster, announcements),
-        *judge_members(cluster),
-        *judge_refused(cluster, reachable),
+        check_node(url, cluster),
+        *check_transport(cluster, transport),
+        *check_components(readiness),
+        *check_key(cluster),
+        *check_interfaces(cluster, interfaces, announcements),
+        *(check_multicast(interface, error) for interface, error in zip(interfaces, echoes, strict=True)),
+        check_discovery(cluster, others),
+        *check_remote_nodes(cluster, reachable),
+        *(check_connection(announcement, seconds) for announcement, seconds in zip(others, dials, strict=True)),
+        *check_compatibility(cluster, announcements),
+        *check_members(cluster),
+        *check_unjoined_nodes(cluster, reachable),
     ]
 
 
-async def ask_cluster(url: str, tokens: Sequence[str] = ()) -> ClusterInfo | str:
+async def fetch_cluster(url: str, tokens: Sequence[str] = ()) -> ClusterInfo | str:
     """Return the node's response to `GET /v1/cluster`, or an error message. Tokens are tried until one is accepted."""
     result: ClusterInfo | str = ""
     for headers in [{"Authorization": f"Bearer {token}"} for token in tokens] or [{}]:
-        result = await _ask(url, "/v1/cluster", ClusterInfo, headers)
+        result = await _get_json(url, "/v1/cluster", ClusterInfo, headers)
         if not isinstance(result, str) or not result.startswith(NEEDS_TOKEN):
             break
     return result
 
 
-async def _ask(url: str, path: str, form: type[_SeenT], headers: Mapping[str, str]) -> _SeenT | str:
+async def _get_json(url: str, path: str, schema: type[_ResponseT], headers: Mapping[str, str]) -> _ResponseT | str:
     """GET `path` from the node and return the JSON body decoded as `schema`, or an error message."""
     timeout = aiohttp.ClientTimeout(total=HTTP_TIMEOUT_S)
     endpoint = f"{url.rstrip('/')}{path}"
@@ -135,11 +141,11 @@ async def _ask(url: str, path: str, form: type[_SeenT], headers: Mapping[str, st
                 body += chunk
                 if len(body) > CLUSTER_BYTES_MAX:
                     return f"a response of more than {CLUSTER_BYTES_MAX} bytes"
-            return msgspec.json.decode(body, type=form)
+            return msgspec.json.decode(body, type=schema)
     except TimeoutError:
         return f"no response within {HTTP_TIMEOUT_S:g} s"
     except (aiohttp.ClientError, OSError, ValueError) as error:  # An invalid URL or body raises ValueError.
-        return in_words(error)
+        return describe_connection_error(error)
 
 
 async def dial(address: tuple[str, int]) -> float | str:
@@ -158,7 +164,7 @@ async def dial(address: tuple[str, int]) -> float | str:
     return seconds
 
 
-def judge_node(url: str, cluster: ClusterInfo | str) -> Check:
+def check_node(url: str, cluster: ClusterInfo | str) -> Check:
     """Check that the node at `url` responded."""
     name = "node answers"
     if isinstance(cluster, str):
@@ -166,36 +172,36 @@ def judge_node(url: str, cluster: ClusterInfo | str) -> Check:
         if cluster.startswith(NEEDS_TOKEN):
             hint = "pass --cluster-key FILE with the key that the node was started with"
         return Check(name, False, f"{url}: {cluster}", hint)
-    return Check(name, True, f"{_shown(cluster.node.name)} at {url}, cluster {_shown(cluster.node.cluster)}")
+    return Check(name, True, f"{_sanitize(cluster.node.name)} at {url}, cluster {_sanitize(cluster.node.cluster)}")
 
 
-def judge_hits(cluster: ClusterInfo | str, hits: str) -> list[Check]:
+def check_transport(cluster: ClusterInfo | str, transport: str) -> list[Check]:
     """Report which transport serves cache hits to Python clients. Return no checks if there is no node."""
     if isinstance(cluster, str):
         return []
     name = "a hit, in Python"
-    if hits == "memory":
+    if transport == "memory":
         return [Check(name, True, "read from shared memory")]
-    if hits == "socket":
+    if transport == "socket":
         hint = (
             "to use shared memory, run clients as the node's user or start the node with --share-with GROUP. The node "
             "must run the same release as its clients, without --access-log or --no-shared-memory (docs/memory.md)"
         )
         return [Check(name, None, "requested over a socket", hint)]
-    return [Check(name, None, "requested over the network" if hits else "requested over HTTP")]
+    return [Check(name, None, "requested over the network" if transport else "requested over HTTP")]
 
 
-def judge_parts(seen: Readiness | str) -> list[Check]:
+def check_components(readiness: Readiness | str) -> list[Check]:
     """Return a failed check for each degraded component of the node."""
-    parts = {} if isinstance(seen, str) else seen.parts
+    parts = {} if isinstance(readiness, str) else readiness.parts
     return [
-        Check(part, False, _shown(parts.get(f"{part}_trouble") or parts[part].removeprefix("degraded: ")), hint)
-        for part, hint in _WITHOUT.items()
+        Check(part, False, _sanitize(parts.get(f"{part}_trouble") or parts[part].removeprefix("degraded: ")), hint)
+        for part, hint in _DEGRADED_HINTS.items()
         if parts.get(part, "").startswith("degraded")
     ]
 
 
-def judge_key(cluster: ClusterInfo | str) -> list[Check]:
+def check_key(cluster: ClusterInfo | str) -> list[Check]:
     """Check whether the node uses a cluster key. Return no checks if there is no node."""
     if isinstance(cluster, str):
         return []
@@ -208,8 +214,8 @@ def judge_key(cluster: ClusterInfo | str) -> list[Check]:
     return [Check(name, None, "none: anyone who can reach the node's ports can read and write features", hint)]
 
 
-def judge_interfaces(
-    cluster: ClusterInfo | str, places: Sequence[InterfaceAddress], claims: Iterable[Claim]
+def check_interfaces(
+    cluster: ClusterInfo | str, interfaces: Sequence[InterfaceAddress], announcements: Iterable[ServiceRecord]
 ) -> list[Check]:
     """Check on which interfaces the node's mDNS announcement was received. Return no checks if there is no node."""
     if isinstance(cluster, str):
@@ -217,46 +223,50 @@ def judge_interfaces(
     name, node = "announced by mDNS", cluster.node
     if not node.mdns:
         return [Check(name, None, "disabled by --no-mdns; the node uses its seeds and previously known peers")]
-    received_on = {announcement.heard_on.address for announcement in claims if announcement.id == node.id}
-    labels = [f"{interface.interface} {interface.address}" for interface in places if interface.address in received_on]
-    if any(not interface.is_loopback and interface.address in received_on for interface in places):
+    received_on = {announcement.received_on.address for announcement in announcements if announcement.id == node.id}
+    labels = [
+        f"{interface.interface} {interface.address}" for interface in interfaces if interface.address in received_on
+    ]
+    if any(not interface.is_loopback and interface.address in received_on for interface in interfaces):
         return [Check(name, True, ", ".join(labels))]
     detail = f"{', '.join(labels)}: this machine only" if labels else "the node's own announcement was not received"
     if _is_local_only(node):
-        return [Check(name, None if labels else False, detail, _to_be_seen(node) if labels else _FIREWALL)]
-    return [Check(name, False, detail, _why_unseen(node, places))]
+        return [
+            Check(name, None if labels else False, detail, _suggest_listen_flags(node) if labels else _FIREWALL_HINT)
+        ]
+    return [Check(name, False, detail, _explain_missing_announcement(node, interfaces))]
 
 
-def _to_be_seen(node: NodeInfo) -> str:
+def _suggest_listen_flags(node: NodeInfo) -> str:
     """Return a hint with the flags that make a loopback-only node reachable from other devices."""
     if node.secured:
         return f"for others to see it, start it with {_LISTEN} in addition to --cluster-key"
     return f"for others to see it, start it with {_WITH_KEY}, or with {_LISTEN} --insecure to admit anyone"
 
 
-def _why_unseen(node: NodeInfo, places: Sequence[InterfaceAddress]) -> str:
+def _explain_missing_announcement(node: NodeInfo, interfaces: Sequence[InterfaceAddress]) -> str:
     """Return the likely reason that a node listening on the network is not being announced there."""
     host = _listen_host(node)
-    if all(interface.is_loopback for interface in places):
+    if all(interface.is_loopback for interface in interfaces):
         listen = "" if ":" in host else "--listen [::]:7440 and "
         return (
             "this device has no IPv4 address except loopback, and mDNS discovery needs one. Check that its network is "
             f"up, or join another node over IPv6 with {listen}--seed [ADDRESS]:7441"
         )
-    if host not in _EVERYWHERE and all(interface.address != host for interface in places):
-        return f"the node listens on {_shown(host)}, which is not assigned to any interface; start it with {_LISTEN}"
-    return _FIREWALL
+    if host not in _WILDCARD_HOSTS and all(interface.address != host for interface in interfaces):
+        return f"the node listens on {_sanitize(host)}, which is not assigned to any interface; start it with {_LISTEN}"
+    return _FIREWALL_HINT
 
 
-def judge_echo(place: InterfaceAddress, error: str | None) -> Check:
+def check_multicast(interface: InterfaceAddress, error: str | None) -> Check:
     """Check that `interface` received its own multicast query. `error` is None if it did."""
-    name = f"multicast on {place.interface}"
+    name = f"multicast on {interface.interface}"
     if error is None:
-        return Check(name, True, f"{place.address} receives its own query")
-    return Check(name, False, f"{place.address}: {error}", _FIREWALL)
+        return Check(name, True, f"{interface.address} receives its own query")
+    return Check(name, False, f"{interface.address}: {error}", _FIREWALL_HINT)
 
 
-def judge_others(cluster: ClusterInfo | str, others: Sequence[Claim]) -> Check:
+def check_discovery(cluster: ClusterInfo | str, others: Sequence[ServiceRecord]) -> Check:
     """Check that mDNS found other nodes. Finding none is not a failure if members have joined through a seed."""
     name = "other nodes by mDNS"
     if others:
@@ -282,29 +292,29 @@ def judge_others(cluster: ClusterInfo | str, others: Sequence[Claim]) -> Check:
     return Check(name, False if alone else None, f"none within {LISTEN_S:g} s", hint)
 
 
-def judge_neighbours(cluster: ClusterInfo | str, reached: Iterable[Claim]) -> list[Check]:
+def check_remote_nodes(cluster: ClusterInfo | str, reachable: Iterable[ServiceRecord]) -> list[Check]:
     """Suggest a reachable node to use from a device that has none. Return no checks if a node responded."""
     if not isinstance(cluster, str) or cluster.startswith(NEEDS_TOKEN):
         return []
     urls = [
         f"http://{announcement.address[0]}:{announcement.http_port}"
-        for announcement in reached
+        for announcement in reachable
         if announcement.http_port
     ]
     hint = "add --cluster-key FILE if that node uses a cluster key"
     return [Check("a node to ask from here", None, f"edgecache --url {url} status", hint) for url in urls[:1]]
 
 
-def judge_dial(claim: Claim, seconds: float | str) -> Check:
+def check_connection(announcement: ServiceRecord, seconds: float | str) -> Check:
     """Check the connection to an announced node. `seconds` is the time to connect, or an error message."""
-    host, port = claim.address
-    name = f"connect to {claim.name}"
+    host, port = announcement.address
+    name = f"connect to {announcement.name}"
     if seconds == REFUSED:
         return Check(
             name, False, f"{host}:{port}: refused", "that node has stopped, or a firewall rejects the connection"
         )
     if isinstance(seconds, str):
-        hint = f"allow TCP port {port} in the firewall of {claim.name}, and check for Wi-Fi client isolation"
+        hint = f"allow TCP port {port} in the firewall of {announcement.name}, and check for Wi-Fi client isolation"
         return Check(name, False, f"{host}:{port}: {seconds}", hint)
     detail = f"{host}:{port} in {seconds * 1000:.1f} ms"
     if seconds > SLOW_DIAL_S:
@@ -314,30 +324,34 @@ def judge_dial(claim: Claim, seconds: float | str) -> Check:
     return Check(name, True, detail)
 
 
-def judge_agreement(cluster: ClusterInfo | str, claims: Iterable[Claim]) -> list[Check]:
+def check_compatibility(cluster: ClusterInfo | str, announcements: Iterable[ServiceRecord]) -> list[Check]:
     """Check that all announced nodes have this node's cluster name and protocol version.
 
     Return no checks if there is no node. The version check is omitted if the node's own announcement was not received.
     """
     if isinstance(cluster, str):
         return []
-    claims = list(claims)
+    announcements = list(announcements)
     cluster_name = cluster.node.cluster
     foreign = sorted(
         {
             f"{peer.name} in {peer.cluster}"
-            for peer in claims
+            for peer in announcements
             if peer.id != cluster.node.id and peer.cluster != cluster_name
         }
     )
-    hint = f"nodes join only their own cluster: start them with --cluster {_shown(cluster_name)}"
+    hint = f"nodes join only their own cluster: start them with --cluster {_sanitize(cluster_name)}"
     name = "same cluster"
-    checks = [Check(name, None, ", ".join(foreign), hint) if foreign else Check(name, True, _shown(cluster_name))]
-    own = next((announcement for announcement in claims if announcement.id == cluster.node.id), None)
+    checks = [Check(name, None, ", ".join(foreign), hint) if foreign else Check(name, True, _sanitize(cluster_name))]
+    own = next((announcement for announcement in announcements if announcement.id == cluster.node.id), None)
     if own is not None:
         version = own.protocol_version
         mismatched = sorted(
-            {f"{peer.name} speaks {peer.protocol_version}" for peer in claims if peer.protocol_version != version}
+            {
+                f"{peer.name} speaks {peer.protocol_version}"
+                for peer in announcements
+                if peer.protocol_version != version
+            }
         )
         name = "same protocol version"
         hint = "install the same version of edgecache on all nodes"
@@ -347,19 +361,19 @@ def judge_agreement(cluster: ClusterInfo | str, claims: Iterable[Claim]) -> list
     return checks
 
 
-def judge_members(cluster: ClusterInfo | str) -> list[Check]:
+def check_members(cluster: ClusterInfo | str) -> list[Check]:
     """Check that each cluster member is alive. Return no checks if there is no node."""
     if isinstance(cluster, str):
         return []
     checks = []
     for member in cluster.members:
         ok = {"alive": True, "left": None}.get(member.state, False)
-        hint = f"check that {_shown(member.name)} is powered on and its node is running" if ok is False else ""
-        checks.append(Check(f"member {_shown(member.name)}", ok, _shown(f"{member.state}, {member.peer}"), hint))
+        hint = f"check that {_sanitize(member.name)} is powered on and its node is running" if ok is False else ""
+        checks.append(Check(f"member {_sanitize(member.name)}", ok, _sanitize(f"{member.state}, {member.peer}"), hint))
     return checks
 
 
-def judge_refused(cluster: ClusterInfo | str, reached: Iterable[Claim]) -> list[Check]:
+def check_unjoined_nodes(cluster: ClusterInfo | str, reachable: Iterable[ServiceRecord]) -> list[Check]:
     """Return a failed check for each reachable node that announces this cluster but is not a member."""
     if isinstance(cluster, str):
         return []
@@ -374,11 +388,11 @@ def judge_refused(cluster: ClusterInfo | str, reached: Iterable[Claim]) -> list[
             "it is reachable and announces this cluster, but has not joined",
             hint,
         )
-        for announcement in reached
+        for announcement in reachable
         if announcement.cluster == cluster.node.cluster and announcement.id not in members
     ]
 
 
-def _shown(text: str) -> str:
+def _sanitize(text: str) -> str:
     """Escape `text` for a terminal. Announced names are already validated, but a response may contain anything."""
     return text if text.isprintable() else ascii(text)

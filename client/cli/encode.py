@@ -14,24 +14,24 @@ from ...protocol.errors import InvalidValue
 from ...protocol.http import BODY_BYTES_MAX
 from ...protocol.keys import digest_of, format_digest, parse_digest
 from ...protocol.names import PREFIX, digest_of_name, is_name
-from ...protocol.notes import NOTHING
-from ...protocol.tensor_files import NPY_MAGIC, is_safetensors, npy_array, safetensors_features
+from ...protocol.notes import EMPTY_NOTE
+from ...protocol.tensor_files import NPY_MAGIC, is_safetensors, parse_npy, parse_safetensors
 from ..errors import Refused
-from ..images.files import Unreadable, are_missing, pictures
-from .many import Patience, in_order
-from .outputs import STANDARD_OUTPUT, FeatureFile, FeatureFiles, write_npy
-from .reading import TooLargeToSend, read_file
-from .show import DONE, INTERRUPTED, NOT_FOUND, WRONG_USAGE, fail, features_fields, features_line, printable
-from .tally import Tally
+from ..images.files import Unreadable, are_all_missing, find_images
+from .concurrency import RetryPolicy, map_concurrently
+from .formatting import INTERRUPTED, NOT_FOUND, SUCCESS, USAGE_ERROR, fail, features_to_dict, format_features, sanitize
+from .inputs import OversizedFile, read_file
+from .outputs import STANDARD_OUTPUT, DirectoryWriter, FileWriter, write_npy
+from .reporter import Reporter
 
 if TYPE_CHECKING:
     from ...protocol.features import Features
     from ..client import Client
 
 # These would recur for every image: missing cluster key, unknown encoder or stale version.
-_OF_EVERY_PICTURE = (401, 404, 409)
+_FATAL_STATUSES = (401, 404, 409)
 # These concern a single image: too large, unsupported format or corrupt.
-_OF_ONE = (413, 415, 422)
+_BAD_IMAGE_STATUSES = (413, 415, 422)
 
 
 async def put(cache: Client, arguments: argparse.Namespace) -> int:
@@ -40,77 +40,77 @@ async def put(cache: Client, arguments: argparse.Namespace) -> int:
         return await _put_features(cache, arguments)
     if arguments.name is not None:
         return await _put_named(cache, arguments)
-    return await _each_picture(cache, arguments, files=None)
+    return await _encode_all(cache, arguments, files=None)
 
 
 async def encode(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache encode`: write the features of images to npy or safetensors files."""
-    if FeatureFile.is_meant(arguments.output):
+    if FileWriter.accepts(arguments.output):
         if len(arguments.images) > 1:
             raise InvalidValue(
                 f"-o {arguments.output}: a file holds the features of one image; pass a directory instead"
             )
-        return await _each_picture(cache, arguments, files=FeatureFile(arguments.output))
+        return await _encode_all(cache, arguments, files=FileWriter(arguments.output))
     if arguments.output != STANDARD_OUTPUT:
-        return await _each_picture(cache, arguments, files=FeatureFiles(arguments.output))
+        return await _encode_all(cache, arguments, files=DirectoryWriter(arguments.output))
     if len(arguments.images) > 1:
         raise InvalidValue("-o -: standard output takes the features of one image; pass a directory instead")
     (image,) = arguments.images
-    write_npy(STANDARD_OUTPUT, await _features(cache, Patience(cache), image, exact=arguments.exact))
-    return DONE
+    write_npy(STANDARD_OUTPUT, await _encode_file(cache, RetryPolicy(cache), image, exact=arguments.exact))
+    return SUCCESS
 
 
-async def _each_picture(cache: Client, arguments: argparse.Namespace, files: FeatureFiles | FeatureFile | None) -> int:
+async def _encode_all(cache: Client, arguments: argparse.Namespace, files: DirectoryWriter | FileWriter | None) -> int:
     """Encode the images concurrently, report the results in order and return the exit status.
 
     If `files` is given, the features are also written there.
     """
-    retry = Patience(cache)
+    retry = RetryPolicy(cache)
 
     async def encode_one(image: str | Unreadable) -> tuple[str, Features | Unreadable | Refused, float]:
         if isinstance(image, Unreadable):
             return image.path, image, 0.0
         started = time.perf_counter()
         try:
-            result: Features | Unreadable | Refused = await _features(cache, retry, image, exact=arguments.exact)
+            result: Features | Unreadable | Refused = await _encode_file(cache, retry, image, exact=arguments.exact)
         except (Unreadable, Refused) as error:
             result = error
         return image, result, (time.perf_counter() - started) * 1000
 
     paths: list[str] = arguments.images
-    reporter = Tally(as_json=arguments.json)
-    count_task = asyncio.ensure_future(_count(paths, reporter))
+    reporter = Reporter(as_json=arguments.json)
+    count_task = asyncio.ensure_future(_count_images(paths, reporter))
     with reporter:
         try:
-            async with aclosing(in_order(encode_one, pictures(paths))) as outcomes:
+            async with aclosing(map_concurrently(encode_one, find_images(paths))) as outcomes:
                 async for image, result, ms in outcomes:
-                    _tell(reporter, image, result, ms, files)
+                    _report_result(reporter, image, result, ms, files)
         except asyncio.CancelledError:  # Ctrl-C
-            reporter.conclude()
-            return fail(INTERRUPTED, f"interrupted: {reporter.count('image')}")
+            reporter.finish()
+            return fail(INTERRUPTED, f"interrupted: {reporter.summarize('image')}")
         finally:
             count_task.cancel()
-        reporter.conclude()
+        reporter.finish()
         if not reporter.done and not reporter.failed:
             return fail(NOT_FOUND, f"{', '.join(paths[:3])}{', …' if len(paths) > 3 else ''}: no images found")
         if not reporter.failed:
-            return DONE
-        status = WRONG_USAGE if are_missing(paths) else NOT_FOUND
-        return fail(status, reporter.count("image")) if reporter.done + reporter.failed > 1 else status
+            return SUCCESS
+        status = USAGE_ERROR if are_all_missing(paths) else NOT_FOUND
+        return fail(status, reporter.summarize("image")) if reporter.done + reporter.failed > 1 else status
 
 
 @contextmanager
-def about(picture: str) -> Iterator[None]:
+def attribute_errors_to(image: str) -> Iterator[None]:
     """Convert a node's rejection of the file `image` into an `Unreadable` error that names the file."""
     try:
         yield
     except Refused as error:
-        if error.status in _OF_ONE:
-            raise Unreadable(picture, str(error)) from None
+        if error.status in _BAD_IMAGE_STATUSES:
+            raise Unreadable(image, str(error)) from None
         raise
 
 
-async def _features(cache: Client, patience: Patience, picture: str, *, exact: bool) -> Features:
+async def _encode_file(cache: Client, retry: RetryPolicy, image: str, *, exact: bool) -> Features:
     """Return the features of the file `image`. A file that is too large to send is only looked up by digest.
 
     Raises:
@@ -118,51 +118,54 @@ async def _features(cache: Client, patience: Patience, picture: str, *, exact: b
         Refused: If the node rejects the request.
         NoNodeAnswers: If no node is reachable.
     """
-    data = await read_file(picture)
-    if isinstance(data, TooLargeToSend):
-        if (found := await patience.ask(lambda: cache.get(data.digest, exact=exact))) is not None:
+    data = await read_file(image)
+    if isinstance(data, OversizedFile):
+        if (found := await retry.run(lambda: cache.get(data.digest, exact=exact))) is not None:
             return found
-        raise data.refused(picture)
+        raise data.to_error(image)
     if not data:
-        raise Unreadable(picture, "the file is empty")
+        raise Unreadable(image, "the file is empty")
     if data.startswith(NPY_MAGIC) or is_safetensors(data):
-        raise Unreadable(picture, "contains features, not an image; use edgecache put --features FILE IMAGE")
-    return await patience.ask(lambda: cache.encode(data, exact=exact))
+        raise Unreadable(image, "contains features, not an image; use edgecache put --features FILE IMAGE")
+    return await retry.run(lambda: cache.encode(data, exact=exact))
 
 
-def _tell(
-    tally: Tally,
-    picture: str,
-    made: Features | Unreadable | Refused,
+def _report_result(
+    reporter: Reporter,
+    image: str,
+    result: Features | Unreadable | Refused,
     ms: float,
-    files: FeatureFiles | FeatureFile | None,
+    files: DirectoryWriter | FileWriter | None,
 ) -> None:
     """Report the result for `image` and write its features to `files`. Errors that affect every image are raised."""
-    if isinstance(made, Refused) and made.status in _OF_EVERY_PICTURE:
-        raise made
+    if isinstance(result, Refused) and result.status in _FATAL_STATUSES:
+        raise result
     try:
-        if isinstance(made, Unreadable | Refused):
-            raise made
-        fields, line = {"image": picture, **features_fields(made), "ms": round(ms, 3)}, features_line(made, picture, ms)
+        if isinstance(result, Unreadable | Refused):
+            raise result
+        fields, line = (
+            {"image": image, **features_to_dict(result), "ms": round(ms, 3)},
+            format_features(result, image, ms),
+        )
         if files is not None:
-            path, has_default_name = files.write(picture, made)
+            path, has_default_name = files.write(image, result)
             fields["file"] = str(path)
-            line += "" if has_default_name else f", in {printable(str(path))}"
-        tally.well(fields, line)
+            line += "" if has_default_name else f", in {sanitize(str(path))}"
+        reporter.add_success(fields, line)
     except (Unreadable, Refused) as error:
         status = error.status if isinstance(error, Refused) else None
-        fields = {"image": picture, "found": False, "status": status, "detail": error.detail}
-        tally.badly(fields, picture, str(error), is_of_all=status is not None and status >= 500)
+        fields = {"image": image, "found": False, "status": status, "detail": error.detail}
+        reporter.add_failure(fields, image, str(error), deduplicate=status is not None and status >= 500)
 
 
-async def _count(named: Iterable[str], tally: Tally) -> None:
+async def _count_images(paths: Iterable[str], reporter: Reporter) -> None:
     """Count the images under `paths` to size the progress bar, yielding regularly so that encoding continues."""
-    if tally.is_shown:
+    if reporter.is_terminal:
         total = 0
-        for total, _ in enumerate(pictures(named), 1):
+        for total, _ in enumerate(find_images(paths), 1):
             if total % 100 == 0:
                 await asyncio.sleep(0)
-        tally.expect(total)
+        reporter.start_progress(total)
 
 
 async def _put_named(cache: Client, arguments: argparse.Namespace) -> int:
@@ -171,17 +174,17 @@ async def _put_named(cache: Client, arguments: argparse.Namespace) -> int:
         raise InvalidValue("--name requires exactly one IMAGE")
     (image,), name = arguments.images, PREFIX + arguments.name.removeprefix(PREFIX)
     digest_of_name(name)  # Validate the name before running the encoder.
-    retry, started = Patience(cache), time.perf_counter()
-    with about(image):
-        features = await _features(cache, retry, image, exact=arguments.exact)
+    retry, started = RetryPolicy(cache), time.perf_counter()
+    with attribute_errors_to(image):
+        features = await _encode_file(cache, retry, image, exact=arguments.exact)
     ms = (time.perf_counter() - started) * 1000
-    copies = await retry.ask(lambda: cache.put(name, features))
-    row = {"image": image, "name": name, **features_fields(features), "copies": copies, "ms": round(ms, 3)}
+    copies = await retry.run(lambda: cache.put(name, features))
+    row = {"image": image, "name": name, **features_to_dict(features), "copies": copies, "ms": round(ms, 3)}
     if arguments.json:
         print(json.dumps([row]))
     else:
-        print(features_line(features, image, ms), f"{printable(name)}  stored on {copies} node(s)", sep="\n")
-    return DONE
+        print(format_features(features, image, ms), f"{sanitize(name)}  stored on {copies} node(s)", sep="\n")
+    return SUCCESS
 
 
 async def _put_features(cache: Client, arguments: argparse.Namespace) -> int:
@@ -195,12 +198,12 @@ async def _put_features(cache: Client, arguments: argparse.Namespace) -> int:
         if is_name(image):
             raise
         data = await read_file(image)
-        digest = data.digest if isinstance(data, TooLargeToSend) else digest_of(data)
+        digest = data.digest if isinstance(data, OversizedFile) else digest_of(data)
     features = await read_file(arguments.features, BODY_BYTES_MAX)
-    if isinstance(features, TooLargeToSend):
-        raise features.refused(arguments.features)
-    tensor, metadata = safetensors_features(features) if is_safetensors(features) else (npy_array(features), NOTHING)
+    if isinstance(features, OversizedFile):
+        raise features.to_error(arguments.features)
+    tensor, metadata = parse_safetensors(features) if is_safetensors(features) else (parse_npy(features), EMPTY_NOTE)
     copies = await cache.put(digest, tensor, exact=arguments.exact, note=metadata)
     fields = {"digest": format_digest(digest), "copies": copies}
     print(json.dumps(fields) if arguments.json else f"{fields['digest']}  stored on {copies} node(s)")
-    return DONE
+    return SUCCESS

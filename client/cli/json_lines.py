@@ -11,7 +11,7 @@ from typing import Any
 from .outputs import STANDARD_OUTPUT
 
 
-class JsonLines:
+class JsonLinesWriter:
     """Appends complete JSON lines to a file, or to standard output if the path is `-`."""
 
     def __init__(self, path: str) -> None:

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def keys() -> Iterator[asyncio.Queue[str]]:
+def capture_keys() -> Iterator[asyncio.Queue[str]]:
     """Put the terminal in cbreak mode and yield a queue of key presses, restoring the mode on exit.
 
     The queue stays empty if standard input is not a terminal or the process runs in the background.

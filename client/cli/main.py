@@ -11,13 +11,13 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 
-from ...common.command_line import OneLineParser, let_go_of_stdout
+from ...common.command_line import OneLineParser, discard_stdout
 from ...protocol.errors import EdgeCacheError, InvalidValue
-from ...protocol.tensor_files import NotATensor
+from ...protocol.tensor_files import InvalidTensor
 from .. import environment
-from ..client import TIMEOUT_S, Client
+from ..client import DEFAULT_TIMEOUT_S, Client
 from ..errors import NoNodeAnswers
-from ..images.files import Unreadable, are_missing
+from ..images.files import Unreadable, are_all_missing
 from ..transports.http import DEFAULT_URL
 from ..video.reuse import PROMISE
 from ..video.sampling import FPS
@@ -25,18 +25,18 @@ from . import commands
 from . import digests as client_digests
 from . import encode as client_encode
 from . import similar as client_similar
-from .completion import script
-from .show import DONE, INTERRUPTED, NO_NODE, NOT_FOUND, WRONG_USAGE, fail
+from .completion import generate_script
+from .formatting import INTERRUPTED, NO_NODE, NOT_FOUND, SUCCESS, USAGE_ERROR, fail
 from .watch import watch as watch_command
 
-_IMAGE = "an image file, a directory of images, or - for standard input"
-_DIGEST = "a SHA-256 digest, a file, a directory, name:NAME, or - to read a list from standard input"
+_IMAGE_HELP = "an image file, a directory of images, or - for standard input"
+_DIGEST_HELP = "a SHA-256 digest, a file, a directory, name:NAME, or - to read a list from standard input"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one subcommand and return its exit status. Raises `SystemExit(2)` if the arguments cannot be parsed."""
     try:
-        arguments = _parser().parse_args(argv)
+        arguments = _build_parser().parse_args(argv)
         if arguments.is_local:
             status: int = arguments.run(arguments)
         else:
@@ -45,23 +45,23 @@ def main(argv: Sequence[str] | None = None) -> int:
         return status
     except NoNodeAnswers as error:
         return fail(NO_NODE, str(error))
-    except (InvalidValue, NotATensor) as error:
-        return fail(WRONG_USAGE, str(error))
+    except (InvalidValue, InvalidTensor) as error:
+        return fail(USAGE_ERROR, str(error))
     except Unreadable as error:
-        return fail(WRONG_USAGE if are_missing([error.path]) else NOT_FOUND, f"{error.path}: {error}")
+        return fail(USAGE_ERROR if are_all_missing([error.path]) else NOT_FOUND, f"{error.path}: {error}")
     except EdgeCacheError as error:
         return fail(NOT_FOUND, str(error))
     except BrokenPipeError:  # `edgecache peers | head -1`
-        let_go_of_stdout()
+        discard_stdout()
         return NOT_FOUND
     except OSError as error:
         reason = error.strerror or str(error)
-        return fail(WRONG_USAGE, f"{error.filename}: {reason}" if error.filename else reason)
+        return fail(USAGE_ERROR, f"{error.filename}: {reason}" if error.filename else reason)
     except KeyboardInterrupt:
         return INTERRUPTED
 
 
-def _everywhere() -> OneLineParser:
+def _build_common_options() -> OneLineParser:
     """Return a parent parser with the options that all subcommands accept.
 
     The options have no defaults here, because those would overwrite values given before the subcommand.
@@ -78,25 +78,25 @@ def _everywhere() -> OneLineParser:
     )
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument(
-        "--timeout", type=float, metavar="SECONDS", help=f"timeout per request (default: {TIMEOUT_S:g})"
+        "--timeout", type=float, metavar="SECONDS", help=f"timeout per request (default: {DEFAULT_TIMEOUT_S:g})"
     )
     return parser
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     """Return the argument parser for `edgecache` and all its subcommands."""
     encoder_options = OneLineParser(add_help=False)
     encoder_options.add_argument("--encoder", metavar="NAME", help="encoder name (default: the node's encoder)")
     encoder_options.add_argument("--version", metavar="V", help="encoder version (default: the current version)")
 
     summary = "Get the features of images from the nearest device that has them."
-    parser = OneLineParser(prog="edgecache", description=summary, parents=[_everywhere()])
+    parser = OneLineParser(prog="edgecache", description=summary, parents=[_build_common_options()])
     parser.set_defaults(
-        url=environment.said(environment.URL) or DEFAULT_URL,
-        cluster_key=environment.said(environment.CLUSTER_KEY),
-        namespace=environment.said(environment.NAMESPACE),
+        url=environment.get_variable(environment.URL) or DEFAULT_URL,
+        cluster_key=environment.get_variable(environment.CLUSTER_KEY),
+        namespace=environment.get_variable(environment.NAMESPACE),
         json=False,
-        timeout=TIMEOUT_S,
+        timeout=DEFAULT_TIMEOUT_S,
         is_local=False,
     )
     subparsers = parser.add_subparsers(required=True, metavar="COMMAND")
@@ -105,7 +105,7 @@ def _parser() -> argparse.ArgumentParser:
         name: str, run: Callable[..., Awaitable[int]], summary: str, *parents: OneLineParser
     ) -> OneLineParser:
         subparser: OneLineParser = subparsers.add_parser(
-            name, help=summary, description=summary, parents=[_everywhere(), *parents]
+            name, help=summary, description=summary, parents=[_build_common_options(), *parents]
         )
         subparser.set_defaults(run=run)
         return subparser
@@ -121,7 +121,7 @@ def _parser() -> argparse.ArgumentParser:
         encoder_options,
         exact_option,
     )
-    put.add_argument("images", nargs="+", metavar="IMAGE", help=_IMAGE)
+    put.add_argument("images", nargs="+", metavar="IMAGE", help=_IMAGE_HELP)
     put.add_argument(
         "--features",
         metavar="FILE",
@@ -130,7 +130,7 @@ def _parser() -> argparse.ArgumentParser:
     put.add_argument("--name", metavar="NAME", help="also store the features of one IMAGE under name:NAME")
     summary = "write the features of images to files, encoding them on a cache miss"
     encode = add_command("encode", client_encode.encode, summary, encoder_options, exact_option)
-    encode.add_argument("images", nargs="+", metavar="IMAGE", help=_IMAGE)
+    encode.add_argument("images", nargs="+", metavar="IMAGE", help=_IMAGE_HELP)
     encode.add_argument(
         "-o",
         dest="output",
@@ -139,7 +139,7 @@ def _parser() -> argparse.ArgumentParser:
         help="directory for NAME.npy (default: .); for one image also FILE.npy, FILE.safetensors, or - to print npy",
     )
     get = add_command("get", client_digests.get, "look up features by digest and describe them", encoder_options)
-    get.add_argument("digests", nargs="+", metavar="DIGEST", help=_DIGEST)
+    get.add_argument("digests", nargs="+", metavar="DIGEST", help=_DIGEST_HELP)
     get.add_argument(
         "-o",
         dest="output",
@@ -147,7 +147,7 @@ def _parser() -> argparse.ArgumentParser:
         help="output file, or - for standard output: npy for one DIGEST, safetensors for several or for *.safetensors",
     )
     has = add_command("has", client_digests.has, "check whether features are cached", encoder_options)
-    has.add_argument("digests", nargs="+", metavar="DIGEST", help=_DIGEST)
+    has.add_argument("digests", nargs="+", metavar="DIGEST", help=_DIGEST_HELP)
     similar = add_command(
         "similar", client_similar.similar, "find the cached images most similar to an image or text", encoder_options
     )
@@ -165,7 +165,7 @@ def _parser() -> argparse.ArgumentParser:
         "delete features from every node, for all encoders unless --encoder is given",
         encoder_options,
     )
-    rm.add_argument("digests", nargs="+", metavar="DIGEST", help=_DIGEST)
+    rm.add_argument("digests", nargs="+", metavar="DIGEST", help=_DIGEST_HELP)
     invalidate = add_command(
         "invalidate", commands.invalidate, "make an encoder version current and delete older features"
     )
@@ -212,7 +212,7 @@ def _parser() -> argparse.ArgumentParser:
     add_command("doctor", commands.doctor, "diagnose discovery and connection problems")
 
     summary = "create or rotate a cluster key, or print its token"
-    key_parser = subparsers.add_parser("key", help=summary, description=summary, parents=[_everywhere()])
+    key_parser = subparsers.add_parser("key", help=summary, description=summary, parents=[_build_common_options()])
     keys = key_parser.add_subparsers(required=True, metavar="COMMAND")
     for name, run, summary in (
         ("new", commands.key_new, "write a new key to FILE, to be copied to every device in the cluster"),
@@ -220,13 +220,13 @@ def _parser() -> argparse.ArgumentParser:
         ("retire", commands.key_retire, "remove the previous key from FILE once every device has the new one"),
         ("token", commands.key_token, "print the bearer token for HTTP requests from other machines"),
     ):
-        key = keys.add_parser(name, help=summary, description=summary, parents=[_everywhere()])
+        key = keys.add_parser(name, help=summary, description=summary, parents=[_build_common_options()])
         key.add_argument("file", metavar="FILE")
         key.set_defaults(run=run, is_local=True)
 
     summary = "print a completion script for bash and zsh"
     completion = subparsers.add_parser("completion", help=summary, description=summary)
-    completion.set_defaults(run=lambda arguments: print(script(parser), end="") or DONE, is_local=True)
+    completion.set_defaults(run=lambda arguments: print(generate_script(parser), end="") or SUCCESS, is_local=True)
     return parser
 
 
@@ -234,7 +234,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     """Create a client from the parsed options, run the selected subcommand with it and return the exit status."""
     if not arguments.timeout > 0:
         raise InvalidValue(f"timeout {arguments.timeout}: expected a positive number of seconds")
-    namespace = None if arguments.namespace is None else environment.secret_in(arguments.namespace)
+    namespace = None if arguments.namespace is None else environment.read_secret(arguments.namespace)
     encoder, version = getattr(arguments, "encoder", None), getattr(arguments, "version", None)
 
     def create_client(url: str) -> Client:

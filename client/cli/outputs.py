@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING
 
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import format_digest
-from ...protocol.tensor_files import Tensor, npy_head, safetensors_head
+from ...protocol.tensor_files import TensorInfo, npy_header, safetensors_header
 from ..images.files import STANDARD_INPUT, Unreadable
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 STANDARD_OUTPUT = "-"
 
 # These errors concern a single path. Any other error would also affect the next file.
-_ERRORS_OF_ONE = frozenset(
+_PATH_ERRNOS = frozenset(
     {errno.ENAMETOOLONG, errno.EINVAL, errno.EILSEQ, errno.EISDIR, errno.ELOOP, errno.EACCES, errno.EPERM}
 )
 
@@ -34,7 +34,7 @@ _ENTRY_BYTES_MAX = 192
 _SPOOL_BYTES = 64 << 20
 
 
-class FeatureFiles:
+class DirectoryWriter:
     """Writes one npy file per image to a directory, such as `photo.npy` for `photo.jpg`.
 
     If a different image in this run has the same name, 16 hex digits of the digest are appended. With a million images
@@ -53,92 +53,94 @@ class FeatureFiles:
             raise OSError(error.errno, error.strerror, directory) from None
         self._digests: dict[str, bytes] = {}
 
-    def write(self, picture: str, features: Features) -> tuple[Path, bool]:
+    def write(self, image: str, features: Features) -> tuple[Path, bool]:
         """Write the features of `image`. Return the path and whether it has the default name, without a digest.
 
         Raises:
             Unreadable: If this particular path cannot be written.
             OSError: If no file can be written, for example because the disk is full.
         """
-        stem = "stdin" if picture == STANDARD_INPUT else Path(picture).stem
+        stem = "stdin" if image == STANDARD_INPUT else Path(image).stem
         digest = features.key.digest
         has_default_name = self._digests.setdefault(stem.casefold() if self._ignores_case else stem, digest) == digest
         path = self._directory / (f"{stem}.npy" if has_default_name else f"{stem}-{digest.hex()[:16]}.npy")
         try:
             write_npy(str(path), features)
         except OSError as error:
-            if error.errno not in _ERRORS_OF_ONE:
+            if error.errno not in _PATH_ERRNOS:
                 raise
-            raise Unreadable(picture, f"{path}: {error.strerror}") from None
+            raise Unreadable(image, f"{path}: {error.strerror}") from None
         return path, has_default_name
 
 
-class FeatureFile:
+class FileWriter:
     """Writes the features of a single image to a given `.npy` or `.safetensors` file."""
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._picture: str | None = None
+        self._image: str | None = None
 
     @staticmethod
-    def is_meant(output: str) -> bool:
+    def accepts(output: str) -> bool:
         """Return whether `output` names an npy or safetensors file rather than a directory."""
         return output.endswith((".npy", ".safetensors")) and not os.path.isdir(output)
 
-    def write(self, picture: str, features: Features) -> tuple[Path, bool]:
+    def write(self, image: str, features: Features) -> tuple[Path, bool]:
         """Write the features of `image` and return `(path, True)`, like `DirectoryWriter.write`.
 
         Raises `InvalidValue` if a different image has already been written.
         """
-        if self._picture not in (None, picture):
-            raise InvalidValue(f"{self._path} already has the features of {self._picture}; pass a directory instead")
+        if self._image not in (None, image):
+            raise InvalidValue(f"{self._path} already has the features of {self._image}; pass a directory instead")
         if self._path.endswith(".npy"):
             write_npy(self._path, features)
         else:
             write_safetensors(self._path, format_digest(features.key.digest), features)
-        self._picture = picture
+        self._image = image
         return Path(self._path), True
 
 
 def write_npy(output: str, features: Features) -> None:
     """Write `features` in npy format to a file, or to standard output for `-`."""
-    with _written(output) as file:
-        file.write(npy_head(features.array.shape))
-        file.write(_values(features))
+    with _open_output(output) as file:
+        file.write(npy_header(features.array.shape))
+        file.write(_to_bytes(features))
 
 
 def write_safetensors(output: str, name: str, features: Features) -> None:
     """Write `features` as the tensor `name`, with their metadata, to a file, or to standard output for `-`."""
     metadata = {key: value for key, value in features.entries.items() if key != name}
     arrays = {key: value for key, value in metadata.items() if not isinstance(value, str)}
-    tensors = {name: Tensor("F32", features.array.shape, features.array.nbytes)}
-    tensors |= {key: Tensor(value.type, value.shape, len(value.data)) for key, value in arrays.items()}
-    with _written(output) as file:
-        file.write(safetensors_head(tensors, {key: value for key, value in metadata.items() if isinstance(value, str)}))
-        file.write(_values(features))
+    tensors = {name: TensorInfo("F32", features.array.shape, features.array.nbytes)}
+    tensors |= {key: TensorInfo(value.type, value.shape, len(value.data)) for key, value in arrays.items()}
+    with _open_output(output) as file:
+        file.write(
+            safetensors_header(tensors, {key: value for key, value in metadata.items() if isinstance(value, str)})
+        )
+        file.write(_to_bytes(features))
         for value in arrays.values():
             file.write(value.data)
 
 
 @contextmanager
-def safetensors_file(output: str, names_max: int) -> Iterator[Callable[[str, Features], None]]:
+def open_safetensors(output: str, names_max: int) -> Iterator[Callable[[str, Features], None]]:
     """Yield a function that streams up to `names_max` named feature arrays into one safetensors file.
 
     The header precedes the data, so space is reserved for it and padded with spaces, as the format allows.
     """
     header_bytes = 16 + names_max * _ENTRY_BYTES_MAX
-    tensors: dict[str, Tensor] = {}
-    with _written(output) as file, tempfile.SpooledTemporaryFile(_SPOOL_BYTES) as spool:
+    tensors: dict[str, TensorInfo] = {}
+    with _open_output(output) as file, tempfile.SpooledTemporaryFile(_SPOOL_BYTES) as spool:
         is_pipe = output == STANDARD_OUTPUT or not file.seekable()
         values: IO[bytes] = spool if is_pipe else file
         values.seek(header_bytes)
 
         def add(name: str, features: Features) -> None:
-            tensors[name] = Tensor("F32", features.array.shape, features.array.nbytes)
-            values.write(_values(features))
+            tensors[name] = TensorInfo("F32", features.array.shape, features.array.nbytes)
+            values.write(_to_bytes(features))
 
         yield add
-        header = safetensors_head(tensors, {})[8:]
+        header = safetensors_header(tensors, {})[8:]
         values.seek(0)
         values.write(struct.pack("<Q", header_bytes - 8) + header.ljust(header_bytes - 8))
         if is_pipe:
@@ -147,7 +149,7 @@ def safetensors_file(output: str, names_max: int) -> Iterator[Callable[[str, Fea
 
 
 @contextmanager
-def _written(output: str) -> Iterator[IO[bytes]]:
+def _open_output(output: str) -> Iterator[IO[bytes]]:
     """Open a file, or standard output for `-`. On error, delete the file so that it is not mistaken for complete."""
     if output == STANDARD_OUTPUT:
         yield sys.stdout.buffer
@@ -166,6 +168,6 @@ def _written(output: str) -> Iterator[IO[bytes]]:
         raise
 
 
-def _values(features: Features) -> bytes:
+def _to_bytes(features: Features) -> bytes:
     """Return the feature array as little-endian float32 bytes."""
     return features.array.astype("<f4", copy=False).tobytes()

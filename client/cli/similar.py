@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import is_digest
 from ...protocol.names import is_name
-from ..images.files import Unreadable, are_missing, is_file, pictures
-from .encode import about
-from .many import Patience
-from .reading import TooLargeToSend, digest_of_file, read_file
-from .show import DONE, NOT_FOUND, fail, printable
+from ..images.files import Unreadable, are_all_missing, find_images, is_file
+from .concurrency import RetryPolicy
+from .encode import attribute_errors_to
+from .formatting import NOT_FOUND, SUCCESS, fail, sanitize
+from .inputs import OversizedFile, hash_file, read_file
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 # On a terminal and without --names, the directory of IMAGE is searched for matching files for this long.
-LOOK_S = 1.0
+NAME_SEARCH_TIMEOUT_S = 1.0
 
 
 async def similar(cache: Client, arguments: argparse.Namespace) -> int:
@@ -37,18 +37,18 @@ async def similar(cache: Client, arguments: argparse.Namespace) -> int:
     if (image is None) == (text is None):
         raise InvalidValue("similar: pass exactly one of IMAGE and --text")
     for folder in arguments.names:
-        if are_missing([folder]):
+        if are_all_missing([folder]):
             raise Unreadable(folder, "No such file or directory")
-    query = image if image is None or is_digest(image) or is_name(image) else await _encoded(cache, image)
+    query = image if image is None or is_digest(image) or is_name(image) else await _ensure_encoded(cache, image)
     folders = arguments.names
     # Nodes cannot list a namespace, so the client supplies the candidates.
-    among = await _names(folders) if folders and arguments.namespace is not None else None
-    results = await Patience(cache).ask(lambda: cache.similar(query, arguments.count, text=text, among=among))
+    among = await _find_paths(folders) if folders and arguments.namespace is not None else None
+    results = await RetryPolicy(cache).run(lambda: cache.similar(query, arguments.count, text=text, among=among))
     if not folders and image is not None and is_file(image) and sys.stdout.isatty():
         folders = [os.path.dirname(image) or "."]  # The results are probably in the same directory.
     if (names := among) is None:
         digests = {result.digest for result in results}
-        names = await _names(folders, digests, math.inf if arguments.names else LOOK_S)
+        names = await _find_paths(folders, digests, math.inf if arguments.names else NAME_SEARCH_TIMEOUT_S)
     if arguments.json:
         rows = [
             {"digest": f"sha256:{result.digest}", "cosine": result.cosine, "names": names.get(result.digest, [])}
@@ -60,50 +60,50 @@ async def similar(cache: Client, arguments: argparse.Namespace) -> int:
         for result in results:
             print(
                 "  ".join(
-                    [f"{result.cosine:.2f}", f"sha256:{result.digest}", *map(printable, names.get(result.digest, []))]
+                    [f"{result.cosine:.2f}", f"sha256:{result.digest}", *map(sanitize, names.get(result.digest, []))]
                 )
             )
         if not arguments.names and sys.stdout.isatty() and any(result.digest not in names for result in results):
-            fail(DONE, "nodes do not store file names; pass --names DIR to find these images in a directory")
+            fail(SUCCESS, "nodes do not store file names; pass --names DIR to find these images in a directory")
     if results.unread:
         fail(
-            DONE,
+            SUCCESS,
             f"compared with {results.compared:,} images; {results.unread:,} are not indexed yet, so try again later",
         )
     if results.answered < results.asked:
-        fail(DONE, f"{results.answered} of {results.asked} other members responded; the results may be incomplete")
+        fail(SUCCESS, f"{results.answered} of {results.asked} other members responded; the results may be incomplete")
     if not results:
         return fail(NOT_FOUND, "no node has other images for this encoder")
-    return DONE
+    return SUCCESS
 
 
-async def _encoded(cache: Client, path: str) -> bytes:
+async def _ensure_encoded(cache: Client, path: str) -> bytes:
     """Encode the image at `path`, unless it is too large to send, and return its digest."""
     data = await read_file(path)
-    if isinstance(data, TooLargeToSend):
+    if isinstance(data, OversizedFile):
         return data.digest
     if not data:
         raise Unreadable(path, "the file is empty")
-    with about(path):
-        return (await Patience(cache).ask(lambda: cache.encode(data))).key.digest
+    with attribute_errors_to(path):
+        return (await RetryPolicy(cache).run(lambda: cache.encode(data))).key.digest
 
 
-async def _names(
-    folders: Sequence[str], wanted: Collection[str] | None = None, patience_s: float = math.inf
+async def _find_paths(
+    folders: Sequence[str], digests: Collection[str] | None = None, timeout_s: float = math.inf
 ) -> dict[str, list[str]]:
     """Hash the images in `folders` and return their paths by digest, restricted to `digests` if given.
 
     After `timeout_s`, return the paths found so far.
     """
     names: dict[str, list[str]] = {}
-    deadline = time.monotonic() + patience_s
-    for path in pictures(folders):
+    deadline = time.monotonic() + timeout_s
+    for path in find_images(folders):
         if time.monotonic() > deadline:
             break
         with suppress(Unreadable):  # An unreadable file cannot have been sent to a node.
             if isinstance(path, Unreadable):
                 continue
-            digest = await digest_of_file(path)
-            if wanted is None or digest in wanted:
+            digest = await hash_file(path)
+            if digests is None or digest in digests:
                 names.setdefault(digest, []).append(path)
     return names

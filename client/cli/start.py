@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ...common.interrupts import ending_at_once
+from ...common.interrupts import exit_on_interrupt
 
 if TYPE_CHECKING:
     pass
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 def client_main() -> int:
     """Run the `edgecache` command and return its exit status. Ctrl-C during imports exits without a traceback."""
-    with ending_at_once():
+    with exit_on_interrupt():
         from ...common import command_line
 
         command_line.prepare_streams()

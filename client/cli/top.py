@@ -8,14 +8,41 @@ from dataclasses import dataclass
 from typing import Any
 
 from ...common.columns import format_columns
-from ...common.logs import escaped
-from .show import size
+from ...common.logs import escape_unprintable
+from .formatting import format_size
 
 SOURCES = ("memory", "disk", "peer", "cloud")
-_HEAD = ("NAME", "STATE", "REQ/S", "HIT %", "MEM/S", "DISK/S", "PEER/S", "CLOUD/S", "ENC/S", "EVICT/S", "IN/S", "OUT/S",
-         "AHEAD %", "ITEMS", "USED")  # fmt: skip
+_HEADER = (
+    "NAME",
+    "STATE",
+    "REQ/S",
+    "HIT %",
+    "MEM/S",
+    "DISK/S",
+    "PEER/S",
+    "CLOUD/S",
+    "ENC/S",
+    "EVICT/S",
+    "IN/S",
+    "OUT/S",
+    "AHEAD %",
+    "ITEMS",
+    "USED",
+)
 # Columns to drop, in this order, when the terminal is too narrow.
-_SPARE = ("AHEAD %", "EVICT/S", "CLOUD/S", "DISK/S", "MEM/S", "OUT/S", "IN/S", "PEER/S", "ITEMS", "STATE", "ENC/S")
+_OPTIONAL_COLUMNS = (
+    "AHEAD %",
+    "EVICT/S",
+    "CLOUD/S",
+    "DISK/S",
+    "MEM/S",
+    "OUT/S",
+    "IN/S",
+    "PEER/S",
+    "ITEMS",
+    "STATE",
+    "ENC/S",
+)
 NAME_CHARS_MAX = 24
 _RATES = {
     "requests_per_s": "requests",
@@ -26,13 +53,13 @@ _RATES = {
     "bytes_out_per_s": "bytes_out",
 }
 # Fields that --json copies unchanged from a member's stats.
-_AS_COUNTED = ("hit_ratios", "evictions_by_reason", "utilisation", "pinned_bytes", "eviction")
+_COPIED_FIELDS = ("hit_ratios", "evictions_by_reason", "utilisation", "pinned_bytes", "eviction")
 _ABSENT = "-"
 NEEDS_KEY = "the other nodes require the token of their cluster key; pass --cluster-key FILE"
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class ClusterSnapshot:
     """The cluster at one instant. `stats` maps each member ID to its counters, or to None if it did not respond."""
 
     at: float
@@ -40,34 +67,36 @@ class Reading:
     stats: Mapping[str, Mapping[str, Any] | None]
 
 
-def members(before: Reading, after: Reading) -> list[dict[str, Any]]:
+def compute_rates(before: ClusterSnapshot, after: ClusterSnapshot) -> list[dict[str, Any]]:
     """Return a JSON-ready row of rates for each member, with the responding node first.
 
     Rates are None for a member that is missing from either snapshot or restarted between them.
     """
     own_id = after.cluster["node"]["id"]
     ordered = sorted(after.cluster["members"], key=lambda member: (member["id"] != own_id, str(member["name"])))
-    return [_member(member, before, after) for member in ordered]
+    return [_compute_member_rates(member, before, after) for member in ordered]
 
 
-def needs_key(reading: Reading) -> bool:
+def needs_key(snapshot: ClusterSnapshot) -> bool:
     """Return whether the cluster is secured and a live member returned no stats, which suggests a missing key."""
-    alive = [member["id"] for member in reading.cluster["members"] if member["state"] == "alive"]
-    return bool(reading.cluster["node"].get("secured")) and any(reading.stats.get(node) is None for node in alive)
+    alive = [member["id"] for member in snapshot.cluster["members"] if member["state"] == "alive"]
+    return bool(snapshot.cluster["node"].get("secured")) and any(snapshot.stats.get(node) is None for node in alive)
 
 
-def lines(members: Sequence[Mapping[str, Any]], width: int | None = None) -> list[str]:
+def format_table(members: Sequence[Mapping[str, Any]], width: int | None = None) -> list[str]:
     """Return the lines of the activity table, with totals for several members. Columns are dropped to fit `width`."""
     names = Counter(member["name"] for member in members)
-    rows: list[tuple[str, ...]] = [_HEAD]
+    rows: list[tuple[str, ...]] = [_HEADER]
     for member in members:
         is_unique = names[member["name"]] == 1  # Devices flashed from one disk image share a host name.
-        rows.append(_row(member if is_unique else {**member, "name": f"{member['name']} {str(member['id'])[:4]}"}))
+        rows.append(
+            _format_row(member if is_unique else {**member, "name": f"{member['name']} {str(member['id'])[:4]}"})
+        )
     with_rates = [member for member in members if member["requests_per_s"] is not None]
     if len(with_rates) > 1:
-        rows.append(_row(_sum(with_rates)))
+        rows.append(_format_row(_sum_rows(with_rates)))
     table = format_columns(rows)
-    for column in _SPARE:
+    for column in _OPTIONAL_COLUMNS:
         if width is None or max(map(len, table)) <= width:
             break
         index = rows[0].index(column)
@@ -76,15 +105,15 @@ def lines(members: Sequence[Mapping[str, Any]], width: int | None = None) -> lis
     return table
 
 
-def _member(member: Mapping[str, Any], before: Reading, after: Reading) -> dict[str, Any]:
+def _compute_member_rates(member: Mapping[str, Any], before: ClusterSnapshot, after: ClusterSnapshot) -> dict[str, Any]:
     """Return one member's identity, usage and per-second rates between two snapshots."""
     row: dict[str, Any] = {key: member[key] for key in ("id", "name", "state", "http")}
     new, old = after.stats.get(member["id"]), before.stats.get(member["id"])
     row |= {"items": None, "used_bytes": None, "capacity_bytes": None}
-    row |= dict.fromkeys(_AS_COUNTED) | {"prefetch_precision": None}
+    row |= dict.fromkeys(_COPIED_FIELDS) | {"prefetch_precision": None}
     if new is not None:
         row |= {key: new[key] for key in ("items", "used_bytes", "capacity_bytes")}
-        row |= {key: new.get(key) for key in _AS_COUNTED} | {"prefetch_precision": _precision(new)}
+        row |= {key: new.get(key) for key in _COPIED_FIELDS} | {"prefetch_precision": _prefetch_precision(new)}
     seconds = after.at - before.at
     if new is None or old is None or seconds <= 0 or new["requests"] < old["requests"]:
         row |= dict.fromkeys(_RATES) | {"hits_per_s": dict.fromkeys(SOURCES), "hit_ratio": None}
@@ -94,7 +123,7 @@ def _member(member: Mapping[str, Any], before: Reading, after: Reading) -> dict[
     return row | {"hits_per_s": hits, "hit_ratio": _ratio(sum(hits.values()), row["misses_per_s"])}
 
 
-def _sum(members: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def _sum_rows(members: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return a row with the totals of `members`."""
     names = (*_RATES, "items", "used_bytes", "capacity_bytes")
     totals: dict[str, Any] = {name: sum(member[name] for member in members) for name in names}
@@ -106,7 +135,7 @@ def _sum(members: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def _precision(stats: Mapping[str, Any]) -> float | None:
+def _prefetch_precision(stats: Mapping[str, Any]) -> float | None:
     """Return the fraction of prefetched entries that a client requested in time, or None if there were none."""
     forecasts = stats.get("prefetch", {}).values()
     used, wasted = (sum(forecast[name] for forecast in forecasts) for name in ("used", "wasted"))
@@ -119,29 +148,32 @@ def _ratio(hits: float, misses: float) -> float | None:
     return hits / total if total else None
 
 
-def _row(member: Mapping[str, Any]) -> tuple[str, ...]:
+def _format_row(member: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the table cells for one member, in the order of `_HEADER`."""
     ratio = member["hit_ratio"]
     return (
-        _short(escaped(str(member["name"]))),
-        escaped(str(member["state"])),
-        _rate(member["requests_per_s"]),
+        _truncate(escape_unprintable(str(member["name"]))),
+        escape_unprintable(str(member["state"])),
+        _format_rate(member["requests_per_s"]),
         _ABSENT if ratio is None else f"{100 * ratio:.1f}",
-        *(_rate(member["hits_per_s"][source]) for source in SOURCES),
-        _rate(member["encodes_per_s"]),
-        _rate(member["evictions_per_s"]),
-        *(_ABSENT if member[name] is None else size(member[name]) for name in ("bytes_in_per_s", "bytes_out_per_s")),
+        *(_format_rate(member["hits_per_s"][source]) for source in SOURCES),
+        _format_rate(member["encodes_per_s"]),
+        _format_rate(member["evictions_per_s"]),
+        *(
+            _ABSENT if member[name] is None else format_size(member[name])
+            for name in ("bytes_in_per_s", "bytes_out_per_s")
+        ),
         _ABSENT if member["prefetch_precision"] is None else f"{100 * member['prefetch_precision']:.0f}",
         _ABSENT if member["items"] is None else str(member["items"]),
         f"{100 * member['used_bytes'] / member['capacity_bytes']:.0f} %" if member["capacity_bytes"] else _ABSENT,
     )
 
 
-def _short(name: str) -> str:
+def _truncate(name: str) -> str:
     """Shorten `name` to `NAME_CHARS_MAX` characters, ending it with an ellipsis if necessary."""
     return name if len(name) <= NAME_CHARS_MAX else f"{name[: NAME_CHARS_MAX - 1]}…"
 
 
-def _rate(value: float | None) -> str:
+def _format_rate(value: float | None) -> str:
     """Format a rate, with one decimal if it is between 0 and 10. None becomes a dash."""
     return _ABSENT if value is None else f"{value:.0f}" if value >= 10 or value == 0 else f"{value:.1f}"

@@ -33,16 +33,16 @@ class Plot:
         self._path = path
         self._counts: Counter[str] = Counter()
         self._points: list[tuple[float, Counter[str]]] = []
-        self._every = 1
+        self._stride = 1
 
     def add(self, frame: Frame) -> None:
         """Count `frame` under its outcome, downsampling the history if it is full."""
         self._counts[frame.how] += 1
-        if self._counts.total() % self._every == 0:
+        if self._counts.total() % self._stride == 0:
             self._points.append((frame.time, Counter(self._counts)))
         if len(self._points) > _POINTS_MAX:
             self._points = self._points[1::2]
-            self._every *= 2
+            self._stride *= 2
 
     def write(self, title: str) -> None:
         """Save the chart as SVG if the path ends in `.svg`, otherwise as PNG. Raises `OSError` if writing fails."""

@@ -17,9 +17,9 @@ _SUFFIXES = (
     *(".dng", ".cr2", ".cr3", ".nef", ".arw", ".orf", ".rw2", ".raf", ".pef", ".srw"),
 )
 # Magic numbers identify images that lack a known extension, such as files named by their digest.
-_BEGINNINGS = (b"\xff\xd8\xff", b"\x89PNG\r\n\x1a\n", b"GIF87a", b"GIF89a", b"II*\0", b"MM\0*")
+_MAGIC_NUMBERS = (b"\xff\xd8\xff", b"\x89PNG\r\n\x1a\n", b"GIF87a", b"GIF89a", b"II*\0", b"MM\0*")
 _HEIF_BRANDS = frozenset({b"heic", b"heix", b"heim", b"heis", b"mif1", b"msf1", b"avif", b"avis"})
-_BEGINNING_BYTES = 16
+_MAGIC_BYTES = 16
 
 # On memory cards and network shares, these directories hold thumbnails, deleted files or root-only files.
 _SYSTEM_FOLDERS = frozenset({"lost+found", "System Volume Information", "$RECYCLE.BIN", "@eaDir", "__MACOSX"})
@@ -34,14 +34,14 @@ class Unreadable(EdgeCacheError):
         self.detail = detail
 
     @classmethod
-    def of(cls, path: str, error: OSError) -> Unreadable:
+    def from_os_error(cls, path: str, error: OSError) -> Unreadable:
         """Create the exception from an `OSError`, explaining a broken symlink instead of reporting a missing file."""
         if isinstance(error, FileNotFoundError) and os.path.islink(path):
             return cls(path, f"broken symlink to {os.readlink(path)}")
         return cls(path, error.strerror or str(error))
 
 
-def pictures(named: Iterable[str]) -> Iterator[str | Unreadable]:
+def find_images(paths: Iterable[str]) -> Iterator[str | Unreadable]:
     """Yield the path of every image in `paths`, in a deterministic order.
 
     Files that are listed explicitly are always included. A directory yields its images by name, and then those of its
@@ -49,66 +49,66 @@ def pictures(named: Iterable[str]) -> Iterator[str | Unreadable]:
     yielded as an `Unreadable`.
     """
     visited: set[str] = set()
-    for name in dict.fromkeys(named):
+    for name in dict.fromkeys(paths):
         if name != STANDARD_INPUT and os.path.isdir(name):
-            yield from _in_folder(name, visited)
+            yield from _walk_folder(name, visited)
         else:
             yield name
 
 
-def are_missing(named: Iterable[str]) -> bool:
+def are_all_missing(paths: Iterable[str]) -> bool:
     """Return whether none of `paths` exists, which suggests a typo or an unmatched glob."""
-    return not any(name == STANDARD_INPUT or os.path.lexists(name) for name in named)
+    return not any(name == STANDARD_INPUT or os.path.lexists(name) for name in paths)
 
 
 def is_file(name: str) -> bool:
     return os.path.isfile(name)
 
 
-def looks_like_a_picture(name: str) -> bool:
+def has_image_extension(name: str) -> bool:
     """Return whether `name` ends with a known image extension, ignoring case."""
     return name.lower().endswith(_SUFFIXES)
 
 
-def _in_folder(folder: str, walked: set[str]) -> Iterator[str | Unreadable]:
+def _walk_folder(folder: str, visited: set[str]) -> Iterator[str | Unreadable]:
     """Yield the images under `folder` depth first, skipping hidden entries and system or `visited` directories."""
     stack = [folder]
     while stack:
         path = stack.pop()
         if not os.path.isdir(path):
-            if _is_picture(path):
+            if _is_image(path):
                 yield path
             continue
         real_path = os.path.realpath(path)
-        if real_path in walked:
+        if real_path in visited:
             continue
-        walked.add(real_path)
+        visited.add(real_path)
         try:
             names = os.listdir(path)
         except OSError as error:
-            yield Unreadable.of(path, error)
+            yield Unreadable.from_os_error(path, error)
             continue
         children = [os.path.join(path, name) for name in names if name[0] != "." and name not in _SYSTEM_FOLDERS]
         stack += sorted(children, key=lambda child: (os.path.isdir(child), child), reverse=True)
 
 
-def _is_picture(path: str) -> bool:
+def _is_image(path: str) -> bool:
     """Return whether a directory entry should be treated as an image, judging by its extension or magic number."""
     if os.path.isfile(path):
-        return looks_like_a_picture(path) or _begins_like_a_picture(path)
+        return has_image_extension(path) or _has_image_magic(path)
     # Include a broken symlink so that the missing image is reported. Skip a pipe, which could block forever.
-    return looks_like_a_picture(path) and not os.path.exists(path)
+    return has_image_extension(path) and not os.path.exists(path)
 
 
-def _begins_like_a_picture(path: str) -> bool:
+def _has_image_magic(path: str) -> bool:
     """Return whether the file is readable and starts with the magic number of an image format."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb", buffering=0) as file:
-            start = file.read(_BEGINNING_BYTES) or b""  # The read returns None if no data is ready, as in /proc.
+            start = file.read(_MAGIC_BYTES) or b""  # The read returns None if no data is ready, as in /proc.
     except OSError:
         return False
     return (
-        start.startswith(_BEGINNINGS)
+        start.startswith(_MAGIC_NUMBERS)
         or (start[:4], start[8:12]) == (b"RIFF", b"WEBP")
         or (start[:2], start[6:10]) == (b"BM", bytes(4))
         or (start[4:8] == b"ftyp" and start[8:12] in _HEIF_BRANDS)

@@ -15,79 +15,75 @@ from PIL import Image, ImageFile, ImageMode
 
 from ...common.exif import AUTO_ORIENTED_FORMATS, ORIENTATION_TAG, TRANSPOSE_BY_ORIENTATION, read_orientation
 from ...protocol.errors import UndecodableImage
-from .pixel_files import TIFF_FORMS, PixelFile, TiffForm, bmp_parts, bmp_row_bytes, tiff_parts
+from .pixel_files import TIFF_FORMATS, PixelFile, TiffFormat, bmp_row_bytes, iter_bmp_chunks, iter_tiff_chunks
 
 _EXIF_IFD, _EXIF_WIDTH, _EXIF_HEIGHT = 0x8769, 0xA002, 0xA003
 _QUARTER_TURNS = (5, 6, 7, 8)
 
 # Substitutes for modes that our file formats cannot hold. The default is "RGB".
-_SENT_AS = {"La": "LA", "RGBa": "RGBA", "PA": "RGBA"}
-_DEEP = ("I", "F")  # Every mode with more than 8 bits per sample starts with one of these.
+_UPLOAD_MODES = {"La": "LA", "RGBa": "RGBA", "PA": "RGBA"}
+_HIGH_DEPTH_PREFIXES = ("I", "F")  # Every mode with more than 8 bits per sample starts with one of these.
 
 
 @dataclass(frozen=True, slots=True)
-class Copied:
+class ImageCopy:
     """A private copy of a Pillow image, with its EXIF orientation."""
 
-    picture: Image.Image
+    image: Image.Image
     orientation: int
-    is_turned: bool
+    needs_transpose: bool
     """Whether the orientation has yet to be applied to the pixels."""
 
 
-def is_undecoded(picture: Image.Image) -> bool:
+def is_undecoded(image: Image.Image) -> bool:
     """Return whether Pillow has yet to load the image's pixels from its file."""
-    return getattr(picture, "fp", None) is not None
+    return getattr(image, "fp", None) is not None
 
 
-def copied(picture: Image.Image) -> Copied:
+def copy_image(image: Image.Image) -> ImageCopy:
     """Copy an image, or the current frame of an animation. Raises `UndecodableImage` if it cannot be loaded."""
     try:
-        picture.load()
-        copy = picture.copy()
+        image.load()
+        copy = image.copy()
     except Exception as error:  # Each Pillow decoder raises its own exception types.
-        is_closed = getattr(picture, "tile", None) and not is_undecoded(picture)
+        is_closed = getattr(image, "tile", None) and not is_undecoded(image)
         reason = "its file was closed before it was decoded" if is_closed else error
         raise UndecodableImage(f"the image cannot be read: {reason}") from error
-    orientation = _orientation(picture, copy)
-    is_file = isinstance(picture, ImageFile.ImageFile)
-    needs_transpose = orientation != 1 and (is_file or _is_as_its_camera_saw_it(copy, orientation))
+    orientation = _sync_orientation(image, copy)
+    is_file = isinstance(image, ImageFile.ImageFile)
+    needs_transpose = orientation != 1 and (is_file or _is_unrotated(copy, orientation))
     if is_file:  # Copy the commonly used attributes, but not the class, which could seek to other frames.
-        copy.format, copy.filename = picture.format, picture.filename  # type: ignore[attr-defined]
-    elif type(picture) is not type(copy):  # Preserve a user-defined subclass.
-        attributes = vars(picture) | vars(copy)
-        copy = object.__new__(type(picture))
+        copy.format, copy.filename = image.format, image.filename  # type: ignore[attr-defined]
+    elif type(image) is not type(copy):  # Preserve a user-defined subclass.
+        attributes = vars(image) | vars(copy)
+        copy = object.__new__(type(image))
         vars(copy).update(attributes)
-    return Copied(copy, orientation, needs_transpose)
+    return ImageCopy(copy, orientation, needs_transpose)
 
 
-def _orientation(picture: Image.Image, copy: Image.Image) -> int:
+def _sync_orientation(image: Image.Image, copy: Image.Image) -> int:
     """Return the EXIF orientation of `image`, and update `copy` to match.
 
     An unreadable orientation counts as 1 (upright), as it does when a node decodes a file.
     """
     try:
         stored = copy.getexif().get(ORIENTATION_TAG)  # Read the copy first: a reread after an error is partial.
-        value = picture.getexif().get(ORIENTATION_TAG)
+        value = image.getexif().get(ORIENTATION_TAG)
         if value != stored:  # The tag was changed in memory, which Pillow does not copy.
             copy.getexif()[ORIENTATION_TAG] = 1 if value is None else value
     except Exception:  # Malformed metadata does not make the pixels unusable.
         stored = value = None
-    if (
-        stored is value is None
-        and isinstance(picture, ImageFile.ImageFile)
-        and picture.format not in AUTO_ORIENTED_FORMATS
-    ):
-        value = read_orientation(picture.info.get("exif"))
+    if stored is value is None and isinstance(image, ImageFile.ImageFile) and image.format not in AUTO_ORIENTED_FORMATS:
+        value = read_orientation(image.info.get("exif"))
     return next((known for known in TRANSPOSE_BY_ORIENTATION if known == value), 1)
 
 
-def _is_as_its_camera_saw_it(picture: Image.Image, orientation: int) -> bool:
+def _is_unrotated(image: Image.Image, orientation: int) -> bool:
     """Return whether the dimensions recorded in EXIF show that a 90-degree rotation has not been applied yet."""
     try:
-        exif = picture.getexif().get_ifd(_EXIF_IFD)
+        exif = image.getexif().get_ifd(_EXIF_IFD)
         width, height = exif.get(_EXIF_WIDTH), exif.get(_EXIF_HEIGHT)
-        return orientation in _QUARTER_TURNS and width != height and picture.size == (width, height)
+        return orientation in _QUARTER_TURNS and width != height and image.size == (width, height)
     except Exception:
         return False
 
@@ -95,40 +91,40 @@ def _is_as_its_camera_saw_it(picture: Image.Image, orientation: int) -> bool:
 # -- for a node's encoder -------------------------------------------------------------------------------------
 
 
-def sent(copied: Copied) -> PixelFile:
+def serialize_for_upload(copy: ImageCopy) -> PixelFile:
     """Return the image as a file that nodes can decode, upright and with any transparency as an alpha channel."""
-    return _file(_upright(copied))
+    return _serialize(_normalize(copy))
 
 
-def sent_to_older(copied: Copied) -> PixelFile | None:
+def serialize_for_legacy_upload(copy: ImageCopy) -> PixelFile | None:
     """Return a file for nodes without TIFF support: a 16-bit PNG, or a BMP composited over white as nodes do.
 
     Returns None if the regular upload is already a BMP, or if neither format can hold the values.
     """
-    image = _upright(copied)
+    image = _normalize(copy)
     if image.mode.startswith("I;16"):
         png = io.BytesIO()
         pixels = Image.fromarray(np.asarray(image).astype("<u2"))  # Drop the metadata, which Pillow would write.
         pixels.save(png, "PNG", compress_level=0)  # Compressors differ, which would change the digest.
         return PixelFile(lambda: (png.getvalue(),), png.tell())
-    if image.mode == "RGB" or image.mode.startswith(_DEEP):
+    if image.mode == "RGB" or image.mode.startswith(_HIGH_DEPTH_PREFIXES):
         return None
     rgba = image.convert("RGBA")
     background = Image.new("RGB", rgba.size, (255, 255, 255))
     background.paste(rgba, mask=rgba)
-    return _file(background)
+    return _serialize(background)
 
 
-def _upright(copied: Copied) -> Image.Image:
+def _normalize(copy: ImageCopy) -> Image.Image:
     """Apply the orientation and convert to a mode that can be uploaded. Raises `UndecodableImage` on failure."""
-    image = copied.picture
+    image = copy.image
     try:
-        if copied.is_turned:
-            image = image.transpose(TRANSPOSE_BY_ORIENTATION[copied.orientation])
-        if _palette(image) == "RGBA" or (image.mode in ("1", "L", "RGB", "P") and "transparency" in image.info):
+        if copy.needs_transpose:
+            image = image.transpose(TRANSPOSE_BY_ORIENTATION[copy.orientation])
+        if _palette_mode(image) == "RGBA" or (image.mode in ("1", "L", "RGB", "P") and "transparency" in image.info):
             return image.convert("RGBA")
-        if _form_name(image) not in TIFF_FORMS or _palette(image) not in (None, "RGB"):
-            return image.convert(_SENT_AS.get(image.mode, "RGB"))
+        if _base_mode(image) not in TIFF_FORMATS or _palette_mode(image) not in (None, "RGB"):
+            return image.convert(_UPLOAD_MODES.get(image.mode, "RGB"))
         return image
     except Exception as error:  # The metadata can contain anything.
         raise UndecodableImage(f"the image of mode {image.mode} cannot be read: {error}") from error
@@ -137,53 +133,55 @@ def _upright(copied: Copied) -> Image.Image:
 # -- for the key of what an `encode=` function sees -----------------------------------------------------------
 
 
-def seen(copied: Copied) -> PixelFile:
+def serialize_for_key(copy: ImageCopy) -> PixelFile:
     """Return a file that captures everything an `encode=` function can see, including palette and orientation.
 
     It equals the result of `serialize_for_upload` whenever that loses no information.
     """
-    image, extras = copied.picture, []
-    if _form_name(image) not in TIFF_FORMS:
+    image, extras = copy.image, []
+    if _base_mode(image) not in TIFF_FORMATS:
         extras.append(f"mode {image.mode}")
-    if (palette := _palette(image)) is not None and (image.mode, palette) != ("P", "RGB"):
+    if (palette := _palette_mode(image)) is not None and (image.mode, palette) != ("P", "RGB"):
         extras.append(f"palette {palette} {bytes(image.getpalette(None) or ()).hex()}")
     if (transparency := image.info.get("transparency")) is not None:
         extras.append(f"transparency {transparency.hex() if isinstance(transparency, bytes) else transparency}")
-    return _file(image, copied.orientation, "; ".join(extras))
+    return _serialize(image, copy.orientation, "; ".join(extras))
 
 
-def _file(picture: Image.Image, orientation: int = 1, beside: str = "") -> PixelFile:
+def _serialize(image: Image.Image, orientation: int = 1, description: str = "") -> PixelFile:
     """Serialize a plain, upright RGB image as BMP, and any other image as TIFF."""
-    width, height = picture.size
-    pixel_format = TIFF_FORMS.get(_form_name(picture)) or TiffForm(2, (8,) * len(picture.getbands()))
+    width, height = image.size
+    pixel_format = TIFF_FORMATS.get(_base_mode(image)) or TiffFormat(2, (8,) * len(image.getbands()))
     nbytes = width * height * sum(pixel_format.bits) // 8
-    if picture.mode == "RGB" and orientation == 1 and not beside:
+    if image.mode == "RGB" and orientation == 1 and not description:
         row_bytes = bmp_row_bytes(width)
 
         def bmp_rows(start: int, end: int) -> bytes:
-            return picture.crop((0, start, width, end)).tobytes("raw", "BGR", row_bytes, -1)
+            return image.crop((0, start, width, end)).tobytes("raw", "BGR", row_bytes, -1)
 
-        return PixelFile(lambda: bmp_parts(width, height, bmp_rows), nbytes)
+        return PixelFile(lambda: iter_bmp_chunks(width, height, bmp_rows), nbytes)
 
-    colors = bytes(picture.getpalette() or ()) if picture.mode == "P" and _palette(picture) == "RGB" else b""
-    dtype = np.dtype(ImageMode.getmode(picture.mode).typestr)
+    colors = bytes(image.getpalette() or ()) if image.mode == "P" and _palette_mode(image) == "RGB" else b""
+    dtype = np.dtype(ImageMode.getmode(image.mode).typestr)
     is_little = dtype == dtype.newbyteorder("<")
 
     def rows(start: int, end: int) -> bytes:
-        data = picture.crop((0, start, width, end)).tobytes()
+        data = image.crop((0, start, width, end)).tobytes()
         return data if is_little else np.frombuffer(data, dtype).byteswap().tobytes()
 
     return PixelFile(
-        lambda: tiff_parts(width, height, pixel_format, rows, orientation=orientation, palette=colors, beside=beside),
+        lambda: iter_tiff_chunks(
+            width, height, pixel_format, rows, orientation=orientation, palette=colors, description=description
+        ),
         nbytes,
     )
 
 
-def _form_name(picture: Image.Image) -> str:
+def _base_mode(image: Image.Image) -> str:
     """Return the image's mode without its byte-order suffix."""
-    return "I;16" if picture.mode.startswith("I;16") else picture.mode
+    return "I;16" if image.mode.startswith("I;16") else image.mode
 
 
-def _palette(picture: Image.Image) -> str | None:
+def _palette_mode(image: Image.Image) -> str | None:
     """Return the mode of the image's palette, such as "RGB", or None if it has no palette."""
-    return picture.palette.mode if picture.mode in ("P", "PA") and picture.palette is not None else None
+    return image.palette.mode if image.mode in ("P", "PA") and image.palette is not None else None

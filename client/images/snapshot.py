@@ -23,9 +23,17 @@ from typing import IO, TYPE_CHECKING, Any, TypeAlias, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from ...common.tasks import aside
+from ...common.tasks import offload_if_large
 from ...protocol.errors import InvalidValue
-from .pixel_files import SIDE_MAX, TIFF_FORMS, PixelFile, bmp_parts, bmp_rows, npy_parts, tiff_parts
+from .pixel_files import (
+    SIDE_MAX,
+    TIFF_FORMATS,
+    PixelFile,
+    iter_bmp_chunks,
+    iter_npy_chunks,
+    iter_tiff_chunks,
+    pack_bmp_rows,
+)
 
 if TYPE_CHECKING:
     from PIL.Image import Image as PILImage
@@ -43,15 +51,15 @@ _MODES = {
     ("i4", ()): "I",
     ("f4", ()): "F",
 }
-_PICTURES = "uint8 (H, W, 3) in RGB, uint8 (H, W) or (H, W, 4), or uint16, int32 or float32 (H, W)"
+_SUPPORTED_ARRAYS = "uint8 (H, W, 3) in RGB, uint8 (H, W) or (H, W, 4), or uint16, int32 or float32 (H, W)"
 # Objects and strings have no canonical bytes, and extended-precision floats differ between processors.
-_NUMBERS = frozenset(["b1", "i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "f2", "f4", "f8", "c8", "c16"])
+_NUMERIC_DTYPES = frozenset(["b1", "i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "f2", "f4", "f8", "c8", "c16"])
 
 _T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class ImageSnapshot:
     """An image and its digest, isolated from later changes by the caller."""
 
     digest: bytes
@@ -59,25 +67,28 @@ class Held:
     """The bytes that were hashed. A node can decode them if the snapshot was taken with `for_node`."""
     image: Any
     """The image in the type that the caller passed, for the user's `encode` function."""
-    older: Callable[[], PixelFile | None] | None = None
+    build_legacy_file: Callable[[], PixelFile | None] | None = None
 
     @property
     def is_pixels(self) -> bool:
         """Whether the caller passed decoded pixels instead of an image file."""
         return not isinstance(self.image, bytes | bytearray | str | os.PathLike)
 
-    async def for_older_node(self) -> Held | None:
+    async def to_legacy_format(self) -> ImageSnapshot | None:
         """Return a snapshot for older nodes that cannot decode TIFF, or None if there is no alternative format."""
-        if self.older is None or (file := await aside(self.file.nbytes, self.older)) is None:
+        if (
+            self.build_legacy_file is None
+            or (file := await offload_if_large(self.file.nbytes, self.build_legacy_file)) is None
+        ):
             return None
-        return Held(await aside(file.nbytes, file.digest), file, self.image)
+        return ImageSnapshot(await offload_if_large(file.nbytes, file.digest), file, self.image)
 
-    async def seen_by(self, encode: Callable[[Any], Awaitable[_T]]) -> _T:
+    async def encode_with(self, encode: Callable[[Any], Awaitable[_T]]) -> _T:
         """Call `encode` on the image that was hashed, and return its result."""
         return await encode(self.image)
 
 
-async def held(image: ImageLike, *, for_node: bool) -> Held:
+async def take_snapshot(image: ImageLike, *, for_node: bool) -> ImageSnapshot:
     """Copy and hash `image`. With `for_node`, the snapshot must be in a format that a node can decode.
 
     Raises:
@@ -86,28 +97,30 @@ async def held(image: ImageLike, *, for_node: bool) -> Held:
         OSError: If a file cannot be read.
     """
     if isinstance(image, str | os.PathLike):
-        return await to_thread(_held_file, image)
+        return await to_thread(_snapshot_file, image)
     if isinstance(image, memoryview) and (image.ndim, image.itemsize) != (1, 1):  # It holds pixels, not a file.
-        array = await held(np.asarray(image), for_node=for_node)
-        return Held(array.digest, array.file, memoryview(array.image))
+        array = await take_snapshot(np.asarray(image), for_node=for_node)
+        return ImageSnapshot(array.digest, array.file, memoryview(array.image))
     if isinstance(image, bytes | bytearray | memoryview):
         data = bytes(image)
-        return await aside(len(data), _held_bytes, data, image if isinstance(image, bytes) else type(image)(data))
+        return await offload_if_large(
+            len(data), _snapshot_bytes, data, image if isinstance(image, bytes) else type(image)(data)
+        )
     if isinstance(image, np.ndarray):
-        mode = _mode(image, for_node)
-        return await aside(image.nbytes, _held_array, image.copy(), mode)
+        mode = _infer_mode(image, for_node)
+        return await offload_if_large(image.nbytes, _snapshot_array, image.copy(), mode)
     pillow = sys.modules.get("PIL.Image")  # A caller that has a Pillow image has already imported Pillow.
     if pillow is not None and isinstance(image, pillow.Image):
-        return await _held_picture(image, for_node)
-    if hasattr(image, "read") and isinstance(data := await _whole(image), bytes):
-        return await held(data, for_node=for_node)
+        return await _snapshot_pillow_image(image, for_node)
+    if hasattr(image, "read") and isinstance(data := await _read_file_object(image), bytes):
+        return await take_snapshot(data, for_node=for_node)
     raise InvalidValue(
         f"image of type {type(image).__name__}: expected bytes, a path, an open file, a Pillow image or a numpy "
         "array of pixels"
     )
 
 
-async def _whole(file: Any) -> Any:
+async def _read_file_object(file: Any) -> Any:
     """Read a whole file object, rewinding it first as Pillow does. An async `read`, as on web uploads, is awaited."""
     if hasattr(file, "seekable") and file.seekable():
         await to_thread(file.seek, 0)
@@ -115,15 +128,15 @@ async def _whole(file: Any) -> Any:
     return await data if isawaitable(data) else data
 
 
-def _held_bytes(data: bytes, image: object) -> Held:
+def _snapshot_bytes(data: bytes, image: object) -> ImageSnapshot:
     """Return a snapshot of the file contents `data`. `image` is what the user's encoder will receive."""
-    return Held(sha256(data).digest(), PixelFile(lambda: (data,), len(data)), image)
+    return ImageSnapshot(sha256(data).digest(), PixelFile(lambda: (data,), len(data)), image)
 
 
 # -- arrays ---------------------------------------------------------------------------------------------------
 
 
-def _mode(array: NDArray[Any], for_node: bool) -> str | None:
+def _infer_mode(array: NDArray[Any], for_node: bool) -> str | None:
     """Return the Pillow mode that matches `array`, or None if it must be hashed as a generic array.
 
     Raises:
@@ -131,76 +144,76 @@ def _mode(array: NDArray[Any], for_node: bool) -> str | None:
     """
     label = f"array of {array.dtype} {array.shape}"
     kind = array.dtype.str[1:]
-    if kind not in _NUMBERS or array.size == 0 or array.ndim == 0:
-        raise InvalidValue(f"{label}: expected pixels, as {_PICTURES}")
+    if kind not in _NUMERIC_DTYPES or array.size == 0 or array.ndim == 0:
+        raise InvalidValue(f"{label}: expected pixels, as {_SUPPORTED_ARRAYS}")
     if isinstance(array, np.ma.MaskedArray) and np.ma.is_masked(array):
         raise InvalidValue(f"{label} has masked values; fill them first, for example with array.filled(0)")
     mode = _MODES.get((kind, array.shape[2:])) if array.ndim >= 2 else None
     if for_node and mode is None:
-        raise InvalidValue(f"{label}: expected {_PICTURES}; other arrays need your own encode=")
+        raise InvalidValue(f"{label}: expected {_SUPPORTED_ARRAYS}; other arrays need your own encode=")
     return mode if for_node or max(array.shape[:2]) <= SIDE_MAX else None
 
 
-def _held_array(array: NDArray[Any], mode: str | None) -> Held:
+def _snapshot_array(array: NDArray[Any], mode: str | None) -> ImageSnapshot:
     """Hash an array that has already been copied, and return its snapshot."""
-    file = _array_file(np.asarray(array), mode)
-    return Held(file.digest(), file, array)
+    file = _serialize_array(np.asarray(array), mode)
+    return ImageSnapshot(file.digest(), file, array)
 
 
-def digest_of_pixels(pixels: NDArray[np.uint8]) -> bytes:
+def hash_pixels(pixels: NDArray[np.uint8]) -> bytes:
     """Return the digest that `take_snapshot` computes for RGB pixels of shape (height, width, 3)."""
-    return _array_file(pixels, "RGB").digest()
+    return _serialize_array(pixels, "RGB").digest()
 
 
-def _array_file(array: NDArray[Any], mode: str | None) -> PixelFile:
+def _serialize_array(array: NDArray[Any], mode: str | None) -> PixelFile:
     """Serialize `array` lazily: as BMP for RGB, as TIFF for other Pillow modes, or as npy if `mode` is None."""
     if mode is None:
-        return PixelFile(lambda: npy_parts(array), array.nbytes)
+        return PixelFile(lambda: iter_npy_chunks(array), array.nbytes)
     height, width = array.shape[:2]
     if mode == "RGB":
-        return PixelFile(lambda: bmp_parts(width, height, lambda a, b: bmp_rows(array[a:b])), array.nbytes)
+        return PixelFile(lambda: iter_bmp_chunks(width, height, lambda a, b: pack_bmp_rows(array[a:b])), array.nbytes)
     little = array.dtype.newbyteorder("<")
 
     def rows(start: int, end: int) -> bytes:
         return array[start:end].astype(little, copy=False).tobytes()
 
-    return PixelFile(lambda: tiff_parts(width, height, TIFF_FORMS[mode], rows), array.nbytes)
+    return PixelFile(lambda: iter_tiff_chunks(width, height, TIFF_FORMATS[mode], rows), array.nbytes)
 
 
 # -- Pillow images --------------------------------------------------------------------------------------------
 
 
-async def _held_picture(picture: PILImage, for_node: bool) -> Held:
+async def _snapshot_pillow_image(image: PILImage, for_node: bool) -> ImageSnapshot:
     """Copy and hash a Pillow image, in a worker thread if it is large."""
     from . import pillow  # Pillow is an optional dependency.
 
-    nbytes = 4 * picture.width * picture.height
+    nbytes = 4 * image.width * image.height
     # Decoding a lazily opened image takes 200 ms at 12 megapixels, so only small ones are decoded on the event loop.
-    copy = await aside(nbytes if pillow.is_undecoded(picture) else 0, pillow.copied, picture)
+    copy = await offload_if_large(nbytes if pillow.is_undecoded(image) else 0, pillow.copy_image, image)
 
-    def hash_copy() -> Held:
-        file = pillow.sent(copy) if for_node else pillow.seen(copy)
-        return Held(file.digest(), file, copy.picture, partial(pillow.sent_to_older, copy))
+    def hash_copy() -> ImageSnapshot:
+        file = pillow.serialize_for_upload(copy) if for_node else pillow.serialize_for_key(copy)
+        return ImageSnapshot(file.digest(), file, copy.image, partial(pillow.serialize_for_legacy_upload, copy))
 
-    return await aside(nbytes, hash_copy)
+    return await offload_if_large(nbytes, hash_copy)
 
 
 # -- files ----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class _HeldFile(Held):
+class _FileSnapshot(ImageSnapshot):
     """The contents of a file at the time it was read."""
 
-    written: tuple[int, ...] = ()
+    signature: tuple[int, ...] = ()
     """The stat fields that change when the file is written. It is empty for a pipe, which cannot be read twice."""
 
-    async def seen_by(self, encode: Callable[[Any], Awaitable[_T]]) -> _T:
+    async def encode_with(self, encode: Callable[[Any], Awaitable[_T]]) -> _T:
         """Call `encode` on the path and return its result.
 
         If the file changed in the meantime or is a pipe, encode a temporary copy of the snapshot with the same name.
         """
-        if self.written:
+        if self.signature:
             try:
                 result = await encode(self.image)
             except Exception:
@@ -211,35 +224,35 @@ class _HeldFile(Held):
                     return result
         folder = await to_thread(TemporaryDirectory, prefix="edgecache-")
         try:
-            return await encode(await to_thread(self._copy, Path(folder.name)))
+            return await encode(await to_thread(self._write_copy, Path(folder.name)))
         finally:
             await to_thread(folder.cleanup)
 
     def _is_unchanged(self) -> bool:
         """Return whether the file still has the same contents and stat signature."""
         try:
-            data, signature = _read(self.image)
+            data, signature = _read_with_signature(self.image)
         except OSError:
             return False
-        return signature == self.written and data == self.file.whole()
+        return signature == self.signature and data == self.file.to_bytes()
 
-    def _copy(self, folder: Path) -> object:
+    def _write_copy(self, folder: Path) -> object:
         """Write the snapshot into `folder` under its original name, and return the path in the caller's path type."""
         copy = folder / PurePath(self.image).name
-        copy.write_bytes(self.file.whole())
+        copy.write_bytes(self.file.to_bytes())
         return type(self.image)(copy) if isinstance(self.image, str | PurePath) else copy
 
 
-def _held_file(path: str | os.PathLike[str]) -> Held:
+def _snapshot_file(path: str | os.PathLike[str]) -> ImageSnapshot:
     """Read and hash the file at `path`."""
     try:
-        data, signature = _read(path)
+        data, signature = _read_with_signature(path)
     except ValueError as error:  # The path contains a NUL character.
         raise InvalidValue(f"path {os.fspath(path)!a:.80}: {error}") from None
-    return _HeldFile(sha256(data).digest(), PixelFile(lambda: (data,), len(data)), path, written=signature)
+    return _FileSnapshot(sha256(data).digest(), PixelFile(lambda: (data,), len(data)), path, signature=signature)
 
 
-def _read(path: str | os.PathLike[str]) -> tuple[bytes, tuple[int, ...]]:
+def _read_with_signature(path: str | os.PathLike[str]) -> tuple[bytes, tuple[int, ...]]:
     """Return a file's contents and its stat signature (identity, size and timestamps; empty for a special file)."""
     with open(path, "rb") as file:
         info = os.fstat(file.fileno())

@@ -34,30 +34,32 @@ def cached(model: _Model, *, client: SyncClient | None = None, exact: bool = Tru
         InvalidValue: If `model` is neither of the above.
     """
     if any(cls.__module__.startswith("llama_cpp.") for cls in type(model).__mro__):
-        from .chat_handler import ask_for
-        from .sharing import Sharing
+        from .chat_handler import patch_handler
+        from .model_cache import ModelCache
 
         handler = getattr(model, "chat_handler", model)  # Also accept a `Llama` instance.
-        ask_for(handler, Sharing(client, exact=exact))
+        patch_handler(handler, ModelCache(client, exact=exact))
         return model
     transformers = sys.modules.get("transformers")  # Already imported if this is a transformers model.
     if transformers is None or not isinstance(getattr(model, "config", None), transformers.PreTrainedConfig):
         expected = "a vision-language model of transformers, or a chat handler of llama-cpp-python"
         raise InvalidValue(f"model of type {type(model).__name__}: expected {expected}")
-    from .asking import Asking
-    from .inputs import CUTS
-    from .sharing import Sharing
+    from .cached_vision_tower import CachedVisionTower
+    from .inputs import SPLITTERS
+    from .model_cache import ModelCache
 
     outer: Any = model.get_base_model() if hasattr(model, "get_base_model") else model  # Unwrap any adapters.
     inner = outer.base_model
-    if inner.config.model_type not in CUTS or not type(inner).__module__.startswith("transformers.models."):
+    if inner.config.model_type not in SPLITTERS or not type(inner).__module__.startswith("transformers.models."):
         _log.warning(
-            "%s runs its vision tower for every image; supported model types: %s", type(inner).__name__, ", ".join(CUTS)
+            "%s runs its vision tower for every image; supported model types: %s",
+            type(inner).__name__,
+            ", ".join(SPLITTERS),
         )
         return model
     current = inner.get_image_features
-    original = current.make if isinstance(current, Asking) else current
-    inner.get_image_features = Asking(original, Sharing(client, exact=exact))
+    original = current.make if isinstance(current, CachedVisionTower) else current
+    inner.get_image_features = CachedVisionTower(original, ModelCache(client, exact=exact))
     if outer is not inner:
         # Leave the outer method uncached: only users call it, and they may need all of the tower's outputs.
         outer.get_image_features = original

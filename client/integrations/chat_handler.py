@@ -18,24 +18,24 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 
 from ...protocol.errors import InvalidValue
-from ...protocol.given import Given
-from .sharing import Patience
+from ...protocol.input_tensor import InputTensor
+from .model_cache import AdaptiveTimeout
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from .sharing import Sharing
+    from .model_cache import ModelCache
 
 ENCODER: Final = "llama.cpp"
 # Video frames have other IDs and may be encoded in pairs, so they are not cached.
-_OF_A_FILE: Final = re.compile(rb"[0-9a-f]{64}")
+_FILE_ID: Final = re.compile(rb"[0-9a-f]{64}")
 # Options that affect only execution. Any other option may change the features.
-_OF_THE_WORK: Final = {"use_gpu", "print_timings", "n_threads", "warmup", "batch_max_tokens"}
+_EXECUTION_OPTIONS: Final = {"use_gpu", "print_timings", "n_threads", "warmup", "batch_max_tokens"}
 
 _log = logging.getLogger(__name__)
 
 
-def ask_for(handler: Any, sharing: Sharing) -> None:
+def patch_handler(handler: Any, cache: ModelCache) -> None:
     """Make `handler` check `cache` before llama.cpp encodes an image.
 
     Raises `InvalidValue` if the handler does not support images or has already loaded its model.
@@ -44,7 +44,7 @@ def ask_for(handler: Any, sharing: Sharing) -> None:
     if library is None:
         expected = "a chat handler that supports images, such as MTMDChatHandler(clip_model_path=FILE)"
         raise InvalidValue(f"{type(handler).__name__}: expected {expected}")
-    if isinstance(library, Pictures):
+    if isinstance(library, MtmdProxy):
         library = library.library
     if not hasattr(library, "mtmd_helper_post_decode_callback"):
         _log.warning(
@@ -54,19 +54,19 @@ def ask_for(handler: Any, sharing: Sharing) -> None:
     elif handler.mtmd_ctx is not None:
         raise InvalidValue("this chat handler has already loaded its model; call `cached` before the first chat")
     else:
-        handler._mtmd_cpp = Pictures(library, sharing)
+        handler._mtmd_cpp = MtmdProxy(library, cache)
 
 
-class Pictures:
+class MtmdProxy:
     """A caching proxy for one chat handler's `llama_cpp.mtmd_cpp` module, with llama.cpp's function signatures."""
 
-    def __init__(self, library: Any, sharing: Sharing) -> None:
+    def __init__(self, library: Any, cache: ModelCache) -> None:
         self.library = library
-        self._sharing = sharing
+        self._cache = cache
         self._version, self._width = "", 0
         self._digests: dict[int, bytes] = {}  # The current prompt's tiles, by chunk address.
         self._features: dict[bytes, NDArray[np.float32]] = {}  # The features of those tiles, by digest.
-        self._patience = Patience()  # Size is measured in tokens.
+        self._timeout = AdaptiveTimeout()  # Size is measured in tokens.
 
     def __getattr__(self, name: str) -> Any:
         """Forward all other attributes to the wrapped module."""
@@ -80,7 +80,7 @@ class Pictures:
         chosen = {
             name: getattr(options, name)
             for name, kind, *_ in options._fields_
-            if kind in (ctypes.c_bool, ctypes.c_int) and name not in _OF_THE_WORK
+            if kind in (ctypes.c_bool, ctypes.c_int) and name not in _EXECUTION_OPTIONS
         }
         hasher = hashlib.sha256(f"{llama_cpp.__version__} {self._width} {chosen}\0".encode())
         with open(os.fsdecode(file), "rb") as tower:
@@ -88,33 +88,33 @@ class Pictures:
         self._version = hasher.hexdigest()
         return self.library.mtmd_init_from_file(file, model, options)
 
-    def mtmd_tokenize(self, context: Any, pieces: Any, text: Any, bitmaps: Any, count: int) -> int:
+    def mtmd_tokenize(self, context: Any, chunks: Any, text: Any, bitmaps: Any, count: int) -> int:
         """Tokenize a prompt into `chunks`, prefetch the features of its image tiles and return llama.cpp's status."""
-        status: int = self.library.mtmd_tokenize(context, pieces, text, bitmaps, count)
+        status: int = self.library.mtmd_tokenize(context, chunks, text, bitmaps, count)
         self._digests, self._features = {}, {}
-        if status == 0 and count and self._sharing.is_there():
-            self._digests, tokens = self._named(pieces, Counter(map(self.library.mtmd_bitmap_get_id, bitmaps)))
+        if status == 0 and count and self._cache.probe_node():
+            self._digests, tokens = self._hash_tiles(chunks, Counter(map(self.library.mtmd_bitmap_get_id, bitmaps)))
             digests = list(dict.fromkeys(self._digests.values()))
-            found = self._sharing.get(digests, ENCODER, self._version, self._patience.seconds(tokens))
+            found = self._cache.get(digests, ENCODER, self._version, self._timeout.timeout_s(tokens))
             self._features = {digest: features.array for digest, features in found.items()}
         return status
 
-    def _named(self, pieces: Any, times: Counter[bytes | None]) -> tuple[dict[int, bytes], int]:
+    def _hash_tiles(self, chunks: Any, occurrences: Counter[bytes | None]) -> tuple[dict[int, bytes], int]:
         """Return the digest of each image tile in `chunks`, by address, and the tiles' total number of tokens.
 
         `occurrences` counts how often each image appears in the prompt. llama.cpp gives every tile the SHA-256 of its
         image file as an ID, so tiles are distinguished by position.
         """
         tiles: defaultdict[bytes, list[int]] = defaultdict(list)
-        for index in range(self.library.mtmd_input_chunks_size(pieces)):
-            chunk = self.library.mtmd_input_chunks_get(pieces, index)
+        for index in range(self.library.mtmd_input_chunks_size(chunks)):
+            chunk = self.library.mtmd_input_chunks_get(chunks, index)
             if self.library.mtmd_input_chunk_get_type(chunk) == self.library.MTMD_INPUT_CHUNK_TYPE_IMAGE:
                 tiles[self.library.mtmd_input_chunk_get_id(chunk) or b""].append(chunk)
         digests, total_tokens = {}, 0
         for name, all_tiles in tiles.items():
-            if not _OF_A_FILE.fullmatch(name) or not times[name] or len(all_tiles) % times[name]:
+            if not _FILE_ID.fullmatch(name) or not occurrences[name] or len(all_tiles) % occurrences[name]:
                 continue
-            count = len(all_tiles) // times[name]
+            count = len(all_tiles) // occurrences[name]
             for start in range(0, len(all_tiles), count):
                 image_tiles = all_tiles[start : start + count]
                 sizes = [self.library.mtmd_input_chunk_get_n_tokens(tile) for tile in image_tiles]
@@ -124,28 +124,28 @@ class Pictures:
         return digests, total_tokens
 
     def mtmd_helper_eval_chunk_single(
-        self, context: Any, model: Any, piece: int, start: Any, sequence: Any, batch: int, logits_last: bool, end: Any
+        self, context: Any, model: Any, chunk: int, start: Any, sequence: Any, batch: int, logits_last: bool, end: Any
     ) -> Any:
         """Feed one prompt chunk to the language model and return llama.cpp's status.
 
         Tiles are encoded only on a miss.
         """
-        if (digest := self._digests.get(piece)) is None:
+        if (digest := self._digests.get(chunk)) is None:
             return self.library.mtmd_helper_eval_chunk_single(
-                context, model, piece, start, sequence, batch, logits_last, end
+                context, model, chunk, start, sequence, batch, logits_last, end
             )
-        shape = self.library.mtmd_input_chunk_get_n_tokens(piece), self._width
+        shape = self.library.mtmd_input_chunk_get_n_tokens(chunk), self._width
         values = self._features.get(digest)
         if values is None or values.shape != shape:
             started = time.perf_counter()
-            if status := self.library.mtmd_encode_chunk(context, piece):
+            if status := self.library.mtmd_encode_chunk(context, chunk):
                 return status
-            self._patience.learn(shape[0], time.perf_counter() - started)
+            self._timeout.record(shape[0], time.perf_counter() - started)
             values = np.ctypeslib.as_array(self.library.mtmd_get_output_embd(context), shape).copy()
             self._features[digest] = values
-            self._sharing.put({digest: Given.of(values)}, ENCODER, self._version, {})
+            self._cache.put({digest: InputTensor.from_array(values)}, ENCODER, self._version, {})
         pointer = np.ascontiguousarray(values).ctypes.data_as(ctypes.POINTER(ctypes.c_float))
         null_callback = self.library.mtmd_helper_post_decode_callback()
         return self.library.mtmd_helper_decode_image_chunk(
-            context, model, piece, pointer, start, sequence, batch, end, null_callback, None
+            context, model, chunk, pointer, start, sequence, batch, end, null_callback, None
         )

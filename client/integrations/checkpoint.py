@@ -10,14 +10,14 @@ from typing import Any, Final
 
 import numpy as np
 
-from .tower import Unnameable, options_of
+from .tower import UncacheableModel, serialize_config
 
 # Language model weights do not affect image features. All other weights are hashed, including unfamiliar ones.
-_WORDS: Final = re.compile(r"language_model|text_model|lm_head|embed_tokens|^model\.(layers|norm)\.")
-_PICTURES: Final = re.compile(r"visual|vision|image|projector|connector")
+_LANGUAGE_WEIGHTS: Final = re.compile(r"language_model|text_model|lm_head|embed_tokens|^model\.(layers|norm)\.")
+_VISION_WEIGHTS: Final = re.compile(r"visual|vision|image|projector|connector")
 
 
-def version_of(vllm_config: Any, release: str) -> str:
+def fingerprint_checkpoint(vllm_config: Any, release: str) -> str:
     """Return a hex SHA-256 of the vision weights, the model configuration and the vLLM `release`.
 
     Raises `UncacheableModel` if the weights are not available as local safetensors files.
@@ -25,23 +25,25 @@ def version_of(vllm_config: Any, release: str) -> str:
     model, load = vllm_config.model_config, vllm_config.load_config
     load_format = str(getattr(load.load_format, "value", load.load_format))
     if load_format not in ("auto", "hf", "safetensors"):
-        raise Unnameable(f"its weights are loaded as {load_format}")
-    files = sorted(_folder(model, load).glob("*.safetensors"))
+        raise UncacheableModel(f"its weights are loaded as {load_format}")
+    files = sorted(_find_checkpoint(model, load).glob("*.safetensors"))
     if not files:
-        raise Unnameable(f"{model.model} has no safetensors files")
-    hasher = hashlib.sha256(f"{release} {model.dtype} {model.quantization} {options_of(model.hf_config)}\0".encode())
+        raise UncacheableModel(f"{model.model} has no safetensors files")
+    hasher = hashlib.sha256(
+        f"{release} {model.dtype} {model.quantization} {serialize_config(model.hf_config)}\0".encode()
+    )
     for file in files:
         data = np.memmap(file, np.uint8, "r")
         data_start = 8 + int(data[:8].view("<u8")[0])
         for name, entry in sorted(json.loads(bytes(data[8:data_start])).items()):
-            if name != "__metadata__" and (_PICTURES.search(name) or not _WORDS.search(name)):
+            if name != "__metadata__" and (_VISION_WEIGHTS.search(name) or not _LANGUAGE_WEIGHTS.search(name)):
                 start, end = entry["data_offsets"]
                 hasher.update(f"{name} {entry['dtype']} {entry['shape']}\0".encode())
                 hasher.update(data[data_start + start : data_start + end].data)
     return hasher.hexdigest()
 
 
-def _folder(model: Any, load: Any) -> Path:
+def _find_checkpoint(model: Any, load: Any) -> Path:
     """Return the local directory of the model's checkpoint. Raises `UncacheableModel` if there is none."""
     if (folder := Path(model.model)).is_dir():
         return folder
@@ -52,4 +54,4 @@ def _folder(model: Any, load: Any) -> Path:
             snapshot_download(model.model, revision=model.revision, cache_dir=load.download_dir, local_files_only=True)
         )
     except (OSError, ValueError) as error:
-        raise Unnameable(f"the files of {model.model} were not found: {error}") from None
+        raise UncacheableModel(f"the files of {model.model} were not found: {error}") from None

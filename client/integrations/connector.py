@@ -18,9 +18,9 @@ import torch
 
 from ...protocol.errors import InvalidValue
 from ..sync import SyncClient
-from .checkpoint import version_of
-from .sharing import TIMEOUT_S, Sharing
-from .tower import Unnameable, digest_of
+from .checkpoint import fingerprint_checkpoint
+from .model_cache import TIMEOUT_S, ModelCache
+from .tower import UncacheableModel, hash_tensor
 
 try:
     import vllm
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 # The fetch timeout until the engine has measured its encoding time. After that, it is half of the encoding time.
-PATIENCE_S: Final = 1.0
-PATIENCE_MAX_S: Final = 10.0
+FETCH_TIMEOUT_S: Final = 1.0
+FETCH_TIMEOUT_MAX_S: Final = 10.0
 
 _OPTIONS: Final = {"url", "token", "cluster_key", "namespace", "exact"}
 
@@ -43,7 +43,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass
-class Step(ECConnectorMetadata):  # type: ignore[misc]
+class StepMetadata(ECConnectorMetadata):  # type: ignore[misc]
     """The metadata that the scheduler sends to the workers with each step, keyed by vLLM's image identifiers."""
 
     load: dict[str, Tensor] = field(default_factory=dict)
@@ -57,9 +57,9 @@ class Step(ECConnectorMetadata):  # type: ignore[misc]
 class _Fetch:
     """A background lookup of one image's features."""
 
-    until: float
+    deadline: float
     digest: bytes = b""
-    found: Future[Tensor | None] = field(default_factory=Future)
+    future: Future[Tensor | None] = field(default_factory=Future)
 
 
 class EdgecacheConnector(ECConnectorBase):  # type: ignore[misc]
@@ -76,21 +76,21 @@ class EdgecacheConnector(ECConnectorBase):  # type: ignore[misc]
                 f"ec_connector_extra_config {sorted(unknown)[0]!a}: expected one of {', '.join(sorted(_OPTIONS))}"
             )
         exact = bool(options.pop("exact", True))
-        self._sharing = Sharing(SyncClient(timeout_s=TIMEOUT_S, **options), exact=exact)
+        self._cache = ModelCache(SyncClient(timeout_s=TIMEOUT_S, **options), exact=exact)
         self._encoder = f"vllm:{vllm_config.model_config.hf_config.model_type}"
         self._version = ""
         if role is ECConnectorRole.SCHEDULER:
             try:
-                self._version = version_of(vllm_config, vllm.__version__)
-            except Unnameable as reason:
+                self._version = fingerprint_checkpoint(vllm_config, vllm.__version__)
+            except UncacheableModel as reason:
                 _log.warning("the vision tower runs for every image: %s", reason)
         self._threads = ThreadPoolExecutor(4, "edgecache vllm")
         self._fetches: dict[str, _Fetch] = {}
-        self._promised: dict[str, Tensor] = {}
+        self._reserved: dict[str, Tensor] = {}
         self._in_worker: set[str] = set()
-        self._step = Step()
-        self._encoded = 0  # Image tokens encoded in this step.
-        self._before = (0.0, 0)  # The previous step's start time and encoded tokens.
+        self._step = StepMetadata()
+        self._encoded_tokens = 0  # Image tokens encoded in this step.
+        self._previous_step = (0.0, 0)  # The previous step's start time and encoded tokens.
         self._token_s: float | None = None  # Encoding time per token.
 
     # Scheduler side. These methods never block.
@@ -106,24 +106,24 @@ class EdgecacheConnector(ECConnectorBase):  # type: ignore[misc]
             if (
                 position.offset + position.length <= num_computed_tokens
                 or name in self._in_worker
-                or not _is_known(feature)
+                or not _is_cacheable(feature)
             ):
                 continue
             if (fetch := self._fetches.get(name)) is None:
-                timeout_s = self._patience_s(position.get_num_embeds())
+                timeout_s = self._fetch_timeout_s(position.get_num_embeds())
                 fetch = self._fetches[name] = _Fetch(time.monotonic() + timeout_s)
-                fetch.found = self._threads.submit(self._fetch, fetch, feature, timeout_s)
-            is_pending |= not fetch.found.done() and time.monotonic() < fetch.until
+                fetch.future = self._threads.submit(self._fetch, fetch, feature, timeout_s)
+            is_pending |= not fetch.future.done() and time.monotonic() < fetch.deadline
         return not is_pending
 
     def has_cache_item(self, identifier: str) -> bool:
         """Return whether the image's features have been fetched. If so, reserve them for delivery to the workers."""
-        self._promised.pop(identifier, None)
+        self._reserved.pop(identifier, None)
         fetch = self._fetches.get(identifier)
-        features = fetch.found.result() if fetch is not None and fetch.found.done() else None
+        features = fetch.future.result() if fetch is not None and fetch.future.done() else None
         if features is None or not self.is_consumer:
             return False
-        self._promised[identifier] = features
+        self._reserved[identifier] = features
         return True
 
     def update_state_after_alloc(self, request: Any, index: int) -> None:
@@ -132,21 +132,21 @@ class EdgecacheConnector(ECConnectorBase):  # type: ignore[misc]
         name = feature.identifier
         self._in_worker.add(name)
         fetch = self._fetches.pop(name, None)
-        if (reserved := self._promised.pop(name, None)) is not None:
+        if (reserved := self._reserved.pop(name, None)) is not None:
             self._step.load[name] = reserved
             return
-        self._encoded += feature.mm_position.get_num_embeds()
+        self._encoded_tokens += feature.mm_position.get_num_embeds()
         if fetch is not None and fetch.digest:
             self._step.keep[name] = fetch.digest
 
-    def build_connector_meta(self, scheduler_output: Any) -> Step:
+    def build_connector_meta(self, scheduler_output: Any) -> StepMetadata:
         """Return this step's metadata for the workers and update the estimate of the encoding time."""
         self._in_worker.difference_update(scheduler_output.free_encoder_mm_hashes)
-        now, (since, encoded) = time.monotonic(), self._before
+        now, (since, encoded) = time.monotonic(), self._previous_step
         if encoded:  # Use the minimum, because the engine may have been idle between steps.
-            self._token_s = min((now - since) / encoded, self._token_s or PATIENCE_MAX_S)
-        self._before, self._encoded = (now, self._encoded), 0
-        step, self._step = self._step, Step()
+            self._token_s = min((now - since) / encoded, self._token_s or FETCH_TIMEOUT_MAX_S)
+        self._previous_step, self._encoded_tokens = (now, self._encoded_tokens), 0
+        step, self._step = self._step, StepMetadata()
         step.encoder, step.version = self._encoder, self._version
         return step
 
@@ -156,23 +156,23 @@ class EdgecacheConnector(ECConnectorBase):  # type: ignore[misc]
             self._fetches.pop(feature.identifier, None)
         return False, None
 
-    def _patience_s(self, tokens: int) -> float:
+    def _fetch_timeout_s(self, tokens: int) -> float:
         """Return how many seconds to wait for the cached features of an image with this many tokens."""
-        return PATIENCE_S if self._token_s is None else min(PATIENCE_MAX_S, tokens * self._token_s / 2)
+        return FETCH_TIMEOUT_S if self._token_s is None else min(FETCH_TIMEOUT_MAX_S, tokens * self._token_s / 2)
 
-    def _fetch(self, fetch: _Fetch, feature: Any, patience_s: float) -> Tensor | None:
+    def _fetch(self, fetch: _Fetch, feature: Any, timeout_s: float) -> Tensor | None:
         """Hash an image and fetch its features on a worker thread. Return None on a miss, error or shape mismatch."""
         try:
             # Hash the pixels, because vLLM's identifier depends on the model's path and on how the image was sent.
             hasher = hashlib.sha256()
             for name, value in sorted(feature.data.get_data().items()):
                 hasher.update(
-                    name.encode() + (digest_of(value) if isinstance(value, torch.Tensor) else str(value).encode())
+                    name.encode() + (hash_tensor(value) if isinstance(value, torch.Tensor) else str(value).encode())
                 )
             digest = fetch.digest = hasher.digest()
-            if not self._sharing.is_there():
+            if not self._cache.probe_node():
                 return None
-            found = self._sharing.get([digest], self._encoder, self._version, patience_s).get(digest)
+            found = self._cache.get([digest], self._encoder, self._version, timeout_s).get(digest)
             if found is None:
                 return None
             features = found.tensor
@@ -198,14 +198,14 @@ class EdgecacheConnector(ECConnectorBase):  # type: ignore[misc]
         digest = step.keep.get(mm_hash)
         if self.is_producer and digest is not None and self._vllm_config.parallel_config.rank == 0:
             features = encoder_cache[mm_hash].detach().to("cpu", copy=True)
-            self._sharing.put({digest: features}, step.encoder, step.version, {})
+            self._cache.put({digest: features}, step.encoder, step.version, {})
 
     def shutdown(self) -> None:
         """Cancel pending fetches and shut down the thread pool without waiting."""
         self._threads.shutdown(wait=False, cancel_futures=True)
 
 
-def _is_known(feature: Any) -> bool:
+def _is_cacheable(feature: Any) -> bool:
     """Return whether a vLLM input is a cacheable image.
 
     Videos, inputs for a tower with a LoRA adapter and shared-memory handles in place of pixels are not cacheable.

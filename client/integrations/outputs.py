@@ -18,18 +18,18 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-class Form(NamedTuple):
+class OutputLayout(NamedTuple):
     """The container types in which a model returns its image features."""
 
-    pictures: str
+    container: str
     """The container of the main features: `tensor`, `list` or `tuple`."""
     levels: int = 0
     """The number of deepstack layers."""
-    level: str = "list"
+    level_container: str = "list"
     """The container of each deepstack layer's features."""
 
     @classmethod
-    def read(cls, text: object) -> Form | None:
+    def parse(cls, text: object) -> OutputLayout | None:
         """Parse the string form of a layout. Return None if it is malformed."""
         match str(text).split():
             case [("tensor" | "list" | "tuple") as container, levels, ("tensor" | "list" | "tuple") as level]:
@@ -37,7 +37,7 @@ class Form(NamedTuple):
         return None
 
     def __str__(self) -> str:
-        return f"{self.pictures} {self.levels} {self.level}"
+        return f"{self.container} {self.levels} {self.level_container}"
 
 
 @dataclass
@@ -48,10 +48,10 @@ class ImageFeatures(BaseModelOutputWithPooling):
     deepstack_features: Any = None
 
 
-def apart(output: Any) -> tuple[list[Tensor], Form]:
+def split_output(output: Any) -> tuple[list[Tensor], OutputLayout]:
     """Return each image's features, with shape (tokens, width), and the layout needed to reassemble `output`."""
     images, levels = output.pooler_output, getattr(output, "deepstack_features", None) or []
-    layout = Form(_name(images), len(levels), _name(levels[0]) if levels else "list")
+    layout = OutputLayout(_container_name(images), len(levels), _container_name(levels[0]) if levels else "list")
     sizes = [len(tokens) for tokens in images]
     split_levels = [torch.split(level, sizes) if isinstance(level, torch.Tensor) else level for level in levels]
     return [
@@ -59,26 +59,31 @@ def apart(output: Any) -> tuple[list[Tensor], Form]:
     ], layout
 
 
-def together(features: Sequence[Tensor], groups: Sequence[int], form: Form) -> ImageFeatures:
+def assemble_output(features: Sequence[Tensor], groups: Sequence[int], layout: OutputLayout) -> ImageFeatures:
     """Rebuild the model's output from per-image `features`. `groups` gives the number of items per list entry."""
-    width = features[0].shape[-1] // (form.levels + 1)
+    width = features[0].shape[-1] // (layout.levels + 1)
     first, *levels = zip(*(torch.split(tokens, width, -1) for tokens in features), strict=True)
-    images = torch.stack(first) if form.pictures == "tensor" else _grouped(first, groups, form.pictures)
+    images = (
+        torch.stack(first) if layout.container == "tensor" else _concatenate_groups(first, groups, layout.container)
+    )
     deepstack = [
-        torch.cat(level) if form.level == "tensor" else _grouped(level, groups, form.level) for level in levels
+        torch.cat(level)
+        if layout.level_container == "tensor"
+        else _concatenate_groups(level, groups, layout.level_container)
+        for level in levels
     ]
     return ImageFeatures(pooler_output=images, deepstack_features=deepstack or None)
 
 
-def _grouped(pieces: Sequence[Tensor], groups: Sequence[int], form: str) -> Any:
+def _concatenate_groups(pieces: Sequence[Tensor], groups: Sequence[int], container: str) -> Any:
     """Concatenate consecutive `pieces` into groups of the given sizes, and return them as a list or tuple."""
     entries = [
         pieces[start] if end == start + 1 else torch.cat([pieces[0][:0], *pieces[start:end]])
         for start, end in pairwise(accumulate(groups, initial=0))
     ]
-    return tuple(entries) if form == "tuple" else entries
+    return tuple(entries) if container == "tuple" else entries
 
 
-def _name(value: object) -> str:
+def _container_name(value: object) -> str:
     """Return `tensor`, `tuple` or `list` according to the type of `value`."""
     return "tensor" if isinstance(value, torch.Tensor) else "tuple" if isinstance(value, tuple) else "list"

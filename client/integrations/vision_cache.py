@@ -20,15 +20,15 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 
 from ...protocol.errors import InvalidValue
-from ...protocol.given import FloatType, Given
-from .sharing import Patience, Sharing
+from ...protocol.input_tensor import FloatType, InputTensor
+from .model_cache import AdaptiveTimeout, ModelCache
 
 if TYPE_CHECKING:
     from ..sync import SyncClient
 
 # The method of each model type that merges `image_features` into the prompt. Qwen3-VL is excluded because mlx-vlm omits
 # its deepstack layers when features come from a cache, which changes the output.
-_ENTRIES: Final = {
+_MERGE_METHODS: Final = {
     "gemma3": "prepare_inputs_for_multimodal",
     "paligemma": "_prepare_inputs_for_multimodal",
     "qwen2_5_vl": "merge_input_ids_with_image_features",
@@ -54,39 +54,43 @@ def vision_cache(model: Any, *, client: SyncClient | None = None, exact: bool = 
     """
     if not type(model).__module__.startswith("mlx_vlm."):
         raise InvalidValue(f"model of type {type(model).__name__}: expected a model returned by mlx_vlm.load")
-    return VisionCache(model, Sharing(client, exact=exact))
+    return VisionCache(model, ModelCache(client, exact=exact))
 
 
 class VisionCache:
     """Implements mlx-vlm's vision cache interface. Create one with `vision_cache`."""
 
-    def __init__(self, model: Any, sharing: Sharing) -> None:
+    def __init__(self, model: Any, cache: ModelCache) -> None:
         model_type = model.config.model_type
-        self._encoder, self._version = f"mlx-vlm:{model_type}", _version_of(model)
-        self._sharing = sharing
-        self._asked, self._asked_at = "", 0.0
-        self._patience = Patience()  # Every call counts as size 1.
-        self._entered: Any = None
-        self._is_known = model_type in _ENTRIES or hasattr(model, "encode_image") or hasattr(model, "encode_images")
-        if model_type in _ENTRIES:
-            self._listen(model, _ENTRIES[model_type])
-        elif not self._is_known:
+        self._encoder, self._version = f"mlx-vlm:{model_type}", _fingerprint_model(model)
+        self._cache = cache
+        self._missed_key, self._missed_at = "", 0.0
+        self._timeout = AdaptiveTimeout()  # Every call counts as size 1.
+        self._captured_features: Any = None
+        self._is_supported = (
+            model_type in _MERGE_METHODS or hasattr(model, "encode_image") or hasattr(model, "encode_images")
+        )
+        if model_type in _MERGE_METHODS:
+            self._install_hooks(model, _MERGE_METHODS[model_type])
+        elif not self._is_supported:
             _log.warning(
-                "%s runs its vision tower for every image; supported model types: %s", model_type, ", ".join(_ENTRIES)
+                "%s runs its vision tower for every image; supported model types: %s",
+                model_type,
+                ", ".join(_MERGE_METHODS),
             )
 
     def get(self, key: str) -> Any:
         """Return the cached features for mlx-vlm's image `key` as an MLX array, or None on a miss."""
         import mlx.core as mx
 
-        digest = _digest(key)
-        if self._is_known and self._sharing.is_there():
-            found = self._sharing.get([digest], self._encoder, self._version, self._patience.seconds(1)).get(digest)
+        digest = _hash_key(key)
+        if self._is_supported and self._cache.probe_node():
+            found = self._cache.get([digest], self._encoder, self._version, self._timeout.timeout_s(1)).get(digest)
             if found is not None:
                 shape = [int(side) for side in str(found.note.get("shape")).split() if side.isdecimal()]
                 if math.prod(shape) == found.array.size:
                     return mx.array(found.array).astype(getattr(mx, found.dtype)).reshape(shape)
-        self._asked, self._asked_at = key, time.monotonic()
+        self._missed_key, self._missed_at = key, time.monotonic()
         return None
 
     def put(self, key: str, features: Any) -> None:
@@ -97,46 +101,50 @@ class VisionCache:
             return
         rows = features.reshape(-1, features.shape[-1])
         if rows.dtype == mx.bfloat16:  # NumPy has no bfloat16.
-            tensor = Given.of(np.array(rows.view(mx.uint16)), FloatType.BFLOAT16)
+            tensor = InputTensor.from_array(np.array(rows.view(mx.uint16)), FloatType.BFLOAT16)
         else:
-            tensor = Given.of(np.array(rows))
-        if key == self._asked:
-            self._patience.learn(1, time.monotonic() - self._asked_at)
+            tensor = InputTensor.from_array(np.array(rows))
+        if key == self._missed_key:
+            self._timeout.record(1, time.monotonic() - self._missed_at)
         metadata = {"shape": " ".join(map(str, features.shape))}
-        self._sharing.put({_digest(key): tensor}, self._encoder, self._version, metadata)
+        self._cache.put({_hash_key(key): tensor}, self._encoder, self._version, metadata)
 
-    def _listen(self, model: Any, entry: str) -> None:
+    def _install_hooks(self, model: Any, merge_method: str) -> None:
         """Patch `model` so that, after a miss, the features passed to `merge_method` are stored in the cache."""
         from mlx_vlm.vision_cache import processed_image_key
 
-        embed, merge = model.get_input_embeddings, getattr(model, entry)
+        embed, merge = model.get_input_embeddings, getattr(model, merge_method)
         signature = inspect.signature(merge)
 
         def capture_and_merge(*args: Any, **kwargs: Any) -> Any:
-            self._entered = signature.bind(*args, **kwargs).arguments["image_features"]
+            self._captured_features = signature.bind(*args, **kwargs).arguments["image_features"]
             return merge(*args, **kwargs)
 
         def embed_and_store(input_ids: Any, pixel_values: Any = None, **kwargs: Any) -> Any:
-            missed_key, self._asked = self._asked, ""
-            self._entered = None
+            missed_key, self._missed_key = self._missed_key, ""
+            self._captured_features = None
             embeddings = embed(input_ids, pixel_values, **kwargs)
             # The call that missed may have been aborted, so verify that these are the same images.
-            if missed_key and self._entered is not None and processed_image_key(pixel_values, **kwargs) == missed_key:
-                self._asked = missed_key
-                self.put(missed_key, self._entered)
-            self._asked, self._entered = "", None
+            if (
+                missed_key
+                and self._captured_features is not None
+                and processed_image_key(pixel_values, **kwargs) == missed_key
+            ):
+                self._missed_key = missed_key
+                self.put(missed_key, self._captured_features)
+            self._missed_key, self._captured_features = "", None
             return embeddings
 
-        setattr(model, entry, capture_and_merge)
+        setattr(model, merge_method, capture_and_merge)
         model.get_input_embeddings = embed_and_store
 
 
-def _digest(key: str) -> bytes:
+def _hash_key(key: str) -> bytes:
     """Return the cache digest for an mlx-vlm image key."""
     return hashlib.sha256(key.encode()).digest()
 
 
-def _version_of(model: Any) -> str:
+def _fingerprint_model(model: Any) -> str:
     """Return a hex SHA-256 of the mlx-vlm release, the model's configuration and its in-memory vision weights."""
     import mlx.core as mx
     import mlx_vlm

@@ -11,104 +11,104 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
-from ...protocol.frames import uninitialized
+from ...protocol.frames import allocate_uninitialized
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from numpy.typing import NDArray
 
-KEPT_BYTES_MAX = 512 * 1024 * 1024
+POOLED_BYTES_MAX = 512 * 1024 * 1024
 SMALL_BYTES = 32 * 1024  # The Python and numpy allocators already reuse smaller buffers.
 
 SHARED_BYTES_MAX = 2 * 1024 * 1024
 
 
-def may_share(count: int, tokens: int, dim: int) -> bool:
+def can_share_buffer(count: int, tokens: int, dim: int) -> bool:
     """Return whether a batch is small enough to share one buffer, which any single item would keep alive."""
     return 4 * tokens * dim < SMALL_BYTES or 4 * count * tokens * dim <= SHARED_BYTES_MAX
 
 
-def on_this_loop() -> Callable[[Callable[[], None]], object]:
+def create_scheduler() -> Callable[[Callable[[], None]], object]:
     """Return a thread-safe function that runs a callback one second later on the current event loop."""
     loop = asyncio.get_running_loop()
     return lambda call: loop.call_soon_threadsafe(loop.call_later, 1.0, call)
 
 
-class _Block(np.ndarray[tuple[int], np.dtype[np.uint8]]):
+class _PooledBuffer(np.ndarray[tuple[int], np.dtype[np.uint8]]):
     """Owns a pooled buffer and returns it to the pool when the last reference is dropped."""
 
-    __slots__ = ("home", "memory")
-    home: Results
+    __slots__ = ("memory", "pool")
+    pool: BufferPool
     memory: NDArray[np.uint8]
 
     def __del__(self) -> None:
-        if hasattr(self, "home"):  # Slices of the owner have no pool.
-            self.home.keep(self.memory)
+        if hasattr(self, "pool"):  # Slices of the owner have no pool.
+            self.pool.release(self.memory)
 
 
-class Results:
+class BufferPool:
     """A thread-safe pool of buffers by size, which retains at most `POOLED_BYTES_MAX`."""
 
-    def __init__(self, in_a_second: Callable[[Callable[[], None]], object]) -> None:
+    def __init__(self, schedule: Callable[[Callable[[], None]], object]) -> None:
         """Create an empty pool.
 
         `schedule` must accept a callback from any thread and run it a second later, or raise `RuntimeError`.
         """
-        self._in_a_second = in_a_second
-        self._is_watched = False
-        self._was_asked = False
-        self._kept: dict[int, list[NDArray[np.uint8]]] = {}
-        self._kept_bytes = 0
+        self._schedule = schedule
+        self._is_check_scheduled = False
+        self._was_used = False
+        self._free: dict[int, list[NDArray[np.uint8]]] = {}
+        self._free_bytes = 0
 
-    def array(self, tokens: int, dim: int) -> NDArray[np.float32]:
+    def allocate_array(self, tokens: int, dim: int) -> NDArray[np.float32]:
         """Return an uninitialized float32 array of shape (tokens, dim)."""
         size = 4 * tokens * dim
         if size < SMALL_BYTES:
             return np.empty((tokens, dim), np.float32)
-        return np.frombuffer(self.memory(size), np.float32).reshape(tokens, dim)
+        return np.frombuffer(self.allocate(size), np.float32).reshape(tokens, dim)
 
-    def memory(self, size: int) -> memoryview:
+    def allocate(self, size: int) -> memoryview:
         """Return an uninitialized buffer of `size` bytes."""
         if size < SMALL_BYTES:
-            return uninitialized(size)
-        self._was_asked = True
+            return allocate_uninitialized(size)
+        self._was_used = True
         try:
-            memory = self._kept[size].pop()
-            self._kept_bytes -= size
+            memory = self._free[size].pop()
+            self._free_bytes -= size
         except (KeyError, IndexError):
             memory = np.empty(size, np.uint8)
-        block = cast("_Block", memory.view(_Block))
-        block.home, block.memory = self, memory
+        block = cast("_PooledBuffer", memory.view(_PooledBuffer))
+        block.pool, block.memory = self, memory
         return block.data
 
-    def keep(self, memory: NDArray[np.uint8]) -> None:
+    def release(self, memory: NDArray[np.uint8]) -> None:
         """Return an unreferenced buffer to the pool."""
-        if self._kept_bytes + len(memory) > KEPT_BYTES_MAX:
-            if len(memory) > KEPT_BYTES_MAX:
+        if self._free_bytes + len(memory) > POOLED_BYTES_MAX:
+            if len(memory) > POOLED_BYTES_MAX:
                 return
-            self._kept, self._kept_bytes = {}, 0  # The pooled sizes may no longer be in demand.
-        self._kept_bytes += len(memory)
-        self._kept.setdefault(len(memory), []).append(memory)
-        if not self._is_watched:
-            self._is_watched = True
-            self._watch()
+            self._free, self._free_bytes = {}, 0  # The pooled sizes may no longer be in demand.
+        self._free_bytes += len(memory)
+        self._free.setdefault(len(memory), []).append(memory)
+        if not self._is_check_scheduled:
+            self._is_check_scheduled = True
+            self._schedule_idle_check()
 
-    def _watch(self) -> None:
+    def _schedule_idle_check(self) -> None:
         """Schedule the next idle check, or empty the pool if the event loop has closed."""
-        self._was_asked = False
+        self._was_used = False
         try:
-            self._in_a_second(self._look)
+            self._schedule(self._clear_if_idle)
         except RuntimeError:
-            self._give_back()
+            self._clear()
 
-    def _look(self) -> None:
+    def _clear_if_idle(self) -> None:
         """Empty the pool if nothing was allocated since the last check. Otherwise, schedule another check."""
-        if self._was_asked:
-            self._watch()
+        if self._was_used:
+            self._schedule_idle_check()
         else:
-            self._give_back()
+            self._clear()
 
-    def _give_back(self) -> None:
+    def _clear(self) -> None:
         """Free all pooled buffers."""
-        self._kept, self._kept_bytes, self._is_watched = {}, 0, False
+        self._free, self._free_bytes, self._is_check_scheduled = {}, 0, False

@@ -14,33 +14,33 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-class Read(Features):
+class DecodedFeatures(Features):
     """Decoded features whose metadata is parsed on first access."""
 
-    __slots__ = ("_at", "_described")
+    __slots__ = ("_index", "_load_metadata")
 
     def __init__(
-        self, array: NDArray[np.float32], described: Callable[[NDArray[np.float32], int], Features], at: int
+        self, array: NDArray[np.float32], load_metadata: Callable[[NDArray[np.float32], int], Features], index: int
     ) -> None:
         """Wrap `array`. `load_metadata(array, index)` must return the same features with all attributes set."""
         self._array = array
-        self._described = described
-        self._at = at
+        self._load_metadata = load_metadata
+        self._index = index
 
     def __getattr__(self, name: str) -> Any:
         """Load the metadata when one of its attributes is first read."""
         if name not in Features.__slots__:
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}", name=name, obj=self)
         assert self._array is not None
-        features = self._described(self._array, self._at)
+        features = self._load_metadata(self._array, self._index)
         for slot in Features.__slots__:
             if slot != "_array":
                 setattr(self, slot, getattr(features, slot))
         return getattr(self, name)
 
 
-def each_read(
-    arrays: NDArray[np.float32], described: Callable[[NDArray[np.float32], int], Features]
+def wrap_batch(
+    arrays: NDArray[np.float32], load_metadata: Callable[[NDArray[np.float32], int], Features]
 ) -> Iterable[Features]:
     """Wrap each item of a (count, tokens, dim) array as `DecodedFeatures`, avoiding the cost of a Python loop."""
-    return map(Read, arrays, repeat(described), count())
+    return map(DecodedFeatures, arrays, repeat(load_metadata), count())

@@ -19,50 +19,50 @@ from yarl import URL
 from ...protocol.errors import CorruptPayload, EdgeCacheError, InvalidValue
 from ...protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
 from ..errors import NO_DETAILS, NoNodeAnswers, Refused
-from .socket import Direct, Way
-from .urls import HTTP_PORT, checked, urls_of
+from .socket import Endpoint, SocketTransport
+from .urls import HTTP_PORT, list_member_urls, normalize_url
 
 if TYPE_CHECKING:
     from ...common.network.cluster_key import ClusterKey
 
 DEFAULT_URL = f"http://127.0.0.1:{HTTP_PORT}"
-_HTTP_IS_AT = f"nodes serve HTTP on port {HTTP_PORT} unless --listen sets another"
+_PORT_HINT = f"nodes serve HTTP on port {HTTP_PORT} unless --listen sets another"
 
 CONNECT_TIMEOUT_S = 1.0
 # While a response is outstanding, the client checks the node's health at this interval, since the node may just be
 # waiting for the cloud, its encoder or a slow link. A node that fails to respond within CONNECT_TIMEOUT_S is hung.
-LOOK_AFTER_S = 2.0
-_LOOK_MIN_S = 0.02
+HEALTH_CHECK_INTERVAL_S = 2.0
+_HEALTH_CHECK_INTERVAL_MIN_S = 0.02
 # A timeout that fires this late means that the client process itself was stalled.
 _STALLED_S = 0.05
 # A hung node is skipped for this long, so that later calls do not wait for it too.
-DOWN_S = 10.0
+COOLDOWN_S = 10.0
 MDNS_TIMEOUT_S = 3.0
 # The minimum interval between mDNS searches.
-SEARCH_AGAIN_S = 30.0
-LEARN_AGAIN_S = 30.0
+MDNS_INTERVAL_S = 30.0
+REFRESH_INTERVAL_S = 30.0
 NODES_MAX = 64
-SILENT_NAMED_MAX = 8
+REPORTED_DOWN_NODES_MAX = 8
 # The limits are separate so that quick requests never wait behind encodes. Excess requests queue in the client, because
 # a node would reject them.
-QUESTIONS_MAX = 32
-ENCODES_MAX = 32
+QUICK_REQUESTS_MAX = 32
+SLOW_REQUESTS_MAX = 32
 
 CLUSTER_BYTES_MAX = 4 * 1024 * 1024
 _HEALTH_BYTES_MAX = 4096
 # aiohttp sends a larger body in chunks only if it is a file object.
-_SEND_WHOLE_MAX = 512 * 1024
+_UNCHUNKED_BYTES_MAX = 512 * 1024
 # A timeout error mentions the time spent queued in the client if it is at least this long.
-WORTH_TELLING_S = 0.1
+REPORTED_QUEUE_TIME_MIN_S = 0.1
 # aiohttp treats a timeout of 0 as unlimited.
-_SOON_S = 1e-6
+_TIMEOUT_MIN_S = 1e-6
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/-]+=*", re.ASCII)  # RFC 6750, 2.1
 
 _T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class HttpResponse:
     """A fully buffered HTTP response."""
 
     status: int
@@ -76,7 +76,7 @@ class Answer:
         except (ValueError, RecursionError):
             raise CorruptPayload("the response is not JSON") from None
 
-    def refusal(self) -> Refused:
+    def to_error(self) -> Refused:
         """Convert an error response to `Refused`. Raises `CorruptPayload` if it lacks a node's problem details."""
         if self.headers.get("Content-Type", "").partition(";")[0].strip() != PROBLEM_TYPE:
             without = " without problem details" if self.status >= 300 else ""
@@ -96,7 +96,7 @@ class Answer:
 
 
 @dataclass(frozen=True, slots=True)
-class _Request:
+class _HttpRequest:
     """An HTTP request that can be retried on any node."""
 
     method: str
@@ -105,10 +105,10 @@ class _Request:
     headers: Mapping[str, str]
     body: bytes | memoryview | None
     bytes_max: int
-    is_question: bool
+    is_quick: bool
 
 
-class Nodes:
+class HttpTransport:
     """Sends HTTP requests to the node that last responded, and fails over to the other known nodes.
 
     Because it selects the current node, it also opens and replaces the socket transport to that node.
@@ -124,51 +124,51 @@ class Nodes:
         self._keys = keys
         if url is None and tokens:
             url = DEFAULT_URL  # Skip mDNS, because anyone who responded would receive the token.
-        self._given = None if url is None else checked(url)
+        self._configured_url = None if url is None else normalize_url(url)
         # There are several tokens during key rotation. The most recently accepted one is sent first.
-        self._authorizations = [_authorization(token) for token in tokens] or [{}]
+        self._authorizations = [_build_authorization(token) for token in tokens] or [{}]
         try:
             self._timeout_s = float(timeout_s)
         except (TypeError, ValueError):
             raise InvalidValue(f"timeout_s {timeout_s!a:.80}: expected a number of seconds") from None
-        self._known: list[str] = [] if self._given is None else [self._given]
+        self._urls: list[str] = [] if self._configured_url is None else [self._configured_url]
         self._down_until: dict[str, float] = {}
-        self._learn_at = 0.0
-        self._search_at = 0.0
-        self._is_lost = self._given is None
-        self._search = asyncio.Lock()
+        self._next_refresh_at = 0.0
+        self._next_mdns_at = 0.0
+        self._needs_discovery = self._configured_url is None
+        self._discovery_lock = asyncio.Lock()
         self._searched_at = 0.0
-        self._questions = asyncio.Semaphore(QUESTIONS_MAX)
-        self._encodes = asyncio.Semaphore(ENCODES_MAX)
+        self._quick_slots = asyncio.Semaphore(QUICK_REQUESTS_MAX)
+        self._slow_slots = asyncio.Semaphore(SLOW_REQUESTS_MAX)
         self._session: aiohttp.ClientSession | None = None
-        self.direct: Direct | None = None
+        self.socket: SocketTransport | None = None
         """The socket transport to the current node, if one is open."""
-        self._opening: asyncio.Task[None] | None = None
+        self._open_task: asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
     @property
-    def known(self) -> tuple[str, ...]:
+    def urls(self) -> tuple[str, ...]:
         """The URLs of the known nodes, in the order in which they are tried."""
-        return tuple(self._known)
+        return tuple(self._urls)
 
     async def close(self) -> None:
         """Close all connections; a later request opens new ones."""
-        self._leave_direct()
+        self._close_socket()
         session, self._session = self._session, None
         if session is not None:
             await session.close()
 
-    async def ask(
+    async def request(
         self,
         method: str,
         path: str,
-        read: Callable[[Answer], _T],
+        parse: Callable[[HttpResponse], _T],
         *,
         query: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
         body: bytes | memoryview | None = None,
         bytes_max: int = CLUSTER_BYTES_MAX,
-        is_question: bool = True,
+        is_quick: bool = True,
     ) -> _T:
         """Send a request and return the result of calling `parse` on the first valid response.
 
@@ -182,8 +182,8 @@ class Nodes:
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         deadline = started_at + self._timeout_s
-        slots = self._questions if is_question else self._encodes
-        request = _Request(method, path, query or {}, headers or {}, body, bytes_max, is_question)
+        slots = self._quick_slots if is_quick else self._slow_slots
+        request = _HttpRequest(method, path, query or {}, headers or {}, body, bytes_max, is_quick)
         try:
             async with asyncio.timeout_at(deadline):
                 await slots.acquire()
@@ -193,28 +193,30 @@ class Nodes:
             ) from None
         waited_s = loop.time() - started_at
         try:
-            return await self._ask_in_turn(request, read, deadline)
+            return await self._request_with_failover(request, parse, deadline)
         except NoNodeAnswers as error:
-            if waited_s < WORTH_TELLING_S:
+            if waited_s < REPORTED_QUEUE_TIME_MIN_S:
                 raise
             message = f"{error}; spent {waited_s:.1f} of {self._timeout_s:g} s queued behind this client's other calls"
             raise NoNodeAnswers(message) from None
         finally:
             slots.release()
 
-    async def _ask_in_turn(self, request: _Request, read: Callable[[Answer], _T], deadline: float) -> _T:
+    async def _request_with_failover(
+        self, request: _HttpRequest, parse: Callable[[HttpResponse], _T], deadline: float
+    ) -> _T:
         """Try each available node in order until `deadline`, and return the first response that `parse` accepts."""
         loop = asyncio.get_running_loop()
         refusal: Refused | None = None
         failures: list[str] = []
-        if self._is_lost:
-            await self._find(deadline)
-        urls = self._candidates(loop.time())
-        skipped = [f"{url} was skipped after a recent timeout" for url in self._known if url not in urls]
+        if self._needs_discovery:
+            await self._discover(deadline)
+        urls = self._available_urls(loop.time())
+        skipped = [f"{url} was skipped after a recent timeout" for url in self._urls if url not in urls]
         for url in urls:
             sent_at = loop.time()
             remaining_s = deadline - sent_at
-            if not request.is_question and url != urls[-1]:  # A slow request must leave time to try another node.
+            if not request.is_quick and url != urls[-1]:  # A slow request must leave time to try another node.
                 remaining_s = min(self._timeout_s / 2, remaining_s)
             if remaining_s <= 0:
                 break
@@ -223,32 +225,35 @@ class Nodes:
                 sending = self._send(
                     request.method, target, request.headers, request.body, remaining_s, request.bytes_max
                 )
-                response = await self._watched(url, sending, remaining_s)
+                response = await self._await_with_health_checks(url, sending, remaining_s)
                 forbids_failover = response.headers.get(DELEGATE_HEADER) == "never"
                 if response.status in (429, 503) and not forbids_failover:  # Another node may have the capacity.
-                    refusal = response.refusal()
+                    refusal = response.to_error()
                     continue
                 if response.status == 401 and refusal is not None:  # The earlier node's reason is more useful.
                     continue
-                result = read(response)
+                result = parse(response)
             except TimeoutError:
                 failures.append(f"{url} did not respond within {loop.time() - sent_at:.1f} s")
                 continue
             except (aiohttp.ClientError, OSError, CorruptPayload) as error:
                 is_refused = isinstance(error, aiohttp.ClientConnectorError) and error.os_error.errno == ECONNREFUSED
                 failures.append(
-                    f"{url}: {in_words(error)}{'; start a node there with edgecache-node' if is_refused else ''}"
+                    f"{url}: {describe_connection_error(error)}"
+                    f"{'; start a node there with edgecache-node' if is_refused else ''}"
                 )
                 continue
-            await self._answered(url, deadline)
+            await self._record_success(url, deadline)
             return result
-        failures += skipped[:SILENT_NAMED_MAX]
+        failures += skipped[:REPORTED_DOWN_NODES_MAX]
         if refusal is not None:  # An unreachable node may have been able to serve it, so list the failures too.
             raise Refused(refusal.status, "; ".join([refusal.detail, *failures]), refusal.retry_after_s)
-        self._is_lost = self._given is None  # The next call runs discovery again.
+        self._needs_discovery = self._configured_url is None  # The next call runs discovery again.
         raise NoNodeAnswers("; ".join(failures) or f"{', '.join(urls)}: no response within {self._timeout_s:g} s")
 
-    async def _watched(self, url: str, sending: Coroutine[Any, Any, Answer], timeout_s: float) -> Answer:
+    async def _await_with_health_checks(
+        self, url: str, sending: Coroutine[Any, Any, HttpResponse], timeout_s: float
+    ) -> HttpResponse:
         """Await the response from `sending` while periodically checking the health of the node at `url`.
 
         Raises:
@@ -258,23 +263,27 @@ class Nodes:
         deadline = loop.time() + timeout_s
         task = asyncio.ensure_future(sending)
         try:
-            while (interval_s := min(LOOK_AFTER_S, (deadline - loop.time()) / 2)) > _LOOK_MIN_S:
+            while (
+                interval_s := min(HEALTH_CHECK_INTERVAL_S, (deadline - loop.time()) / 2)
+            ) > _HEALTH_CHECK_INTERVAL_MIN_S:
                 done, _ = await asyncio.wait({task}, timeout=interval_s)
                 if done:
                     break
-                if not await self._is_node(url, deadline - loop.time()) and not task.done():
+                if not await self._check_health(url, deadline - loop.time()) and not task.done():
                     raise TimeoutError
             return await task
         finally:
             task.cancel()
 
-    async def ask_each(self, urls: Collection[str], path: str, read: Callable[[Answer], _T]) -> dict[str, _T]:
+    async def get_from_each(
+        self, urls: Collection[str], path: str, parse: Callable[[HttpResponse], _T]
+    ) -> dict[str, _T]:
         """GET `path` from all `urls` concurrently and return the parsed responses by URL, omitting nodes that fail."""
 
         async def fetch(url: str) -> _T:
             target = URL(f"{url}{path}", encoded=True)
-            async with self._questions:
-                return read(await self._send("GET", target, {}, None, CONNECT_TIMEOUT_S, CLUSTER_BYTES_MAX))
+            async with self._quick_slots:
+                return parse(await self._send("GET", target, {}, None, CONNECT_TIMEOUT_S, CLUSTER_BYTES_MAX))
 
         results = await asyncio.gather(*map(fetch, urls), return_exceptions=True)
         for result in results:
@@ -284,9 +293,9 @@ class Nodes:
                 raise result
         return {url: result for url, result in zip(urls, results, strict=True) if not isinstance(result, BaseException)}
 
-    def _candidates(self, now: float) -> list[str]:
+    def _available_urls(self, now: float) -> list[str]:
         """Return the URLs of the known nodes that are not currently marked as down."""
-        return [url for url in self._known if self._down_until.get(url, now) <= now]
+        return [url for url in self._urls if self._down_until.get(url, now) <= now]
 
     async def _send(
         self,
@@ -296,7 +305,7 @@ class Nodes:
         body: bytes | memoryview | None,
         timeout_s: float,
         bytes_max: int,
-    ) -> Answer:
+    ) -> HttpResponse:
         """Send a request to one node and return its response, trying each token until one is accepted."""
         if self._session is None:
             # Nodes do not compress responses, and a proxy would not be able to reach this LAN.
@@ -313,8 +322,8 @@ class Nodes:
             )
         session, deadline = self._session, loop.time() + timeout_s
 
-        async def send(authorization: Mapping[str, str]) -> Answer:
-            remaining_s = max(deadline - loop.time(), _SOON_S)
+        async def send(authorization: Mapping[str, str]) -> HttpResponse:
+            remaining_s = max(deadline - loop.time(), _TIMEOUT_MIN_S)
             all_headers = {**headers, **authorization}
             return await self._send_once(session, method, url, all_headers, body, remaining_s, bytes_max)
 
@@ -343,10 +352,10 @@ class Nodes:
         body: bytes | memoryview | None,
         timeout_s: float,
         bytes_max: int,
-    ) -> Answer:
+    ) -> HttpResponse:
         """Make one HTTP request and buffer the response. Raises `CorruptPayload` if the body exceeds `bytes_max`."""
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(CONNECT_TIMEOUT_S, timeout_s))
-        data = io.BytesIO(body) if body is not None and len(body) > _SEND_WHOLE_MAX else body
+        data = io.BytesIO(body) if body is not None and len(body) > _UNCHUNKED_BYTES_MAX else body
         async with session.request(
             method, url, headers=headers, data=data, timeout=timeout, allow_redirects=False
         ) as response:
@@ -355,68 +364,68 @@ class Nodes:
                 received += chunk
                 if len(received) > bytes_max:
                     raise CorruptPayload(f"the response exceeds the limit of {bytes_max} bytes")
-            return Answer(response.status, response.headers, bytes(received))
+            return HttpResponse(response.status, response.headers, bytes(received))
 
-    async def _answered(self, url: str, deadline: float) -> None:
+    async def _record_success(self, url: str, deadline: float) -> None:
         """Make `url` the current node and, when a refresh is due, update the member list and the socket transport."""
-        self._is_lost = False
-        if self._known[:1] != [url]:
-            self._known = [url, *(other for other in self._known if other != url)]
-            self._learn_at = 0.0
+        self._needs_discovery = False
+        if self._urls[:1] != [url]:
+            self._urls = [url, *(other for other in self._urls if other != url)]
+            self._next_refresh_at = 0.0
         now = asyncio.get_running_loop().time()
-        if self.direct is not None and self.direct.is_lost:
-            self._leave_direct()
-            self._learn_at = 0.0
-        if now < self._learn_at or now >= deadline:
+        if self.socket is not None and self.socket.is_broken:
+            self._close_socket()
+            self._next_refresh_at = 0.0
+        if now < self._next_refresh_at or now >= deadline:
             return
-        self._learn_at = now + LEARN_AGAIN_S
+        self._next_refresh_at = now + REFRESH_INTERVAL_S
         timeout_s = min(CONNECT_TIMEOUT_S, deadline - now)
         try:
             response = await self._send("GET", URL(f"{url}/v1/cluster"), {}, None, timeout_s, CLUSTER_BYTES_MAX)
             cluster = response.json()
-            others = urls_of(cluster, url)
-            endpoint = Way.to(url, cluster, has_key=bool(self._keys))
+            others = list_member_urls(cluster, url)
+            endpoint = Endpoint.from_cluster(url, cluster, has_key=bool(self._keys))
         except (aiohttp.ClientError, OSError, CorruptPayload):
             return
-        if self.direct is None or self.direct.way != endpoint:
-            self._leave_direct()
+        if self.socket is None or self.socket.endpoint != endpoint:
+            self._close_socket()
             if endpoint is not None:
-                self._opening = asyncio.ensure_future(self._open(Direct(endpoint, self._keys)))
-        configured = [] if self._given is None else [self._given]
-        self._known = list(dict.fromkeys([url, *others, *configured]))[:NODES_MAX]
+                self._open_task = asyncio.ensure_future(self._open_socket(SocketTransport(endpoint, self._keys)))
+        configured = [] if self._configured_url is None else [self._configured_url]
+        self._urls = list(dict.fromkeys([url, *others, *configured]))[:NODES_MAX]
 
-    async def _open(self, direct: Direct) -> None:
+    async def _open_socket(self, transport: SocketTransport) -> None:
         """Open `transport` and, if that succeeds, start using it and attach shared memory.
 
         This runs in the background.
         """
-        if await direct.open():
-            self.direct = direct
-            await direct.attach()
+        if await transport.open():
+            self.socket = transport
+            await transport.attach()
 
-    def _leave_direct(self) -> None:
+    def _close_socket(self) -> None:
         """Close the socket transport and cancel any attempt to open one."""
-        if self._opening is not None:
-            self._opening.cancel()
-        transport, self.direct, self._opening = self.direct, None, None
+        if self._open_task is not None:
+            self._open_task.cancel()
+        transport, self.socket, self._open_task = self.socket, None, None
         if transport is not None:
             transport.close()
 
-    async def _find(self, deadline: float) -> None:
+    async def _discover(self, deadline: float) -> None:
         """Run a single-flight search for nodes.
 
         Raises `NoNodeAnswers` if it times out or no node is known afterward.
         """
         started_at = asyncio.get_running_loop().time()
         try:
-            async with asyncio.timeout_at(deadline), self._search:
+            async with asyncio.timeout_at(deadline), self._discovery_lock:
                 # Reuse the result of a search that finished while this call waited for the lock.
-                if self._is_lost and self._searched_at <= started_at:
+                if self._needs_discovery and self._searched_at <= started_at:
                     await self._search_nodes(deadline)
                     self._searched_at = asyncio.get_running_loop().time()
         except TimeoutError:
             raise NoNodeAnswers(f"no node found within {self._timeout_s:g} s") from None
-        if not self._known:
+        if not self._urls:
             raise NoNodeAnswers(
                 f"no node responds at {DEFAULT_URL}, and none was found by mDNS; start edgecache-node, or pass a URL"
             )
@@ -425,43 +434,41 @@ class Nodes:
         """Add the node on this machine to the known nodes or, if there is none, those that mDNS finds."""
         now = asyncio.get_running_loop().time()
         found: list[str] = []
-        if self._down_until.get(DEFAULT_URL, now) <= now and await self._is_node(DEFAULT_URL, deadline - now):
+        if self._down_until.get(DEFAULT_URL, now) <= now and await self._check_health(DEFAULT_URL, deadline - now):
             found = [DEFAULT_URL]
-        elif now >= self._search_at:
+        elif now >= self._next_mdns_at:
             # zeroconf takes 60 ms to import, and most clients never need it.
             from ...common.discovery.mdns import find_nodes
 
-            self._search_at = now + SEARCH_AGAIN_S
+            self._next_mdns_at = now + MDNS_INTERVAL_S
             remaining_s = max(deadline - asyncio.get_running_loop().time(), 0.0)
             with suppress(OSError):  # This machine may have no network at all.
                 found = [url for _, url in await find_nodes(min(MDNS_TIMEOUT_S, remaining_s))]
-        self._known = list(dict.fromkeys([*found, *self._known]))[:NODES_MAX]
+        self._urls = list(dict.fromkeys([*found, *self._urls]))[:NODES_MAX]
 
-    async def _is_node(self, url: str, patience_s: float, *, is_asked_again: bool = False) -> bool:
+    async def _check_health(self, url: str, timeout_s: float, *, is_retry: bool = False) -> bool:
         """Return whether a live node responds to /healthz at `url`. A timeout temporarily marks the node as down."""
-        loop, patience_s = asyncio.get_running_loop(), min(CONNECT_TIMEOUT_S, patience_s)
-        deadline = loop.time() + patience_s
+        loop, timeout_s = asyncio.get_running_loop(), min(CONNECT_TIMEOUT_S, timeout_s)
+        deadline = loop.time() + timeout_s
         try:
-            response = await self._send("GET", URL(f"{url}/healthz"), {}, None, patience_s, _HEALTH_BYTES_MAX)
+            response = await self._send("GET", URL(f"{url}/healthz"), {}, None, timeout_s, _HEALTH_BYTES_MAX)
             return bool(response.json()["status"] == "alive")
         except TimeoutError:
-            if (
-                loop.time() > deadline + _STALLED_S and not is_asked_again
-            ):  # This process stalled, so the node may be fine.
-                return await self._is_node(url, patience_s, is_asked_again=True)
+            if loop.time() > deadline + _STALLED_S and not is_retry:  # This process stalled, so the node may be fine.
+                return await self._check_health(url, timeout_s, is_retry=True)
             # A shorter timeout is weaker evidence, so the node is skipped for proportionally less time.
-            self._down_until[url] = loop.time() + DOWN_S * patience_s / CONNECT_TIMEOUT_S
+            self._down_until[url] = loop.time() + COOLDOWN_S * timeout_s / CONNECT_TIMEOUT_S
             return False
         except (aiohttp.ClientError, OSError, CorruptPayload, LookupError, TypeError):
             return False
 
 
-def in_words(error: Exception) -> str:
+def describe_connection_error(error: Exception) -> str:
     """Return a description of a connection error for end users, in place of aiohttp's technical message."""
     if isinstance(error, aiohttp.ClientResponseError):
-        return f"not an HTTP server; {_HTTP_IS_AT}"
+        return f"not an HTTP server; {_PORT_HINT}"
     if isinstance(error, aiohttp.ServerDisconnectedError):
-        return f"the server closed the connection; {_HTTP_IS_AT}"
+        return f"the server closed the connection; {_PORT_HINT}"
     if isinstance(error, aiohttp.ClientConnectorSSLError):
         return "the server does not support TLS"
     if isinstance(error, aiohttp.ClientConnectorError):
@@ -474,7 +481,7 @@ def in_words(error: Exception) -> str:
     return str(error) or type(error).__name__
 
 
-def _authorization(token: str) -> dict[str, str]:
+def _build_authorization(token: str) -> dict[str, str]:
     """Return the Authorization header for a bearer `token`. Raises `InvalidValue` if the token is malformed."""
     if not isinstance(token, str) or not _TOKEN.fullmatch(token):
         raise InvalidValue("token: expected the output of `edgecache key token FILE`")  # Never echo a possible secret.

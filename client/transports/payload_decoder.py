@@ -13,10 +13,10 @@ from ...protocol import messages, native
 from ...protocol.errors import CorruptPayload
 from ...protocol.features import Features, Source
 from ...protocol.keys import FeatureKey
-from ...protocol.namespaces import kept_as
+from ...protocol.namespaces import storage_digest
 from ...protocol.payload import Payload, parse
-from .buffer_pool import Results, may_share
-from .decoded_features import each_read
+from .buffer_pool import BufferPool, can_share_buffer
+from .decoded_features import wrap_batch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -24,15 +24,15 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-    from ..answers import Wanted
+    from ..models import RequestOptions
 
-KINDS_MAX = 64
+TEMPLATES_MAX = 64
 
 SocketResponse = tuple[messages.Message, memoryview]
 """A response message and the binary data that follows it."""
 
 
-class _Kind(NamedTuple):
+class _PayloadTemplate(NamedTuple):
     """The header, size and shape that an encoder's payloads are expected to share."""
 
     header: bytes
@@ -41,94 +41,114 @@ class _Kind(NamedTuple):
     dim: int
 
 
-class Looked:
+class PayloadDecoder:
     """A thread-safe decoder of one node's socket responses."""
 
-    def __init__(self, node: str, in_a_second: Callable[[Callable[[], None]], object]) -> None:
+    def __init__(self, node: str, schedule: Callable[[Callable[[], None]], object]) -> None:
         """Create a decoder for the node named `node`. `schedule` is passed to `BufferPool`."""
         self._node = node
-        self._results = Results(in_a_second)
-        self._kinds: dict[tuple[str | None, str | None], _Kind] = {}
+        self._buffers = BufferPool(schedule)
+        self._templates: dict[tuple[str | None, str | None], _PayloadTemplate] = {}
         """Keyed by the requested encoder name and version."""
-        self.memory = self._results.memory
+        self.allocate = self._buffers.allocate
         """Allocates a receive buffer of the given size."""
 
-    def one(self, found: SocketResponse | None, digest: bytes, ask: Wanted, *, copy: bool = True) -> Features | None:
+    def decode(
+        self, response: SocketResponse | None, digest: bytes, options: RequestOptions, *, copy: bool = True
+    ) -> Features | None:
         """Return the features in a lookup response, or None if they are absent, corrupt or not the ones requested.
 
         With `copy=False`, decoding is deferred until the values are used.
         """
-        if found is None or not isinstance(found[0], messages.Found):
+        if response is None or not isinstance(response[0], messages.Found):
             return None
-        decoded = self._read(found[1], [len(found[1])], [digest], ask) if copy else []
-        return decoded[0] if decoded else self._checked(found[1], digest, ask)
+        decoded = self._decode_native(response[1], [len(response[1])], [digest], options) if copy else []
+        return decoded[0] if decoded else self._try_verify(response[1], digest, options)
 
-    def many(
-        self, found: SocketResponse | None, digests: Sequence[bytes], ask: Wanted, *, copy: bool = True
+    def decode_batch(
+        self, response: SocketResponse | None, digests: Sequence[bytes], options: RequestOptions, *, copy: bool = True
     ) -> dict[bytes, Features]:
         """Return the features in a batch response by digest, omitting absent, corrupt and mismatched ones."""
         hits: dict[bytes, Features] = {}
-        if found is None or not isinstance(found[0], messages.Batch) or len(found[0].sizes) != len(digests):
+        if response is None or not isinstance(response[0], messages.Batch) or len(response[0].sizes) != len(digests):
             return hits
-        blob, sizes = found[1], found[0].sizes
+        blob, sizes = response[1], response[0].sizes
         if min(sizes, default=0) <= 0:
             digests = [digest for digest, size in zip(digests, sizes, strict=True) if size > 0]
             sizes = [size for size in sizes if size > 0]
         while sizes:
-            if decoded := self._read(blob, sizes, digests, ask) if copy else []:
+            if decoded := self._decode_native(blob, sizes, digests, options) if copy else []:
                 hits.update(zip(digests, decoded, strict=False))
-            elif (features := self._checked(blob[: sizes[0]], digests[0], ask)) is not None:
+            elif (features := self._try_verify(blob[: sizes[0]], digests[0], options)) is not None:
                 hits[digests[0]] = features
             consumed = len(decoded) or 1
             blob, sizes, digests = blob[sum(sizes[:consumed]) :], sizes[consumed:], digests[consumed:]
         return hits
 
-    def _read(self, blob: memoryview, sizes: list[int], digests: Sequence[bytes], ask: Wanted) -> list[Features]:
+    def _decode_native(
+        self, blob: memoryview, sizes: list[int], digests: Sequence[bytes], options: RequestOptions
+    ) -> list[Features]:
         """Verify and decode the leading payloads in `blob` with the C extension. The result may be partial or empty."""
-        template = self._kinds.get((ask.encoder, ask.version))
+        template = self._templates.get((options.encoder, options.version))
         if template is None or sizes[0] != template.nbytes or len(blob) < template.nbytes:
             return []
         count = len(sizes)
-        if not may_share(count, template.tokens, template.dim) or count * template.nbytes != len(blob):
+        if not can_share_buffer(count, template.tokens, template.dim) or count * template.nbytes != len(blob):
             count, blob, digests = 1, blob[: template.nbytes], digests[:1]
-        stored_digests = digests if ask.namespace is None else [kept_as(digest, ask.namespace) for digest in digests]
-        min_fidelity = -1.0 if ask.min_fidelity is None else ask.min_fidelity
-        values = self._results.array(count * template.tokens, template.dim).reshape(
+        stored_digests = (
+            digests if options.namespace is None else [storage_digest(digest, options.namespace) for digest in digests]
+        )
+        min_fidelity = -1.0 if options.min_fidelity is None else options.min_fidelity
+        values = self._buffers.allocate_array(count * template.tokens, template.dim).reshape(
             count, template.tokens, template.dim
         )
         valid_count = native.read_payloads(blob, b"".join(stored_digests), template.header, min_fidelity, values)
         values.setflags(write=False)
-        load_metadata = partial(self._described, blob, digests, ask)
-        return list(each_read(values[:valid_count], load_metadata))
+        load_metadata = partial(self._parse_metadata, blob, digests, options)
+        return list(wrap_batch(values[:valid_count], load_metadata))
 
-    def _described(
-        self, blob: memoryview, digests: Sequence[bytes], ask: Wanted, _array: NDArray[np.float32], at: int
+    def _parse_metadata(
+        self,
+        blob: memoryview,
+        digests: Sequence[bytes],
+        options: RequestOptions,
+        _array: NDArray[np.float32],
+        index: int,
     ) -> Features:
         """Parse payload number `index` in `blob` to supply the metadata of features that are already decoded."""
         size = len(blob) // len(digests)
-        return checked(blob[at * size : (at + 1) * size], digests[at], ask, Source.MEMORY, self._node)
+        return verify_payload(
+            blob[index * size : (index + 1) * size], digests[index], options, Source.MEMORY, self._node
+        )
 
-    def _checked(self, data: memoryview, digest: bytes, ask: Wanted) -> Features | None:
+    def _try_verify(self, data: memoryview, digest: bytes, options: RequestOptions) -> Features | None:
         """Verify a payload in Python and return its features, or None if it is invalid.
 
         If the C extension can decode such a payload, its header becomes the template for later ones.
         """
         try:
-            features = checked(data, digest, ask, Source.MEMORY, self._node)
+            features = verify_payload(data, digest, options, Source.MEMORY, self._node)
         except CorruptPayload:
             return None
         payload = features._values
         assert isinstance(payload, Payload)
         if native.is_built and not payload.compression and not payload.note_bytes:
-            if len(self._kinds) >= KINDS_MAX:
-                self._kinds.clear()
-            header = bytes(payload.data[: payload.body_at])
-            self._kinds[ask.encoder, ask.version] = _Kind(header, payload.nbytes, payload.tokens, payload.dim)
+            if len(self._templates) >= TEMPLATES_MAX:
+                self._templates.clear()
+            header = bytes(payload.data[: payload.body_offset])
+            self._templates[options.encoder, options.version] = _PayloadTemplate(
+                header, payload.nbytes, payload.tokens, payload.dim
+            )
         return features
 
 
-def checked(
-    data: bytes | memoryview, digest: bytes, ask: Wanted, source: str, node: str, converted_from: str | None = None
+def verify_payload(
+    data: bytes | memoryview,
+    digest: bytes,
+    options: RequestOptions,
+    source: str,
+    node: str,
+    converted_from: str | None = None,
 ) -> Features:
     """Parse a payload received from `node` and return its features.
 
@@ -136,7 +156,7 @@ def checked(
         CorruptPayload: If it is damaged or does not match `digest` and `options`, or if `source` is unknown.
     """
     payload = parse(data)
-    if payload.key.digest != kept_as(digest, ask.namespace) or not ask.allows(payload):
+    if payload.key.digest != storage_digest(digest, options.namespace) or not options.accepts(payload):
         raise CorruptPayload(f"payload of {payload.key}: it does not match the request")
     try:
         origin = Source(source)

@@ -19,29 +19,29 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from ...protocol import native
-from ...protocol.shared_memory import BUDGET_WORD, PINS, PINS_WORD, pin_of, rounded
+from ...protocol.shared_memory import BUDGET_WORD, PINS, PINS_WORD, align_size, pack_pin
 
 if TYPE_CHECKING:
     import mmap
 
 
-class _Pinned(np.ndarray[tuple[int], np.dtype[np.uint8]]):
+class _PinnedView(np.ndarray[tuple[int], np.dtype[np.uint8]]):
     """Owns one pin. Any object derived from its memoryview keeps the pin alive."""
 
-    __slots__ = ("age", "number", "pins")
-    pins: Pins
-    number: int
-    age: int
+    __slots__ = ("fork_count", "pins", "slot")
+    pins: PinTable
+    slot: int
+    fork_count: int
 
     def __del__(self) -> None:
         if hasattr(self, "pins"):  # Slices of the owner have no pin.
-            self.pins.let_go(self)
+            self.pins.unpin(self)
 
 
-class Pins:
+class PinTable:
     """A thread-safe table of this process's pins in one node's memory."""
 
-    forks = 0
+    fork_count = 0
     """Increases at each fork, in both the parent and the child."""
     generation = 0
     """Increases at each fork, only in the child."""
@@ -50,31 +50,31 @@ class Pins:
         """Create a table in this client's shared `page` of 64-bit words. `connection` is the socket to the node."""
         self._page = page
         self._connection = connection
-        self._kept_open: socket.socket | None = None
+        self._keepalive_socket: socket.socket | None = None
         self._lock = threading.Lock()
         self._free = list(range(PINS))
-        self._bytes = 0
-        self._let_go: deque[tuple[int, int]] = deque()  # (pin slot, bytes)
+        self._pinned_bytes = 0
+        self._released: deque[tuple[int, int]] = deque()  # (pin slot, bytes)
         self._generation = self.generation
         self._fence = native.fence if native.is_built else None  # A view may outlive `native` at interpreter exit.
 
     def __del__(self) -> None:
-        if self._kept_open is not None:
-            self._kept_open.close()
+        if self._keepalive_socket is not None:
+            self._keepalive_socket.close()
 
-    def ask(self) -> None:
+    def request_budget(self) -> None:
         """Request a pin budget from the node, once. Nothing is pinned until the node writes the budget to the page."""
         connection, self._connection = self._connection, None
         if connection is not None and self._fence is not None:
             with contextlib.suppress(OSError):  # The node has exited.
-                self._kept_open = connection.dup()
-                self._kept_open.send(b"\0")
+                self._keepalive_socket = connection.dup()
+                self._keepalive_socket.send(b"\0")
 
-    def has_room(self, size: int) -> bool:
+    def fits_budget(self, size: int) -> bool:
         """Return whether `size` more bytes currently fit in the pin budget."""
-        return self._bytes + rounded(size) <= self._page[BUDGET_WORD]
+        return self._pinned_bytes + align_size(size) <= self._page[BUDGET_WORD]
 
-    def pinned(self, memory: mmap.mmap, at: int, size: int) -> memoryview | None:
+    def pin(self, memory: mmap.mmap, offset: int, size: int) -> memoryview | None:
         """Pin a range of the node's `memory` and return a read-only view, or None if no pin is available.
 
         The view is valid only if the entry's sequence number is unchanged after this call.
@@ -82,39 +82,39 @@ class Pins:
         if self._fence is None or self._generation != self.generation:  # The table belongs to the parent process.
             return None
         with self._lock:
-            while self._let_go:
-                slot, freed = self._let_go.popleft()
+            while self._released:
+                slot, freed = self._released.popleft()
                 self._free.append(slot)
-                self._bytes -= freed
-            if not self._free or not self.has_room(size):
+                self._pinned_bytes -= freed
+            if not self._free or not self.fits_budget(size):
                 return None
             slot = self._free.pop()
-            self._bytes += rounded(size)
-        view = cast("_Pinned", np.frombuffer(memory, np.uint8, size, at).view(_Pinned))
-        view.age, view.number, view.pins = self.forks, slot, self
-        self._page[PINS_WORD + slot] = pin_of(at, size)
+            self._pinned_bytes += align_size(size)
+        view = cast("_PinnedView", np.frombuffer(memory, np.uint8, size, offset).view(_PinnedView))
+        view.fork_count, view.slot, view.pins = self.fork_count, slot, self
+        self._page[PINS_WORD + slot] = pack_pin(offset, size)
         self._fence()
         return view.data
 
-    def let_go(self, view: _Pinned) -> None:
+    def unpin(self, view: _PinnedView) -> None:
         """Release the pin of an unreferenced `view`, unless the process has forked since it was taken."""
-        if view.age == self.forks and self._fence is not None:
+        if view.fork_count == self.fork_count and self._fence is not None:
             self._fence()  # All reads of the view must complete before the pin is cleared.
-            self._page[PINS_WORD + view.number] = 0
-            self._let_go.append((view.number, rounded(view.size)))
+            self._page[PINS_WORD + view.slot] = 0
+            self._released.append((view.slot, align_size(view.size)))
 
 
-def _forks() -> None:
+def _count_fork() -> None:
     """Mark all existing views as shared with another process, so that their pins are not released."""
-    Pins.forks += 1
+    PinTable.fork_count += 1
 
 
-def _forked() -> None:
+def _after_fork_in_child() -> None:
     """Prevent a forked child from taking or releasing pins in the tables that it inherited."""
-    Pins.generation += 1
-    _forks()
+    PinTable.generation += 1
+    _count_fork()
 
 
 if hasattr(os, "register_at_fork"):
     # Count before the fork for existing views, and after it for views that other threads created in between.
-    os.register_at_fork(before=_forks, after_in_parent=_forks, after_in_child=_forked)
+    os.register_at_fork(before=_count_fork, after_in_parent=_count_fork, after_in_child=_after_fork_in_child)

@@ -22,18 +22,27 @@ import numpy as np
 
 from ...protocol import native
 from ...protocol import shared_memory as layout
-from ...protocol.atomics import WORD_BYTES, can_be, loading
+from ...protocol.atomics import WORD_BYTES, is_supported, make_word_reader
 from ...protocol.codecs import Body, Codec
 from ...protocol.features import Features, Source
-from ...protocol.given import Decoded, FloatType
+from ...protocol.input_tensor import DecodedTensor, FloatType
 from ...protocol.keys import PACKED_KEY_BYTES, FeatureKey
-from ...protocol.namespaces import kept_as
-from ...protocol.notes import NOTHING, unpacked
+from ...protocol.namespaces import storage_digest
+from ...protocol.notes import EMPTY_NOTE, unpack_note
 from ...protocol.payload import Compression, Payload
-from ...protocol.shared_memory import CHAIN_MAX, ENTRY_WORDS, FACTS, FIELDS, FIELDS_AT, NEXT_WORD, RING, RING_WORD
-from .buffer_pool import Results, may_share, on_this_loop
-from .decoded_features import Read, each_read
-from .pins import Pins
+from ...protocol.shared_memory import (
+    CHAIN_MAX,
+    ENTRY_METADATA,
+    ENTRY_WORDS,
+    FIELDS,
+    FIELDS_AT,
+    NEXT_WORD,
+    RING,
+    RING_WORD,
+)
+from .buffer_pool import BufferPool, can_share_buffer, create_scheduler
+from .decoded_features import DecodedFeatures, wrap_batch
+from .pins import PinTable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -41,46 +50,53 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from ...protocol.keys import EncoderIdentity
-    from ..answers import Wanted
+    from ..models import RequestOptions
 
-ATTACH_S = 10.0  # Attaching runs in the background, so no request waits for it.
+ATTACH_TIMEOUT_S = 10.0  # Attaching runs in the background, so no request waits for it.
 # A node whose heartbeat is older than this may be hung and missing invalidations.
-ALIVE_NS = 3_000_000_000
-MEANINGS_MAX = 64
-TRIES = 3
-_FACT_BYTES = FIELDS_AT + FACTS.size
+HEARTBEAT_TIMEOUT_NS = 3_000_000_000
+RESOLVED_ENCODERS_MAX = 64
+READ_ATTEMPTS_MAX = 3
+_METADATA_BYTES = FIELDS_AT + ENTRY_METADATA.size
 
 
-class _Meant:
+class _ResolvedEncoder:
     """The encoder that a requested name and version resolved to in one resolver generation."""
 
-    __slots__ = ("encoder", "meaning", "shape")
+    __slots__ = ("encoder", "generation", "shape")
 
-    def __init__(self, encoder: EncoderIdentity, meaning: int) -> None:
+    def __init__(self, encoder: EncoderIdentity, generation: int) -> None:
         self.encoder = encoder
-        self.meaning = meaning
+        self.generation = generation
         self.shape = (0, 0)
         """The (tokens, dim) of the last features read, which almost always predicts the next shape."""
 
 
-def _described(
-    digests: Sequence[bytes], facts: bytearray, encoder: EncoderIdentity, node: str, array: NDArray[np.float32], at: int
+def _build_features(
+    digests: Sequence[bytes],
+    metadata: bytearray,
+    encoder: EncoderIdentity,
+    node: str,
+    array: NDArray[np.float32],
+    index: int,
 ) -> Features:
     """Build the complete `Features` for item `index` of a batch, from the entry fields copied into `metadata`."""
-    _, _, _, _, _, codec, _, kind, fidelity, _ = FACTS.unpack_from(facts, at * _FACT_BYTES + FIELDS_AT)
-    values, key = Decoded(array, FloatType(kind)), FeatureKey(digests[at], encoder)
+    _, _, _, _, _, codec, _, kind, fidelity, _ = ENTRY_METADATA.unpack_from(
+        metadata, index * _METADATA_BYTES + FIELDS_AT
+    )
+    values, key = DecodedTensor(array, FloatType(kind)), FeatureKey(digests[index], encoder)
     return Features(values, key, fidelity, Codec(codec).label, Source.MEMORY, node)
 
 
-class SharedMemory:
+class SharedMemoryTransport:
     """A thread-safe reader of a node's memory, which it maps read-only."""
 
     def __init__(
         self,
-        memory: int,
-        page: int,
+        memory_fd: int,
+        page_fd: int,
         node: str,
-        in_a_second: Callable[[Callable[[], None]], object] = lambda call: None,
+        schedule: Callable[[Callable[[], None]], object] = lambda call: None,
         connection: socket.socket | None = None,
     ) -> None:
         """Map the node's memory and this client's writable page. The caller still owns both file descriptors.
@@ -91,87 +107,94 @@ class SharedMemory:
         Raises:
             ValueError: If the layout is incompatible or the platform lacks ordered memory loads.
         """
-        if not can_be():
+        if not is_supported():
             raise ValueError("ordered memory loads on this processor require the C extension")
-        self._map = mmap.mmap(memory, 0, prot=mmap.PROT_READ)
-        self._load = load = loading(self._map)
+        self._map = mmap.mmap(memory_fd, 0, prot=mmap.PROT_READ)
+        self._load = load = make_word_reader(self._map)
         if load(layout.LAYOUT_WORD) != layout.LAYOUT:
             raise ValueError("the node's shared memory has an incompatible layout")
         self._chains = load(layout.CHAINS_WORD)
         self._entries = load(layout.ENTRIES_AT_WORD) // WORD_BYTES
-        self._page = mmap.mmap(page, layout.PAGE_BYTES)
+        self._page = mmap.mmap(page_fd, layout.PAGE_BYTES)
         self._page_words = memoryview(self._page).cast("Q")
         self._node = node
-        self._results = Results(in_a_second)
-        self._pins = Pins(self._page_words, connection)
-        self._meant: dict[tuple[str | None, str | None], _Meant] = {}
+        self._buffers = BufferPool(schedule)
+        self._pins = PinTable(self._page_words, connection)
+        self._resolved: dict[tuple[str | None, str | None], _ResolvedEncoder] = {}
 
     @property
-    def meaning(self) -> int:
+    def generation(self) -> int:
         """The resolver generation, which changes whenever a name may resolve to a different encoder."""
-        return self._load(layout.MEANING_WORD)
+        return self._load(layout.GENERATION_WORD)
 
     @property
     def is_alive(self) -> bool:
         """Whether the node's heartbeat is recent."""
-        heartbeat_ns = self._load(layout.BEAT_WORD)
-        return 0 <= time.monotonic_ns() - heartbeat_ns <= ALIVE_NS  # A container's own clock can make it negative.
+        heartbeat_ns = self._load(layout.HEARTBEAT_WORD)
+        return (
+            0 <= time.monotonic_ns() - heartbeat_ns <= HEARTBEAT_TIMEOUT_NS
+        )  # A container's own clock can make it negative.
 
-    def learn(self, ask: Wanted, encoder: EncoderIdentity, meaning: int) -> None:
+    def record_encoder(self, options: RequestOptions, encoder: EncoderIdentity, generation: int) -> None:
         """Record that `options` resolved to `encoder`. `generation` must have been read before the request was sent."""
-        if len(self._meant) >= MEANINGS_MAX:
-            self._meant.clear()
-        self._meant[ask.encoder, ask.version] = _Meant(encoder, meaning)
+        if len(self._resolved) >= RESOLVED_ENCODERS_MAX:
+            self._resolved.clear()
+        self._resolved[options.encoder, options.version] = _ResolvedEncoder(encoder, generation)
 
-    def knows(self, ask: Wanted) -> bool:
+    def is_resolved(self, options: RequestOptions) -> bool:
         """Return whether the encoder for `options` is known, so that `get` can find almost any entry in memory."""
-        return self._known(ask) is not None
+        return self._get_resolved(options) is not None
 
-    def _known(self, ask: Wanted) -> _Meant | None:
+    def _get_resolved(self, options: RequestOptions) -> _ResolvedEncoder | None:
         """Return the encoder that `options` resolved to, or None if that is unknown or stale or the node is hung."""
-        resolved = self._meant.get((ask.encoder, ask.version))
-        is_current = resolved is not None and resolved.meaning == self._load(layout.MEANING_WORD)
+        resolved = self._resolved.get((options.encoder, options.version))
+        is_current = resolved is not None and resolved.generation == self._load(layout.GENERATION_WORD)
         return resolved if is_current and self.is_alive else None
 
-    def bytes_of(self, ask: Wanted, *, copy: bool = True) -> int:
+    def estimate_bytes(self, options: RequestOptions, *, copy: bool = True) -> int:
         """Estimate the bytes that `get` (or `view`, without `copy`) writes for one hit. Returns 0 if unknown."""
-        resolved = self._meant.get((ask.encoder, ask.version))
+        resolved = self._resolved.get((options.encoder, options.version))
         size = 0 if resolved is None else 4 * resolved.shape[0] * resolved.shape[1]
-        return size if copy or not self._pins.has_room(size) else 0
+        return size if copy or not self._pins.fits_budget(size) else 0
 
-    def get(self, digest: bytes, ask: Wanted) -> Features | None:
+    def get(self, digest: bytes, options: RequestOptions) -> Features | None:
         """Return a decoded copy of the features of `digest`, or None on a miss or if the encoder is unresolved."""
-        if (resolved := self._known(ask)) is None:
+        if (resolved := self._get_resolved(options)) is None:
             return None
-        packed = kept_as(digest, ask.namespace) + resolved.encoder.digest
+        packed = storage_digest(digest, options.namespace) + resolved.encoder.digest
         tokens, dim = resolved.shape
         if native.is_built and tokens:
-            values = self._results.array(tokens, dim)
-            min_fidelity, metadata = -1.0 if ask.min_fidelity is None else ask.min_fidelity, bytearray(_FACT_BYTES)
+            values = self._buffers.allocate_array(tokens, dim)
+            min_fidelity, metadata = (
+                -1.0 if options.min_fidelity is None else options.min_fidelity,
+                bytearray(_METADATA_BYTES),
+            )
             if native.read_shared(self._map, self._page, packed, min_fidelity, tokens, dim, values.data, metadata):
                 values.setflags(write=False)  # This is faster than assigning to `flags.writeable`.
-                return Read(values, partial(_described, [digest], metadata, resolved.encoder, self._node), 0)
-        return self._get_any(digest, packed, ask, resolved)
+                return DecodedFeatures(
+                    values, partial(_build_features, [digest], metadata, resolved.encoder, self._node), 0
+                )
+        return self._get_slow(digest, packed, options, resolved)
 
-    def view(self, digest: bytes, ask: Wanted) -> Features | None:
+    def view(self, digest: bytes, options: RequestOptions) -> Features | None:
         """Return the undecoded features of `digest`, or None on a miss or if the encoder is unresolved.
 
         The payload is pinned in the node's memory if possible, and copied otherwise.
         """
-        self._pins.ask()
-        if (resolved := self._known(ask)) is None:
+        self._pins.request_budget()
+        if (resolved := self._get_resolved(options)) is None:
             return None
-        packed = kept_as(digest, ask.namespace) + resolved.encoder.digest
-        for _ in range(TRIES):
-            word, seq, fields = self._entry(packed)
+        packed = storage_digest(digest, options.namespace) + resolved.encoder.digest
+        for _ in range(READ_ATTEMPTS_MAX):
+            word, seq, fields = self._find_entry(packed)
             if fields is None:
                 return None
             offset, size, tokens, dim, body_at, codec, compression, _, fidelity, _, _ = fields
-            if ask.min_fidelity is not None and fidelity < ask.min_fidelity:
+            if options.min_fidelity is not None and fidelity < options.min_fidelity:
                 return None
-            data = self._pins.pinned(self._map, offset, size) or self._copied(offset, size)
+            data = self._pins.pin(self._map, offset, size) or self._copy_range(offset, size)
             if self._load(word) == seq:  # Seqlock: the entry did not change before it was pinned or copied.
-                self._used(word, seq)
+                self._record_access(word, seq)
                 resolved.shape = tokens, dim
                 key, checksum = FeatureKey(digest, resolved.encoder), int.from_bytes(data[8:16], "little")
                 payload = Payload(
@@ -180,82 +203,97 @@ class SharedMemory:
                 return Features(payload, key, fidelity, payload.codec.label, Source.MEMORY, self._node)
         return None
 
-    def view_many(self, digests: Sequence[bytes], options: Wanted) -> dict[bytes, Features]:
+    def view_many(self, digests: Sequence[bytes], options: RequestOptions) -> dict[bytes, Features]:
         """Return a zero-copy `view` of each hit among `digests`, keyed by digest."""
         return {digest: features for digest in digests if (features := self.view(digest, options)) is not None}
 
-    def _copied(self, at: int, size: int) -> memoryview:
+    def _copy_range(self, offset: int, size: int) -> memoryview:
         """Copy a range of the node's memory. The copy may be torn, so the caller must check the seqlock."""
-        copy = self._results.memory(size)
-        copy[:] = memoryview(self._map)[at : at + size]
+        copy = self._buffers.allocate(size)
+        copy[:] = memoryview(self._map)[offset : offset + size]
         return copy.toreadonly()
 
-    def get_many(self, digests: Sequence[bytes], ask: Wanted) -> dict[bytes, Features]:
+    def get_many(self, digests: Sequence[bytes], options: RequestOptions) -> dict[bytes, Features]:
         """Return a decoded copy of each hit among `digests`, keyed by digest."""
-        hits = self.get_together(digests, ask)
+        hits = self.get_many_native(digests, options)
         if len(hits) < len(digests):
             for digest in digests:
-                if digest not in hits and (features := self.get(digest, ask)) is not None:
+                if digest not in hits and (features := self.get(digest, options)) is not None:
                     hits[digest] = features
         return hits
 
-    def get_together(self, digests: Sequence[bytes], ask: Wanted) -> dict[bytes, Features]:
+    def get_many_native(self, digests: Sequence[bytes], options: RequestOptions) -> dict[bytes, Features]:
         """Decode a batch of small features with one call to the C extension, and return them keyed by digest.
 
         This fast path may omit some or all of the hits, such as those with an unexpected shape.
         """
-        if (resolved := self._known(ask)) is None:
+        if (resolved := self._get_resolved(options)) is None:
             return {}
         (tokens, dim), count = resolved.shape, len(digests)
-        if not native.is_built or not tokens or not may_share(count, tokens, dim) or ask.min_fidelity is not None:
+        if (
+            not native.is_built
+            or not tokens
+            or not can_share_buffer(count, tokens, dim)
+            or options.min_fidelity is not None
+        ):
             return {}
         encoder = resolved.encoder.digest
-        stored_digests = digests if ask.namespace is None else [kept_as(digest, ask.namespace) for digest in digests]
+        stored_digests = (
+            digests if options.namespace is None else [storage_digest(digest, options.namespace) for digest in digests]
+        )
         packed = encoder.join(stored_digests) + encoder
         if len(packed) != count * PACKED_KEY_BYTES:
             return {}
-        values = self._results.array(count * tokens, dim).reshape(count, tokens, dim)
-        metadata = bytearray(count * _FACT_BYTES)
+        values = self._buffers.allocate_array(count * tokens, dim).reshape(count, tokens, dim)
+        metadata = bytearray(count * _METADATA_BYTES)
         hit_count = native.read_shared(self._map, self._page, packed, -1.0, tokens, dim, values.data, metadata)
         values.setflags(write=False)
-        load_metadata = partial(_described, digests, metadata, resolved.encoder, self._node)
+        load_metadata = partial(_build_features, digests, metadata, resolved.encoder, self._node)
         if hit_count < count:
-            numbers = np.frombuffer(metadata, np.uint64)[NEXT_WORD :: _FACT_BYTES // WORD_BYTES]  # 0 marks a miss.
+            numbers = np.frombuffer(metadata, np.uint64)[NEXT_WORD :: _METADATA_BYTES // WORD_BYTES]  # 0 marks a miss.
             return {
-                digests[index]: Read(values[index], load_metadata, index) for index in np.flatnonzero(numbers).tolist()
+                digests[index]: DecodedFeatures(values[index], load_metadata, index)
+                for index in np.flatnonzero(numbers).tolist()
             }
-        return dict(zip(digests, each_read(values, load_metadata), strict=True))
+        return dict(zip(digests, wrap_batch(values, load_metadata), strict=True))
 
-    def _get_any(self, digest: bytes, packed: bytes, ask: Wanted, meant: _Meant) -> Features | None:
+    def _get_slow(
+        self, digest: bytes, packed: bytes, options: RequestOptions, resolved: _ResolvedEncoder
+    ) -> Features | None:
         """Read an uncompressed entry of any shape, with its note, without requiring the C extension.
 
         Returns None on a miss, or if the entry changes during every attempt.
         """
-        for _ in range(TRIES):
-            word, seq, fields = self._entry(packed)
+        for _ in range(READ_ATTEMPTS_MAX):
+            word, seq, fields = self._find_entry(packed)
             if fields is None:
                 return None
             offset, size, tokens, dim, body_at, codec, compression, kind, fidelity, note_bytes, _ = fields
-            if compression or (ask.min_fidelity is not None and fidelity < ask.min_fidelity):
+            if compression or (options.min_fidelity is not None and fidelity < options.min_fidelity):
                 return None
-            values = self._decoded(offset + body_at, codec, tokens, dim)
+            values = self._decode(offset + body_at, codec, tokens, dim)
             note = self._map[offset + size - note_bytes : offset + size] if note_bytes else b""
             if self._load(word) == seq:  # Seqlock: an unchanged sequence number means the read was consistent.
-                self._used(word, seq)
-                meant.shape = tokens, dim
+                self._record_access(word, seq)
+                resolved.shape = tokens, dim
                 return Features(
-                    Decoded(values, FloatType(kind)), FeatureKey(digest, meant.encoder), fidelity, Codec(codec).label,
-                    Source.MEMORY, self._node, note=unpacked(note) if note else NOTHING,
-                )  # fmt: skip
+                    DecodedTensor(values, FloatType(kind)),
+                    FeatureKey(digest, resolved.encoder),
+                    fidelity,
+                    Codec(codec).label,
+                    Source.MEMORY,
+                    self._node,
+                    note=unpack_note(note) if note else EMPTY_NOTE,
+                )
         return None
 
-    def _entry(self, packed: bytes) -> tuple[int, int, tuple[Any, ...] | None]:
+    def _find_entry(self, packed: bytes) -> tuple[int, int, tuple[Any, ...] | None]:
         """Search a packed key's hash chain.
 
         Return the entry's word index, sequence number and fields (None on a miss).
         """
         load = self._load
-        number = load(layout.CHAINS_AT // WORD_BYTES + layout.chain_of(packed, self._chains))
+        number = load(layout.CHAINS_AT // WORD_BYTES + layout.chain_index(packed, self._chains))
         for _ in range(CHAIN_MAX):
             if not number:
                 break
@@ -267,13 +305,13 @@ class SharedMemory:
             number = load(word + NEXT_WORD)
         return 0, 0, None
 
-    def _decoded(self, at: int, codec: int, tokens: int, dim: int) -> NDArray[np.float32]:
+    def _decode(self, offset: int, codec: int, tokens: int, dim: int) -> NDArray[np.float32]:
         """Decode the payload body at `offset`. The result may be torn, so the caller must check the seqlock."""
-        values = self._results.array(tokens, dim)
+        values = self._buffers.allocate_array(tokens, dim)
         if native.is_built:
-            native.decode(self._map, at, codec, tokens, dim, values.data)
+            native.decode(self._map, offset, codec, tokens, dim, values.data)
             return values
-        body = Body(Codec(codec), memoryview(self._map)[at:], tokens, dim)
+        body = Body(Codec(codec), memoryview(self._map)[offset:], tokens, dim)
         if codec == Codec.INT8:
             np.multiply(body.values, body.scales[:, None], out=values)
         else:
@@ -281,15 +319,15 @@ class SharedMemory:
                 values[:] = body.array()
         return values
 
-    def _used(self, word: int, seq: int) -> None:
+    def _record_access(self, word: int, seq: int) -> None:
         """Report a hit through the access ring that the node reads. A race between threads may lose one access."""
         page, number = self._page_words, (word - self._entries) // ENTRY_WORDS
-        count = page[layout.USES_WORD]
+        count = page[layout.ACCESS_COUNT_WORD]
         page[RING_WORD + count % RING] = number << layout.SEQ_BITS | seq & layout.SEQ_MASK
-        page[layout.USES_WORD] = count + 1
+        page[layout.ACCESS_COUNT_WORD] = count + 1
 
 
-async def attached(address: str, node: str) -> tuple[SharedMemory, socket.socket] | None:
+async def attach_memory(address: str, node: str) -> tuple[SharedMemoryTransport, socket.socket] | None:
     """Request a local node's shared memory at the Unix socket `address`, and map it.
 
     Returns the transport and the socket, or None if the memory is unavailable. The node maintains the memory while the
@@ -308,14 +346,14 @@ async def attached(address: str, node: str) -> tuple[SharedMemory, socket.socket
 
         loop.add_reader(connection, on_readable)
         try:
-            async with asyncio.timeout(ATTACH_S):
+            async with asyncio.timeout(ATTACH_TIMEOUT_S):
                 await readable
         finally:
             loop.remove_reader(connection)
         _, descriptors, _, _ = socket.recv_fds(connection, 1, 2)
         memory, page = descriptors
 
-        return SharedMemory(memory, page, node, on_this_loop(), connection), connection
+        return SharedMemoryTransport(memory, page, node, create_scheduler(), connection), connection
     except BaseException as error:
         connection.close()
         if isinstance(error, OSError | ValueError):  # OSError includes TimeoutError.

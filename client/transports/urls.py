@@ -24,12 +24,12 @@ def parse_membership(body: Any, **required: tuple[str, ...]) -> ClusterInfo:
     return parse_cluster(body, **required)
 
 
-def urls_of(cluster: Any, heard_from: str) -> list[str]:
+def list_member_urls(cluster: Any, source_url: str) -> list[str]:
     """Return the URLs of the live members in `cluster`, filtered as in `list_members`."""
-    return [url for _, url in urls_of_members(cluster, heard_from)]
+    return [url for _, url in list_members(cluster, source_url)]
 
 
-def urls_of_members(cluster: Any, heard_from: str) -> list[tuple[str, str]]:
+def list_members(cluster: Any, source_url: str) -> list[tuple[str, str]]:
     """Return the ID and URL of each live member in `cluster`, the /v1/cluster body fetched from `source_url`.
 
     Another machine's loopback addresses are omitted. So are http URLs if `source_url` uses https, because a downgrade
@@ -44,17 +44,17 @@ def urls_of_members(cluster: Any, heard_from: str) -> list[tuple[str, str]]:
         if member.state not in ("alive", "suspect"):
             continue
         try:
-            url = checked(member.http)
+            url = normalize_url(member.http)
         except InvalidValue:
             continue
-        if URL(heard_from).scheme == "https" and URL(url).scheme == "http":
+        if URL(source_url).scheme == "https" and URL(url).scheme == "http":
             continue
-        if _is_loopback(heard_from) or not _is_loopback(url):
+        if _is_loopback(source_url) or not _is_loopback(url):
             urls.append((member.id, url))
     return urls
 
 
-def checked(url: str) -> str:
+def normalize_url(url: str) -> str:
     """Normalize a URL, HOST:PORT or HOST to SCHEME://HOST:PORT. Raises `InvalidValue` for anything else."""
     try:
         if isinstance(url, str) and "://" not in url:

@@ -14,22 +14,24 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from ...protocol.errors import EdgeCacheError
-from ...protocol.given import Given
+from ...protocol.input_tensor import InputTensor
 from ...protocol.keys import UNNAMED
-from ...protocol.links import thumbnailer
+from ...protocol.links import thumbnail_identity
 from .. import tensors
 
 if TYPE_CHECKING:
     from ...protocol.features import Features
     from ...protocol.keys import EncoderIdentity
-    from ..answers import Wanted
-    from ..calls import Calls
+    from ..models import RequestOptions
+    from ..pipeline import RequestPipeline
 
 
 class KeyFrameStore:
     """Reads and writes stream records and thumbnails."""
 
-    def __init__(self, calls: Calls, options: Callable[[str | None, str | None, None], Wanted]) -> None:
+    def __init__(
+        self, calls: RequestPipeline, options: Callable[[str | None, str | None, None], RequestOptions]
+    ) -> None:
         """Create a store. `options(encoder, version, None)` must return the client's request options."""
         self._calls = calls
         self._options = options
@@ -50,13 +52,13 @@ class KeyFrameStore:
 
     async def get_thumbnail(self, digest: bytes, encoder: EncoderIdentity, entry: str) -> object:
         """Return the pixels of a key frame, or None."""
-        thumbnail_encoder = thumbnailer(encoder)
+        thumbnail_encoder = thumbnail_identity(encoder)
         found = await self._get(digest, thumbnail_encoder.name, thumbnail_encoder.version)
         return None if found is None else found.note.get(entry)
 
     async def put_thumbnail(self, digest: bytes, encoder: EncoderIdentity, entry: str, pixels: object) -> None:
         """Store a thumbnail, unless its frame has been deleted since it was encoded."""
-        thumbnail_encoder = thumbnailer(encoder)
+        thumbnail_encoder = thumbnail_identity(encoder)
         options = self._options(thumbnail_encoder.name, thumbnail_encoder.version, None)
         if await self.get_features(digest) is None:
             return
@@ -67,14 +69,14 @@ class KeyFrameStore:
     async def _get(self, digest: bytes, encoder: str | None, version: str | None) -> Features | None:
         """Look up a cache entry. Return None on a miss or an error."""
         with suppress(EdgeCacheError):
-            return await self._calls.get(digest, self._options(encoder, version, None), has_image=True)
+            return await self._calls.get(digest, self._options(encoder, version, None), no_wait=True)
         return None
 
-    async def _put(self, digest: bytes, options: Wanted, note: Mapping[str, object], *, fill: bool) -> None:
+    async def _put(self, digest: bytes, options: RequestOptions, note: Mapping[str, object], *, fill: bool) -> None:
         """Store `note` as the metadata of a placeholder entry, ignoring errors."""
         with suppress(EdgeCacheError):
-            empty = Given.of(np.zeros((1, 1), np.float32))
-            await self._calls.put(digest, empty, options, note=tensors.note(note), fill=fill)
+            empty = InputTensor.from_array(np.zeros((1, 1), np.float32))
+            await self._calls.put(digest, empty, options, note=tensors.convert_note(note), fill=fill)
 
 
 def _digest_of_record(stream: str, encoder: EncoderIdentity) -> bytes:

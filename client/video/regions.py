@@ -19,7 +19,7 @@ Box: TypeAlias = tuple[int, int, int, int]
 """Left, top, right and bottom, in pixels."""
 
 # A detector's box jitters by a few percent, which would make every crop a different image.
-_SAME_MIN = 0.85
+_IOU_MIN = 0.85
 _BOXES_MAX = 8
 TILES_MAX = 8
 
@@ -52,10 +52,12 @@ class Region:
 
         Features are reused as in `Stream.encode`. Raises `InvalidValue` if the box lies outside the image.
         """
-        width, height = _size(image)
-        crop = requested = _within(box, width, height)
-        earlier = max(self._boxes, key=lambda candidate: overlap(candidate, requested), default=requested)
-        if overlap(earlier, requested) >= _SAME_MIN and earlier == _within(earlier, width, height):
+        width, height = _image_size(image)
+        crop = requested = _clip_box(box, width, height)
+        earlier = max(
+            self._boxes, key=lambda candidate: intersection_over_union(candidate, requested), default=requested
+        )
+        if intersection_over_union(earlier, requested) >= _IOU_MIN and earlier == _clip_box(earlier, width, height):
             crop = earlier
         if crop in self._boxes:
             self._boxes.remove(crop)  # Move it to the most recently used position.
@@ -68,7 +70,7 @@ class Region:
         )
 
 
-def overlap(one: Box, other: Box) -> float:
+def intersection_over_union(one: Box, other: Box) -> float:
     """Return the area that two boxes share, divided by the area of their union."""
     width = min(one[2], other[2]) - max(one[0], other[0])
     height = min(one[3], other[3]) - max(one[1], other[1])
@@ -76,11 +78,11 @@ def overlap(one: Box, other: Box) -> float:
     return intersection / (_area(one) + _area(other) - intersection)
 
 
-def tiles(image: ImageLike, across: int) -> list[Box]:
+def split_into_tiles(image: ImageLike, across: int) -> list[Box]:
     """Return the boxes of an `across` × `across` grid over `image`, in row-major order."""
     if across not in range(1, TILES_MAX + 1):
         raise InvalidValue(f"across {across!a:.80}: expected an integer from 1 to {TILES_MAX}")
-    width, height = _size(image)
+    width, height = _image_size(image)
     edges = [(index * width // across, index * height // across) for index in range(across + 1)]
     return [
         (edges[column][0], edges[row][1], edges[column + 1][0], edges[row + 1][1])
@@ -93,7 +95,7 @@ def _area(box: Box) -> int:
     return (box[2] - box[0]) * (box[3] - box[1])
 
 
-def _within(box: tuple[float, float, float, float], width: int, height: int) -> Box:
+def _clip_box(box: tuple[float, float, float, float], width: int, height: int) -> Box:
     """Round `box` to whole pixels and clip it to the image. Raises `InvalidValue` if it is malformed or empty."""
     try:
         left, top, right, bottom = (round(side) for side in box)
@@ -105,7 +107,7 @@ def _within(box: tuple[float, float, float, float], width: int, height: int) -> 
     return inside
 
 
-def _size(image: ImageLike) -> tuple[int, int]:
+def _image_size(image: ImageLike) -> tuple[int, int]:
     """Return the width and height of an array or Pillow image. Raises `InvalidValue` for other types."""
     if isinstance(image, np.ndarray) and image.ndim >= 2:
         return image.shape[1], image.shape[0]

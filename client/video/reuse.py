@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...protocol.errors import InvalidValue
-from .likeness import Gallery, Thumbnail
+from .distance import Thumbnail, ThumbnailBatch
 
 PROMISE = 0.99
 KEY_FRAMES = 32
@@ -28,7 +28,7 @@ _KEYS_BYTES_MAX = 64 << 20  # Bounds the key frames' features. Only one array of
 # The first reusable frame is always checked, because some encoders never produce similar enough features (plain DINOv2
 # gives 0.95 in a static scene). Further checks follow after 4 and 16 frames, then every 32. A failed check restarts
 # this schedule.
-_CHECKS_GROW, CHECK_EVERY = 4, 32
+_CHECK_INTERVAL_GROWTH, CHECK_INTERVAL_MAX = 4, 32
 _EVIDENCE_MAX = 25  # The number of recent encoded frames that determine the threshold.
 _MARGIN = 0.8  # The threshold is this fraction of the smallest distance that violated the promise.
 # A pair passes only if it uses at most this fraction of the allowed error. Without this slack, a dark and noisy scene
@@ -41,7 +41,7 @@ _T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
-class Look(Generic[_T]):
+class ReuseDecision(Generic[_T]):
     """Whether a frame can reuse a key frame's features or must be encoded."""
 
     thumbnail: Thumbnail
@@ -54,7 +54,7 @@ class Look(Generic[_T]):
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class ThresholdDecision:
     """The result of applying an `AdaptiveThreshold` to one frame."""
 
     nearest: int | None
@@ -93,12 +93,12 @@ class _KeyFrame(Generic[_T]):
     thumbnail: Thumbnail
     tokens: NDArray[np.float32]
     """A view of the features. They account for most of a stream's memory, so they are not copied."""
-    scales: NDArray[np.float32]
+    inverse_norms: NDArray[np.float32]
     """The reciprocal of each token's norm."""
-    answer: _T
+    value: _T
 
 
-class Limit:
+class AdaptiveThreshold:
     """Learns from encoded frames how far a frame may be from a key frame and still reuse its features.
 
     It needs only distances and cosines, so a recording can be replayed to estimate a camera's savings.
@@ -116,8 +116,8 @@ class Limit:
         self._evidence: deque[float] = deque(maxlen=_EVIDENCE_MAX)
         # For small changes, the cosine distance grows with the square of the thumbnail distance. A threshold of 1 was
         # calibrated for a promise of 0.99.
-        self._most = min(1.0, ((1 - promise) / 0.01) ** 0.5) if promise < 1 else -1.0
-        self._limit = self._most
+        self._threshold_max = min(1.0, ((1 - promise) / 0.01) ** 0.5) if promise < 1 else -1.0
+        self._threshold = self._threshold_max
         self._since_check, self._check_after = 0, 1
         self._has_adopted = False
         self._frames = self._reused = self._checks = self._broken = 0
@@ -125,34 +125,34 @@ class Limit:
     @property
     def stats(self) -> ReuseStats:
         """The counts of frames, reuses and spot checks so far."""
-        return ReuseStats(self._frames, self._reused, self._checks, self._broken, max(self._limit, 0.0))
+        return ReuseStats(self._frames, self._reused, self._checks, self._broken, max(self._threshold, 0.0))
 
     @property
     def distance(self) -> float:
         """The current distance threshold. It is negative if reuse is disabled."""
-        return self._limit
+        return self._threshold
 
     @property
-    def reach(self) -> float:
+    def cutoff(self) -> float:
         """The distance beyond which a key frame cannot affect the threshold."""
-        return self._most / _MARGIN
+        return self._threshold_max / _MARGIN
 
-    def choose(self, distances: NDArray[np.floating[Any]]) -> Choice:
+    def choose(self, distances: NDArray[np.floating[Any]]) -> ThresholdDecision:
         """Count a frame and decide, from its `distances` to the key frames, whether to reuse one or to encode."""
         self._frames += 1
         if not len(distances):
-            return Choice(None, float("inf"))
+            return ThresholdDecision(None, float("inf"))
         nearest = int(distances.argmin())
         distance = float(distances[nearest])
-        if distance > self._limit:
-            return Choice(None, distance)
+        if distance > self._threshold:
+            return ThresholdDecision(None, distance)
         if self._since_check + 1 >= self._check_after:
-            return Choice(None, distance, is_check=True)
+            return ThresholdDecision(None, distance, is_check=True)
         self._since_check += 1
         self._reused += 1
-        return Choice(nearest, distance)
+        return ThresholdDecision(nearest, distance)
 
-    def choose_again(self, distances: NDArray[np.floating[Any]]) -> Choice:
+    def choose_again(self, distances: NDArray[np.floating[Any]]) -> ThresholdDecision:
         """Repeat `choose` for the same frame after adopting a key frame from another device.
 
         The first adoption forces a spot check, because the other device's pairing of thumbnail and features is
@@ -171,112 +171,116 @@ class Limit:
         self._evidence.append(min(distances[~passed], default=float("inf")))
         if is_check and len(distances):
             nearest = int(distances.argmin())
-            self._check(bool(passed[nearest]), is_broken=cosines[nearest] < self.promise - _ROUNDING)
-        self._limit = min(self._most, _MARGIN * float(min(self._evidence)))
+            self._record_check(bool(passed[nearest]), is_broken=cosines[nearest] < self.promise - _ROUNDING)
+        self._threshold = min(self._threshold_max, _MARGIN * float(min(self._evidence)))
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Restore the initial threshold and check schedule. The statistics are kept."""
         self._evidence.clear()
-        self._limit = self._most
+        self._threshold = self._threshold_max
         self._check_after = 1
         self._has_adopted = False
 
-    def _check(self, is_kept: bool, *, is_broken: bool) -> None:
+    def _record_check(self, passed: bool, *, is_broken: bool) -> None:
         """Count a spot check. Lengthen the interval to the next one if it passed, otherwise reset the interval."""
         self._checks += 1
         self._broken += bool(is_broken)
         self._since_check = 0
-        self._check_after = min(CHECK_EVERY, _CHECKS_GROW * self._check_after) if is_kept else 1
+        self._check_after = min(CHECK_INTERVAL_MAX, _CHECK_INTERVAL_GROWTH * self._check_after) if passed else 1
 
 
-class Reuse(Generic[_T]):
+class ReusePolicy(Generic[_T]):
     """Holds one stream's key frames. Call `decide` for every frame and `learn` for every frame that was encoded."""
 
     def __init__(self, promise: float = PROMISE) -> None:
         """Create a policy that targets a cosine similarity of `promise`; see `AdaptiveThreshold`."""
         self.promise = promise
-        self._limit = Limit(promise)
-        self._keys: deque[_KeyFrame[_T]] = deque(maxlen=KEY_FRAMES)
+        self._threshold = AdaptiveThreshold(promise)
+        self._key_frames: deque[_KeyFrame[_T]] = deque(maxlen=KEY_FRAMES)
         # Cached until the key frames change: a batch for each kind, and the last comparison, which `learn` reuses.
-        self._galleries: dict[Hashable, tuple[list[_KeyFrame[_T]], Gallery]] = {}
-        self._last: tuple[Thumbnail, NDArray[np.float64]] | None = None
+        self._batches: dict[Hashable, tuple[list[_KeyFrame[_T]], ThumbnailBatch]] = {}
+        self._last_comparison: tuple[Thumbnail, NDArray[np.float64]] | None = None
 
     @property
     def stats(self) -> ReuseStats:
         """The counts of frames, reuses and spot checks so far."""
-        return self._limit.stats
+        return self._threshold.stats
 
     @property
-    def limit(self) -> float:
+    def threshold(self) -> float:
         """The current distance threshold. It is negative if reuse is disabled."""
-        return self._limit.distance
+        return self._threshold.distance
 
-    def look(self, thumbnail: Thumbnail) -> Look[_T]:
+    def decide(self, thumbnail: Thumbnail) -> ReuseDecision[_T]:
         """Decide whether the frame with this thumbnail can reuse a key frame's features."""
-        return self._look(thumbnail, self._limit.choose)
+        return self._decide(thumbnail, self._threshold.choose)
 
-    def adopt(self, look: Look[_T], thumbnail: Thumbnail, features: NDArray[np.float32], answer: _T) -> Look[_T]:
+    def adopt(
+        self, decision: ReuseDecision[_T], thumbnail: Thumbnail, features: NDArray[np.float32], value: _T
+    ) -> ReuseDecision[_T]:
         """Add a key frame from another device and return a revised decision for the frame in `decision`."""
-        self._keep(_key_frame(thumbnail, features, answer), features.nbytes)
-        return self._look(look.thumbnail, self._limit.choose_again)
+        self._add_key_frame(_build_key_frame(thumbnail, features, value), features.nbytes)
+        return self._decide(decision.thumbnail, self._threshold.choose_again)
 
-    def learn(self, look: Look[_T], features: NDArray[np.float32], answer: _T) -> None:
+    def learn(self, decision: ReuseDecision[_T], features: NDArray[np.float32], value: _T) -> None:
         """Update the threshold from an encoded frame and add the frame as a key frame.
 
         `features` has shape (tokens, dim). Later frames that reuse this one receive `value`.
         """
-        new = _key_frame(look.thumbnail, features, answer)
-        keys, distances = self._compared(look.thumbnail)
+        new = _build_key_frame(decision.thumbnail, features, value)
+        keys, distances = self._compare(decision.thumbnail)
         near = [
             index
             for index, distance in enumerate(distances)
-            if distance <= self._limit.reach and keys[index].tokens.shape == new.tokens.shape
+            if distance <= self._threshold.cutoff and keys[index].tokens.shape == new.tokens.shape
         ]
-        cosines = np.array([_cosine(keys[index], new) for index in near])
-        self._limit.learn(distances[near], cosines, is_check=look.is_check)
-        self._keep(new, features.nbytes)
+        cosines = np.array([_mean_cosine(keys[index], new) for index in near])
+        self._threshold.learn(distances[near], cosines, is_check=decision.is_check)
+        self._add_key_frame(new, features.nbytes)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Discard the key frames and the learned threshold. Call this when the encoder changes."""
-        self._keys.clear()
-        self._galleries, self._last = {}, None
-        self._limit.forget()
+        self._key_frames.clear()
+        self._batches, self._last_comparison = {}, None
+        self._threshold.reset()
 
-    def _look(self, thumbnail: Thumbnail, choose: Callable[[NDArray[np.float64]], Choice]) -> Look[_T]:
+    def _decide(
+        self, thumbnail: Thumbnail, choose: Callable[[NDArray[np.float64]], ThresholdDecision]
+    ) -> ReuseDecision[_T]:
         """Compare `thumbnail` with the key frames and let `choose` make the decision from the distances."""
-        keys, distances = self._compared(thumbnail)
+        keys, distances = self._compare(thumbnail)
         choice = choose(distances)
-        reused = None if choice.nearest is None else keys[choice.nearest].answer
-        return Look(thumbnail, reused, choice.distance, choice.is_check)
+        reused = None if choice.nearest is None else keys[choice.nearest].value
+        return ReuseDecision(thumbnail, reused, choice.distance, choice.is_check)
 
-    def _keep(self, key: _KeyFrame[_T], nbytes: int) -> None:
+    def _add_key_frame(self, key: _KeyFrame[_T], nbytes: int) -> None:
         """Add a key frame whose features take `nbytes`, evicting the oldest ones to stay within the memory limit."""
-        self._keys.append(key)
-        while len(self._keys) * nbytes > _KEYS_BYTES_MAX and len(self._keys) > 1:
-            self._keys.popleft()
-        self._galleries, self._last = {}, None
+        self._key_frames.append(key)
+        while len(self._key_frames) * nbytes > _KEYS_BYTES_MAX and len(self._key_frames) > 1:
+            self._key_frames.popleft()
+        self._batches, self._last_comparison = {}, None
 
-    def _compared(self, thumbnail: Thumbnail) -> tuple[list[_KeyFrame[_T]], NDArray[np.float64]]:
+    def _compare(self, thumbnail: Thumbnail) -> tuple[list[_KeyFrame[_T]], NDArray[np.float64]]:
         """Return the key frames of the same kind as `thumbnail` and the distance to each."""
-        if thumbnail.kind not in self._galleries:
-            keys = [key for key in self._keys if key.thumbnail.kind == thumbnail.kind]
+        if thumbnail.kind not in self._batches:
+            keys = [key for key in self._key_frames if key.thumbnail.kind == thumbnail.kind]
             if not keys:
                 return [], np.zeros(0)
-            self._galleries[thumbnail.kind] = keys, Gallery([key.thumbnail for key in keys])
-        keys, batch = self._galleries[thumbnail.kind]
-        if self._last is None or self._last[0] is not thumbnail:
-            self._last = thumbnail, batch.distances(thumbnail, self._limit.reach)
-        return keys, self._last[1]
+            self._batches[thumbnail.kind] = keys, ThumbnailBatch([key.thumbnail for key in keys])
+        keys, batch = self._batches[thumbnail.kind]
+        if self._last_comparison is None or self._last_comparison[0] is not thumbnail:
+            self._last_comparison = thumbnail, batch.distances(thumbnail, self._threshold.cutoff)
+        return keys, self._last_comparison[1]
 
 
-def _key_frame(thumbnail: Thumbnail, features: NDArray[np.float32], answer: _T) -> _KeyFrame[_T]:
+def _build_key_frame(thumbnail: Thumbnail, features: NDArray[np.float32], value: _T) -> _KeyFrame[_T]:
     """Build a key frame from at most `_TOKENS_MAX` evenly spaced tokens, precomputing their inverse norms."""
     tokens = features[:: -(-len(features) // _TOKENS_MAX)]
     scales = 1 / np.sqrt(np.maximum(np.einsum("td,td->t", tokens, tokens), 1e-24))
-    return _KeyFrame(thumbnail, tokens, scales, answer)
+    return _KeyFrame(thumbnail, tokens, scales, value)
 
 
-def _cosine(one: _KeyFrame[_T], other: _KeyFrame[_T]) -> float:
+def _mean_cosine(one: _KeyFrame[_T], other: _KeyFrame[_T]) -> float:
     """Return the mean cosine similarity between corresponding tokens of two key frames."""
     products = np.einsum("td,td->t", one.tokens, other.tokens)
-    return float(products @ (one.scales * other.scales)) / len(products)
+    return float(products @ (one.inverse_norms * other.inverse_norms)) / len(products)

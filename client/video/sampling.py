@@ -28,15 +28,15 @@ class Timeline:
         self._shift = math.nan
         self._last = -frame_s
 
-    def at(self, given: float | None) -> float:
+    def advance(self, timestamp: float | None) -> float:
         """Advance to the next frame and return its monotonic time. `timestamp` is the frame's own, if it has one."""
-        if given is None or not math.isfinite(given):
+        if timestamp is None or not math.isfinite(timestamp):
             now = self._last + self._frame_s
         else:
-            now = given + self._shift
+            now = timestamp + self._shift
             if not now >= self._last:  # Also true for the first frame, where the shift is NaN.
                 now = self._last + self._frame_s
-                self._shift = now - given
+                self._shift = now - timestamp
         self._last = now
         return now
 
@@ -49,7 +49,7 @@ class Sampler:
         self._slack = min(frame_s, self._step) / 2
         self._due = -math.inf
 
-    def takes(self, time: float) -> bool:
+    def sample(self, time: float) -> bool:
         """Advance to the frame at `time` and return whether it is selected. `time` must not decrease."""
         if time < self._due - self._slack:
             return False

@@ -11,14 +11,14 @@ from enum import Enum, auto
 from ...protocol.errors import InvalidValue
 from ..images.files import Unreadable
 
-_LIVE = ("rtsp", "rtsps", "rtmp", "rtmps")
-_WEB = ("http", "https")
+_LIVE_SCHEMES = ("rtsp", "rtsps", "rtmp", "rtmps")
+_WEB_SCHEMES = ("http", "https")
 _EXPECTED = "a video file, a directory, /dev/video0, rtsp://, rtmp://, http:// or https://"
 # Matches only HOST:PORT, because camera URLs may carry passwords in the user info, the path or the query.
-_PLACE = re.compile(r"([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d{1,5})?", re.ASCII)
+_HOST_PORT = re.compile(r"([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d{1,5})?", re.ASCII)
 
 
-class Kind(Enum):
+class SourceKind(Enum):
     """The type of a source, which determines how it is read."""
 
     FILM = auto()
@@ -32,17 +32,17 @@ class Kind(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class VideoSource:
     """A source that has been parsed but not opened."""
 
-    kind: Kind
+    kind: SourceKind
     address: str
     """The address to open. It may contain a password."""
     name: str
     """The name for logs and errors, without credentials."""
 
 
-def source_of(text: str | os.PathLike[str]) -> Source:
+def parse_source(text: str | os.PathLike[str]) -> VideoSource:
     """Parse a URL or path as a video source.
 
     Raises:
@@ -53,24 +53,30 @@ def source_of(text: str | os.PathLike[str]) -> Source:
     scheme, separator, rest = text.partition("://")
     if separator:
         scheme = scheme.lower()
-        if scheme not in _LIVE + _WEB or rest[:1] in "/?#":  # Without a host, FFmpeg would connect to localhost.
+        if (
+            scheme not in _LIVE_SCHEMES + _WEB_SCHEMES or rest[:1] in "/?#"
+        ):  # Without a host, FFmpeg would connect to localhost.
             raise InvalidValue(f"source {scheme[:20]!a}://…: expected {_EXPECTED}")
-        return Source(Kind.CAMERA if scheme in _LIVE else Kind.WEB, f"{scheme}://{rest}", f"{scheme}://{_place(rest)}")
+        return VideoSource(
+            SourceKind.CAMERA if scheme in _LIVE_SCHEMES else SourceKind.WEB,
+            f"{scheme}://{rest}",
+            f"{scheme}://{_extract_host(rest)}",
+        )
     try:
         mode = os.stat(text).st_mode
     except OSError as error:
-        raise Unreadable.of(text, error) from None
+        raise Unreadable.from_os_error(text, error) from None
     except ValueError:  # The path contains a NUL.
         raise InvalidValue(f"source {text!a:.80}: expected {_EXPECTED}") from None
     if stat.S_ISDIR(mode):
-        return Source(Kind.FOLDER, text, text)
+        return VideoSource(SourceKind.FOLDER, text, text)
     if stat.S_ISCHR(mode):
-        return Source(Kind.DEVICE, text, text)
+        return VideoSource(SourceKind.DEVICE, text, text)
     # The prefix stops FFmpeg from reading a colon in the name as a protocol.
-    return Source(Kind.FILM, f"file:{text}", text)
+    return VideoSource(SourceKind.FILM, f"file:{text}", text)
 
 
-def _place(rest: str) -> str:
+def _extract_host(rest: str) -> str:
     """Return HOST:PORT from the part of a URL after `://`, or `…` if the result might contain a password."""
     host = re.split(r"[/?#]", rest.rpartition("@")[2], maxsplit=1)[0]
-    return host if _PLACE.fullmatch(host) else "…"
+    return host if _HOST_PORT.fullmatch(host) else "…"

@@ -9,21 +9,21 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from ...common.tasks import aside
+from ...common.tasks import offload_if_large
 from ...protocol.errors import EdgeCacheError
 from ...protocol.features import Features, Source
-from .likeness import Thumbnail
-from .regions import Region, tiles
-from .reuse import PROMISE, Look, Reuse, ReuseStats
-from .thumbnails import thumbnail_of
-from .view import PARTS, Part, seen_by
+from .center_crop import CROPS, CenterCrop, detect_crop
+from .distance import Thumbnail
+from .regions import Region, split_into_tiles
+from .reuse import PROMISE, ReuseDecision, ReusePolicy, ReuseStats
+from .thumbnails import make_thumbnail
 
 if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
     from ..images.snapshot import ImageLike
-    from .shared import Shared
+    from .shared_key_frames import SharedKeyFrames
 
 # The least recently used region is evicted beyond this.
 _REGIONS_MAX = 64
@@ -37,8 +37,8 @@ class Stream:
         encode: Callable[[ImageLike], Awaitable[Features]],
         promise: float = PROMISE,
         *,
-        is_probed: bool = False,
-        shared: Shared | None = None,
+        probe_crop: bool = False,
+        shared: SharedKeyFrames | None = None,
     ) -> None:
         """Create a stream that calls `encode` for each frame that cannot reuse earlier features.
 
@@ -47,17 +47,17 @@ class Stream:
         """
         self._encode = encode
         self._shared = shared
-        self._is_probed = is_probed
-        self._reuse: Reuse[Features] = Reuse(promise)
+        self._probe_crop = probe_crop
+        self._policy: ReusePolicy[Features] = ReusePolicy(promise)
         self._regions: dict[str, Region] = {}
-        self._made_by: object = None
-        self._part: Part = None
-        self._parts: dict[object, Part] = {}  # Detected crops by encoder, shared with this stream's regions.
+        self._encoder_key: object = None
+        self._crop: CenterCrop = None
+        self._crops: dict[object, CenterCrop] = {}  # Detected crops by encoder, shared with this stream's regions.
 
     @property
     def stats(self) -> ReuseStats:
         """The counts of frames, reuses and spot checks so far."""
-        return self._reuse.stats
+        return self._policy.stats
 
     async def encode(self, image: ImageLike) -> Features:
         """Return the features of `image`, or those of an earlier frame that looks the same.
@@ -65,9 +65,9 @@ class Stream:
         Reused features have `reused_from` set to the earlier frame's digest and are not stored in the cache. Otherwise
         this behaves like `Client.encode` and raises the same errors.
         """
-        signature = _written(image)
-        return await self.features_of(
-            lambda crop: thumbnail_of(image, crop), lambda: image, lambda: signature == _written(image)
+        signature = _file_signature(image)
+        return await self.encode_lazily(
+            lambda crop: make_thumbnail(image, crop), lambda: image, lambda: signature == _file_signature(image)
         )
 
     def region(self, name: str) -> Region:
@@ -76,8 +76,8 @@ class Stream:
         A region is a separate stream for a moving part of the frame, such as a person tracked by a detector.
         """
         if (region := self._regions.pop(name, None)) is None:
-            stream = Stream(self._encode, self._reuse.promise, is_probed=self._is_probed)
-            stream._parts = self._parts
+            stream = Stream(self._encode, self._policy.promise, probe_crop=self._probe_crop)
+            stream._crops = self._crops
             region = Region(stream)
         self._regions[name] = region
         if len(self._regions) > _REGIONS_MAX:
@@ -89,12 +89,12 @@ class Stream:
 
         Use this for objects that are too small in the full frame. Only tiles that have changed are encoded.
         """
-        boxes = tiles(image, across)
+        boxes = split_into_tiles(image, across)
         return [await self.region(f"tile {box}").encode(image, box) for box in boxes]
 
-    async def features_of(
+    async def encode_lazily(
         self,
-        thumbnail: Callable[[Part], Awaitable[Thumbnail | None]],
+        thumbnail: Callable[[CenterCrop], Awaitable[Thumbnail | None]],
         image: Callable[[], ImageLike],
         is_unchanged: Callable[[], bool] = lambda: True,
     ) -> Features:
@@ -105,15 +105,15 @@ class Stream:
         """
         # The crop is unknown until the first frame is encoded, and the caller may overwrite the image by then, so make
         # a thumbnail for every possible crop now.
-        crops = PARTS if self._made_by is None else (self._part,)
+        crops = CROPS if self._encoder_key is None else (self._crop,)
         thumbnails = {crop: await thumbnail(crop) for crop in crops}
-        if (current := thumbnails[self._part]) is None:
+        if (current := thumbnails[self._crop]) is None:
             return await self._encode(image())
-        decision = self._reuse.look(current)
+        decision = self._policy.decide(current)
         if decision.reused is None and not decision.is_check:
-            decision = await self._look_elsewhere(decision)
+            decision = await self._try_shared_key_frames(decision)
         if decision.reused is not None:
-            return _reused(decision.reused)
+            return _copy_as_reused(decision.reused)
         features = await self._encode(image())
         if is_unchanged():
             await self._learn(decision, thumbnails, features)
@@ -124,55 +124,60 @@ class Stream:
         if self._shared is not None:
             await self._shared.close()
 
-    async def _look_elsewhere(self, look: Look[Features]) -> Look[Features]:
+    async def _try_shared_key_frames(self, decision: ReuseDecision[Features]) -> ReuseDecision[Features]:
         """Adopt a similar key frame from another device if there is one, and return the resulting decision."""
-        if self._shared is None or (key := await self._shared.near(look.thumbnail, self._reuse.limit)) is None:
-            return look
+        if (
+            self._shared is None
+            or (key := await self._shared.take_nearest(decision.thumbnail, self._policy.threshold)) is None
+        ):
+            return decision
         thumbnail, features = key
-        return self._reuse.adopt(look, thumbnail, await _array(features), features)
+        return self._policy.adopt(decision, thumbnail, await _decode_array(features), features)
 
-    async def _learn(self, look: Look[Features], seen: Mapping[Part, Thumbnail | None], made: Features) -> None:
+    async def _learn(
+        self, decision: ReuseDecision[Features], thumbnails: Mapping[CenterCrop, Thumbnail | None], features: Features
+    ) -> None:
         """Add an encoded frame as a key frame and share it. Reset the stream first if the encoder has changed."""
-        array = await _array(made)
-        encoder_key = made.key.encoder, made.converted_from
-        if encoder_key != self._made_by:  # The first frame, a new encoder version or a different node.
-            self._made_by = encoder_key
-            self._reuse.forget()
-            self._part = await self._seen_part(encoder_key)
-            look = replace(look, thumbnail=seen.get(self._part) or look.thumbnail)
+        array = await _decode_array(features)
+        encoder_key = features.key.encoder, features.converted_from
+        if encoder_key != self._encoder_key:  # The first frame, a new encoder version or a different node.
+            self._encoder_key = encoder_key
+            self._policy.reset()
+            self._crop = await self._get_crop(encoder_key)
+            decision = replace(decision, thumbnail=thumbnails.get(self._crop) or decision.thumbnail)
             if self._shared is not None:
-                self._shared.join(made)
-                look = await self._look_elsewhere(look)
-        self._reuse.learn(look, array, made)
+                self._shared.switch_encoder(features)
+                decision = await self._try_shared_key_frames(decision)
+        self._policy.learn(decision, array, features)
         if self._shared is not None:
-            if not look.is_check:  # A checked frame already has a similar key frame.
-                self._shared.add(made.key.digest, look.thumbnail)
-            self._shared.tell_if_due()
+            if not decision.is_check:  # A checked frame already has a similar key frame.
+                self._shared.add(features.key.digest, decision.thumbnail)
+            self._shared.publish_if_due()
 
-    async def _seen_part(self, made_by: object) -> Part:
+    async def _get_crop(self, encoder_key: object) -> CenterCrop:
         """Return the encoder's center crop, probing for it on first use if enabled. None means the whole frame."""
-        if self._is_probed and made_by not in self._parts:
+        if self._probe_crop and encoder_key not in self._crops:
             with suppress(EdgeCacheError):  # The next frame will surface the error.
-                crop = await seen_by(self._encode)
-                self._parts.clear()
-                self._parts[made_by] = crop
-        return self._parts.get(made_by)
+                crop = await detect_crop(self._encode)
+                self._crops.clear()
+                self._crops[encoder_key] = crop
+        return self._crops.get(encoder_key)
 
 
-async def _array(features: Features) -> NDArray[np.float32]:
+async def _decode_array(features: Features) -> NDArray[np.float32]:
     """Return the decoded array of `features`, using a worker thread if it is large."""
     tokens, dim = features.shape
-    return await aside(4 * tokens * dim, lambda: features.array)
+    return await offload_if_large(4 * tokens * dim, lambda: features.array)
 
 
-def _reused(features: Features) -> Features:
+def _copy_as_reused(features: Features) -> Features:
     """Return a shallow copy of a key frame's `features` with `reused_from` set."""
     reused = copy.copy(features)  # Sharing the array is safe because it is read-only.
     reused.source, reused.node, reused.reused_from = Source.MEMORY, "", features.key.digest.hex()
     return reused
 
 
-def _written(image: ImageLike) -> tuple[int, ...]:
+def _file_signature(image: ImageLike) -> tuple[int, ...]:
     """Return the inode, size and mtime of `image`, to detect overwrites, or an empty tuple if it is not a file."""
     if not isinstance(image, str | os.PathLike):
         return ()

@@ -29,10 +29,10 @@ class StreamProvider(Protocol):
 class LoopRunner(Protocol):
     """The part of `SyncClient` that the wrappers use."""
 
-    def _here(self) -> StreamProvider:
+    def _get_client(self) -> StreamProvider:
         """Return the asynchronous client of the current process."""
 
-    def _wait(self, call: Coroutine[Any, Any, _T], /) -> _T:
+    def _run_on_loop(self, call: Coroutine[Any, Any, _T], /) -> _T:
         """Run `call` on the client's event loop, block until it finishes and return its result."""
 
 
@@ -43,7 +43,7 @@ class Stream:
         self._client = client
         self._name = name
         self._promise = promise
-        self._stream = client._wait(self._here(client._here()))
+        self._stream = client._run_on_loop(self._get_stream(client._get_client()))
 
     @property
     def stats(self) -> ReuseStats:
@@ -52,7 +52,7 @@ class Stream:
 
     def encode(self, image: ImageLike) -> Features:
         """Return the features of `image`, or those of a similar earlier frame whose digest is in `reused_from`."""
-        return self._client._wait(self._encode(self._client._here(), image))
+        return self._client._run_on_loop(self._encode(self._client._get_client(), image))
 
     def region(self, name: str) -> Region:
         """Return the region called `name`: a separate stream for a moving part of the frame."""
@@ -60,16 +60,16 @@ class Stream:
 
     def tiles(self, image: ImageLike, across: int = 2) -> list[Features]:
         """Split `image` into `across` × `across` tiles and return their features in row-major order."""
-        return self._client._wait(self._tiles(self._client._here(), image, across))
+        return self._client._run_on_loop(self._tiles(self._client._get_client(), image, across))
 
     async def _encode(self, client: StreamProvider, image: ImageLike) -> Features:
-        self._stream = await self._here(client)
+        self._stream = await self._get_stream(client)
         return await self._stream.encode(image)
 
     async def _tiles(self, client: StreamProvider, image: ImageLike, across: int) -> list[Features]:
-        return await (await self._here(client)).tiles(image, across)
+        return await (await self._get_stream(client)).tiles(image, across)
 
-    async def _here(self, client: StreamProvider) -> streams.Stream:
+    async def _get_stream(self, client: StreamProvider) -> streams.Stream:
         """Return this process's asynchronous stream. This is a coroutine so that it runs on the client's thread."""
         return client.stream(self._name, promise=self._promise)
 
@@ -79,9 +79,9 @@ class Region:
 
     def __init__(self, stream: Stream, name: str) -> None:
         self._client = stream._client
-        self._here = stream._here
+        self._get_stream = stream._get_stream
         self._name = name
-        self._region = self._client._wait(self._find(self._client._here()))
+        self._region = self._client._run_on_loop(self._get_region(self._client._get_client()))
 
     @property
     def box(self) -> Box | None:
@@ -95,52 +95,52 @@ class Region:
 
     def encode(self, image: ImageLike, box: tuple[float, float, float, float]) -> Features:
         """Crop an array or Pillow image to `box` (left, top, right, bottom) and return the features of the crop."""
-        return self._client._wait(self._encode(self._client._here(), image, box))
+        return self._client._run_on_loop(self._encode(self._client._get_client(), image, box))
 
     async def _encode(
         self, client: StreamProvider, image: ImageLike, box: tuple[float, float, float, float]
     ) -> Features:
-        self._region = await self._find(client)
+        self._region = await self._get_region(client)
         return await self._region.encode(image, box)
 
-    async def _find(self, client: StreamProvider) -> regions.Region:
+    async def _get_region(self, client: StreamProvider) -> regions.Region:
         """Return this process's asynchronous region."""
-        return (await self._here(client)).region(self._name)
+        return (await self._get_stream(client)).region(self._name)
 
 
 class Watch:
     """The blocking counterpart of the frame iterator returned by `Client.watch`."""
 
-    def __init__(self, client: LoopRunner, watched: watches.Watch) -> None:
+    def __init__(self, client: LoopRunner, frames: watches.Watch) -> None:
         self._client = client
-        self._watched = watched
+        self._frames = frames
 
     @property
     def stats(self) -> ReuseStats:
         """The counts of frames, reuses and spot checks so far."""
-        return self._watched.stats
+        return self._frames.stats
 
     @property
     def dropped(self) -> int:
         """The number of live frames dropped while an earlier frame was being encoded."""
-        return self._watched.dropped
+        return self._frames.dropped
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Frame:
         """Return the next frame. Raises the same errors as the asynchronous iterator."""
-        if (frame := self._client._wait(self._next())) is None:
+        if (frame := self._client._run_on_loop(self._next())) is None:
             raise StopIteration
         return frame
 
     async def _next(self) -> Frame | None:
         """Return the next frame, or None at the end of the source."""
-        return await anext(self._watched, None)
+        return await anext(self._frames, None)
 
     def close(self) -> None:
         """Stop reading and release the source."""
-        self._client._wait(self._close())
+        self._client._run_on_loop(self._close())
 
     async def _close(self) -> None:
-        self._watched.close()
+        self._frames.close()

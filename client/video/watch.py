@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 from ...protocol.errors import EdgeCacheError, UndecodableImage
 from ..errors import NoNodeAnswers, Refused
-from .decoding import PAUSE_MAX_S, shots
-from .handover import Handover
+from .decoding import BACKOFF_MAX_S, read_frames
+from .raw_frames import RawFrame
 from .reuse import ReuseStats
 from .sampling import check_fps
-from .shots import Shot
-from .sources import Source, source_of
+from .sources import VideoSource, parse_source
+from .threaded_iterator import ThreadedIterator
 
 if TYPE_CHECKING:
     from typing import Self
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_PAUSE_FIRST_S = 0.5
+_BACKOFF_INITIAL_S = 0.5
 # These are worth retrying: the node is overloaded, temporarily has no encoder, or timed out.
-_PASSING = (429, 500, 502, 503, 504)
+_TRANSIENT_STATUSES = (429, 500, 502, 503, 504)
 # These concern a single image: too large, unsupported format or corrupt.
-_OF_ONE = (413, 415, 422)
+_BAD_IMAGE_STATUSES = (413, 415, 422)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class Frame:
     time: float
     """Seconds since the start of a video file, or Unix time for a camera frame or an image file."""
     features: Features
-    _shot: Shot
+    _raw: RawFrame
 
     @property
     def how(self) -> str:
@@ -56,17 +56,17 @@ class Frame:
     @property
     def file(self) -> str | None:
         """The path of the image file if the source is a directory, otherwise None."""
-        return self._shot.file
+        return self._raw.file
 
     @property
     def image(self) -> NDArray[np.uint8]:
         """The RGB pixels, with shape (height, width, 3)."""
-        return self._shot.pixels()
+        return self._raw.pixels()
 
     @property
     def digest(self) -> str:
         """The hex digest of this frame itself, even if it reuses an earlier frame's features."""
-        return (self._shot.digest() if self.how == "reused" else self.features.key.digest).hex()
+        return (self._raw.digest() if self.how == "reused" else self.features.key.digest).hex()
 
 
 class Watch:
@@ -81,12 +81,12 @@ class Watch:
     ) -> None:
         """Prepare to sample `source` at `fps`. `link` receives the digests of each reused frame and its key frame."""
         check_fps(fps)
-        self._source: Source = source_of(source)
+        self._source: VideoSource = parse_source(source)
         self._fps = fps
         self._stream = stream
         self._link = link
-        self._taker: Handover[Shot] | None = None
-        self._is_begun = False
+        self._reader: ThreadedIterator[RawFrame] | None = None
+        self._has_started = False
 
     @property
     def stats(self) -> ReuseStats:
@@ -96,7 +96,7 @@ class Watch:
     @property
     def dropped(self) -> int:
         """The number of live frames dropped while an earlier frame was being encoded."""
-        return 0 if self._taker is None else self._taker.dropped
+        return 0 if self._reader is None else self._reader.dropped
 
     @property
     def name(self) -> str:
@@ -116,24 +116,24 @@ class Watch:
             Refused: If the node rejects the first frame, or rejects a later one permanently.
             NoNodeAnswers: If no node is reachable for the first frame.
         """
-        if self._taker is None:
-            self._taker = Handover(partial(shots, self._source, self._fps))
-        while (raw := await self._taker.get()) is not None:
-            if (frame := await self._seen(raw, self._taker)) is not None:
-                await self._tell(frame)
+        if self._reader is None:
+            self._reader = ThreadedIterator(partial(read_frames, self._source, self._fps))
+        while (raw := await self._reader.get()) is not None:
+            if (frame := await self._encode_with_retries(raw, self._reader)) is not None:
+                await self._store_link(frame)
                 return frame
         raise StopAsyncIteration
 
     def close(self) -> None:
         """Stop reading and release the source."""
-        if self._taker is not None:
-            self._taker.close()
+        if self._reader is not None:
+            self._reader.close()
 
     def __del__(self) -> None:
-        if (reader := getattr(self, "_taker", None)) is not None:
+        if (reader := getattr(self, "_reader", None)) is not None:
             reader.abandon()
 
-    async def _tell(self, frame: Frame) -> None:
+    async def _store_link(self, frame: Frame) -> None:
         """Link a reused frame's digest to its key frame, if links are enabled. A failure disables further links."""
         if self._link is None or (earlier := frame.features.reused_from) is None:
             return
@@ -143,31 +143,31 @@ class Watch:
             _log.warning("disabling links to earlier frames: %s", error)
             self._link = None
 
-    async def _seen(self, shot: Shot, taker: Handover[Shot]) -> Frame | None:
+    async def _encode_with_retries(self, raw: RawFrame, reader: ThreadedIterator[RawFrame]) -> Frame | None:
         """Return `raw` with its features, or None if it is an image file that the node cannot decode.
 
         Transient failures are retried with exponential backoff. For a live source, each retry uses the newest frame.
         """
-        backoff_s = _PAUSE_FIRST_S
+        backoff_s = _BACKOFF_INITIAL_S
         while True:
             try:
-                features = await self._stream.features_of(shot.thumbnail, shot.given)
-                self._is_begun = True
-                return Frame(shot.time, features, shot)
+                features = await self._stream.encode_lazily(raw.thumbnail, raw.encoder_input)
+                self._has_started = True
+                return Frame(raw.time, features, raw)
             except (Refused, UndecodableImage) as error:
                 status = error.status if isinstance(error, Refused) else 422
-                if shot.file is not None and status in _OF_ONE:
-                    _log.warning("%s: %s", shot.file, error)
+                if raw.file is not None and status in _BAD_IMAGE_STATUSES:
+                    _log.warning("%s: %s", raw.file, error)
                     return None
-                if not self._is_begun or status not in _PASSING:
+                if not self._has_started or status not in _TRANSIENT_STATUSES:
                     raise
                 reason = str(error)
             except NoNodeAnswers as error:
-                if not self._is_begun:
+                if not self._has_started:
                     raise
                 reason = str(error)
-            if backoff_s == _PAUSE_FIRST_S:
+            if backoff_s == _BACKOFF_INITIAL_S:
                 _log.warning("%s; trying again", reason)
             await asyncio.sleep(backoff_s)
-            backoff_s = min(2 * backoff_s, PAUSE_MAX_S)
-            shot = taker.latest() or shot
+            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
+            raw = reader.pop_latest() or raw

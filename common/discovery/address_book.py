@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from ..files import SmallFiles, decoded_small_file
+from ..files import SmallFileWriter, load_small_file
 
 # Every entry is dialed at startup, so more would only be slower. One reachable peer provides the full member list.
 PEERS_MAX = 256
@@ -17,7 +17,7 @@ FILE_BYTES_MAX = 512 * 1024
 TEXT_CHARS_MAX = 255
 
 
-class RememberedPeer(msgspec.Struct, frozen=True):
+class SavedPeer(msgspec.Struct, frozen=True):
     """A peer's identity, with the peer address and boot ID that it had when it was last reached."""
 
     id: str
@@ -37,7 +37,7 @@ class RememberedPeer(msgspec.Struct, frozen=True):
 class _File(msgspec.Struct, frozen=True):
     """The contents of `peers.json`, with the least recently seen peer first."""
 
-    peers: list[RememberedPeer]
+    peers: list[SavedPeer]
 
 
 class AddressBook:
@@ -46,31 +46,31 @@ class AddressBook:
     def __init__(self, path: Path | None) -> None:
         """Load `path` with blocking I/O. An invalid file is moved aside, and the address book starts empty."""
         self._path = path
-        self._peers: dict[str, RememberedPeer] = {}
-        self._changed = False
-        self._files = SmallFiles("peers")
+        self._peers: dict[str, SavedPeer] = {}
+        self._is_dirty = False
+        self._files = SmallFileWriter("peers")
         if path is None:
             return
-        if (stored := decoded_small_file(path, FILE_BYTES_MAX, msgspec.json.Decoder(_File).decode)) is not None:
+        if (stored := load_small_file(path, FILE_BYTES_MAX, msgspec.json.Decoder(_File).decode)) is not None:
             for peer in stored.peers:
-                self.remember(peer)
-            self._changed = False
+                self.add(peer)
+            self._is_dirty = False
 
-    def peers(self) -> list[RememberedPeer]:
+    def peers(self) -> list[SavedPeer]:
         """Return all peers, most recently seen first."""
         return list(reversed(self._peers.values()))
 
-    def remember(self, peer: RememberedPeer) -> None:
+    def add(self, peer: SavedPeer) -> None:
         """Record `peer` as the most recently seen, and evict the oldest entry if there are more than `PEERS_MAX`."""
-        self._changed |= self._peers.pop(peer.id, None) != peer
+        self._is_dirty |= self._peers.pop(peer.id, None) != peer
         self._peers[peer.id] = peer
         if len(self._peers) > PEERS_MAX:
             del self._peers[next(iter(self._peers))]
 
     @property
-    def has_news(self) -> bool:
+    def needs_save(self) -> bool:
         """Whether there are unsaved changes and a write may be attempted now."""
-        return self._changed and self._path is not None and self._files.are_due
+        return self._is_dirty and self._path is not None and self._files.is_ready
 
     async def save(self) -> bool:
         """Write any changes without blocking the event loop, and return whether the file is up to date.
@@ -80,10 +80,10 @@ class AddressBook:
         if self._path is None:
             return False
         async with self._files.lock:
-            if self._changed:
-                self._changed = False
+            if self._is_dirty:
+                self._is_dirty = False
                 content = msgspec.json.format(msgspec.json.encode(_File(list(self._peers.values()))))
                 if not await self._files.replace(self._path, content):
-                    self._changed = True
+                    self._is_dirty = True
                     return False
         return True

@@ -33,7 +33,7 @@ _NO_TUNNEL = re.compile(r"venet\d+", re.ASCII)  # This looks like a tunnel but i
 _SIOCGIFFLAGS, _IFF_POINTOPOINT = 0x8913, 0x10  # linux/sockios.h, linux/if.h
 _IFREQ = struct.Struct("16sH22x")
 
-EVERYWHERE = frozenset({"", "0.0.0.0", "::"})
+WILDCARD_HOSTS = frozenset({"", "0.0.0.0", "::"})
 """The listen hosts that stand for all local addresses."""
 
 
@@ -78,32 +78,32 @@ def is_tunnel(interface: str) -> bool:
     return bool(_IFREQ.unpack(ifreq)[1] & _IFF_POINTOPOINT)
 
 
-def announced(listen_host: str, present: Iterable[InterfaceAddress]) -> list[InterfaceAddress]:
+def addresses_to_announce(listen_host: str, available: Iterable[InterfaceAddress]) -> list[InterfaceAddress]:
     """Return the addresses in `available` on which a node that listens on `listen_host` should announce itself.
 
     The order is preserved. A wildcard host includes loopback, so that loopback-only nodes and clients can find the
     node. Virtual interfaces are skipped unless there are no others, as inside a container. Tunnels are skipped unless
     `listen_host` is their address. The result is empty for a specific IPv6 address or one that no interface has yet.
     """
-    present = list(present)
-    if listen_host in EVERYWHERE:
-        present = [a for a in present if not a.is_tunnel]
-        only_virtual = all(a.is_loopback or is_virtual(a.interface) for a in present)
-        return [a for a in present if only_virtual or not is_virtual(a.interface)]
+    available = list(available)
+    if listen_host in WILDCARD_HOSTS:
+        available = [a for a in available if not a.is_tunnel]
+        only_virtual = all(a.is_loopback or is_virtual(a.interface) for a in available)
+        return [a for a in available if only_virtual or not is_virtual(a.interface)]
     address = "127.0.0.1" if listen_host == "localhost" else listen_host
     if is_loopback(address) and ":" not in address:
         # All of 127.0.0.0/8 is this machine, though the kernel lists only 127.0.0.1.
-        loopback = [a for a in present if a.is_loopback]
+        loopback = [a for a in available if a.is_loopback]
         return [InterfaceAddress(a.interface, a.index, address, a.prefix_bits) for a in loopback[:1]]
-    return [a for a in present if a.address == address]
+    return [a for a in available if a.address == address]
 
 
-def present_addresses() -> list[InterfaceAddress]:
+def list_interface_addresses() -> list[InterfaceAddress]:
     """Return this machine's current IPv4 addresses in the kernel's order. This takes 0.3 ms."""
-    return _ipv4(ifaddr.get_adapters())
+    return _list_ipv4_addresses(ifaddr.get_adapters())
 
 
-def _ipv4(adapters: Iterable[ifaddr.Adapter]) -> list[InterfaceAddress]:
+def _list_ipv4_addresses(adapters: Iterable[ifaddr.Adapter]) -> list[InterfaceAddress]:
     result = []
     for adapter in adapters:
         interface = adapter.nice_name.partition(":")[0]  # Strip the alias label: eth0:1 belongs to eth0.
@@ -116,7 +116,7 @@ def _ipv4(adapters: Iterable[ifaddr.Adapter]) -> list[InterfaceAddress]:
 
 
 @dataclass(frozen=True, slots=True)
-class OwnAddresses:
+class LocalAddresses:
     """A snapshot of this device's IP addresses."""
 
     lan: tuple[str, ...] = ()
@@ -124,25 +124,25 @@ class OwnAddresses:
     all: frozenset[str] = frozenset()
 
     @property
-    def first(self) -> str:
+    def preferred(self) -> str:
         """The preferred LAN address, or an empty string if there is no network."""
         return self.lan[0] if self.lan else ""
 
 
-def own_addresses(listen_host: str) -> OwnAddresses:
+def get_local_addresses(listen_host: str) -> LocalAddresses:
     """Return a snapshot of the local addresses for a node that listens on `listen_host`. This takes 0.3 ms."""
     adapters = list(ifaddr.get_adapters())
-    lan = [a.address for a in announced(listen_host, _ipv4(adapters)) if not a.is_loopback]
+    lan = [a.address for a in addresses_to_announce(listen_host, _list_ipv4_addresses(adapters)) if not a.is_loopback]
     # Avoid link-local addresses, which a device uses only until it gets a DHCP lease.
     lan = [address for address in lan if not IPv4Address(address).is_link_local] or lan
     all_hosts = [(adapter, ip.ip if isinstance(ip.ip, str) else ip.ip[0]) for adapter in adapters for ip in adapter.ips]
     if not lan and listen_host == "::":
-        ipv6 = [(adapter.nice_name, host) for adapter, host in all_hosts if ":" in host and _is_routed(host)]
+        ipv6 = [(adapter.nice_name, host) for adapter, host in all_hosts if ":" in host and _is_routable(host)]
         lan = [host for interface, host in ipv6 if not is_virtual(interface) and not is_tunnel(interface)]
-    return OwnAddresses(tuple(lan), frozenset(host for _, host in all_hosts))
+    return LocalAddresses(tuple(lan), frozenset(host for _, host in all_hosts))
 
 
-def _is_routed(host: str) -> bool:
+def _is_routable(host: str) -> bool:
     """Return whether the IP address `host` is neither loopback nor link-local."""
     address = ip_address(host)
     return not (address.is_loopback or address.is_link_local)
@@ -158,6 +158,6 @@ def is_loopback(host: str) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def is_only_here(host: str) -> bool:
+def is_host_local(host: str) -> bool:
     """Return whether `host` is unusable on other devices because it is loopback or scoped to an interface."""
     return "%" in host or is_loopback(host)

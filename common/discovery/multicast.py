@@ -10,13 +10,13 @@ from collections.abc import Sequence
 
 from .interfaces import InterfaceAddress
 
-MDNS = ("224.0.0.251", 5353)
+MDNS_GROUP = ("224.0.0.251", 5353)
 ECHO_TIMEOUT_S = 0.5
 
 _IP_MULTICAST_ALL = 49  # From linux/in.h. The socket module does not export it.
 
 
-def keep_to(interface: str, mdns_socket: socket.socket) -> None:
+def bind_to_interface(interface: str, mdns_socket: socket.socket) -> None:
     """Restrict an mDNS socket to sending and receiving on `interface`.
 
     zeroconf binds its receiving socket to the wildcard address. Linux delivers to such a socket the packets of every
@@ -31,23 +31,23 @@ def keep_to(interface: str, mdns_socket: socket.socket) -> None:
         mdns_socket.setsockopt(socket.IPPROTO_IP, _IP_MULTICAST_ALL, 0)
 
 
-async def echo(place: InterfaceAddress) -> str | None:
+async def probe_multicast(local: InterfaceAddress) -> str | None:
     """Send an mDNS query from `local` and return None if it loops back within 0.5 s, or else an error message.
 
     The query is for a nonexistent name, so it tests only this machine's sockets, routes and firewall. Never raises.
     """
-    query = _question([secrets.token_hex(8), "_edgecache-echo", "local"])
+    query = _encode_query([secrets.token_hex(8), "_edgecache-echo", "local"])
     try:
         with _mdns_socket() as receiver, _mdns_socket() as sender:
-            keep_to(place.interface, receiver)
-            receiver.bind(("", MDNS[1]))
-            membership = socket.inet_aton(MDNS[0]) + socket.inet_aton(place.address)
+            bind_to_interface(local.interface, receiver)
+            receiver.bind(("", MDNS_GROUP[1]))
+            membership = socket.inet_aton(MDNS_GROUP[0]) + socket.inet_aton(local.address)
             receiver.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
-            sender.bind((place.address, MDNS[1]))
-            sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(place.address))
+            sender.bind((local.address, MDNS_GROUP[1]))
+            sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(local.address))
             loop = asyncio.get_running_loop()
             async with asyncio.timeout(ECHO_TIMEOUT_S):
-                sender.sendto(query, MDNS)  # Sending a datagram does not block, and uvloop has no sock_sendto().
+                sender.sendto(query, MDNS_GROUP)  # Sending a datagram does not block, and uvloop has no sock_sendto().
                 while await loop.sock_recv(receiver, 9000) != query:
                     pass
     except TimeoutError:
@@ -67,7 +67,7 @@ def _mdns_socket() -> socket.socket:
     return mdns
 
 
-def _question(labels: Sequence[str]) -> bytes:
+def _encode_query(labels: Sequence[str]) -> bytes:
     """Encode an mDNS query for the PTR records of the name made up of `labels`."""
     name = b"".join(bytes([len(label)]) + label.encode() for label in labels) + b"\0"
     return struct.pack(">6H", 0, 0, 1, 0, 0, 0) + name + struct.pack(">2H", 12, 1)

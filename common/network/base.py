@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 Address = tuple[str, int]
 
 
-def shown(address: Address) -> str:
+def format_address(address: Address) -> str:
     """Format `address` as HOST:PORT, with an IPv6 host in brackets as in a URL."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -31,7 +31,7 @@ class Server(Protocol):
         """Stop accepting connections."""
 
 
-class Datagrams(Protocol):
+class DatagramSocket(Protocol):
     """A socket that sends and receives datagrams."""
 
     def send(self, data: bytes, address: Address) -> None:
@@ -54,7 +54,7 @@ class Network(Dialer, Protocol):
     async def listen(self, protocol_factory: Callable[[], asyncio.BaseProtocol], address: Address) -> Server:
         """Listen on `address`. Port 0 selects a free port. Raises `OSError` if binding fails."""
 
-    async def datagrams(self, receive: Callable[[bytes, Address], None], address: Address) -> Datagrams:
+    async def bind_datagrams(self, receive: Callable[[bytes, Address], None], address: Address) -> DatagramSocket:
         """Bind a datagram socket to `address` and pass each incoming datagram to `receive`.
 
         Datagrams that fail authentication are counted and dropped. Raises `OSError` if binding fails.

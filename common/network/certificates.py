@@ -37,16 +37,16 @@ class TlsContexts:
     """Selects the cluster key by SNI, and falls back to the first key if the name is unknown."""
 
 
-def contexts(keys: Sequence[ClusterKey], node: str) -> TlsContexts:
+def create_tls_contexts(keys: Sequence[ClusterKey], node: str) -> TlsContexts:
     """Create TLS contexts that authenticate as `node` and accept only peers that have one of `keys`."""
     clients, servers = [], {}
     for key in keys:
         ca_key, own_key = Ed25519PrivateKey.from_private_bytes(key.ca_seed), Ed25519PrivateKey.generate()
-        ca = _signed(_CA_NAME, ca_key.public_key(), ca_key, is_ca=True).public_bytes(Encoding.DER)
-        certificate = _signed(node, own_key.public_key(), ca_key, is_ca=False).public_bytes(Encoding.PEM)
+        ca = _issue_certificate(_CA_NAME, ca_key.public_key(), ca_key, is_ca=True).public_bytes(Encoding.DER)
+        certificate = _issue_certificate(node, own_key.public_key(), ca_key, is_ca=False).public_bytes(Encoding.PEM)
         chain = own_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()) + certificate
-        clients.append((key.name, _context(ssl.PROTOCOL_TLS_CLIENT, ca, chain)))
-        servers[key.name] = _context(ssl.PROTOCOL_TLS_SERVER, ca, chain)
+        clients.append((key.name, _create_context(ssl.PROTOCOL_TLS_CLIENT, ca, chain)))
+        servers[key.name] = _create_context(ssl.PROTOCOL_TLS_SERVER, ca, chain)
 
     def select_context(
         connection: ssl.SSLSocket | ssl.SSLObject, server_name: str | None, default: ssl.SSLContext
@@ -58,7 +58,9 @@ def contexts(keys: Sequence[ClusterKey], node: str) -> TlsContexts:
     return TlsContexts(clients, server)
 
 
-def _signed(name: str, public_key: Ed25519PublicKey, ca_key: Ed25519PrivateKey, *, is_ca: bool) -> x509.Certificate:
+def _issue_certificate(
+    name: str, public_key: Ed25519PublicKey, ca_key: Ed25519PrivateKey, *, is_ca: bool
+) -> x509.Certificate:
     """Return a certificate for `name` and `public_key`, signed with `ca_key`."""
     usage = dict.fromkeys(
         ("content_commitment", "key_encipherment", "data_encipherment", "key_agreement", "crl_sign", "encipher_only",
@@ -66,8 +68,8 @@ def _signed(name: str, public_key: Ed25519PublicKey, ca_key: Ed25519PrivateKey, 
     )  # fmt: skip
     builder = (
         x509.CertificateBuilder()
-        .subject_name(_named(name))
-        .issuer_name(_named(_CA_NAME))
+        .subject_name(_x509_name(name))
+        .issuer_name(_x509_name(_CA_NAME))
         .public_key(public_key)
         .serial_number(1 if is_ca else x509.random_serial_number())
         .not_valid_before(_VALID_FROM)
@@ -81,11 +83,11 @@ def _signed(name: str, public_key: Ed25519PublicKey, ca_key: Ed25519PrivateKey, 
     return builder.sign(ca_key, None)
 
 
-def _named(name: str) -> x509.Name:
+def _x509_name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
-def _context(side: int, ca: bytes, chain: bytes) -> ssl.SSLContext:
+def _create_context(side: int, ca: bytes, chain: bytes) -> ssl.SSLContext:
     """Create a mutual TLS context that trusts `ca` (DER) and uses the private key and certificate in `chain` (PEM)."""
     context = ssl.SSLContext(side)
     context.minimum_version = ssl.TLSVersion.TLSv1_3

@@ -53,7 +53,7 @@ class ClusterKey:
     """The 32-byte key that encrypts datagrams between nodes (`encryption.py`)."""
 
     @classmethod
-    def derived(cls, secret: bytes) -> ClusterKey:
+    def from_secret(cls, secret: bytes) -> ClusterKey:
         """Derive the per-purpose secrets from the master secret of a key file."""
         token = base64.urlsafe_b64encode(_hkdf(secret, _TOKEN_INFO)).rstrip(b"=")
         return cls(
@@ -64,7 +64,7 @@ class ClusterKey:
         )
 
 
-def new_key(path: Path) -> None:
+def create_key_file(path: Path) -> None:
     """Write a new key to `path`, readable only by its owner.
 
     Raises:
@@ -78,7 +78,7 @@ def new_key(path: Path) -> None:
             f"{path}: the file already exists, and a key is never overwritten. Choose another path."
         ) from None
     try:
-        _write(descriptor, [_new_line()])
+        _write(descriptor, [_generate_key_line()])
     except OSError:
         path.unlink(missing_ok=True)
         raise
@@ -95,7 +95,7 @@ def rotate(path: Path) -> None:
     lines = _read_lines(path)
     if len(lines) == KEYS_MAX:
         raise KeyExists(f"{path}: a key rotation is already in progress; run edgecache key retire first")
-    _replace(path, [_new_line(), *lines])
+    _replace(path, [_generate_key_line(), *lines])
 
 
 def retire(path: Path) -> None:
@@ -115,7 +115,7 @@ def read_keys(path: Path) -> tuple[ClusterKey, ...]:
     Symlinks are followed because container engines use them to provide secrets. Raises `InvalidValue` if the file is
     unreadable or malformed.
     """
-    return tuple(ClusterKey.derived(bytes.fromhex(line.partition(":")[2])) for line in _read_lines(path))
+    return tuple(ClusterKey.from_secret(bytes.fromhex(line.partition(":")[2])) for line in _read_lines(path))
 
 
 def _read_lines(path: Path) -> list[str]:
@@ -153,7 +153,7 @@ def _read_lines(path: Path) -> list[str]:
     return lines
 
 
-def _new_line() -> str:
+def _generate_key_line() -> str:
     return f"edgecache-key-{FORMAT}:{secrets.token_hex(SECRET_BYTES)}"
 
 

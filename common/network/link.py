@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from ...protocol import messages
-from ...protocol.connection import Answered, Event, Opened
-from ...protocol.frames import uninitialized
+from ...protocol.connection import Event, HandshakeCompleted, ResponseReceived
+from ...protocol.frames import allocate_uninitialized
 from .base import Address, Dialer
 from .peer_protocol import PeerProtocol
 
@@ -29,20 +29,20 @@ class Link:
         self.address = protocol.remote
         """The address at which the node was reached."""
         self.is_slow = False  # True from a request timeout until the next successful ping.
-        self.was_closed_here = False
+        self.was_closed_locally = False
         self.lost: asyncio.Event = asyncio.Event()
         self.changed: asyncio.Event = asyncio.Event()
         """Set when the link becomes slow, or is lost."""
-        self._waiting: dict[int, asyncio.Future[Answered]] = {}
+        self._in_flight: dict[int, asyncio.Future[ResponseReceived]] = {}
 
-    async def ask(
+    async def request(
         self,
         request: Message,
         timeout_s: float,
         blob: Sequence[Buffer] = (),
         blob_bytes: int = 0,
-        on_broken: Callable[[Message, memoryview], None] | None = None,
-    ) -> Answered | None:
+        on_partial: Callable[[Message, memoryview], None] | None = None,
+    ) -> ResponseReceived | None:
         """Send `request` and return the response, or None on a timeout, a refusal or a lost connection.
 
         If the response is interrupted, `on_partial` receives its message and the part of its blob that arrived.
@@ -51,11 +51,11 @@ class Link:
         connection = self.protocol.connection
         if self.lost.is_set() or not self.protocol.is_open:
             return None
-        stream = connection.ask(request, loop.time() + timeout_s, blob, blob_bytes)
+        stream = connection.send_request(request, loop.time() + timeout_s, blob, blob_bytes)
         if stream is None:
             return None
-        future: asyncio.Future[Answered] = loop.create_future()
-        self._waiting[stream] = future
+        future: asyncio.Future[ResponseReceived] = loop.create_future()
+        self._in_flight[stream] = future
         self.protocol.flush()
         try:
             response = await future
@@ -64,43 +64,45 @@ class Link:
             self.protocol.flush()
             raise
         finally:
-            self._waiting.pop(stream, None)
-        if response.answer is None:
+            self._in_flight.pop(stream, None)
+        if response.response is None:
             self.is_slow = True
             self.changed.set()
-            if on_broken is not None and response.begun is not None:
-                on_broken(response.begun, response.blob)
-        if response.answer is None or isinstance(response.answer, messages.Refused):
+            if on_partial is not None and response.partial is not None:
+                on_partial(response.partial, response.blob)
+        if response.response is None or isinstance(response.response, messages.Refused):
             return None
         return response
 
     @property
     def is_sending(self) -> bool:
         """Whether the peer is in the middle of sending a large response, which needs extra time."""
-        return not self.lost.is_set() and self.protocol.connection.is_sending(asyncio.get_running_loop().time())
+        return not self.lost.is_set() and self.protocol.connection.is_receiving_large_response(
+            asyncio.get_running_loop().time()
+        )
 
     @property
     def is_busy(self) -> bool:
         """Whether any request is in flight."""
-        return bool(self._waiting)
+        return bool(self._in_flight)
 
-    def answered(self, answered: Answered) -> None:
+    def handle_response(self, response: ResponseReceived) -> None:
         """Deliver `response` to the request that is waiting for it, if any."""
-        future = self._waiting.get(answered.stream)
+        future = self._in_flight.get(response.stream)
         if future is not None and not future.done():
-            future.set_result(answered)
+            future.set_result(response)
 
-    def is_gone(self) -> None:
+    def handle_disconnect(self) -> None:
         """Mark the connection as lost and fail all requests in flight."""
         self.lost.set()
         self.changed.set()
-        for stream, future in self._waiting.items():
+        for stream, future in self._in_flight.items():
             if not future.done():
-                future.set_result(self.protocol.connection.broken(stream))
+                future.set_result(self.protocol.connection.partial_response(stream))
 
 
 async def dial(
-    network: Dialer, me: Hello, address: Address, receive_into: Callable[[int], memoryview] = uninitialized
+    network: Dialer, me: Hello, address: Address, receive_into: Callable[[int], memoryview] = allocate_uninitialized
 ) -> Link:
     """Connect to the node at `address` and return the link once both sides have exchanged `Hello` messages.
 
@@ -110,15 +112,15 @@ async def dial(
     links: list[Link] = []
 
     def on_event(protocol: PeerProtocol, event: Event) -> None:
-        if isinstance(event, Answered):
-            links[0].answered(event)
-        elif isinstance(event, Opened) and not opened.done():
+        if isinstance(event, ResponseReceived):
+            links[0].handle_response(event)
+        elif isinstance(event, HandshakeCompleted) and not opened.done():
             links.append(Link(protocol, event.hello))
             opened.set_result(links[0])
 
     def on_lost(protocol: PeerProtocol, reason: str) -> None:
         for link in links:
-            link.is_gone()
+            link.handle_disconnect()
         if not opened.done():
             opened.set_exception(ConnectionError(reason))
             opened.exception()  # Mark the exception as retrieved in case the caller was canceled.

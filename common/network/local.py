@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from ..stats import Stats
-from .tcp import TcpNetwork, dialled
+from .tcp import TcpNetwork, connect_tcp
 
 if TYPE_CHECKING:
     from .base import Address
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 
 _P = TypeVar("_P", bound=asyncio.BaseProtocol)
 
-CAN_BE = sys.platform == "linux"
+HAS_ABSTRACT_SOCKETS = sys.platform == "linux"
 BACKLOG = 512  # A data loader starts many client processes at the same time.
-MEMORY = "/memory"
+MEMORY_SUFFIX = "/memory"
 """Appended to the boot ID to form the address of the node's `SharedMemoryServer`."""
 
 _CREDENTIALS = struct.Struct("iII")  # struct ucred in unix(7): PID, UID, GID.
@@ -35,27 +35,27 @@ _SO_PEERGROUPS = 59
 _GROUPS_BYTES_MAX = 1024  # The largest buffer that Python's getsockopt accepts, enough for 256 groups.
 
 
-def address_of(node: str, boot: str) -> Address:
+def unix_address(node: str, boot: str) -> Address:
     """Return the abstract Unix socket address for a node ID and boot ID."""
     return f"\0edgecache/{node}/{boot}", 0
 
 
-def user_of(program: socket.socket) -> tuple[int, set[int]]:
+def peer_credentials(connection: socket.socket) -> tuple[int, set[int]]:
     """Return the UID and GIDs of the process at the other end of a Unix socket. Raises `OSError` on failure."""
-    credentials = program.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     _, user, group = _CREDENTIALS.unpack(credentials)
     try:
-        supplementary = program.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
+        supplementary = connection.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
     except OSError:  # The kernel is older than 4.13, or the groups do not fit in the buffer.
         supplementary = b""
     return user, {group, *memoryview(supplementary).cast("I")}
 
 
-def listening(node: str, boot: str) -> socket.socket:
+def listen_unix(node: str, boot: str) -> socket.socket:
     """Return a non-blocking socket that listens on the node's Unix address. Raises `OSError` if binding fails."""
     sock = socket.socket(socket.AF_UNIX)
     try:
-        sock.bind(address_of(node, boot)[0])
+        sock.bind(unix_address(node, boot)[0])
         sock.listen(BACKLOG)
         sock.setblocking(False)
     except OSError:
@@ -64,7 +64,7 @@ def listening(node: str, boot: str) -> socket.socket:
     return sock
 
 
-class Sockets:
+class ClientDialer:
     """A `Dialer` that connects a client to local nodes over Unix sockets and to remote nodes over TCP.
 
     If `keys` is given, TCP connections use TLS and the node must have one of the keys.
@@ -74,12 +74,12 @@ class Sockets:
         self.id = secrets.token_hex(16)
         """The client ID, which appears in its `Hello` and its certificates."""
         self._keys = keys
-        self._secured: TlsNetwork | None = None
+        self._tls_network: TlsNetwork | None = None
 
     async def connect(self, protocol_factory: Callable[[], _P], address: Address) -> _P:
         """Connect to `address` and return the protocol instance. Raises `OSError` on failure."""
         if not address[0].startswith("\0"):
-            network = await asyncio.to_thread(self._over_tls) if self._keys else TcpNetwork()
+            network = await asyncio.to_thread(self._get_tls_network) if self._keys else TcpNetwork()
             return await network.connect(protocol_factory, address)
         sock = socket.socket(socket.AF_UNIX)
         try:
@@ -91,12 +91,12 @@ class Sockets:
             raise
         return protocol
 
-    def connected(self, address: Address, timeout_s: float) -> socket.socket:
+    def connect_blocking(self, address: Address, timeout_s: float) -> socket.socket:
         """Return a blocking socket connected to a local or remote node. Raises `OSError` on failure."""
         if not address[0].startswith("\0"):
             if self._keys:
-                return self._over_tls().connected(address, timeout_s)
-            return _timed(dialled(address, timeout_s), timeout_s)
+                return self._get_tls_network().connect_blocking(address, timeout_s)
+            return _set_kernel_timeout(connect_tcp(address, timeout_s), timeout_s)
         sock = socket.socket(socket.AF_UNIX)
         try:
             sock.settimeout(timeout_s)
@@ -104,19 +104,19 @@ class Sockets:
         except OSError:
             sock.close()
             raise
-        return _timed(sock, timeout_s)
+        return _set_kernel_timeout(sock, timeout_s)
 
-    def _over_tls(self) -> TlsNetwork:
+    def _get_tls_network(self) -> TlsNetwork:
         """Return the TLS network, creating it on first use."""
-        if self._secured is None:
-            from .certificates import contexts  # This import takes 0.1 s, and few clients need it.
+        if self._tls_network is None:
+            from .certificates import create_tls_contexts  # This import takes 0.1 s, and few clients need it.
             from .tls import TlsNetwork
 
-            self._secured = TlsNetwork(contexts(self._keys, self.id), (), Stats())
-        return self._secured
+            self._tls_network = TlsNetwork(create_tls_contexts(self._keys, self.id), (), Stats())
+        return self._tls_network
 
 
-def _timed(made: socket.socket, timeout_s: float) -> socket.socket:
+def _set_kernel_timeout(sock: socket.socket, timeout_s: float) -> socket.socket:
     """Let the kernel enforce the timeout of `sock` where possible, and return `sock`.
 
     Python's own socket timeout costs an extra system call per operation.
@@ -124,7 +124,7 @@ def _timed(made: socket.socket, timeout_s: float) -> socket.socket:
     if sys.platform == "linux":
         timeval = struct.pack("ll", int(timeout_s), int(timeout_s % 1 * 1_000_000))  # struct timeval
         with contextlib.suppress(OSError):  # C libraries disagree on the size of the struct.
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeval)
-            made.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeval)
-            made.settimeout(None)
-    return made
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeval)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeval)
+            sock.settimeout(None)
+    return sock

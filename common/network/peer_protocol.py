@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
-from ...protocol.connection import BLOB_BYTES_MAX, Connection, Event, Opened
+from ...protocol.connection import BLOB_BYTES_MAX, Connection, Event, HandshakeCompleted
 from ...protocol.errors import RemoteProtocolError
-from ...protocol.frames import uninitialized
+from ...protocol.frames import allocate_uninitialized
 from .base import Address
-from .sockets import host_in
+from .sockets import sockaddr_host
 
 if TYPE_CHECKING:
     from ...protocol.frames import Buffer
@@ -21,17 +21,17 @@ if TYPE_CHECKING:
 
 
 # The transport's high-water mark. It keeps a fast link busy and bounds the data queued ahead of a small response.
-WRITE_BYTES = 512 * 1024
+WRITE_BUFFER_BYTES = 512 * 1024
 # Backpressure: stop reading from a peer while this much output is queued for it. That also delays its pings, so the
 # limit allows for multiple responses of the maximum size. Queued responses reference the store's memory without
 # copying.
 PENDING_BYTES_MAX = 2 * BLOB_BYTES_MAX
-AT_ONCE_BYTES_MAX = 256  # Longer messages are batch requests.
+FAST_PATH_BYTES_MAX = 256  # Longer messages are batch requests.
 # How long a closing connection may take to flush. A peer that never reads would otherwise keep it open forever.
 CLOSE_TIMEOUT_S = 1.0
 
 
-def seen_from(me: Hello, local_host: str, remote: Address) -> Hello:
+def hello_for_connection(me: Hello, local_host: str, remote: Address) -> Hello:
     """Return the dialer's `Hello` with the addresses of the connection from `local_host` to `remote` filled in."""
     if not me.peer_port:  # Clients, and edge nodes connecting to a cloud node, are never dialed back.
         return me
@@ -54,39 +54,39 @@ class PeerProtocol(asyncio.BufferedProtocol):
         is_dialer: bool,
         on_event: Callable[[PeerProtocol, Event], None],
         on_lost: Callable[[PeerProtocol, str], None],
-        on_made: Callable[[PeerProtocol], None] | None = None,
-        receive_into: Callable[[int], memoryview] = uninitialized,
-        at_once: Callable[[PeerProtocol, bytes], Sequence[Buffer]] | None = None,
+        on_connected: Callable[[PeerProtocol], None] | None = None,
+        receive_into: Callable[[int], memoryview] = allocate_uninitialized,
+        fast_path: Callable[[PeerProtocol, bytes], Sequence[Buffer]] | None = None,
     ) -> None:
         """Create the protocol for one connection.
 
         `fast_path` receives each short message that arrives on an otherwise idle connection. It returns the encoded
         response, or an empty sequence to fall back to normal dispatch.
         """
-        self._at_once = at_once
+        self._fast_path = fast_path
         self._loop = asyncio.get_running_loop()
         self.connection: Connection
         """Set once connected."""
-        self._me = me
+        self._hello = me
         self._receive_into = receive_into
         self._is_dialer = is_dialer
         self._on_event = on_event
         self._on_lost = on_lost
-        self._on_made = on_made
+        self._on_connected = on_connected
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.Handle | None = None
         self._timer_at = math.inf
         self._may_write = True
         self._may_read = True
         self._is_dispatching = False
-        self._end = ""
+        self._close_reason = ""
         self.remote: Address = ("?", 0)
         """The peer's address."""
         self.local_host = "?"
         """The local IP address of the connection."""
         self.was_opened = False
         """Whether the peer has sent a `Hello` with an ID that matches its certificate."""
-        self.was_offended = False
+        self.had_protocol_error = False
         """Whether the connection was closed because the peer violated the protocol."""
 
     @property
@@ -102,7 +102,7 @@ class PeerProtocol(asyncio.BufferedProtocol):
         """Close gracefully, after sending `reason` (if given) and as much pending output as the transport accepts."""
         if self._transport is None or self._transport.is_closing():
             return
-        self._end = self._end or reason
+        self._close_reason = self._close_reason or reason
         if reason:
             self.connection.refuse(reason)
         self._write(self._transport)
@@ -113,7 +113,7 @@ class PeerProtocol(asyncio.BufferedProtocol):
 
     def abort(self, reason: str) -> None:
         """Close the connection immediately and discard pending output."""
-        self._end = self._end or reason
+        self._close_reason = self._close_reason or reason
         if self._transport is not None:
             self._transport.abort()
 
@@ -136,14 +136,14 @@ class PeerProtocol(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Initialize the connection state and send this side's `Hello`."""
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transport has the same methods.
-        self._transport.set_write_buffer_limits(high=WRITE_BYTES)
+        self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         sockname, peername = transport.get_extra_info("sockname"), transport.get_extra_info("peername")
         if isinstance(sockname, tuple) and isinstance(peername, tuple):  # Unix socket addresses are not tuples.
-            self.local_host, self.remote = host_in(sockname), (host_in(peername), peername[1])
-        me = seen_from(self._me, self.local_host, self.remote) if self._is_dialer else self._me
+            self.local_host, self.remote = sockaddr_host(sockname), (sockaddr_host(peername), peername[1])
+        me = hello_for_connection(self._hello, self.local_host, self.remote) if self._is_dialer else self._hello
         self.connection = Connection(me, self._loop.time(), is_dialer=self._is_dialer, receive_into=self._receive_into)
-        if self._on_made is not None:
-            self._on_made(self)
+        if self._on_connected is not None:
+            self._on_connected(self)
         self.flush()
 
     def get_buffer(self, sizehint: int) -> memoryview:
@@ -153,17 +153,17 @@ class PeerProtocol(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         """Process `nbytes` newly received bytes, trying the fast path first."""
         now = self._loop.time()
-        fast_path = self._at_once if nbytes <= AT_ONCE_BYTES_MAX and self._may_write else None
-        if fast_path is not None and (request := self.connection.alone(now, nbytes)) is not None:
+        fast_path = self._fast_path if nbytes <= FAST_PATH_BYTES_MAX and self._may_write else None
+        if fast_path is not None and (request := self.connection.peek_if_idle(now, nbytes)) is not None:
             response = fast_path(self, request)
             for part in response:
                 cast(asyncio.Transport, self._transport).write(part)
             if response:
                 return
         try:
-            self._dispatch(self.connection.received(now, nbytes))
+            self._dispatch(self.connection.receive(now, nbytes))
         except RemoteProtocolError as error:
-            self.offended(error)
+            self.close_with_error(error)
 
     def eof_received(self) -> bool:
         """Return False so that asyncio closes the transport when the peer stops sending."""
@@ -182,7 +182,7 @@ class PeerProtocol(asyncio.BufferedProtocol):
         """Cancel the timer and call `on_lost` with the reason, regardless of which side closed the connection."""
         if self._timer is not None:
             self._timer.cancel()
-        self._on_lost(self, self._end or (str(exc) if exc else "closed by the peer"))
+        self._on_lost(self, self._close_reason or (str(exc) if exc else "closed by the peer"))
 
     # Internals
 
@@ -190,7 +190,7 @@ class PeerProtocol(asyncio.BufferedProtocol):
         """Write until the transport's buffer is full, and return the number of bytes still pending."""
         connection = self.connection
         while (pending_bytes := connection.pending_bytes) and self._may_write:
-            *buffers, last = connection.take(WRITE_BYTES)
+            *buffers, last = connection.data_to_send(WRITE_BUFFER_BYTES)
             if buffers:
                 transport.writelines(buffers)
             transport.write(last)  # Since Python 3.12, writelines() never calls pause_writing(), but write() does.
@@ -202,7 +202,7 @@ class PeerProtocol(asyncio.BufferedProtocol):
         try:
             for event in events:
                 if self.is_open:
-                    if isinstance(event, Opened):
+                    if isinstance(event, HandshakeCompleted):
                         self._check_id(event.hello.id)
                     self._on_event(self, event)
         finally:
@@ -233,9 +233,9 @@ class PeerProtocol(asyncio.BufferedProtocol):
         try:
             self._dispatch(self.connection.tick(self._loop.time()))
         except RemoteProtocolError as error:
-            self.offended(error)
+            self.close_with_error(error)
 
-    def offended(self, error: RemoteProtocolError) -> None:
+    def close_with_error(self, error: RemoteProtocolError) -> None:
         """Report a protocol violation to the peer and close the connection."""
-        self.was_offended = True
+        self.had_protocol_error = True
         self.close(str(error))

@@ -13,52 +13,54 @@ if TYPE_CHECKING:
 
 # As in most servers, `::` means all local addresses. IPv4 needs its own socket: a dual-stack socket reports IPv4 peers
 # as ::ffff:10.0.0.7, and the event loops cannot send datagrams to such addresses.
-_BOTH = ("::", "0.0.0.0")
+_WILDCARD_HOSTS = ("::", "0.0.0.0")
 # These errors mean that an address family is unavailable. Containers often have no IPv6.
-_MISSING = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
-PORTS_TRIED = 5  # A port that is free in one family may be in use in the other.
+_FAMILY_UNAVAILABLE = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
+BIND_ATTEMPTS = 5  # A port that is free in one family may be in use in the other.
 
-_Found = tuple[socket.AddressFamily, Any]
+_ResolvedAddress = tuple[socket.AddressFamily, Any]
 
 
-def host_in(socket_address: Sequence[Any]) -> str:
+def sockaddr_host(socket_address: Sequence[Any]) -> str:
     """Return the host of a socket address, including the IPv6 scope ID if it has one (fe80::1%2)."""
     host, _, *ipv6_fields = socket_address
     return f"{host}%{ipv6_fields[1]}" if len(ipv6_fields) == 2 and ipv6_fields[1] else str(host)
 
 
-async def opened(address: Address, kind: socket.SocketKind, backlog: int = 0) -> list[socket.socket]:
+async def bind_sockets(address: Address, kind: socket.SocketKind, backlog: int = 0) -> list[socket.socket]:
     """Return a bound socket for each IP address that `address` resolves to. TCP sockets are already listening.
 
     Port 0 selects a free port. Raises `OSError` if name resolution or binding fails.
     """
     host, port = address
     loop = asyncio.get_running_loop()
-    resolved: dict[_Found, None] = {}
-    for name in _BOTH if host == "::" else (host,):
+    resolved: dict[_ResolvedAddress, None] = {}
+    for name in _WILDCARD_HOSTS if host == "::" else (host,):
         for family, _, _, _, sockaddr in await loop.getaddrinfo(name, port, type=kind, flags=socket.AI_PASSIVE):
             resolved[family, sockaddr] = None
-    for _ in range(PORTS_TRIED - 1):
+    for _ in range(BIND_ATTEMPTS - 1):
         try:
-            return _open_all(list(resolved), port, kind, backlog)
+            return _bind_all(list(resolved), port, kind, backlog)
         except OSError as error:
             if port or error.errno != errno.EADDRINUSE:
                 raise
-    return _open_all(list(resolved), port, kind, backlog)
+    return _bind_all(list(resolved), port, kind, backlog)
 
 
-def _open_all(found: Sequence[_Found], port: int, kind: socket.SocketKind, backlog: int) -> list[socket.socket]:
+def _bind_all(
+    resolved: Sequence[_ResolvedAddress], port: int, kind: socket.SocketKind, backlog: int
+) -> list[socket.socket]:
     """Bind a socket to each available address in `resolved`, all on the same port.
 
     Raises `OSError` if no address is available or the port is in use.
     """
     listening: list[socket.socket] = []
     try:
-        for family, sockaddr in found:
+        for family, sockaddr in resolved:
             try:
-                listening.append(_open(family, (sockaddr[0], port, *sockaddr[2:]), kind, backlog))
+                listening.append(_bind(family, (sockaddr[0], port, *sockaddr[2:]), kind, backlog))
             except OSError as error:
-                if error.errno not in _MISSING or ((family, sockaddr) == found[-1] and not listening):
+                if error.errno not in _FAMILY_UNAVAILABLE or ((family, sockaddr) == resolved[-1] and not listening):
                     raise
             else:
                 port = listening[0].getsockname()[1]
@@ -69,7 +71,7 @@ def _open_all(found: Sequence[_Found], port: int, kind: socket.SocketKind, backl
     return listening
 
 
-def _open(family: socket.AddressFamily, at: Any, kind: socket.SocketKind, backlog: int) -> socket.socket:
+def _bind(family: socket.AddressFamily, sockaddr: Any, kind: socket.SocketKind, backlog: int) -> socket.socket:
     """Return a non-blocking socket bound to `sockaddr`, which is listening if it is a TCP socket."""
     sock = socket.socket(family, kind)
     try:
@@ -77,7 +79,7 @@ def _open(family: socket.AddressFamily, at: Any, kind: socket.SocketKind, backlo
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         if kind == socket.SOCK_STREAM:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.bind(at)
+        sock.bind(sockaddr)
         if kind == socket.SOCK_STREAM:
             sock.listen(
                 backlog

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 from typing import TypeVar
 
 from .base import Address
-from .sockets import host_in, opened
+from .sockets import bind_sockets, sockaddr_host
 
 _P = TypeVar("_P", bound=asyncio.BaseProtocol)
 
@@ -19,7 +19,7 @@ _P = TypeVar("_P", bound=asyncio.BaseProtocol)
 BACKLOG = 64
 
 
-def dialled(address: Address, timeout_s: float) -> socket.socket:
+def connect_tcp(address: Address, timeout_s: float) -> socket.socket:
     """Return a blocking socket connected to `address`, with TCP_NODELAY set. Raises `OSError` on failure."""
     sock = socket.create_connection(address, timeout_s)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -37,12 +37,12 @@ class TcpNetwork:
     async def listen(self, protocol_factory: Callable[[], asyncio.BaseProtocol], address: Address) -> _Listener:
         """Listen on `address`. Port 0 selects a free port. Raises `OSError` if binding fails."""
         loop = asyncio.get_running_loop()
-        listening = await opened(address, socket.SOCK_STREAM, BACKLOG)
+        listening = await bind_sockets(address, socket.SOCK_STREAM, BACKLOG)
         return _Listener([await loop.create_server(protocol_factory, sock=sock, backlog=BACKLOG) for sock in listening])
 
-    async def datagrams(self, receive: Callable[[bytes, Address], None], address: Address) -> UdpSockets:
+    async def bind_datagrams(self, receive: Callable[[bytes, Address], None], address: Address) -> UdpSockets:
         """Bind UDP sockets to `address` and pass every incoming datagram to `receive`, without authentication."""
-        return await UdpSockets.opened(receive, address)
+        return await UdpSockets.bind(receive, address)
 
 
 class _Listener:
@@ -63,11 +63,11 @@ class UdpSockets:
         self._transports = transports
 
     @classmethod
-    async def opened(cls, receive: Callable[[bytes, Address], None], address: Address) -> UdpSockets:
+    async def bind(cls, receive: Callable[[bytes, Address], None], address: Address) -> UdpSockets:
         """Bind to `address` and pass incoming datagrams to `receive`. Raises `OSError` if binding fails."""
         loop = asyncio.get_running_loop()
         transports = {}
-        for sock in await opened(address, socket.SOCK_DGRAM):
+        for sock in await bind_sockets(address, socket.SOCK_DGRAM):
             version = 6 if sock.family == socket.AF_INET6 else 4
             transports[version], _ = await loop.create_datagram_endpoint(lambda: _Receiver(receive), sock=sock)
         return cls(transports)
@@ -93,7 +93,7 @@ class _Receiver(asyncio.DatagramProtocol):
         self._receive = receive
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        self._receive(data, (host_in(addr), addr[1]))
+        self._receive(data, (sockaddr_host(addr), addr[1]))
 
     def error_received(self, exc: Exception) -> None:
         """Ignore errors such as a closed port, a missing route or a full queue, because delivery is best-effort."""

@@ -11,13 +11,13 @@ import ssl
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
-from ..logs import Refusals
-from ..tasks import Tasks
+from ..logs import RefusalLogLimiter
+from ..tasks import TaskSet
+from .auth_failure_filter import GRACE_PERIOD_S, AuthFailureFilter
 from .base import Address
-from .doubts import DOUBT_S, Doubts
-from .sealing import SealedDatagrams, Seals
-from .sockets import host_in, opened
-from .tcp import BACKLOG, UdpSockets, dialled
+from .encryption import EncryptedDatagramSocket, Keyring
+from .sockets import bind_sockets, sockaddr_host
+from .tcp import BACKLOG, UdpSockets, connect_tcp
 
 if TYPE_CHECKING:
     from ..stats import Stats
@@ -29,11 +29,11 @@ _P = TypeVar("_P", bound=asyncio.BaseProtocol)
 HANDSHAKE_TIMEOUT_S = 3.0
 # Anyone can start a handshake. At this limit the oldest is aborted, since legitimate handshakes finish quickly.
 HANDSHAKES_MAX = 64
-ACCEPT_AGAIN_S = 1.0  # The delay after the process runs out of file descriptors.
+ACCEPT_RETRY_S = 1.0  # The delay after the process runs out of file descriptors.
 
-_UNSEALED = "it sends datagrams that were not sealed with this cluster key"
-_SILENT = "the TLS handshake timed out"
-_HUNG_UP = "it ended the TLS handshake: another cluster key, a port scan or edgecache doctor"
+_UNAUTHENTICATED_DATAGRAM = "it sends datagrams that were not sealed with this cluster key"
+_TIMED_OUT = "the TLS handshake timed out"
+_CLOSED_BY_PEER = "it ended the TLS handshake: another cluster key, a port scan or edgecache doctor"
 _NOT_TLS = "it does not speak TLS: was that node started without --cluster-key?"
 _OTHER_KEY = "CERTIFICATE_VERIFY_FAILED"
 _REASONS = {
@@ -50,7 +50,7 @@ _REASONS = {
     "TLSV1_ALERT_DECRYPT_ERROR": "it has another cluster key",
 }
 # The ways in which a handshake fails when the dialer tries a key that this node does not have.
-_DOUBTFUL = {_HUNG_UP, _REASONS["TLSV1_ALERT_UNKNOWN_CA"], _REASONS["TLSV1_ALERT_DECRYPT_ERROR"]}
+_KEY_ROTATION_REASONS = {_CLOSED_BY_PEER, _REASONS["TLSV1_ALERT_UNKNOWN_CA"], _REASONS["TLSV1_ALERT_DECRYPT_ERROR"]}
 
 _log = logging.getLogger(__name__)
 
@@ -62,9 +62,9 @@ class TlsNetwork:
         self._contexts = contexts
         self._datagrams_keys = datagrams_keys
         self._stats = stats
-        self._refusals = Refusals()
-        self._doubts = Doubts()
-        self._doubting: asyncio.TimerHandle | None = None
+        self._refusals = RefusalLogLimiter()
+        self._failure_filter = AuthFailureFilter()
+        self._failure_timer: asyncio.TimerHandle | None = None
 
     async def connect(self, protocol_factory: Callable[[], _P], address: Address) -> _P:
         """Connect to `address`, trying each cluster key in turn, and return the protocol instance.
@@ -85,68 +85,76 @@ class TlsNetwork:
                 refusal = error
                 if refusal.reason != _OTHER_KEY:
                     break
-        self._refused(f"{address[0]}:{address[1]}", refusal)
-        raise ConnectionRefusedError(_reason(refusal))
+        self._record_handshake_failure(f"{address[0]}:{address[1]}", refusal)
+        raise ConnectionRefusedError(_describe_failure(refusal))
 
-    def connected(self, address: Address, timeout_s: float) -> ssl.SSLSocket:
+    def connect_blocking(self, address: Address, timeout_s: float) -> ssl.SSLSocket:
         """Return a blocking TLS socket connected to `address`. Raises the same errors as `connect`."""
         for key_name, context in self._contexts.clients:
             try:  # wrap_socket() closes the socket if the handshake fails.
-                return context.wrap_socket(dialled(address, timeout_s), server_hostname=key_name)
+                return context.wrap_socket(connect_tcp(address, timeout_s), server_hostname=key_name)
             except ssl.SSLError as error:
                 refusal = error
                 if refusal.reason != _OTHER_KEY:
                     break
-        raise ConnectionRefusedError(_reason(refusal))
+        raise ConnectionRefusedError(_describe_failure(refusal))
 
     async def listen(self, protocol_factory: Callable[[], asyncio.BaseProtocol], address: Address) -> _Listener:
         """Listen on `address`. Port 0 selects a free port. Raises `OSError` if binding fails."""
-        listening = await opened(address, socket.SOCK_STREAM, BACKLOG)
-        return _Listener(listening, protocol_factory, self._contexts.server, self._doubts.shook_hands, self._refused)
+        listening = await bind_sockets(address, socket.SOCK_STREAM, BACKLOG)
+        return _Listener(
+            listening,
+            protocol_factory,
+            self._contexts.server,
+            self._failure_filter.record_handshake_success,
+            self._record_handshake_failure,
+        )
 
-    async def datagrams(self, receive: Callable[[bytes, Address], None], address: Address) -> SealedDatagrams:
+    async def bind_datagrams(
+        self, receive: Callable[[bytes, Address], None], address: Address
+    ) -> EncryptedDatagramSocket:
         """Bind an encrypted datagram socket to `address` and pass each authentic datagram's plaintext to `receive`."""
-        keyring = Seals(self._datagrams_keys)
+        keyring = Keyring(self._datagrams_keys)
 
         def decrypt_and_receive(data: bytes, source: Address) -> None:
-            plaintext, now = keyring.open(data, source), asyncio.get_running_loop().time()
+            plaintext, now = keyring.decrypt(data, source), asyncio.get_running_loop().time()
             if plaintext is None:
                 self._stats.refused_datagrams += 1
-                self._doubts.did_not_open(now, source, _UNSEALED)
-                self._resolve_doubts_later()
+                self._failure_filter.record_datagram_failure(now, source, _UNAUTHENTICATED_DATAGRAM)
+                self._schedule_failure_log()
                 return
-            self._doubts.opened(now, source)
+            self._failure_filter.record_datagram_success(now, source)
             receive(plaintext, source)
 
-        return SealedDatagrams(await UdpSockets.opened(decrypt_and_receive, address), keyring)
+        return EncryptedDatagramSocket(await UdpSockets.bind(decrypt_and_receive, address), keyring)
 
-    def _refused(self, host: str, error: OSError) -> None:
+    def _record_handshake_failure(self, host: str, error: OSError) -> None:
         """Count and log a failed handshake. Logging is deferred if a key rotation could explain the failure."""
         self._stats.refused_handshakes += 1
-        reason = _reason(error)
-        if reason in _DOUBTFUL:
-            self._doubts.hung_up(asyncio.get_running_loop().time(), host, reason)
-            self._resolve_doubts_later()
+        reason = _describe_failure(error)
+        if reason in _KEY_ROTATION_REASONS:
+            self._failure_filter.record_handshake_failure(asyncio.get_running_loop().time(), host, reason)
+            self._schedule_failure_log()
         else:
             self._log_refusal(host, reason)
 
     def _log_refusal(self, host: str, reason: str) -> None:
         """Log a rate-limited warning that `host` failed to authenticate."""
-        if (line := self._refusals.line(asyncio.get_running_loop().time(), host, reason)) is not None:
+        if (line := self._refusals.record(asyncio.get_running_loop().time(), host, reason)) is not None:
             _log.warning("%s", line)
 
-    def _resolve_doubts_later(self) -> None:
+    def _schedule_failure_log(self) -> None:
         """Schedule `_log_deferred_failures`, unless it is already scheduled."""
-        if self._doubting is None:
-            self._doubting = asyncio.get_running_loop().call_later(DOUBT_S, self._resolve_doubts)
+        if self._failure_timer is None:
+            self._failure_timer = asyncio.get_running_loop().call_later(GRACE_PERIOD_S, self._log_deferred_failures)
 
-    def _resolve_doubts(self) -> None:
+    def _log_deferred_failures(self) -> None:
         """Log the authentication failures that are still unexplained after their grace period."""
-        self._doubting = None
-        for host, reason in self._doubts.strangers(asyncio.get_running_loop().time()):
+        self._failure_timer = None
+        for host, reason in self._failure_filter.pop_unexplained(asyncio.get_running_loop().time()):
             self._log_refusal(host, reason)
-        if self._doubts.are_left:
-            self._resolve_doubts_later()
+        if self._failure_filter.has_pending:
+            self._schedule_failure_log()
 
 
 class _Listener:
@@ -160,26 +168,26 @@ class _Listener:
         listening: Sequence[socket.socket],
         protocol_factory: Callable[[], asyncio.BaseProtocol],
         context: ssl.SSLContext,
-        on_greeted: Callable[[str], None],
+        on_authenticated: Callable[[str], None],
         on_refused: Callable[[str, OSError], None],
     ) -> None:
         self.address: Address = listening[0].getsockname()[:2]
         self._protocol_factory = protocol_factory
         self._context = context
-        self._on_greeted = on_greeted
+        self._on_authenticated = on_authenticated
         self._on_refused = on_refused
         self._handshakes: dict[socket.socket, str] = {}  # The remote host of each socket, oldest first.
-        self._tasks: Tasks[None] = Tasks()
-        self._accepting = [self._accept_at(sock) for sock in listening]
+        self._tasks: TaskSet[None] = TaskSet()
+        self._accepting = [self._start_accepting(sock) for sock in listening]
 
     def close(self) -> None:
         """Stop accepting connections and abort the handshakes in progress."""
         for accepting in self._accepting:
             accepting.cancel()
         while self._handshakes:
-            self._end_oldest()
+            self._abort_oldest()
 
-    def _accept_at(self, listening: socket.socket) -> asyncio.Task[None]:
+    def _start_accepting(self, listening: socket.socket) -> asyncio.Task[None]:
         """Start and return a task that accepts connections on `listening` and closes the socket when it ends."""
         accepting = asyncio.ensure_future(self._accept(listening))
         accepting.add_done_callback(lambda _: listening.close())
@@ -193,15 +201,15 @@ class _Listener:
                 accepted, peername = await loop.sock_accept(listening)
             except OSError as error:
                 self._on_refused("anybody", error)
-                await asyncio.sleep(ACCEPT_AGAIN_S)
+                await asyncio.sleep(ACCEPT_RETRY_S)
                 continue
             if len(self._handshakes) >= HANDSHAKES_MAX:
-                self._on_refused(self._end_oldest(), ConnectionAbortedError("too many concurrent handshakes"))
-            self._handshakes[accepted] = host_in(peername)
-            self._tasks.start(self._shake_hands(accepted, host_in(peername)))
+                self._on_refused(self._abort_oldest(), ConnectionAbortedError("too many concurrent handshakes"))
+            self._handshakes[accepted] = sockaddr_host(peername)
+            self._tasks.start(self._handshake(accepted, sockaddr_host(peername)))
             await asyncio.sleep(0)  # Yield, because sock_accept() does not while connections are pending.
 
-    def _end_oldest(self) -> str:
+    def _abort_oldest(self) -> str:
         """Abort the oldest handshake and return its remote host."""
         accepted = next(iter(self._handshakes))
         with contextlib.suppress(OSError):
@@ -209,13 +217,13 @@ class _Listener:
             accepted.shutdown(socket.SHUT_RDWR)
         return self._handshakes.pop(accepted)
 
-    async def _shake_hands(self, accepted: socket.socket, host: str) -> None:
+    async def _handshake(self, accepted: socket.socket, host: str) -> None:
         """Run the server side of the TLS handshake and report the outcome to `on_authenticated` or `on_refused`."""
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
                 self._protocol_factory, accepted, ssl=self._context, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
             )
-            self._on_greeted(host)
+            self._on_authenticated(host)
         except OSError as error:
             if accepted in self._handshakes:  # Otherwise this listener aborted the handshake.
                 self._on_refused(host, error)
@@ -223,12 +231,12 @@ class _Listener:
             self._handshakes.pop(accepted, None)
 
 
-def _reason(error: OSError) -> str:
+def _describe_failure(error: OSError) -> str:
     """Return a human-readable explanation of a failed accept or handshake."""
     if error.errno in (errno.EMFILE, errno.ENFILE):
         return "no more files and connections may be opened (ulimit -n)"
     if isinstance(error, ConnectionAbortedError):
-        return _SILENT  # This is how asyncio and uvloop report a handshake timeout.
+        return _TIMED_OUT  # This is how asyncio and uvloop report a handshake timeout.
     if not isinstance(error, ssl.SSLError):
-        return _HUNG_UP  # This includes a dialer that rejects the certificate, because asyncio sends no alert.
+        return _CLOSED_BY_PEER  # This includes a dialer that rejects the certificate, because asyncio sends no alert.
     return _REASONS.get(error.reason or "", (error.reason or "the TLS handshake failed").lower().replace("_", " "))

@@ -25,24 +25,28 @@ from ...protocol.errors import InvalidValue
 if TYPE_CHECKING:
     from obstore.store import S3Config, S3Credential
 
-PROFILE_USUAL = "default"
+DEFAULT_PROFILE = "default"
 # obstore refreshes credentials that expire within 5 minutes, so this TTL causes a refresh every 5 minutes. That picks
 # up keys rotated in the file and SSO credentials, which boto3 renews 15 minutes before they expire.
-CREDENTIALS_LAST_S = 600
+CREDENTIALS_TTL_S = 600
 REGION_TIMEOUT_S = 5.0
 
-_KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
-_ROLES = ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI")
-_ENDPOINTS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
-_REGIONS = ("AWS_REGION", "AWS_DEFAULT_REGION")
+_KEY_VARS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
+_ROLE_VARS = (
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+)
+_ENDPOINT_VARS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+_REGION_VARS = ("AWS_REGION", "AWS_DEFAULT_REGION")
 _AMAZON = "https://s3.us-east-1.amazonaws.com"  # Reports the region of any bucket.
 # A profile with any of these settings requires boto3.
-_SIGNS_IN = ("role_arn", "sso_session", "sso_start_url", "credential_process", "login_session")
+_BOTO3_SETTINGS = ("role_arn", "sso_session", "sso_start_url", "credential_process", "login_session")
 
 _log = logging.getLogger(__name__)
 
 
-def s3_options(environment: Mapping[str, str]) -> tuple[S3Config, Callable[[], S3Credential] | None]:
+def load_s3_options(environment: Mapping[str, str]) -> tuple[S3Config, Callable[[], S3Credential] | None]:
     """Return the S3 settings and credential provider from the AWS profile. A provider of None selects obstore's own.
 
     The profile is the one named by AWS_PROFILE, or the default profile if the environment has no credentials.
@@ -50,29 +54,31 @@ def s3_options(environment: Mapping[str, str]) -> tuple[S3Config, Callable[[], S
     Raises:
         InvalidValue: If a setting is malformed or no source of credentials is available.
     """
-    _check(environment)
-    has_keys = any(map(environment.get, _KEYS)) or _is_true(environment, "AWS_SKIP_SIGNATURE")
-    has_credentials = has_keys or any(map(environment.get, _ROLES))
+    _validate_environment(environment)
+    has_keys = any(map(environment.get, _KEY_VARS)) or _is_true(environment, "AWS_SKIP_SIGNATURE")
+    has_credentials = has_keys or any(map(environment.get, _ROLE_VARS))
     explicit_name = environment.get("AWS_PROFILE") or environment.get("AWS_DEFAULT_PROFILE")
     if explicit_name is None and has_credentials:
         return {}, None
-    profile = _profile(environment, explicit_name or PROFILE_USUAL)
+    profile = _load_profile(environment, explicit_name or DEFAULT_PROFILE)
     if explicit_name is not None and not profile and not has_credentials:
         raise InvalidValue(
-            f"AWS_PROFILE: no profile {explicit_name[:80]!a} in {' or '.join(map(str, _files(environment)))}"
+            f"AWS_PROFILE: no profile {explicit_name[:80]!a} in {' or '.join(map(str, _config_paths(environment)))}"
         )
-    provider = None if has_keys else _provider(environment, profile, explicit_name)
+    provider = None if has_keys else _create_provider(environment, profile, explicit_name)
     if not has_credentials and provider is None and _is_true(environment, "AWS_EC2_METADATA_DISABLED"):
         raise InvalidValue("no credentials for S3: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE")
-    return _place(environment, profile) if explicit_name is not None or provider is not None else {}, provider
+    return _region_and_endpoint(
+        environment, profile
+    ) if explicit_name is not None or provider is not None else {}, provider
 
 
-def region_of(bucket: str, endpoint: str | None, environment: Mapping[str, str]) -> str | None:
+def discover_region(bucket: str, endpoint: str | None, environment: Mapping[str, str]) -> str | None:
     """Look up the region of `bucket` with a blocking, unsigned HEAD request. Return None if that fails.
 
     If `endpoint` is None, the request goes to the endpoint in the environment, or else to Amazon S3.
     """
-    endpoint = endpoint or next(filter(None, map(environment.get, _ENDPOINTS)), _AMAZON)
+    endpoint = endpoint or next(filter(None, map(environment.get, _ENDPOINT_VARS)), _AMAZON)
     request = urllib.request.Request(f"{endpoint.rstrip('/')}/{bucket}", method="HEAD")
     try:
         context = ssl.create_default_context(cafile=environment.get("AWS_CA_BUNDLE"))
@@ -89,7 +95,7 @@ def region_of(bucket: str, endpoint: str | None, environment: Mapping[str, str])
 # -- profiles ---------------------------------------------------------------------------------------------------------
 
 
-class _KeysInFile:
+class _FileCredentialProvider:
     """A credential provider that rereads a profile's static keys on every call."""
 
     def __init__(self, environment: Mapping[str, str], name: str) -> None:
@@ -97,18 +103,18 @@ class _KeysInFile:
         self._name = name
 
     def __call__(self) -> S3Credential:
-        profile = _profile(self._environment, self._name)
+        profile = _load_profile(self._environment, self._name)
         if not _has_keys(profile):
             raise ValueError(f"profile {self._name} no longer has access keys")
         return {
             "access_key_id": profile["aws_access_key_id"],
             "secret_access_key": profile["aws_secret_access_key"],
             "token": profile.get("aws_session_token"),
-            "expires_at": datetime.now(UTC) + timedelta(seconds=CREDENTIALS_LAST_S),
+            "expires_at": datetime.now(UTC) + timedelta(seconds=CREDENTIALS_TTL_S),
         }
 
 
-class _BySession:
+class _LazyBoto3Provider:
     """A credential provider backed by boto3. It signs in on first use, because the network may be down at startup."""
 
     def __init__(self, name: str) -> None:
@@ -116,30 +122,32 @@ class _BySession:
         import boto3
         from obstore.auth import boto3 as obstore_boto3
 
-        self._begin = partial(boto3.Session, profile_name=name)
-        self._provider_of = partial(obstore_boto3.Boto3CredentialProvider, ttl=timedelta(seconds=CREDENTIALS_LAST_S))
+        self._create_session = partial(boto3.Session, profile_name=name)
+        self._provider_factory = partial(
+            obstore_boto3.Boto3CredentialProvider, ttl=timedelta(seconds=CREDENTIALS_TTL_S)
+        )
         self._provider: Callable[[], S3Credential] | None = None
 
     def __call__(self) -> S3Credential:
-        self._provider = self._provider or self._provider_of(self._begin())
+        self._provider = self._provider or self._provider_factory(self._create_session())
         return self._provider()
 
 
-def _provider(
-    environment: Mapping[str, str], profile: Mapping[str, str], named: str | None
+def _create_provider(
+    environment: Mapping[str, str], profile: Mapping[str, str], explicit_name: str | None
 ) -> Callable[[], S3Credential] | None:
     """Return a credential provider for `profile`, or None if it has no usable credentials.
 
     Raises `InvalidValue` if an explicitly named profile requires boto3 and boto3 is not installed.
     """
-    name = named or PROFILE_USUAL
-    if not any(key in profile for key in _SIGNS_IN):
-        return _KeysInFile(environment, name) if _has_keys(profile) else None
+    name = explicit_name or DEFAULT_PROFILE
+    if not any(key in profile for key in _BOTO3_SETTINGS):
+        return _FileCredentialProvider(environment, name) if _has_keys(profile) else None
     try:
-        return _BySession(name)
+        return _LazyBoto3Provider(name)
     except ModuleNotFoundError:
         message = f"AWS profile {name!a} requires boto3, which is not installed: pip install 'edgecache[aws]'"
-        if named is not None:
+        if explicit_name is not None:
             raise InvalidValue(message) from None
         _log.warning("%s; trying this machine's role instead", message)
         return None
@@ -149,33 +157,33 @@ def _has_keys(profile: Mapping[str, str]) -> bool:
     return bool(profile.get("aws_access_key_id") and profile.get("aws_secret_access_key"))
 
 
-def _place(environment: Mapping[str, str], profile: Mapping[str, str]) -> S3Config:
+def _region_and_endpoint(environment: Mapping[str, str], profile: Mapping[str, str]) -> S3Config:
     """Return the profile's region and endpoint, omitting any that the environment overrides."""
     config: S3Config = {}
-    if "region" in profile and not any(map(environment.get, _REGIONS)):
+    if "region" in profile and not any(map(environment.get, _REGION_VARS)):
         config["region"] = profile["region"]
     is_ignored = _is_true(environment, "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
-    if "endpoint_url" in profile and not is_ignored and not any(map(environment.get, _ENDPOINTS)):
-        config["endpoint"] = _checked_endpoint("endpoint_url", profile["endpoint_url"])
+    if "endpoint_url" in profile and not is_ignored and not any(map(environment.get, _ENDPOINT_VARS)):
+        config["endpoint"] = _validate_endpoint("endpoint_url", profile["endpoint_url"])
     return config
 
 
-def _check(environment: Mapping[str, str]) -> None:
+def _validate_environment(environment: Mapping[str, str]) -> None:
     """Raise `InvalidValue` for a malformed AWS variable that would make every request fail."""
-    for name in filter(environment.get, _ENDPOINTS):
-        _checked_endpoint(name, environment[name])
-    for name in filter(environment.get, (*_KEYS, "AWS_SESSION_TOKEN", *_REGIONS)):
+    for name in filter(environment.get, _ENDPOINT_VARS):
+        _validate_endpoint(name, environment[name])
+    for name in filter(environment.get, (*_KEY_VARS, "AWS_SESSION_TOKEN", *_REGION_VARS)):
         if not (environment[name].isascii() and environment[name].isprintable()):  # Never echo a possible secret.
             raise InvalidValue(f"{name} contains non-ASCII or control characters. Check for Windows line endings.")
 
 
-def _checked_endpoint(name: str, url: str) -> str:
+def _validate_endpoint(name: str, url: str) -> str:
     if re.fullmatch(r"(?i)https?://[\x21-\x7e]+", url) is None:
         raise InvalidValue(f"{name}: {url[:80]!a}: expected http:// or https:// and the address of the store")
     return url
 
 
-def _files(environment: Mapping[str, str]) -> tuple[Path, Path]:
+def _config_paths(environment: Mapping[str, str]) -> tuple[Path, Path]:
     """Return the paths of the AWS config file and the shared credentials file."""
     return (
         Path(os.path.expanduser(environment.get("AWS_CONFIG_FILE") or "~/.aws/config")),
@@ -183,13 +191,13 @@ def _files(environment: Mapping[str, str]) -> tuple[Path, Path]:
     )
 
 
-def _profile(environment: Mapping[str, str], name: str) -> dict[str, str]:
+def _load_profile(environment: Mapping[str, str], name: str) -> dict[str, str]:
     """Return a profile's merged settings, or an empty dict if it does not exist.
 
     The credentials file takes priority.
     """
-    settings, keys = map(_read, _files(environment))
-    profile = settings.get(f"profile {name}") or (settings.get(name) if name == PROFILE_USUAL else None) or {}
+    settings, keys = map(_read_ini, _config_paths(environment))
+    profile = settings.get(f"profile {name}") or (settings.get(name) if name == DEFAULT_PROFILE else None) or {}
     s3_section = settings.get(f"services {profile.get('services')}", {}).get("s3", "")
     for line in s3_section.splitlines():  # The lines nested under `s3 =`.
         key, _, value = line.partition("=")
@@ -198,7 +206,7 @@ def _profile(environment: Mapping[str, str], name: str) -> dict[str, str]:
     return {**profile, **keys.get(name, {})}
 
 
-def _read(path: Path) -> dict[str, dict[str, str]]:
+def _read_ini(path: Path) -> dict[str, dict[str, str]]:
     """Return the sections of an INI file, or an empty dict if it is missing or unreadable."""
     parser = configparser.RawConfigParser(strict=False, default_section="")
     try:

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import asyncio
 
-from .objects import Buffer, ObjectChanged, Objects, ObjectStoreError, Refused
+from .base import Buffer, ObjectChanged, ObjectStore, ObjectStoreError, RequestRejected
 
 # A connection that delivers nothing for this long counts as broken. Wi-Fi and LTE handovers take one or two seconds.
-STALL_S = 10.0
+STALL_TIMEOUT_S = 10.0
 # Consecutive attempts without progress. Receiving any data resets the count.
 ATTEMPTS_MAX = 3
-PAUSE_S = 0.25
+INITIAL_BACKOFF_S = 0.25
 
 
 async def download(
-    objects: Objects, name: str, start: int = 0, end: int | None = None, *, bytes_max: int
+    objects: ObjectStore, name: str, start: int = 0, end: int | None = None, *, bytes_max: int
 ) -> Buffer | None:
     """Download bytes `start` to `end` of an object, or return None if it does not exist.
 
@@ -27,7 +27,7 @@ async def download(
     while expected is None or len(received) < expected:
         before = len(received)
         try:
-            async with asyncio.timeout(STALL_S):
+            async with asyncio.timeout(STALL_TIMEOUT_S):
                 stream = await objects.open(name, start + before, end, etag)
             if stream is None:
                 return None
@@ -37,7 +37,7 @@ async def download(
                 raise ObjectStoreError(f"download is {expected} bytes; the limit is {bytes_max}")
             chunks = aiter(stream.chunks)
             while True:
-                async with asyncio.timeout(STALL_S):
+                async with asyncio.timeout(STALL_TIMEOUT_S):
                     chunk = await anext(chunks, None)
                 if chunk is None:
                     break
@@ -48,7 +48,7 @@ async def download(
             received, etag, expected = bytearray(), None, None
             attempts += 1
             failure: Exception = error
-        except Refused:  # Retrying would not help.
+        except RequestRejected:  # Retrying would not help.
             raise
         except (ObjectStoreError, TimeoutError) as error:
             attempts = attempts + 1 if len(received) == before else 1
@@ -56,6 +56,6 @@ async def download(
         else:
             break
         if attempts >= ATTEMPTS_MAX or (expected is not None and expected > bytes_max):
-            raise ObjectStoreError(str(failure) or f"no data received for {STALL_S:g} s") from failure
-        await asyncio.sleep(PAUSE_S * 2 ** (attempts - 1))
+            raise ObjectStoreError(str(failure) or f"no data received for {STALL_TIMEOUT_S:g} s") from failure
+        await asyncio.sleep(INITIAL_BACKOFF_S * 2 ** (attempts - 1))
     return received

@@ -30,52 +30,52 @@ Leave this file where it is: a node that has used this directory waits until it 
 directory for one that is not mounted until then.
 """
 
-_DIGITS = re.compile(r"[0-9a-f]{64}", re.ASCII)
+_HEX_DIGEST = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 
-def feature(key: bytes) -> str:
+def feature_name(key: bytes) -> str:
     """Return the object name for a packed key's payload in format version 1."""
-    return _of_key(FEATURES, key)
+    return _object_name(FEATURES, key)
 
 
-def feature_2(key: bytes) -> str:
+def feature_name_v2(key: bytes) -> str:
     """Return the object name for a packed key's payload in format version 2."""
-    return _of_key(FEATURES_2, key)
+    return _object_name(FEATURES_2, key)
 
 
-def removed(key: bytes) -> str:
+def tombstone_name(key: bytes) -> str:
     """Return the name of the tombstone that marks `key` as deleted while packs may still contain it."""
-    return _of_key(REMOVED, key)
+    return _object_name(REMOVED, key)
 
 
-def pack(encoder: bytes, digest: bytes) -> str:
+def pack_name(encoder: bytes, digest: bytes) -> str:
     """Return the object name of a pack, given the encoder's digest and the pack's own digest."""
     return f"{PACKS}{encoder.hex()}/{digest.hex()}"
 
 
-def encoder(digest: bytes) -> str:
+def descriptor_name(digest: bytes) -> str:
     """Return the name of the JSON object that describes the encoder with this digest."""
     return f"{ENCODERS}{digest.hex()}.json"
 
 
-def of_encoder(kind: str, encoder: bytes) -> str:
+def encoder_prefix(kind: str, encoder: bytes) -> str:
     """Return the prefix of an encoder's objects under `kind`: `FEATURES`, `FEATURES_2`, `PACKS` or `REMOVED`."""
     return f"{kind}{encoder.hex()}/"
 
 
-def last_digest(name: str) -> bytes | None:
+def parse_trailing_digest(name: str) -> bytes | None:
     """Parse the last path component of `name` as a digest, or return None if it is not one."""
     last = name.rpartition("/")[2]
-    return bytes.fromhex(last) if _DIGITS.fullmatch(last) else None
+    return bytes.fromhex(last) if _HEX_DIGEST.fullmatch(last) else None
 
 
-def described(identity: EncoderIdentity) -> bytes:
+def serialize_identity(identity: EncoderIdentity) -> bytes:
     """Serialize an encoder's identity as JSON, for nodes that do not know the encoder and for lifecycle rules."""
     fields = {"name": identity.name, "version": identity.version, "fingerprint": identity.fingerprint.hex()}
     return json.dumps(fields).encode()
 
 
-def identity(description: bytes, digest: bytes) -> EncoderIdentity | None:
+def parse_identity(description: bytes, digest: bytes) -> EncoderIdentity | None:
     """Parse the output of `serialize_identity`. Return None if it is malformed or does not match `digest`."""
     try:
         fields = json.loads(description)
@@ -85,5 +85,5 @@ def identity(description: bytes, digest: bytes) -> EncoderIdentity | None:
     return parsed if parsed.digest == digest else None
 
 
-def _of_key(kind: str, key: bytes) -> str:
+def _object_name(kind: str, key: bytes) -> str:
     return f"{kind}{key[DIGEST_BYTES:].hex()}/{key[:DIGEST_BYTES].hex()}"

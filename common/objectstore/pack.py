@@ -29,12 +29,12 @@ from ...protocol.payload import PAYLOAD_BYTES_MAX
 FORMAT_VERSION = 1
 ENTRIES_MAX = 65_536
 # Bounds the work that an interrupted writer loses. It fits 440 entries of 151 KB and downloads in 5 s at 100 Mbit/s.
-PACK_BYTES_USUAL = 64 * 1024 * 1024
-PACK_BYTES_MAX = PACK_BYTES_USUAL + PAYLOAD_BYTES_MAX + (1 << 20)
+PACK_BYTES_TARGET = 64 * 1024 * 1024
+PACK_BYTES_MAX = PACK_BYTES_TARGET + PAYLOAD_BYTES_MAX + (1 << 20)
 FOOTER_BYTES = 64
 ENTRY_BYTES = 48
 
-_HEAD = struct.Struct("<4sI56x")
+_HEADER = struct.Struct("<4sI56x")
 _ENTRY = struct.Struct("<32sQI4x")
 _FOOTER = struct.Struct("<4sIQI4xQ32s")
 _MAGIC, _FOOTER_MAGIC = b"ECPK", b"ECPX"
@@ -47,7 +47,7 @@ class PackWriter:
     def __init__(self, encoder: bytes) -> None:
         """Start an empty pack. `encoder` is the digest of the encoder that produced all of its payloads."""
         self.encoder = encoder
-        self._data = bytearray(_HEAD.pack(_MAGIC, FORMAT_VERSION))
+        self._data = bytearray(_HEADER.pack(_MAGIC, FORMAT_VERSION))
         self._entries: dict[bytes, tuple[int, int]] = {}
 
     def __len__(self) -> int:
@@ -56,7 +56,7 @@ class PackWriter:
     @property
     def is_full(self) -> bool:
         """Whether the pack has reached its target size or its entry limit."""
-        return len(self._data) >= PACK_BYTES_USUAL or len(self._entries) >= ENTRIES_MAX
+        return len(self._data) >= PACK_BYTES_TARGET or len(self._entries) >= ENTRIES_MAX
 
     def add(self, digest: bytes, payload: bytes | memoryview) -> None:
         """Append the payload for an image digest, unless the pack already has one."""
@@ -80,7 +80,7 @@ class PackWriter:
 class Footer:
     """The trailer of a pack, which locates and checksums the index."""
 
-    index_at: int
+    index_offset: int
     entries: int
     checksum: int
 
@@ -120,7 +120,12 @@ class PackIndex:
         self._view = view
         last = b""
         for digest, start, length in _ENTRY.iter_unpack(view):
-            if digest <= last or start < _HEAD.size or length > PAYLOAD_BYTES_MAX or start + length > footer.index_at:
+            if (
+                digest <= last
+                or start < _HEADER.size
+                or length > PAYLOAD_BYTES_MAX
+                or start + length > footer.index_offset
+            ):
                 raise CorruptPayload(f"pack index has an invalid entry of {length} bytes at {start}")
             last = digest
 
@@ -138,15 +143,15 @@ class PackIndex:
 
     def find(self, digest: bytes) -> tuple[int, int] | None:
         """Return the offset and length of the payload for an image digest, or None if it is not in the pack."""
-        offset = bisect_left(range(len(self)), digest, key=self._digest) * ENTRY_BYTES
+        offset = bisect_left(range(len(self)), digest, key=self._digest_at) * ENTRY_BYTES
         if offset == len(self._view):
             return None
         found, start, length = _ENTRY.unpack_from(self._view, offset)
         return (start, length) if found == digest else None
 
-    def _digest(self, entry: int) -> bytes:
+    def _digest_at(self, entry: int) -> bytes:
         return bytes(self._view[entry * ENTRY_BYTES : entry * ENTRY_BYTES + DIGEST_BYTES])
 
 
-assert _HEAD.size == _FOOTER.size == FOOTER_BYTES == _ALIGNMENT
+assert _HEADER.size == _FOOTER.size == FOOTER_BYTES == _ALIGNMENT
 assert _ENTRY.size == ENTRY_BYTES

@@ -17,9 +17,9 @@ from torch import Tensor, nn
 
 from ..models.vit import VisionTransformer
 
-OPEN = 0.5
+OPEN_THRESHOLD = 0.5
 _START_LOGIT = 2.0  # Gates start open, and training decides which to close.
-_RATE = 0.05
+_LEARNING_RATE = 0.05
 _BATCH = 16
 
 
@@ -34,20 +34,22 @@ class GatedVit(nn.Module):
             assert isinstance(gate, nn.Linear)
             nn.init.zeros_(gate.weight)
             nn.init.constant_(gate.bias, _START_LOGIT)
-        self.ran = [0] * model.shape.depth
+        self.run_counts = [0] * model.shape.depth
         """The number of images each block has processed during inference."""
         self.images = 0
 
     def forward(self, pixels: Tensor) -> Tensor:
         if self.training:
-            return self.gated(pixels)[0]
+            return self.forward_with_gates(pixels)[0]
         tokens = self.model.embed(pixels)
         self.images += len(pixels)
         for index, block in enumerate(self.model.blocks):
             is_open = (
-                torch.ones(len(tokens), dtype=torch.bool) if index == 0 else self.probability(index, tokens) > OPEN
+                torch.ones(len(tokens), dtype=torch.bool)
+                if index == 0
+                else self.probability(index, tokens) > OPEN_THRESHOLD
             )
-            self.ran[index] += int(is_open.sum())
+            self.run_counts[index] += int(is_open.sum())
             if bool(is_open.all()):
                 tokens = block(tokens)
             elif bool(is_open.any()):
@@ -56,7 +58,7 @@ class GatedVit(nn.Module):
         normed: Tensor = self.model.norm(tokens)
         return normed
 
-    def gated(self, pixels: Tensor) -> tuple[Tensor, Tensor]:
+    def forward_with_gates(self, pixels: Tensor) -> tuple[Tensor, Tensor]:
         """Return the features and the fraction of open gates, both differentiable with respect to the gates."""
         tokens, opened = self.model.embed(pixels), []
         for index, block in enumerate(self.model.blocks):
@@ -64,7 +66,7 @@ class GatedVit(nn.Module):
                 tokens = block(tokens)
                 continue
             probability = self.probability(index, tokens)
-            gate = (probability > OPEN).float() + probability - probability.detach()
+            gate = (probability > OPEN_THRESHOLD).float() + probability - probability.detach()
             opened.append(gate.mean())
             tokens = tokens + gate[:, None, None] * (block(tokens) - tokens)
         return self.model.norm(tokens), torch.stack(opened).mean()
@@ -77,18 +79,20 @@ class GatedVit(nn.Module):
     @property
     def activation_rate(self) -> float:
         """The fraction of blocks executed, averaged over all images so far."""
-        return sum(self.ran) / (self.images * len(self.ran)) if self.images else 1.0
+        return sum(self.run_counts) / (self.images * len(self.run_counts)) if self.images else 1.0
 
-    def static_skips(self, rare: float = 0.05) -> tuple[int, ...]:
+    def find_static_skips(self, rate_max: float = 0.05) -> tuple[int, ...]:
         """Return the blocks that ran for at most the fraction `rate_max` of the images.
 
         Pass the result as `Shortcuts.skip` for runtimes that cannot branch.
         """
-        return tuple(index for index, ran in enumerate(self.ran) if self.images and ran <= rare * self.images)
+        return tuple(
+            index for index, ran in enumerate(self.run_counts) if self.images and ran <= rate_max * self.images
+        )
 
 
 def train_gates(
-    gated: GatedVit, pixels: Tensor, wanted: Tensor, *, price: float, steps: int, generator: torch.Generator
+    gated: GatedVit, pixels: Tensor, target: Tensor, *, penalty: float, steps: int, generator: torch.Generator
 ) -> list[float]:
     """Train the gates to reproduce the `target` features with few blocks, and return the loss at each step.
 
@@ -96,12 +100,12 @@ def train_gates(
     """
     gated.train()
     gated.model.eval()
-    optimizer = torch.optim.Adam(gated.gates.parameters(), lr=_RATE)
+    optimizer = torch.optim.Adam(gated.gates.parameters(), lr=_LEARNING_RATE)
     losses = []
     for _ in range(steps):
         chosen = torch.randint(len(pixels), (min(_BATCH, len(pixels)),), generator=generator)
-        features, opened = gated.gated(pixels[chosen])
-        loss = (1 - F.cosine_similarity(features.flatten(1), wanted[chosen].flatten(1))).mean() + price * opened
+        features, opened = gated.forward_with_gates(pixels[chosen])
+        loss = (1 - F.cosine_similarity(features.flatten(1), target[chosen].flatten(1))).mean() + penalty * opened
         optimizer.zero_grad()
         torch.autograd.backward(loss, inputs=list(gated.gates.parameters()))
         optimizer.step()
@@ -110,9 +114,9 @@ def train_gates(
     return losses
 
 
-def agreeing_blocks(agreement: Sequence[float], threshold: float = 0.98) -> tuple[int, ...]:
+def find_redundant_blocks(similarities: Sequence[float], threshold: float = 0.98) -> tuple[int, ...]:
     """Return the blocks whose input-output similarity exceeds `threshold`, for use as `Shortcuts.skip`.
 
     `similarities` comes from `measure_block_similarity`. The first block is never included.
     """
-    return tuple(block for block, cosine in enumerate(agreement) if block and cosine > threshold)
+    return tuple(block for block, cosine in enumerate(similarities) if block and cosine > threshold)

@@ -21,10 +21,10 @@ PATCH = 8
 """The patch size in pixels of the frames passed to `warp_features`."""
 _STEP = 2
 # A flat patch matches everywhere, so a shift must beat the original position by this margin.
-_STAYS = 0.002
+_SHIFT_PENALTY = 0.002
 
 
-class Moved(NamedTuple):
+class WarpedFeatures(NamedTuple):
     """A motion-compensated estimate of a frame's features."""
 
     features: NDArray[np.float32]
@@ -33,7 +33,9 @@ class Moved(NamedTuple):
     """The mean absolute matching error of each patch, from 0 to 1. Higher values indicate less reliable tokens."""
 
 
-def moved(features: NDArray[np.float32], before: NDArray[np.float32], after: NDArray[np.float32]) -> Moved:
+def warp_features(
+    features: NDArray[np.float32], before: NDArray[np.float32], after: NDArray[np.float32]
+) -> WarpedFeatures:
     """Estimate the features of frame `after` by warping `features`, which belong to frame `before`.
 
     Both frames show the encoder's input in grayscale from 0 to 1, with shape (PATCH × rows, PATCH × columns). The
@@ -51,16 +53,18 @@ def moved(features: NDArray[np.float32], before: NDArray[np.float32], after: NDA
     for number, (down, across) in enumerate(shifts):
         shifted = padded[PATCH + down : PATCH + down + height, PATCH + across : PATCH + across + width]
         errors[number] = np.abs(shifted - after).reshape(rows, PATCH, columns, PATCH).mean((1, 3))
-    errors[1:] += _STAYS
+    errors[1:] += _SHIFT_PENALTY
     best = errors.argmin(0)
     first = len(features) - rows * columns
     grid = features[first:].reshape(rows, columns, -1)
     indexes = np.indices((rows, columns)) + np.moveaxis(shifts[best], -1, 0) / PATCH
-    tokens = _between(grid, *indexes)
-    return Moved(np.concatenate([features[:first], tokens.reshape(rows * columns, -1)]), errors.min(0).ravel())
+    tokens = _interpolate(grid, *indexes)
+    return WarpedFeatures(np.concatenate([features[:first], tokens.reshape(rows * columns, -1)]), errors.min(0).ravel())
 
 
-def _between(grid: NDArray[np.float32], down: NDArray[np.float64], across: NDArray[np.float64]) -> NDArray[np.float32]:
+def _interpolate(
+    grid: NDArray[np.float32], down: NDArray[np.float64], across: NDArray[np.float64]
+) -> NDArray[np.float32]:
     """Sample `grid` (rows, columns, dim) at fractional coordinates by bilinear interpolation."""
     rows, columns = grid.shape[:2]
     down, across = np.clip(down, 0, rows - 1), np.clip(across, 0, columns - 1)

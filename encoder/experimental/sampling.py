@@ -40,33 +40,33 @@ class Patch(NamedTuple):
     side: int
 
 
-def entropy(grey: Array) -> float:
+def score_entropy(gray: Array) -> float:
     """Return the grayscale entropy in bits times the pixel count, so that larger patches score higher."""
-    counts, _ = np.histogram(grey.clip(-_RANGE, _RANGE), _BINS, (-_RANGE, _RANGE))
-    fractions = counts[counts > 0] / grey.size
-    return float(-(fractions * np.log2(fractions)).sum()) * grey.size
+    counts, _ = np.histogram(gray.clip(-_RANGE, _RANGE), _BINS, (-_RANGE, _RANGE))
+    fractions = counts[counts > 0] / gray.size
+    return float(-(fractions * np.log2(fractions)).sum()) * gray.size
 
 
-def edges(grey: Array) -> float:
+def score_edges(gray: Array) -> float:
     """Return the gradient magnitude summed over all pixels."""
-    down, across = np.diff(grey, axis=0)[:, :-1], np.diff(grey, axis=1)[:-1]
+    down, across = np.diff(gray, axis=0)[:, :-1], np.diff(gray, axis=1)[:-1]
     return float(np.sqrt(down**2 + across**2).sum())
 
 
-SCORES: dict[str, Score] = {"entropy": entropy, "edges": edges}
+SCORES: dict[str, Score] = {"entropy": score_entropy, "edges": score_edges}
 
 
-def quadtree(grey: Array, units: int, count: int, coarsest: int, score: Score) -> list[Patch]:
+def split_quadtree(gray: Array, units: int, count: int, coarsest: int, score: Score) -> list[Patch]:
     """Split a square grayscale image into at most `count` patches and return them in row-major order.
 
     The image is `units` smallest patches wide. Each split adds three patches, and patch sides are powers of two up to
     `coarsest`.
     """
-    pixels = len(grey) // units  # The side of the smallest patch.
+    pixels = len(gray) // units  # The side of the smallest patch.
 
     def entry(patch: Patch) -> tuple[float, Patch]:
         top, left, side = (pixels * number for number in patch)
-        return -score(grey[top : top + side, left : left + side]), patch
+        return -score(gray[top : top + side, left : left + side]), patch
 
     corners = range(0, units, coarsest)
     done: list[Patch] = []
@@ -85,7 +85,7 @@ def quadtree(grey: Array, units: int, count: int, coarsest: int, score: Score) -
     return sorted([*done, *(patch for _, patch in splittable)])
 
 
-class Sampled(nn.Module):
+class MixedResolutionVit(nn.Module):
     """Runs a ViT on `count` mixed-size patches, mapping pixels (batch, 3, side, side) to a full grid of tokens.
 
     Patch sizes range from the model's own size halved `finer` times to that size doubled `coarser` times.
@@ -112,14 +112,15 @@ class Sampled(nn.Module):
 
     def forward(self, pixels: Tensor) -> Tensor:
         chosen = [
-            quadtree(image, self.units, self.count, self.coarsest, self.score) for image in pixels.mean(dim=1).numpy()
+            split_quadtree(image, self.units, self.count, self.coarsest, self.score)
+            for image in pixels.mean(dim=1).numpy()
         ]
         extra = self.model.shape.extra_tokens
         tokens = self.embed(pixels, chosen)
         for block in self.model.blocks:
             tokens = block(tokens)
         normed: Tensor = self.model.norm(tokens)
-        cells = torch.stack([self._covering(patches) for patches in chosen])  # (batch, cells, patches)
+        cells = torch.stack([self._compute_coverage(patches) for patches in chosen])  # (batch, cells, patches)
         return torch.cat([normed[:, :extra], cells @ normed[:, extra:]], dim=1)
 
     def embed(self, pixels: Tensor, chosen: list[list[Patch]]) -> Tensor:
@@ -129,7 +130,7 @@ class Sampled(nn.Module):
         while side <= self.coarsest:  # Embed every level in full, which costs only 4/3 of the finest level.
             rows = self.units // side
             scaled = F.interpolate(pixels, (rows * model.shape.patch_side,) * 2, mode="bilinear", antialias=True)
-            grids[side] = model.stem(scaled) + model.position_at(rows, rows)
+            grids[side] = model.stem(scaled) + model.interpolate_position(rows, rows)
             side *= 2
         rows_of = [
             torch.stack([grids[side][image, :, row // side, column // side] for row, column, side in patches])
@@ -143,7 +144,7 @@ class Sampled(nn.Module):
         tokens: Tensor = model.first_norm(torch.cat(parts, dim=1))
         return tokens
 
-    def _covering(self, patches: list[Patch]) -> Tensor:
+    def _compute_coverage(self, patches: list[Patch]) -> Tensor:
         """Return a matrix (cells, patches) with the fraction of each grid cell that each patch covers."""
         grid = self.model.shape.grid_side
         fractions = torch.zeros(grid, grid, len(patches))

@@ -23,9 +23,9 @@ DRAFT_MARGIN = 3
 _SCALES = (8, 4, 2)
 _JPEG = ("JPEG", "MPO")
 
-_SCAN = 0xDA
-_ALONE = frozenset({0x00, 0x01, *range(0xD0, 0xDA)})
-_FRAMES = frozenset(range(0xC0, 0xD0)) - {0xC4, 0xC8, 0xCC}  # These three are not start-of-frame markers.
+_START_OF_SCAN = 0xDA
+_STANDALONE_MARKERS = frozenset({0x00, 0x01, *range(0xD0, 0xDA)})
+_FRAME_MARKERS = frozenset(range(0xC0, 0xD0)) - {0xC4, 0xC8, 0xCC}  # These three are not start-of-frame markers.
 _PROGRESSIVE_FRAMES = frozenset({0xC2, 0xC6, 0xCA, 0xCE})
 
 # Each scan of a progressive JPEG refines every pixel, so libjpeg buffers all coefficients (two bytes each) regardless
@@ -34,7 +34,7 @@ _PROGRESSIVE_FRAMES = frozenset({0xC2, 0xC6, 0xCA, 0xCE})
 COEFFICIENTS_BYTES_MAX = 10 * PIXELS_MAX
 
 
-def drafted(picture: ImageFile, data: bytes, side_min: int | None) -> tuple[float, float] | None:
+def configure_draft(image: ImageFile, data: bytes, side_min: int | None) -> tuple[float, float] | None:
     """Check the size of `image`, opened from `data`, and configure a JPEG to decode at the smallest usable scale.
 
     A JPEG above `PIXELS_MAX` is always reduced. A smaller one is reduced if `side_min` is given and both sides remain
@@ -46,8 +46,8 @@ def drafted(picture: ImageFile, data: bytes, side_min: int | None) -> tuple[floa
     Raises:
         ImageTooLarge: If the image exceeds the pixel or memory limit.
     """
-    width, height = picture.size
-    pixels, is_jpeg = width * height, picture.format in _JPEG
+    width, height = image.size
+    pixels, is_jpeg = width * height, image.format in _JPEG
     pixels_max = JPEG_PIXELS_MAX if is_jpeg else PIXELS_MAX
     if pixels > pixels_max:
         raise ImageTooLarge(
@@ -56,7 +56,7 @@ def drafted(picture: ImageFile, data: bytes, side_min: int | None) -> tuple[floa
     if not is_jpeg:
         return None
     is_large = pixels > PIXELS_MAX
-    if is_large and (buffer_bytes := _coefficients_bytes(data)) > COEFFICIENTS_BYTES_MAX:
+    if is_large and (buffer_bytes := _estimate_coefficient_bytes(data)) > COEFFICIENTS_BYTES_MAX:
         raise ImageTooLarge(
             f"progressive JPEG of {width} × {height} pixels: it takes {buffer_bytes} bytes to decode, at most "
             f"{COEFFICIENTS_BYTES_MAX}; jpegtran -copy all converts it to baseline, which needs little memory"
@@ -65,22 +65,22 @@ def drafted(picture: ImageFile, data: bytes, side_min: int | None) -> tuple[floa
         is_enough = side_min is not None and min(width, height) >= scale * DRAFT_MARGIN * side_min
         is_divisible = width % scale == height % scale == 0
         if (is_enough and (is_divisible or is_large)) or (is_large and scale == _SCALES[-1]):
-            picture.draft(None, (width // scale, height // scale))
+            image.draft(None, (width // scale, height // scale))
             return None if is_divisible else (width / scale, height / scale)
     return None
 
 
-def _coefficients_bytes(data: bytes) -> int:
+def _estimate_coefficient_bytes(data: bytes) -> int:
     """Return the size in bytes of libjpeg's coefficient buffer, or 0 for a single-scan JPEG such as cameras write."""
     offset, frame, is_progressive = 2, b"", False
     while offset + 4 <= len(data):
         marker, length = data[offset + 1], int.from_bytes(data[offset + 2 : offset + 4], "big")
-        if data[offset] != 0xFF or marker == 0xFF or marker in _ALONE:  # Padding or a standalone marker.
+        if data[offset] != 0xFF or marker == 0xFF or marker in _STANDALONE_MARKERS:  # Padding or a standalone marker.
             offset += 1
             continue
-        if marker in _FRAMES:
+        if marker in _FRAME_MARKERS:
             frame, is_progressive = data[offset + 4 : offset + 2 + length], marker in _PROGRESSIVE_FRAMES
-        elif marker == _SCAN:
+        elif marker == _START_OF_SCAN:
             break
         offset += 2 + length
     # A frame header holds the precision, height, width and component count, followed by each component's ID, sampling

@@ -9,19 +9,19 @@ from PIL import Image, UnidentifiedImageError
 from PIL.TiffImagePlugin import TiffImageFile
 
 from ...protocol.errors import UndecodableImage, UnsupportedImage
-from .heif import opened_heif
-from .tiff import readied, why_not_read
+from .heif import open_heif
+from .tiff import explain_unsupported_tiff, prepare_tiff
 
 if TYPE_CHECKING:
     from PIL.ImageFile import ImageFile
 
 FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF", "HEIC", "AVIF")
-_BY_PILLOW_ALONE = FORMATS[:6]
+_PILLOW_FORMATS = FORMATS[:6]
 
 _NETPBM = ("PBM", "PGM", "PPM", "PBM", "PGM", "PPM", "PAM")
 # These signatures distinguish unsupported formats from corrupt files without exposing Pillow's other decoders to
 # untrusted input.
-_OTHER_FORMATS = {
+_UNSUPPORTED_SIGNATURES = {
     "JPEG XL": (0, b"\xff\x0a"),
     "JPEG XL (container)": (4, b"JXL "),
     "JPEG 2000": (4, b"jP  "),
@@ -57,7 +57,7 @@ _OTHER_FORMATS = {
 }
 
 
-def opened(data: bytes, pixels_max: int) -> ImageFile:
+def open_image(data: bytes, pixels_max: int) -> ImageFile:
     """Open the first image in a file without loading its pixels.
 
     A corrupt header may also cause any exception from the underlying decoder.
@@ -67,20 +67,20 @@ def opened(data: bytes, pixels_max: int) -> ImageFile:
         UndecodableImage: If the format is not recognized.
         ImageTooLarge: If a tile has more than `pixels_max` pixels.
     """
-    if (image := opened_heif(data)) is not None:
+    if (image := open_heif(data)) is not None:
         return image
     try:
-        image = Image.open(io.BytesIO(data), formats=_BY_PILLOW_ALONE)
+        image = Image.open(io.BytesIO(data), formats=_PILLOW_FORMATS)
     except UnidentifiedImageError:
-        raise _unidentified(data) from None
-    return readied(image, pixels_max) if isinstance(image, TiffImageFile) else image
+        raise _diagnose_format(data) from None
+    return prepare_tiff(image, pixels_max) if isinstance(image, TiffImageFile) else image
 
 
-def _unidentified(data: bytes) -> UnsupportedImage | UndecodableImage:
+def _diagnose_format(data: bytes) -> UnsupportedImage | UndecodableImage:
     """Return the error for a file that Pillow could not identify, naming its format if possible."""
-    if (reason := why_not_read(data)) is not None:
+    if (reason := explain_unsupported_tiff(data)) is not None:
         return UnsupportedImage(f"image of {len(data)} bytes: {reason}")
-    for name, (start, magic) in _OTHER_FORMATS.items():
+    for name, (start, magic) in _UNSUPPORTED_SIGNATURES.items():
         if data[start : start + len(magic)] == magic:
             return UnsupportedImage(f"image of {len(data)} bytes looks like {name}, expected {', '.join(FORMATS)}")
     return UndecodableImage(

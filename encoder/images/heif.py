@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 # box therefore selects the decoder. Brands are used only for image sequences that lack such a box.
 _AVIF_BRANDS = (b"avif", b"avis")
 _HEIC_BRANDS = (b"heic", b"heix", b"heim", b"heis", b"hevc", b"hevx", b"hevm", b"hevs", b"mif1", b"msf1")
-_PICTURES, _AV1 = b"pict", b"av01"
+_IMAGE_HANDLER, _AV1 = b"pict", b"av01"
 _HANDLER_BYTES_MAX = 64
 
 
-def opened_heif(data: bytes) -> ImageFile | None:
+def open_heif(data: bytes) -> ImageFile | None:
     """Open a HEIC or AVIF image without loading it. Return None for any other file, including videos.
 
     A corrupt header may also cause any exception from the underlying decoder.
@@ -31,46 +31,46 @@ def opened_heif(data: bytes) -> ImageFile | None:
     """
     if data[4:8] != b"ftyp":
         return None
-    boxes = _boxes(data)
+    boxes = _parse_boxes(data)
     items = boxes.get(b"meta", b"")
-    if _PICTURES in items[:_HANDLER_BYTES_MAX]:
+    if _IMAGE_HANDLER in items[:_HANDLER_BYTES_MAX]:
         is_avif = _AV1 in items
         if b"moov" not in boxes:
-            data = _named(data, _AVIF_BRANDS[0] if is_avif else _HEIC_BRANDS[0])
+            data = _set_brand(data, _AVIF_BRANDS[0] if is_avif else _HEIC_BRANDS[0])
     elif data[8:12] in _AVIF_BRANDS + _HEIC_BRANDS:
         is_avif = data[8:12] in _AVIF_BRANDS
     else:
         return None
-    return _avif(data) if is_avif else _heic(data)
+    return _open_avif(data) if is_avif else _open_heic(data)
 
 
-def _avif(data: bytes) -> ImageFile:
+def _open_avif(data: bytes) -> ImageFile:
     if not features.check("avif"):
-        raise UnsupportedImage(_missing("AVIF", "Pillow 11.3 or later with AVIF built in", data))
+        raise UnsupportedImage(_format_missing_decoder("AVIF", "Pillow 11.3 or later with AVIF built in", data))
     from PIL.AvifImagePlugin import AvifImageFile
 
     return AvifImageFile(io.BytesIO(data))
 
 
-def _heic(data: bytes) -> ImageFile:
+def _open_heic(data: bytes) -> ImageFile:
     try:
         from pillow_heif import HeifImageFile
 
         image: ImageFile = HeifImageFile(io.BytesIO(data))
     except ImportError:
-        raise UnsupportedImage(_missing("HEIC", "pillow-heif", data)) from None
+        raise UnsupportedImage(_format_missing_decoder("HEIC", "pillow-heif", data)) from None
     return image
 
 
-def _missing(name: str, what: str, data: bytes) -> str:
+def _format_missing_decoder(name: str, package: str, data: bytes) -> str:
     """Return the error message for an image in format `name` whose decoder `package` is not installed."""
     return (
-        f"image of {len(data)} bytes is {name}, and this node lacks {what}: pip install 'edgecache[pictures]' "
+        f"image of {len(data)} bytes is {name}, and this node lacks {package}: pip install 'edgecache[pictures]' "
         "in the node's environment, or send a JPEG"
     )
 
 
-def _named(data: bytes, brand: bytes) -> bytes:
+def _set_brand(data: bytes, brand: bytes) -> bytes:
     """Return the file with `brand` as both its major brand and a compatible brand, rewriting `ftyp` if necessary."""
     end = int.from_bytes(data[:4], "big")
     if data[8:12] == brand and brand in data[16:end]:
@@ -78,7 +78,7 @@ def _named(data: bytes, brand: bytes) -> bytes:
     return data[:8] + brand + data[12:16] + brand * ((end - 16) // 4) + data[end:]
 
 
-def _boxes(data: bytes) -> dict[bytes, bytes]:
+def _parse_boxes(data: bytes) -> dict[bytes, bytes]:
     """Return the top-level boxes by type. Only `meta` keeps its contents; the others map to empty bytes.
 
     Raises `UndecodableImage` for a truncated file, because libheif would silently fill the missing area with green.

@@ -10,8 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...protocol.errors import ImageError, InvalidValue
-from .images import decoded
-from .preprocessing import Preprocessing, prepared
+from .decoding import decode_image
+from .preprocessing import Preprocessing, preprocess_image
 
 SUFFIXES = (".jpg", ".jpeg", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff", ".heic", ".heif", ".avif")
 
@@ -26,7 +26,7 @@ class ImageSet:
     """The number of image files that failed to decode."""
 
     @classmethod
-    def read(cls, path: Path, how: Preprocessing, count_max: int, part: str = "test") -> ImageSet:
+    def read(cls, path: Path, preprocessing: Preprocessing, count_max: int, part: str = "test") -> ImageSet:
         """Load up to `count_max` evenly spaced images. Raises `InvalidValue` if none can be decoded.
 
         For the split named by `part`, an npz archive must contain PART_jpeg (the concatenated files), PART_off (image i
@@ -38,7 +38,7 @@ class ImageSet:
         images, kept = [], []
         for index, data in enumerate(files):
             try:
-                images.append(prepared(decoded(data, how.side_min), how))
+                images.append(preprocess_image(decode_image(data, preprocessing.side_min), preprocessing))
                 kept.append(index)
             except ImageError:
                 continue
@@ -49,7 +49,7 @@ class ImageSet:
     def split(self, count: int) -> tuple[ImageSet, ImageSet]:
         """Return `count` evenly spaced images and the remainder, to keep fitting and evaluation data separate."""
         chosen = np.zeros(len(self.pixels), bool)
-        chosen[_spread(len(self.pixels), count)] = True
+        chosen[_sample_evenly(len(self.pixels), count)] = True
         return tuple(  # type: ignore[return-value]
             ImageSet(self.pixels[mask], None if self.labels is None else self.labels[mask])
             for mask in (chosen, ~chosen)
@@ -61,14 +61,14 @@ def read_files(path: Path, count_max: int, part: str = "test") -> tuple[list[byt
 
     Raises `InvalidValue` if `path` is neither a directory nor a readable npz archive.
     """
-    return _of_npz(path, part, count_max) if path.suffix == ".npz" else _of_directory(path, count_max)
+    return _read_npz(path, part, count_max) if path.suffix == ".npz" else _read_directory(path, count_max)
 
 
-def _of_directory(path: Path, count_max: int) -> tuple[list[bytes], NDArray[np.int64] | None]:
+def _read_directory(path: Path, count_max: int) -> tuple[list[bytes], NDArray[np.int64] | None]:
     if not path.is_dir():
         raise InvalidValue(f"{path} is neither a directory of images nor an npz")
     paths = [file for file in sorted(path.rglob("*")) if file.suffix.lower() in SUFFIXES and file.is_file()]
-    paths = [paths[index] for index in _spread(len(paths), count_max)]
+    paths = [paths[index] for index in _sample_evenly(len(paths), count_max)]
     folders = sorted({file.parent for file in paths})
     # Folders are treated as classes if there are several and the root itself contains no images.
     is_labeled = len(folders) > 1 and path not in folders
@@ -76,19 +76,19 @@ def _of_directory(path: Path, count_max: int) -> tuple[list[bytes], NDArray[np.i
     return [file.read_bytes() for file in paths], labels
 
 
-def _of_npz(path: Path, part: str, count_max: int) -> tuple[list[bytes], NDArray[np.int64]]:
+def _read_npz(path: Path, part: str, count_max: int) -> tuple[list[bytes], NDArray[np.int64]]:
     try:
         with np.load(path, allow_pickle=False) as arrays:
             data, offsets, labels = arrays[f"{part}_jpeg"], arrays[f"{part}_off"], arrays[f"{part}_y"]
     except (OSError, ValueError, KeyError) as error:
         raise InvalidValue(f"{path} cannot be read as an npz of images: {error}") from error
     spans = list(pairwise(offsets))
-    chosen = _spread(len(spans), count_max)
+    chosen = _sample_evenly(len(spans), count_max)
     files = [data[spans[index][0] : spans[index][1]].tobytes() for index in chosen]
     return files, labels[chosen].astype(np.int64)
 
 
-def _spread(there: int, wanted: int) -> list[int]:
+def _sample_evenly(total: int, count: int) -> list[int]:
     """Return up to `count` evenly spaced indexes into a sequence of `total` items."""
-    wanted = min(there, wanted)
-    return [index * there // wanted for index in range(wanted)]
+    count = min(total, count)
+    return [index * total // count for index in range(count)]

@@ -13,60 +13,62 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from PIL import Image
 
-from .tiff import BITS, PHOTOMETRIC, SAMPLE_FORMAT, UNSIGNED, WHITE_IS_ZERO, tags_of
+from .tiff import BITS, PHOTOMETRIC, SAMPLE_FORMAT, UNSIGNED, WHITE_IS_ZERO, get_tiff_tags
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 # A rounding lookup table. Pillow's conversion clips at 255, which turns all but the darkest pixels white.
-_OF_16_BITS = ((np.arange(1 << 16) + 128) // 257).astype(np.uint8)
+_UINT16_TO_UINT8 = ((np.arange(1 << 16) + 128) // 257).astype(np.uint8)
 
 # Candidate white levels by Pillow mode. The first whose upper half contains the maximum sample is used.
-_WHITES = {"I": (255, 65_535), "F": (1, 255, 65_535)}
+_WHITE_LEVELS = {"I": (255, 65_535), "F": (1, 255, 65_535)}
 _WHITE_OF_16_BITS, _WHITE_OF_12_BITS = 65_535, 4_095
 
 # Work in strips, because each intermediate array for a whole 64-megapixel image would take another 256 MB.
 _STRIP_PIXELS = 1 << 20
 
 
-def grey_of(picture: Image.Image) -> Image.Image:
+def convert_to_gray(image: Image.Image) -> Image.Image:
     """Convert an image of mode I;16, I or F to 8-bit grayscale. Infinities and NaNs become black.
 
     A 16-bit PNG is always interpreted as full range, so that features already cached for such files remain valid.
     """
-    if picture.format == "PNG":
-        return Image.fromarray(_OF_16_BITS[np.asarray(picture)])
-    tags = tags_of(picture)
-    white_levels = _WHITES.get(picture.mode)
+    if image.format == "PNG":
+        return Image.fromarray(_UINT16_TO_UINT8[np.asarray(image)])
+    tags = get_tiff_tags(image)
+    white_levels = _WHITE_LEVELS.get(image.mode)
     if white_levels is None:
         white_levels = (_WHITE_OF_12_BITS if tags.get(BITS) == (12,) else _WHITE_OF_16_BITS,)
-    is_unsigned = picture.mode == "I" and bool(tags) and tags.get(SAMPLE_FORMAT, (UNSIGNED,)) == (UNSIGNED,)
-    levels = _levels(picture, white_levels, np.dtype(np.uint32) if is_unsigned else None)
+    is_unsigned = image.mode == "I" and bool(tags) and tags.get(SAMPLE_FORMAT, (UNSIGNED,)) == (UNSIGNED,)
+    levels = _scale_to_uint8(image, white_levels, np.dtype(np.uint32) if is_unsigned else None)
     if tags.get(PHOTOMETRIC) == WHITE_IS_ZERO:  # Pillow inverts only 8-bit images itself.
         np.subtract(255, levels, out=levels)
     return Image.fromarray(levels)
 
 
-def _levels(picture: Image.Image, whites: tuple[int, ...], seen_as: np.dtype[Any] | None) -> NDArray[np.uint8]:
+def _scale_to_uint8(
+    image: Image.Image, white_levels: tuple[int, ...], dtype: np.dtype[Any] | None
+) -> NDArray[np.uint8]:
     """Scale the samples to uint8 (height, width), using a matching white level or else min-max normalization."""
     black, white = np.inf, -np.inf
-    for _, samples in _strips(picture, seen_as):
+    for _, samples in _iter_strips(image, dtype):
         finite = samples[np.isfinite(samples)]
         if finite.size:
             black, white = min(black, float(finite.min())), max(white, float(finite.max()))
-    if black >= 0 and (fitting := [end for end in whites if end / 2 < white <= end]):
+    if black >= 0 and (fitting := [end for end in white_levels if end / 2 < white <= end]):
         black, white = 0, fitting[0]
-    levels = np.zeros((picture.height, picture.width), np.uint8)
+    levels = np.zeros((image.height, image.width), np.uint8)
     if white > black:  # A constant image stays black.
-        for top, samples in _strips(picture, seen_as):
+        for top, samples in _iter_strips(image, dtype):
             scaled = (samples.astype(np.float64) - black) * 255 / (white - black) + 0.5
             levels[top : top + len(samples)] = np.where(np.isfinite(samples), scaled, 0)
     return levels
 
 
-def _strips(picture: Image.Image, seen_as: np.dtype[Any] | None) -> Iterator[tuple[int, NDArray[Any]]]:
+def _iter_strips(image: Image.Image, dtype: np.dtype[Any] | None) -> Iterator[tuple[int, NDArray[Any]]]:
     """Yield horizontal strips as (first row, samples), reinterpreting the samples as `dtype` if it is given."""
-    rows = max(1, _STRIP_PIXELS // picture.width)
-    for top in range(0, picture.height, rows):
-        samples = np.asarray(picture.crop((0, top, picture.width, min(top + rows, picture.height))))
-        yield top, samples if seen_as is None else samples.view(seen_as)
+    rows = max(1, _STRIP_PIXELS // image.width)
+    for top in range(0, image.height, rows):
+        samples = np.asarray(image.crop((0, top, image.width, min(top + rows, image.height))))
+        yield top, samples if dtype is None else samples.view(dtype)

@@ -10,14 +10,14 @@ if TYPE_CHECKING:
     from PIL.Image import Image
 
 
-def upright(picture: Image, rgb: Image) -> Image:
+def apply_orientation(image: Image, rgb: Image) -> Image:
     """Return `rgb` rotated or flipped according to the EXIF orientation of its source, `image`."""
-    if picture.format in AUTO_ORIENTED_FORMATS:
+    if image.format in AUTO_ORIENTED_FORMATS:
         return rgb
     try:
-        orientation = picture.getexif().get(ORIENTATION_TAG)
+        orientation = image.getexif().get(ORIENTATION_TAG)
     except Exception:  # An unrelated tag is malformed.
         orientation = None
     if orientation is None:
-        orientation = read_orientation(picture.info.get("exif"))
+        orientation = read_orientation(image.info.get("exif"))
     return rgb.transpose(TRANSPOSE_BY_ORIENTATION[orientation]) if orientation in TRANSPOSE_BY_ORIENTATION else rgb

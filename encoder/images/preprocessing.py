@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from PIL.Image import Image
 
-_NORMED = ("image_mean", "image_std")
+_NORMALIZATION_KEYS = ("image_mean", "image_std")
 # Options of transformers image processors that `preprocess_image` does not implement.
-_UNREAD = (
+_UNSUPPORTED_OPTIONS = (
     "do_color_quantize",
     "do_flip_channel_order",
     "do_grayscale",
@@ -26,13 +26,13 @@ _UNREAD = (
     "rescale_offset",
 )
 # These processors resize and crop by rules that are not in their configuration.
-_UNREAD_KINDS = ("Levit", "Perceiver", "PoolFormer")
+_UNSUPPORTED_PROCESSORS = ("Levit", "Perceiver", "PoolFormer")
 # For these processors a scalar size means a square, even before a crop (default_to_square). For others it means the
 # shorter side.
-_SQUARE = ("DeiT", "ViT", "Beit")
+_SQUARE_PROCESSORS = ("DeiT", "ViT", "Beit")
 # The processor for ResNet, RegNet and ConvNeXt resizes the shorter side to size / crop_pct and takes a square center
 # crop. At this size and above, it resizes the whole image without cropping.
-_BY_SHARE, _SQUEEZED_FROM = "ConvNext", 384
+_CROP_PCT_PROCESSOR, _UNCROPPED_SIDE_MIN = "ConvNext", 384
 _SIDE_MAX = 8192  # Larger than any real model. Prevents a configuration from exhausting memory.
 _RESAMPLES = range(6)  # Pillow's resampling filters.
 BICUBIC = 3  # Pillow and Hugging Face preprocessor configurations use the same value.
@@ -71,17 +71,20 @@ class Preprocessing:
 DECODING_REVISION = 1
 
 
-def preprocessing_of(config: dict[str, Any]) -> Preprocessing:
+def parse_preprocessing(config: dict[str, Any]) -> Preprocessing:
     """Parse a Hugging Face image processor configuration. Raises `InvalidValue` if it is incomplete or unsupported."""
-    missing = [name for name in ("size", "resample", *_NORMED) if name not in config]
+    missing = [name for name in ("size", "resample", *_NORMALIZATION_KEYS) if name not in config]
     if not config.get("do_normalize", True):
-        missing = [name for name in missing if name not in _NORMED]
+        missing = [name for name in missing if name not in _NORMALIZATION_KEYS]
     if missing:
         raise InvalidValue(f"its image processor does not specify {', '.join(missing)}")
-    if unsupported := [name for name in _UNREAD if config.get(name)]:
+    if unsupported := [name for name in _UNSUPPORTED_OPTIONS if config.get(name)]:
         raise InvalidValue(f"its image processor has {', '.join(unsupported)}, which edgecache does not support")
-    height, width, shorter_side = _frame_of(config)
-    if config.get("do_pad") and (pad := _sides(config.get("pad_size"), "height")) not in ({}, _frame(height, width)):
+    height, width, shorter_side = _parse_geometry(config)
+    if config.get("do_pad") and (pad := _parse_size(config.get("pad_size"), "height")) not in (
+        {},
+        _make_size(height, width),
+    ):
         raise InvalidValue(f"its image processor pads to {pad}, which edgecache does not support")
     if config["resample"] not in _RESAMPLES:
         raise InvalidValue(f"its image processor has resample {config['resample']!a}, expected an integer from 0 to 5")
@@ -89,15 +92,15 @@ def preprocessing_of(config: dict[str, Any]) -> Preprocessing:
     return Preprocessing(
         height,
         width,
-        mean=_of_colours(config, "image_mean") if is_normed else (0.0, 0.0, 0.0),
-        std=_of_colours(config, "image_std") if is_normed else (1.0, 1.0, 1.0),
+        mean=_parse_per_channel(config, "image_mean") if is_normed else (0.0, 0.0, 0.0),
+        std=_parse_per_channel(config, "image_std") if is_normed else (1.0, 1.0, 1.0),
         shorter_side=shorter_side,
         resample=int(config["resample"]),
         scale=float(config.get("rescale_factor", 1 / 255)) if config.get("do_rescale", True) else 1.0,
     )
 
 
-def _of_colours(config: dict[str, Any], name: str) -> tuple[float, float, float]:
+def _parse_per_channel(config: dict[str, Any], name: str) -> tuple[float, float, float]:
     """Return `config[name]` as one number per RGB channel, broadcasting a scalar."""
     value = config[name]
     if isinstance(value, int | float):
@@ -108,27 +111,27 @@ def _of_colours(config: dict[str, Any], name: str) -> tuple[float, float, float]
     return (red, green, blue)
 
 
-def _frame_of(config: dict[str, Any]) -> tuple[int, int, int | tuple[int, int] | None]:
+def _parse_geometry(config: dict[str, Any]) -> tuple[int, int, int | tuple[int, int] | None]:
     """Return the `height`, `width` and `shorter_side` fields of `Preprocessing` for a processor configuration."""
     if not config.get("do_resize", True):
         raise InvalidValue(
             "its image processor does not resize images (do_resize: false), expected a height and "
             "width: set do_resize to true in its configuration; images that already have that size are unaffected"
         )
-    crop = _sides(config.get("crop_size"), "height") if config.get("do_center_crop") else None
+    crop = _parse_size(config.get("crop_size"), "height") if config.get("do_center_crop") else None
     kind = str(config.get("image_processor_type") or config.get("feature_extractor_type"))
-    if kind.startswith(_UNREAD_KINDS):
+    if kind.startswith(_UNSUPPORTED_PROCESSORS):
         raise InvalidValue(f"it has a {kind}, whose cropping rules edgecache does not support")
-    uses_crop_pct = kind.startswith(_BY_SHARE)
-    is_square = kind.startswith(_SQUARE) if crop is not None else not uses_crop_pct
-    size = _sides(config.get("size"), "height" if is_square else "shortest_edge")
+    uses_crop_pct = kind.startswith(_CROP_PCT_PROCESSOR)
+    is_square = kind.startswith(_SQUARE_PROCESSORS) if crop is not None else not uses_crop_pct
+    size = _parse_size(config.get("size"), "height" if is_square else "shortest_edge")
     if invalid := [side for side in [*size.values(), *(crop or {}).values()] if side not in range(1, _SIDE_MAX + 1)]:
         raise InvalidValue(f"its image processor has a side of {invalid[0]!a} pixels, expected 1 to {_SIDE_MAX}")
     if uses_crop_pct and set(size) == {"shortest_edge"}:
         side, crop_pct = size["shortest_edge"], config.get("crop_pct", 224 / 256)
         if not isinstance(crop_pct, int | float) or not 0 < crop_pct <= 1:
             raise InvalidValue(f"its image processor has crop_pct {crop_pct!a}, expected more than 0 and at most 1")
-        return side, side, int(side / crop_pct) if side < _SQUEEZED_FROM else None
+        return side, side, int(side / crop_pct) if side < _UNCROPPED_SIDE_MIN else None
     if crop is None and set(size) == {"height", "width"}:
         return size["height"], size["width"], None
     if crop is not None and set(size) == {"shortest_edge"} and max(crop.values()) <= size["shortest_edge"]:
@@ -141,43 +144,49 @@ def _frame_of(config: dict[str, Any]) -> tuple[int, int, int | tuple[int, int] |
     )
 
 
-def _sides(value: Any, of_one: str) -> dict[str, int]:
+def _parse_size(value: Any, scalar_key: str) -> dict[str, int]:
     """Convert a size setting to a dictionary of pixel counts.
 
     Older configurations use a single number, which is stored under `scalar_key`. The key "height" implies a square.
     """
     if isinstance(value, int):
-        return _frame(value, value) if of_one == "height" else {of_one: value}
+        return _make_size(value, value) if scalar_key == "height" else {scalar_key: value}
     if isinstance(value, list | tuple) and len(value) == 2:
-        return _frame(*value)
+        return _make_size(*value)
     return dict(value or {})
 
 
-def _frame(height: int, width: int) -> dict[str, int]:
+def _make_size(height: int, width: int) -> dict[str, int]:
     return {"height": height, "width": width}
 
 
-def prepared(picture: Image, how: Preprocessing) -> NDArray[np.float32]:
+def preprocess_image(image: Image, preprocessing: Preprocessing) -> NDArray[np.float32]:
     """Resize, crop and normalize an RGB image, returning float32 (3, height, width)."""
     # Resize and crop in one step. Resizing a 1 × 64,000,000 image to a shorter side of 32 first would produce 65
     # billion pixels.
-    scaled = picture.resize((how.width, how.height), how.resample, box=_seen(picture.width, picture.height, how))
+    scaled = image.resize(
+        (preprocessing.width, preprocessing.height),
+        preprocessing.resample,
+        box=_compute_crop_box(image.width, image.height, preprocessing),
+    )
     pixels = np.asarray(scaled, dtype=np.float32)  # (height, width, 3)
-    normed = (pixels * np.float32(how.scale) - np.array(how.mean, np.float32)) / np.array(how.std, np.float32)
+    normed = (pixels * np.float32(preprocessing.scale) - np.array(preprocessing.mean, np.float32)) / np.array(
+        preprocessing.std, np.float32
+    )
     return np.ascontiguousarray(normed.transpose(2, 0, 1))
 
 
-def _seen(width: int, height: int, how: Preprocessing) -> tuple[float, float, float, float]:
+def _compute_crop_box(width: int, height: int, preprocessing: Preprocessing) -> tuple[float, float, float, float]:
     """Return the center crop as (left, top, right, bottom) in source pixel coordinates."""
-    if how.shorter_side is None:
+    if preprocessing.shorter_side is None:
         return (0, 0, width, height)
     # Round the longer side down and start on a whole pixel, to match resizing first and then cropping.
-    if isinstance(how.shorter_side, tuple):
-        scaled_height, scaled_width = how.shorter_side
+    if isinstance(preprocessing.shorter_side, tuple):
+        scaled_height, scaled_width = preprocessing.shorter_side
     else:
         shorter = min(width, height)
-        scaled_width = how.shorter_side * width // shorter
-        scaled_height = how.shorter_side * height // shorter
-    left, top = (scaled_width - how.width) // 2, (scaled_height - how.height) // 2
+        scaled_width = preprocessing.shorter_side * width // shorter
+        scaled_height = preprocessing.shorter_side * height // shorter
+    left, top = (scaled_width - preprocessing.width) // 2, (scaled_height - preprocessing.height) // 2
     across, down = width / scaled_width, height / scaled_height
-    return (left * across, top * down, (left + how.width) * across, (top + how.height) * down)
+    return (left * across, top * down, (left + preprocessing.width) * across, (top + preprocessing.height) * down)

@@ -17,7 +17,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from ...protocol.errors import InvalidValue
-from .torch_encoder import refuse_broken_weights
+from .torch_encoder import check_finite_weights
 from .vit import ACTIVATIONS, SWIGLU, VisionTransformer, VitShape
 
 # Maps transformers' tensor names within a block to ours. `q`, `k` and `v` are later fused into one tensor.
@@ -71,7 +71,7 @@ _CLIP_REST = {
     "post_layernorm": "norm",
 }
 # Tensors that do not affect `last_hidden_state`: classifiers, poolers, the text tower and training-only weights.
-_ELSEWHERE = re.compile(
+_IGNORED_TENSORS = re.compile(
     r"classifier|cls_classifier|distillation_classifier|pooler\.|head\.|decoder\.|embeddings\.(mask_token|position_ids)"
     r"|text_model\.|text_projection|visual_projection|logit_(scale|bias)"
 )
@@ -89,7 +89,7 @@ _FAMILIES: dict[str, tuple[dict[str, str], dict[str, str]]] = {
     "siglip_vision_model": (_CLIP_BLOCK, _CLIP_REST),
 }
 # These mirror the defaults of transformers' configuration classes. A test keeps them in sync.
-_USUAL: dict[str, Any] = {
+_BASE_DEFAULTS: dict[str, Any] = {
     "hidden_size": 768,
     "image_size": 224,
     "patch_size": 16,
@@ -104,14 +104,14 @@ _DINO = {"layer_norm_eps": 1e-6, "mlp_ratio": 4, "use_swiglu_ffn": False}
 _CLIP = {"patch_size": 32, "hidden_act": "quick_gelu", "layer_norm_eps": 1e-5}
 _SIGLIP = {"hidden_act": "gelu_pytorch_tanh", "layer_norm_eps": 1e-6}
 DEFAULTS: dict[str, dict[str, Any]] = {
-    "vit": _USUAL,
-    "deit": _USUAL,
-    "dinov2": _USUAL | _DINO | {"patch_size": 14},
-    "dinov2_with_registers": _USUAL | _DINO | {"num_register_tokens": 4},
-    "clip": _USUAL | _CLIP,
-    "clip_vision_model": _USUAL | _CLIP,
-    "siglip": _USUAL | _SIGLIP,
-    "siglip_vision_model": _USUAL | _SIGLIP,
+    "vit": _BASE_DEFAULTS,
+    "deit": _BASE_DEFAULTS,
+    "dinov2": _BASE_DEFAULTS | _DINO | {"patch_size": 14},
+    "dinov2_with_registers": _BASE_DEFAULTS | _DINO | {"num_register_tokens": 4},
+    "clip": _BASE_DEFAULTS | _CLIP,
+    "clip_vision_model": _BASE_DEFAULTS | _CLIP,
+    "siglip": _BASE_DEFAULTS | _SIGLIP,
+    "siglip_vision_model": _BASE_DEFAULTS | _SIGLIP,
 }
 """The default value of each supported config.json field, by model family."""
 _ACTIVATIONS = {
@@ -120,8 +120,8 @@ _ACTIVATIONS = {
     "gelu_pytorch_tanh": "gelu_tanh",
     "gelu_new": "gelu_tanh",
 }
-_NAMED_MAX = 5  # Tensor names listed in one error message.
-_WHOLE = "model.safetensors"
+_LISTED_NAMES_MAX = 5  # Tensor names listed in one error message.
+_UNSHARDED_FILE = "model.safetensors"
 _INDEX = "model.safetensors.index.json"  # Maps tensor names to shards.
 # Larger than any real model. Prevents a config.json from exhausting memory.
 _SIZES_MAX = {"hidden_size": 16_384, "image_size": 8192, "patch_size": 8192, "num_hidden_layers": 512}
@@ -134,24 +134,24 @@ def load(directory: Path) -> VisionTransformer:
     checkpoint is unreadable, unsupported or inconsistent with its configuration.
     """
     try:
-        config = config_in(directory)
-        family, shape = family_of(config), shape_of(config)
-        tensors = _tensors(weight_files(directory))
+        config = read_config(directory)
+        family, shape = detect_family(config), parse_shape(config)
+        tensors = _read_tensors(find_weight_files(directory))
     except InvalidValue:
         raise
     except (OSError, msgspec.MsgspecError, SafetensorError, TypeError, ValueError, LookupError) as error:
         raise InvalidValue(f"{directory.name}: {type(error).__name__}: {error}") from error
     try:
-        weights = _renamed(tensors, family, shape)
+        weights = _convert_state_dict(tensors, family, shape)
     except RuntimeError as error:  # torch raises this for incompatible shapes.
         raise InvalidValue(f"invalid tensor shapes for a {family} model: {error}") from error
     model = VisionTransformer(shape)
-    _fill(model, weights)
-    refuse_broken_weights(model)
+    _load_weights(model, weights)
+    check_finite_weights(model)
     return model.eval()
 
 
-def config_in(directory: Path) -> dict[str, Any]:
+def read_config(directory: Path) -> dict[str, Any]:
     """Return the parsed `config.json` in `directory`. Raises `InvalidValue` if it cannot be read."""
     try:
         return msgspec.json.decode((directory / "config.json").read_bytes(), type=dict[str, Any])
@@ -159,7 +159,7 @@ def config_in(directory: Path) -> dict[str, Any]:
         raise InvalidValue(f"{directory.name}: config.json cannot be read: {error}") from error
 
 
-def family_of(config: Mapping[str, Any]) -> str:
+def detect_family(config: Mapping[str, Any]) -> str:
     """Return the model family of a `config.json`, such as "clip". Raises `InvalidValue` if it is unsupported."""
     family = str(config.get("model_type", config.get("architecture")))  # timm uses "architecture".
     if family not in _FAMILIES:
@@ -170,10 +170,10 @@ def family_of(config: Mapping[str, Any]) -> str:
     return family
 
 
-def shape_of(config: Mapping[str, Any]) -> VitShape:
+def parse_shape(config: Mapping[str, Any]) -> VitShape:
     """Return the architecture described by a `config.json`. Raises `InvalidValue` if it is invalid or unsupported."""
-    family = family_of(config)
-    vision = DEFAULTS[family] | _vision_of(config)
+    family = detect_family(config)
+    vision = DEFAULTS[family] | _extract_vision_config(config)
     is_clip, is_siglip, is_dino = (family.startswith(name) for name in ("clip", "siglip", "dinov2"))
     dim, side, patch, depth = (vision[name] for name in _SIZES_MAX)
     for name, maximum in _SIZES_MAX.items():
@@ -217,7 +217,7 @@ def shape_of(config: Mapping[str, Any]) -> VitShape:
     )
 
 
-def _vision_of(config: Mapping[str, Any]) -> dict[str, Any]:
+def _extract_vision_config(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the vision tower's section of a `config.json`, or all of it for a vision-only model."""
     # CLIP configurations from 2022 have this key, with or without `vision_config`.
     legacy = config.get("vision_config_dict")
@@ -229,36 +229,38 @@ def _vision_of(config: Mapping[str, Any]) -> dict[str, Any]:
     defaults = DEFAULTS[config["model_type"]]
     merged: dict[str, Any] = defaults | legacy
     if differing := [name for name in defaults if vision.get(name, merged[name]) != merged[name]]:
-        raise InvalidValue(f"vision_config and vision_config_dict differ in {_list(differing)}: remove the wrong one")
+        raise InvalidValue(
+            f"vision_config and vision_config_dict differ in {_format_names(differing)}: remove the wrong one"
+        )
     return merged | vision
 
 
-def weight_files(directory: Path) -> list[Path]:
+def find_weight_files(directory: Path) -> list[Path]:
     """Return the safetensors files that determine the model's features, sorted by name.
 
     Copies intended for other libraries are excluded. For example, LAION's CLIP models ship their weights a second time
     under OpenCLIP's tensor names.
     """
     files = sorted(directory.glob("*.safetensors"))
-    own = {_WHOLE} if (directory / _WHOLE).exists() else set(_shards(directory).values())
+    own = {_UNSHARDED_FILE} if (directory / _UNSHARDED_FILE).exists() else set(_read_shard_index(directory).values())
     if not any(path.name in own for path in files):
         return files
-    family = family_of(config_in(directory))
+    family = detect_family(read_config(directory))
     return [path for path in files if path.name in own or _is_adapter(path) or _names_are_known(path, family)]
 
 
-def missing_files(directory: Path) -> list[str]:
+def find_missing_shards(directory: Path) -> list[str]:
     """Return the vision tower shards that the checkpoint's index lists but `directory` lacks."""
-    if (directory / _WHOLE).exists():
+    if (directory / _UNSHARDED_FILE).exists():
         return []
-    shards = {name: file for name, file in _shards(directory).items() if not (directory / file).exists()}
+    shards = {name: file for name, file in _read_shard_index(directory).items() if not (directory / file).exists()}
     if shards:  # The shards may have been merged into another file.
-        present = {name for path in directory.glob("*.safetensors") for name in _names_in(path)}
+        present = {name for path in directory.glob("*.safetensors") for name in _read_tensor_names(path)}
         shards = {name: file for name, file in shards.items() if name not in present}
-    return sorted({file for name, file in shards.items() if not _ELSEWHERE.match(_short(name))})
+    return sorted({file for name, file in shards.items() if not _IGNORED_TENSORS.match(_strip_prefix(name))})
 
 
-def _shards(directory: Path) -> dict[str, str]:
+def _read_shard_index(directory: Path) -> dict[str, str]:
     """Return the mapping from tensor name to shard file, or an empty one if there is no readable index."""
     try:
         index = msgspec.json.decode((directory / _INDEX).read_bytes(), type=dict[str, Any])
@@ -275,11 +277,11 @@ def _is_adapter(path: Path) -> bool:
 
 def _names_are_known(path: Path, family: str) -> bool:
     """Return whether every tensor in the file has a name that transformers uses for `family`."""
-    names = map(_short, _names_in(path))
-    return all(_ELSEWHERE.match(name) or _place_of(name, family) for name in names)
+    names = map(_strip_prefix, _read_tensor_names(path))
+    return all(_IGNORED_TENSORS.match(name) or _translate_name(name, family) for name in names)
 
 
-def _names_in(path: Path) -> list[str]:
+def _read_tensor_names(path: Path) -> list[str]:
     try:
         with safe_open(path, framework="pt") as file:
             return list(file.keys())
@@ -287,35 +289,35 @@ def _names_in(path: Path) -> list[str]:
         raise InvalidValue(f"{path.name} cannot be read: {error}") from error
 
 
-def _short(name: str) -> str:
+def _strip_prefix(name: str) -> str:
     """Remove the parent model's prefix, such as `vision_model.`, from a tensor name."""
     for prefix in _PREFIXES:
         name = name.removeprefix(prefix)
     return name
 
 
-def _tensors(files: Iterable[Path]) -> dict[str, Tensor]:
+def _read_tensors(files: Iterable[Path]) -> dict[str, Tensor]:
     """Read the vision tower's tensors as float32, keyed by their unprefixed names."""
     tensors: dict[str, Tensor] = {}
     for path in files:
         with safe_open(path, framework="pt") as file:
             for name in file.keys():  # noqa: SIM118 (not a dict)
-                if not _ELSEWHERE.match(short := _short(name)):
+                if not _IGNORED_TENSORS.match(short := _strip_prefix(name)):
                     tensors[short] = file.get_tensor(name).to(torch.float32)
     return tensors
 
 
-def _renamed(tensors: Mapping[str, Tensor], family: str, shape: VitShape) -> dict[str, Tensor]:
+def _convert_state_dict(tensors: Mapping[str, Tensor], family: str, shape: VitShape) -> dict[str, Tensor]:
     """Convert transformers' tensors to a `VisionTransformer` state dict. Raises `InvalidValue` for unknown names."""
     named: dict[str, Tensor] = {}
     unknown: list[str] = []
     for name, tensor in tensors.items():
-        if (key := _place_of(name, family)) is None:
+        if (key := _translate_name(name, family)) is None:
             unknown.append(name)
         else:
             named[key] = tensor
     if unknown:
-        raise InvalidValue(f"unexpected tensors for {family}: {_list(unknown)}")
+        raise InvalidValue(f"unexpected tensors for {family}: {_format_names(unknown)}")
     if family.startswith("clip"):  # CLIP's last hidden state precedes the final norm, so drop that norm.
         for part in ("weight", "bias"):
             named.pop(f"norm.{part}", None)
@@ -324,16 +326,16 @@ def _renamed(tensors: Mapping[str, Tensor], family: str, shape: VitShape) -> dic
     return named
 
 
-def _place_of(name: str, family: str) -> str | None:
+def _translate_name(name: str, family: str) -> str | None:
     """Return our name for a transformers tensor, or None if `family` has no such tensor."""
     block_names, rest_names = _FAMILIES[family]
     if (layer := _LAYER.fullmatch(name)) is None:
-        return _ours(name, rest_names)
-    found = _ours(layer[2], block_names)
+        return _look_up_name(name, rest_names)
+    found = _look_up_name(layer[2], block_names)
     return None if found is None else f"blocks.{layer[1]}.{found}"
 
 
-def _ours(name: str, names: Mapping[str, str]) -> str | None:
+def _look_up_name(name: str, names: Mapping[str, str]) -> str | None:
     """Translate `name` through the table `names`, preserving a weight or bias suffix. Return None if it is absent."""
     if name in names:
         return names[name]
@@ -371,21 +373,21 @@ def _unpack_positions(named: dict[str, Tensor], shape: VitShape) -> None:
         named["position"] = grid.reshape(1, shape.dim, shape.grid_side, shape.grid_side)
 
 
-def _fill(model: VisionTransformer, weights: Mapping[str, Tensor]) -> None:
+def _load_weights(model: VisionTransformer, weights: Mapping[str, Tensor]) -> None:
     """Load `weights` into `model`. Raises `InvalidValue` if a tensor is missing, unexpected or of the wrong shape."""
     own = model.state_dict()
     missing, extra = sorted(own.keys() - weights.keys()), sorted(weights.keys() - own.keys())
     if missing:
-        raise InvalidValue(f"its weights lack {_list(missing)}")
+        raise InvalidValue(f"its weights lack {_format_names(missing)}")
     if extra:
-        raise InvalidValue(f"its weights have {_list(extra)}, which its config.json does not account for")
+        raise InvalidValue(f"its weights have {_format_names(extra)}, which its config.json does not account for")
     for name, weight in weights.items():
         if weight.shape != own[name].shape:
             raise InvalidValue(f"{name} of shape {tuple(weight.shape)}, expected {tuple(own[name].shape)}")
     model.load_state_dict(dict(weights))
 
 
-def _list(names: list[str]) -> str:
+def _format_names(names: list[str]) -> str:
     """Join the first few names for an error message, followed by a count of the rest."""
-    more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
-    return ", ".join(names[:_NAMED_MAX]) + more
+    more = f" and {len(names) - _LISTED_NAMES_MAX} more" if len(names) > _LISTED_NAMES_MAX else ""
+    return ", ".join(names[:_LISTED_NAMES_MAX]) + more

@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 from ...protocol.errors import ImageError, UnsupportedImage
 from ...protocol.texts import is_text
 from ..description import Description
-from ..images.images import decoded
-from ..images.preprocessing import Preprocessing, prepared
+from ..images.decoding import decode_image
+from ..images.preprocessing import Preprocessing, preprocess_image
 
 Tower = Callable[[NDArray[np.float32]], NDArray[np.float32]]
 """Maps pixels (1, 3, height, width) to tokens (1, tokens, dim)."""
@@ -26,7 +26,7 @@ class ImageEncoder:
         self.shape = description.shape
         self.preprocessing = preprocessing
         self._tower = tower
-        self._ahead = ThreadPoolExecutor(max_workers=1, thread_name_prefix="prepares-images")
+        self._prefetcher = ThreadPoolExecutor(max_workers=1, thread_name_prefix="prepares-images")
 
     def encode_batch(self, images: Sequence[bytes]) -> list[NDArray[np.float32] | ImageError]:
         """Return float32 features (tokens, dim) for each image file, or an `ImageError` in place of a bad image."""
@@ -40,17 +40,17 @@ class ImageEncoder:
         # megapixels. Decoding, resizing and the runtimes all release the GIL.
         upcoming = None
         for index, image in enumerate(images):
-            pixels = upcoming.result() if upcoming is not None else self._prepared(image)
+            pixels = upcoming.result() if upcoming is not None else self._preprocess(image)
             if index + 1 < len(images):
-                upcoming = self._ahead.submit(self._prepared, images[index + 1])
+                upcoming = self._prefetcher.submit(self._preprocess, images[index + 1])
             outcomes.append(pixels if isinstance(pixels, ImageError) else self._tower(pixels[None])[0])
         return outcomes
 
-    def _prepared(self, image: bytes) -> NDArray[np.float32] | ImageError:
+    def _preprocess(self, image: bytes) -> NDArray[np.float32] | ImageError:
         """Decode and preprocess an image file. An `ImageError` is returned rather than raised."""
         if is_text(image):
             return UnsupportedImage("this encoder does not accept text: run CLIP or SigLIP as hf:ID?output=projected")
         try:
-            return prepared(decoded(image, self.preprocessing.side_min), self.preprocessing)
+            return preprocess_image(decode_image(image, self.preprocessing.side_min), self.preprocessing)
         except ImageError as error:
             return error

@@ -15,15 +15,15 @@ import numpy as np
 
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import ENCODER_NAME_CHARS_MAX, EncoderIdentity
-from ..description import Description, fingerprint_of
-from ..images.preprocessing import Preprocessing, preprocessing_of
+from ..description import Description, compute_fingerprint
+from ..images.preprocessing import Preprocessing, parse_preprocessing
 from ..runtimes import Array
 from ..runtimes.onnx_graph import OnnxGraph
 from .image_encoder import ImageEncoder
 
 METADATA_KEY = "edgecache"
 _CONFIG = "preprocessor_config.json"
-_FEATURES = ("features", "last_hidden_state", "image_embeds")
+_FEATURE_OUTPUTS = ("features", "last_hidden_state", "image_embeds")
 
 
 class FileMetadata(msgspec.Struct, frozen=True):
@@ -38,12 +38,12 @@ def load(source: str, threads: int) -> ImageEncoder:
     """Load an encoder from the ONNX file at `source`. Raises `InvalidValue` if it is unreadable or unsuitable."""
     path = Path(source)
     try:
-        graph, digest = OnnxGraph.of_file(path, threads)
+        graph, digest = OnnxGraph.from_file(path, threads)
     except OSError as error:
         raise InvalidValue(f"{path} cannot be read: {error.strerror}") from error
-    metadata = _metadata_of(graph.metadata)
-    preprocessing = metadata.preprocessing if metadata else _beside(path)
-    output = _output_of(graph)
+    metadata = _parse_metadata(graph.metadata)
+    preprocessing = metadata.preprocessing if metadata else _read_adjacent_config(path)
+    output = _find_feature_output(graph)
 
     def tower(pixels: Array) -> Array:
         result = graph.run(pixels)[output]
@@ -51,14 +51,14 @@ def load(source: str, threads: int) -> ImageEncoder:
             result = result.reshape(*result.shape[:2], -1).swapaxes(1, 2)
         return (result if result.ndim == 3 else result[:, None]).astype(np.float32, copy=False)
 
-    shape = _shape_of(tower, graph, preprocessing)
-    fingerprint = fingerprint_of([(path.name, digest)], preprocessing, shape)
+    shape = _probe_shape(tower, graph, preprocessing)
+    fingerprint = compute_fingerprint([(path.name, digest)], preprocessing, shape)
     name = metadata.name if metadata else "onnx:" + re.sub(r"[^!-?A-~]", "-", path.stem)
     identity = EncoderIdentity(name[:ENCODER_NAME_CHARS_MAX], metadata.version if metadata else "local", fingerprint)
     return ImageEncoder(Description(identity, shape), preprocessing, tower)
 
 
-def _metadata_of(properties: dict[str, str]) -> FileMetadata | None:
+def _parse_metadata(properties: dict[str, str]) -> FileMetadata | None:
     """Return the metadata embedded by `export`, or None if there is none. Raises `InvalidValue` if it is malformed."""
     if METADATA_KEY not in properties:
         return None
@@ -68,13 +68,13 @@ def _metadata_of(properties: dict[str, str]) -> FileMetadata | None:
         raise InvalidValue(f"its metadata {METADATA_KEY!r} cannot be read: {error}") from error
 
 
-def _beside(path: Path) -> Preprocessing:
+def _read_adjacent_config(path: Path) -> Preprocessing:
     """Read the `preprocessor_config.json` next to `path` or one directory up. Raises `InvalidValue` on failure."""
     for directory in (path.parent, path.parent.parent):
         if (directory / _CONFIG).is_file():
             try:
                 config = msgspec.json.decode((directory / _CONFIG).read_bytes(), type=dict[str, Any])
-                return preprocessing_of(config)
+                return parse_preprocessing(config)
             except (OSError, msgspec.MsgspecError, TypeError, ValueError, LookupError) as error:
                 raise InvalidValue(f"{directory / _CONFIG}: {error}") from error
     raise InvalidValue(
@@ -83,17 +83,17 @@ def _beside(path: Path) -> Preprocessing:
     )
 
 
-def _output_of(graph: OnnxGraph) -> int:
+def _find_feature_output(graph: OnnxGraph) -> int:
     """Return the index of the output with a known feature name, or 0 if there is none.
 
     Raises `InvalidValue` unless the graph has exactly one input.
     """
     if len(graph.inputs) != 1:
         raise InvalidValue(f"inputs {', '.join(name for name, _ in graph.inputs)}: expected a single pixel input")
-    return next((graph.outputs.index(name) for name in _FEATURES if name in graph.outputs), 0)
+    return next((graph.outputs.index(name) for name in _FEATURE_OUTPUTS if name in graph.outputs), 0)
 
 
-def _shape_of(tower: Any, graph: OnnxGraph, preprocessing: Preprocessing) -> tuple[int, int]:
+def _probe_shape(tower: Any, graph: OnnxGraph, preprocessing: Preprocessing) -> tuple[int, int]:
     """Run a blank image and return the (tokens, dim) of the output. Raises `InvalidValue` if the model is unusable."""
     expected = (1, 3, preprocessing.height, preprocessing.width)
     name, shape = graph.inputs[0]
@@ -105,11 +105,13 @@ def _shape_of(tower: Any, graph: OnnxGraph, preprocessing: Preprocessing) -> tup
     except Exception as error:  # ONNX Runtime's exceptions have no common base class.
         raise InvalidValue(f"the model cannot encode an image of {expected[3]} × {expected[2]}: {error}") from error
     if result.ndim != 3 or result.shape[0] != 1 or not np.isfinite(result).all():
-        raise InvalidValue(f"for a blank image the model returns {_shown(result)}, expected finite (1, tokens, dim)")
+        raise InvalidValue(
+            f"for a blank image the model returns {_describe_output(result)}, expected finite (1, tokens, dim)"
+        )
     return result.shape[1], result.shape[2]
 
 
-def _shown(made: Array) -> str:
+def _describe_output(result: Array) -> str:
     """Describe an output's shape and any non-finite values for an error message."""
-    finite = "" if np.isfinite(made).all() else ", not all of them finite"
-    return f"values of shape {made.shape}{finite}"
+    finite = "" if np.isfinite(result).all() else ", not all of them finite"
+    return f"values of shape {result.shape}{finite}"

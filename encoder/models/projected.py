@@ -18,18 +18,18 @@ from numpy.typing import NDArray
 from tokenizers import Tokenizer
 
 from ...protocol.errors import ImageError, ImageTooLarge, InvalidValue
-from ...protocol.texts import is_text, text_in
+from ...protocol.texts import is_text, unwrap_text
 from ..description import Description
 from ..images.preprocessing import Preprocessing
-from .checkpoint import config_in
+from .checkpoint import read_config
 from .image_encoder import ImageEncoder
-from .torch_encoder import refuse_broken_weights
+from .torch_encoder import check_finite_weights
 
 FAMILIES = ("clip", "siglip")
 TOKENIZER = "tokenizer.json"
 """Defines all text handling: case, punctuation, numbers, and the start and end tokens."""
 TOKENIZER_CONFIG = "tokenizer_config.json"
-_NAMED_MAX = 5  # Tensor names listed in one error message.
+_LISTED_NAMES_MAX = 5  # Tensor names listed in one error message.
 
 
 class Projector:
@@ -40,7 +40,7 @@ class Projector:
         transformers.utils.logging.set_verbosity_error()  # type: ignore[no-untyped-call]
         transformers.utils.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
         try:
-            if (family := config_in(directory).get("model_type")) not in FAMILIES:
+            if (family := read_config(directory).get("model_type")) not in FAMILIES:
                 expected = " or ".join(FAMILIES)
                 raise InvalidValue(
                     f"a model of type {str(family)!a} has no text tower: expected {expected}, or no ?output="
@@ -57,54 +57,56 @@ class Projector:
             raise InvalidValue(f"{directory.name}: {type(error).__name__}: {error}") from error
         # transformers would silently initialize these weights at random.
         if missing := sorted(map(str, [*loading["missing_keys"], *loading["mismatched_keys"]])):
-            raise InvalidValue(f"its weights lack {', '.join(missing[:_NAMED_MAX])}, or have them in another shape")
-        refuse_broken_weights(self.model)
+            raise InvalidValue(
+                f"its weights lack {', '.join(missing[:_LISTED_NAMES_MAX])}, or have them in another shape"
+            )
+        check_finite_weights(self.model)
         self.model.eval()
         text = self.model.config.text_config
         self.side = int(self.model.config.vision_config.image_size)
         self._tokens_max = int(text.max_position_embeddings)
-        self._lowers = family == "siglip"
+        self._lowercase = family == "siglip"
         if family == "siglip":  # SigLIP was trained on text padded to a fixed length.
-            pad = _pad_token(directory)
+            pad = _read_pad_token(directory)
             if (pad_id := self._tokenizer.token_to_id(pad)) is None:
                 raise InvalidValue(f"{TOKENIZER} has no token {pad!a}, which {TOKENIZER_CONFIG} uses for padding")
             self._tokenizer.enable_padding(length=self._tokens_max, pad_id=pad_id, pad_token=pad)
 
-    def picture(self, pixels: NDArray[np.float32]) -> NDArray[np.float32]:
+    def embed_image(self, pixels: NDArray[np.float32]) -> NDArray[np.float32]:
         """Return the embedding (1, 1, dim) of preprocessed pixels (1, 3, side, side)."""
         with torch.inference_mode():
-            return _vector(self.model.get_image_features(pixel_values=torch.from_numpy(pixels)))
+            return _extract_embedding(self.model.get_image_features(pixel_values=torch.from_numpy(pixels)))
 
-    def text(self, text: str) -> NDArray[np.float32]:
+    def embed_text(self, text: str) -> NDArray[np.float32]:
         """Return the embedding (1, 1, dim) of `text`. Raises `ImageTooLarge` if it exceeds the context length."""
-        tokens = self._tokenizer.encode(text.lower() if self._lowers else text).ids
+        tokens = self._tokenizer.encode(text.lower() if self._lowercase else text).ids
         if len(tokens) > self._tokens_max:
             raise ImageTooLarge(f"text has {len(tokens)} tokens; the limit is {self._tokens_max}. Shorten it.")
         with torch.inference_mode():
-            return _vector(self.model.get_text_features(input_ids=torch.tensor([tokens])))
+            return _extract_embedding(self.model.get_text_features(input_ids=torch.tensor([tokens])))
 
 
 class ProjectedEncoder(ImageEncoder):
     """Encodes each image or text as a single embedding."""
 
     def __init__(self, description: Description, preprocessing: Preprocessing, projector: Projector) -> None:
-        super().__init__(description, preprocessing, projector.picture)
+        super().__init__(description, preprocessing, projector.embed_image)
         self._projector = projector
 
     def encode_batch(self, images: Sequence[bytes]) -> list[NDArray[np.float32] | ImageError]:
         """Return a float32 embedding (1, dim) for each image or text, or an `ImageError` in place of a bad input."""
         embeddings = iter(super().encode_batch([file for file in images if not is_text(file)]))
-        return [self._text(text_in(file)) if is_text(file) else next(embeddings) for file in images]
+        return [self._encode_text(unwrap_text(file)) if is_text(file) else next(embeddings) for file in images]
 
-    def _text(self, text: str) -> NDArray[np.float32] | ImageError:
+    def _encode_text(self, text: str) -> NDArray[np.float32] | ImageError:
         try:
-            vector: NDArray[np.float32] = self._projector.text(text)[0]
+            vector: NDArray[np.float32] = self._projector.embed_text(text)[0]
         except ImageError as error:
             return error
         return vector
 
 
-def _pad_token(directory: Path) -> str:
+def _read_pad_token(directory: Path) -> str:
     """Return the padding token from the tokenizer's configuration."""
     path = directory / TOKENIZER_CONFIG
     config = msgspec.json.decode(path.read_bytes(), type=dict[str, Any]) if path.exists() else {}
@@ -112,7 +114,7 @@ def _pad_token(directory: Path) -> str:
     return str(pad["content"] if isinstance(pad, dict) and "content" in pad else pad)
 
 
-def _vector(made: Any) -> NDArray[np.float32]:
+def _extract_embedding(output: Any) -> NDArray[np.float32]:
     """Return the pooled output of a transformers model as float32 (batch, 1, dim)."""
-    vector: NDArray[np.float32] = made.pooler_output.float().numpy()[:, None]
+    vector: NDArray[np.float32] = output.pooler_output.float().numpy()[:, None]
     return vector

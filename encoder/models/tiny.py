@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ..spec import TINY_PREPROCESSING, TINY_WEIGHTS, tiny_description
+from ..spec import TINY_PREPROCESSING, TINY_WEIGHTS, describe_tiny
 from .torch_encoder import TorchEncoder
-from .vit_file import model_of
+from .vit_file import deserialize_model
 
 
 def load(path: Path = TINY_WEIGHTS) -> TorchEncoder:
     """Load the bundled encoder with the weights at `path`. Raises `InvalidValue` if the weights are invalid."""
     weights = path.read_bytes()  # Read once, so that the fingerprint matches the loaded weights.
-    return TorchEncoder(tiny_description(weights), TINY_PREPROCESSING, model_of(weights))
+    return TorchEncoder(describe_tiny(weights), TINY_PREPROCESSING, deserialize_model(weights))

@@ -83,7 +83,7 @@ class VisionTransformer(nn.Module):
         super().__init__()
         self.shape = shape
         self.stem = (
-            _conv_stem(shape)
+            _build_conv_stem(shape)
             if shape.stem
             else nn.Conv2d(3, shape.dim, shape.patch_side, shape.patch_side, bias=shape.is_patch_biased)
         )
@@ -118,7 +118,7 @@ class VisionTransformer(nn.Module):
         `position` optionally supplies a precomputed result of `interpolate_position`.
         """
         grid = self.stem(pixels)  # (batch, dim, rows, columns)
-        grid = grid + (self.position_at(grid.shape[-2], grid.shape[-1]) if position is None else position)
+        grid = grid + (self.interpolate_position(grid.shape[-2], grid.shape[-1]) if position is None else position)
         parts = [grid.flatten(2).transpose(1, 2)]  # (batch, tokens, dim)
         if self.shape.registers:
             parts.insert(0, self.registers.expand(len(pixels), -1, -1))
@@ -132,7 +132,7 @@ class VisionTransformer(nn.Module):
         logits: Tensor = self.head(tokens.mean(dim=1))
         return logits
 
-    def position_at(self, rows: int, columns: int) -> Tensor:
+    def interpolate_position(self, rows: int, columns: int) -> Tensor:
         """Return the position embeddings resized to (1, dim, rows, columns)."""
         if (rows, columns) == self.position.shape[-2:]:
             return self.position
@@ -144,7 +144,7 @@ class VisionTransformer(nn.Module):
         For example, DINOv2 was trained at 518 pixels but is mostly used at 224.
         """
         rows = side // self.shape.patch_side
-        self.position = nn.Parameter(self.position_at(rows, rows).detach().clone())
+        self.position = nn.Parameter(self.interpolate_position(rows, rows).detach().clone())
         self.shape = replace(self.shape, image_side=side)
 
 
@@ -157,18 +157,18 @@ class Block(nn.Module):
         self.attention = Attention(shape.dim, shape.heads, shape.is_qkv_biased)
         self.attention_scale: nn.Module = LayerScale(shape.dim) if shape.scales_layers else nn.Identity()
         self.mlp_norm = nn.LayerNorm(shape.dim, shape.norm_eps)
-        self.mlp = _perceptron(shape)
+        self.mlp = _build_mlp(shape)
         self.mlp_scale: nn.Module = LayerScale(shape.dim) if shape.scales_layers else nn.Identity()
 
     def forward(self, tokens: Tensor) -> Tensor:  # (batch, tokens, dim) in and out
-        return self.refine(self.mix(tokens).tokens)
+        return self.apply_mlp(self.apply_attention(tokens).tokens)
 
-    def mix(self, tokens: Tensor, log_sizes: Tensor | None = None) -> Seen:
+    def apply_attention(self, tokens: Tensor, log_sizes: Tensor | None = None) -> AttentionOutput:
         """Apply attention and its residual connection. See `Attention.compute` for `log_sizes`."""
-        output = self.attention.seen(self.attention_norm(tokens), log_sizes)
+        output = self.attention.compute(self.attention_norm(tokens), log_sizes)
         return output._replace(tokens=tokens + self.attention_scale(output.tokens))
 
-    def refine(self, tokens: Tensor) -> Tensor:
+    def apply_mlp(self, tokens: Tensor) -> Tensor:
         """Apply the MLP and its residual connection."""
         added: Tensor = tokens + self.mlp_scale(self.mlp(self.mlp_norm(tokens)))
         return added
@@ -190,9 +190,9 @@ class Attention(nn.Module):
         self.out = nn.Linear(dim, dim)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        return self.seen(tokens).tokens
+        return self.compute(tokens).tokens
 
-    def seen(self, tokens: Tensor, log_sizes: Tensor | None = None) -> Seen:
+    def compute(self, tokens: Tensor, log_sizes: Tensor | None = None) -> AttentionOutput:
         """Return the attention output together with its queries and keys.
 
         `log_sizes` (batch, tokens) enables proportional attention: a token that represents n patches has n times the
@@ -208,10 +208,10 @@ class Attention(nn.Module):
             bias = None if log_sizes is None else log_sizes[:, None, None, :]
             output = F.scaled_dot_product_attention(query, key, value, attn_mask=bias)
         mixed: Tensor = self.out(output.transpose(1, 2).reshape(batch, count, -1))
-        return Seen(mixed, query, key)
+        return AttentionOutput(mixed, query, key)
 
 
-class Seen(NamedTuple):
+class AttentionOutput(NamedTuple):
     """The output of an attention layer, with the queries and keys that produced it."""
 
     tokens: Tensor
@@ -253,7 +253,7 @@ class SwiGlu(nn.Module):
         return mixed
 
 
-def _perceptron(shape: VitShape) -> nn.Module:
+def _build_mlp(shape: VitShape) -> nn.Module:
     if shape.activation == SWIGLU:
         return SwiGlu(shape.dim, shape.mlp_width)
     return nn.Sequential(
@@ -263,7 +263,7 @@ def _perceptron(shape: VitShape) -> nn.Module:
     )
 
 
-def _conv_stem(shape: VitShape) -> nn.Sequential:
+def _build_conv_stem(shape: VitShape) -> nn.Sequential:
     """Build a stem that maps (batch, 3, height, width) to (batch, dim, height / patch_side, width / patch_side)."""
     assert 2 ** (len(shape.stem) - 1) == shape.patch_side, "every stage but the first halves the resolution"
     stages: list[nn.Module] = [_Conv(3, shape.stem[0], stride=1)]
@@ -275,10 +275,10 @@ def _conv_stem(shape: VitShape) -> nn.Sequential:
 class _Conv(nn.Module):
     """A 3 × 3 convolution followed by batch normalization and GELU."""
 
-    def __init__(self, before: int, after: int, stride: int) -> None:
+    def __init__(self, in_channels: int, out_channels: int, stride: int) -> None:
         super().__init__()
-        self.conv = nn.Conv2d(before, after, kernel_size=3, stride=stride, padding=1, bias=False)
-        self.norm = nn.BatchNorm2d(after)
+        self.conv = nn.Conv2d(in_channels, out_channels, kernel_size=3, stride=stride, padding=1, bias=False)
+        self.norm = nn.BatchNorm2d(out_channels)
 
     def forward(self, grid: Tensor) -> Tensor:
         return F.gelu(self.norm(self.conv(grid)))

@@ -18,9 +18,9 @@ from safetensors import SafetensorError
 
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import ENCODER_NAME_CHARS_MAX, EncoderIdentity
-from ..description import Description, fingerprint_of
+from ..description import Description, compute_fingerprint
 from ..images.preprocessing import Preprocessing
-from .torch_encoder import TorchEncoder, refuse_broken_weights
+from .torch_encoder import TorchEncoder, check_finite_weights
 from .vit import VisionTransformer, VitShape
 
 DEPTH_MAX = 512  # Prevents a header from exhausting memory with modules. The file size already bounds the tensors.
@@ -33,25 +33,25 @@ def load(source: str) -> TorchEncoder:
         data = path.read_bytes()  # Read once, so that the fingerprint matches the loaded weights.
     except OSError as error:
         raise InvalidValue(f"{path} cannot be read: {error.strerror}") from error
-    model = model_of(data)
-    preprocessing = _preprocessing_of(data)
+    model = deserialize_model(data)
+    preprocessing = _read_preprocessing(data)
     side = model.shape.image_side
     if (preprocessing.height, preprocessing.width) != (side, side):
         raise InvalidValue(
             f"{path.name} expects {side} × {side} pixels but resizes to {preprocessing.width} × {preprocessing.height}"
         )
     shape = model.shape.extra_tokens + model.shape.grid_side**2, model.shape.dim
-    fingerprint = fingerprint_of([(path.name, sha256(data).digest())], preprocessing, shape)
+    fingerprint = compute_fingerprint([(path.name, sha256(data).digest())], preprocessing, shape)
     name = "vit:" + re.sub(r"[^!-?A-~]", "-", path.stem)
     identity = EncoderIdentity(name[:ENCODER_NAME_CHARS_MAX], "local", fingerprint)
     return TorchEncoder(Description(identity, shape), preprocessing, model)
 
 
-def model_of(weights: bytes) -> VisionTransformer:
+def deserialize_model(weights: bytes) -> VisionTransformer:
     """Build a float32 model in evaluation mode from safetensors bytes. Raises `InvalidValue` if they are invalid."""
     try:
         state = safetensors.torch.load(weights)
-        shape = msgspec.convert(msgspec.json.decode(_header_of(weights)["vit"]), VitShape)
+        shape = msgspec.convert(msgspec.json.decode(_read_metadata(weights)["vit"]), VitShape)
         if not 0 <= shape.depth <= DEPTH_MAX:
             raise InvalidValue(f"model has {shape.depth} blocks; the limit is {DEPTH_MAX}")
         with torch.device("meta"):  # Allocate nothing until the shapes are known to match the file.
@@ -75,7 +75,7 @@ def model_of(weights: bytes) -> VisionTransformer:
         AssertionError,
     ) as error:
         raise InvalidValue(f"{len(weights)} bytes are not valid vision transformer weights: {error}") from error
-    refuse_broken_weights(model)
+    check_finite_weights(model)
     return model.eval().requires_grad_()
 
 
@@ -92,15 +92,15 @@ def save(model: VisionTransformer, path: Path, preprocessing: Preprocessing | No
     safetensors.torch.save_file(half, path, metadata=header)
 
 
-def _preprocessing_of(weights: bytes) -> Preprocessing:
+def _read_preprocessing(weights: bytes) -> Preprocessing:
     """Return the preprocessing in a safetensors header. Raises `InvalidValue` if it is missing or malformed."""
     try:
-        return msgspec.convert(msgspec.json.decode(_header_of(weights)["preprocessing"]), Preprocessing)
+        return msgspec.convert(msgspec.json.decode(_read_metadata(weights)["preprocessing"]), Preprocessing)
     except (msgspec.MsgspecError, LookupError, TypeError) as error:
         raise InvalidValue(f"weights of {len(weights)} bytes have no valid preprocessing metadata: {error}") from error
 
 
-def _header_of(weights: bytes) -> dict[str, Any]:
+def _read_metadata(weights: bytes) -> dict[str, Any]:
     """Return the string metadata in a safetensors header."""
     header: dict[str, Any] = msgspec.json.decode(weights[8 : 8 + int.from_bytes(weights[:8], "little")])
     texts: dict[str, Any] = header["__metadata__"]

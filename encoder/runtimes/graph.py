@@ -30,7 +30,7 @@ class Graph(Protocol):
 
 
 @contextmanager
-def needing(extra: str) -> Iterator[None]:
+def require_extra(extra: str) -> Iterator[None]:
     """Convert a `ModuleNotFoundError` in the block to an `InvalidValue` that names the pip extra to install."""
     try:
         yield

@@ -42,7 +42,7 @@ class OnnxGraph:
         self._names = [node.name for node in self._session.get_inputs()]
 
     @classmethod
-    def of_file(
+    def from_file(
         cls, path: Path, threads: int, check: Callable[[bytes], None] = lambda digest: None
     ) -> tuple[OnnxGraph, bytes]:
         """Load a model file and return the session and the file's SHA-256 digest.

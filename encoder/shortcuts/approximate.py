@@ -14,27 +14,27 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-Feature = Callable[[Tensor], Tensor]
+FeatureMap = Callable[[Tensor], Tensor]
 
-KERNELS: dict[str, Feature] = {
+KERNELS: dict[str, FeatureMap] = {
     # Katharopoulos et al., "Transformers are RNNs" (2020), section 3.2.
     "elu": lambda x: F.elu(x) + 1,
     # Shen et al., "Efficient Attention" (2021); Han et al., "FLatten Transformer" (2023) sharpen it by a power.
     "relu": F.relu,
     "relu2": lambda x: F.relu(x).square(),
 }
-_NONZERO = 1e-6  # A query that matches no key yields zeros rather than NaN.
+_EPSILON = 1e-6  # A query that matches no key yields zeros rather than NaN.
 
 
-def linear(query: Tensor, key: Tensor, value: Tensor, kernel: Feature) -> Tensor:
+def linear_attention(query: Tensor, key: Tensor, value: Tensor, kernel: FeatureMap) -> Tensor:
     """Compute linear attention, replacing exp(q · k) with φ(q) · φ(k) so that keys and values are summed only once."""
     q, k = kernel(query), kernel(key)
     summed = k.transpose(-1, -2) @ value  # (batch, heads, dim, dim)
     norm = q @ k.sum(dim=-2)[..., None]  # (batch, heads, tokens, 1)
-    return (q @ summed) / (norm + _NONZERO)
+    return (q @ summed) / (norm + _EPSILON)
 
 
-def orthogonal_features(dim: int, count: int, seed: int = 0) -> Tensor:
+def sample_orthogonal_features(dim: int, count: int, seed: int = 0) -> Tensor:
     """Return random vectors (count, dim) with Gaussian norms that are orthogonal within each group of `dim`.
 
     They give lower variance than independent vectors (Choromanski et al., "Rethinking Attention with Performers", 2021,
@@ -49,7 +49,7 @@ def orthogonal_features(dim: int, count: int, seed: int = 0) -> Tensor:
     return torch.cat(blocks)
 
 
-def performer(query: Tensor, key: Tensor, value: Tensor, directions: Tensor) -> Tensor:
+def performer_attention(query: Tensor, key: Tensor, value: Tensor, directions: Tensor) -> Tensor:
     """Compute FAVOR+ attention, which estimates exp(q · k) without bias from positive random features.
 
     The estimate converges as the number of features grows (Choromanski et al., 2021, lemma 1). `directions` (count,
@@ -63,11 +63,11 @@ def performer(query: Tensor, key: Tensor, value: Tensor, directions: Tensor) -> 
     q_features = (q_logits - q_logits.amax(dim=-1, keepdim=True)).exp()
     k_features = (k_logits - k_logits.amax(dim=(-1, -2), keepdim=True)).exp()
     norm = q_features @ k_features.sum(dim=-2)[..., None]
-    output: Tensor = (q_features @ (k_features.transpose(-1, -2) @ value)) / (norm + _NONZERO)
+    output: Tensor = (q_features @ (k_features.transpose(-1, -2) @ value)) / (norm + _EPSILON)
     return output
 
 
-def linformer(query: Tensor, key: Tensor, value: Tensor, projection: Tensor) -> Tensor:
+def linformer_attention(query: Tensor, key: Tensor, value: Tensor, projection: Tensor) -> Tensor:
     """Compute attention over keys and values shortened by `projection` (rank, tokens).
 
     This is the key-value sharing variant of Wang et al., "Linformer" (2020).
@@ -75,16 +75,16 @@ def linformer(query: Tensor, key: Tensor, value: Tensor, projection: Tensor) -> 
     return F.scaled_dot_product_attention(query, projection @ key, projection @ value)
 
 
-def pooling(tokens: int, fewer: int) -> Tensor:
+def make_pooling_matrix(tokens: int, rank: int) -> Tensor:
     """Return an average-pooling matrix (rank, tokens), for models without a learned Linformer projection."""
-    starts = [index * tokens // fewer for index in range(fewer + 1)]
-    projection = torch.zeros(fewer, tokens)
-    for index in range(fewer):
+    starts = [index * tokens // rank for index in range(rank + 1)]
+    projection = torch.zeros(rank, tokens)
+    for index in range(rank):
         projection[index, starts[index] : starts[index + 1]] = 1 / (starts[index + 1] - starts[index])
     return projection
 
 
-def grouped(query: Tensor, key: Tensor, value: Tensor, groups: int) -> Tensor:
+def grouped_query_attention(query: Tensor, key: Tensor, value: Tensor, groups: int) -> Tensor:
     """Compute grouped-query attention, averaging the keys and values of the heads in each group.
 
     See Ainslie et al., "GQA" (2023), section 2.1, which continues training from this mean. The result is exact if the
@@ -100,21 +100,21 @@ def grouped(query: Tensor, key: Tensor, value: Tensor, groups: int) -> Tensor:
     )
 
 
-def int8(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+def int8_attention(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
     """Compute attention with queries and keys quantized to INT8 per token. The softmax and values stay in float.
 
     See Shen et al., "Q-BERT" (2020), and for per-token scales Zhang et al., "SageAttention" (2024). PyTorch has no
     batched INT8 matmul for CPUs, so the integers are multiplied in float32, which is exact up to 2²⁴ = 127² · 1040
     channels. This measures the loss of fidelity but saves no time.
     """
-    q, q_scale = _per_token(query)
-    k, k_scale = _per_token(key)
+    q, q_scale = _quantize_per_token(query)
+    k, k_scale = _quantize_per_token(key)
     scores = (q @ k.transpose(-1, -2)) * q_scale * k_scale.transpose(-1, -2) / math.sqrt(query.shape[-1])
     output: Tensor = scores.softmax(dim=-1) @ value
     return output
 
 
-def _per_token(tokens: Tensor) -> tuple[Tensor, Tensor]:
+def _quantize_per_token(tokens: Tensor) -> tuple[Tensor, Tensor]:
     """Return the tokens rounded to the INT8 range, and each token's scale."""
     scale = tokens.abs().amax(dim=-1, keepdim=True).clamp(min=1e-12) / 127
     return (tokens / scale).round(), scale

@@ -13,7 +13,7 @@ _BINS = 64
 _RANGE = 4.0  # In standard deviations of the training images, the unit of normalized pixels.
 
 
-def detail_bits(pixels: NDArray[np.float32]) -> float:
+def measure_detail_bits(pixels: NDArray[np.float32]) -> float:
     """Return the entropy in bits of the differences between neighboring normalized pixels (3, height, width)."""
     gray = pixels.mean(axis=0)
     differences = np.concatenate([np.diff(gray, axis=0).ravel(), np.diff(gray, axis=1).ravel()])
@@ -22,7 +22,7 @@ def detail_bits(pixels: NDArray[np.float32]) -> float:
     return float(-(probabilities * np.log2(probabilities)).sum()) + 0.0  # Adding 0.0 avoids -0.0.
 
 
-def level_bits(pixels: NDArray[np.float32]) -> float:
+def measure_level_bits(pixels: NDArray[np.float32]) -> float:
     """Return the entropy in bits of the gray levels. This conventional metric is kept for comparison."""
     counts, _ = np.histogram(pixels.mean(axis=0).clip(-_RANGE, _RANGE), _BINS, (-_RANGE, _RANGE))
     probabilities = counts[counts > 0] / counts.sum()

@@ -20,10 +20,10 @@ from torch import Tensor, nn
 
 from ..models.vit import VisionTransformer
 from .bridge import Bridge
-from .reduced import ReducedVit, Tokens
+from .reduced import ReducedVit, TokenState
 
 
-class Asked(NamedTuple):
+class FidelityTarget(NamedTuple):
     """The mean fidelity required of images that exit early or run at low resolution."""
 
     cosine: float = 0.99
@@ -32,7 +32,7 @@ class Asked(NamedTuple):
     """The fraction of images whose predicted class must match the baseline's."""
 
 
-class Worth(NamedTuple):
+class FidelityScores(NamedTuple):
     """The per-image values, each (images,), of the metrics in `FidelityTarget`."""
 
     cosine: NDArray[np.float32]
@@ -41,31 +41,31 @@ class Worth(NamedTuple):
 
     @classmethod
     @torch.inference_mode()
-    def of(cls, model: VisionTransformer, made: Tensor, wanted: Tensor) -> Worth:
+    def measure(cls, model: VisionTransformer, features: Tensor, target: Tensor) -> FidelityScores:
         """Score `features` (images, tokens, dim) against the baseline features `target`."""
-        cosine = cosine_of(made, wanted)
+        cosine = compute_cosines(features, target)
         if not isinstance(model.head, nn.Linear):
-            return cls(cosine, np.zeros(len(made), np.float32))
-        same = model.classify(made).argmax(dim=1) == model.classify(wanted).argmax(dim=1)
+            return cls(cosine, np.zeros(len(features), np.float32))
+        same = model.classify(features).argmax(dim=1) == model.classify(target).argmax(dim=1)
         return cls(cosine, same.float().numpy())
 
 
-class Tried(NamedTuple):
+class ExitCalibration(NamedTuple):
     """Out-of-fold results at each exit, from which thresholds can be derived for any `FidelityTarget`."""
 
-    sureness: list[NDArray[np.float32]]
+    confidence: list[NDArray[np.float32]]
     """The confidence (images,) at each exit."""
-    worths: list[Worth]
+    scores: list[FidelityScores]
     """The fidelity that the images would have if they took each exit."""
 
-    def thresholds(self, asked: Asked) -> tuple[float, ...]:
+    def compute_thresholds(self, required: FidelityTarget) -> tuple[float, ...]:
         """Return the minimum confidence at each exit that achieves the `required` fidelity."""
-        return tuple(thresholds_for(self.sureness, self.worths, asked))
+        return tuple(calibrate_thresholds(self.confidence, self.scores, required))
 
 
-def cosine_of(made: Tensor, wanted: Tensor) -> NDArray[np.float32]:
+def compute_cosines(features: Tensor, target: Tensor) -> NDArray[np.float32]:
     """Return the cosine similarity of each image's flattened `features` and `target`."""
-    cosines: NDArray[np.float32] = F.cosine_similarity(made.flatten(1), wanted.flatten(1)).numpy()
+    cosines: NDArray[np.float32] = F.cosine_similarity(features.flatten(1), target.flatten(1)).numpy()
     return cosines
 
 
@@ -86,36 +86,38 @@ class Stage(nn.Module):
 
     def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
         features, similarity, state = self.run(*inputs)
-        return (self.sureness(features, similarity), *state)
+        return (self.compute_confidence(features, similarity), *state)
 
     def run(self, *inputs: Tensor) -> tuple[Tensor, Tensor, tuple[Tensor, ...]]:
         """Return the uncorrected features, the last block's input-output similarity (batch,) and the next state."""
         state = self.start(*inputs)
-        before = state.on_the_grid()
+        before = state.restore_grid()
         for index in self.blocks:
-            before = state.on_the_grid()
-            self.reduced.block(state, index)
-        similarity = F.cosine_similarity(state.on_the_grid(), before, dim=-1).mean(dim=1)
-        merged = (state.sizes, state.where.float()) if self.reduced.shortcuts.merge else ()
+            before = state.restore_grid()
+            self.reduced.run_block(state, index)
+        similarity = F.cosine_similarity(state.restore_grid(), before, dim=-1).mean(dim=1)
+        merged = (state.sizes, state.index_map.float()) if self.reduced.shortcuts.merge else ()
         return self.reduced.finish(state), similarity, (state.tokens, *merged)
 
-    def start(self, *inputs: Tensor) -> Tokens:
+    def start(self, *inputs: Tensor) -> TokenState:
         """Build the token state for this stage's first block from pixels or the previous stage's output."""
         if self.is_first:
             return self.reduced.start(inputs[0])
         if self.reduced.shortcuts.merge:
-            return Tokens(inputs[0], inputs[1], inputs[2].long())
-        return Tokens.all_of(inputs[0])
+            return TokenState(inputs[0], inputs[1], inputs[2].long())
+        return TokenState.from_tokens(inputs[0])
 
-    def sureness(self, features: Tensor, unchanged: Tensor) -> Tensor:
+    def compute_confidence(self, features: Tensor, similarity: Tensor) -> Tensor:
         """Return the exit confidence (batch,) for `features` (batch, tokens, dim) that have not passed the bridge."""
         bridge = self.bridge
-        return self.sureness_of(bridge.mean(features) if isinstance(bridge, Bridge) else features, unchanged)
+        return self.compute_bridged_confidence(
+            bridge.mean(features) if isinstance(bridge, Bridge) else features, similarity
+        )
 
-    def sureness_of(self, bridged: Tensor, unchanged: Tensor) -> Tensor:
+    def compute_bridged_confidence(self, bridged: Tensor, similarity: Tensor) -> Tensor:
         """Return the top-two class margin of bridged features or their mean, or `similarity` if there is no head."""
         if not isinstance(self.reduced.model.head, nn.Linear):
-            return unchanged
+            return similarity
         top_two = self.reduced.model.classify(bridged).softmax(dim=-1).topk(2, dim=-1).values
         return top_two[:, 0] - top_two[:, 1]
 
@@ -130,25 +132,29 @@ class LastStage(nn.Module):
     def forward(self, *inputs: Tensor) -> Tensor:
         state = self.stage.start(*inputs)
         for index in self.stage.blocks:
-            self.stage.reduced.block(state, index)
+            self.stage.reduced.run_block(state, index)
         features: Tensor = self.stage.bridge(self.stage.reduced.finish(state))
         return features
 
 
-class Leaving(nn.Module):
+class ExitHead(nn.Module):
     """Computes the features of exiting images from a stage's tokens and, with token merging, their index map."""
 
     def __init__(self, stage: Stage) -> None:
         super().__init__()
         self.stage = stage
 
-    def forward(self, tokens: Tensor, where: Tensor | None = None) -> Tensor:
-        state = Tokens.all_of(tokens) if where is None else Tokens(tokens, tokens[..., 0], where.long())
+    def forward(self, tokens: Tensor, index_map: Tensor | None = None) -> Tensor:
+        state = (
+            TokenState.from_tokens(tokens)
+            if index_map is None
+            else TokenState(tokens, tokens[..., 0], index_map.long())
+        )
         features: Tensor = self.stage.bridge(self.stage.reduced.finish(state))
         return features
 
 
-class FirstLook(nn.Module):
+class CascadeFirstPass(nn.Module):
     """The low-resolution pass of a cascade. Returns features and the confidence that decides whether to use them."""
 
     def __init__(self, stage: Stage) -> None:
@@ -158,30 +164,32 @@ class FirstLook(nn.Module):
     def forward(self, pixels: Tensor) -> tuple[Tensor, Tensor]:
         raw_features, similarity, _ = self.stage.run(pixels)
         features = self.stage.bridge(raw_features)
-        return features, self.stage.sureness_of(features, similarity)
+        return features, self.stage.compute_bridged_confidence(features, similarity)
 
 
-def stages_of(reduced: ReducedVit, exits: Sequence[int]) -> list[Stage]:
+def split_stages(reduced: ReducedVit, exits: Sequence[int]) -> list[Stage]:
     """Split the model after each of the ascending block counts in `exits`, and return the stages without bridges."""
-    cuts = [0, *exits, reduced.run[-1] + 1]
+    cuts = [0, *exits, reduced.block_indexes[-1] + 1]
     return [
-        Stage(reduced, [index for index in reduced.run if start <= index < end], is_first=number == 0)
+        Stage(reduced, [index for index in reduced.block_indexes if start <= index < end], is_first=number == 0)
         for number, (start, end) in enumerate(pairwise(cuts))
     ]
 
 
-def thresholds_for(sureness: Sequence[NDArray[np.float32]], worths: Sequence[Worth], asked: Asked) -> list[float]:
+def calibrate_thresholds(
+    confidence: Sequence[NDArray[np.float32]], scores: Sequence[FidelityScores], required: FidelityTarget
+) -> list[float]:
     """Return the lowest confidence threshold per exit at which the exiting images meet the `required` fidelity.
 
     `confidence` and `scores` cover every image at every exit. An exit that no image should take gets the unreachable
     threshold 2.0.
     """
     thresholds = []
-    is_remaining = np.ones(len(sureness[0]), bool) if sureness else np.zeros(0, bool)
-    for at_exit, score in zip(sureness, worths, strict=True):
+    is_remaining = np.ones(len(confidence[0]), bool) if confidence else np.zeros(0, bool)
+    for at_exit, score in zip(confidence, scores, strict=True):
         order = np.argsort(-at_exit[is_remaining], kind="stable")
         is_enough = np.ones(len(order), bool)
-        for values, minimum in zip(score, asked, strict=True):
+        for values, minimum in zip(score, required, strict=True):
             is_enough &= np.cumsum(values[is_remaining][order]) / np.arange(1, len(order) + 1) >= minimum
         enough = np.flatnonzero(is_enough)
         threshold = float(at_exit[is_remaining][order][enough[-1]]) if len(enough) else 2.0
@@ -191,7 +199,7 @@ def thresholds_for(sureness: Sequence[NDArray[np.float32]], worths: Sequence[Wor
 
 
 @torch.inference_mode()
-def layer_agreement(model: VisionTransformer, pixels: Tensor) -> list[float]:
+def measure_block_similarity(model: VisionTransformer, pixels: Tensor) -> list[float]:
     """Return each block's mean input-output cosine similarity. Blocks near 1 are candidates for skipping."""
     tokens, agreement = model.embed(pixels), []
     for block in model.blocks:

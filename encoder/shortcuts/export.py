@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from ...protocol.errors import InvalidValue
-from ..runtimes import Array, Graph, needing
+from ..runtimes import Array, Graph, require_extra
 from ..runtimes.torch_graph import TorchGraph
 
 OPSET = 18
@@ -19,14 +19,14 @@ OPSET = 18
 ERROR_MAX = 1e-3
 
 
-def exported(
+def export_onnx(
     module: nn.Module, inputs: Sequence[Tensor], outputs: Sequence[str], metadata: Mapping[str, str] | None = None
 ) -> bytes:
     """Trace `module` on `inputs` and return the serialized ONNX model. Requires the `tune` extra.
 
     Input shapes are fixed, because graphs that merge or prune tokens work only with the traced shapes.
     """
-    with needing("tune"):
+    with require_extra("tune"):
         import onnx
     file = io.BytesIO()
     names = ["pixels", *(f"state{index}" for index in range(1, len(inputs)))]
@@ -50,7 +50,7 @@ def exported(
     return written
 
 
-def error_of(module: nn.Module, graph: Graph, inputs: Sequence[Array]) -> float:
+def measure_export_error(module: nn.Module, graph: Graph, inputs: Sequence[Array]) -> float:
     """Return the maximum difference between the outputs of `graph` and `module`, relative to the largest value.
 
     Raises `InvalidValue` if the output shapes differ.
@@ -63,9 +63,9 @@ def error_of(module: nn.Module, graph: Graph, inputs: Sequence[Array]) -> float:
     return worst
 
 
-def check(module: nn.Module, graph: Graph, inputs: Sequence[Array]) -> float:
+def verify_export(module: nn.Module, graph: Graph, inputs: Sequence[Array]) -> float:
     """Return the relative error of `graph` against `module`. Raises `InvalidValue` if rounding cannot explain it."""
-    error = error_of(module, graph, inputs)
+    error = measure_export_error(module, graph, inputs)
     if not error <= ERROR_MAX:
         raise InvalidValue(
             f"the exported model differs by {error:.2g} of the largest value, at most {ERROR_MAX:g} allowed"

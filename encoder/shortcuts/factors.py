@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from ..models.vit import Block, LayerScale, VisionTransformer
 
 
-def factored(layer: nn.Linear, rank: int) -> nn.Sequential:
+def factorize_linear(layer: nn.Linear, rank: int) -> nn.Sequential:
     """Return two linear layers that form the best rank-`rank` approximation of `layer` (Eckart and Young, 1936).
 
     This saves multiplications if rank < in · out / (in + out).
@@ -28,7 +28,7 @@ def factored(layer: nn.Linear, rank: int) -> nn.Sequential:
     return nn.Sequential(inner, outer)
 
 
-def low_rank(model: VisionTransformer, share: float) -> VisionTransformer:
+def factorize_mlps(model: VisionTransformer, fraction: float) -> VisionTransformer:
     """Return a copy whose MLP layers are factorized to use `fraction` of their original multiplications."""
     copied = deepcopy(model)
     for block in copied.blocks:
@@ -37,7 +37,7 @@ def low_rank(model: VisionTransformer, share: float) -> VisionTransformer:
         for index, layer in enumerate(block.mlp):
             if isinstance(layer, nn.Linear):
                 full = layer.in_features * layer.out_features / (layer.in_features + layer.out_features)
-                block.mlp[index] = factored(layer, max(1, round(share * full)))
+                block.mlp[index] = factorize_linear(layer, max(1, round(fraction * full)))
     return copied
 
 
@@ -52,7 +52,7 @@ class RmsNorm(nn.Module):
         return F.rms_norm(tokens, (tokens.shape[-1],), self.weight, self.eps) + self.bias
 
 
-def with_rms_norms(model: VisionTransformer) -> VisionTransformer:
+def convert_to_rms_norm(model: VisionTransformer) -> VisionTransformer:
     """Return an equivalent copy of `model` that uses RMSNorm instead of LayerNorm.
 
     Every weight that writes to the residual stream is centered across channels, which leaves no mean to subtract (Jiang
@@ -65,7 +65,7 @@ def with_rms_norms(model: VisionTransformer) -> VisionTransformer:
     with torch.no_grad():
         stem = copied.stem if isinstance(copied.stem, nn.Conv2d) else copied.stem[-1]
         assert isinstance(stem, nn.Conv2d)
-        _centre(stem.weight, stem.bias)
+        _center(stem.weight, stem.bias)
         copied.position.sub_(copied.position.mean(dim=1, keepdim=True))
         for name in ("class_tokens", "class_position", "registers"):
             if hasattr(copied, name):
@@ -73,10 +73,10 @@ def with_rms_norms(model: VisionTransformer) -> VisionTransformer:
                 learned -= learned.mean(dim=-1, keepdim=True)
         for block in copied.blocks:
             assert isinstance(block, Block)
-            _fold_and_centre(block.attention.out, block.attention_scale)
+            _fold_and_center(block.attention.out, block.attention_scale)
             last = block.mlp[-1] if isinstance(block.mlp, nn.Sequential) else block.mlp.out
             assert isinstance(last, nn.Linear)
-            _fold_and_centre(last, block.mlp_scale)
+            _fold_and_center(last, block.mlp_scale)
             block.attention_scale, block.mlp_scale = nn.Identity(), nn.Identity()
             for name in ("attention_norm", "mlp_norm"):
                 setattr(block, name, RmsNorm(getattr(block, name)))
@@ -85,15 +85,15 @@ def with_rms_norms(model: VisionTransformer) -> VisionTransformer:
     return copied
 
 
-def _fold_and_centre(layer: nn.Linear, scale: nn.Module) -> None:
+def _fold_and_center(layer: nn.Linear, scale: nn.Module) -> None:
     """Fold any LayerScale into `layer`, then center the layer's outputs, in place."""
     if isinstance(scale, LayerScale):
         layer.weight.mul_(scale.scale[:, None])
         layer.bias.mul_(scale.scale)
-    _centre(layer.weight, layer.bias)
+    _center(layer.weight, layer.bias)
 
 
-def _centre(weight: Tensor, bias: Tensor | None) -> None:
+def _center(weight: Tensor, bias: Tensor | None) -> None:
     """Adjust a layer's parameters in place so that its output has zero mean across channels."""
     weight.sub_(weight.mean(dim=0, keepdim=True))
     if bias is not None:

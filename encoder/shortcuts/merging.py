@@ -16,11 +16,11 @@ from torch import Tensor
 class Matching(NamedTuple):
     """A bipartite matching from set A (the even tokens) to set B (the odd tokens)."""
 
-    stay: Tensor
+    unmerged: Tensor
     """Ascending indexes in A of the tokens that are not merged, (batch, |A| - count)."""
-    go: Tensor
+    sources: Tensor
     """Indexes in A of the tokens to merge, (batch, count)."""
-    into: Tensor
+    destinations: Tensor
     """Indexes in B of the tokens they are merged into, (batch, count)."""
 
 
@@ -51,25 +51,25 @@ def merge(tokens: Tensor, sizes: Tensor, matching: Matching) -> tuple[Tensor, Te
     This moves whole rows and accumulates only into the rows that receive a token. Copying all rows and moving
     individual values cost half of the time that merging saved.
     """
-    count, staying = int(tokens.shape[1]), int(matching.stay.shape[1])
+    count, staying = int(tokens.shape[1]), int(matching.unmerged.shape[1])
     odd = torch.arange(1, count, 2).expand(len(tokens), -1)
-    kept, sources = torch.cat([2 * matching.stay, odd], dim=1), 2 * matching.go
-    into = staying + matching.into
+    kept, sources = torch.cat([2 * matching.unmerged, odd], dim=1), 2 * matching.sources
+    into = staying + matching.destinations
     before, source_sizes = sizes.gather(1, kept), sizes.gather(1, sources)
     after = before.scatter_add(1, into, source_sizes)
     # Weight each token by its fraction of the merged token. Unmerged tokens have weight 1.
-    parts = rows(tokens, sources) * (source_sizes / after.gather(1, into))[..., None]
-    weighted = rows(tokens, kept) * (before / after)[..., None]
+    parts = gather_tokens(tokens, sources) * (source_sizes / after.gather(1, into))[..., None]
+    weighted = gather_tokens(tokens, kept) * (before / after)[..., None]
     # Avoid index_put: when exported, it keeps only the last of several tokens with the same destination.
     return weighted.scatter_add(1, into[..., None].expand_as(parts), parts), after
 
 
-def places(matching: Matching, count: int) -> Tensor:
+def remap_indexes(matching: Matching, count: int) -> Tensor:
     """Return the index after merging of each of the `count` input tokens, (batch, count)."""
-    batch, staying = matching.stay.shape
+    batch, staying = matching.unmerged.shape
     even = torch.zeros(batch, (count + 1) // 2, dtype=torch.int64)
-    even = even.scatter(1, matching.stay, torch.arange(staying).expand(batch, -1))
-    even = even.scatter(1, matching.go, staying + matching.into)
+    even = even.scatter(1, matching.unmerged, torch.arange(staying).expand(batch, -1))
+    even = even.scatter(1, matching.sources, staying + matching.destinations)
     odd = staying + torch.arange(count // 2).expand(batch, -1)
     # Interleave the even and odd tokens again.
     if count % 2:
@@ -78,13 +78,15 @@ def places(matching: Matching, count: int) -> Tensor:
     return torch.stack([even, odd], dim=2).flatten(1)
 
 
-def rows(tokens: Tensor, places: Tensor) -> Tensor:
+def gather_tokens(tokens: Tensor, indexes: Tensor) -> Tensor:
     """Select the tokens at `indexes` (batch, n) from `tokens` (batch, tokens, dim)."""
-    return tokens.flatten(0, 1).index_select(0, _flat(tokens, places)).view(len(tokens), -1, tokens.shape[-1])
+    return (
+        tokens.flatten(0, 1).index_select(0, _flatten_indexes(tokens, indexes)).view(len(tokens), -1, tokens.shape[-1])
+    )
 
 
-def _flat(tokens: Tensor, places: Tensor) -> Tensor:
+def _flatten_indexes(tokens: Tensor, indexes: Tensor) -> Tensor:
     """Convert per-image token indexes to indexes into the flattened batch, (batch × n,)."""
     if len(tokens) == 1:
-        return places[0]
-    return (places + int(tokens.shape[1]) * torch.arange(len(tokens))[:, None]).flatten()
+        return indexes[0]
+    return (indexes + int(tokens.shape[1]) * torch.arange(len(tokens))[:, None]).flatten()

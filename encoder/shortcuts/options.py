@@ -9,7 +9,7 @@ import msgspec
 
 from ...protocol.errors import InvalidValue
 from ..runtimes import Runtime
-from .shortcuts import Shortcuts, Slim
+from .shortcuts import Shortcuts, SlimOptions
 
 
 class Precision(StrEnum):
@@ -56,7 +56,7 @@ class Options:
     """The input size in pixels of the low-resolution path, or 0 to encode every image at full resolution."""
     small_bits: float = 0.0
     """The maximum detail, in bits, of images routed to the low-resolution path. It is calibrated at build time."""
-    slim: Slim = field(default_factory=Slim)
+    slim: SlimOptions = field(default_factory=SlimOptions)
     is_cascade: bool = False
     """Whether to run every image at `small_side` first and rerun low-confidence images at full resolution.
 
@@ -79,20 +79,20 @@ class Options:
             raise InvalidValue(f"small_side {self.small_side} and kernels {self.slim.kernels}: choose one")
 
     @property
-    def is_fitted(self) -> bool:
+    def needs_fitting(self) -> bool:
         """Whether building the encoder fits weights or thresholds on sample images."""
-        return self.shortcuts.is_bridged or self.slim != Slim() or bool(self.exits or self.small_side)
+        return self.shortcuts.is_bridged or self.slim != SlimOptions() or bool(self.exits or self.small_side)
 
     @property
-    def is_whole(self) -> bool:
+    def is_full_model(self) -> bool:
         """Whether the encoder uses no shortcuts and differs from the baseline only in runtime and precision."""
-        return self.shortcuts == Shortcuts() and self.slim == Slim() and not self.exits and not self.small_side
+        return self.shortcuts == Shortcuts() and self.slim == SlimOptions() and not self.exits and not self.small_side
 
-    def canonical(self) -> bytes:
+    def serialize(self) -> bytes:
         """Return a canonical serialization of the options for the encoder's fingerprint."""
         fields = asdict(self)
         # Omit newer fields when they are unused, so that older profiles keep their fingerprints.
-        if self.slim == Slim():
+        if self.slim == SlimOptions():
             del fields["slim"]
         if not self.is_cascade:
             del fields["is_cascade"], fields["small_sureness"]

@@ -59,7 +59,7 @@ class Profile(msgspec.Struct, frozen=True):
     def description(self) -> Description:
         """The identity and feature shape of the optimized encoder."""
         digest = sha256(b"edgecache profile\0" + bytes.fromhex(self.encoder.fingerprint))
-        digest.update(self.options.canonical())
+        digest.update(self.options.serialize())
         digest.update(b"\0%s\0%d %d" % (self.preprocessing.describe().encode(), *self.shape))
         for graph in self.graphs:
             digest.update(b"\0%s\0%s" % (graph.name.encode(), graph.sha256.encode()))
@@ -84,12 +84,12 @@ def read(path: Path) -> Profile:
         # Prevent path traversal: an untrusted profile must not make the node read other files.
         if Path(graph.file).name != graph.file or graph.file in ("", ".", ".."):
             raise InvalidValue(f"profile {path.name}: graph {graph.file!a}, expected a file beside it")
-    if min(profile.shape) < 1 or len(bytes_of(profile.encoder.fingerprint)) != DIGEST_BYTES:
+    if min(profile.shape) < 1 or len(decode_hex(profile.encoder.fingerprint)) != DIGEST_BYTES:
         raise InvalidValue(f"profile {path.name}: shape {profile.shape} or its encoder's fingerprint is invalid")
     return profile
 
 
-def bytes_of(digits: str) -> bytes:
+def decode_hex(digits: str) -> bytes:
     """Decode a hexadecimal string, returning empty bytes if it is invalid."""
     try:
         return bytes.fromhex(digits)
@@ -97,20 +97,20 @@ def bytes_of(digits: str) -> bytes:
         return b""
 
 
-def graphs_of(profile: Profile, path: Path) -> dict[str, bytes]:
+def read_graphs(profile: Profile, path: Path) -> dict[str, bytes]:
     """Return the ONNX files of the profile at `path` by name. Raises `InvalidValue` if one is missing or modified."""
     files = {}
     for graph in profile.graphs:
         try:
             data = (path.parent / graph.file).read_bytes()
         except OSError as error:
-            raise unreadable(path, graph, error) from error
+            raise make_read_error(path, graph, error) from error
         check_digest(path, graph, sha256(data).digest())
         files[graph.name] = data
     return files
 
 
-def unreadable(path: Path, graph: GraphFile, error: OSError) -> InvalidValue:
+def make_read_error(path: Path, graph: GraphFile, error: OSError) -> InvalidValue:
     """Return the error to raise when a graph of the profile at `path` cannot be read."""
     return InvalidValue(f"profile {path.name}: graph {graph.file} cannot be read: {error}")
 

@@ -14,16 +14,16 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from ..runtimes import Array, needing
+from ..runtimes import Array, require_extra
 
 _WEIGHTS_ONLY = {"MatMulConstBOnly": True}
 
 
-def dynamic_int8(model: bytes) -> bytes:
+def quantize_dynamic_int8(model: bytes) -> bytes:
     """Quantize an ONNX model with per-channel weights and dynamic activation ranges. This suits ONNX Runtime best."""
-    with needing("tune"):
+    with require_extra("tune"):
         from onnxruntime.quantization import QuantType, quantize_dynamic
-    with _files(model) as (before, after):
+    with _stage_files(model) as (before, after):
         quantize_dynamic(
             before,
             after,
@@ -32,22 +32,22 @@ def dynamic_int8(model: bytes) -> bytes:
             weight_type=QuantType.QInt8,
             extra_options=_WEIGHTS_ONLY,
         )
-        return _folded(after)
+        return _fold_constants(after)
 
 
-def static_int8(model: bytes, inputs: Iterable[tuple[Array, ...]]) -> bytes:
+def quantize_static_int8(model: bytes, inputs: Iterable[tuple[Array, ...]]) -> bytes:
     """Quantize an ONNX model with per-channel weights and per-tensor activation ranges calibrated on `inputs`.
 
     This suits OpenVINO best. Symmetric activations cut its latency from 42.2 to 30.5 ms, which matches NNCF (ViT-S/16,
     one thread, other operations in bfloat16).
     """
-    with needing("tune"):
+    with require_extra("tune"):
         from onnxruntime.quantization import QuantFormat, QuantType, quantize_static
-    with _files(model) as (before, after):
+    with _stage_files(model) as (before, after):
         quantize_static(
             before,
             after,
-            _reader(model, inputs),
+            _make_calibration_reader(model, inputs),
             quant_format=QuantFormat.QDQ,
             op_types_to_quantize=["MatMul", "Conv"],
             per_channel=True,
@@ -58,7 +58,7 @@ def static_int8(model: bytes, inputs: Iterable[tuple[Array, ...]]) -> bytes:
         return after.read_bytes()
 
 
-def _folded(model: Path) -> bytes:
+def _fold_constants(model: Path) -> bytes:
     """Return the serialized model after constant folding.
 
     For ViT-S/16, this removes a third of the nodes and cuts the load time from 0.15 to 0.09 s. ONNX Runtime's basic
@@ -81,7 +81,7 @@ def _folded(model: Path) -> bytes:
     return serialized
 
 
-def _reader(model: bytes, inputs: Iterable[tuple[Array, ...]]) -> Any:
+def _make_calibration_reader(model: bytes, inputs: Iterable[tuple[Array, ...]]) -> Any:
     """Return a `CalibrationDataReader` that feeds `inputs` to the model's named inputs."""
     import onnx
     from onnxruntime.quantization import CalibrationDataReader
@@ -100,7 +100,7 @@ def _reader(model: bytes, inputs: Iterable[tuple[Array, ...]]) -> Any:
 
 
 @contextmanager
-def _files(model: bytes) -> Iterator[tuple[Path, Path]]:
+def _stage_files(model: bytes) -> Iterator[tuple[Path, Path]]:
     """Write `model` to a temporary file and yield the input and output paths that the quantizer requires."""
     was_disabled = logging.root.manager.disable
     # The quantizer recommends, on the root logger, passes that the runtimes already apply.

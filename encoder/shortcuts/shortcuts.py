@@ -53,7 +53,7 @@ class Shortcuts:
 
 
 @dataclass(frozen=True, slots=True)
-class Slim:
+class SlimOptions:
     """Settings that reduce a model's weights, applied by `slim.py`. The defaults leave the model unchanged."""
 
     heads: float = 1.0

@@ -8,16 +8,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..runtimes import Array, Graph
-from .detail import detail_bits
+from .detail import measure_detail_bits
 from .options import Options
 
 Tower = Callable[[Array], Array]
 """Maps pixels (batch, 3, side, side) to features (batch, tokens, dim)."""
 
-MAIN, SMALL, STAGE, LEAVE = "main", "small", "stage", "leave"
+MAIN, SMALL, STAGE, EXIT_HEAD = "main", "small", "stage", "leave"
 
 
-def tower_of(options: Options, graphs: Mapping[str, Graph]) -> Tower:
+def assemble_tower(options: Options, graphs: Mapping[str, Graph]) -> Tower:
     """Combine `graphs` into the pixels-to-features function that `options` describes.
 
     Raises `KeyError` if a required graph is missing.
@@ -25,16 +25,16 @@ def tower_of(options: Options, graphs: Mapping[str, Graph]) -> Tower:
     main: Tower
     if options.exits:
         stages = [graphs[f"{STAGE}{index}"] for index in range(len(options.exits) + 1)]
-        leaves = [graphs[f"{LEAVE}{index}"] for index in range(len(options.exits))]
-        main = Exiting(stages, leaves, options.exit_sureness)
+        leaves = [graphs[f"{EXIT_HEAD}{index}"] for index in range(len(options.exits))]
+        main = EarlyExitTower(stages, leaves, options.exit_sureness)
     else:
-        main = Single(graphs[MAIN])
+        main = SingleGraphTower(graphs[MAIN])
     if options.is_cascade:
-        return Cascade(graphs[SMALL], main, options.small_sureness)
-    return Routed(Single(graphs[SMALL]), main, options.small_bits) if options.small_side else main
+        return CascadeTower(graphs[SMALL], main, options.small_sureness)
+    return DetailRoutingTower(SingleGraphTower(graphs[SMALL]), main, options.small_bits) if options.small_side else main
 
 
-class Single:
+class SingleGraphTower:
     """Runs every image through the same graph."""
 
     def __init__(self, graph: Graph) -> None:
@@ -44,17 +44,17 @@ class Single:
         return self._graph.run(pixels)[0]
 
 
-class Routed:
+class DetailRoutingTower:
     """Routes images with at most `bits` of detail to the low-resolution tower, and the rest to the main tower."""
 
     def __init__(self, small: Tower, main: Tower, bits: float) -> None:
         self.small, self.main, self._bits = small, main, bits
-        self.went_small = 0
+        self.low_resolution_count = 0
         """The number of images encoded at low resolution."""
 
     def __call__(self, pixels: Array) -> Array:
-        is_small = np.array([detail_bits(image) <= self._bits for image in pixels])
-        self.went_small += int(is_small.sum())
+        is_small = np.array([measure_detail_bits(image) <= self._bits for image in pixels])
+        self.low_resolution_count += int(is_small.sum())
         if is_small.all():
             return self.small(pixels)
         if not is_small.any():
@@ -65,18 +65,18 @@ class Routed:
         return features
 
 
-class Cascade:
+class CascadeTower:
     """Runs every image at low resolution, then reruns low-confidence images through the main tower."""
 
-    def __init__(self, small: Graph, main: Tower, sureness: float) -> None:
-        self._small, self.main, self._sureness = small, main, sureness
-        self.went_small = 0
+    def __init__(self, small: Graph, main: Tower, confidence: float) -> None:
+        self._small, self.main, self._confidence_min = small, main, confidence
+        self.low_resolution_count = 0
         """The number of images whose low-resolution result was accepted."""
 
     def __call__(self, pixels: Array) -> Array:
         features, confidence, *_ = self._small.run(pixels)
-        is_unsure = confidence < self._sureness
-        self.went_small += len(pixels) - int(is_unsure.sum())
+        is_unsure = confidence < self._confidence_min
+        self.low_resolution_count += len(pixels) - int(is_unsure.sum())
         if is_unsure.all():
             return self.main(pixels)
         if is_unsure.any():
@@ -85,13 +85,13 @@ class Cascade:
         return features
 
 
-class Exiting:
+class EarlyExitTower:
     """Runs a batch through successive stages, removing each image once it reaches an exit's confidence threshold."""
 
     def __init__(self, stages: Sequence[Graph], leaves: Sequence[Graph], thresholds: Sequence[float]) -> None:
         assert len(stages) - 1 == len(leaves) == len(thresholds)
-        self._stages, self._leaves, self._thresholds = stages, leaves, thresholds
-        self.left_at = [0] * len(stages)
+        self._stages, self._exit_heads, self._thresholds = stages, leaves, thresholds
+        self.exit_counts = [0] * len(stages)
         """The number of images that exited after each stage."""
 
     def __call__(self, pixels: Array) -> Array:
@@ -100,18 +100,23 @@ class Exiting:
         state: tuple[Array, ...] = (pixels,)
         finished: list[tuple[NDArray[np.int64], Array]] = []  # The indexes and features of images that have exited.
         for index, (stage, head, threshold) in enumerate(
-            zip(self._stages, self._leaves, self._thresholds, strict=False)  # The last stage has no threshold.
+            zip(self._stages, self._exit_heads, self._thresholds, strict=False)  # The last stage has no threshold.
         ):
             confidence, *after = stage.run(*state)
             is_confident = confidence >= threshold
-            self.left_at[index] += int(is_confident.sum())
+            self.exit_counts[index] += int(is_confident.sum())
             if is_confident.any():
-                finished.append((remaining[is_confident], head.run(*left([array[is_confident] for array in after]))[0]))
+                finished.append(
+                    (
+                        remaining[is_confident],
+                        head.run(*select_exit_inputs([array[is_confident] for array in after]))[0],
+                    )
+                )
             remaining, state = remaining[~is_confident], tuple(array[~is_confident] for array in after)
             if not len(remaining):
                 break
         else:
-            self.left_at[-1] += len(remaining)
+            self.exit_counts[-1] += len(remaining)
             finished.append((remaining, self._stages[-1].run(*state)[0]))
         if len(finished) == 1:
             return finished[0][1]
@@ -121,6 +126,6 @@ class Exiting:
         return features
 
 
-def left(state: Sequence[Array]) -> tuple[Array, ...]:
+def select_exit_inputs(state: Sequence[Array]) -> tuple[Array, ...]:
     """Return the parts of a stage's state that an exit head needs: the tokens and, with merging, the index map."""
     return tuple(state[::2])  # Skip the token sizes.

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from . import candidates
-from .subject import Bench, Say
-from .trials import Trials
+from .trials import TrialRunner
+from .workload import LogFunction, Workload
 
 
 def bench(
@@ -21,19 +21,19 @@ def bench(
     cosine_min: float,
     with_memory: bool,
     minutes: float | None = None,
-) -> tuple[Trials, dict[str, Any]]:
+) -> tuple[TrialRunner, dict[str, Any]]:
     """Measure all applicable configurations, most promising first. Return the trials and the benchmark conditions."""
-    log: Say = lambda line: print(line, file=sys.stderr, flush=True)  # noqa: E731
-    workload = Bench.prepare(spec, images, count=count, threads=threads, batch=batch, say=log, minutes=minutes)
-    trials = Trials(workload, cosine_min, with_memory=with_memory, minutes=minutes)
-    installed = candidates.installed_runtimes()
+    log: LogFunction = lambda line: print(line, file=sys.stderr, flush=True)  # noqa: E731
+    workload = Workload.prepare(spec, images, count=count, threads=threads, batch=batch, log=log, minutes=minutes)
+    trials = TrialRunner(workload, cosine_min, with_memory=with_memory, minutes=minutes)
+    installed = candidates.find_installed_runtimes()
     log(f"comparing runtimes without shortcuts: {', '.join(installed)}")
-    trials.run(candidates.runtimes_alone(installed))
+    trials.run(candidates.list_runtime_options(installed))
     if not trials.is_over:
-        best = trials.strongest()
+        best = trials.find_fastest_runtime()
         log(f"fastest runtime: {best}; trying shortcuts on it, most promising first")
-        shortcuts = candidates.shortcuts(workload.model.shape, workload.least_needed)
+        shortcuts = candidates.list_shortcuts(workload.model.shape, workload.redundant_blocks)
         if batch > 1:  # Early exits and routing help only at a batch size of 1.
             shortcuts = [options for options in shortcuts if not options.exits and not options.small_side]
-        trials.run(candidates.on(options, best.runtime, best.precision) for options in shortcuts)
-    return trials, workload.about()
+        trials.run(candidates.with_runtime(options, best.runtime, best.precision) for options in shortcuts)
+    return trials, workload.describe_conditions()

@@ -9,24 +9,24 @@ from itertools import product
 from ..models.vit import SWIGLU, VitShape
 from ..runtimes import Runtime
 from ..shortcuts.options import PRECISIONS, Options, Precision
-from ..shortcuts.shortcuts import Shortcuts, Slim
+from ..shortcuts.shortcuts import Shortcuts, SlimOptions
 
 # The fraction of tokens merged over the full depth, equal to 11, 8, 4 and 13 per block in a ViT-S/16. The first is the
 # largest that keeps a cosine similarity of 0.99 in docs/shortcuts.md.
-MERGED_SHARES = (0.65, 0.5, 0.25, 0.8)
-SIDE_SHARES = (0.75, 0.5)
-HEAD_SHARES = (2 / 3,)
-CHANNEL_SHARES = (0.9, 0.75, 0.5)
-RANK_SHARES = (0.75, 0.5)
+MERGE_FRACTIONS = (0.65, 0.5, 0.25, 0.8)
+SIDE_FRACTIONS = (0.75, 0.5)
+HEAD_FRACTIONS = (2 / 3,)
+CHANNEL_FRACTIONS = (0.9, 0.75, 0.5)
+RANK_FRACTIONS = (0.75, 0.5)
 PRUNE_SCHEDULES = ((1.0, 0.9, 0.8, 0.7), (1.0, 0.75, 0.5, 0.25))
 
 
-def plain() -> Options:
+def get_baseline() -> Options:
     """Return the reference configuration: torch in float32 without shortcuts."""
     return Options()
 
 
-def runtimes_alone(installed: Sequence[Runtime]) -> list[Options]:
+def list_runtime_options(installed: Sequence[Runtime]) -> list[Options]:
     """Return every runtime and precision pair without shortcuts, starting with those that are usually fastest."""
     result = [Options(runtime, precision) for runtime in installed for precision in PRECISIONS[runtime]]
     return sorted(
@@ -34,7 +34,7 @@ def runtimes_alone(installed: Sequence[Runtime]) -> list[Options]:
     )
 
 
-def installed_runtimes() -> list[Runtime]:
+def find_installed_runtimes() -> list[Runtime]:
     """Return the installed runtimes, with torch first."""
     from importlib.util import find_spec
 
@@ -42,49 +42,55 @@ def installed_runtimes() -> list[Runtime]:
     return [runtime for runtime, package in packages.items() if find_spec(package) is not None]
 
 
-def merges(shape: VitShape) -> list[int]:
+def list_merge_counts(shape: VitShape) -> list[int]:
     """Return the candidate numbers of tokens to merge per block."""
-    counts = [round(fraction * shape.grid_side**2 / shape.depth) for fraction in MERGED_SHARES]
+    counts = [round(fraction * shape.grid_side**2 / shape.depth) for fraction in MERGE_FRACTIONS]
     return list(dict.fromkeys(count for count in counts if count))
 
 
-def sides(shape: VitShape) -> list[int]:
+def list_input_sizes(shape: VitShape) -> list[int]:
     """Return the candidate reduced input sizes in pixels, largest first."""
-    sizes = {round(fraction * shape.grid_side) * shape.patch_side for fraction in SIDE_SHARES}
+    sizes = {round(fraction * shape.grid_side) * shape.patch_side for fraction in SIDE_FRACTIONS}
     return sorted((side for side in sizes if 0 < side < shape.image_side), reverse=True)
 
 
-def shortcuts_alone(shape: VitShape, least_needed: Sequence[int]) -> list[Options]:
+def list_single_shortcuts(shape: VitShape, redundant_blocks: Sequence[int]) -> list[Options]:
     """Return a configuration for each individual shortcut, with and without a bridge.
 
     `redundant_blocks` lists the block indexes, most redundant first.
     """
     depth = shape.depth
-    cuts = [Shortcuts(merge=count) for count in merges(shape)]
-    cuts += [Shortcuts(side=side) for side in sides(shape)]
+    cuts = [Shortcuts(merge=count) for count in list_merge_counts(shape)]
+    cuts += [Shortcuts(side=side) for side in list_input_sizes(shape)]
     cuts += [Shortcuts(prune=schedule, prune_by=by) for schedule in PRUNE_SCHEDULES for by in ("attention", "norm")]
-    cuts += [Shortcuts(skip=(least_needed[0],)), Shortcuts(skip=tuple(sorted(least_needed[: max(2, depth // 6)])))]
+    cuts += [
+        Shortcuts(skip=(redundant_blocks[0],)),
+        Shortcuts(skip=tuple(sorted(redundant_blocks[: max(2, depth // 6)]))),
+    ]
     cuts += [Shortcuts(depth=depth - 1), Shortcuts(depth=depth // 2)]
-    cuts += [Shortcuts(attention=name) for name in attentions(shape)]
+    cuts += [Shortcuts(attention=name) for name in list_attention_variants(shape)]
     bridged = [replace(cut, is_bridged=True) for cut in cuts]
     result = [Options(shortcuts=cut) for pair in zip(cuts, bridged, strict=True) for cut in pair]
-    result += [Options(shortcuts=Shortcuts(is_bridged=True), exits=exits) for exits in exits_of(depth)]
-    result += [Options(shortcuts=Shortcuts(is_bridged=True), small_side=side) for side in sides(shape)]
-    result += [Options(shortcuts=Shortcuts(is_bridged=True), small_side=side, is_cascade=True) for side in sides(shape)]
+    result += [Options(shortcuts=Shortcuts(is_bridged=True), exits=exits) for exits in list_exit_placements(depth)]
+    result += [Options(shortcuts=Shortcuts(is_bridged=True), small_side=side) for side in list_input_sizes(shape)]
+    result += [
+        Options(shortcuts=Shortcuts(is_bridged=True), small_side=side, is_cascade=True)
+        for side in list_input_sizes(shape)
+    ]
     result += [
         Options(shortcuts=Shortcuts(is_bridged=is_bridged), slim=slim)
-        for slim in slims(shape, least_needed)
+        for slim in list_slim_options(shape, redundant_blocks)
         for is_bridged in (False, True)
     ]
     return result
 
 
-def shortcuts(shape: VitShape, least_needed: Sequence[int]) -> list[Options]:
+def list_shortcuts(shape: VitShape, redundant_blocks: Sequence[int]) -> list[Options]:
     """Return all individual and combined shortcut configurations, most promising first.
 
     `redundant_blocks` lists the block indexes, most redundant first.
     """
-    everything = [*shortcuts_alone(shape, least_needed), *combinations(shape)]
+    everything = [*list_single_shortcuts(shape, redundant_blocks), *list_combinations(shape)]
     return sorted(everything, key=_rank)
 
 
@@ -107,18 +113,18 @@ def _rank(options: Options) -> int:
     return 3 if cuts.side else 0 if cuts.merge else 1
 
 
-def slims(shape: VitShape, least_needed: Sequence[int]) -> list[Slim]:
+def list_slim_options(shape: VitShape, redundant_blocks: Sequence[int]) -> list[SlimOptions]:
     """Return the candidate weight reductions. Convolution replaces attention in the first `redundant_blocks`."""
-    result = [Slim(heads=fraction) for fraction in HEAD_SHARES if round(fraction * shape.heads) < shape.heads]
+    result = [SlimOptions(heads=fraction) for fraction in HEAD_FRACTIONS if round(fraction * shape.heads) < shape.heads]
     if shape.activation != SWIGLU:
-        result += [Slim(channels=fraction) for fraction in CHANNEL_SHARES] + [
-            Slim(rank=fraction) for fraction in RANK_SHARES
+        result += [SlimOptions(channels=fraction) for fraction in CHANNEL_FRACTIONS] + [
+            SlimOptions(rank=fraction) for fraction in RANK_FRACTIONS
         ]
-    kernels = {tuple(sorted(least_needed[:count])) for count in (1, max(1, shape.depth // 4))}
-    return result + [Slim(kernels=blocks) for blocks in sorted(kernels)]
+    kernels = {tuple(sorted(redundant_blocks[:count])) for count in (1, max(1, shape.depth // 4))}
+    return result + [SlimOptions(kernels=blocks) for blocks in sorted(kernels)]
 
 
-def attentions(shape: VitShape) -> list[str]:
+def list_attention_variants(shape: VitShape) -> list[str]:
     """Return the names of the attention variants that are compatible with the model."""
     half = next((side for side in range(shape.grid_side // 2, 1, -1) if shape.grid_side % side == 0), 0)
     windows = [f"window:{half}", f"shifted:{half}"] if half else []
@@ -136,7 +142,7 @@ def attentions(shape: VitShape) -> list[str]:
     ]
 
 
-def exits_of(depth: int) -> list[tuple[int, ...]]:
+def list_exit_placements(depth: int) -> list[tuple[int, ...]]:
     """Return the candidate early-exit placements, as block counts.
 
     Exits are placed halfway, after each quarter, or after 1/2, 2/3, 3/4 and 11/12 of the depth.
@@ -147,28 +153,30 @@ def exits_of(depth: int) -> list[tuple[int, ...]]:
     return [exits for index, exits in enumerate(result) if exits and exits[0] and exits not in result[:index]]
 
 
-def combinations(shape: VitShape) -> list[Options]:
+def list_combinations(shape: VitShape) -> list[Options]:
     """Return bridged configurations that combine compatible shortcuts, mostly token merging with another."""
     result = []
-    for count, side, last in product([0, *merges(shape)], [0, *sides(shape)], [0, shape.depth - 1]):
+    for count, side, last in product(
+        [0, *list_merge_counts(shape)], [0, *list_input_sizes(shape)], [0, shape.depth - 1]
+    ):
         if bool(count) + bool(side) + bool(last) < 2:
             continue
         result.append(Options(shortcuts=Shortcuts(side=side, merge=count, depth=last, is_bridged=True)))
-    for count in merges(shape):
+    for count in list_merge_counts(shape):
         cuts = Shortcuts(merge=count, is_bridged=True)
-        result += [Options(shortcuts=cuts, exits=exits) for exits in exits_of(shape.depth)[-1:]]
-        result += [Options(shortcuts=cuts, small_side=side) for side in sides(shape)[:1]]
+        result += [Options(shortcuts=cuts, exits=exits) for exits in list_exit_placements(shape.depth)[-1:]]
+        result += [Options(shortcuts=cuts, small_side=side) for side in list_input_sizes(shape)[:1]]
         if shape.activation != SWIGLU:
-            result += [Options(shortcuts=cuts, slim=Slim(channels=fraction)) for fraction in CHANNEL_SHARES]
+            result += [Options(shortcuts=cuts, slim=SlimOptions(channels=fraction)) for fraction in CHANNEL_FRACTIONS]
         result += [
             Options(shortcuts=cuts, exits=exits, small_side=side, is_cascade=is_cascade)
-            for exits in exits_of(shape.depth)[-1:]
-            for side in sides(shape)
+            for exits in list_exit_placements(shape.depth)[-1:]
+            for side in list_input_sizes(shape)
             for is_cascade in (False, True)
         ]
     return result
 
 
-def on(options: Options, runtime: Runtime, precision: Precision) -> Options:
+def with_runtime(options: Options, runtime: Runtime, precision: Precision) -> Options:
     """Return a copy of `options` with the given runtime and precision."""
     return replace(options, runtime=runtime, precision=precision)

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING
 
 from ...common.command_line import OneLineParser
 from ...protocol.errors import EdgeCacheError, InvalidValue
-from ..runtimes import Runtime, needing
-from ..spec import EXPECTED, TINY
+from ..runtimes import Runtime, require_extra
+from ..spec import SPEC_SYNTAX, TINY
 from . import outputs
 
 if TYPE_CHECKING:
-    from .measure import Row
+    from .measure import Measurement
 
 DONE, FAILED, INTERRUPTED = 0, 1, 130
 
@@ -27,9 +27,9 @@ DONE, FAILED, INTERRUPTED = 0, 1, 130
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status. Errors are printed as one line on standard error."""
     try:
-        options = _parser().parse_args(arguments)
-        _check_files(options)
-        with needing(options.extra):
+        options = _build_parser().parse_args(arguments)
+        _check_outputs(options)
+        with require_extra(options.extra):
             options.run(options)
     except (EdgeCacheError, OSError) as error:
         print(f"edgecache-encoder: {error}", file=sys.stderr)
@@ -40,15 +40,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return DONE
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = OneLineParser(prog="edgecache-encoder", description=__doc__)
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
 
     export = commands.add_parser(
         "export", help="export a model for use as onnx:FILE and verify it against the original"
     )
-    _common(export)
-    _reporting(export)
+    _add_common_arguments(export)
+    _add_report_arguments(export)
     export.add_argument(
         "--out", type=Path, default=Path("encoder.onnx"), metavar="FILE.onnx", help="output file (default: %(default)s)"
     )
@@ -61,48 +61,56 @@ def _parser() -> argparse.ArgumentParser:
     export.add_argument(
         "--pyramid", metavar="2,1,0.5", help="export a feature pyramid at these grid scales, finest first"
     )
-    export.set_defaults(run=_export, extra="tune")
+    export.set_defaults(run=_run_export, extra="tune")
 
     fit = commands.add_parser("fit", help="fit a linear map from one encoder's features to another's, for --convert")
     fit.add_argument("--from", dest="source", required=True, metavar="SPEC", help="encoder of the features you have")
     fit.add_argument("--to", dest="target", required=True, metavar="SPEC", help="encoder of the features you want")
     fit.add_argument("--images", type=Path, required=True, metavar="DIR", help="images for fitting and validation")
     fit.add_argument(
-        "--images-max", type=_from(1), default=2000, metavar="N", help="maximum number of images (default: 2000)"
+        "--images-max",
+        type=_int_at_least(1),
+        default=2000,
+        metavar="N",
+        help="maximum number of images (default: 2000)",
     )
     fit.add_argument(
         "--min-cosine", type=float, default=0.95, metavar="C", help="minimum cosine similarity on held-out images"
     )
     fit.add_argument("--out", type=Path, required=True, metavar="FILE.safetensors", help="output file")
-    fit.set_defaults(run=_fit, extra="encoder")
+    fit.set_defaults(run=_run_fit, extra="encoder")
 
     bench = commands.add_parser("bench", help="measure the speed and fidelity of every runtime and shortcut")
-    _common(bench)
-    _measuring(bench)
-    bench.add_argument("--batch", type=_from(1), default=1, metavar="N", help="batch size (default: 1)")
+    _add_common_arguments(bench)
+    _add_measurement_arguments(bench)
+    bench.add_argument("--batch", type=_int_at_least(1), default=1, metavar="N", help="batch size (default: 1)")
     bench.add_argument("--no-memory", action="store_true", help="skip measuring worker memory and startup time")
-    bench.add_argument("--minutes", type=_above_0, metavar="M", help="time limit (default: none)")
-    bench.set_defaults(run=_bench, extra="tune")
+    bench.add_argument("--minutes", type=_parse_positive_float, metavar="M", help="time limit (default: none)")
+    bench.set_defaults(run=_run_bench, extra="tune")
 
     tune = commands.add_parser("tune", help="write a profile for the fastest configuration that meets --min-cosine")
-    _common(tune)
-    _measuring(tune)
-    tune.add_argument("--max-ms", type=_above_0, metavar="MS", help="fail if the latency per image exceeds this")
+    _add_common_arguments(tune)
+    _add_measurement_arguments(tune)
+    tune.add_argument(
+        "--max-ms", type=_parse_positive_float, metavar="MS", help="fail if the latency per image exceeds this"
+    )
     tune.add_argument(
         "--runtime", action="append", choices=list(Runtime), help="runtime to try; repeatable (default: all installed)"
     )
     tune.add_argument(
         "--out", type=Path, default=Path("profile.toml"), metavar="FILE.toml", help="output file (default: %(default)s)"
     )
-    tune.add_argument("--minutes", type=_above_0, default=5.0, metavar="M", help="time to search (default: 5)")
-    tune.set_defaults(run=_tune, extra="tune")
+    tune.add_argument(
+        "--minutes", type=_parse_positive_float, default=5.0, metavar="M", help="time to search (default: 5)"
+    )
+    tune.set_defaults(run=_run_tune, extra="tune")
 
     train = commands.add_parser("train", help="distill an encoder into a smaller one")
     train.add_argument(
         "--teacher", "--encoder", dest="teacher", required=True, metavar="SPEC", help="the encoder to learn from"
     )
     train.add_argument("--images", type=Path, required=True, metavar="DIR", help="training images; no labels needed")
-    _reporting(train)
+    _add_report_arguments(train)
     train.add_argument(
         "--out",
         type=Path,
@@ -110,11 +118,19 @@ def _parser() -> argparse.ArgumentParser:
         metavar="FILE.safetensors",
         help="output file (default: %(default)s)",
     )
-    train.add_argument("--minutes", type=_above_0, default=60.0, metavar="M", help="time to train (default: 60)")
-    train.add_argument("--depth", type=_from(0), default=0, metavar="N", help="blocks (default: half of the teacher's)")
-    train.add_argument("--dim", type=_from(0), default=0, metavar="N", help="width (default: the teacher's)")
     train.add_argument(
-        "--heads", type=_from(0), default=0, metavar="N", help="attention heads (default: in proportion to the width)"
+        "--minutes", type=_parse_positive_float, default=60.0, metavar="M", help="time to train (default: 60)"
+    )
+    train.add_argument(
+        "--depth", type=_int_at_least(0), default=0, metavar="N", help="blocks (default: half of the teacher's)"
+    )
+    train.add_argument("--dim", type=_int_at_least(0), default=0, metavar="N", help="width (default: the teacher's)")
+    train.add_argument(
+        "--heads",
+        type=_int_at_least(0),
+        default=0,
+        metavar="N",
+        help="attention heads (default: in proportion to the width)",
     )
     train.add_argument(
         "--temperature",
@@ -130,12 +146,16 @@ def _parser() -> argparse.ArgumentParser:
     train.add_argument(
         "--for-int8", action="store_true", help="use quantization-aware training for the last third of the run"
     )
-    train.add_argument("--batch", type=_from(1), default=32, metavar="N", help="batch size (default: 32)")
+    train.add_argument("--batch", type=_int_at_least(1), default=32, metavar="N", help="batch size (default: 32)")
     train.add_argument(
-        "--images-max", type=_from(1), default=5000, metavar="N", help="maximum number of images (default: 5000)"
+        "--images-max",
+        type=_int_at_least(1),
+        default=5000,
+        metavar="N",
+        help="maximum number of images (default: 5000)",
     )
-    train.add_argument("--threads", type=_from(1), default=1, metavar="N", help="training threads (default: 1)")
-    train.set_defaults(run=_train, extra="encoder")
+    train.add_argument("--threads", type=_int_at_least(1), default=1, metavar="N", help="training threads (default: 1)")
+    train.set_defaults(run=_run_train, extra="encoder")
 
     summary = "precompute image features for nodes that use --cloud"
     library = commands.add_parser("library", help=summary, description=summary)
@@ -145,45 +165,50 @@ def _parser() -> argparse.ArgumentParser:
     )
     build.add_argument("images", nargs="+", type=Path, metavar="IMAGE", help="image files or directories")
     build.add_argument("--to", required=True, metavar="URL", help="the nodes' --cloud: s3://, gs://, az://, file:///")
-    build.add_argument("--encoder", default=TINY, metavar="SPEC", help=EXPECTED)
+    build.add_argument("--encoder", default=TINY, metavar="SPEC", help=SPEC_SYNTAX)
     executor = build.add_mutually_exclusive_group()
     executor.add_argument(
-        "--processes", type=_from(1), metavar="N", help="single-threaded worker processes (default: one per core)"
+        "--processes",
+        type=_int_at_least(1),
+        metavar="N",
+        help="single-threaded worker processes (default: one per core)",
     )
     executor.add_argument("--dask", metavar="tcp://HOST:PORT", help="encode on the workers of this Dask scheduler")
     build.add_argument("--json", action="store_true", help="print the summary as JSON")
     build.add_argument("--quiet", action="store_true", help="hide the progress bar")
-    build.set_defaults(run=_library_build, extra="encoder,cloud")
+    build.set_defaults(run=_run_library_build, extra="encoder,cloud")
     return parser
 
 
-def _common(command: argparse.ArgumentParser) -> None:
-    command.add_argument("--encoder", default=TINY, metavar="SPEC", help=EXPECTED)
+def _add_common_arguments(command: argparse.ArgumentParser) -> None:
+    command.add_argument("--encoder", default=TINY, metavar="SPEC", help=SPEC_SYNTAX)
     command.add_argument("--images", type=Path, metavar="DIR", help="directory or npz archive of evaluation images")
-    command.add_argument("--threads", type=_from(1), default=1, metavar="N", help="inference threads (default: 1)")
+    command.add_argument(
+        "--threads", type=_int_at_least(1), default=1, metavar="N", help="inference threads (default: 1)"
+    )
 
 
-def _reporting(command: argparse.ArgumentParser) -> None:
+def _add_report_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument("--json", type=Path, metavar="FILE", help="write the results as JSON")
     command.add_argument("--plot", type=Path, metavar="FILE.png", help="plot latency against fidelity")
 
 
-def _from(least: int) -> Callable[[str], int]:
+def _int_at_least(minimum: int) -> Callable[[str], int]:
     """Return an argparse type that accepts integers of at least `minimum`."""
 
     def parse(text: str) -> int:
         try:
             value = int(text)
         except ValueError:
-            value = least - 1
-        if value < least:
-            raise argparse.ArgumentTypeError(f"{text!a}: expected a whole number, at least {least}")
+            value = minimum - 1
+        if value < minimum:
+            raise argparse.ArgumentTypeError(f"{text!a}: expected a whole number, at least {minimum}")
         return value
 
     return parse
 
 
-def _above_0(text: str) -> float:
+def _parse_positive_float(text: str) -> float:
     try:
         value = float(text)
     except ValueError:
@@ -193,14 +218,14 @@ def _above_0(text: str) -> float:
     return value
 
 
-def _check_files(options: argparse.Namespace) -> None:
+def _check_outputs(options: argparse.Namespace) -> None:
     """Raise `InvalidValue` if an output file is not writable, so that a long run fails before it starts."""
     for name in ("out", "json", "plot"):
         if isinstance(path := getattr(options, name, None), Path):
             outputs.check_writable(path)
 
 
-def _fit(options: argparse.Namespace) -> None:
+def _run_fit(options: argparse.Namespace) -> None:
     from ...protocol import conversion
     from ..images.image_set import read_files
     from ..load import load
@@ -217,7 +242,7 @@ def _fit(options: argparse.Namespace) -> None:
     )
 
 
-def _measuring(command: argparse.ArgumentParser) -> None:
+def _add_measurement_arguments(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--min-cosine",
         type=float,
@@ -227,21 +252,21 @@ def _measuring(command: argparse.ArgumentParser) -> None:
     )
     command.add_argument(
         "--count",
-        type=_from(3),
+        type=_int_at_least(3),
         default=600,
         metavar="N",
         help="number of images, a third of which are used for fitting (default: 600)",
     )
-    _reporting(command)
+    _add_report_arguments(command)
 
 
-def _bench(options: argparse.Namespace) -> None:
+def _run_bench(options: argparse.Namespace) -> None:
     from .bench_command import bench
-    from .measure import table
+    from .measure import format_table
 
     trials, conditions = bench(
         options.encoder,
-        _images_of(options),
+        _require_images(options),
         count=options.count,
         threads=options.threads,
         batch=options.batch,
@@ -249,19 +274,19 @@ def _bench(options: argparse.Namespace) -> None:
         with_memory=not options.no_memory,
         minutes=options.minutes,
     )
-    print(table(trials.related()))
-    _write(options, trials.related(), conditions)
+    print(format_table(trials.get_results()))
+    _write_reports(options, trials.get_results(), conditions)
     if trials.was_interrupted:
         raise KeyboardInterrupt
 
 
-def _tune(options: argparse.Namespace) -> None:
-    from .measure import table
+def _run_tune(options: argparse.Namespace) -> None:
+    from .measure import format_table
     from .tune_command import tune
 
     row, trials, conditions = tune(
         options.encoder,
-        _images_of(options),
+        _require_images(options),
         options.out,
         count=options.count,
         threads=options.threads,
@@ -270,15 +295,15 @@ def _tune(options: argparse.Namespace) -> None:
         minutes=options.minutes,
         runtimes=options.runtime and [Runtime(name) for name in options.runtime],
     )
-    print(table(trials.related()))
+    print(format_table(trials.get_results()))
     print(f"\n{options.out}: {row.name}, {row.ms:.2f} ms, {row.speedup:.2f} × plain, cosine {row.cosine_mean:.4f}")
     print(f"edgecache-node --encoder {options.out}")
-    _write(options, trials.related(), conditions)
+    _write_reports(options, trials.get_results(), conditions)
     if trials.was_interrupted:
         raise KeyboardInterrupt
 
 
-def _images_of(options: argparse.Namespace) -> Path:
+def _require_images(options: argparse.Namespace) -> Path:
     """Return the `--images` path. Raises `InvalidValue` if it was not given."""
     if options.images is None:
         raise InvalidValue("measurements require real images: pass a directory with --images")
@@ -286,35 +311,38 @@ def _images_of(options: argparse.Namespace) -> Path:
     return images
 
 
-def _write(options: argparse.Namespace, rows: list[Row], about: dict[str, object]) -> None:
+def _write_reports(options: argparse.Namespace, rows: list[Measurement], conditions: dict[str, object]) -> None:
     """Write the files requested by `--json` and `--plot`."""
     from . import measure, plot
 
     if options.json:
-        options.json.write_bytes(measure.as_json(rows, about))
+        options.json.write_bytes(measure.format_json(rows, conditions))
     if options.plot:
-        title = f"{about['encoder']} on {about['device']}, {about['threads']} threads, batch {about['batch']}"
+        title = (
+            f"{conditions['encoder']} on {conditions['device']}, {conditions['threads']} threads, "
+            f"batch {conditions['batch']}"
+        )
         plot.draw(rows, title, options.plot)
 
 
-def _export(options: argparse.Namespace) -> None:
+def _run_export(options: argparse.Namespace) -> None:
     from .export_command import export
-    from .pyramid import scales_of
+    from .pyramid import parse_scales
 
-    scales = scales_of(options.pyramid) if options.pyramid else ()
+    scales = parse_scales(options.pyramid) if options.pyramid else ()
     if options.json or options.plot:
-        _images_of(options)
+        _require_images(options)
     line, rows, conditions = export(
         options.encoder, options.out, options.precision, options.images, scales, threads=options.threads
     )
     print(line)
-    _write(options, rows, conditions)
+    _write_reports(options, rows, conditions)
 
 
-def _train(options: argparse.Namespace) -> None:
-    with needing("encoder"):
+def _run_train(options: argparse.Namespace) -> None:
+    with require_extra("encoder"):
         from .distill import Recipe
-        from .train_command import Student, train
+        from .train_command import StudentSize, train
 
     recipe = Recipe(
         features=options.features_weight,
@@ -322,10 +350,10 @@ def _train(options: argparse.Namespace) -> None:
         attention=options.attention_weight,
         temperature=options.temperature,
         sparsity=options.sparsity,
-        is_rounded=options.for_int8,
+        is_quantization_aware=options.for_int8,
         batch=options.batch,
     )
-    size = Student(options.depth, options.dim, options.heads)
+    size = StudentSize(options.depth, options.dim, options.heads)
     line, rows, conditions = train(
         options.teacher,
         options.images,
@@ -338,10 +366,10 @@ def _train(options: argparse.Namespace) -> None:
     )
     print(line)
     print(f"edgecache-node --encoder vit:{options.out}")
-    _write(options, rows, conditions)
+    _write_reports(options, rows, conditions)
 
 
-def _library_build(options: argparse.Namespace) -> None:
+def _run_library_build(options: argparse.Namespace) -> None:
     from .library_command import run
 
     run(options)

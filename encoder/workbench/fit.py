@@ -35,10 +35,10 @@ def fit(source: Encoder, target: Encoder, images: Sequence[bytes], min_cosine: f
             f"{source.identity} produces {source.shape[0]} tokens but {target.identity} produces {target.shape[0]}: "
             "a linear map requires equal token counts"
         )
-    equations, held_out = _Sums(source.shape[1], target.shape[1]), []
+    equations, held_out = _NormalEquations(source.shape[1], target.shape[1]), []
     readable = 0
     for image in images:
-        pair = _pair(source, target, image)
+        pair = _encode_pair(source, target, image)
         if pair is None:
             continue
         readable += 1
@@ -48,8 +48,8 @@ def fit(source: Encoder, target: Encoder, images: Sequence[bytes], min_cosine: f
             held_out.append(pair)
     if len(held_out) < PAIRS_MIN:
         raise InvalidValue(f"{readable} readable images, at least {PAIRS_MIN * HELD_OUT_EVERY} required")
-    weight, bias = equations.solved()
-    cosines = [_cosine(old @ weight + bias, new) for old, new in held_out]
+    weight, bias = equations.solve()
+    cosines = [_compute_cosine(old @ weight + bias, new) for old, new in held_out]
     minimum = min(cosines)
     if minimum < min_cosine:
         raise InvalidValue(
@@ -61,7 +61,7 @@ def fit(source: Encoder, target: Encoder, images: Sequence[bytes], min_cosine: f
     )
 
 
-class _Sums:
+class _NormalEquations:
     """Accumulates XᵀX and XᵀY in float64."""
 
     def __init__(self, dim: int, target_dim: int) -> None:
@@ -74,7 +74,7 @@ class _Sums:
         self._xx += x.T @ x
         self._xy += x.T @ new
 
-    def solved(self) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
+    def solve(self) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
         """Return the ridge regression weight (dim, target dim) and bias (target dim,)."""
         dim = len(self._xx) - 1
         damping = np.full(dim + 1, RIDGE * np.trace(self._xx[:dim, :dim]) / dim)
@@ -83,7 +83,9 @@ class _Sums:
         return solution[:dim], solution[dim]
 
 
-def _pair(source: Encoder, target: Encoder, image: bytes) -> tuple[NDArray[np.float32], NDArray[np.float32]] | None:
+def _encode_pair(
+    source: Encoder, target: Encoder, image: bytes
+) -> tuple[NDArray[np.float32], NDArray[np.float32]] | None:
     """Return the features of `image` from both encoders, or None if either rejects it."""
     (old,), (new,) = source.encode_batch([image]), target.encode_batch([image])
     if isinstance(old, ImageError) or isinstance(new, ImageError):
@@ -91,6 +93,6 @@ def _pair(source: Encoder, target: Encoder, image: bytes) -> tuple[NDArray[np.fl
     return old, new
 
 
-def _cosine(made: NDArray[np.float32], wanted: NDArray[np.float32]) -> float:
-    norms = float(np.linalg.norm(made)) * float(np.linalg.norm(wanted))
-    return min(1.0, float(np.vdot(made, wanted)) / norms) if norms else 0.0
+def _compute_cosine(features: NDArray[np.float32], target: NDArray[np.float32]) -> float:
+    norms = float(np.linalg.norm(features)) * float(np.linalg.norm(target))
+    return min(1.0, float(np.vdot(features, target)) / norms) if norms else 0.0

@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from ...common.objectstore import names
-from ...common.objectstore.objects import ObjectStoreError
+from ...common.objectstore.base import ObjectStoreError
 from ...common.objectstore.pack import PackIndex, PackWriter
-from ...common.objectstore.pack_reading import read_index
+from ...common.objectstore.pack_reader import read_index
 from ...protocol import payload as payloads
 from ...protocol.errors import CorruptPayload, EdgeCacheError, ImageError, InvalidValue
 from ...protocol.keys import EncoderIdentity, OpenKey, digest_of
@@ -29,7 +29,7 @@ from ..images.image_set import SUFFIXES
 from ..load import Encoder, load
 
 if TYPE_CHECKING:
-    from ...common.objectstore.objects import Objects
+    from ...common.objectstore.base import ObjectStore
 
 BATCH_IMAGES = 8
 BATCH_BYTES_MAX = 64 * 1024 * 1024
@@ -38,13 +38,13 @@ IMAGE_BYTES_MAX = 32 * 1024 * 1024
 UPLOAD_ATTEMPTS = 4
 UPLOAD_PAUSE_S = 1.0
 FAILURES_LISTED_MAX = 20
-_INDEXES_TOGETHER = 16
+_INDEX_CONCURRENCY = 16
 
 _T = TypeVar("_T")
 
 
 @dataclass(slots=True)
-class Built:
+class BuildStats:
     """The counters of a library build. The field names are the keys of the `--json` output."""
 
     images: int = 0
@@ -67,14 +67,14 @@ class _Image(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Workers:
+class WorkerPool:
     """An executor for encoding, and the number of concurrent batches needed to saturate it."""
 
     executor: Executor
-    batches_at_once: int
+    concurrency: int
 
 
-def images_in(paths: Sequence[Path]) -> list[Path]:
+def find_images(paths: Sequence[Path]) -> list[Path]:
     """Expand directories in `paths` recursively and return the image files without duplicates.
 
     Raises `InvalidValue` if a path does not exist or contains no images.
@@ -93,81 +93,85 @@ def images_in(paths: Sequence[Path]) -> list[Path]:
     return list(files)
 
 
-class Library:
+class LibraryBuilder:
     """Encodes images and uploads their features in packs. Each instance supports one call to `build`."""
 
-    def __init__(self, spec: str, objects: Objects, workers: Workers, progress: Callable[[Built], None]) -> None:
+    def __init__(
+        self, spec: str, objects: ObjectStore, workers: WorkerPool, progress: Callable[[BuildStats], None]
+    ) -> None:
         """Prepare a build that calls `progress` with the updated counters as it advances."""
-        self.built = Built()
+        self.stats = BuildStats()
         self._spec = spec
         self._objects = objects
         self._workers = workers
         self._progress = progress
-        self._done: list[PackIndex] = []
-        self._begun: set[bytes] = set()
-        self._under_way: dict[asyncio.Task[list[bytes | str]], list[_Image]] = {}
+        self._indexes: list[PackIndex] = []
+        self._submitted: set[bytes] = set()
+        self._in_flight: dict[asyncio.Task[list[bytes | str]], list[_Image]] = {}
 
-    async def build(self, images: Sequence[Path]) -> Built:
+    async def build(self, images: Sequence[Path]) -> BuildStats:
         """Encode and upload the images that are not yet stored, and return the counters.
 
         Raises:
             InvalidValue: If the encoder spec is invalid.
             ObjectStoreError: If the object store fails or rejects an upload.
         """
-        identity = await self._run(_identity, self._spec)
-        await self._read_what_is_there(identity)
-        await self._upload(names.encoder(identity.digest), names.described(identity))
+        identity = await self._run_in_worker(_get_encoder_identity, self._spec)
+        await self._load_indexes(identity)
+        await self._upload(names.descriptor_name(identity.digest), names.serialize_identity(identity))
         self._writer = PackWriter(identity.digest)
-        batches = self._missing(images)
+        batches = self._iter_missing_batches(images)
         try:
             while (batch := await asyncio.to_thread(next, batches, None)) is not None:
-                task = asyncio.ensure_future(self._run(_payloads, self._spec, [image.data for image in batch]))
-                self._under_way[task] = batch
-                while len(self._under_way) >= self._workers.batches_at_once:
+                task = asyncio.ensure_future(
+                    self._run_in_worker(_encode_payloads, self._spec, [image.data for image in batch])
+                )
+                self._in_flight[task] = batch
+                while len(self._in_flight) >= self._workers.concurrency:
                     await self._collect()
-            while self._under_way:
+            while self._in_flight:
                 await self._collect()
         finally:
-            for task in self._under_way:
+            for task in self._in_flight:
                 task.cancel()
             await self._upload_pack()  # Upload even after an interruption, so that finished work is not repeated.
-        self._progress(self.built)
-        return self.built
+        self._progress(self.stats)
+        return self.stats
 
-    async def _read_what_is_there(self, identity: EncoderIdentity) -> None:
+    async def _load_indexes(self, identity: EncoderIdentity) -> None:
         """Fetch the indexes of the packs already stored for this encoder."""
-        packs = [pack async for pack in self._objects.list(names.of_encoder(names.PACKS, identity.digest))]
-        packs = [(name, size) for name, size in packs if names.last_digest(name) is not None]
-        for start in range(0, len(packs), _INDEXES_TOGETHER):
-            batch = packs[start : start + _INDEXES_TOGETHER]
-            indexes = await asyncio.gather(*(self._index(name, size, identity) for name, size in batch))
-            self._done += [index for index in indexes if index is not None]
+        packs = [pack async for pack in self._objects.list(names.encoder_prefix(names.PACKS, identity.digest))]
+        packs = [(name, size) for name, size in packs if names.parse_trailing_digest(name) is not None]
+        for start in range(0, len(packs), _INDEX_CONCURRENCY):
+            batch = packs[start : start + _INDEX_CONCURRENCY]
+            indexes = await asyncio.gather(*(self._read_index(name, size, identity) for name, size in batch))
+            self._indexes += [index for index in indexes if index is not None]
 
-    async def _index(self, name: str, size: int, identity: EncoderIdentity) -> PackIndex | None:
+    async def _read_index(self, name: str, size: int, identity: EncoderIdentity) -> PackIndex | None:
         """Return the index of the pack `name`, or None if it is corrupt."""
         try:
             return await read_index(self._objects, name, size, identity.digest)
         except CorruptPayload:  # Nodes cannot read this pack either.
             return None
 
-    def _missing(self, images: Sequence[Path]) -> Iterator[list[_Image]]:
+    def _iter_missing_batches(self, images: Sequence[Path]) -> Iterator[list[_Image]]:
         """Read the files and yield batches of those that need encoding, counting skipped and unreadable ones."""
         batch: list[_Image] = []
         for path in images:
-            self.built.images += 1
+            self.stats.images += 1
             try:
                 if (size := path.stat().st_size) > IMAGE_BYTES_MAX:
                     raise OSError(f"{size} bytes, at most {IMAGE_BYTES_MAX}")
                 data = path.read_bytes()
             except OSError as error:
-                self._fail(path, error.strerror or str(error))
+                self._record_failure(path, error.strerror or str(error))
                 continue
             digest = digest_of(data)
-            if digest in self._begun or any(index.find(digest) is not None for index in self._done):
-                self.built.there += 1
-                self._progress(self.built)
+            if digest in self._submitted or any(index.find(digest) is not None for index in self._indexes):
+                self.stats.there += 1
+                self._progress(self.stats)
                 continue
-            self._begun.add(digest)
+            self._submitted.add(digest)
             batch.append(_Image(path, digest, data))
             if len(batch) == BATCH_IMAGES or sum(len(image.data) for image in batch) >= BATCH_BYTES_MAX:
                 yield batch
@@ -177,26 +181,26 @@ class Library:
 
     async def _collect(self) -> None:
         """Wait for at least one batch and add its features to the current pack, uploading the pack when it is full."""
-        done, _ = await asyncio.wait(self._under_way, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait(self._in_flight, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
-            for image, result in zip(self._under_way.pop(task), task.result(), strict=True):
+            for image, result in zip(self._in_flight.pop(task), task.result(), strict=True):
                 if isinstance(result, str):
-                    self._fail(image.path, result)
+                    self._record_failure(image.path, result)
                     continue
                 self._writer.add(image.digest, result)
-                self.built.encoded += 1
+                self.stats.encoded += 1
                 if self._writer.is_full:
                     await self._upload_pack()
-            self._progress(self.built)
+            self._progress(self.stats)
 
     async def _upload_pack(self) -> None:
         """Upload the current pack unless it is empty, and start a new one."""
         full, self._writer = self._writer, PackWriter(self._writer.encoder)
         if len(full):
             digest, data = full.finish()
-            await self._upload(names.pack(full.encoder, digest), data)
-            self.built.packs += 1
-            self.built.nbytes += len(data)
+            await self._upload(names.pack_name(full.encoder, digest), data)
+            self.stats.packs += 1
+            self.stats.nbytes += len(data)
 
     async def _upload(self, name: str, data: bytes | bytearray) -> None:
         """Upload an object, retrying with exponential backoff. Raises `ObjectStoreError` after the last attempt."""
@@ -209,34 +213,34 @@ class Library:
                     raise
                 await asyncio.sleep(UPLOAD_PAUSE_S * 2**attempt)
 
-    async def _run(self, work: Callable[..., _T], *arguments: object) -> _T:
+    async def _run_in_worker(self, work: Callable[..., _T], *arguments: object) -> _T:
         """Run `work` in the executor and return its result. Raises `EdgeCacheError` if a worker process dies."""
         try:
             return await asyncio.wrap_future(self._workers.executor.submit(work, *arguments))
         except BrokenExecutor:
             raise EdgeCacheError("a worker process died, possibly out of memory: try fewer --processes") from None
 
-    def _fail(self, path: Path, reason: str) -> None:
-        self.built.failed += 1
-        if len(self.built.failures) < FAILURES_LISTED_MAX:
-            self.built.failures.append(f"{path}: {reason}")
+    def _record_failure(self, path: Path, reason: str) -> None:
+        self.stats.failed += 1
+        if len(self.stats.failures) < FAILURES_LISTED_MAX:
+            self.stats.failures.append(f"{path}: {reason}")
 
 
 # The functions below run in the worker processes.
 
 
 @functools.lru_cache(maxsize=1)
-def _encoder(spec: str) -> Encoder:
+def _load_cached_encoder(spec: str) -> Encoder:
     return load(spec)
 
 
-def _identity(spec: str) -> EncoderIdentity:
-    return _encoder(spec).identity
+def _get_encoder_identity(spec: str) -> EncoderIdentity:
+    return _load_cached_encoder(spec).identity
 
 
-def _payloads(spec: str, images: list[bytes]) -> list[bytes | str]:
+def _encode_payloads(spec: str, images: list[bytes]) -> list[bytes | str]:
     """Return a serialized feature payload for each image file, or an error message in place of a bad image."""
-    encoder = _encoder(spec)
+    encoder = _load_cached_encoder(spec)
     results: list[bytes | str] = []
     for image, outcome in zip(images, encoder.encode_batch(images), strict=True):
         if isinstance(outcome, ImageError):

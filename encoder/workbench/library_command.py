@@ -17,11 +17,11 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any
 
-from ...common.objectstore.opening import open_objects
+from ...common.objectstore.factory import open_object_store
 from ...common.progress import ProgressBar
 from ...protocol.errors import EdgeCacheError, InvalidValue
 from ..spec import Spec
-from .library import Built, Library, Workers, images_in
+from .library import BuildStats, LibraryBuilder, WorkerPool, find_images
 
 DASK_TIMEOUT_S = 10
 
@@ -35,36 +35,36 @@ def run(options: argparse.Namespace) -> None:
         EdgeCacheError: If any image could not be encoded.
     """
     Spec.parse(options.encoder)
-    images = images_in(options.images)
-    objects = open_objects(options.to, may_make=True)
+    images = find_images(options.images)
+    objects = open_object_store(options.to, create=True)
     with (
-        _dask(options.dask) if options.dask is not None else _processes(options.processes) as workers,
+        _open_dask_pool(options.dask) if options.dask is not None else _open_process_pool(options.processes) as workers,
         ProgressBar(total=len(images), unit="image", quiet=options.quiet, leave=True) as bar,
     ):
-        library = Library(options.encoder, objects, workers, partial(show_progress, bar))
+        library = LibraryBuilder(options.encoder, objects, workers, partial(show_progress, bar))
         stats = asyncio.run(library.build(images))
-    print(json.dumps(asdict(stats)) if options.json else summary(stats))
+    print(json.dumps(asdict(stats)) if options.json else format_summary(stats))
     for failure in stats.failures:
         print(failure, file=sys.stderr)
     if stats.failed:
         raise EdgeCacheError(f"{stats.failed} of {stats.images} images could not be encoded")
 
 
-def summary(built: Built) -> str:
+def format_summary(stats: BuildStats) -> str:
     """Return a one-line summary of a library build."""
     return (
-        f"{built.images} images: {built.encoded} encoded, {built.there} already stored, {built.failed} failed; "
-        f"{built.packs} packs, {built.nbytes / 1e6:.1f} MB uploaded"
+        f"{stats.images} images: {stats.encoded} encoded, {stats.there} already stored, {stats.failed} failed; "
+        f"{stats.packs} packs, {stats.nbytes / 1e6:.1f} MB uploaded"
     )
 
 
-def show_progress(bar: ProgressBar, stats: Built) -> None:
+def show_progress(bar: ProgressBar, stats: BuildStats) -> None:
     """Advance `bar` to the number of images that were encoded, were already stored, or failed."""
     bar.update(stats.encoded + stats.there + stats.failed, f"{stats.encoded} encoded")
 
 
 @contextmanager
-def _processes(count: int | None) -> Iterator[Workers]:
+def _open_process_pool(count: int | None) -> Iterator[WorkerPool]:
     """Yield a pool of `count` local worker processes, by default one per core."""
     count = count or len(os.sched_getaffinity(0))
     # Two single-threaded processes have higher throughput than one with two threads. Workers read this variable when
@@ -76,13 +76,13 @@ def _processes(count: int | None) -> Iterator[Workers]:
         count, mp_context=context, initializer=signal.signal, initargs=(signal.SIGINT, signal.SIG_IGN)
     )
     try:
-        yield Workers(executor, 2 * count)
+        yield WorkerPool(executor, 2 * count)
     finally:
         executor.shutdown(wait=False, cancel_futures=True)
 
 
 @contextmanager
-def _dask(address: str) -> Iterator[Workers]:
+def _open_dask_pool(address: str) -> Iterator[WorkerPool]:
     """Yield a pool backed by the Dask scheduler at `address`. Raises `InvalidValue` if no workers are available."""
     try:
         distributed: Any = importlib.import_module("distributed")
@@ -96,6 +96,6 @@ def _dask(address: str) -> Iterator[Workers]:
         threads = sum(client.nthreads().values())
         if not threads:
             raise InvalidValue(f"--dask {address}: the scheduler has no workers")
-        yield Workers(client.get_executor(pure=False), 2 * threads)
+        yield WorkerPool(client.get_executor(pure=False), 2 * threads)
     finally:
         client.close()

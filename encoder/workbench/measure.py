@@ -24,18 +24,18 @@ from ..models.torch_encoder import TorchEncoder
 from ..models.vit import VisionTransformer
 from ..runtimes import Array
 from ..shortcuts import profile as profiles
-from ..shortcuts.build import Built
+from ..shortcuts.build import BuildResult
 from ..shortcuts.profile import Origin, Profile
 from ..shortcuts.towers import Tower
 from ..worker.worker import EncoderWorker
-from .probe import ridge_fit
+from .probe import fit_linear_probe
 
 Classifier = Callable[[Tensor], Tensor]
 """Maps pooled features (images, dim) to predicted classes (images,)."""
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class Measurement:
     """The measurements of one configuration. The field names appear in JSON reports and profiles."""
 
     name: str
@@ -61,7 +61,7 @@ class Row:
     """CPU package energy per image, if the device has an energy counter."""
 
 
-def milliseconds(
+def time_towers(
     towers: Mapping[str, Tower],
     pixels: Array,
     *,
@@ -92,7 +92,7 @@ def milliseconds(
     return {name: 1000 * float(np.mean(times)) / batch for name, times in best.items()}
 
 
-def features_of(tower: Tower, pixels: Array, batch: int = 1) -> Array:
+def compute_features(tower: Tower, pixels: Array, batch: int = 1) -> Array:
     """Return the features of all `pixels`, running `tower` on fixed-size batches and padding the last one."""
     features = []
     for start in range(0, len(pixels), batch):
@@ -103,9 +103,11 @@ def features_of(tower: Tower, pixels: Array, batch: int = 1) -> Array:
     return np.concatenate(features)
 
 
-def fidelity(row: Row, made: Array, plain: Array, labels: NDArray[np.int64] | None, classify: Classifier | None) -> Row:
+def add_fidelity(
+    row: Measurement, features: Array, baseline: Array, labels: NDArray[np.int64] | None, classify: Classifier | None
+) -> Measurement:
     """Return `row` with the cosine similarities of `features` to `baseline`, and top-1 accuracy given labels."""
-    a, b = torch.from_numpy(made), torch.from_numpy(plain)
+    a, b = torch.from_numpy(features), torch.from_numpy(baseline)
     per_image = F.cosine_similarity(a.flatten(1), b.flatten(1))
     top1 = None
     if labels is not None and classify is not None:
@@ -119,7 +121,7 @@ def fidelity(row: Row, made: Array, plain: Array, labels: NDArray[np.int64] | No
     )
 
 
-def classifier_for(model: VisionTransformer, fitted: ImageSet, plain: Array) -> Classifier | None:
+def make_classifier(model: VisionTransformer, fitted: ImageSet, baseline: Array) -> Classifier | None:
     """Return the model's classification head, a linear probe fitted on `baseline`, or None without labels.
 
     Either classifier is trained on the baseline features, like any application that reads the cache.
@@ -129,11 +131,11 @@ def classifier_for(model: VisionTransformer, fitted: ImageSet, plain: Array) -> 
         return lambda pooled: head(pooled).argmax(dim=1)
     if fitted.labels is None:
         return None
-    probe = ridge_fit(torch.from_numpy(plain).mean(dim=1), torch.from_numpy(fitted.labels))
+    probe = fit_linear_probe(torch.from_numpy(baseline).mean(dim=1), torch.from_numpy(fitted.labels))
     return lambda pooled: probe(pooled).argmax(dim=1)
 
 
-def millijoules(tower: Tower, pixels: Array, meters: Sequence[Path]) -> float | None:
+def measure_energy(tower: Tower, pixels: Array, meters: Sequence[Path]) -> float | None:
     """Return the millijoules per image reported by the powercap `meters`, or None if there is no valid reading."""
     if not meters:
         return None
@@ -144,7 +146,7 @@ def millijoules(tower: Tower, pixels: Array, meters: Sequence[Path]) -> float | 
     return (after - before) / 1000 / len(pixels) if after >= before else None  # The counter may have wrapped.
 
 
-def energy_meters(root: Path = Path("/sys/class/powercap")) -> list[Path]:
+def find_energy_meters(root: Path = Path("/sys/class/powercap")) -> list[Path]:
     """Return the paths of the readable RAPL energy counters for this device's CPU packages."""
     meters = []
     for meter in sorted(root.glob("intel-rapl:?/energy_uj")):
@@ -156,20 +158,20 @@ def energy_meters(root: Path = Path("/sys/class/powercap")) -> list[Path]:
     return meters
 
 
-def relate(rows: Sequence[Row], whole: Sequence[bool]) -> list[Row]:
+def add_speedups(rows: Sequence[Measurement], full_models: Sequence[bool]) -> list[Measurement]:
     """Return `rows` with their speedups over the first row and over the fastest row without shortcuts.
 
     `full_models` has one flag per row, which is true if the row uses no shortcuts.
     """
-    fastest_ms = min(row.ms for row, is_whole in zip(rows, whole, strict=True) if is_whole)
+    fastest_ms = min(row.ms for row, is_whole in zip(rows, full_models, strict=True) if is_whole)
     return [replace(row, speedup=rows[0].ms / row.ms, over_strongest=fastest_ms / row.ms) for row in rows]
 
 
-def about(encoder: TorchEncoder, images: int, *, threads: int, batch: int = 1) -> dict[str, Any]:
+def describe_conditions(encoder: TorchEncoder, images: int, *, threads: int, batch: int = 1) -> dict[str, Any]:
     """Return the encoder, hardware and settings to report alongside measurements."""
     return {
         "encoder": str(encoder.identity),
-        "device": f"{processor_name()}, {os.cpu_count()} cores, {platform.system()}",
+        "device": f"{get_processor_name()}, {os.cpu_count()} cores, {platform.system()}",
         "threads": threads,
         "batch": batch,
         "images": images,
@@ -177,7 +179,7 @@ def about(encoder: TorchEncoder, images: int, *, threads: int, batch: int = 1) -
     }
 
 
-def processor_name() -> str:
+def get_processor_name() -> str:
     """Return the CPU model name, falling back to the architecture."""
     try:
         for line in Path("/proc/cpuinfo").read_text().splitlines():
@@ -188,23 +190,25 @@ def processor_name() -> str:
     return platform.processor() or platform.machine()
 
 
-def origin_of(spec: str, encoder: TorchEncoder) -> Origin:
+def make_origin(spec: str, encoder: TorchEncoder) -> Origin:
     """Return the record that identifies `encoder` as a profile's baseline."""
     identity = encoder.identity
     return Origin(spec, identity.name, identity.version, identity.fingerprint.hex())
 
 
-def profile_of(spec: str, encoder: TorchEncoder, built: Built, measured: dict[str, Any]) -> Profile:
+def make_profile(spec: str, encoder: TorchEncoder, built: BuildResult, measured: dict[str, Any]) -> Profile:
     """Return the profile for an optimized build of `encoder`, including its measurements."""
-    origin = origin_of(spec, encoder)
+    origin = make_origin(spec, encoder)
     return Profile(profiles.FORMAT, origin, encoder.shape, encoder.preprocessing, built.options, measured=measured)
 
 
-async def in_a_node(row: Row, spec: str, encoder: TorchEncoder, built: Built, image: bytes, threads: int) -> Row:
+async def measure_in_worker(
+    row: Measurement, spec: str, encoder: TorchEncoder, built: BuildResult, image: bytes, threads: int
+) -> Measurement:
     """Run the build in a real worker process and return `row` with its peak memory and time to first response."""
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "profile.toml"
-        profiles.write(path, profile_of(spec, encoder, built, {}), built.files)
+        profiles.write(path, make_profile(spec, encoder, built, {}), built.files)
         started = time.perf_counter()
         worker = EncoderWorker(str(path), threads=threads)
         try:
@@ -212,13 +216,13 @@ async def in_a_node(row: Row, spec: str, encoder: TorchEncoder, built: Built, im
             first_s = time.perf_counter() - started
             for _ in range(3):
                 await worker.encode(image)
-            peak = await asyncio.to_thread(peak_megabytes, worker.process_id)
+            peak = await asyncio.to_thread(read_peak_megabytes, worker.process_id)
         finally:
             await worker.close()
     return replace(row, peak_megabytes=peak, first_s=first_s)
 
 
-def peak_megabytes(process: int | None) -> float | None:
+def read_peak_megabytes(process: int | None) -> float | None:
     """Return the peak resident memory in MB of the process with this ID, or None if it is unavailable."""
     try:
         status = Path(f"/proc/{process}/status").read_text()
@@ -227,9 +231,9 @@ def peak_megabytes(process: int | None) -> float | None:
     return next((int(line.split()[1]) / 1000 for line in status.splitlines() if line.startswith("VmHWM")), None)
 
 
-def table(rows: Sequence[Row]) -> str:
+def format_table(rows: Sequence[Measurement]) -> str:
     """Format the measurements as a Markdown table."""
-    columns: list[tuple[str, Callable[[Row], str]]] = [
+    columns: list[tuple[str, Callable[[Measurement], str]]] = [
         ("configuration", lambda row: row.name),
         ("ms", lambda row: f"{row.ms:.2f}"),
         ("× plain", lambda row: f"{row.speedup:.2f}"),
@@ -248,6 +252,6 @@ def table(rows: Sequence[Row]) -> str:
     return "\n".join(lines)
 
 
-def as_json(rows: Sequence[Row], about: Mapping[str, Any]) -> bytes:
+def format_json(rows: Sequence[Measurement], conditions: Mapping[str, Any]) -> bytes:
     """Serialize the measurements and their conditions as indented JSON."""
-    return msgspec.json.format(msgspec.json.encode({**about, "results": rows}), indent=2)
+    return msgspec.json.format(msgspec.json.encode({**conditions, "results": rows}), indent=2)

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from ...protocol.errors import InvalidValue
 from ..models.vit import VisionTransformer
-from ..shortcuts.resolution import resampling
+from ..shortcuts.resolution import make_resampling_matrix
 
 LEVELS_MAX = 4
 SCALE_MAX = 4.0
@@ -33,11 +33,12 @@ class FeaturePyramid(nn.Module):
         shape = model.shape
         if not 1 <= len(scales) <= LEVELS_MAX or list(scales) != sorted(set(scales), reverse=True):
             raise InvalidValue(
-                f"pyramid {_list(scales)}: expected 1 to {LEVELS_MAX} different scales, the finest first"
+                f"pyramid {_format_scales(scales)}: expected 1 to {LEVELS_MAX} different scales, the finest first"
             )
         if scales[0] > SCALE_MAX or round(scales[-1] * shape.grid_side) < 1:
             raise InvalidValue(
-                f"pyramid {_list(scales)}: scales must be at most {SCALE_MAX:g} and leave at least one token of "
+                f"pyramid {_format_scales(scales)}: "
+                f"scales must be at most {SCALE_MAX:g} and leave at least one token of "
                 f"{shape.grid_side} × {shape.grid_side}"
             )
         self.model = model
@@ -46,12 +47,12 @@ class FeaturePyramid(nn.Module):
         self.blocks = [max(1, round(shape.depth * (level + 1) / len(scales))) for level in range(len(scales))]
         """Number of blocks after which each level is taken."""
         for level, side in enumerate(self.sides):
-            self.register_buffer(f"matrix{level}", resampling(shape.grid_side, side), persistent=False)
+            self.register_buffer(f"matrix{level}", make_resampling_matrix(shape.grid_side, side), persistent=False)
 
     def forward(self, pixels: Tensor) -> Tensor:
-        return torch.cat([level.flatten(2).transpose(1, 2) for level in self.levels(pixels)], dim=1)
+        return torch.cat([level.flatten(2).transpose(1, 2) for level in self.compute_levels(pixels)], dim=1)
 
-    def levels(self, pixels: Tensor) -> list[Tensor]:
+    def compute_levels(self, pixels: Tensor) -> list[Tensor]:
         """Return one feature map (batch, dim, rows, rows) per level, finest first."""
         model, maps = self.model, []
         tokens = model.embed(pixels)
@@ -71,7 +72,7 @@ def split(features: Tensor, sides: Sequence[int]) -> list[Tensor]:
     return list(torch.split(features, [side * side for side in sides], dim=1))
 
 
-def scales_of(text: str) -> tuple[float, ...]:
+def parse_scales(text: str) -> tuple[float, ...]:
     """Parse comma-separated scales such as `2,1,0.5`. Raises `InvalidValue` if one is not a number."""
     try:
         return tuple(float(part) for part in text.split(","))
@@ -79,5 +80,5 @@ def scales_of(text: str) -> tuple[float, ...]:
         raise InvalidValue(f"pyramid {text!a}: expected scales such as 2,1,0.5") from error
 
 
-def _list(scales: Sequence[float]) -> str:
+def _format_scales(scales: Sequence[float]) -> str:
     return ",".join(f"{scale:g}" for scale in scales)

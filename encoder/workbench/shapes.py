@@ -20,15 +20,15 @@ _IMAGENET = Preprocessing(224, 224, (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 def vit_s16() -> TorchEncoder:
     """Return a random ViT-S/16 (as in DeiT-S or DINOv2 S/16): 22 million parameters and 197 × 384 features."""
-    return _random("vit-s16", dim=384, heads=6)
+    return _create_random_encoder("vit-s16", dim=384, heads=6)
 
 
 def vit_b16() -> TorchEncoder:
     """Return a random ViT-B/16: 86 million parameters and 197 × 768 features."""
-    return _random("vit-b16", dim=768, heads=12)
+    return _create_random_encoder("vit-b16", dim=768, heads=12)
 
 
-def _random(name: str, dim: int, heads: int) -> TorchEncoder:
+def _create_random_encoder(name: str, dim: int, heads: int) -> TorchEncoder:
     torch.manual_seed(0)
     shape = VitShape(
         image_side=224, stem=(), patch_side=16, dim=dim, depth=12, heads=heads, classes=0, class_tokens=1, norm_eps=1e-6

@@ -21,12 +21,12 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...common.command_line import OneLineParser
-from ..images.images import decoded
-from ..images.preprocessing import prepared
+from ..images.decoding import decode_image
+from ..images.preprocessing import preprocess_image
 from ..models import vit_file
 from ..models.vit import VisionTransformer, VitShape
 from ..spec import TINY_PREPROCESSING
-from .probe import neighbour_accuracy, ridge_accuracy
+from .probe import evaluate_knn, evaluate_linear_probe
 
 BATCH = 128
 LEARNING_RATE = 2e-3
@@ -40,31 +40,31 @@ CHECKPOINT_EVERY_S = 120.0
 
 
 @dataclass(frozen=True, slots=True)
-class Labelled:
+class LabeledImages:
     """Images preprocessed as a node would, in float16 (images, 3, 32, 32), and their class labels."""
 
     pixels: Tensor
     labels: Tensor
 
     @classmethod
-    def read(cls, path: Path, part: str) -> Labelled:
+    def read(cls, path: Path, part: str) -> LabeledImages:
         """Load the `train` or `test` split of an npz archive. See `ImageSet.read` for the format."""
         with np.load(path) as data:
             files, offsets, labels = (data[f"{part}_{what}"] for what in ("jpeg", "off", "y"))
         pixels = np.empty((len(labels), 3, TINY_PREPROCESSING.height, TINY_PREPROCESSING.width), np.float16)
         for image, (start, end) in enumerate(pairwise(offsets)):
-            pixels[image] = prepared(decoded(files[start:end].tobytes()), TINY_PREPROCESSING)
+            pixels[image] = preprocess_image(decode_image(files[start:end].tobytes()), TINY_PREPROCESSING)
         return cls(torch.from_numpy(pixels), torch.from_numpy(labels.astype(np.int64)))
 
-    def shuffled(self, generator: torch.Generator) -> Iterator[tuple[Tensor, Tensor]]:
+    def iter_batches(self, generator: torch.Generator) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield one epoch of shuffled, augmented (pixels, labels) batches."""
         order = torch.randperm(len(self.labels), generator=generator)
         for start in range(0, len(order), BATCH):
             chosen = order[start : start + BATCH]
-            yield _varied(self.pixels[chosen].float(), generator), self.labels[chosen]
+            yield _augment(self.pixels[chosen].float(), generator), self.labels[chosen]
 
 
-def _varied(pixels: Tensor, generator: torch.Generator) -> Tensor:
+def _augment(pixels: Tensor, generator: torch.Generator) -> Tensor:
     """Shift each image randomly by up to `SHIFT_PIXELS` and flip it horizontally with probability 0.5."""
     count, _, height, width = pixels.shape
     padded = F.pad(pixels, [SHIFT_PIXELS] * 4, mode="reflect")
@@ -76,12 +76,12 @@ def _varied(pixels: Tensor, generator: torch.Generator) -> Tensor:
     return padded.permute(0, 2, 3, 1)[image, rows[:, :, None], columns[:, None, :]].permute(0, 3, 1, 2)
 
 
-class Training:
+class Trainer:
     """Trains a model for a fixed time, saving checkpoints from which an interrupted run can resume."""
 
     def __init__(self, model: VisionTransformer, minutes: float, checkpoint: Path) -> None:
         self.model = model
-        self.optimizers = _optimizers(model)
+        self.optimizers = _create_optimizers(model)
         self.generator = torch.Generator().manual_seed(torch.initial_seed())
         self.steps = 0
         self._minutes = minutes
@@ -89,14 +89,14 @@ class Training:
         self._before_s = 0.0  # Time spent before the run was resumed.
         self._started = time.perf_counter()
 
-    def run(self, data: Labelled) -> None:
+    def run(self, data: LabeledImages) -> None:
         """Train until the time budget is used up, printing the loss every 100 steps."""
         self._started = time.perf_counter()
-        saved_s = self._spent_s()
+        saved_s = self._get_elapsed_s()
         recent: list[float] = []
         while True:
-            for pixels, labels in data.shuffled(self.generator):
-                progress = self._spent_s() / (60 * self._minutes)
+            for pixels, labels in data.iter_batches(self.generator):
+                progress = self._get_elapsed_s() / (60 * self._minutes)
                 if progress >= 1:
                     return
                 recent.append(self._step(pixels, labels, progress))
@@ -104,9 +104,9 @@ class Training:
                     epoch = self.steps * BATCH / len(data.labels)
                     print(f"{progress:6.1%}  epoch {epoch:5.2f}  loss {np.mean(recent):.3f}", flush=True)
                     recent.clear()
-                if self._spent_s() - saved_s > CHECKPOINT_EVERY_S:
-                    saved_s = self._spent_s()
-                    self._save()
+                if self._get_elapsed_s() - saved_s > CHECKPOINT_EVERY_S:
+                    saved_s = self._get_elapsed_s()
+                    self._save_checkpoint()
 
     def resume(self) -> None:
         """Restore the model, optimizers, random state and elapsed time from the checkpoint."""
@@ -121,7 +121,7 @@ class Training:
         """Run one optimizer step and return the loss. `progress` is the elapsed fraction of the run."""
         if progress < SMALL_UNTIL:
             pixels = F.interpolate(pixels, (SMALL_SIDE, SMALL_SIDE), mode="bilinear", antialias=True)
-        rate = LEARNING_RATE * rate_share(progress)
+        rate = LEARNING_RATE * schedule_learning_rate(progress)
         for optimizer in self.optimizers:
             for group in optimizer.param_groups:
                 group["lr"] = rate
@@ -136,23 +136,23 @@ class Training:
         self.steps += 1
         return float(loss.detach())
 
-    def _save(self) -> None:
+    def _save_checkpoint(self) -> None:
         state = {
             "model": self.model.state_dict(),
             "optimizers": [optimizer.state_dict() for optimizer in self.optimizers],
             "generator": self.generator.get_state(),
             "steps": self.steps,
-            "spent_s": self._spent_s(),
+            "spent_s": self._get_elapsed_s(),
         }
         torch.save(state, self._checkpoint.with_suffix(".new"))
         self._checkpoint.with_suffix(".new").replace(self._checkpoint)
 
-    def _spent_s(self) -> float:
+    def _get_elapsed_s(self) -> float:
         """Return the total training time in seconds, including time before the run was resumed."""
         return self._before_s + time.perf_counter() - self._started
 
 
-def _optimizers(model: VisionTransformer) -> list[torch.optim.Optimizer]:
+def _create_optimizers(model: VisionTransformer) -> list[torch.optim.Optimizer]:
     """Return a Muon optimizer for the blocks' weight matrices and AdamW for all other parameters."""
     matrices = [weight for weight in model.blocks.parameters() if weight.ndim == 2]
     chosen = {id(weight) for weight in matrices}
@@ -170,29 +170,32 @@ def _optimizers(model: VisionTransformer) -> list[torch.optim.Optimizer]:
     ]
 
 
-def rate_share(progress: float) -> float:
+def schedule_learning_rate(progress: float) -> float:
     """Return the learning rate at `progress` (0 to 1) relative to its peak: linear warmup, then cosine decay."""
     if progress < WARMUP:
         return progress / WARMUP + 1e-3
     return 0.5 * (1 + math.cos(math.pi * (progress - WARMUP) / (1 - WARMUP)))
 
 
-def features_of(model: VisionTransformer, data: Labelled) -> Tensor:
+def compute_pooled_features(model: VisionTransformer, data: LabeledImages) -> Tensor:
     """Return each image's mean token, (images, dim), computed in float32 as on a node."""
     with torch.inference_mode():
         return torch.cat([model(pixels.float()).mean(dim=1) for pixels in torch.split(data.pixels, 250)])
 
 
-def evaluate(weights: Path, train: Labelled, test: Labelled) -> None:
+def evaluate(weights: Path, train: LabeledImages, test: LabeledImages) -> None:
     """Print the test accuracy of the saved model using its own head, a linear probe and k-NN."""
-    model = vit_file.model_of(weights.read_bytes())
-    train_features, test_features = features_of(model, train), features_of(model, test)
+    model = vit_file.deserialize_model(weights.read_bytes())
+    train_features, test_features = compute_pooled_features(model, train), compute_pooled_features(model, test)
     with torch.inference_mode():
         top1 = float((model.head(test_features).argmax(dim=1) == test.labels).double().mean())
     print(f"{weights.name}, {len(test.labels)} held-out images, top-1 of the head: {top1:.2%}")
-    print(f"ridge probe on mean tokens: {ridge_accuracy(train_features, train.labels, test_features, test.labels):.2%}")
     print(
-        f"k-NN on mean tokens: {neighbour_accuracy(train_features, train.labels, test_features, test.labels):.2%}",
+        f"ridge probe on mean tokens: "
+        f"{evaluate_linear_probe(train_features, train.labels, test_features, test.labels):.2%}"
+    )
+    print(
+        f"k-NN on mean tokens: {evaluate_knn(train_features, train.labels, test_features, test.labels):.2%}",
         flush=True,
     )
 
@@ -210,10 +213,10 @@ def main() -> None:
 
     torch.set_num_threads(options.threads)
     torch.manual_seed(options.seed)
-    train, test = Labelled.read(options.data, "train"), Labelled.read(options.data, "test")
+    train, test = LabeledImages.read(options.data, "train"), LabeledImages.read(options.data, "test")
     if options.minutes > 0:
         model = VisionTransformer(VitShape())
-        training = Training(model, options.minutes, options.out.with_suffix(".checkpoint"))
+        training = Trainer(model, options.minutes, options.out.with_suffix(".checkpoint"))
         if options.resume:
             training.resume()
         training.run(train)

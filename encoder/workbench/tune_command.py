@@ -16,11 +16,11 @@ from ..runtimes import Runtime
 from ..shortcuts import profile
 from ..spec import PROFILE_SUFFIX
 from . import candidates, measure
-from .measure import Row
-from .subject import Bench, Say
-from .trials import Trials
+from .measure import Measurement
+from .trials import TrialRunner
+from .workload import LogFunction, Workload
 
-RUNTIMES_SHARE = 0.4
+RUNTIME_SEARCH_FRACTION = 0.4
 """The fraction of the time budget available for comparing runtimes without shortcuts."""
 
 
@@ -35,7 +35,7 @@ def tune(
     ms_max: float | None,
     minutes: float | None = None,
     runtimes: list[Runtime] | None = None,
-) -> tuple[Row, Trials, dict[str, object]]:
+) -> tuple[Measurement, TrialRunner, dict[str, object]]:
     """Find the fastest configuration that meets `cosine_min` and write its profile to `out`.
 
     Returns its measurement, all trials and the benchmark conditions. Raises `InvalidValue` if an argument is invalid or
@@ -45,31 +45,33 @@ def tune(
         raise InvalidValue(f"--min-cosine {cosine_min}: expected above 0, at most 1")
     if out.suffix != PROFILE_SUFFIX:
         raise InvalidValue(f"{out}: expected a file name that ends in {PROFILE_SUFFIX}")
-    log: Say = lambda line: print(line, file=sys.stderr, flush=True)  # noqa: E731
-    installed = candidates.installed_runtimes()
+    log: LogFunction = lambda line: print(line, file=sys.stderr, flush=True)  # noqa: E731
+    installed = candidates.find_installed_runtimes()
     for runtime in runtimes or []:
         if runtime not in installed:
             raise InvalidValue(f"runtime {runtime} is not installed: pip install 'edgecache[{runtime}]'")
     chosen = [runtime for runtime in installed if runtimes is None or runtime in runtimes]
-    workload = Bench.prepare(spec, images, count=count, threads=threads, batch=1, say=log, minutes=minutes)
-    trials = Trials(workload, cosine_min, is_choosing=True, minutes=minutes)
+    workload = Workload.prepare(spec, images, count=count, threads=threads, batch=1, log=log, minutes=minutes)
+    trials = TrialRunner(workload, cosine_min, with_screening=True, minutes=minutes)
     log(f"comparing runtimes without shortcuts: {', '.join(chosen)}")
-    trials.run(candidates.runtimes_alone(chosen), until=RUNTIMES_SHARE)
+    trials.run(candidates.list_runtime_options(chosen), until=RUNTIME_SEARCH_FRACTION)
     if not trials.is_over:
-        best = trials.strongest()
+        best = trials.find_fastest_runtime()
         log(f"fastest runtime: {best}; trying shortcuts on it, most promising first")
-        shortcuts = candidates.shortcuts(workload.model.shape, workload.least_needed)
+        shortcuts = candidates.list_shortcuts(workload.model.shape, workload.redundant_blocks)
         if best.runtime is Runtime.TORCH:  # A torch profile cannot store fitted weights.
-            shortcuts = [options for options in shortcuts if not options.is_fitted]
-        trials.run(candidates.on(options, best.runtime, best.precision) for options in shortcuts)
+            shortcuts = [options for options in shortcuts if not options.needs_fitting]
+        trials.run(candidates.with_runtime(options, best.runtime, best.precision) for options in shortcuts)
     assert trials.best is not None  # The baseline always qualifies.
     index, built = trials.best
-    rows = trials.related()
+    rows = trials.get_results()
     row = rows[index]
     if ms_max is not None and row.ms > ms_max:
         raise InvalidValue(
             f"the best latency at cosine {cosine_min} is {row.ms:.1f} ms, above --max-ms {ms_max:g}: {row.name}"
         )
-    measured = {name: value for name, value in asdict(row).items() if value is not None} | workload.about()
-    profile.write(out, measure.profile_of(spec, workload.encoder, built, measured), built.files)
-    return row, trials, workload.about()
+    measured = {
+        name: value for name, value in asdict(row).items() if value is not None
+    } | workload.describe_conditions()
+    profile.write(out, measure.make_profile(spec, workload.encoder, built, measured), built.files)
+    return row, trials, workload.describe_conditions()

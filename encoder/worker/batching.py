@@ -19,27 +19,27 @@ from typing import Generic, TypeVar
 
 BUCKETS_BYTES = (64 << 10, 512 << 10, 4 << 20)
 """Upper bounds of the buckets for thumbnails, web images and photographs. A final bucket holds larger files."""
-UNKNOWN_S = 0.05
+INITIAL_ESTIMATE_S = 0.05
 """The assumed time per image until a bucket has its first measurement."""
-_STEP = 2.0  # The largest factor by which one batch, which may be an outlier, can change the batch size.
-_WEIGHT = 0.3  # The weight of the latest batch in the moving average of the time per image.
+_RESIZE_FACTOR_MAX = 2.0  # The largest factor by which one batch, which may be an outlier, can change the batch size.
+_EWMA_WEIGHT = 0.3  # The weight of the latest batch in the moving average of the time per image.
 
 Item = TypeVar("Item")
 
 
 @dataclass(slots=True)
-class _Waiting(Generic[Item]):
+class _QueueEntry(Generic[Item]):
     item: Item
     nbytes: int
-    since: float
+    enqueued_at: float
 
 
 @dataclass(slots=True)
 class _Bucket(Generic[Item]):
     size: float
     """The batch size. It is a float so that it can grow by less than one image."""
-    each_s: float = UNKNOWN_S
-    waiting: deque[_Waiting[Item]] = field(default_factory=deque)
+    per_image_s: float = INITIAL_ESTIMATE_S
+    waiting: deque[_QueueEntry[Item]] = field(default_factory=deque)
 
 
 class Batcher(Generic[Item]):
@@ -50,7 +50,7 @@ class Batcher(Generic[Item]):
         self._target_s, self._images_max, self._bytes_max = target_s, images_max, bytes_max
         self._buckets: list[_Bucket[Item]] = [_Bucket(float(images_max)) for _ in range(len(BUCKETS_BYTES) + 1)]
         self._bucket_of: dict[Item, int] = {}
-        self._taken: int | None = None
+        self._last_bucket: int | None = None
         self.waiting_bytes = 0
 
     def __len__(self) -> int:
@@ -59,7 +59,7 @@ class Batcher(Generic[Item]):
     def add(self, now: float, item: Item, nbytes: int) -> None:
         """Enqueue `item`, which represents an image file of `nbytes` bytes."""
         index = bisect_left(BUCKETS_BYTES, nbytes)
-        self._buckets[index].waiting.append(_Waiting(item, nbytes, now))
+        self._buckets[index].waiting.append(_QueueEntry(item, nbytes, now))
         self._bucket_of[item] = index
         self.waiting_bytes += nbytes
 
@@ -67,21 +67,23 @@ class Batcher(Generic[Item]):
         """Remove `item` if it is still queued, for example because its request was canceled."""
         if (index := self._bucket_of.get(item)) is not None:
             waiting = self._buckets[index].waiting
-            self._out(next(entry for entry in waiting if entry.item == item), index)
+            self._dequeue(next(entry for entry in waiting if entry.item == item), index)
 
     def clear(self) -> list[Item]:
         """Remove and return all queued items in arrival order."""
         entries = [entry for bucket in self._buckets for entry in bucket.waiting]
         for entry in entries:
             self.remove(entry.item)
-        return [entry.item for entry in sorted(entries, key=lambda entry: entry.since)]
+        return [entry.item for entry in sorted(entries, key=lambda entry: entry.enqueued_at)]
 
     def take(self, now: float) -> list[Item]:
         """Remove and return the next batch, which is empty if nothing is queued."""
         filled = [index for index, bucket in enumerate(self._buckets) if bucket.waiting]
         if not filled:
             return []
-        self._taken = index = max(filled, key=lambda index: (self._ratio(now, self._buckets[index]), -index))
+        self._last_bucket = index = max(
+            filled, key=lambda index: (self._compute_response_ratio(now, self._buckets[index]), -index)
+        )
         bucket, nbytes = self._buckets[index], 0
         chosen: list[Item] = []
         while bucket.waiting and len(chosen) < max(1, int(bucket.size)):
@@ -89,25 +91,25 @@ class Batcher(Generic[Item]):
             nbytes += entry.nbytes
             if chosen and nbytes > self._bytes_max:
                 break
-            self._out(entry, index)
+            self._dequeue(entry, index)
             chosen.append(entry.item)
         return chosen
 
-    def took(self, seconds: float, images: int) -> None:
+    def record_latency(self, seconds: float, images: int) -> None:
         """Adapt the batch size, given the duration and image count of the batch last returned by `take`."""
-        assert self._taken is not None
-        bucket = self._buckets[self._taken]
-        bucket.each_s += _WEIGHT * (seconds / images - bucket.each_s)
+        assert self._last_bucket is not None
+        bucket = self._buckets[self._last_bucket]
+        bucket.per_image_s += _EWMA_WEIGHT * (seconds / images - bucket.per_image_s)
         full_s = max(seconds / images * bucket.size, 1e-9)  # Extrapolate to a full batch.
-        bucket.size *= min(_STEP, max(1 / _STEP, self._target_s / full_s))
+        bucket.size *= min(_RESIZE_FACTOR_MAX, max(1 / _RESIZE_FACTOR_MAX, self._target_s / full_s))
         bucket.size = min(float(self._images_max), max(1.0, bucket.size))
 
-    def _ratio(self, now: float, bucket: _Bucket[Item]) -> float:
+    def _compute_response_ratio(self, now: float, bucket: _Bucket[Item]) -> float:
         """Return (wait + service time) / service time for the bucket's oldest image."""
-        service_s = max(bucket.each_s, 1e-9)
-        return (now - bucket.waiting[0].since + service_s) / service_s
+        service_s = max(bucket.per_image_s, 1e-9)
+        return (now - bucket.waiting[0].enqueued_at + service_s) / service_s
 
-    def _out(self, entry: _Waiting[Item], index: int) -> None:
+    def _dequeue(self, entry: _QueueEntry[Item], index: int) -> None:
         self._buckets[index].waiting.remove(entry)
         del self._bucket_of[entry.item]
         self.waiting_bytes -= entry.nbytes

@@ -21,7 +21,7 @@ from ...common.command_line import OneLineParser
 from ..spec import TINY
 from .worker import WAITING_IMAGES_MAX, EncoderWorker
 
-ALONE = 50
+IDLE_RUNS = 50
 """The number of times each image is encoded on an idle worker."""
 
 
@@ -35,8 +35,8 @@ async def measure(spec: str, threads: int | None, images: dict[str, bytes]) -> N
         print(f"{spec}: {tokens} × {dim}, first response after {time.perf_counter() - started:.2f} s")
         rows = [("image", "kB", "median ms", "p90 ms", f"ms each of {WAITING_IMAGES_MAX}")]
         for name, image in images.items():
-            idle_ms = [await _milliseconds(encoder, image, 1) for _ in range(ALONE)]
-            loaded_ms = await _milliseconds(encoder, image, WAITING_IMAGES_MAX) / WAITING_IMAGES_MAX
+            idle_ms = [await _time_requests(encoder, image, 1) for _ in range(IDLE_RUNS)]
+            loaded_ms = await _time_requests(encoder, image, WAITING_IMAGES_MAX) / WAITING_IMAGES_MAX
             p90 = quantiles(idle_ms, n=10)[-1]
             rows.append((name, str(len(image) // 1000), f"{median(idle_ms):.1f}", f"{p90:.1f}", f"{loaded_ms:.1f}"))
         print("\n".join(format_columns(rows, numeric=True)))
@@ -44,14 +44,14 @@ async def measure(spec: str, threads: int | None, images: dict[str, bytes]) -> N
         await encoder.close()
 
 
-async def _milliseconds(encoder: EncoderWorker, image: bytes, at_once: int) -> float:
+async def _time_requests(encoder: EncoderWorker, image: bytes, concurrency: int) -> float:
     """Return the total milliseconds needed to serve `concurrency` simultaneous requests for `image`."""
     started = time.perf_counter()
-    await asyncio.gather(*(encoder.encode(image) for _ in range(at_once)))
+    await asyncio.gather(*(encoder.encode(image) for _ in range(concurrency)))
     return 1000 * (time.perf_counter() - started)
 
 
-def _made() -> dict[str, bytes]:
+def _generate_images() -> dict[str, bytes]:
     """Return a PNG and a JPEG of blurred noise with grain, which are about as costly to decode as photographs."""
     rng, files = np.random.default_rng(0), {}
     for format, width, height in (("PNG", 512, 512), ("JPEG", 4000, 3000)):
@@ -71,7 +71,7 @@ def main() -> None:
     parser.add_argument("--threads", type=int, help="inference threads (default: all cores but one, up to 4)")
     parser.add_argument("images", nargs="*", type=Path, metavar="IMAGE")
     options = parser.parse_args()
-    images = {path.name: path.read_bytes() for path in options.images} or _made()
+    images = {path.name: path.read_bytes() for path in options.images} or _generate_images()
     asyncio.run(measure(options.encoder, options.threads, images))
 
 

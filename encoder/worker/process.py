@@ -25,7 +25,7 @@ from . import wire
 
 LOAD_TIMEOUT_S = 600.0  # Loading may include downloading a large model.
 ENCODE_TIMEOUT_S = 120.0  # Enough for eight 64-megapixel images with a large model on a slow board.
-ENDING_TIMEOUT_S = 1.0  # How long to wait for the exit status after the worker closes its output.
+EXIT_TIMEOUT_S = 1.0  # How long to wait for the exit status after the worker closes its output.
 LOG_LINE_BYTES_MAX = 1 << 16
 
 Outcome = NDArray[np.float32] | ImageError | EncoderUnavailable
@@ -41,9 +41,9 @@ class WorkerFailed(Exception):
     `is_final` means that a restart would fail too. `is_timeout` means that the worker did not respond in time.
     """
 
-    def __init__(self, reason: str, is_final: bool = False, is_late: bool = False) -> None:
+    def __init__(self, reason: str, is_final: bool = False, is_timeout: bool = False) -> None:
         super().__init__(reason)
-        self.is_final, self.is_late = is_final, is_late
+        self.is_final, self.is_timeout = is_final, is_timeout
 
 
 class WorkerProcess:
@@ -54,7 +54,7 @@ class WorkerProcess:
         assert process.stdout is not None
         assert process.stderr is not None
         self._process = process
-        self._to, self._from = process.stdin, process.stdout
+        self._stdin, self._stdout = process.stdin, process.stdout
         self._exit = asyncio.create_task(process.wait())
         self._logging = asyncio.create_task(_log_lines(process.stderr))
 
@@ -79,7 +79,7 @@ class WorkerProcess:
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.PIPE,
                 env=environment,
-                cwd=_where_it_runs(),
+                cwd=_choose_working_directory(),
                 limit=LOG_LINE_BYTES_MAX,
                 # Keep Ctrl-C from reaching the worker. The node stops it during shutdown.
                 start_new_session=True,
@@ -92,7 +92,7 @@ class WorkerProcess:
         """Wait until the encoder is loaded, and return its description."""
         message, _ = await self._receive(LOAD_TIMEOUT_S)
         if not isinstance(message, wire.Ready) or message.tokens < 1 or message.dim < 1:
-            raise WorkerFailed(f"the worker sent an invalid handshake: {_shown(message)}")
+            raise WorkerFailed(f"the worker sent an invalid handshake: {_abbreviate(message)}")
         try:
             identity = EncoderIdentity(message.name, message.version, message.fingerprint)
         except EdgeCacheError as error:
@@ -104,25 +104,27 @@ class WorkerProcess:
 
         Returns None if `cancel_batch` interrupted the batch.
         """
-        self._to.write(wire.head_of(wire.Encode([len(image) for image in images]), sum(map(len, images))))
-        self._to.writelines(images)  # If the worker has exited, the read below reports it.
+        self._stdin.write(wire.encode_header(wire.Encode([len(image) for image in images]), sum(map(len, images))))
+        self._stdin.writelines(images)  # If the worker has exited, the read below reports it.
         message, body = await self._receive(ENCODE_TIMEOUT_S)
         if isinstance(message, wire.Stopped):
             return None
         if not isinstance(message, wire.Encoded) or len(message.faults) != len(images):
-            raise WorkerFailed(f"the worker responded to {len(images)} images with {_shown(message)}")
+            raise WorkerFailed(f"the worker responded to {len(images)} images with {_abbreviate(message)}")
         succeeded = sum(fault is None for fault in message.faults)
         if len(body) != succeeded * shape[0] * shape[1] * 4:
             raise WorkerFailed(f"the worker sent {len(body)} bytes for {succeeded} features of shape {shape}")
         features = iter(np.frombuffer(body, dtype="<f4").reshape(succeeded, *shape))
-        return [_finite(next(features)) if fault is None else _error_of(fault) for fault in message.faults]
+        return [
+            _reject_non_finite(next(features)) if fault is None else _decode_error(fault) for fault in message.faults
+        ]
 
-    def stop(self) -> None:
+    def cancel_batch(self) -> None:
         """Signal the worker to abandon the current batch. It responds as soon as it can and may still send features."""
         if self._process.returncode is None:
             self._process.send_signal(wire.STOP_SIGNAL)
 
-    async def live_until(self, event: asyncio.Event) -> None:
+    async def wait_for(self, event: asyncio.Event) -> None:
         """Wait for `event`. Raises `WorkerFailed` if the process exits first."""
         waiter = asyncio.create_task(event.wait())
         try:
@@ -130,66 +132,66 @@ class WorkerProcess:
         finally:
             waiter.cancel()
         if not event.is_set():
-            raise WorkerFailed(f"the worker exited: {await self._ending()}")
+            raise WorkerFailed(f"the worker exited: {await self._describe_exit()}")
 
     async def kill(self) -> None:
         """Kill the process and wait for it to exit. The worker holds no state that needs saving."""
         if self._process.returncode is None:
             self._process.kill()
         await self._exit
-        self._to.close()
+        self._stdin.close()
         # The worker's children may outlive it and keep its standard error open.
-        await asyncio.wait([self._logging], timeout=ENDING_TIMEOUT_S)
+        await asyncio.wait([self._logging], timeout=EXIT_TIMEOUT_S)
         self._logging.cancel()
 
     async def _receive(self, timeout_s: float) -> tuple[wire.Message, bytes]:
         """Read a frame and return its message and body. Raises `WorkerFailed` on a timeout, exit or error."""
         try:
             async with asyncio.timeout(timeout_s):
-                head_bytes, body_bytes = wire.lengths_of(await self._from.readexactly(wire.LENGTHS.size))
-                message = wire.message_of(await self._from.readexactly(head_bytes))
-                body = await self._from.readexactly(body_bytes)
+                head_bytes, body_bytes = wire.decode_lengths(await self._stdout.readexactly(wire.LENGTHS.size))
+                message = wire.decode_message(await self._stdout.readexactly(head_bytes))
+                body = await self._stdout.readexactly(body_bytes)
         except TimeoutError:
-            raise WorkerFailed(f"the worker did not respond within {timeout_s:g} s", is_late=True) from None
+            raise WorkerFailed(f"the worker did not respond within {timeout_s:g} s", is_timeout=True) from None
         except (asyncio.IncompleteReadError, OSError):
-            raise WorkerFailed(f"the worker exited: {await self._ending()}") from None
+            raise WorkerFailed(f"the worker exited: {await self._describe_exit()}") from None
         except ValueError as error:
             raise WorkerFailed(f"the worker sent a malformed frame: {error}") from error
         if isinstance(message, wire.Failed):
-            raise WorkerFailed(_printable(message.reason), message.is_final)
+            raise WorkerFailed(_escape_unprintable(message.reason), message.is_final)
         return message, body
 
-    async def _ending(self) -> str:
+    async def _describe_exit(self) -> str:
         """Wait briefly for the process to exit and return its exit status or signal as text."""
-        await asyncio.wait([self._exit], timeout=ENDING_TIMEOUT_S)
+        await asyncio.wait([self._exit], timeout=EXIT_TIMEOUT_S)
         if not self._exit.done():
             return "it closed its standard output"
         status = self._exit.result()
         return f"exit status {status}" if status >= 0 else f"signal {-status}"
 
 
-def _finite(features: NDArray[np.float32]) -> Outcome:
+def _reject_non_finite(features: NDArray[np.float32]) -> Outcome:
     """Return `features` if all values are finite, or an `EncoderUnavailable` error otherwise."""
     if np.isfinite(features).all():
         return features
     return EncoderUnavailable("the encoder produced features that are not finite")
 
 
-def _error_of(fault: wire.Fault) -> ImageError:
+def _decode_error(fault: wire.Fault) -> ImageError:
     """Rebuild the `ImageError` that the worker reported."""
     return _IMAGE_ERRORS.get(fault.error, ImageError)(fault.reason)
 
 
-def _shown(message: wire.Message) -> str:
+def _abbreviate(message: wire.Message) -> str:
     return f"{message!r:.200}"
 
 
-def _printable(text: str) -> str:
+def _escape_unprintable(text: str) -> str:
     """Escape newlines and control characters so that `text` is safe to log."""
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
-def _where_it_runs() -> str | None:
+def _choose_working_directory() -> str | None:
     """Return None to inherit the working directory, or the root if it was deleted. MKL aborts without one."""
     try:
         os.getcwd()
@@ -207,4 +209,4 @@ async def _log_lines(stderr: asyncio.StreamReader) -> None:
             continue
         if not line:
             return
-        _log.info("worker: %s", _printable(line.decode(errors="replace").rstrip()))
+        _log.info("worker: %s", _escape_unprintable(line.decode(errors="replace").rstrip()))

@@ -65,7 +65,7 @@ Message = Ready | Failed | Encode | Stopped | Encoded
 _decoder = msgspec.msgpack.Decoder(Message)
 
 
-def head_of(message: Message, body_bytes: int) -> bytes:
+def encode_header(message: Message, body_bytes: int) -> bytes:
     """Return the length prefix and header of a frame. The caller must then send `body_bytes` bytes of body."""
     head = msgspec.msgpack.encode(message)
     assert len(head) <= HEAD_BYTES_MAX
@@ -73,15 +73,15 @@ def head_of(message: Message, body_bytes: int) -> bytes:
     return LENGTHS.pack(len(head), body_bytes) + head
 
 
-def lengths_of(start: bytes) -> tuple[int, int]:
+def decode_lengths(prefix: bytes) -> tuple[int, int]:
     """Return the header and body lengths from a frame's prefix. Raises `ValueError` if either exceeds its limit."""
-    head, body = LENGTHS.unpack(start)
+    head, body = LENGTHS.unpack(prefix)
     if head > HEAD_BYTES_MAX or body > BODY_BYTES_MAX:
         raise ValueError(f"frame of {head} + {body} bytes, at most {HEAD_BYTES_MAX} + {BODY_BYTES_MAX}")
     return head, body
 
 
-def message_of(head: bytes) -> Message:
+def decode_message(head: bytes) -> Message:
     """Decode a frame's header. Raises `ValueError` if it is not a valid message."""
     message: Message = _decoder.decode(head)
     return message
@@ -90,7 +90,7 @@ def message_of(head: bytes) -> Message:
 def write(stream: BinaryIO, message: Message, body: Iterable[bytes | memoryview] = ()) -> None:
     """Write a frame to a blocking stream and flush it."""
     parts = list(body)
-    stream.write(head_of(message, sum(memoryview(part).nbytes for part in parts)))
+    stream.write(encode_header(message, sum(memoryview(part).nbytes for part in parts)))
     for part in parts:
         stream.write(part)
     stream.flush()
@@ -101,8 +101,8 @@ def read(stream: BinaryIO) -> tuple[Message, bytes] | None:
     start = stream.read(LENGTHS.size)
     if len(start) < LENGTHS.size:
         return None
-    head_bytes, body_bytes = lengths_of(start)
+    head_bytes, body_bytes = decode_lengths(start)
     head, body = stream.read(head_bytes), stream.read(body_bytes)
     if len(head) < head_bytes or len(body) < body_bytes:
         return None
-    return message_of(head), body
+    return decode_message(head), body

@@ -31,14 +31,14 @@ REASON_CHARS_MAX = 1000
 NICENESS = 5
 # The OOM killer targets the largest process, which may be the node. This adjustment, in thousandths of total memory,
 # steers it to the worker, which is quick to replace and holds no cached entries.
-OOM_SCORE_MORE = 500
+OOM_SCORE_INCREMENT = 500
 
 
-class _Stop(BaseException):
+class _BatchCanceled(BaseException):
     """Aborts a canceled batch. It derives from `BaseException` so that an encoder's `except Exception` ignores it."""
 
 
-class _Stopping:
+class _CancelHandler:
     """Raises `_BatchCanceled` on `wire.STOP_SIGNAL`, but only while the encoder is running.
 
     Python handles signals between bytecode instructions. A torch model stops between two operations, whereas a forward
@@ -46,27 +46,27 @@ class _Stopping:
     """
 
     def __init__(self) -> None:
-        self.is_allowed = False
+        self.is_armed = False
         signal.signal(wire.STOP_SIGNAL, self._on_signal)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if self.is_allowed:
-            self.is_allowed = False
-            raise _Stop
+        if self.is_armed:
+            self.is_armed = False
+            raise _BatchCanceled
 
 
 def main() -> int:
     """Serve requests until the node closes standard input, and return the exit status."""
-    _die_with_the_parent()
+    _exit_with_parent()
     os.nice(NICENESS)
-    _be_the_first_to_go()
-    canceler = _Stopping()
+    _raise_oom_score()
+    canceler = _CancelHandler()
     frames_in, frames_out = sys.stdin.buffer, _claim_stdout()
     try:
         encoder = load(sys.argv[1], int(sys.argv[2]) if len(sys.argv) > 2 else 1)
-        wire.write(frames_out, _ready(encoder))
+        wire.write(frames_out, _make_ready_message(encoder))
         while (frame := wire.read(frames_in)) is not None:
-            _answer(encoder, canceler, frames_out, *frame)
+            _handle_request(encoder, canceler, frames_out, *frame)
     except BrokenPipeError:  # The node has exited.
         return 0
     except Exception as error:
@@ -80,12 +80,14 @@ def main() -> int:
     return 0
 
 
-def _ready(encoder: Encoder) -> wire.Ready:
+def _make_ready_message(encoder: Encoder) -> wire.Ready:
     identity = encoder.identity
     return wire.Ready(identity.name, identity.version, identity.fingerprint, *encoder.shape)
 
 
-def _answer(encoder: Encoder, stopping: _Stopping, frames_out: BinaryIO, request: wire.Message, body: bytes) -> None:
+def _handle_request(
+    encoder: Encoder, canceler: _CancelHandler, frames_out: BinaryIO, request: wire.Message, body: bytes
+) -> None:
     """Encode the batch in `body` and write the response frame.
 
     Raises `InvalidValue` if the encoder returns features of the wrong shape or dtype.
@@ -96,10 +98,10 @@ def _answer(encoder: Encoder, stopping: _Stopping, frames_out: BinaryIO, request
         images.append(body[start : start + size])
         start += size
     try:
-        stopping.is_allowed = True
+        canceler.is_armed = True
         outcomes = encoder.encode_batch(images)
-        stopping.is_allowed = False
-    except _Stop:
+        canceler.is_armed = False
+    except _BatchCanceled:
         wire.write(frames_out, wire.Stopped())
         return
     faults: list[wire.Fault | None] = []
@@ -126,18 +128,18 @@ def _claim_stdout() -> BinaryIO:
     return frames_out
 
 
-def _die_with_the_parent() -> None:
+def _exit_with_parent() -> None:
     """Have Linux kill this process when the node exits. A busy worker would not notice that its input was closed."""
     if sys.platform == "linux":
         pr_set_pdeathsig = 1
         ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
 
 
-def _be_the_first_to_go() -> None:
+def _raise_oom_score() -> None:
     """Make the OOM killer prefer this process to the node."""
     with suppress(OSError):  # The file exists only on Linux and is read-only in some containers.
         score = Path("/proc/self/oom_score_adj")
-        score.write_text(str(min(1000, int(score.read_text()) + OOM_SCORE_MORE)))
+        score.write_text(str(min(1000, int(score.read_text()) + OOM_SCORE_INCREMENT)))
 
 
 if __name__ == "__main__":

@@ -9,12 +9,12 @@ import numpy as np
 import numpy.typing as npt
 
 from .frequency_sketch import key_digest
-from .importance import Importance
+from .importance import ImportanceModel
 from .lru_k import LRUK
-from .policy import NO_FACTS, EvictionPolicy, Facts, Key
-from .shadow import Shadows
+from .policy import NO_HINTS, EvictionHints, EvictionPolicy, Key
+from .shadow import ShadowGroup
 
-K_FIRST = 2
+INITIAL_K = 2
 K_MAX = 5
 
 # With an adaptive K, a shorter correlated-reference period works better than it does for LRU-2. Mean hit ratio on four
@@ -26,10 +26,10 @@ CORRELATED_SHARE = 0.25
 SHADOW_ENTRIES = 256
 
 # The weight of hits from one turnover ago. Values from 0.5 to 0.95 change the hit ratio by at most 0.0029.
-FADING_PER_TURNOVER = 0.8
+DECAY_PER_TURNOVER = 0.8
 
 # An entry with fewer than K accesses is evicted first unless its importance exceeds the mean by this factor.
-SPARED_FROM = 1.25
+PROTECTED_IMPORTANCE_MIN = 1.25
 
 
 class AdaptiveLRUK(LRUK[Key]):
@@ -50,34 +50,34 @@ class AdaptiveLRUK(LRUK[Key]):
     wants_sketches = True
 
     def __init__(self, capacity: int) -> None:
-        super().__init__(K_FIRST, CORRELATED_SHARE, k_max=K_MAX)
-        factories = [partial(_of_k, k) for k in range(1, K_MAX + 1)]
-        self._shadows: Shadows[Key] = Shadows(capacity, factories, SHADOW_ENTRIES)
+        super().__init__(INITIAL_K, CORRELATED_SHARE, k_max=K_MAX)
+        factories = [partial(_make_lru_k, k) for k in range(1, K_MAX + 1)]
+        self._shadows: ShadowGroup[Key] = ShadowGroup(capacity, factories, SHADOW_ENTRIES)
         self._turnover_at = 0
-        self._importance: Importance[Key] | None = None  # Created when the first hint arrives.
+        self._importance: ImportanceModel[Key] | None = None  # Created when the first hint arrives.
 
     def hit(self, key: Key) -> None:
         """Record an access, and forward it to the shadow caches if `key` is sampled."""
         super().hit(key)
-        if key in self._shadows.known:
-            self._shadows.use((key,))
+        if key in self._shadows.sampled:
+            self._shadows.access((key,))
 
-    def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
+    def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
         """Add `key`, restoring its access history if it has a ghost."""
-        super().admit(key, size, facts)
-        if self._importance is None and (facts.cost_ms is not None or facts.sketch is not None):
-            self._importance = Importance(self._slots, self._last)
-            self._order_anew()
+        super().admit(key, size, hints)
+        if self._importance is None and (hints.cost_ms is not None or hints.sketch is not None):
+            self._importance = ImportanceModel(self._slots, self._last)
+            self._reset_order()
         if self._importance is not None:
-            self._importance.admitted(self._slots.numbers[key], size, facts)
-        self._shadows.admit(key, size, facts)
+            self._importance.admit(self._slots.numbers[key], size, hints)
+        self._shadows.admit(key, size, hints)
 
     def evict(self) -> Key:
         """Evict and return the LRU-K victim for the current K."""
         if self._now >= self._turnover_at:
             self._choose_k()
         key = super().evict()
-        self._shadows.evicted(key)
+        self._shadows.record_eviction(key)
         return key
 
     def remove(self, key: Key) -> None:
@@ -101,7 +101,7 @@ class AdaptiveLRUK(LRUK[Key]):
 
         Regret is the difference in recent hit ratio between the best shadow cache and the one for the current K.
         """
-        hits, accesses = self._shadows.hits, self._shadows.uses
+        hits, accesses = self._shadows.hits, self._shadows.accesses
         regret = (max(hits) - hits[self.k - 1]) / accesses if accesses else 0.0
         counters = {"k": self.k, "regret": regret}
         return (
@@ -118,24 +118,24 @@ class AdaptiveLRUK(LRUK[Key]):
         best = max(range(1, K_MAX + 1), key=lambda k: hits[k - 1])
         if hits[best - 1] > hits[self.k - 1]:
             self.k = best
-        self._shadows.fade(FADING_PER_TURNOVER)
+        self._shadows.decay(DECAY_PER_TURNOVER)
 
-    def _kth_uses(self, slots: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+    def _kth_access_times(self, slots: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
         """Return each slot's K-th most recent access time, with its age divided by the entry's importance.
 
         An entry with fewer than K accesses gets 0, unless it is important enough to be assigned the oldest known age.
         """
-        times = super()._kth_uses(slots)
+        times = super()._kth_access_times(slots)
         if self._importance is None or not len(slots):
             return times
-        relative = self._importance.of(slots, self._remembered(slots), self._now, len(self), self._last_use)
+        relative = self._importance.score(slots, self._access_times(slots), self._now, len(self), self._last_access)
         is_known = times > 0
         ages = self._now + 1 - times
         oldest = int(ages[is_known].max()) if is_known.any() else len(self)
         virtual = np.clip(self._now + 1 - np.where(is_known, ages, oldest) / relative, 1, self._now)
-        return np.where(is_known | (relative > SPARED_FROM), virtual.astype(np.int64), 0)
+        return np.where(is_known | (relative > PROTECTED_IMPORTANCE_MIN), virtual.astype(np.int64), 0)
 
-    def _last_use(self, key: Key) -> int:
+    def _last_access(self, key: Key) -> int:
         """Return the last access time of `key`, the start of its last burst if evicted, or 0 if unknown."""
         slot = self._slots.numbers.get(key)
         if slot is not None:
@@ -143,7 +143,7 @@ class AdaptiveLRUK(LRUK[Key]):
         row = self._ghosts.find(key_digest(key)) if self._ghosts.sets else -1
         return self._ghost_burst[row] if row >= 0 else 0
 
-    def _remembered(self, slots: npt.NDArray[np.int64]) -> list[npt.NDArray[np.int64]]:
+    def _access_times(self, slots: npt.NDArray[np.int64]) -> list[npt.NDArray[np.int64]]:
         """Return the recorded access times of `slots`, newest first. A burst counts once, and 0 means no access."""
         access = np.frombuffer(self._burst, np.uint32)[slots].astype(np.int64)
         accesses = [access]
@@ -158,13 +158,13 @@ class AdaptiveLRUK(LRUK[Key]):
         if self._importance is None:
             super()._check_order()
 
-    def _turn_back(self) -> None:
+    def _rebase_clock(self) -> None:
         """Shift all timestamps back, including the next turnover, to avoid clock overflow."""
         before = self._now
-        super()._turn_back()
+        super()._rebase_clock()
         self._turnover_at -= before - self._now
 
 
-def _of_k(k: int, capacity: int) -> EvictionPolicy[Any]:
+def _make_lru_k(k: int, capacity: int) -> EvictionPolicy[Any]:
     """Create the fixed-K policy for a shadow cache."""
     return LRUK(k, CORRELATED_SHARE)

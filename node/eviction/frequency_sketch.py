@@ -36,20 +36,20 @@ class FrequencySketch:
         self._uses = 0
         self._uses_max = SAMPLE_PER_ENTRY * _WIDTH_MIN // COUNTERS_PER_ENTRY
 
-    def ensure_room(self, entries: int) -> None:
+    def reserve(self, entries: int) -> None:
         """Grow the sketch to suit `entries` entries. Duplicating the row preserves every estimate."""
         while len(self.counts) < COUNTERS_PER_ENTRY * entries:
             self.counts *= 2
-        self._widened()
+        self._update_limits()
 
     def shrink(self, entries: int) -> None:
         """Shrink the sketch to suit `entries` entries, keeping the larger of each pair of merged counters."""
         while len(self.counts) > max(_WIDTH_MIN, 2 * COUNTERS_PER_ENTRY * entries):
             half = len(self.counts) // 2
             self.counts = bytearray(map(max, self.counts[:half], self.counts[half:]))
-        self._widened()
+        self._update_limits()
 
-    def _widened(self) -> None:
+    def _update_limits(self) -> None:
         """Recompute the index mask and aging period after the row is resized."""
         self.mask = len(self.counts) - 1
         self._uses_max = SAMPLE_PER_ENTRY * len(self.counts) // COUNTERS_PER_ENTRY

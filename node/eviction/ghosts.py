@@ -12,7 +12,7 @@ _SETS_MIN = 8
 _TAG_MASK = (1 << 22) - 1
 
 
-class Ghosts:
+class GhostTable:
     """A four-way set-associative table of recent ghosts. Operations take O(1) time.
 
     A key's digest selects a set, and a 22-bit tag identifies the ghost within it. Each set is a FIFO ring, so the
@@ -36,7 +36,7 @@ class Ghosts:
     def __len__(self) -> int:
         return WAYS * self.sets
 
-    def ensure_room(self, ghosts: float) -> None:
+    def reserve(self, ghosts: float) -> None:
         """Size the table for about `ghosts` rows. Later calls grow it by doubling and preserve its contents."""
         if not self.sets:
             self.sets = max(_SETS_MIN, round(ghosts / WAYS))
@@ -91,9 +91,9 @@ class Ghosts:
         np.frombuffer(self._tags, np.uint32)[rows] = _tags_of(digests)
         return rows
 
-    def take(self, place: int) -> None:
+    def remove(self, row: int) -> None:
         """Delete the ghost in `row`."""
-        self._tags[place] = 0
+        self._tags[row] = 0
 
     def check(self) -> None:
         """Assert that all arrays have the right length."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Generic
 
-from .policy import NO_FACTS, Facts, Key
+from .policy import NO_HINTS, EvictionHints, Key
 
 
 class LRU(Generic[Key]):
@@ -28,7 +28,7 @@ class LRU(Generic[Key]):
         """Mark `key` as the most recently used."""
         self._order.move_to_end(key)
 
-    def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
+    def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
         """Add `key` as the most recently used."""
         self._order[key] = None
 
@@ -39,7 +39,7 @@ class LRU(Generic[Key]):
     def remove(self, key: Key) -> None:
         del self._order[key]
 
-    def by_worth(self) -> list[Key]:
+    def ranked_keys(self) -> list[Key]:
         """Return the keys, most recently used first."""
         return list(reversed(self._order))
 

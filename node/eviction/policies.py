@@ -40,4 +40,4 @@ POLICIES: Mapping[str, Callable[[int], EvictionPolicy[Any]]] = MappingProxyType(
 )
 
 # This policy has the best mean hit ratio on the traces in docs/eviction.md.
-POLICY_USUAL = "predictive-lru-k"
+DEFAULT_POLICY = "predictive-lru-k"

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 Key = TypeVar("Key", bound=Hashable)
 
 
-class Facts(NamedTuple):
+class EvictionHints(NamedTuple):
     """Optional information about an entry that a policy may use to rank it."""
 
     cost_ms: float | None = None  # The time needed to produce the entry again after a miss.
@@ -30,7 +30,7 @@ class Facts(NamedTuple):
     hour: int | None = None  # The hour of arrival, from 0 to 23.
 
 
-NO_FACTS = Facts()
+NO_HINTS = EvictionHints()
 
 
 class EvictionPolicy(Protocol[Key]):
@@ -45,7 +45,7 @@ class EvictionPolicy(Protocol[Key]):
     def hit(self, key: Key) -> None:
         """Record an access to a resident key."""
 
-    def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
+    def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
         """Add a key that is not yet resident. The policy may ignore `hints`."""
 
     def evict(self) -> Key:
@@ -62,30 +62,30 @@ class EvictionPolicy(Protocol[Key]):
 
 
 @runtime_checkable
-class Together(Protocol):
+class SupportsBatchHits(Protocol):
     """A policy that records accesses faster in batches."""
 
-    def hits(self, keys: Sequence[Any]) -> None:
+    def hit_many(self, keys: Sequence[Any]) -> None:
         """Record accesses to resident keys in order."""
 
 
 @runtime_checkable
-class Ranking(Protocol):
+class SupportsRanking(Protocol):
     """A policy that can order all its entries."""
 
-    def by_worth(self) -> Sequence[Any]:
+    def ranked_keys(self) -> Sequence[Any]:
         """Return the resident keys, most valuable first."""
 
 
 @runtime_checkable
-class Sketching(Protocol):
+class SupportsSketches(Protocol):
     """A policy that uses `EvictionHints.sketch` for each entry it admits."""
 
     wants_sketches: bool
 
 
 @runtime_checkable
-class Counting(Protocol):
+class SupportsCounters(Protocol):
     """A policy with counters of its own."""
 
     def counters(self) -> Mapping[str, Any]:

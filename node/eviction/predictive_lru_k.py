@@ -7,37 +7,37 @@ from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 
+from .access_summary import AccessSummary
 from .forecast_lru_k import ForecastLRUK
 from .lru import LRU
-from .noted_uses import Summed
-from .policy import NO_FACTS, EvictionPolicy, Facts, Key
-from .s3_fifo import S3FIFO, SMALL_SHARE, USES_MAX, USES_TO_MOVE
-from .shadow import Shadows
-from .slots import StampedQueue, move_back
+from .policy import NO_HINTS, EvictionHints, EvictionPolicy, Key
+from .s3_fifo import FREQUENCY_MAX, PROMOTION_HITS, S3FIFO, SMALL_SHARE
+from .shadow import ShadowGroup
+from .slots import StampedQueue, rebase_timestamps
 
 # Each shadow cache holds between one and two times this many sampled entries.
 SHADOW_ENTRIES = 1024
 
 # The weight of hits from one turnover ago.
-FADING_PER_TURNOVER = 0.9
+DECAY_PER_TURNOVER = 0.9
 
 # Another expert must beat the forecast's hits by this factor. Switching is costly because the cache contents adapt
 # slowly. With a decay of 0.8, the mean hit ratio on four traces at three sizes is 0.4354 for 1, 0.4368 for 1.03, 0.4376
 # for 1.08 and 0.4390 for 1.15. A factor of 1.08 with a decay of 0.9 also gives 0.4390, and was the best of these on a
 # fifth trace tested afterward.
-LEAD = 1.08
+SWITCH_RATIO = 1.08
 
 # Access rates are multiplied by this after a scene change.
-PAST_WORTH = 0.5
+SCENE_CHANGE_DECAY = 0.5
 
-OLDEST_MIN = 64
+LRU_CANDIDATES_MIN = 64
 
 # An entry that returns within this many turnovers would probably have been an S3-FIFO ghost.
 _GHOST_TURNOVERS = 2.0
 
 FORECAST, RECENCY, QUEUES = range(3)
-NAMES = ("forecast", "lru", "s3-fifo")
-_MAIN = USES_MAX + 1  # The flag bit for the main queue. The lower bits hold the access count.
+EXPERT_NAMES = ("forecast", "lru", "s3-fifo")
+_MAIN = FREQUENCY_MAX + 1  # The flag bit for the main queue. The lower bits hold the access count.
 
 
 class PredictiveLRUK(ForecastLRUK[Key]):
@@ -65,20 +65,20 @@ class PredictiveLRUK(ForecastLRUK[Key]):
         self._main_count = 0
         experts: Sequence[Callable[[int], EvictionPolicy[Key]]]
         experts = (lambda capacity: ForecastLRUK(self._forecast), lambda capacity: LRU(), S3FIFO)
-        self._shadows: Shadows[Key] = Shadows(capacity, experts, SHADOW_ENTRIES)
+        self._shadows: ShadowGroup[Key] = ShadowGroup(capacity, experts, SHADOW_ENTRIES)
         self._turnover_at = 0
-        self._scenes = SceneChange()
+        self._scenes = SceneChangeDetector()
 
-    def hits(self, keys: Sequence[Key]) -> None:
+    def hit_many(self, keys: Sequence[Key]) -> None:
         """Record accesses to `keys` in order, for all three experts."""
-        super().hits(keys)
-        if sampled := list(filter(self._shadows.known.__contains__, keys)):
-            self._shadows.use(sampled)
-            self._look_for_change(sampled)
+        super().hit_many(keys)
+        if sampled := list(filter(self._shadows.sampled.__contains__, keys)):
+            self._shadows.access(sampled)
+            self._detect_scene_change(sampled)
 
-    def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
+    def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
         """Add `key`, restoring its access history if it has a ghost."""
-        slot, gap = self._take_in(key, size, facts)
+        slot, gap = self._insert(key, size, hints)
         self._queued[slot] = self._now
         flags = 0
         if 0 < gap <= _GHOST_TURNOVERS * len(self._slots.numbers):
@@ -88,32 +88,32 @@ class PredictiveLRUK(ForecastLRUK[Key]):
         else:
             self._small.push(self._now, slot)
         self._flags[slot] = flags
-        self._shadows.admit(key, size, facts)
-        if key in self._shadows.known:
-            self._look_for_change((key,))
+        self._shadows.admit(key, size, hints)
+        if key in self._shadows.sampled:
+            self._detect_scene_change((key,))
         for queue in (self._small, self._main):
-            queue.bound(len(self._slots.keys))
+            queue.compact_if_needed(len(self._slots.keys))
 
     def evict(self) -> Key:
         """Evict and return the key chosen by the leading expert."""
         if self._now >= self._turnover_at:
             self._choose_leader()
         if self._leader == FORECAST:
-            slot = self._least_likely()
+            slot = self._pop_forecast_victim()
         else:
-            slot = self._least_recent() if self._leader == RECENCY else self._end_of_queues()
+            slot = self._pop_lru_victim() if self._leader == RECENCY else self._select_s3_fifo_victim()
             if self._victims:
                 self._victims.pop()  # Keep the forecast training at its normal rate.
             else:
-                self._study()
-        self._unlist(slot)
+                self._train_and_rank()
+        self._dequeue(slot)
         key = self._release(slot)
-        self._shadows.evicted(key)
+        self._shadows.record_eviction(key)
         return key
 
     def remove(self, key: Key) -> None:
         """Remove `key` from this policy and the shadow caches."""
-        self._unlist(self._slots.numbers[key])
+        self._dequeue(self._slots.numbers[key])
         super().remove(key)
         self._shadows.remove(key)
 
@@ -126,59 +126,59 @@ class PredictiveLRUK(ForecastLRUK[Key]):
 
         Regret is the difference in recent hit ratio between the best shadow cache and the leader's.
         """
-        hits, accesses = self._shadows.hits, self._shadows.uses
+        hits, accesses = self._shadows.hits, self._shadows.accesses
         regret = (max(hits) - hits[self._leader]) / accesses if accesses else 0.0
-        return {"leader": NAMES[self._leader], "regret": regret, "scene_changes": self._scenes.changes}
+        return {"leader": EXPERT_NAMES[self._leader], "regret": regret, "scene_changes": self._scenes.changes}
 
-    def by_worth(self) -> list[Key]:
+    def ranked_keys(self) -> list[Key]:
         """Return the keys, most recently used first, but with the forecast's next victims at the end."""
         victims = {slot: None for slot in reversed(self._victims) if 0 < self._last[slot] <= self._ranked_at}
-        slots = [slot for slot in self._by_last_use(len(self)) if slot not in victims]
+        slots = [slot for slot in self._oldest_slots(len(self)) if slot not in victims]
         return [self._slots.keys[slot] for slot in (*reversed(slots), *reversed(victims))]
 
     def check(self) -> None:
         """Assert that every expert tracks every entry and that stale queue items are bounded."""
         super().check()
         resident = sorted(self._slots.numbers.values())
-        assert sorted(self._small.live() + self._main.live()) == resident
-        assert self._main_count == len(self._main.live())
-        assert all(bool(self._flags[slot] & _MAIN) for slot in self._main.live())
-        assert self._shadows.known.keys() <= self._slots.numbers.keys()
+        assert sorted(self._small.live_slots() + self._main.live_slots()) == resident
+        assert self._main_count == len(self._main.live_slots())
+        assert all(bool(self._flags[slot] & _MAIN) for slot in self._main.live_slots())
+        assert self._shadows.sampled.keys() <= self._slots.numbers.keys()
         for queue in (self._small, self._main):
             assert len(queue.items) <= 2 * len(self._slots.keys) + 128
         self._shadows.check()
 
-    def _count(self, slot: int, gap: int) -> None:
+    def _apply_access(self, slot: int, gap: int) -> None:
         """Update a slot's forecast statistics and S3-FIFO counter for one access."""
-        super()._count(slot, gap)
+        super()._apply_access(slot, gap)
         flags = self._flags[slot]
-        if flags & USES_MAX < USES_MAX:
+        if flags & FREQUENCY_MAX < FREQUENCY_MAX:
             self._flags[slot] = flags + 1
 
-    def _count_together(self, used: Summed) -> None:
+    def _apply_batch(self, summary: AccessSummary) -> None:
         """Update the forecast statistics and S3-FIFO counters for a batch of accesses."""
-        super()._count_together(used)
+        super()._apply_batch(summary)
         flags = np.frombuffer(self._flags, np.uint8)
-        before = flags[used.slots] & USES_MAX
-        flags[used.slots] += np.minimum(used.uses, USES_MAX - before).astype(np.uint8)
+        before = flags[summary.slots] & FREQUENCY_MAX
+        flags[summary.slots] += np.minimum(summary.counts, FREQUENCY_MAX - before).astype(np.uint8)
 
-    def _unlist(self, slot: int) -> None:
+    def _dequeue(self, slot: int) -> None:
         """Remove `slot` from its S3-FIFO queue."""
         self._queued[slot] = 0
         if self._flags[slot] & _MAIN:
             self._main_count -= 1
 
-    def _least_recent(self) -> int:
+    def _pop_lru_victim(self) -> int:
         """Pop the least recently used slot. Candidates are selected a sixteenth at a time and skipped if accessed."""
         while True:
             while self._oldest:
                 slot = self._oldest.pop()
                 if 0 < self._last[slot] <= self._oldest_at:
                     return slot
-            self._oldest = self._by_last_use(max(OLDEST_MIN, len(self) // 16))[::-1]
+            self._oldest = self._oldest_slots(max(LRU_CANDIDATES_MIN, len(self) // 16))[::-1]
             self._oldest_at = self._now
 
-    def _by_last_use(self, count: int) -> list[int]:
+    def _oldest_slots(self, count: int) -> list[int]:
         """Return the `count` least recently used slots, oldest first."""
         last = np.frombuffer(self._last, np.uint32)
         resident = np.flatnonzero(last)
@@ -187,25 +187,25 @@ class PredictiveLRUK(ForecastLRUK[Key]):
         slots: list[int] = resident[np.argsort(last[resident])].tolist()
         return slots
 
-    def _end_of_queues(self) -> int:
+    def _select_s3_fifo_victim(self) -> int:
         """Advance the S3-FIFO queues and return the slot to evict. See `s3_fifo.py` for the algorithm."""
-        self._count_noted()
+        self._flush_accesses()
         flags, queued, main_share = self._flags, self._queued, (1 - SMALL_SHARE) * len(self._slots.numbers)
         while True:
-            slot = self._small.first() if self._main_count <= main_share else -1
+            slot = self._small.peek() if self._main_count <= main_share else -1
             if slot >= 0:
-                if flags[slot] & USES_MAX < USES_TO_MOVE:
+                if flags[slot] & FREQUENCY_MAX < PROMOTION_HITS:
                     return slot
                 self._small.at += 1
                 flags[slot] = _MAIN
                 self._main_count += 1
-            elif (slot := self._main.first()) >= 0:
-                if not flags[slot] & USES_MAX:
+            elif (slot := self._main.peek()) >= 0:
+                if not flags[slot] & FREQUENCY_MAX:
                     return slot
                 self._main.at += 1
                 flags[slot] -= 1
             else:
-                return self._small.first()
+                return self._small.peek()
             queued[slot] = self._now
             self._main.push(self._now, slot)
 
@@ -215,23 +215,23 @@ class PredictiveLRUK(ForecastLRUK[Key]):
         self._turnover_at = self._now + len(self)
         hits = self._shadows.hits
         challenger = RECENCY if hits[RECENCY] > hits[QUEUES] else QUEUES
-        self._leader = challenger if hits[challenger] > LEAD * hits[FORECAST] else FORECAST
-        self._shadows.fade(FADING_PER_TURNOVER)
+        self._leader = challenger if hits[challenger] > SWITCH_RATIO * hits[FORECAST] else FORECAST
+        self._shadows.decay(DECAY_PER_TURNOVER)
 
-    def _look_for_change(self, keys: Sequence[Key]) -> None:
+    def _detect_scene_change(self, keys: Sequence[Key]) -> None:
         """Pass sampled accesses to the scene change detector, and halve all access rates if it reports a change."""
-        sampled = self._shadows.known
-        if self._scenes.used([sampled[key].mark for key in keys]):
-            self._age_past(PAST_WORTH)
+        sampled = self._shadows.sampled
+        if self._scenes.observe([sampled[key].low_byte for key in keys]):
+            self._decay_rates(SCENE_CHANGE_DECAY)
 
-    def _turn_back(self) -> None:
+    def _rebase_clock(self) -> None:
         """Shift all timestamps back to avoid clock overflow, and rebuild the S3-FIFO queues."""
         queues = (self._small, self._main)
-        lives = [np.array(queue.live(), np.int64) for queue in queues]
+        lives = [np.array(queue.live_slots(), np.int64) for queue in queues]
         before = self._now
-        super()._turn_back()
+        super()._rebase_clock()
         self._oldest = []
-        move_back(self._queued, before - self._now)
+        rebase_timestamps(self._queued, before - self._now)
         for queue, live in zip(queues, lives, strict=True):
             queue.fill(live)
         self._turnover_at = self._now + len(self)
@@ -241,13 +241,13 @@ class PredictiveLRUK(ForecastLRUK[Key]):
 
 BUCKETS = 64
 WINDOW = 512  # Accesses per comparison.
-PAST_SHARE = 0.8  # The weight that the history retains after each window.
-LEARNT_AFTER = 6  # Windows used to learn the baseline divergence.
-FADED_WINDOWS = 16  # The length of the baseline's moving average.
+HISTORY_DECAY = 0.8  # The weight that the history retains after each window.
+WARMUP_WINDOWS = 6  # Windows used to learn the baseline divergence.
+BASELINE_WINDOWS = 16  # The length of the baseline's moving average.
 DEVIATIONS = 4.0  # The detection threshold, in mean deviations above the baseline.
 
 
-class SceneChange:
+class SceneChangeDetector:
     """Detects when requests shift to different images. It takes O(1) time per access and 20 µs per window.
 
     Accesses are counted in buckets by one byte of the key digest, so each set of popular keys has a distinct histogram.
@@ -266,18 +266,18 @@ class SceneChange:
         self._recent = bytearray()
         self._past = np.zeros(BUCKETS)
         self._windows = 0
-        self._usual = 0.0
+        self._baseline = 0.0
         self._deviation = 0.0
 
-    def used(self, marks: Iterable[int]) -> bool:
+    def observe(self, low_bytes: Iterable[int]) -> bool:
         """Record accesses, given as the low bytes of their key digests, and return whether the scene changed."""
-        self._recent.extend(marks)
+        self._recent.extend(low_bytes)
         is_change = False
         while len(self._recent) >= WINDOW:
-            is_change |= self._compare()
+            is_change |= self._process_window()
         return is_change
 
-    def _compare(self) -> bool:
+    def _process_window(self) -> bool:
         """Consume one window, update the baseline and return whether the window indicates a scene change."""
         low_bytes = np.frombuffer(self._recent[:WINDOW], np.uint8)
         del self._recent[:WINDOW]
@@ -287,13 +287,13 @@ class SceneChange:
             p = (recent + 0.5) / (recent + 0.5).sum()
             q = (self._past + 0.5) / (self._past + 0.5).sum()
             divergence = float((p * np.log(p / q)).sum())
-            is_change = self._windows > LEARNT_AFTER and divergence > self._usual + DEVIATIONS * self._deviation
-            share = 1 / min(self._windows, FADED_WINDOWS)
-            self._deviation += share * (abs(divergence - self._usual) - self._deviation)
-            self._usual += share * (divergence - self._usual)
+            is_change = self._windows > WARMUP_WINDOWS and divergence > self._baseline + DEVIATIONS * self._deviation
+            share = 1 / min(self._windows, BASELINE_WINDOWS)
+            self._deviation += share * (abs(divergence - self._baseline) - self._deviation)
+            self._baseline += share * (divergence - self._baseline)
         if is_change:
             self._windows, self._past = 0, np.zeros(BUCKETS)  # Learn a new baseline.
             self.changes += 1
         self._windows += 1
-        self._past = PAST_SHARE * self._past + recent
+        self._past = HISTORY_DECAY * self._past + recent
         return is_change

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Generic, NamedTuple
 
 from .frequency_sketch import key_digest
-from .policy import NO_FACTS, EvictionPolicy, Facts, Key
+from .policy import NO_HINTS, EvictionHints, EvictionPolicy, Key
 
 
-class Shadow(Generic[Key]):
+class ShadowCache(Generic[Key]):
     """Simulates a cache under one policy and counts its hits."""
 
     def __init__(self, policy: EvictionPolicy[Key], capacity: int) -> None:
@@ -28,7 +28,7 @@ class Shadow(Generic[Key]):
     def __iter__(self) -> Iterator[Key]:
         return iter(self._sizes)
 
-    def use(self, key: Key, size: int, facts: Facts = NO_FACTS) -> list[Key]:
+    def access(self, key: Key, size: int, hints: EvictionHints = NO_HINTS) -> list[Key]:
         """Simulate a request, admitting `key` on a miss unless it exceeds the capacity. Returns the evicted keys."""
         if key in self._sizes:
             self.hits += 1
@@ -38,7 +38,7 @@ class Shadow(Generic[Key]):
         if size <= self._capacity:
             while self._size + size > self._capacity:
                 victims.append(self.evict())
-            self._policy.admit(key, size, facts)
+            self._policy.admit(key, size, hints)
             self._sizes[key] = size
             self._size += size
         return victims
@@ -69,16 +69,16 @@ class Shadow(Generic[Key]):
         self._policy.check()
 
 
-class Sampled(NamedTuple):
+class SampledEntry(NamedTuple):
     """An entry of the real store that is in the sample."""
 
     size: int
-    facts: Facts
-    mark: int
+    facts: EvictionHints
+    low_byte: int
     """The lowest byte of the key's digest."""
 
 
-class Shadows(Generic[Key]):
+class ShadowGroup(Generic[Key]):
     """Compares policies by running their shadow caches on the same sample of keys.
 
     A key is sampled if its digest ends in enough zero bits, and the shadow capacity is scaled to match. Such spatial
@@ -91,14 +91,14 @@ class Shadows(Generic[Key]):
     to 0.2428.
     """
 
-    def __init__(self, capacity: int, makers: Sequence[Callable[[int], EvictionPolicy[Key]]], entries: int) -> None:
-        self.shadows: tuple[Shadow[Key], ...] = ()
-        self.uses = 0.0
+    def __init__(self, capacity: int, factories: Sequence[Callable[[int], EvictionPolicy[Key]]], entries: int) -> None:
+        self.shadows: tuple[ShadowCache[Key], ...] = ()
+        self.accesses = 0.0
         """The number of sampled accesses, decayed at the same rate as the hits."""
-        self.known: dict[Key, Sampled] = {}
+        self.sampled: dict[Key, SampledEntry] = {}
         """The sampled entries in the real store."""
         self._capacity = capacity
-        self._makers = makers
+        self._factories = factories
         self._entries = entries
         self._shift = 0  # The number of trailing zero bits in a sampled digest.
 
@@ -107,44 +107,44 @@ class Shadows(Generic[Key]):
         """The decayed hit count of each shadow cache."""
         return [shadow.hits for shadow in self.shadows]
 
-    def admit(self, key: Key, size: int, facts: Facts) -> None:
+    def admit(self, key: Key, size: int, hints: EvictionHints) -> None:
         """Track a key that the real store has just admitted, if it belongs to the sample."""
         if not (digest := key_digest(key)) & (1 << self._shift) - 1:
-            self.known[key] = Sampled(size, facts, digest & 0xFF)
-            self.use((key,))
-            if len(self.known) > 2 * self._entries:
-                self._halve()
+            self.sampled[key] = SampledEntry(size, hints, digest & 0xFF)
+            self.access((key,))
+            if len(self.sampled) > 2 * self._entries:
+                self._halve_sample()
 
-    def use(self, keys: Sequence[Key]) -> None:
+    def access(self, keys: Sequence[Key]) -> None:
         """Replay accesses to sampled resident keys on every shadow cache."""
         if self.shadows:
-            self.uses += len(keys)
+            self.accesses += len(keys)
             for key in keys:
-                size, hints, _ = self.known[key]
+                size, hints, _ = self.sampled[key]
                 for shadow in self.shadows:
-                    shadow.use(key, size, hints)
+                    shadow.access(key, size, hints)
 
     def start(self) -> None:
         """Create the empty shadow caches unless they already exist."""
         if not self.shadows:
             capacity = max(1, self._capacity >> self._shift)
-            self.shadows = tuple(Shadow(make(capacity), capacity) for make in self._makers)
+            self.shadows = tuple(ShadowCache(make(capacity), capacity) for make in self._factories)
 
-    def evicted(self, key: Key) -> None:
+    def record_eviction(self, key: Key) -> None:
         """Record that the real store evicted `key`. The shadow caches make their own eviction decisions."""
-        self.known.pop(key, None)
+        self.sampled.pop(key, None)
 
     def remove(self, key: Key) -> None:
         """Remove `key` from the sample and from every shadow cache."""
-        self.known.pop(key, None)
+        self.sampled.pop(key, None)
         for shadow in self.shadows:
             shadow.remove(key)
 
-    def fade(self, share: float) -> None:
+    def decay(self, factor: float) -> None:
         """Multiply the hit and access counts by `factor`."""
-        self.uses *= share
+        self.accesses *= factor
         for shadow in self.shadows:
-            shadow.hits *= share
+            shadow.hits *= factor
 
     def resize(self, capacity: int) -> None:
         """Scale the shadow caches to the real store's new capacity."""
@@ -154,22 +154,22 @@ class Shadows(Generic[Key]):
 
     def check(self) -> None:
         """Assert that the shadows are small, and hold only sampled keys."""
-        assert len(self.known) <= 2 * self._entries
-        assert not self._out_of_sample(self.known)
+        assert len(self.sampled) <= 2 * self._entries
+        assert not self._out_of_sample(self.sampled)
         for shadow in self.shadows:
             shadow.check()
             assert not self._out_of_sample(shadow)
 
-    def _halve(self) -> None:
+    def _halve_sample(self) -> None:
         """Halve the sampling rate and shadow capacity, dropping keys that are no longer sampled."""
         self._shift += 1
-        for key in self._out_of_sample(self.known):
-            del self.known[key]
+        for key in self._out_of_sample(self.sampled):
+            del self.sampled[key]
         for shadow in self.shadows:
             for key in self._out_of_sample(shadow):
                 shadow.remove(key)
             shadow.resize(max(1, self._capacity >> self._shift))
-        self.fade(0.5)  # The shadows now see half as many accesses.
+        self.decay(0.5)  # The shadows now see half as many accesses.
 
     def _out_of_sample(self, keys: Iterable[Key]) -> list[Key]:
         """Return the keys that are not sampled at the current rate."""

@@ -16,13 +16,13 @@ TIME_MAX = (1 << 32) - 1
 SLOT_BITS = 32
 SLOT_MASK = (1 << SLOT_BITS) - 1
 
-_NOBODY: Any = None  # The key of a free slot.
+_NO_KEY: Any = None  # The key of a free slot.
 
 # A queue is compacted once its length exceeds twice the number of entries by this much.
-_VOID_MAX = 64
+_COMPACTION_SLACK = 64
 
 
-class Slots(Generic[Key]):
+class SlotMap(Generic[Key]):
     """Assigns each key a slot, which is an index into every column. Operations take O(1) time.
 
     A Python object per entry would take about 250 bytes. Here, an entry needs one dictionary item, one integer and its
@@ -63,7 +63,7 @@ class Slots(Generic[Key]):
     def release(self, key: Key) -> int:
         """Free the slot of `key`, and return its number."""
         slot = self.numbers.pop(key)
-        self.keys[slot] = _NOBODY
+        self.keys[slot] = _NO_KEY
         self._free.append(slot)
         return slot
 
@@ -93,7 +93,7 @@ class StampedQueue:
         """Append `slot` with its timestamp. Call `compact_if_needed` periodically."""
         self.items.append(stamp << SLOT_BITS | slot)
 
-    def first(self) -> int:
+    def peek(self) -> int:
         """Return the first live slot without removing it, or -1 if there is none. This takes amortized O(1) time."""
         items, stamps, at, end = self.items, self.stamps, self.at, len(self.items)
         slot = -1
@@ -106,9 +106,9 @@ class StampedQueue:
         self.at = at
         return slot
 
-    def bound(self, entries: int) -> None:
+    def compact_if_needed(self, entries: int) -> None:
         """Compact the queue if it has well over twice `entries` items. This takes amortized O(1) time."""
-        if len(self.items) > 2 * entries + _VOID_MAX:
+        if len(self.items) > 2 * entries + _COMPACTION_SLACK:
             self.compact()
 
     def compact(self) -> None:
@@ -126,13 +126,13 @@ class StampedQueue:
         self.items = array("Q", items.tobytes())
         self.at = 0
 
-    def live(self) -> list[int]:
+    def live_slots(self) -> list[int]:
         """Return all live slots in queue order."""
         pairs = ((item & SLOT_MASK, item >> SLOT_BITS) for item in self.items[self.at :])
         return [slot for slot, stamp in pairs if self.stamps[slot] == stamp]
 
 
-def move_back(times: array[int], by: int) -> None:
+def rebase_timestamps(times: array[int], by: int) -> None:
     """Subtract `by` from every timestamp in place, clamping at 1. Zero, which means never, is preserved."""
     values = np.frombuffer(times, np.uint32)
     moved = np.where(values > by, values - np.uint32(by), np.minimum(values, 1)).astype(np.uint32)

@@ -8,25 +8,25 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from ...protocol.http import BODY_BYTES_MAX
+from .access_guard import AccessGuard
 from .bodies import BODIES_BYTES_MAX
-from .changes import ChangesApi
 from .embeddings import EmbeddingsApi
+from .fast_path import FAST_PATH, HttpFastPath
 from .features import FeaturesApi
-from .guards import Guard
-from .hits import HITS, Hits
-from .load_shedding import IN_FLIGHT_MAX, Shedding
+from .load_shedding import IN_FLIGHT_MAX, LoadShedder
 from .metrics import Metrics
-from .pages import StatusApi
-from .problems import problems, sign_prepared
+from .problems import handle_errors, on_response_prepare
 from .similar import SimilarApi
+from .status_api import StatusApi
+from .writes import WritesApi
 
 if TYPE_CHECKING:
     from ..access_log import AccessLog
-    from .face import NodeFace
+    from .node_api import NodeApi
 
 
 def http_app(
-    node: NodeFace,
+    node: NodeApi,
     *,
     body_bytes_max: int = BODY_BYTES_MAX,
     bodies_bytes_max: int = BODIES_BYTES_MAX,
@@ -46,14 +46,14 @@ def http_app(
         access_log: The log that records which images are requested.
     """
     metrics = Metrics(node.counters, node.cluster)
-    guard, shedder = Guard([node.name, *host_names], tokens), Shedding(in_flight_max)
-    app = web.Application(middlewares=[metrics.middleware(), problems, guard.middleware(), shedder.middleware()])
-    app[HITS] = Hits(node, guard, shedder, metrics, access_log)
+    guard, shedder = AccessGuard([node.name, *host_names], tokens), LoadShedder(in_flight_max)
+    app = web.Application(middlewares=[metrics.middleware(), handle_errors, guard.middleware(), shedder.middleware()])
+    app[FAST_PATH] = HttpFastPath(node, guard, shedder, metrics, access_log)
     features = FeaturesApi(node, body_bytes_max, bodies_bytes_max, access_log)
     app.add_routes(SimilarApi(node, features).routes())
     app.add_routes(features.routes())
-    app.add_routes(ChangesApi(node, features).routes())
+    app.add_routes(WritesApi(node, features).routes())
     app.add_routes(EmbeddingsApi(node, features).routes())
     app.add_routes(StatusApi(node, metrics).routes())
-    app.on_response_prepare.append(sign_prepared)
+    app.on_response_prepare.append(on_response_prepare)
     return app

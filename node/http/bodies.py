@@ -11,36 +11,36 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 from aiohttp import HttpVersion11, hdrs, web
 
-from ...protocol.http import BODY_BYTES_MAX, PICTURE_BYTES_MAX
+from ...protocol.http import BODY_BYTES_MAX, UPLOAD_IMAGE_BYTES_MAX
 from .problems import Problem
 
 if TYPE_CHECKING:
     pass
-BODY_BYTES_SMALL = PICTURE_BYTES_MAX
+BODY_BYTES_SMALL = UPLOAD_IMAGE_BYTES_MAX
 # 1,024 digests of 71 characters take 76 kB.
 JSON_BYTES_MAX = 256 * 1024
 # The memory budget for all bodies together. When it is exhausted, requests wait before their bodies are read.
 BODIES_BYTES_MAX = 256 * 1024 * 1024
 # A body of unknown length reserves memory in steps of this size.
-ROOM_BYTES = 32 * 1024 * 1024
-ROOM_TIMEOUT_S = 5.0
+RESERVE_STEP_BYTES = 32 * 1024 * 1024
+RESERVE_TIMEOUT_S = 5.0
 # A body must arrive within this time or average 4.5 Mbit/s, which cuts off a client that trickles bytes.
 BODY_TIMEOUT_S = 60.0
 BODY_BYTES_PER_S = 32 * 1024 * 1024 / 60
 
 # These types are uninformative (curl --data-binary and urllib send the form type), so the content is sniffed.
-UNSPECIFIC_TYPES = frozenset({"", "application/octet-stream", "application/x-www-form-urlencoded"})
+GENERIC_TYPES = frozenset({"", "application/octet-stream", "application/x-www-form-urlencoded"})
 
-_JSON_TYPES = UNSPECIFIC_TYPES | {"application/json"}
+_JSON_TYPES = GENERIC_TYPES | {"application/json"}
 _Struct = TypeVar("_Struct", bound=msgspec.Struct)
 
 
-class Bodies:
+class BodyReader:
     """Reads request bodies of up to `bytes_max` each, within a shared memory budget of `total_bytes_max`."""
 
-    def __init__(self, bytes_max: int = BODY_BYTES_MAX, together_max: int = BODIES_BYTES_MAX) -> None:
+    def __init__(self, bytes_max: int = BODY_BYTES_MAX, total_bytes_max: int = BODIES_BYTES_MAX) -> None:
         self.bytes_max = bytes_max
-        self._room = self._room_max = max(together_max, bytes_max)
+        self._free_bytes = self._budget_bytes = max(total_bytes_max, bytes_max)
         self._freed = asyncio.Condition()
 
     @asynccontextmanager
@@ -53,50 +53,50 @@ class Bodies:
         """
         bytes_max = min(self.bytes_max, bytes_max)
         check_length(request, bytes_max)
-        reserved = ROOM_BYTES if request.content_length is None else request.content_length
+        reserved = RESERVE_STEP_BYTES if request.content_length is None else request.content_length
         reserved = min(reserved, bytes_max)
-        await self._take(reserved)
+        await self._reserve(reserved)
 
         async def reserve_up_to(size: int) -> None:
             nonlocal reserved
             while size > reserved:
-                step = min(ROOM_BYTES, bytes_max - reserved)
-                await self._take(step)
+                step = min(RESERVE_STEP_BYTES, bytes_max - reserved)
+                await self._reserve(step)
                 reserved += step
 
         try:
-            yield await _read(request, bytes_max, reserve_up_to)
+            yield await _read_body(request, bytes_max, reserve_up_to)
         finally:
             async with self._freed:
-                self._room += reserved
+                self._free_bytes += reserved
                 self._freed.notify_all()
 
-    async def _take(self, length: int) -> None:
+    async def _reserve(self, size: int) -> None:
         """Reserve `size` bytes of the budget, waiting if necessary. Raises `Problem` (429) on timeout."""
         try:
-            async with asyncio.timeout(ROOM_TIMEOUT_S), self._freed:
-                await self._freed.wait_for(lambda: self._room >= length)
-                self._room -= length
+            async with asyncio.timeout(RESERVE_TIMEOUT_S), self._freed:
+                await self._freed.wait_for(lambda: self._free_bytes >= size)
+                self._free_bytes -= size
         except TimeoutError:
-            reserved = self._room_max - self._room
-            detail = f"Cannot buffer {length} bytes: other uploads use {reserved} of {self._room_max}. Retry later."
+            reserved = self._budget_bytes - self._free_bytes
+            detail = f"Cannot buffer {size} bytes: other uploads use {reserved} of {self._budget_bytes}. Retry later."
             raise Problem(429, detail, headers={"Retry-After": "1"}) from None
 
 
-async def read_json(request: web.Request, shape: type[_Struct]) -> _Struct:
+async def read_json(request: web.Request, struct_type: type[_Struct]) -> _Struct:
     """Read the JSON body as a `struct_type`. Raises `Problem` (400, 413 or 415) if the body is unacceptable."""
     check_json(request)
     check_length(request, JSON_BYTES_MAX)
-    return parsed(await _read(request, JSON_BYTES_MAX), shape)
+    return parse_json(await _read_body(request, JSON_BYTES_MAX), struct_type)
 
 
-def parsed(body: bytes, shape: type[_Struct], expected: str = "") -> _Struct:
+def parse_json(body: bytes, struct_type: type[_Struct], hint: str = "") -> _Struct:
     """Decode `body` as a `struct_type`. Raises `Problem` (400), with `hint` appended, if it is invalid."""
     try:
         # Some editors and .NET write a byte order mark.
-        return msgspec.json.decode(body.removeprefix(BOM_UTF8), type=shape)
+        return msgspec.json.decode(body.removeprefix(BOM_UTF8), type=struct_type)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Problem(400, f"body: {error}{expected}") from None
+        raise Problem(400, f"body: {error}{hint}") from None
 
 
 def check_json(request: web.Request) -> None:
@@ -119,17 +119,19 @@ def check_length(request: web.Request, bytes_max: int) -> None:
         raise Problem(415, f"Content-Encoding {coding!a}: send the body uncompressed")
 
 
-async def expected(request: web.Request) -> web.StreamResponse | None:
+async def defer_continue(request: web.Request) -> web.StreamResponse | None:
     """Accept `Expect: 100-continue`, which curl sends before a large body, but leave the reply to `_read_body`.
 
     This lets a handler reject the request before the client sends the body. Any other expectation gets a 417.
     """
     if request.headers[hdrs.EXPECT].lower() != "100-continue":
-        return Problem(417, "Expect: only 100-continue is supported").response()
+        return Problem(417, "Expect: only 100-continue is supported").to_response()
     return None
 
 
-async def _read(request: web.Request, bytes_max: int, grown: Callable[[int], Awaitable[None]] | None = None) -> bytes:
+async def _read_body(
+    request: web.Request, bytes_max: int, on_progress: Callable[[int], Awaitable[None]] | None = None
+) -> bytes:
     """Read the whole body. `on_progress` receives the size so far and may wait in order to apply backpressure."""
     if hdrs.EXPECT in request.headers and request.version >= HttpVersion11:
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -142,8 +144,8 @@ async def _read(request: web.Request, bytes_max: int, grown: Callable[[int], Awa
                 size += len(chunk)
                 if size > bytes_max:
                     raise Problem(413, f"The body exceeds the limit of {bytes_max} bytes.")
-                if grown is not None:
-                    await grown(size)
+                if on_progress is not None:
+                    await on_progress(size)
                 timeout_s = max(BODY_TIMEOUT_S, size / BODY_BYTES_PER_S)
                 timeout.reschedule(started + timeout_s)
                 chunks.append(chunk)

@@ -19,35 +19,35 @@ import msgspec
 import numpy as np
 from aiohttp import web
 
-from ...common.tasks import aside
+from ...common.tasks import offload_if_large
 from ...protocol import api
 from ...protocol.errors import ImageError, InvalidValue
 from ...protocol.keys import check_names, digest_of
-from ...protocol.texts import file_of
-from ..lookup.vectors import unit
-from .bodies import check_json, expected, parsed
-from .encoder_selection import Meaning
-from .query import Ask, deadline
+from ...protocol.texts import wrap_text
+from ..lookup.vectors import normalize
+from .bodies import check_json, defer_continue, parse_json
+from .encoder_selection import EncoderSelector
+from .query import FeatureQuery, deadline
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from .face import NodeFace
     from .features import FeaturesApi
+    from .node_api import NodeApi
 
 # During parsing, an image is in memory three times: as JSON, as base64 and decoded.
 BYTES_MAX = 64 * 1024 * 1024
 # All clients share the encoder's queue, so one request may occupy only this many slots.
-AT_ONCE = 8
+CONCURRENCY_MAX = 8
 
 _DATA_URL = re.compile(r"data:([^,]{0,200}),", re.IGNORECASE)
 # A URL or an image file name. Embedding it as text would be useless.
-_OTHER_PLACE = re.compile(
+_URL_OR_FILE_NAME = re.compile(
     r"[a-z][a-z0-9+.-]{1,20}://\S+|\S{1,4096}\.(?:jpe?g|png|webp|gif|bmp|tiff?|hei[cf]|avif)", re.IGNORECASE
 )
 # A base64-encoded JPEG, PNG, WebP or GIF without the data URL prefix.
 _BARE_IMAGE = re.compile(r"/9j/|iVBORw0KGgo|UklGR|R0lGOD")
-_TOKENS = (
+_TOKEN_IDS_ERROR = (
     "token IDs are not supported, because they differ between models. Send the text instead. In LangChain, use "
     "OpenAIEmbeddings(check_embedding_ctx_length=False)"
 )
@@ -56,21 +56,21 @@ _TOKENS = (
 class EmbeddingsApi:
     """Handles /v1/embeddings and /v1/models."""
 
-    def __init__(self, node: NodeFace, features: FeaturesApi) -> None:
+    def __init__(self, node: NodeApi, features: FeaturesApi) -> None:
         self._node = node
         self._features = features
-        self._meaning = Meaning(node)
+        self._selector = EncoderSelector(node)
 
     def routes(self) -> list[web.RouteDef]:
         """Return the routes to register with the application."""
         return [
-            web.post("/v1/embeddings", self.embed, expect_handler=expected),
+            web.post("/v1/embeddings", self.embed, expect_handler=defer_continue),
             web.get("/v1/models", self.models),
         ]
 
     async def models(self, request: web.Request) -> web.StreamResponse:
         """List the encoders that `embed` can use, starting with this node's own."""
-        own = await self._meaning.own_or_none()
+        own = await self._selector.wait_for_own_encoder()
         known = [identity for identity in self._node.versions.registry.known() if not identity.is_declared]
         names = dict.fromkeys([*([own.name] if own is not None else []), *(identity.name for identity in known)])
         models = [{"id": name, "object": "model", "created": 0, "owned_by": "edgecache"} for name in names]
@@ -78,56 +78,58 @@ class EmbeddingsApi:
 
     async def embed(self, request: web.Request) -> web.StreamResponse:
         """Respond with a unit-length embedding for each image or text in the request."""
-        query = Ask.of(request, ())
+        query = FeatureQuery.from_request(request, ())
         check_json(request)
         async with deadline(query), self._features.bodies.read(request, BYTES_MAX) as body:
-            options, files = await aside(len(body), _read, body)
+            options, files = await offload_if_large(len(body), _parse_request, body)
             del body
             name, _, version = (options.model or "").partition("@")
             check_names(name or None, version or None)
             query = replace(query, encoder=name or None, version=version or None)
             vectors: list[NDArray[np.float32]] = []
             while files:
-                batch, files = files[:AT_ONCE], files[AT_ONCE:]
-                embed = partial(self._vector, request, query, options.dimensions)
+                batch, files = files[:CONCURRENCY_MAX], files[CONCURRENCY_MAX:]
+                embed = partial(self._embed_one, request, query, options.dimensions)
                 vectors += await asyncio.gather(*map(embed, range(len(vectors), len(vectors) + len(batch)), batch))
         size = sum(vector.nbytes for vector in vectors)
-        serialized = await aside(4 * size, _written, vectors, options)
+        serialized = await offload_if_large(4 * size, _serialize_response, vectors, options)
         return web.Response(body=serialized, content_type="application/json")
 
-    async def _vector(
-        self, request: web.Request, ask: Ask, dimensions: int | None, number: int, file: bytes
+    async def _embed_one(
+        self, request: web.Request, query: FeatureQuery, dimensions: int | None, index: int, file: bytes
     ) -> NDArray[np.float32]:
         """Return the normalized mean token of `file`. `index` identifies the input in error messages."""
         try:
-            found = await self._features.made(request, file, await aside(len(file), digest_of, file), ask)
+            found = await self._features.get_or_encode(
+                request, file, await offload_if_large(len(file), digest_of, file), query
+            )
         except ImageError as error:
-            raise InvalidValue(f"input {number}: {error}") from error
+            raise InvalidValue(f"input {index}: {error}") from error
         payload = found.payload
         if dimensions not in (None, payload.dim):
             raise InvalidValue(f"dimensions {dimensions}: {payload.key.encoder.name} produces {payload.dim}")
-        return unit(await aside(payload.nbytes, payload.mean))
+        return normalize(await offload_if_large(payload.nbytes, payload.mean))
 
 
-def _read(body: bytes) -> tuple[api.Inputs, list[bytes]]:
+def _parse_request(body: bytes) -> tuple[api.Inputs, list[bytes]]:
     """Return the request's options, with the inputs removed, and the file contents of each input.
 
     Raises `Problem` (400) or `InvalidValue` if the body is invalid.
     """
-    options = parsed(body, api.Inputs, '; expected {"input": "data:image/jpeg;base64,..."} or a text input')
+    options = parse_json(body, api.Inputs, '; expected {"input": "data:image/jpeg;base64,..."} or a text input')
     value, messages = options.input, options.messages
     options.input = options.messages = None
     if messages is not None:
-        return options, [_of_messages(messages)]
+        return options, [_parse_messages(messages)]
     inputs = value if isinstance(value, list) else [value]
     if not 1 <= len(inputs) <= api.EMBEDDING_INPUTS_MAX:
         raise InvalidValue(f"input: a list of {len(inputs)}, expected 1 to {api.EMBEDDING_INPUTS_MAX}")
     if isinstance(inputs[0], int):
-        raise InvalidValue(f"input: {_TOKENS}")
-    return options, [_file(f"input {index}", item) for index, item in enumerate(inputs)]
+        raise InvalidValue(f"input: {_TOKEN_IDS_ERROR}")
+    return options, [_parse_input(f"input {index}", item) for index, item in enumerate(inputs)]
 
 
-def _of_messages(messages: Sequence[Any]) -> bytes:
+def _parse_messages(messages: Sequence[Any]) -> bytes:
     """Return the only image or text in a chat conversation. Raises `InvalidValue` unless there is exactly one."""
     parts: list[Any] = []
     for message in messages:
@@ -135,36 +137,36 @@ def _of_messages(messages: Sequence[Any]) -> bytes:
         parts += content if isinstance(content, list) else [content]
     if len(parts) != 1:
         raise InvalidValue(f"messages: {len(parts)} images and texts, expected one. Send each separately.")
-    return _file("messages", parts[0])
+    return _parse_input("messages", parts[0])
 
 
-def _file(place: str, given: Any) -> bytes:
+def _parse_input(location: str, value: Any) -> bytes:
     """Convert a text or data URL, optionally wrapped in an object, to file contents for the encoder.
 
     Raises `InvalidValue`, naming the input as `location`, for any other value.
     """
-    if isinstance(given, Mapping):
-        if isinstance(image := given.get("image_url", given.get("image")), Mapping):
+    if isinstance(value, Mapping):
+        if isinstance(image := value.get("image_url", value.get("image")), Mapping):
             image = image.get("url")
         if isinstance(image, str):
-            return _picture(place, image)
-        given = given.get("text")
-    if isinstance(given, list):
-        raise InvalidValue(f"{place}: {_TOKENS}")
-    if not isinstance(given, str) or not given.strip():
-        raise InvalidValue(f"{place}: expected a text, or an image as data:image/jpeg;base64,...")
-    if _DATA_URL.match(given) or _OTHER_PLACE.fullmatch(given.strip()) or _BARE_IMAGE.match(given):
-        return _picture(place, given)
-    return file_of(given)
+            return _decode_data_url(location, image)
+        value = value.get("text")
+    if isinstance(value, list):
+        raise InvalidValue(f"{location}: {_TOKEN_IDS_ERROR}")
+    if not isinstance(value, str) or not value.strip():
+        raise InvalidValue(f"{location}: expected a text, or an image as data:image/jpeg;base64,...")
+    if _DATA_URL.match(value) or _URL_OR_FILE_NAME.fullmatch(value.strip()) or _BARE_IMAGE.match(value):
+        return _decode_data_url(location, value)
+    return wrap_text(value)
 
 
-def _picture(place: str, url: str) -> bytes:
+def _decode_data_url(location: str, url: str) -> bytes:
     """Decode a data URL (RFC 2397). Raises `InvalidValue`, naming the input as `location`, if it is malformed."""
     if (prefix := _DATA_URL.match(url)) is None:
         reason = "nodes do not open URLs or files"
         if _BARE_IMAGE.match(url):
             reason = "add that prefix to the base64 data"
-        raise InvalidValue(f"{place}: {url[:40]!a}: expected an image as data:image/jpeg;base64,...; {reason}")
+        raise InvalidValue(f"{location}: {url[:40]!a}: expected an image as data:image/jpeg;base64,...; {reason}")
     data = url[prefix.end() :].strip()
     if not prefix[1].lower().endswith(";base64"):
         return unquote_to_bytes(data)
@@ -173,14 +175,14 @@ def _picture(place: str, url: str) -> bytes:
             "".join(data.split()) if any(blank in data for blank in "\r\n ") else data, validate=True
         )
     except (binascii.Error, ValueError) as error:
-        raise InvalidValue(f"{place}: invalid base64: {error}") from None
+        raise InvalidValue(f"{location}: invalid base64: {error}") from None
 
 
-def _written(vectors: Sequence[NDArray[np.float32]], question: api.Inputs) -> bytes:
+def _serialize_response(vectors: Sequence[NDArray[np.float32]], options: api.Inputs) -> bytes:
     """Return the JSON response, with each vector as a list of numbers or as little-endian float32 in base64."""
-    is_base64 = question.encoding_format == "base64"
+    is_base64 = options.encoding_format == "base64"
     values = (
         base64.b64encode(vector.astype("<f4").data).decode() if is_base64 else vector.tolist() for vector in vectors
     )
     data = [api.Embedding("embedding", index, value) for index, value in enumerate(values)]
-    return msgspec.json.encode(api.Embeddings("list", data, question.model or "", api.Usage()))
+    return msgspec.json.encode(api.Embeddings("list", data, options.model or "", api.Usage()))

@@ -12,34 +12,34 @@ from ...protocol.keys import (
     VERSION_USUAL,
     EncoderIdentity,
 )
-from ..lookup.found import Reach
-from ..lookup.unanswered import Unanswered
-from ..validity.errors import SeveralEncoders, UnknownEncoder
-from .query import Ask
+from ..lookup.inconclusive import InconclusiveMiss
+from ..lookup.results import LookupScope
+from ..validity.errors import AmbiguousEncoder, UnknownEncoder
+from .query import FeatureQuery
 
 if TYPE_CHECKING:
-    from .face import NodeFace
+    from .node_api import NodeApi
 
 
-class Meant(NamedTuple):
+class EncoderCandidates(NamedTuple):
     """The encoders whose features can satisfy a request, in order of preference."""
 
     encoders: list[EncoderIdentity]
-    trouble: EdgeCacheError | None = None
+    error: EdgeCacheError | None = None
     """Why the requested encoder could not be resolved, if it could not."""
 
 
-class Meaning:
+class EncoderSelector:
     """Resolves the optional encoder name and version in a query (see `docs/identities.md`).
 
     After startup, a node that may have peers first waits for one of them to send its known encoders. Otherwise the same
     request could resolve differently a moment later or on another node.
     """
 
-    def __init__(self, node: NodeFace) -> None:
+    def __init__(self, node: NodeApi) -> None:
         self._node = node
 
-    async def of(self, ask: Ask) -> Meant:
+    async def find_candidates(self, query: FeatureQuery) -> EncoderCandidates:
         """Return the encoders to try for a lookup by digest, or raise the resolution error if there are none.
 
         A query without an encoder prefers the one that the nodes run and falls back to unnamed features. A name and a
@@ -48,79 +48,81 @@ class Meaning:
         encoders: list[EncoderIdentity] = []
         failure = None
         try:
-            encoders.append(await self.encoder(ask))
+            encoders.append(await self.resolve(query))
         except EdgeCacheError as error:
             failure = error
-        name, version = ask.encoder, ask.version
+        name, version = query.encoder, query.version
         if name is None:
-            encoders += self._node.versions.resolver.unnamed(version)
+            encoders += self._node.versions.resolver.unnamed_fallbacks(version)
             name, version = UNNAMED, version or VERSION_USUAL
-        is_unknown = isinstance(failure, UnknownEncoder | Unanswered)
+        is_unknown = isinstance(failure, UnknownEncoder | InconclusiveMiss)
         if is_unknown and not encoders and 0 < len(version or "") <= ENCODER_VERSION_CHARS_MAX:
             encoders.append(EncoderIdentity.declared(name, version or ""))
         if failure is not None and not encoders:
             raise failure
-        return Meant(encoders, failure)
+        return EncoderCandidates(encoders, failure)
 
-    async def encoder(self, ask: Ask) -> EncoderIdentity:
+    async def resolve(self, query: FeatureQuery) -> EncoderIdentity:
         """Return the encoder that `query` refers to, waiting for the node's own to load only if it could match.
 
         Raises the errors of `EncoderResolver.resolve`, or `InconclusiveMiss` if an unresponsive member or cloud may
         know the encoder.
         """
         failure: EdgeCacheError | None = None
-        if ask.encoder is None:
+        if query.encoder is None:
             try:
                 await self._node.own_encoder()
             except EncoderUnavailable as error:  # Other nodes may run an encoder.
                 failure = error
         else:
             with suppress(UnknownEncoder):
-                return await self._resolved(ask)
-            await self.own_or_none()
-        if ask.encoder is not None or self._node.versions.registry.own is None:
-            await self._node.caught_up()
+                return await self._resolve_known(query)
+            await self.wait_for_own_encoder()
+        if query.encoder is not None or self._node.versions.registry.own is None:
+            await self._node.wait_for_initial_sync()
         try:
-            return await self._resolved(ask)
+            return await self._resolve_known(query)
         except UnknownEncoder:
-            is_in_cloud = ask.reach is Reach.ANY and await self._node.ask_cloud_for(ask.encoder, ask.version)
+            is_in_cloud = query.scope is LookupScope.ANY and await self._node.fetch_cloud_encoders(
+                query.encoder, query.version
+            )
             if not is_in_cloud:
-                failure = failure or self._node.lookup.doubt()
+                failure = failure or self._node.lookup.isolation_error()
                 if failure is None and is_in_cloud is None:
-                    failure = Unanswered("the cloud did not respond with its encoders", is_lasting=True)
+                    failure = InconclusiveMiss("the cloud did not respond with its encoders", is_persistent=True)
                 if failure is not None:
                     raise failure from None
                 raise
-        return await self._resolved(ask)
+        return await self._resolve_known(query)
 
-    async def encoder_for_image(self, ask: Ask) -> EncoderIdentity:
+    async def resolve_for_image(self, query: FeatureQuery) -> EncoderIdentity:
         """Return the encoder with which to encode an image. Raises `EncoderUnavailable` if no node runs one."""
-        if ask.encoder == UNNAMED:
+        if query.encoder == UNNAMED:
             raise InvalidValue(f"encoder {UNNAMED}: reserved for features without an encoder; it cannot encode images")
-        if ask.encoder is None:
+        if query.encoder is None:
             await self._node.own_encoder()
         else:
-            await self.own_or_none()
+            await self.wait_for_own_encoder()
         with suppress(UnknownEncoder):
-            return await self.encoder(ask)
-        await self._node.ask_who_runs()  # Just after startup, this waits for a member that runs an encoder.
+            return await self.resolve(query)
+        await self._node.refresh_encoder_usage()  # Just after startup, this waits for a member that runs an encoder.
         try:
-            return await self._resolved(ask)
+            return await self._resolve_known(query)
         except UnknownEncoder as error:
-            if ask.encoder is not None:
+            if query.encoder is not None:
                 raise
             hint = "use a node that runs one, as edgecache-node does after pip install 'edgecache[encoder]'"
             raise EncoderUnavailable(f"{error}: {hint}", retry_after_s=60) from None
 
-    async def own_or_none(self) -> EncoderIdentity | None:
+    async def wait_for_own_encoder(self) -> EncoderIdentity | None:
         """Wait for the node's own encoder to load and return it, or return None if it is unavailable."""
         with suppress(EncoderUnavailable):
             return await self._node.own_encoder()
         return None
 
-    async def _resolved(self, ask: Ask) -> EncoderIdentity:
+    async def _resolve_known(self, query: FeatureQuery) -> EncoderIdentity:
         """Resolve `query` against the local registry, consulting the members only if it is ambiguous."""
-        with suppress(SeveralEncoders):
-            return self._node.versions.resolver.resolve(ask.encoder, ask.version)
-        await self._node.ask_who_runs()
-        return self._node.versions.resolver.resolve(ask.encoder, ask.version)
+        with suppress(AmbiguousEncoder):
+            return self._node.versions.resolver.resolve(query.encoder, query.version)
+        await self._node.refresh_encoder_usage()
+        return self._node.versions.resolver.resolve(query.encoder, query.version)

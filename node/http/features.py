@@ -16,38 +16,47 @@ from typing import TYPE_CHECKING, TypeVar
 
 from aiohttp import hdrs, web
 
-from ...common.tasks import aside
+from ...common.tasks import offload_if_large
 from ...protocol import api, links
 from ...protocol.errors import InvalidValue
-from ...protocol.http import BODY_BYTES_MAX, PICTURE_BYTES_MAX, BatchForm, Form
+from ...protocol.http import BODY_BYTES_MAX, UPLOAD_IMAGE_BYTES_MAX, BatchMediaType, MediaType
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_digest, parse_digest
 from ...protocol.texts import is_text
-from ..lookup.batch import SomeUnanswered
-from ..lookup.found import FoundFeatures, Reach
-from ..lookup.unanswered import Unanswered
-from .answers import (
-    answer_parts,
-    answer_size,
-    batch_parts,
-    etag,
-    found_headers,
-    held_headers,
-    is_unchanged,
-    negotiated,
-    origins,
-    readable,
-)
-from .bodies import BODIES_BYTES_MAX, Bodies, content_type, expected, read_json
-from .encoder_selection import Meaning
-from .image_checks import refuse_other_body, refuse_other_type
+from ..lookup.batch import InconclusiveBatch
+from ..lookup.inconclusive import InconclusiveMiss
+from ..lookup.results import FoundFeatures, LookupScope
+from .bodies import BODIES_BYTES_MAX, BodyReader, content_type, defer_continue, read_json
+from .encoder_selection import EncoderSelector
+from .image_checks import check_image_body, check_image_type
 from .problems import Problem
-from .query import GET_PARAMETERS, WRITE_PARAMETERS, Ask, deadline, digest_in, named_in, since_ms, stream_of
+from .query import (
+    GET_PARAMETERS,
+    WRITE_PARAMETERS,
+    FeatureQuery,
+    deadline,
+    describe_image,
+    elapsed_ms,
+    parse_path_digest,
+    stream_name,
+)
+from .responses import (
+    body_size,
+    convert_for_client,
+    etag,
+    feature_headers,
+    iter_body,
+    matches_etag,
+    negotiate_media_type,
+    origin_metadata,
+    serialize_batch,
+    source_headers,
+)
 
 if TYPE_CHECKING:
     from ...protocol.features import Source
     from ...protocol.payload import Payload
     from ..access_log import AccessLog
-    from .face import NodeFace
+    from .node_api import NodeApi
 
 # Copying a small batch takes less time than writing its parts one by one.
 JOINED_BYTES_MAX = 256 * 1024
@@ -60,15 +69,15 @@ class FeaturesApi:
 
     def __init__(
         self,
-        node: NodeFace,
+        node: NodeApi,
         body_bytes_max: int = BODY_BYTES_MAX,
         bodies_bytes_max: int = BODIES_BYTES_MAX,
         access_log: AccessLog | None = None,
     ) -> None:
         self._node = node
         self._access_log = access_log
-        self.meaning = Meaning(node)
-        self.bodies = Bodies(body_bytes_max, bodies_bytes_max)
+        self.selector = EncoderSelector(node)
+        self.bodies = BodyReader(body_bytes_max, bodies_bytes_max)
 
     def routes(self) -> list[web.RouteDef]:
         """Return the routes.
@@ -78,43 +87,47 @@ class FeaturesApi:
         return [
             web.get("/v1/features/{digest:(?s:.*)}", self.get, allow_head=False),
             web.head("/v1/features/{digest:(?s:.*)}", self.head),
-            web.post("/v1/features", self.post, expect_handler=expected),
-            web.post("/v1/features:batchGet", self.batch_get, expect_handler=expected),
+            web.post("/v1/features", self.post, expect_handler=defer_continue),
+            web.post("/v1/features:batchGet", self.batch_get, expect_handler=defer_continue),
         ]
 
     # -- reading ------------------------------------------------------------------------------------------------
 
     async def get(self, request: web.Request) -> web.StreamResponse:
         """Respond with the features of the image whose digest is in the path."""
-        digest, query = digest_in(request), Ask.of(request, GET_PARAMETERS)
-        media_type = negotiated(request, Form)
+        digest, query = parse_path_digest(request), FeatureQuery.from_request(request, GET_PARAMETERS)
+        media_type = negotiate_media_type(request, MediaType)
         started = time.perf_counter()
         async with deadline(query):
             found, headers = await self.find(request, digest, query)
-        return await _answer(request, found, digest, media_type, started, headers)
+        return await _send_features(request, found, digest, media_type, started, headers)
 
-    async def find(self, request: web.Request, digest: bytes, ask: Ask) -> tuple[FoundFeatures, dict[str, str]]:
+    async def find(
+        self, request: web.Request, digest: bytes, query: FeatureQuery
+    ) -> tuple[FoundFeatures, dict[str, str]]:
         """Look up `digest` and return its features with extra response headers. Raises `Problem` (404) on a miss."""
-        self._log_asked(ask, [digest])
-        candidates = await self.meaning.of(ask)
+        self._log_requests(query, [digest])
+        candidates = await self.selector.find_candidates(query)
         headers: dict[str, str] = {}
 
         async def look_up(encoder: EncoderIdentity, wait_s: float | None) -> FoundFeatures | None:
             return await self._node.lookup.get(
-                FeatureKey(ask.kept_as(digest), encoder),
-                reach=ask.reach,
-                min_fidelity=ask.min_fidelity,
-                stream=stream_of(request, ask),
-                patience_s=wait_s,
+                FeatureKey(query.storage_digest(digest), encoder),
+                scope=query.scope,
+                min_fidelity=query.min_fidelity,
+                stream=stream_name(request, query),
+                wait_s=wait_s,
             )
 
-        encoder, found = await _of_first(candidates.encoders, look_up, ask.patience_s)
-        if found is None and ask.reuse is not None:
-            found, headers = await self._earlier(FeatureKey(ask.kept_as(digest), encoder), ask, ask.reuse)
+        encoder, found = await _find_first(candidates.encoders, look_up, query.wait_s)
+        if found is None and query.reuse is not None:
+            found, headers = await self._follow_link(
+                FeatureKey(query.storage_digest(digest), encoder), query, query.reuse
+            )
         if found is None:
-            self._log_missed(ask, [digest])
-            raise candidates.trouble or self._nobody_holds(request, digest, encoder, ask)
-        return found, self.named(encoder) | headers
+            self._log_misses(query, [digest])
+            raise candidates.error or self._not_found_error(request, digest, encoder, query)
+        return found, self.encoder_header(encoder) | headers
 
     async def head(self, request: web.Request) -> web.StreamResponse:
         """Report whether any node holds the features, without fetching them.
@@ -122,102 +135,115 @@ class FeaturesApi:
         The ETag, size, codec and fidelity depend on the payload, so those headers are present only if this node holds
         it (RFC 9110, 9.3.2).
         """
-        digest, query = digest_in(request), Ask.of(request)
-        media_type = negotiated(request, Form)
+        digest, query = parse_path_digest(request), FeatureQuery.from_request(request)
+        media_type = negotiate_media_type(request, MediaType)
         started = time.perf_counter()
         lookup = self._node.lookup
         async with deadline(query):
-            candidates = await self.meaning.of(query)
+            candidates = await self.selector.find_candidates(query)
 
             async def look_up(
                 encoder: EncoderIdentity, wait_s: float | None
             ) -> FoundFeatures | tuple[Source, str] | None:
-                key = FeatureKey(query.kept_as(digest), encoder)
+                key = FeatureKey(query.storage_digest(digest), encoder)
                 if query.min_fidelity >= 0:  # Checking the fidelity requires the payload.
-                    return await lookup.get(key, reach=query.reach, min_fidelity=query.min_fidelity, patience_s=wait_s)
-                return lookup.peek(key) or await lookup.has(key, reach=query.reach, patience_s=wait_s)
+                    return await lookup.get(key, scope=query.scope, min_fidelity=query.min_fidelity, wait_s=wait_s)
+                return lookup.peek(key) or await lookup.locate(key, scope=query.scope, wait_s=wait_s)
 
-            encoder, found = await _of_first(candidates.encoders, look_up, query.patience_s)
+            encoder, found = await _find_first(candidates.encoders, look_up, query.wait_s)
         if found is None:
-            raise candidates.trouble or self._nobody_holds(request, digest, encoder, query)
+            raise candidates.error or self._not_found_error(request, digest, encoder, query)
         if isinstance(found, FoundFeatures):
             headers = (
-                found_headers(found, digest, media_type) | self.named(encoder) | _lookup_took(found.source, started)
+                feature_headers(found, digest, media_type)
+                | self.encoder_header(encoder)
+                | _timing_header(found.source, started)
             )
-            if is_unchanged(request, etag(found.payload, media_type)):
+            if matches_etag(request, etag(found.payload, media_type)):
                 return web.Response(status=304, headers=headers)
-            size = str(answer_size(found.payload, media_type))
+            size = str(body_size(found.payload, media_type))
             return web.Response(headers=headers | {hdrs.CONTENT_LENGTH: size})
         headers = (
-            held_headers(*found, encoder, digest, media_type) | self.named(encoder) | _lookup_took(found[0], started)
+            source_headers(*found, encoder, digest, media_type)
+            | self.encoder_header(encoder)
+            | _timing_header(found[0], started)
         )
         return web.Response(headers=headers)
 
     async def post(self, request: web.Request) -> web.StreamResponse:
         """Respond with the features of the image in the body, encoding it on a miss."""
-        refuse_other_type(content_type(request), request)
-        query, media_type = Ask.of(request, WRITE_PARAMETERS), negotiated(request, Form)
-        async with deadline(query), self.bodies.read(request, PICTURE_BYTES_MAX) as image:
+        check_image_type(content_type(request), request)
+        query, media_type = (
+            FeatureQuery.from_request(request, WRITE_PARAMETERS),
+            negotiate_media_type(request, MediaType),
+        )
+        async with deadline(query), self.bodies.read(request, UPLOAD_IMAGE_BYTES_MAX) as image:
             if not image:
                 raise Problem(422, "the body is empty, expected an image")
-            refuse_other_body(image, request)
+            check_image_body(image, request)
             started = time.perf_counter()
-            digest = await aside(len(image), digest_of, image)
-            found = await self.made(request, image, digest, query)
+            digest = await offload_if_large(len(image), digest_of, image)
+            found = await self.get_or_encode(request, image, digest, query)
             if query.durable:
                 await self.make_durable(found.payload)
-        return await _answer(request, found, digest, media_type, started, self.named(found.payload.key.encoder))
+        return await _send_features(
+            request, found, digest, media_type, started, self.encoder_header(found.payload.key.encoder)
+        )
 
-    async def made(self, request: web.Request, image: bytes, digest: bytes, ask: Ask) -> FoundFeatures:
+    async def get_or_encode(
+        self, request: web.Request, image: bytes, digest: bytes, query: FeatureQuery
+    ) -> FoundFeatures:
         """Return the features of `image`, encoding it on a miss. `image` may also contain a text."""
         if self._access_log is not None:
-            self._access_log.sent(ask.kept_as(digest))
-        encoder = await self.meaning.encoder_for_image(ask)
-        key = FeatureKey(ask.kept_as(digest), encoder) if is_text(image) else ask.key(digest, encoder)
+            self._access_log.record_upload(query.storage_digest(digest))
+        encoder = await self.selector.resolve_for_image(query)
+        key = FeatureKey(query.storage_digest(digest), encoder) if is_text(image) else query.key(digest, encoder)
         try:
             found = await self._node.lookup.get(
                 key,
                 image,
-                reach=ask.reach,
-                min_fidelity=ask.min_fidelity,
-                stream=stream_of(request, ask),
-                may_stand_in=not ask.durable,
+                scope=query.scope,
+                min_fidelity=query.min_fidelity,
+                stream=stream_name(request, query),
+                allow_conversion=not query.durable,
             )
         except InvalidValue as error:  # The client's input has been validated, so this is a server error.
             raise RuntimeError(f"the encoder produced invalid features: {error}") from error
         if found is None:
-            raise self._nobody_holds(request, digest, key.encoder, ask)
+            raise self._not_found_error(request, digest, key.encoder, query)
         return found
 
     async def batch_get(self, request: web.Request) -> web.StreamResponse:
         """Respond with one safetensors file that contains the features of all requested images that were found."""
-        query, media_type = Ask.of(request), negotiated(request, BatchForm)
+        query, media_type = FeatureQuery.from_request(request), negotiate_media_type(request, BatchMediaType)
         async with deadline(query):
             requested = dict.fromkeys((await read_json(request, api.Digests)).digests)
             digests = {name: parse_digest(name) for name in requested}
             started = time.perf_counter()
-            self._log_asked(query, digests.values())
-            candidates = await self.meaning.of(query)
-            found, inconclusive = await self._many(candidates.encoders, digests, query, stream_of(request, query))
-        self._log_missed(query, [digest for name, digest in digests.items() if name not in found])
-        if not found and candidates.trouble is not None:
-            raise candidates.trouble
+            self._log_requests(query, digests.values())
+            candidates = await self.selector.find_candidates(query)
+            found, inconclusive = await self._find_many(
+                candidates.encoders, digests, query, stream_name(request, query)
+            )
+        self._log_misses(query, [digest for name, digest in digests.items() if name not in found])
+        if not found and candidates.error is not None:
+            raise candidates.error
         payloads = {name: entry.payload for name, entry in found.items()}
-        encoder_names = {name: self._shown(payload.key.encoder) for name, payload in payloads.items()}
-        encoders = list(dict.fromkeys(encoder_names.values())) or [self._shown(candidates.encoders[0])]
+        encoder_names = {name: self._format_encoder(payload.key.encoder) for name, payload in payloads.items()}
+        encoders = list(dict.fromkeys(encoder_names.values())) or [self._format_encoder(candidates.encoders[0])]
         # A response can mix features of the node's own encoder with unnamed features.
         metadata = {"encoders": json.dumps(encoder_names)} if len(encoders) > 1 else {}
         if inconclusive:
             metadata["unanswered"] = json.dumps(inconclusive)
-        if media_type == BatchForm.PAYLOADS:
-            payloads = {name: readable(request, payload) for name, payload in payloads.items()}
-            metadata |= origins({name: (entry.source, entry.node) for name, entry in found.items()})
+        if media_type == BatchMediaType.PAYLOADS:
+            payloads = {name: convert_for_client(request, payload) for name, payload in payloads.items()}
+            metadata |= origin_metadata({name: (entry.source, entry.node) for name, entry in found.items()})
         missing = [name for name in digests if name not in found and name not in inconclusive]
-        size, parts = batch_parts(
+        size, parts = serialize_batch(
             payloads, {"encoder": encoders[0], "missing": json.dumps(missing), **metadata}, media_type
         )
         headers = {hdrs.CONTENT_TYPE: media_type, "EdgeCache-Encoder": ", ".join(encoders)}
-        headers["Server-Timing"] = f"lookup;dur={since_ms(started):.3f}"
+        headers["Server-Timing"] = f"lookup;dur={elapsed_ms(started):.3f}"
         if size <= JOINED_BYTES_MAX:
             return web.Response(body=b"".join(parts), headers=headers)
         response = web.StreamResponse(headers=headers)
@@ -229,31 +255,33 @@ class FeaturesApi:
 
     # -- shared steps -------------------------------------------------------------------------------------------
 
-    def _log_asked(self, ask: Ask, digests: Iterable[bytes]) -> None:
+    def _log_requests(self, query: FeatureQuery, digests: Iterable[bytes]) -> None:
         if self._access_log is not None:
-            self._access_log.asked(map(ask.kept_as, digests))
+            self._access_log.record_requests(map(query.storage_digest, digests))
 
-    def _log_missed(self, ask: Ask, digests: Iterable[bytes]) -> None:
+    def _log_misses(self, query: FeatureQuery, digests: Iterable[bytes]) -> None:
         if self._access_log is not None:
-            self._access_log.missed(map(ask.kept_as, digests))
+            self._access_log.record_misses(map(query.storage_digest, digests))
 
-    async def _earlier(self, key: FeatureKey, ask: Ask, promise: float) -> tuple[FoundFeatures | None, dict[str, str]]:
+    async def _follow_link(
+        self, key: FeatureKey, query: FeatureQuery, min_cosine: float
+    ) -> tuple[FoundFeatures | None, dict[str, str]]:
         """Follow the reuse link of `key` if it guarantees `min_cosine`.
 
         Returns the linked image's features, or None, and a header that identifies that image.
         """
-        look_up = partial(self._node.lookup.get, reach=ask.reach, patience_s=ask.patience_s)
-        if (link := await look_up(FeatureKey(key.digest, links.linker(key.encoder)))) is None:
+        look_up = partial(self._node.lookup.get, scope=query.scope, wait_s=query.wait_s)
+        if (link := await look_up(FeatureKey(key.digest, links.link_encoder(key.encoder)))) is None:
             return None, {}
-        if (earlier := links.earlier_of(link.payload, promise)) is None:
+        if (earlier := links.link_target(link.payload, min_cosine)) is None:
             return None, {}
-        found = await look_up(FeatureKey(earlier, key.encoder), min_fidelity=ask.min_fidelity)
+        found = await look_up(FeatureKey(earlier, key.encoder), min_fidelity=query.min_fidelity)
         if found is not None and not links.is_intact(link.payload, found.payload):
             return None, {}
         return found, {"EdgeCache-Reused-From": format_digest(earlier)}
 
-    async def _many(
-        self, encoders: Sequence[EncoderIdentity], digests: Mapping[str, bytes], ask: Ask, stream: str
+    async def _find_many(
+        self, encoders: Sequence[EncoderIdentity], digests: Mapping[str, bytes], query: FeatureQuery, stream: str
     ) -> tuple[dict[str, FoundFeatures], list[str]]:
         """Look up `digests`, and return the features by name and the names whose lookup was inconclusive.
 
@@ -262,21 +290,25 @@ class FeaturesApi:
         """
         found: dict[str, FoundFeatures] = {}
         pending, last_error = list(digests), None
-        for wait_s in (ask.patience_s,) if len(encoders) == 1 else (0.0, ask.patience_s):
+        for wait_s in (query.wait_s,) if len(encoders) == 1 else (0.0, query.wait_s):
             inconclusive: set[str] = set()
             for encoder in encoders:
-                keys = {name: FeatureKey(ask.kept_as(digests[name]), encoder) for name in pending if name not in found}
+                keys = {
+                    name: FeatureKey(query.storage_digest(digests[name]), encoder)
+                    for name in pending
+                    if name not in found
+                }
                 try:
                     results = await self._node.lookup.get_many(
                         list(keys.values()),
-                        reach=ask.reach,
-                        min_fidelity=ask.min_fidelity,
+                        scope=query.scope,
+                        min_fidelity=query.min_fidelity,
                         stream=stream,
-                        patience_s=wait_s,
+                        wait_s=wait_s,
                     )
-                except SomeUnanswered as error:
+                except InconclusiveBatch as error:
                     results, last_error = error.found, error
-                    inconclusive.update(name for name, key in keys.items() if key in error.unanswered)
+                    inconclusive.update(name for name, key in keys.items() if key in error.inconclusive)
                 found |= {name: results[key] for name, key in keys.items() if key in results}
             pending = [name for name in pending if name in inconclusive and name not in found]
             if not pending:
@@ -290,25 +322,29 @@ class FeaturesApi:
         if not await self._node.lookup.make_durable(payload):
             raise Problem(507, f"durable: these {payload.nbytes} bytes are stored, but not on this node's disk")
 
-    def _nobody_holds(self, request: web.Request, digest: bytes, encoder: EncoderIdentity, ask: Ask) -> Problem:
+    def _not_found_error(
+        self, request: web.Request, digest: bytes, encoder: EncoderIdentity, query: FeatureQuery
+    ) -> Problem:
         """Build the 404 error for a cache miss."""
-        who = f"{self._node.name} does not hold" if ask.reach is Reach.LOCAL else "no node holds"
-        limit = f" with a fidelity of at least {ask.min_fidelity:g}" if ask.min_fidelity > 0 else ""
-        return Problem(404, f"{who} features of {named_in(request, digest)} by {self._shown(encoder)}{limit}")
+        who = f"{self._node.name} does not hold" if query.scope is LookupScope.LOCAL else "no node holds"
+        limit = f" with a fidelity of at least {query.min_fidelity:g}" if query.min_fidelity > 0 else ""
+        return Problem(
+            404, f"{who} features of {describe_image(request, digest)} by {self._format_encoder(encoder)}{limit}"
+        )
 
-    def _shown(self, encoder: EncoderIdentity) -> str:
+    def _format_encoder(self, encoder: EncoderIdentity) -> str:
         """Return an unambiguous NAME@VERSION for `encoder`."""
-        return self._node.versions.registry.shown(encoder)
+        return self._node.versions.registry.display_name(encoder)
 
-    def named(self, encoder: EncoderIdentity) -> dict[str, str]:
+    def encoder_header(self, encoder: EncoderIdentity) -> dict[str, str]:
         """Return the EdgeCache-Encoder header, with enough of the fingerprint to be unambiguous."""
-        return {"EdgeCache-Encoder": self._shown(encoder)}
+        return {"EdgeCache-Encoder": self._format_encoder(encoder)}
 
 
-async def _of_first(
+async def _find_first(
     encoders: Sequence[EncoderIdentity],
-    look: Callable[[EncoderIdentity, float | None], Awaitable[_T | None]],
-    patience_s: float | None,
+    look_up: Callable[[EncoderIdentity, float | None], Awaitable[_T | None]],
+    wait_s: float | None,
 ) -> tuple[EncoderIdentity, _T | None]:
     """Return the first encoder for which `look_up` has a result, and that result. A miss is `(encoders[0], None)`.
 
@@ -319,32 +355,37 @@ async def _of_first(
     if len(encoders) > 1:
         for encoder in encoders:
             try:
-                if (found := await look(encoder, 0.0)) is not None:
+                if (found := await look_up(encoder, 0.0)) is not None:
                     return encoder, found
-            except Unanswered:
+            except InconclusiveMiss:
                 is_inconclusive = True
     if len(encoders) == 1 or is_inconclusive:
         for encoder in encoders:
-            if (found := await look(encoder, patience_s)) is not None:
+            if (found := await look_up(encoder, wait_s)) is not None:
                 return encoder, found
     return encoders[0], None
 
 
-async def _answer(
-    request: web.Request, found: FoundFeatures, digest: bytes, form: str, started: float, named: dict[str, str]
+async def _send_features(
+    request: web.Request,
+    found: FoundFeatures,
+    digest: bytes,
+    media_type: str,
+    started: float,
+    extra_headers: dict[str, str],
 ) -> web.StreamResponse:
     """Stream the features to the client, or respond with 304 to a GET whose ETag matches."""
-    if form == Form.PAYLOAD:
-        found = replace(found, payload=readable(request, found.payload))
-    headers = found_headers(found, digest, form) | named
-    if request.method == hdrs.METH_GET and is_unchanged(request, etag(found.payload, form)):
-        return web.Response(status=304, headers=headers | _lookup_took(found.source, started))
-    headers |= _lookup_took(found.source, started)
+    if media_type == MediaType.PAYLOAD:
+        found = replace(found, payload=convert_for_client(request, found.payload))
+    headers = feature_headers(found, digest, media_type) | extra_headers
+    if request.method == hdrs.METH_GET and matches_etag(request, etag(found.payload, media_type)):
+        return web.Response(status=304, headers=headers | _timing_header(found.source, started))
+    headers |= _timing_header(found.source, started)
     decoding = time.perf_counter()
-    size, parts = answer_size(found.payload, form), answer_parts(found.payload, form)
+    size, parts = body_size(found.payload, media_type), iter_body(found.payload, media_type)
     # The first two chunks are usually the whole body. Server-Timing cannot include the time to decode the rest.
-    first = await aside(found.payload.nbytes, lambda: list(islice(parts, 2)))
-    headers["Server-Timing"] += f", decode;dur={since_ms(decoding):.3f}"
+    first = await offload_if_large(found.payload.nbytes, lambda: list(islice(parts, 2)))
+    headers["Server-Timing"] += f", decode;dur={elapsed_ms(decoding):.3f}"
     response = web.StreamResponse(headers=headers)
     response.content_length = size
     await response.prepare(request)
@@ -353,6 +394,6 @@ async def _answer(
     return response
 
 
-def _lookup_took(source: Source, started: float) -> dict[str, str]:
+def _timing_header(source: Source, started: float) -> dict[str, str]:
     """Return the Server-Timing header for a lookup that began at `started`."""
-    return {"Server-Timing": f'lookup;desc="{source}";dur={since_ms(started):.3f}'}
+    return {"Server-Timing": f'lookup;desc="{source}";dur={elapsed_ms(started):.3f}'}

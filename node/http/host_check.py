@@ -19,10 +19,10 @@ from .problems import Problem
 _LOCAL_NAME = re.compile(r"[a-z0-9_-]{1,63}", re.ASCII)
 
 
-def check_host(request: web.Request, hosts: Sequence[str], known: frozenset[str]) -> None:
+def check_host(request: web.Request, hosts: Sequence[str], allowed: frozenset[str]) -> None:
     """Raise `Problem` (403) if a Host header in `hosts` is not allowed or the request is cross-origin."""
     for host in map(str.lower, hosts):
-        if not is_known(host, known):
+        if not is_allowed_host(host, allowed):
             raise Problem(
                 403,
                 f"Host {host[:80]!a} is not a name of this node: use its address or a name of this machine, send the "
@@ -37,14 +37,14 @@ def check_host(request: web.Request, hosts: Sequence[str], known: frozenset[str]
             )
 
 
-def known_hosts(names: Iterable[str]) -> frozenset[str]:
+def allowed_hosts(names: Iterable[str]) -> frozenset[str]:
     """Return the machine's host names and `names` in lowercase, each with and without `.local`."""
     machine = socket.gethostname()
     known = {"localhost", machine, machine.partition(".")[0], *names}
     return frozenset(media_type for name in known if name for media_type in (name.lower(), f"{name.lower()}.local"))
 
 
-def is_known(host: str, known: frozenset[str]) -> bool:
+def is_allowed_host(host: str, allowed: frozenset[str]) -> bool:
     """Return whether the lowercase Host header `host` can refer to this machine.
 
     Any IP address is allowed, because DNS rebinding requires a name. So is any name without a dot, because only the
@@ -54,18 +54,18 @@ def is_known(host: str, known: frozenset[str]) -> bool:
         name, bracket, port = host[1:].partition("]")
         if not bracket or (port and not _is_port(port[1:] if port[0] == ":" else "")):
             return False
-        return _is_address(name)
+        return _is_ip_address(name)
     name, colon, port = host.partition(":")
     if colon and not _is_port(port):
         return False
-    return _is_address(name) or name.removesuffix(".") in known or (_LOCAL_NAME.fullmatch(name) is not None)
+    return _is_ip_address(name) or name.removesuffix(".") in allowed or (_LOCAL_NAME.fullmatch(name) is not None)
 
 
 def _is_port(text: str) -> bool:
     return text.isascii() and text.isdigit() and int(text[:6]) < 65536
 
 
-def _is_address(text: str) -> bool:
+def _is_ip_address(text: str) -> bool:
     try:
         ip_address(text)
     except ValueError:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from .bodies import UNSPECIFIC_TYPES
+from .bodies import GENERIC_TYPES
 from .problems import Problem
 
 if TYPE_CHECKING:
@@ -20,13 +20,13 @@ IMAGE_TYPES = tuple(f"image/{kind}" for kind in ("jpeg", "png", "webp", "bmp", "
 # Object stores send this for files of unknown type.
 _UNKNOWN_TYPE = "binary/octet-stream"
 
-_OTHER_FORMATS = {
+_UNSUPPORTED_FORMATS = {
     (0, b"%PDF"): "PDF", (4, b"JXL "): "JPEG XL", (0, b"\xff\x0a"): "JPEG XL", (4, b"jP  "): "JPEG 2000",
     (0, b"8BPS"): "Photoshop", (0, b"<svg"): "SVG", (0, b"<?xml"): "XML",
 }  # fmt: skip
 
 # Common mistakes, keyed by a pattern for the start of the body.
-_INSTEAD = {
+_MISTAKES = {
     rb"\s{0,99}(\{|\[\s{0,99}[\"{\[\d])": "JSON",
     rb"\s{0,99}--[^\r\n]{1,99}\r?\nContent-": "a form",
     rb"[\w.\[\]-]{1,99}=[\w%+/-]{60}|(%[\da-f]{2}|[\w.+-]){60}.{0,999}%[\da-f]{2}": "a form's field",
@@ -45,30 +45,30 @@ _INSTEAD = {
         "an image without its NUL bytes and newlines, which curl -d removes"
     ),
 }
-_INSTEAD_OF_FILES = tuple((re.compile(start, re.IGNORECASE), name) for start, name in _INSTEAD.items())
-_START_BYTES = 1024
+_MISTAKE_PATTERNS = tuple((re.compile(start, re.IGNORECASE), name) for start, name in _MISTAKES.items())
+_SNIFF_BYTES = 1024
 
-_IMAGE_STARTS = re.compile(rb"\xff\xd8\xff|\x89PNG|RIFF....WEBP|BM|GIF8|II\*\0|MM\0\*|....ftyp", re.DOTALL)
+_IMAGE_MAGIC = re.compile(rb"\xff\xd8\xff|\x89PNG|RIFF....WEBP|BM|GIF8|II\*\0|MM\0\*|....ftyp", re.DOTALL)
 
 
-def refuse_other_type(declared: str, request: web.Request) -> None:
+def check_image_type(declared_type: str, request: web.Request) -> None:
     """Raise `Problem` (415) if the declared media type is not an image type. The content determines the format."""
-    if declared in UNSPECIFIC_TYPES or declared == _UNKNOWN_TYPE:
+    if declared_type in GENERIC_TYPES or declared_type == _UNKNOWN_TYPE:
         return
-    if declared.startswith("image/") and declared != "image/svg+xml":
+    if declared_type.startswith("image/") and declared_type != "image/svg+xml":
         return
-    raise Problem(415, f"Content-Type {declared!a}: expected {', '.join(IMAGE_TYPES)}. {_how(request)}")
+    raise Problem(415, f"Content-Type {declared_type!a}: expected {', '.join(IMAGE_TYPES)}. {_upload_hint(request)}")
 
 
-def refuse_other_body(image: bytes, request: web.Request) -> None:
+def check_image_body(image: bytes, request: web.Request) -> None:
     """Raise `Problem` (415) if no encoder could read the body as an image, regardless of its media type."""
-    for (start, magic), name in _OTHER_FORMATS.items():
+    for (start, magic), name in _UNSUPPORTED_FORMATS.items():
         if image.startswith(magic, start):
             raise Problem(415, f"the image looks like {name}, expected {', '.join(IMAGE_TYPES)}")
-    beginning = image[:_START_BYTES]
-    for pattern, name in () if _is_jpeg(image) else _INSTEAD_OF_FILES:
+    beginning = image[:_SNIFF_BYTES]
+    for pattern, name in () if _is_jpeg(image) else _MISTAKE_PATTERNS:
         if pattern.match(beginning):
-            raise Problem(415, f"the body is {name}. {_how(request)}")
+            raise Problem(415, f"the body is {name}. {_upload_hint(request)}")
 
 
 def _is_jpeg(image: bytes) -> bool:
@@ -77,14 +77,14 @@ def _is_jpeg(image: bytes) -> bool:
     return image.startswith(b"\xff\xd8\xff") and image[end : end + 1] == b"\xff"
 
 
-def _how(request: web.Request) -> str:
+def _upload_hint(request: web.Request) -> str:
     """Return a sentence that shows how to upload an image to this node with curl."""
     url = f"{request.scheme}://{request.host}/v1/features"
     return f"The body must be the image file itself: curl --data-binary @photo.jpg {url}"
 
 
-def how_to_encode(declared: str, body: bytes) -> str:
+def encode_hint(declared_type: str, body: bytes) -> str:
     """Return a hint to use POST if the body of a PUT is an image, or an empty string otherwise."""
-    if declared.startswith("image/") or _IMAGE_STARTS.match(body):
+    if declared_type.startswith("image/") or _IMAGE_MAGIC.match(body):
         return "; to encode an image, use POST: curl --data-binary @photo.jpg http://NODE/v1/features"
     return ""

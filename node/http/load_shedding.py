@@ -15,10 +15,10 @@ from .problems import Problem
 IN_FLIGHT_MAX = 512
 RETRY_AFTER_S = 1
 # Operators can reach these paths even when the node is overloaded.
-_ALWAYS = ("/healthz", "/readyz", "/metrics", "/v1/stats", "/v1/cluster", "/v1/members")
+_EXEMPT_PATHS = ("/healthz", "/readyz", "/metrics", "/v1/stats", "/v1/cluster", "/v1/members")
 
 
-class Shedding:
+class LoadShedder:
     """Responds with 503 and Retry-After while `in_flight_max` requests are in flight."""
 
     def __init__(self, in_flight_max: int = IN_FLIGHT_MAX) -> None:
@@ -35,7 +35,7 @@ class Shedding:
 
         @web.middleware
         async def shed(request: web.Request, handler: Handler) -> web.StreamResponse:
-            if request.path in _ALWAYS:
+            if request.path in _EXEMPT_PATHS:
                 return await handler(request)
             if self.is_full:
                 detail = f"{self._in_flight} requests are in flight; the limit is {self._in_flight_max}. Retry later."

@@ -146,8 +146,8 @@ class NodeCollector(Collector):
                 yield GaugeMetricFamily(f"edgecache_{name}", _GAUGES[name], value)
             else:
                 yield CounterMetricFamily(f"edgecache_{name}", _COUNTERS.get(name, name.replace("_", " ")), value)
-        yield from _tiers(counters.get("tiers", {}))
-        yield from _prefetch(counters.get("prefetch", {}))
+        yield from _collect_tiers(counters.get("tiers", {}))
+        yield from _collect_prefetch(counters.get("prefetch", {}))
         members = GaugeMetricFamily(
             "edgecache_members", "Members of the cluster, this node included.", labels=["state"]
         )
@@ -157,7 +157,7 @@ class NodeCollector(Collector):
         yield members
 
 
-def _prefetch(forecasts: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
+def _collect_prefetch(forecasts: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
     """Yield the prefetch metrics, labeled by predictor."""
     for name, help_text in _PREFETCH_COUNTERS.items():
         counter = CounterMetricFamily(f"edgecache_prefetch_{name}", help_text, labels=["forecast"])
@@ -172,7 +172,7 @@ def _prefetch(forecasts: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
     yield precision
 
 
-def _tiers(tiers: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
+def _collect_tiers(tiers: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
     """Yield the disk and cloud metrics, labeled by tier."""
     for names, family in ((_TIER_GAUGES, GaugeMetricFamily), (_TIER_COUNTERS, CounterMetricFamily)):
         for name, help_text in names.items():
@@ -190,23 +190,23 @@ class Metrics:
         self._registry = CollectorRegistry()
         self._registry.register(NodeCollector(counters, cluster))
         ProcessCollector(registry=self._registry)
-        self._seconds = Histogram(
+        self._latency = Histogram(
             "edgecache_http_request_seconds",
             "Time from receiving a request's headers to its response.",
             ["method", "route", "status"],
             buckets=_BUCKETS_S,
             registry=self._registry,
         )
-        self._labelled = cache(self._seconds.labels)  # There are few label sets, and each `labels` call takes 1 µs.
+        self._latency_for = cache(self._latency.labels)  # There are few label sets, and each `labels` call takes 1 µs.
 
-    async def page(self, request: web.Request) -> web.StreamResponse:
+    async def scrape(self, request: web.Request) -> web.StreamResponse:
         """Respond with the metrics in Prometheus text format, or in OpenMetrics if the client accepts it."""
         encode, content_type = choose_encoder(request.headers.get(hdrs.ACCEPT, ""))
         return web.Response(body=encode(self._registry), headers={hdrs.CONTENT_TYPE: content_type})
 
-    def took(self, method: str, route: str, status: int, seconds: float) -> None:
+    def observe_request(self, method: str, route: str, status: int, seconds: float) -> None:
         """Record a request's duration in the latency histogram."""
-        self._labelled(method, route, status).observe(seconds)
+        self._latency_for(method, route, status).observe(seconds)
 
     def middleware(self) -> Middleware:
         """Return middleware that times requests. It labels them by route rather than path to limit cardinality."""
@@ -218,7 +218,7 @@ class Metrics:
             resource = request.match_info.route.resource
             route = resource.canonical if resource is not None else "none"
             method = request.method if request.method in METHODS else "other"
-            self.took(method, route, response.status, time.perf_counter() - started)
+            self.observe_request(method, route, response.status, time.perf_counter() - started)
             return response
 
         return time_request

@@ -8,14 +8,14 @@ from typing import Any
 import msgspec
 
 from ...protocol import api
-from ...protocol.http import NAMESPACE_HEADER, BatchForm, Form
+from ...protocol.http import NAMESPACE_HEADER, BatchMediaType, MediaType
 from ...protocol.keys import (
     UNNAMED,
 )
 from ...protocol.namespaces import SECRET_CHARS_MAX, SECRET_CHARS_MIN, SECRET_PATTERN
 from .image_checks import IMAGE_TYPES
 from .query import GET_PARAMETERS, PARAMETERS, PUT_PARAMETERS, STREAM_CHARS_MAX, TIMEOUT_MS_MAX, WRITE_PARAMETERS
-from .similar import COUNT_MAX, COUNT_USUAL, SIMILAR_PARAMETERS
+from .similar import COUNT_DEFAULT, COUNT_MAX, SIMILAR_PARAMETERS
 
 _Json = dict[str, Any]
 
@@ -51,14 +51,14 @@ def document() -> _Json:
             "/v1/features/{digest}": {
                 "parameters": [{"$ref": "#/components/parameters/digest"}],
                 "get": _operation(
-                    "getFeatures", "Get an image's features by digest", _features(), (404, 406, 409, 504)
+                    "getFeatures", "Get an image's features by digest", _feature_responses(), (404, 406, 409, 504)
                 ),
                 "head": _operation(
-                    "hasFeatures", "Check for cached features", _are_held(), (404, 406, 409, 504)
+                    "hasFeatures", "Check for cached features", _head_responses(), (404, 406, 409, 504)
                 ),
                 "put": _operation(
-                    "putFeatures", "Store features", _put_answer(), (409, 413, 415, 422, 429, 504, 507),
-                    body={media_type.value: _BINARY for media_type in Form},
+                    "putFeatures", "Store features", _put_responses(), (409, 413, 415, 422, 429, 504, 507),
+                    body={media_type.value: _BINARY for media_type in MediaType},
                 ),
                 "delete": _operation(
                     "deleteFeatures", "Delete features on every node, for all encoders unless one is given",
@@ -69,13 +69,13 @@ def document() -> _Json:
                 "parameters": [{"$ref": "#/components/parameters/digest"}],
                 "get": _operation(
                     "findSimilar", "Find similar images in the cluster, or on this node with source=local",
-                    _json("Digests and cosine similarities, most similar first", _ref(api.Similar)),
+                    _ok_json("Digests and cosine similarities, most similar first", _ref(api.Similar)),
                     (404, 409, 504),
                 ),
             },
             "/v1/features": {
                 "post": _operation(
-                    "encodeImage", "Get an image's features, encoding it on a miss", _features(),
+                    "encodeImage", "Get an image's features, encoding it on a miss", _feature_responses(),
                     (404, 406, 409, 413, 415, 422, 429, 504, 507),
                     body=dict.fromkeys(IMAGE_TYPES, _BINARY),
                 )
@@ -83,7 +83,7 @@ def document() -> _Json:
             "/v1/features:batchGet": {
                 "post": _operation(
                     "getManyFeatures", "Get a safetensors file with one tensor per digest; its metadata lists misses",
-                    _described("The features", {media_type.value: _BINARY for media_type in BatchForm}),
+                    _ok("The features", {media_type.value: _BINARY for media_type in BatchMediaType}),
                     (404, 406, 409, 413, 415, 504),
                     body={"application/json": {"schema": _ref(api.Digests)}},
                 )
@@ -97,40 +97,40 @@ def document() -> _Json:
                         "required": True,
                         "content": {"application/json": {"schema": _ref(api.Inputs)}},
                     },
-                    "responses": _json("The vectors", _ref(api.Embeddings))
+                    "responses": _ok_json("The vectors", _ref(api.Embeddings))
                     | _openai_errors((400, 401, 403, 404, 409, 413, 415, 429, 503, 504)),
                 }
             },
-            "/v1/models": _get(
-                "listModels", "List the encoders (OpenAI-compatible)", _json("The list", _OBJECT),
+            "/v1/models": _get_path(
+                "listModels", "List the encoders (OpenAI-compatible)", _ok_json("The list", _OBJECT),
                 errors=_openai_errors,
             ),
             "/v1/invalidations": {
                 "post": _operation(
                     "invalidate", "Make a version current, clear an encoder, or delete images",
-                    _json("The number of entries deleted", _ref(api.InvalidationResult)),
+                    _ok_json("The number of entries deleted", _ref(api.InvalidationResult)),
                     (404, 413, 415, 504),
                     body={"application/json": {"schema": _ref(api.Invalidation)}},
                 )
             },
-            "/v1/members": _get(
+            "/v1/members": _get_path(
                 "getMembers",
                 "List the members with their encoders and counters, which are null after a one-second timeout",
-                _json("The members", _OBJECT),
+                _ok_json("The members", _OBJECT),
             ),
-            "/v1/cluster": _get(
-                "getCluster", "Get this node, the members and the ring", _json("The cluster", _ref(api.ClusterInfo))
+            "/v1/cluster": _get_path(
+                "getCluster", "Get this node, the members and the ring", _ok_json("The cluster", _ref(api.ClusterInfo))
             ),
-            "/v1/stats": _get(
-                "getStats", "Get the counters", _json("The counters", _ref(api.Stats))
+            "/v1/stats": _get_path(
+                "getStats", "Get the counters", _ok_json("The counters", _ref(api.Stats))
             ),
-            "/healthz": _get("isAlive", "Check liveness", _json("The node is alive", _OBJECT), ()),
-            "/readyz": _get(
-                "isServing", "Check readiness", _json("Serving or degraded", _ref(api.Readiness)), (401, 503)
+            "/healthz": _get_path("isAlive", "Check liveness", _ok_json("The node is alive", _OBJECT), ()),
+            "/readyz": _get_path(
+                "isServing", "Check readiness", _ok_json("Serving or degraded", _ref(api.Readiness)), (401, 503)
             ),
-            "/metrics": _get("getMetrics", "Get Prometheus metrics", _described("Metrics", {"text/plain": _TEXT})),
-            "/openapi.json": _get("getOpenApi", "Get this document", _json("OpenAPI 3.1", _OBJECT)),
-            "/": _get("getDashboard", "Get the dashboard", _described("A page", {"text/html": _TEXT})),
+            "/metrics": _get_path("getMetrics", "Get Prometheus metrics", _ok("Metrics", {"text/plain": _TEXT})),
+            "/openapi.json": _get_path("getOpenApi", "Get this document", _ok_json("OpenAPI 3.1", _OBJECT)),
+            "/": _get_path("getDashboard", "Get the dashboard", _ok("A page", {"text/html": _TEXT})),
         },
         "security": [{}, {"clusterKey": []}],
         "components": {
@@ -229,7 +229,7 @@ _PARAMETERS: _Json = {
         "name": "k",
         "in": "query",
         "description": "The number of similar images to return",
-        "schema": {"type": "integer", "minimum": 1, "maximum": COUNT_MAX, "default": COUNT_USUAL},
+        "schema": {"type": "integer", "minimum": 1, "maximum": COUNT_MAX, "default": COUNT_DEFAULT},
     },
     "durable": {
         "name": "durable",
@@ -268,7 +268,9 @@ def _ref(body: type[msgspec.Struct]) -> _Json:
     return {"$ref": _REF_TEMPLATE.format(name=body.__name__)}
 
 
-def _operation(name: str, summary: str, answers: _Json, problems: tuple[int, ...], body: _Json | None = None) -> _Json:
+def _operation(
+    name: str, summary: str, responses: _Json, problems: tuple[int, ...], body: _Json | None = None
+) -> _Json:
     """Describe a feature endpoint, choosing its parameters by `name`. `problems` lists its extra error statuses."""
     operation: _Json = {
         "operationId": name,
@@ -282,31 +284,31 @@ def _operation(name: str, summary: str, answers: _Json, problems: tuple[int, ...
                 *_QUERIES.get(name, WRITE_PARAMETERS if name in _WRITES else PARAMETERS),
             )
         ],
-        "responses": answers | _references((400, 401, 403, 503, *problems)),
+        "responses": responses | _problem_refs((400, 401, 403, 503, *problems)),
     }
     if body is not None:
         operation["requestBody"] = {"required": True, "content": body}
     return operation
 
 
-def _get(
+def _get_path(
     name: str,
     summary: str,
-    answers: _Json,
+    successes: _Json,
     problems: tuple[int, ...] = (401,),
     errors: Callable[[tuple[int, ...]], _Json] | None = None,
 ) -> _Json:
     """Describe a path that supports GET and HEAD."""
-    responses = answers | (errors or _references)((403, *problems))
+    responses = successes | (errors or _problem_refs)((403, *problems))
     return {
         "get": {"operationId": name, "summary": summary, "responses": responses},
         "head": {"operationId": f"{name}Head", "summary": summary, "responses": responses},
     }
 
 
-def _features() -> _Json:
+def _feature_responses() -> _Json:
     """Describe the 200 and 304 responses of an endpoint that returns features."""
-    responses = _described("The features", {media_type.value: _BINARY for media_type in Form})
+    responses = _ok("The features", {media_type.value: _BINARY for media_type in MediaType})
     responses["200"]["headers"] = {
         name: {"schema": {"type": "string"}, "description": description}
         for name, description in {
@@ -327,9 +329,9 @@ def _features() -> _Json:
     return responses | {"304": {"description": "Not modified: If-None-Match matches the ETag"}}
 
 
-def _are_held() -> _Json:
+def _head_responses() -> _Json:
     """Describe the responses to HEAD /v1/features/DIGEST."""
-    responses = _features()
+    responses = _feature_responses()
     del responses["200"]["content"]
     responses["200"]["description"] = (
         "A node holds the features. ETag, Content-Length, EdgeCache-Codec and EdgeCache-Fidelity are present only if "
@@ -338,17 +340,17 @@ def _are_held() -> _Json:
     return responses
 
 
-def _put_answer() -> _Json:
+def _put_responses() -> _Json:
     schema = _ref(api.Stored)
     return {"201": {"description": "Stored", "content": {"application/json": {"schema": schema}}}}
 
 
-def _json(description: str, schema: _Json) -> _Json:
+def _ok_json(description: str, schema: _Json) -> _Json:
     """Describe a 200 response with a JSON body."""
-    return _described(description, {"application/json": {"schema": schema}})
+    return _ok(description, {"application/json": {"schema": schema}})
 
 
-def _described(description: str, content: _Json | None = None) -> _Json:
+def _ok(description: str, content: _Json | None = None) -> _Json:
     """Describe a 200 response. `content` maps media types to schemas."""
     response: _Json = {"description": description}
     if content is not None:
@@ -356,7 +358,7 @@ def _described(description: str, content: _Json | None = None) -> _Json:
     return {"200": response}
 
 
-def _references(statuses: tuple[int, ...]) -> _Json:
+def _problem_refs(statuses: tuple[int, ...]) -> _Json:
     """Return references to the shared error responses for `statuses`."""
     return {str(status): {"$ref": f"#/components/responses/{status}"} for status in statuses}
 

@@ -26,13 +26,13 @@ from ...protocol.errors import (
     UnsupportedImage,
 )
 from ...protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
-from ..lookup.unanswered import RETRY_S, Unanswered
-from ..validity.errors import AnotherLength, AnotherVersionIsCurrent, UnknownEncoder
+from ..lookup.inconclusive import RETRY_S, InconclusiveMiss
+from ..validity.errors import DimensionMismatch, StaleVersion, UnknownEncoder
 
 OPENAI_PATHS = ("/v1/embeddings", "/v1/models")
 
 # Added to every response. They name the server and make browsers hide the response from cross-origin pages.
-SIGNATURE: Mapping[str, str] = MappingProxyType(
+COMMON_HEADERS: Mapping[str, str] = MappingProxyType(
     {
         hdrs.SERVER: "edgecache",
         "X-Content-Type-Options": "nosniff",
@@ -43,11 +43,11 @@ SIGNATURE: Mapping[str, str] = MappingProxyType(
 _log = logging.getLogger(__name__)
 _DIGEST_DIGITS = re.compile(r"([0-9a-fA-F]{8})[0-9a-fA-F]{56}")
 
-_STATUS_OF: dict[type[Exception], int] = {
+_STATUS_BY_ERROR: dict[type[Exception], int] = {
     InvalidValue: 400,
     UnknownEncoder: 404,
-    AnotherVersionIsCurrent: 409,
-    AnotherLength: 409,
+    StaleVersion: 409,
+    DimensionMismatch: 409,
     ImageTooLarge: 413,
     UnsupportedImage: 415,
     UndecodableImage: 422,
@@ -64,36 +64,36 @@ class Problem(Exception):
         detail: str,
         *,
         headers: Mapping[str, str] | None = None,
-        more: Mapping[str, Any] | None = None,
+        extensions: Mapping[str, Any] | None = None,
     ) -> None:
         super().__init__(detail)
         self.status = status
         self.detail = detail
         self.headers = dict(headers or {})
-        self.more = dict(more or {})
+        self.extensions = dict(extensions or {})
 
-    def response(self) -> web.Response:
+    def to_response(self) -> web.Response:
         """Return the error as an `application/problem+json` response."""
         # RFC 9457, 4.2.1: about:blank means that the status code identifies the problem type.
         problem = api.Problem("about:blank", HTTPStatus(self.status).phrase, self.status, self.detail)
-        body = msgspec.structs.asdict(problem) | self.more
+        body = msgspec.structs.asdict(problem) | self.extensions
         return web.Response(
             status=self.status, body=json.dumps(body).encode(), content_type=PROBLEM_TYPE, headers=self.headers
         )
 
-    def for_openai(self) -> web.Response:
+    def to_openai_response(self) -> web.Response:
         """Return the error as a response in OpenAI's format."""
         kind = "invalid_request_error" if self.status < 500 else "server_error"
         body = msgspec.to_builtins(api.OpenAiError(api.OpenAiErrorDetail(self.detail, kind)))
         return web.json_response(body, status=self.status, headers=self.headers)
 
 
-def too_late(detail: str) -> Problem:
+def gateway_timeout(detail: str) -> Problem:
     """Build a 504 error with a Retry-After header."""
     return Problem(504, detail, headers={"Retry-After": str(math.ceil(RETRY_S))})
 
 
-def problem_of(error: Exception) -> Problem | None:
+def to_problem(error: Exception) -> Problem | None:
     """Map an expected exception to its HTTP error. Return None for an internal error."""
     if isinstance(error, Problem):
         return error
@@ -101,9 +101,9 @@ def problem_of(error: Exception) -> Problem | None:
         seconds = max(1, math.ceil(error.retry_after_s))
         headers = {DELEGATE_HEADER: "never"} if isinstance(error, StaysHere) else {}
         return Problem(503, str(error), headers={"Retry-After": str(seconds), **headers})
-    if isinstance(error, Unanswered):
-        return too_late(f"not all nodes that may hold these features have responded: {error}")
-    for kind, status in _STATUS_OF.items():
+    if isinstance(error, InconclusiveMiss):
+        return gateway_timeout(f"not all nodes that may hold these features have responded: {error}")
+    for kind, status in _STATUS_BY_ERROR.items():
         if isinstance(error, kind):
             return Problem(status, str(error))
     if isinstance(error, web.HTTPMethodNotAllowed):
@@ -119,34 +119,34 @@ def problem_of(error: Exception) -> Problem | None:
 
 
 @web.middleware
-async def problems(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def handle_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Convert exceptions from `handler` into error responses. Unexpected ones are logged and become a 500."""
     try:
         return await handler(request)
     except ConnectionError:
         raise  # The client has disconnected.
     except Exception as error:
-        problem = problem_of(error)
+        problem = to_problem(error)
         if problem is None:
-            _log.exception("%s %s failed", request.method, without_digests(request.path))
+            _log.exception("%s %s failed", request.method, redact_for_log(request.path))
             problem = Problem(500, "internal error; see this node's log")
-        response = problem.for_openai() if request.path in OPENAI_PATHS else problem.response()
+        response = problem.to_openai_response() if request.path in OPENAI_PATHS else problem.to_response()
         if not request.content.is_eof():  # The connection cannot be reused while part of the body is outstanding.
             response.force_close()
         return response
 
 
-def sign(response: web.StreamResponse) -> None:
+def add_common_headers(response: web.StreamResponse) -> None:
     """Add `COMMON_HEADERS` to `response`."""
-    for name, value in SIGNATURE.items():
+    for name, value in COMMON_HEADERS.items():
         response.headers[name] = value
 
 
-async def sign_prepared(_request: web.Request, response: web.StreamResponse) -> None:
+async def on_response_prepare(_request: web.Request, response: web.StreamResponse) -> None:
     """Add `COMMON_HEADERS` just before aiohttp sends a response."""
-    sign(response)
+    add_common_headers(response)
 
 
-def without_digests(text: str) -> str:
+def redact_for_log(text: str) -> str:
     """Truncate digests in `text` to eight digits and escape control characters."""
     return ascii(_DIGEST_DIGITS.sub(r"\1…", text[:500]))[1:-1]

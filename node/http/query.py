@@ -24,9 +24,9 @@ from ...protocol.keys import (
     parse_digest,
 )
 from ...protocol.names import is_name
-from ...protocol.namespaces import Namespace, kept_as
-from ..lookup.found import Reach
-from .problems import too_late
+from ...protocol.namespaces import Namespace, storage_digest
+from ..lookup.results import LookupScope
+from .problems import gateway_timeout
 
 if TYPE_CHECKING:
     pass
@@ -37,7 +37,7 @@ STREAM_CHARS_MAX = 64
 # The default timeout is long enough for a slow device to load a large model and then encode.
 TIMEOUT_S = 120.0
 # The part of `timeout_ms` reserved for sending the response that names the unresponsive nodes.
-ANSWER_S = 0.05
+RESPONSE_MARGIN_S = 0.05
 
 PARAMETERS = ("encoder", "version", "source", "min_fidelity", "exact", "timeout_ms", "stream")
 # Writes accept one more parameter.
@@ -51,17 +51,17 @@ _NUMBER = re.compile(r"[0-9]{0,9}\.?[0-9]{1,18}(?:[eE][+-]?[0-9]{1,3})?", re.ASC
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class FeatureQuery:
     """The options of a feature request. `encoder` and `version` default to the node's own encoder."""
 
     encoder: str | None = None
     version: str | None = None
-    reach: Reach = Reach.ANY
+    scope: LookupScope = LookupScope.ANY
     min_fidelity: float = -1.0
     exact: bool = False
     """Whether features must equal the encoder's output bit for bit. This implies a `min_fidelity` of 1."""
     timeout_s: float = TIMEOUT_S
-    patience_s: float | None = None
+    wait_s: float | None = None
     """How long to wait for unresponsive nodes that may hold the features. None selects the default."""
     stream: str | None = None
     """The camera or client whose request sequence this request belongs to."""
@@ -76,97 +76,101 @@ class Ask:
     """Whether the path contains a custom name rather than a digest."""
 
     @classmethod
-    def of(cls, request: web.Request, allowed: Sequence[str] = PARAMETERS) -> Ask:
+    def from_request(cls, request: web.Request, allowed: Sequence[str] = PARAMETERS) -> FeatureQuery:
         """Parse the query. Raises `InvalidValue` if a parameter is unknown, repeated or out of range."""
         query = request.query
         for name in query:
             if name not in allowed:
-                raise InvalidValue(f"query {_shown(name)}: expected {', '.join(allowed)}")
+                raise InvalidValue(f"query {_quote(name)}: expected {', '.join(allowed)}")
             if len(query.getall(name)) > 1:
                 raise InvalidValue(f"query {name}: given {len(query.getall(name))} times, expected once")
         encoder, version = query.get("encoder"), query.get("version")
         check_names(encoder, version)
-        exact = _is_true("exact", query.get("exact", "false"))
-        timeout_s = whole("timeout_ms", query["timeout_ms"], TIMEOUT_MS_MAX) / 1000 if "timeout_ms" in query else None
-        min_fidelity = _share("min_fidelity", query["min_fidelity"]) if "min_fidelity" in query else -1.0
+        exact = _parse_bool("exact", query.get("exact", "false"))
+        timeout_s = (
+            parse_positive_int("timeout_ms", query["timeout_ms"], TIMEOUT_MS_MAX) / 1000
+            if "timeout_ms" in query
+            else None
+        )
+        min_fidelity = _parse_fraction("min_fidelity", query["min_fidelity"]) if "min_fidelity" in query else -1.0
         return cls(
             encoder=encoder,
             version=version,
-            reach=_reach(query.get("source", Reach.ANY)),
+            scope=_parse_scope(query.get("source", LookupScope.ANY)),
             min_fidelity=1.0 if exact else min_fidelity,
             exact=exact,
             timeout_s=TIMEOUT_S if timeout_s is None else timeout_s,
-            patience_s=_patience_s(request, timeout_s),
-            stream=_stream(query["stream"]) if "stream" in query else None,
-            durable=_is_true("durable", query.get("durable", "false")),
-            namespace=_namespace(request.headers.getall(NAMESPACE_HEADER, [])),
-            reuse=_share("reuse", query["reuse"]) if "reuse" in query else None,
+            wait_s=_parse_wait_s(request, timeout_s),
+            stream=_parse_stream(query["stream"]) if "stream" in query else None,
+            durable=_parse_bool("durable", query.get("durable", "false")),
+            namespace=_parse_namespace(request.headers.getall(NAMESPACE_HEADER, [])),
+            reuse=_parse_fraction("reuse", query["reuse"]) if "reuse" in query else None,
             reused_from=parse_digest(query["reused_from"]) if "reused_from" in query else None,
         )
 
-    def kept_as(self, digest: bytes) -> bytes:
+    def storage_digest(self, digest: bytes) -> bytes:
         """Return the digest under which an image is stored, which differs from `digest` inside a namespace."""
-        return kept_as(digest, self.namespace)
+        return storage_digest(digest, self.namespace)
 
     def key(self, digest: bytes, encoder: EncoderIdentity) -> FeatureKey:
         """Return the key for new features. Only unnamed images outside a namespace are open to similarity search."""
         is_open = self.namespace is None and not self.is_named
-        return (OpenKey if is_open else FeatureKey)(self.kept_as(digest), encoder)
+        return (OpenKey if is_open else FeatureKey)(self.storage_digest(digest), encoder)
 
 
-def _reach(text: str) -> Reach:
+def _parse_scope(text: str) -> LookupScope:
     """Parse the `source` parameter. Raises `InvalidValue` if it is unknown."""
     try:
-        return Reach(text)
+        return LookupScope(text)
     except ValueError:
-        raise InvalidValue(f"source {_shown(text)}: expected {', '.join(Reach)}") from None
+        raise InvalidValue(f"source {_quote(text)}: expected {', '.join(LookupScope)}") from None
 
 
-def _share(name: str, text: str) -> float:
+def _parse_fraction(name: str, text: str) -> float:
     """Parse the parameter `name` as a number from 0 to 1. Raises `InvalidValue` otherwise."""
     value = float(text) if _NUMBER.fullmatch(text) else math.nan
     if not 0.0 <= value <= 1.0:
-        raise InvalidValue(f"{name} {_shown(text)}: expected a number from 0 to 1")
+        raise InvalidValue(f"{name} {_quote(text)}: expected a number from 0 to 1")
     return value
 
 
-def whole(name: str, text: str, most: int) -> int:
+def parse_positive_int(name: str, text: str, maximum: int) -> int:
     """Parse the parameter `name` as an integer from 1 to `maximum`. Raises `InvalidValue` otherwise."""
     number = int(text) if text.isascii() and text.isdigit() and len(text) <= 9 else 0
-    if not 1 <= number <= most:
-        raise InvalidValue(f"{name} {_shown(text)}: expected an integer from 1 to {most}")
+    if not 1 <= number <= maximum:
+        raise InvalidValue(f"{name} {_quote(text)}: expected an integer from 1 to {maximum}")
     return number
 
 
-def _patience_s(request: web.Request, timeout_s: float | None) -> float | None:
+def _parse_wait_s(request: web.Request, timeout_s: float | None) -> float | None:
     """Return the wait for unresponsive nodes that the timeout and `Prefer: wait` allow (RFC 7240, 4.3), if any."""
     waits = [float(seconds) for seconds in _WAIT.findall(",".join(request.headers.getall("Prefer", [])))]
     if timeout_s is not None:
-        waits.append(max(0.0, timeout_s - ANSWER_S))
+        waits.append(max(0.0, timeout_s - RESPONSE_MARGIN_S))
     return min(waits, default=None)
 
 
-def _stream(text: str) -> str:
+def _parse_stream(text: str) -> str:
     """Return `text` if it is a valid stream name. Raises `InvalidValue` otherwise."""
     if not text or len(text) > STREAM_CHARS_MAX or not text.isprintable():
-        raise InvalidValue(f"stream {_shown(text)}: expected 1 to {STREAM_CHARS_MAX} printable characters")
+        raise InvalidValue(f"stream {_quote(text)}: expected 1 to {STREAM_CHARS_MAX} printable characters")
     return text
 
 
-def _namespace(texts: Sequence[str]) -> Namespace | None:
+def _parse_namespace(texts: Sequence[str]) -> Namespace | None:
     """Parse the values of the namespace header. Raises `InvalidValue` if there is more than one."""
     if len(texts) > 1:
         raise InvalidValue(f"{NAMESPACE_HEADER}: given {len(texts)} times, expected once")
     return Namespace(texts[0]) if texts else None
 
 
-def _is_true(name: str, text: str) -> bool:
+def _parse_bool(name: str, text: str) -> bool:
     if text not in ("true", "false"):
-        raise InvalidValue(f"{name} {_shown(text)}: expected true or false")
+        raise InvalidValue(f"{name} {_quote(text)}: expected true or false")
     return text == "true"
 
 
-def _shown(text: str) -> str:
+def _quote(text: str) -> str:
     """Quote `text` for an error message, truncated to 80 characters."""
     return ascii(text if len(text) <= 80 else text[:77] + "...")
 
@@ -174,7 +178,7 @@ def _shown(text: str) -> str:
 # -- other parts of a request -----------------------------------------------------------------------------------------
 
 
-def digest_in(request: web.Request) -> bytes:
+def parse_path_digest(request: web.Request) -> bytes:
     """Return the digest in the request path, hashing a custom name. Raises `InvalidValue` if it is malformed."""
     text = request.match_info["digest"]
     if is_name(text) and "/" in request.rel_url.raw_path.removeprefix("/v1/features/"):
@@ -182,29 +186,29 @@ def digest_in(request: web.Request) -> bytes:
     return parse_digest(text)
 
 
-def named_in(request: web.Request, digest: bytes) -> str:
+def describe_image(request: web.Request, digest: bytes) -> str:
     """Return the image's custom name from the path, or else its digest, for use in a message."""
     text = request.match_info.get("digest", "")
     return ascii(text)[1:-1] if is_name(text) else format_digest(digest)
 
 
-def stream_of(request: web.Request, ask: Ask) -> str:
+def stream_name(request: web.Request, query: FeatureQuery) -> str:
     """Return the stream named in the query, defaulting to the client's address."""
-    return ask.stream if ask.stream is not None else request.remote or ""
+    return query.stream if query.stream is not None else request.remote or ""
 
 
 @asynccontextmanager
-async def deadline(ask: Ask) -> AsyncIterator[None]:
+async def deadline(query: FeatureQuery) -> AsyncIterator[None]:
     """Enforce the query's timeout on the enclosed block. Raises `Problem` (504) when it expires."""
     try:
-        async with asyncio.timeout(ask.timeout_s) as timeout:
+        async with asyncio.timeout(query.timeout_s) as timeout:
             yield
     except TimeoutError:
         if not timeout.expired():
             raise
-        raise too_late(f"the request timed out after {ask.timeout_s * 1000:.0f} ms") from None
+        raise gateway_timeout(f"the request timed out after {query.timeout_s * 1000:.0f} ms") from None
 
 
-def since_ms(started: float) -> float:
+def elapsed_ms(started: float) -> float:
     """Return the milliseconds since `started`, a `time.perf_counter` reading."""
     return (time.perf_counter() - started) * 1000

@@ -12,8 +12,8 @@ from aiohttp import hdrs, web
 from aiohttp.http import RawRequestMessage
 from aiohttp.http_exceptions import HttpProcessingError
 
-from .hits import HITS, STARTS, Hit, Hits
-from .problems import Problem, sign
+from .fast_path import FAST_PATH, REQUEST_PREFIXES, HttpFastPath, RawResponse
+from .problems import Problem, add_common_headers
 
 # HTTP may use at most half of the file descriptors, leaving the rest for peers, the disk and the encoder. 10,000 idle
 # connections would cost 50 MB.
@@ -71,7 +71,7 @@ class _Runner(web.AppRunner):
 
     async def _make_server(self) -> web.Server:
         server = await super()._make_server()
-        fast_path, probe = self.app.get(HITS), server()
+        fast_path, probe = self.app.get(FAST_PATH), server()
         if missing := [name for name in FAST_PATH_MEMBERS if not hasattr(probe, name)]:
             _warn_disabled("the HTTP fast path", missing)
             fast_path = None
@@ -81,13 +81,13 @@ class _Runner(web.AppRunner):
 class _Server(web.Server):
     """Wraps the application's aiohttp server to limit connections and close those that never send a request."""
 
-    def __init__(self, made: web.Server, hits: Hits | None, connections_max: int, **kwargs: Any) -> None:
-        super().__init__(self._answer, request_factory=made.request_factory, **kwargs)
+    def __init__(self, server: web.Server, fast_path: HttpFastPath | None, connections_max: int, **kwargs: Any) -> None:
+        super().__init__(self._dispatch, request_factory=server.request_factory, **kwargs)
         self._options = {"loop": asyncio.get_running_loop(), **kwargs}
-        self._handle = made.request_handler
-        self._fast_path = hits
+        self._handle = server.request_handler
+        self._fast_path = fast_path
         self._connections_max = connections_max
-        self._silent: dict[web.RequestHandler, asyncio.TimerHandle] = {}
+        self._first_request_timers: dict[web.RequestHandler, asyncio.TimerHandle] = {}
 
     def __call__(self) -> web.RequestHandler:
         if self._fast_path is None:
@@ -98,30 +98,30 @@ class _Server(web.Server):
         super().connection_made(handler, transport)
         loop = asyncio.get_running_loop()
         if len(self.connections) > self._connections_max:
-            transport.write(_full(self._connections_max))
+            transport.write(_connection_limit_response(self._connections_max))
             # Defer the close. aiohttp's handler starts next and would log a closed connection as an internal error.
             loop.call_soon(transport.close)
             return
-        self._silent[handler] = loop.call_later(FIRST_REQUEST_TIMEOUT_S, handler.force_close)
+        self._first_request_timers[handler] = loop.call_later(FIRST_REQUEST_TIMEOUT_S, handler.force_close)
 
     def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
-        self.heard(handler)
+        self.cancel_timeout(handler)
         super().connection_lost(handler, exc)
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _dispatch(self, request: web.BaseRequest) -> web.StreamResponse:
         """Cancel the connection's first-request timeout and pass `request` to the application."""
-        self.heard(request.protocol)
+        self.cancel_timeout(request.protocol)
         return await self._handle(request)
 
-    def heard(self, handler: web.RequestHandler) -> None:
+    def cancel_timeout(self, handler: web.RequestHandler) -> None:
         """Cancel the first-request timeout of a connection that has sent a request or closed."""
-        if (timer := self._silent.pop(handler, None)) is not None:
+        if (timer := self._first_request_timers.pop(handler, None)) is not None:
             timer.cancel()
 
 
-def _full(connections_max: int) -> bytes:
+def _connection_limit_response(connections_max: int) -> bytes:
     """Return the raw 503 response that a connection over the limit receives before it sends a request."""
-    body = Problem(503, f"more than {connections_max} connections").response().body
+    body = Problem(503, f"more than {connections_max} connections").to_response().body
     assert isinstance(body, bytes)
     return (
         b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/problem+json\r\nRetry-After: 1\r\n"
@@ -147,8 +147,8 @@ class _Connection(web.RequestHandler):
         problem = Problem(
             status, f"malformed HTTP request: {reason[:QUOTED_CHARS_MAX]}" if reason else "internal error"
         )
-        response = problem.response()
-        sign(response)
+        response = problem.to_response()
+        add_common_headers(response)
         response.force_close()
         return response
 
@@ -162,10 +162,10 @@ class _FastPathConnection(_Connection):
 
     __slots__ = ("_fast_path", "_remaining_bytes", "_server")
 
-    def __init__(self, server: _Server, hits: Hits | None, **kwargs: Any) -> None:
+    def __init__(self, server: _Server, fast_path: HttpFastPath | None, **kwargs: Any) -> None:
         super().__init__(server, **kwargs)
         self._server = server
-        self._fast_path = hits
+        self._fast_path = fast_path
         self._remaining_bytes = 0  # Bytes of the current request that have not arrived yet.
 
     def data_received(self, data: bytes) -> None:
@@ -174,8 +174,8 @@ class _FastPathConnection(_Connection):
             super().data_received(data)
         elif (
             not self._remaining_bytes
-            and data.startswith(STARTS)
-            and (response := self._hit(self._fast_path, data)) is not None
+            and data.startswith(REQUEST_PREFIXES)
+            and (response := self._try_fast_path(self._fast_path, data)) is not None
         ):
             self._send(response)
         else:
@@ -184,11 +184,11 @@ class _FastPathConnection(_Connection):
             if self._remaining_bytes:
                 self._remaining_bytes -= len(data)
             else:
-                self._remaining_bytes = self._rest(data) if self._request_count == count + 1 else -1
+                self._remaining_bytes = self._count_remaining(data) if self._request_count == count + 1 else -1
             if self._remaining_bytes < 0:
                 self._fast_path = None
 
-    def _rest(self, data: bytes) -> int:
+    def _count_remaining(self, data: bytes) -> int:
         """Return how many bytes of the request starting in `data` are outstanding, or a negative number if unknown."""
         message, _ = self._messages[-1]
         head, end, body = data.partition(b"\r\n\r\n")
@@ -199,30 +199,30 @@ class _FastPathConnection(_Connection):
             return -1
         return int(size) - len(body)
 
-    def _hit(self, hits: Hits, data: bytes) -> Hit | None:
+    def _try_fast_path(self, fast_path: HttpFastPath, data: bytes) -> RawResponse | None:
         """Return the fast path's response, or None if the connection is busy or the request is not eligible."""
         is_idle = not self._request_count or (self._waiter is not None and not self._waiter.done())
         if not is_idle or self._force_close or self.transport is None or self.transport.get_write_buffer_size():
             return None  # aiohttp applies backpressure to a client that is not reading.
         try:
-            return hits.answer(self, data)
+            return fast_path.respond(self, data)
         except Exception:
             _log.exception("The HTTP fast path failed; passing the request to aiohttp.")
             return None
 
-    def _send(self, hit: Hit) -> None:
+    def _send(self, response: RawResponse) -> None:
         """Write a fast-path response and extend the keep-alive deadline."""
         assert self.transport is not None
-        self._server.heard(self)
+        self._server.cancel_timeout(self)
         self._next_keepalive_close_time = self._loop.time() + KEEPALIVE_TIMEOUT_S
-        self.transport.writelines(hit.parts)
-        if hit.closes:
+        self.transport.writelines(response.parts)
+        if response.closes:
             self.transport.close()
 
 
-def _is_ours(record: logging.LogRecord) -> bool:
+def _should_log(record: logging.LogRecord) -> bool:
     """Return False for tracebacks that aiohttp logs when a client sends malformed HTTP or disconnects."""
     return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError | ConnectionError))
 
 
-_log.addFilter(_is_ours)
+_log.addFilter(_should_log)

@@ -9,22 +9,22 @@ from aiohttp import web
 from ...protocol import api
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import format_digest
-from ..lookup.similar import READING_S
-from .answers import json_response
-from .query import PARAMETERS, Ask, deadline, digest_in, whole
+from ..lookup.similarity_index import INDEXING_WAIT_S
+from .query import PARAMETERS, FeatureQuery, deadline, parse_path_digest, parse_positive_int
+from .responses import json_response
 
 if TYPE_CHECKING:
-    from .face import NodeFace
     from .features import FeaturesApi
+    from .node_api import NodeApi
 
-COUNT_USUAL, COUNT_MAX = 10, 1000
+COUNT_DEFAULT, COUNT_MAX = 10, 1000
 SIMILAR_PARAMETERS = (*PARAMETERS, "k")
 
 
 class SimilarApi:
     """Handles GET /v1/features/DIGEST/similar."""
 
-    def __init__(self, node: NodeFace, features: FeaturesApi) -> None:
+    def __init__(self, node: NodeApi, features: FeaturesApi) -> None:
         self._node = node
         self._features = features
 
@@ -34,8 +34,8 @@ class SimilarApi:
 
     async def similar(self, request: web.Request) -> web.StreamResponse:
         """Respond with the `k` images that are most similar to the one in the path."""
-        digest, query = digest_in(request), Ask.of(request, SIMILAR_PARAMETERS)
-        count = whole("k", request.query.get("k", str(COUNT_USUAL)), COUNT_MAX)
+        digest, query = parse_path_digest(request), FeatureQuery.from_request(request, SIMILAR_PARAMETERS)
+        count = parse_positive_int("k", request.query.get("k", str(COUNT_DEFAULT)), COUNT_MAX)
         if query.namespace is not None:
             raise InvalidValue(
                 "Similarity search is not available in a namespace, because nodes cannot list its images. "
@@ -43,8 +43,8 @@ class SimilarApi:
             )
         async with deadline(query):
             found, headers = await self._features.find(request, digest, query)
-            wait_s = min(READING_S, query.timeout_s / 2)
-            similar = await self._node.lookup.similar(found.payload, count, reach=query.reach, patience_s=wait_s)
+            wait_s = min(INDEXING_WAIT_S, query.timeout_s / 2)
+            similar = await self._node.lookup.find_similar(found.payload, count, scope=query.scope, wait_s=wait_s)
         encoder = found.payload.key.encoder
         body = api.Similar(
             digest=format_digest(digest),
@@ -53,8 +53,8 @@ class SimilarApi:
             node=self._node.name,
             compared=similar.compared,
             unread=similar.unread,
-            asked=similar.asked,
-            answered=similar.answered,
+            asked=similar.queried,
+            answered=similar.responded,
             similar=[api.SimilarImage(format_digest(other), cosine) for other, cosine in similar.found],
         )
         return json_response(body, headers=headers)

@@ -14,25 +14,25 @@ from .problems import Problem
 _PROXY_HEADERS = (hdrs.FORWARDED, hdrs.X_FORWARDED_FOR, hdrs.VIA, "X-Real-IP")
 
 
-class Tokens:
+class TokenVerifier:
     """Verifies bearer tokens. There are two during key rotation, and none without a cluster key."""
 
     def __init__(self, tokens: Sequence[str]) -> None:
         self._expected = [token.encode() for token in tokens]
 
-    def are_in(self, request: web.Request) -> bool:
+    def has_valid_token(self, request: web.Request) -> bool:
         """Return whether `request` carries a valid bearer token."""
         return _has_token(request, self._expected)
 
-    def check(self, request: web.Request) -> None:
+    def check_anonymous(self, request: web.Request) -> None:
         """Raise `Problem` (401) if a request without a valid token needs one, because it comes from another machine."""
         if self._expected and not _is_local(request):
-            raise _refusal(is_wrong=hdrs.AUTHORIZATION in request.headers)
+            raise _unauthorized_error(has_invalid_token=hdrs.AUTHORIZATION in request.headers)
 
 
-def _refusal(is_wrong: bool) -> Problem:
+def _unauthorized_error(has_invalid_token: bool) -> Problem:
     """Build the 401 error. WWW-Authenticate repeats the reason for clients that ignore the body (RFC 6750, 3)."""
-    if is_wrong:
+    if has_invalid_token:
         reason, code = (
             "the Authorization header does not contain the token of this node's cluster key",
             ', error="invalid_token"',

@@ -13,25 +13,25 @@ import asyncio
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from ...common.tasks import Tasks, aside
+from ...common.tasks import TaskSet, offload_if_large
 from ...protocol.messages import KEYS_MAX, Applied
 from ...protocol.payload import Label
 from ..validity.write_order import is_clear
-from .found import Stored
+from .results import PutResult
 
 if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.payload import Payload
-    from ..eviction.policy import Facts
+    from ..eviction.policy import EvictionHints
     from ..members.ring import NodeId
-    from ..peers.peer_selector import Neighbourhood
+    from ..peers.peer_selector import PeerSelector
     from ..peers.stream_ids import StreamIds
-    from ..placement.copies import Copies
-    from ..store.tiers import Tiers
-    from ..validity.admission import Validity
+    from ..placement.replicator import Replicator
+    from ..store.tiered_store import TieredStore
+    from ..validity.admission import ValidityChecker
     from ..validity.write_order import Write
-    from .keeping import Keeping
-    from .unanswered import Unanswered
+    from .inconclusive import InconclusiveMiss
+    from .local_writer import LocalWriter
 
 ATTEMPTS = 2
 CLOUD_TIMEOUT_S = 2.0
@@ -49,122 +49,126 @@ class Persistence(Protocol):
         """Make all tombstones durable, and return whether that succeeded."""
 
 
-class Coordinator:
+class WriteCoordinator:
     """Runs puts and deletes across the cluster."""
 
     def __init__(
         self,
         *,
-        store: Tiers,
-        neighbourhood: Neighbourhood,
-        copies: Copies,
-        keeping: Keeping,
-        validity: Validity,
+        store: TieredStore,
+        selector: PeerSelector,
+        replicator: Replicator,
+        writer: LocalWriter,
+        validity: ValidityChecker,
         persistence: Persistence,
         streams: StreamIds,
-        doubt: Callable[[], Unanswered | None],
+        isolation_error: Callable[[], InconclusiveMiss | None],
         now: Callable[[], float],
         stats: Stats,
     ) -> None:
         self._store = store
-        self._neighbourhood = neighbourhood
-        self._copies = copies
-        self._keeping = keeping
+        self._selector = selector
+        self._replicator = replicator
+        self._writer = writer
         self._validity = validity
         self._order, self._retention = validity.order, validity.retention
         self._persistence = persistence
         self._streams = streams
-        self._doubt = doubt
+        self._isolation_error = isolation_error
         self._now = now
         self._stats = stats
-        self._writes: Tasks[Any] = Tasks()
+        self._writes: TaskSet[Any] = TaskSet()
 
-    async def put(self, payload: Payload, *, stream: str | None = None, is_fill: bool = False) -> Stored:
+    async def put(self, payload: Payload, *, stream: str | None = None, is_fill: bool = False) -> PutResult:
         """Store `payload` here and on its replicas, superseding all older values.
 
         `is_fill` means that the key determines the features. Unless the key has been written before, a fill goes only
         to the replicas and leaves no tombstone.
         """
         self._stats.puts += 1
-        facts = self._streams.facts(stream)
+        facts = self._streams.eviction_hints(stream)
         if not is_fill or self._order.tombstones.get(payload.key.packed):
-            return await self._run(self._put(payload, facts))
+            return await self._run_shielded(self._put(payload, facts))
         started = self._now()
-        payload = await aside(payload.nbytes, payload.labelled, self._keeping.label_for_fill(payload.key))
-        is_stored = self._keeping.keep(payload, started, is_new=True, facts=facts)
-        return self._stored(payload, is_stored, (await self._copies.leave(payload, started)).values())
+        payload = await offload_if_large(payload.nbytes, payload.with_label, self._writer.label_for_fill(payload.key))
+        is_stored = self._writer.store(payload, started, is_new=True, facts=facts)
+        return self._build_result(payload, is_stored, (await self._replicator.replicate(payload, started)).values())
 
-    async def _put(self, payload: Payload, facts: Facts) -> Stored:
+    async def _put(self, payload: Payload, facts: EvictionHints) -> PutResult:
         """Stamp and replicate a put, retrying once if a member reports a higher write stamp."""
         await self._persistence.wait_until_writable()
         key = payload.key.packed
         for _ in range(ATTEMPTS):
             write = self._order.issue([key], self._retention.wall())
             label = Label(write.stamp, self._retention.creation_time())
-            payload = await aside(payload.nbytes, payload.labelled, label)
+            payload = await offload_if_large(payload.nbytes, payload.with_label, label)
             notified: list[NodeId] = []
             early_responses = None
             if not self._may_exist(key):  # With no value to protect, one round trip is enough.
-                holders = self._neighbourhood.holders(key)
-                notified = [node for node in self._neighbourhood.peers.others() if node not in holders]
+                holders = self._selector.holders(key)
+                notified = [node for node in self._selector.peers.peer_ids() if node not in holders]
                 early_responses = self._send(write, notified)
             # An overwrite reaches the replicas first. A node that drops the old value can then fetch the new one.
-            replicas = await self._copies.leave(payload, self._now(), write.previous)
+            replicas = await self._replicator.replicate(payload, self._now(), write.previous)
             self._order.add_to_outbox([(key, write.stamp)])
-            local = self._keeping.apply_put(payload, write.previous, is_new=True, facts=facts)
+            local = self._writer.apply_put(payload, write.previous, is_new=True, facts=facts)
             notified += [node for node, response in replicas.items() if response.stamp]
             responses = [local, *replicas.values(), *await self._broadcast(write, set(notified))]
-            if self._settle(write, responses + (await early_responses if early_responses is not None else [])):
-                return self._stored(payload, bool(local.count), replicas.values())
-        return Stored(max(1, local.count + sum(response.count for response in replicas.values())), payload)
+            if self._observe_responses(
+                write, responses + (await early_responses if early_responses is not None else [])
+            ):
+                return self._build_result(payload, bool(local.count), replicas.values())
+        return PutResult(max(1, local.count + sum(response.count for response in replicas.values())), payload)
 
     def _may_exist(self, key: bytes) -> bool:
         """Return whether `key` has a tombstone, is stored locally or is listed by a peer."""
-        return bool(self._order.tombstones.get(key) or key in self._store or self._neighbourhood.peers.believed(key))
+        return bool(self._order.tombstones.get(key) or key in self._store or self._selector.peers.reported_holders(key))
 
-    def _stored(self, payload: Payload, is_kept: bool, replicas: Iterable[Applied]) -> Stored:
+    def _build_result(self, payload: Payload, is_stored: bool, replicas: Iterable[Applied]) -> PutResult:
         """Count the replicas of a put. A put that has already been superseded counts as stored once."""
-        copies = is_kept + sum(response.count for response in replicas)
-        return Stored(copies or int(not self._order.allows(payload)), payload)
+        copies = is_stored + sum(response.count for response in replicas)
+        return PutResult(copies or int(not self._order.allows(payload)), payload)
 
-    async def forget(self, names: Sequence[bytes], by: str = "") -> int | None:
+    async def delete(self, names: Sequence[bytes], by: str = "") -> int | None:
         """Delete keys, images or encoders from every member and from the cloud. `by` names the user in logs.
 
         Returns the number of entries dropped, or None if there were none but some member or tier did not respond.
         """
-        return await self._run(self._forget(names, by))
+        return await self._run_shielded(self._delete(names, by))
 
-    async def _forget(self, names: Sequence[bytes], by: str) -> int | None:
+    async def _delete(self, names: Sequence[bytes], by: str) -> int | None:
         """Delete `names` in concurrent message-sized batches. The result is the same as for `delete`."""
         await self._persistence.wait_until_writable()
         is_inconclusive = (
-            self._doubt() is not None or not self._store.is_disk_open or self._store.cloud_state == "degraded"
+            self._isolation_error() is not None
+            or not self._store.is_disk_readable
+            or self._store.cloud_state == "degraded"
         )
         batches = [names[start : start + KEYS_MAX] for start in range(0, len(names), KEYS_MAX)]
-        results = await asyncio.gather(*(self._forget_batch(batch, by) for batch in batches))
+        results = await asyncio.gather(*(self._delete_batch(batch, by) for batch in batches))
         dropped = sum(count or 0 for count in results)
         return None if not dropped and (is_inconclusive or None in results) else dropped
 
-    async def _forget_batch(self, names: Sequence[bytes], by: str) -> int | None:
+    async def _delete_batch(self, names: Sequence[bytes], by: str) -> int | None:
         """Stamp and broadcast one delete, retrying once if a member reports a higher write stamp."""
         dropped, objects = 0, [name for name in names if not is_clear(name)]
         for _ in range(ATTEMPTS):
             write = self._order.issue(names, self._retention.wall(), by)
             self._order.add_to_outbox((name, write.stamp) for name in names)
-            local, remote = self._keeping.apply(write), self._broadcast(write)
+            local, remote = self._writer.apply(write), self._broadcast(write)
             dropped += await self._store.remove_from_cloud(objects, CLOUD_TIMEOUT_S, write.stamp)
             responses = [local, *await remote]
             dropped += sum(response.count for response in responses if response is not None)
-            if self._settle(write, responses):
+            if self._observe_responses(write, responses):
                 break
         return None if not dropped and None in responses else dropped
 
     async def make_durable(self, payload: Payload) -> bool:
         """Wait until `payload`, or a write that superseded it, would survive a power cut. Return False on failure."""
         key = payload.key.packed
-        if not self._store.is_on_disk(key) and self._validity.is_sound(payload):
+        if not self._store.is_on_disk(key) and self._validity.is_valid(payload):
             self._store.put(self._store.peek(key) or payload, is_durable=True)
-        if payload.knows and not await self._persistence.save_writes():
+        if payload.stamp and not await self._persistence.save_writes():
             return False
         if await self._store.flush(key):
             return True
@@ -178,20 +182,20 @@ class Coordinator:
         """Cancel in-flight writes."""
         await self._writes.close()
 
-    async def _run(self, write: Coroutine[Any, Any, _T]) -> _T:
+    async def _run_shielded(self, write: Coroutine[Any, Any, _T]) -> _T:
         """Finish a write even if its caller gives up, because a half-delivered write leaves the nodes disagreeing."""
         result: _T = await asyncio.shield(self._writes.start(write))
         return result
 
-    def _broadcast(self, write: Write, told: Container[NodeId] = ()) -> Awaitable[list[Applied | None]]:
+    def _broadcast(self, write: Write, exclude: Container[NodeId] = ()) -> Awaitable[list[Applied | None]]:
         """Send `write` to all other members except those in `exclude`."""
-        return self._send(write, [node for node in self._neighbourhood.peers.others() if node not in told])
+        return self._send(write, [node for node in self._selector.peers.peer_ids() if node not in exclude])
 
     def _send(self, write: Write, nodes: Sequence[NodeId]) -> Awaitable[list[Applied | None]]:
         """Send `write` to `nodes` concurrently. The result has None for each node that does not respond."""
-        return asyncio.gather(*(self._neighbourhood.peers.apply(node, write) for node in nodes))
+        return asyncio.gather(*(self._selector.peers.apply(node, write) for node in nodes))
 
-    def _settle(self, write: Write, responses: Sequence[Applied | None]) -> bool:
+    def _observe_responses(self, write: Write, responses: Sequence[Applied | None]) -> bool:
         """Advance the clock past all responses, and return whether `write` has the highest stamp."""
         highest = max(response.stamp for response in responses if response is not None)
         self._order.observe(highest)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from ...common.stats import Stats
     from ..access_log import AccessLog
-    from ..store.tiers import Tiers
+    from ..store.tiered_store import TieredStore
     from ..validity.versions import Versions
     from .prefetch_feed import PrefetchFeed
 
@@ -31,7 +31,12 @@ class MemoryReader(Generic[_ParsedT]):
     """
 
     def __init__(
-        self, store: Tiers, versions: Versions, stats: Stats, feed: PrefetchFeed, access_log: AccessLog | None = None
+        self,
+        store: TieredStore,
+        versions: Versions,
+        stats: Stats,
+        feed: PrefetchFeed,
+        access_log: AccessLog | None = None,
     ) -> None:
         self.peek, self.peek_many = store.peek, store.peek_many
         self._store = store
@@ -47,8 +52,8 @@ class MemoryReader(Generic[_ParsedT]):
 
         The cache is cleared whenever encoder names may resolve differently.
         """
-        if self._generation != self._versions.revision.meanings:
-            self._parsed, self._generation = {}, self._versions.revision.meanings
+        if self._generation != self._versions.revision.generation:
+            self._parsed, self._generation = {}, self._versions.revision.generation
         return self._parsed.get(template)
 
     def cache_parsed(self, template: Hashable, parsed: _ParsedT) -> None:
@@ -63,17 +68,17 @@ class MemoryReader(Generic[_ParsedT]):
         If `stream` is given, the hits also train the prefetcher.
         """
         self._count_hits(len(keys))
-        self._store.memory.uses.note_held(keys)
+        self._store.memory.accesses.record_unchecked(keys)
         if stream is not None:
             for key in keys:
                 self._feed.report_later(stream, key)
         if self._access_log is not None:
-            self._access_log.asked([key[:DIGEST_BYTES] for key in keys])
+            self._access_log.record_requests([key[:DIGEST_BYTES] for key in keys])
 
     def record_shared_hits(self, count: int, recent_keys: Sequence[bytes]) -> None:
         """Record `count` reads that clients made through shared memory. `recent_keys` may have been evicted since."""
         self._count_hits(count)
-        self._store.memory.uses.note(recent_keys)
+        self._store.memory.accesses.record(recent_keys)
         self._feed.report(LOCAL_STREAM, recent_keys)
 
     def _count_hits(self, count: int) -> None:

@@ -4,10 +4,10 @@ Without an image, the node queries the replicas, cheapest first, and adds the ne
 requests: Dean and Barroso, "The Tail at Scale", CACM 2013). It then tries other nodes that have the key, and finally
 the cloud. It reports a miss only once every node that may hold the key has responded (`inconclusive.py`).
 
-With an image, the node queries only peers that are likely to beat its encoder (`peers/cost.py`). After a tenth of the
-encode time it also starts encoding. The first result wins, and the other task is canceled. The encode is delayed
+With an image, the node queries only peers that are likely to beat its encoder (`peers/cost_model.py`). After a tenth of
+the encode time it also starts encoding. The first result wins, and the other task is canceled. The encode is delayed
 slightly longer for a peer with stable latency, and much longer only while another node is encoding the same image and
-should finish in time (`peers/leases.py`). It is not delayed for a cloud that would report a miss too late.
+should finish in time (`peers/lease_table.py`). It is not delayed for a cloud that would report a miss too late.
 """
 
 from __future__ import annotations
@@ -18,131 +18,133 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ...common.tasks import Tasks
-from ...protocol.connection import COMING_S
+from ...common.tasks import TaskSet
+from ...protocol.connection import STALL_TIMEOUT_S
 from ...protocol.errors import DeadlyImage, EncoderUnavailable
 from ...protocol.features import Source
-from ..eviction.policy import NO_FACTS, Facts
-from ..peers.cost import ENCODE_UNKNOWN_S
-from ..peers.leases import Busy, Grant
-from .found import FoundFeatures, Reach
-from .unanswered import silent
+from ..eviction.policy import NO_HINTS, EvictionHints
+from ..peers.cost_model import ENCODE_DEFAULT_S
+from ..peers.lease_table import LeaseBusy, LeaseGrant
+from .inconclusive import unresponsive_error
+from .results import FoundFeatures, LookupScope
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey
     from ...protocol.payload import Payload
     from ..members.ring import NodeId
-    from ..peers.lease_coordinator import LeaseDesk
-    from ..peers.peer_selector import Neighbourhood
-    from ..store.tiers import Tiers
+    from ..peers.lease_coordinator import LeaseCoordinator
+    from ..peers.peer_selector import PeerSelector
+    from ..store.tiered_store import TieredStore
 
 # The total timeout for peers when this node cannot encode. A LAN responds in milliseconds, and busy Wi-Fi in a few
 # hundred.
 FETCH_TIMEOUT_S = 2.0
 CLOUD_TIMEOUT_S = 5.0
 # The lease duration to request before the first encode has been timed: half of what other nodes would wait.
-FIRST_ENCODE_S = ENCODE_UNKNOWN_S / 2
+FIRST_ENCODE_S = ENCODE_DEFAULT_S / 2
 
 
-def _signal() -> asyncio.Future[None]:
+def _create_signal() -> asyncio.Future[None]:
     """Create a one-shot event. Unlike `asyncio.Event`, it can be passed to `asyncio.wait` without a task."""
     return asyncio.get_running_loop().create_future()
 
 
-def _give(signal: asyncio.Future[None]) -> None:
+def _set_signal(signal: asyncio.Future[None]) -> None:
     """Set a one-shot event unless it is already set."""
     if not signal.done():
         signal.set_result(None)
 
 
 @dataclass(slots=True, eq=False)
-class Question:
+class SearchState:
     """The state that the search and the local encode of one request share."""
 
     key: FeatureKey
-    wants: Callable[[Payload], bool]
+    accepts: Callable[[Payload], bool]
     """Tests whether a payload has a current version, the right shape and enough fidelity."""
-    reach: Reach
+    scope: LookupScope
     started: float
-    ahead: int = 0
+    queue_depth: int = 0
     """How many images the encoder must finish first."""
     can_encode: bool = False
-    hold_until: float = 0.0
+    encode_at: float = 0.0
     """The latest time at which to start encoding."""
-    begun: asyncio.Future[None] = field(default_factory=_signal)
+    encode_requested: asyncio.Future[None] = field(default_factory=_create_signal)
     """Set when the encode should start immediately."""
-    facts: Facts = NO_FACTS
+    facts: EvictionHints = NO_HINTS
     """Hints for the eviction policy."""
-    encoded: asyncio.Future[None] = field(default_factory=_signal)
+    encoded: asyncio.Future[None] = field(default_factory=_create_signal)
     """Set when the local encode has finished. Any features that a peer sends afterwards originated here."""
     granted_by: NodeId | None = None
     """The owner that granted this node the lease to encode."""
-    answered: set[NodeId] = field(default_factory=set)
+    responded: set[NodeId] = field(default_factory=set)
     """The nodes that have responded, including those that reported a miss."""
 
-    def begin(self) -> None:
+    def start_encode(self) -> None:
         """Signal that the local encode should start immediately."""
-        _give(self.begun)
+        _set_signal(self.encode_requested)
 
-    def made(self) -> None:
+    def mark_encoded(self) -> None:
         """Signal that the local encode has finished."""
-        _give(self.encoded)
+        _set_signal(self.encoded)
 
 
 class _EncodeNow(Exception):
     """Aborts the search because the lease holder will not finish in time."""
 
 
-class Search:
+class RemoteSearch:
     """Searches peers and the cloud for a single key."""
 
     def __init__(
         self,
-        neighbourhood: Neighbourhood,
-        desk: LeaseDesk,
-        store: Tiers,
+        selector: PeerSelector,
+        leases: LeaseCoordinator,
+        store: TieredStore,
         *,
         name: str,
         now: Callable[[], float],
     ) -> None:
-        self._neighbourhood = neighbourhood
-        self._costs = neighbourhood.costs
-        self._desk = desk
+        self._selector = selector
+        self._costs = selector.costs
+        self._leases = leases
         self._store = store
         self._name = name
         self._now = now
 
-    async def find(self, question: Question) -> FoundFeatures | None:
+    async def find(self, state: SearchState) -> FoundFeatures | None:
         """Return the features from a peer or the cloud, or None on a miss. Use this when encoding is not an option.
 
         Raises `InconclusiveMiss` if a node that may hold the key does not respond.
         """
-        packed = question.key.packed
-        deadline = question.started + FETCH_TIMEOUT_S
-        holders = self._neighbourhood.by_cost(self._neighbourhood.holders(packed))
-        found = await self._in_turn(question, holders, deadline) or await self._further(question, deadline)
+        packed = state.key.packed
+        deadline = state.started + FETCH_TIMEOUT_S
+        holders = self._selector.sort_by_cost(self._selector.holders(packed))
+        found = await self._fetch_hedged(state, holders, deadline) or await self._search_beyond_replicas(
+            state, deadline
+        )
         if found is None:
-            self._check_all_answered(packed, question.answered)
+            self._check_all_responded(packed, state.responded)
         return found
 
-    async def find_or_make(
-        self, question: Question, make: Callable[[], Coroutine[Any, Any, FoundFeatures]]
+    async def find_or_compute(
+        self, state: SearchState, compute: Callable[[], Coroutine[Any, Any, FoundFeatures]]
     ) -> FoundFeatures:
         """Return the features from a peer, the cloud or `compute`, which starts if the search misses or is slow."""
-        question.can_encode = True
-        question.hold_until = question.started + self._costs.patience_s(question.ahead)
-        searching = asyncio.ensure_future(self._look_around(question))
+        state.can_encode = True
+        state.encode_at = state.started + self._costs.fetch_wait_s(state.queue_depth)
+        searching = asyncio.ensure_future(self._search_fast_sources(state))
         computing: asyncio.Task[FoundFeatures] | None = None
         try:
             while (
-                not (searching.done() or question.begun.done())
-                and (remaining_s := question.hold_until - self._now()) > 0
+                not (searching.done() or state.encode_requested.done())
+                and (remaining_s := state.encode_at - self._now()) > 0
             ):
-                events: set[asyncio.Future[Any]] = {searching, question.begun}
+                events: set[asyncio.Future[Any]] = {searching, state.encode_requested}
                 await asyncio.wait(events, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
             if searching.done() and (found := searching.result()) is not None:
                 return found
-            computing = asyncio.ensure_future(make())
+            computing = asyncio.ensure_future(compute())
             if not searching.done():
                 await asyncio.wait({searching, computing}, return_when=asyncio.FIRST_COMPLETED)
                 if not computing.done() and (found := searching.result()) is not None:
@@ -154,85 +156,85 @@ class Search:
                     raise
                 return found
             if computed.source is Source.ENCODER:
-                question.granted_by = None  # The lease ends when the owner receives its replica.
+                state.granted_by = None  # The lease ends when the owner receives its replica.
             return computed
         finally:
             for task in (searching, computing):
                 if task is not None:
                     task.cancel()
-            if question.granted_by is not None:
-                self._desk.give_back(question.granted_by, question.key.packed)
+            if state.granted_by is not None:
+                self._leases.abandon(state.granted_by, state.key.packed)
 
-    async def who_has(self, key: bytes) -> NodeId | None:
+    async def find_holder(self, key: bytes) -> NodeId | None:
         """Return a peer that holds `key`, or None, without transferring the features.
 
         Raises `InconclusiveMiss` if a node that may hold the key does not respond.
         """
         responded: set[NodeId] = set()
-        nodes = [node for node in self._neighbourhood.may_have(key) if self._neighbourhood.may_ask(node)]
-        confirmed = await self._havers(key, nodes, self._now() + FETCH_TIMEOUT_S, responded)
+        nodes = [node for node in self._selector.possible_holders(key) if self._selector.is_available(node)]
+        confirmed = await self._probe_holders(key, nodes, self._now() + FETCH_TIMEOUT_S, responded)
         if not confirmed:
-            self._check_all_answered(key, responded)
+            self._check_all_responded(key, responded)
         return next(iter(confirmed), None)
 
-    def _check_all_answered(self, key: bytes, answered: Collection[NodeId]) -> None:
+    def _check_all_responded(self, key: bytes, responded: Collection[NodeId]) -> None:
         """Raise `InconclusiveMiss` if a node that may hold `key` is not in `responded`."""
-        selector = self._neighbourhood
-        if missing := [node for node in selector.may_have(key) if node not in answered]:
-            raise silent([selector.peers.name(node) for node in missing])
+        selector = self._selector
+        if missing := [node for node in selector.possible_holders(key) if node not in responded]:
+            raise unresponsive_error([selector.peers.name(node) for node in missing])
 
     # -- search order -------------------------------------------------------------------------------------------
 
-    async def _look_around(self, question: Question) -> FoundFeatures | None:
+    async def _search_fast_sources(self, state: SearchState) -> FoundFeatures | None:
         """Search only the sources that are likely to beat the local encoder.
 
         Return None if the caller should encode.
         """
-        packed = question.key.packed
-        owner = self._neighbourhood.owner(packed)
+        packed = state.key.packed
+        owner = self._selector.owner(packed)
         try:
-            if owner == self._neighbourhood.me and (found := await self._claim(question, owner)) is not None:
+            if owner == self._selector.me and (found := await self._claim(state, owner)) is not None:
                 return found
-            holders = self._neighbourhood.worth_asking(self._neighbourhood.holders(packed), question.ahead)
-            found = await self._in_turn(question, holders, self._useless_at(question))
-            return found or await self._further(question, self._useless_at(question))
+            holders = self._selector.cheaper_than_encoding(self._selector.holders(packed), state.queue_depth)
+            found = await self._fetch_hedged(state, holders, self._encode_finish_time(state))
+            return found or await self._search_beyond_replicas(state, self._encode_finish_time(state))
         except _EncodeNow:
             return None
 
-    async def _further(self, question: Question, deadline: float) -> FoundFeatures | None:
+    async def _search_beyond_replicas(self, state: SearchState, deadline: float) -> FoundFeatures | None:
         """Try members that list the key, then members whose key lists are unknown, and then the cloud."""
-        packed = question.key.packed
-        listed = self._neighbourhood.believed(packed)
-        queried = self._neighbourhood.holders(packed)
-        others = self._neighbourhood.unlisted(without=queried)
-        if question.can_encode:
-            listed = self._neighbourhood.worth_asking(listed, question.ahead)
-            others = self._neighbourhood.worth_asking(others, question.ahead)
+        packed = state.key.packed
+        listed = self._selector.extra_holders(packed)
+        queried = self._selector.holders(packed)
+        others = self._selector.unsynced_peers(exclude=queried)
+        if state.can_encode:
+            listed = self._selector.cheaper_than_encoding(listed, state.queue_depth)
+            others = self._selector.cheaper_than_encoding(others, state.queue_depth)
         else:
-            listed = self._neighbourhood.by_cost(listed)
-        if listed and (found := await self._in_turn(question, listed, deadline)) is not None:
+            listed = self._selector.sort_by_cost(listed)
+        if listed and (found := await self._fetch_hedged(state, listed, deadline)) is not None:
             return found
         while others and self._now() < deadline:
-            confirmed = await self._havers(packed, others, deadline, question.answered)
-            if (found := await self._in_turn(question, confirmed, deadline)) is not None:
+            confirmed = await self._probe_holders(packed, others, deadline, state.responded)
+            if (found := await self._fetch_hedged(state, confirmed, deadline)) is not None:
                 return found
             queried += others
-            others = [] if question.can_encode else self._neighbourhood.unlisted(without=queried)
-        if question.reach is not Reach.ANY:
+            others = [] if state.can_encode else self._selector.unsynced_peers(exclude=queried)
+        if state.scope is not LookupScope.ANY:
             return None
-        if not question.can_encode:
-            payload = await self._store.get_from_cloud(packed, CLOUD_TIMEOUT_S, facts=question.facts)
+        if not state.can_encode:
+            payload = await self._store.get_from_cloud(packed, CLOUD_TIMEOUT_S, hints=state.facts)
         elif (remaining_s := deadline - self._now()) > 0:
-            if self._now() + self._store.cloud_miss_s > question.hold_until:
-                question.begin()  # A cloud miss would arrive too late to wait for.
-            encode_s = self._costs.encode_s(question.ahead)
-            payload = await self._store.get_from_cloud(packed, remaining_s, instead_s=encode_s, facts=question.facts)
+            if self._now() + self._store.cloud_miss_latency_s > state.encode_at:
+                state.start_encode()  # A cloud miss would arrive too late to wait for.
+            encode_s = self._costs.encode_s(state.queue_depth)
+            payload = await self._store.get_from_cloud(packed, remaining_s, encode_s=encode_s, hints=state.facts)
         else:
             return None
-        return self._checked(question, payload, Source.CLOUD, self._name)
+        return self._to_result(state, payload, Source.CLOUD, self._name)
 
-    async def _havers(
-        self, key: bytes, nodes: Sequence[NodeId], deadline: float, answered: set[NodeId]
+    async def _probe_holders(
+        self, key: bytes, nodes: Sequence[NodeId], deadline: float, responded: set[NodeId]
     ) -> list[NodeId]:
         """Query `nodes` concurrently, and return the confirmed holders of `key` as soon as there is one.
 
@@ -241,44 +243,44 @@ class Search:
         remaining_s = deadline - self._now()
 
         async def probe(node: NodeId) -> NodeId | None:
-            present = await self._neighbourhood.has(node, [key], remaining_s)
+            present = await self._selector.has(node, [key], remaining_s)
             if present is not None and not present:
-                answered.add(node)
+                responded.add(node)
             return node if present else None
 
         probes = [asyncio.ensure_future(probe(node)) for node in nodes]
         try:
             for completed in asyncio.as_completed(probes):
                 if (node := await completed) is not None:
-                    return [node, *(other for other in self._said_yes(probes) if other != node)]
+                    return [node, *(other for other in self._confirmed_holders(probes) if other != node)]
             return []
         finally:
             for task in probes:
                 task.cancel()
 
     @staticmethod
-    def _said_yes(asking: Sequence[asyncio.Task[NodeId | None]]) -> list[NodeId]:
+    def _confirmed_holders(probes: Sequence[asyncio.Task[NodeId | None]]) -> list[NodeId]:
         """Return the nodes whose completed probes found the key."""
-        results = (task.result() for task in asking if task.done())
+        results = (task.result() for task in probes if task.done())
         return [node for node in results if node is not None]
 
-    async def _in_turn(self, question: Question, nodes: Sequence[NodeId], deadline: float) -> FoundFeatures | None:
+    async def _fetch_hedged(self, state: SearchState, nodes: Sequence[NodeId], deadline: float) -> FoundFeatures | None:
         """Query `nodes` in order, adding the next after a miss or a delay. Return the first valid result, or None."""
         waiting = deque(nodes)
         queried: list[NodeId] = []
-        in_flight: Tasks[FoundFeatures | None] = Tasks()
+        in_flight: TaskSet[FoundFeatures | None] = TaskSet()
         try:
             while waiting or in_flight:
-                until = max(deadline, self._useless_at(question)) if question.can_encode else deadline
+                until = max(deadline, self._encode_finish_time(state)) if state.can_encode else deadline
                 if (wait_s := until - self._now()) <= 0:
-                    if question.can_encode or not any(map(self._neighbourhood.peers.is_sending, queried)):
+                    if state.can_encode or not any(map(self._selector.peers.is_sending, queried)):
                         return None
                     waiting.clear()
-                    wait_s = COMING_S
+                    wait_s = STALL_TIMEOUT_S
                 if waiting:
                     node = waiting.popleft()
                     queried.append(node)
-                    in_flight.start(self._ask(question, node, wait_s))
+                    in_flight.start(self._fetch_from(state, node, wait_s))
                     if waiting:
                         wait_s = min(wait_s, self._costs.hedge_after_s(node))
                 tasks = tuple(in_flight)
@@ -292,93 +294,97 @@ class Search:
 
     # -- requests to one peer -----------------------------------------------------------------------------------
 
-    async def _ask(self, question: Question, node: NodeId, timeout_s: float) -> FoundFeatures | None:
+    async def _fetch_from(self, state: SearchState, node: NodeId, timeout_s: float) -> FoundFeatures | None:
         """Request the features from `node`. If this node can encode and `node` owns the key, also claim the lease."""
-        if question.can_encode:
-            hold_s = self._costs.hold_s(self._now(), node, question.ahead)
-            question.hold_until = max(question.hold_until, question.started + hold_s)
-        if question.can_encode and node == self._neighbourhood.owner(question.key.packed):
-            return await self._claim(question, node, timeout_s)
-        reply = await self._neighbourhood.get(node, question.key.packed, timeout_s)
+        if state.can_encode:
+            hold_s = self._costs.peer_wait_s(self._now(), node, state.queue_depth)
+            state.encode_at = max(state.encode_at, state.started + hold_s)
+        if state.can_encode and node == self._selector.owner(state.key.packed):
+            return await self._claim(state, node, timeout_s)
+        reply = await self._selector.get(node, state.key.packed, timeout_s)
         if reply is not None:
-            question.answered.add(node)
-        return self._from_peer(question, node, reply.payload if reply is not None else None)
+            state.responded.add(node)
+        return self._to_peer_result(state, node, reply.payload if reply is not None else None)
 
-    async def _claim(self, question: Question, owner: NodeId, timeout_s: float = 0.0) -> FoundFeatures | None:
+    async def _claim(self, state: SearchState, owner: NodeId, timeout_s: float = 0.0) -> FoundFeatures | None:
         """Request the features or the encode lease from `owner`, waiting if another node holds the lease.
 
         Raises `_EncodeNow` if the lease holder will not finish in time.
         """
-        packed = question.key.packed
-        encode_s = self._costs.encode_s(question.ahead)
+        packed = state.key.packed
+        encode_s = self._costs.encode_s(state.queue_depth)
         encode_s = FIRST_ENCODE_S if encode_s is None else encode_s
         has_waited = False
         while True:
-            reply = await self._desk.ask(owner, packed, encode_s, timeout_s)
-            if reply is not None and isinstance(reply.lease, Grant):
-                question.granted_by = owner
-            if reply is None or not isinstance(reply.lease, Busy):
+            reply = await self._leases.acquire(owner, packed, encode_s, timeout_s)
+            if reply is not None and isinstance(reply.lease, LeaseGrant):
+                state.granted_by = owner
+            if reply is None or not isinstance(reply.lease, LeaseBusy):
                 break
             timeout_s = self._costs.lease_wait_s(
-                self._now() - question.started, reply.lease.expected_s, owner, question.ahead
+                self._now() - state.started, reply.lease.expected_s, owner, state.queue_depth
             )
             if timeout_s <= 0:
                 raise _EncodeNow
             has_waited = True
-            question.hold_until = max(question.hold_until, self._now() + timeout_s)
+            state.encode_at = max(state.encode_at, self._now() + timeout_s)
             # If the lease holder is late, this node also encodes, and the first result wins.
-            payload = await self._desk.wait_at(owner, packed, timeout_s + encode_s, question.begin)
-            if (result := self._from_peer(question, owner, payload)) is not None:
+            payload = await self._leases.wait_for_payload(owner, packed, timeout_s + encode_s, state.start_encode)
+            if (result := self._to_peer_result(state, owner, payload)) is not None:
                 return result
             # The lease holder died or gave up. If there is time left, claim the lease again.
-            if (timeout_s := question.hold_until - self._now()) <= 0 or question.begun.done():
-                return await self._late(question, owner, encode_s)
-        found = self._from_peer(question, owner, reply.payload if reply is not None else None)
+            if (timeout_s := state.encode_at - self._now()) <= 0 or state.encode_requested.done():
+                return await self._race_lease_holder(state, owner, encode_s)
+        found = self._to_peer_result(state, owner, reply.payload if reply is not None else None)
         if found is None and has_waited:
-            return await self._late(question, owner, encode_s)
+            return await self._race_lease_holder(state, owner, encode_s)
         return found
 
-    async def _late(self, question: Question, owner: NodeId, encode_s: float) -> FoundFeatures | None:
+    async def _race_lease_holder(self, state: SearchState, owner: NodeId, encode_s: float) -> FoundFeatures | None:
         """Start the local encode, and return the owner's features if they arrive first.
 
         Raises `_EncodeNow` otherwise.
 
         On a lossy link, a lease holder that appears lost is more often than not about to finish.
         """
-        question.begin()
-        packed = question.key.packed
-        remaining_s = self._useless_at(question) - self._now()
-        if question.granted_by is None:  # Without an active lease, the owner would respond without waiting.
-            reply = await self._desk.ask(owner, packed, encode_s, remaining_s)
-            if reply is not None and isinstance(reply.lease, Grant):
-                question.granted_by = owner
-            if reply is not None and (found := self._from_peer(question, owner, reply.payload)) is not None:
+        state.start_encode()
+        packed = state.key.packed
+        remaining_s = self._encode_finish_time(state) - self._now()
+        if state.granted_by is None:  # Without an active lease, the owner would respond without waiting.
+            reply = await self._leases.acquire(owner, packed, encode_s, remaining_s)
+            if reply is not None and isinstance(reply.lease, LeaseGrant):
+                state.granted_by = owner
+            if reply is not None and (found := self._to_peer_result(state, owner, reply.payload)) is not None:
                 return found
-            remaining_s = self._useless_at(question) - self._now()
-        waiting = asyncio.ensure_future(self._desk.wait_at(owner, packed, max(0.0, remaining_s), lambda: None))
-        waited: set[asyncio.Future[Any]] = {waiting, question.encoded}
+            remaining_s = self._encode_finish_time(state) - self._now()
+        waiting = asyncio.ensure_future(
+            self._leases.wait_for_payload(owner, packed, max(0.0, remaining_s), lambda: None)
+        )
+        waited: set[asyncio.Future[Any]] = {waiting, state.encoded}
         try:
             await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
             payload = waiting.result() if waiting.done() else None
         finally:
             waiting.cancel()
-        if (found := self._from_peer(question, owner, payload)) is None:
+        if (found := self._to_peer_result(state, owner, payload)) is None:
             raise _EncodeNow
         return found
 
-    def _from_peer(self, question: Question, node: NodeId, payload: Payload | None) -> FoundFeatures | None:
+    def _to_peer_result(self, state: SearchState, node: NodeId, payload: Payload | None) -> FoundFeatures | None:
         """Wrap a payload from `node`, which may be this node, as a result. Return None if it is missing or invalid."""
-        if node == self._neighbourhood.me:
-            return self._checked(question, payload, Source.MEMORY, self._name)
-        return self._checked(question, payload, Source.PEER, self._neighbourhood.peers.name(node))
+        if node == self._selector.me:
+            return self._to_result(state, payload, Source.MEMORY, self._name)
+        return self._to_result(state, payload, Source.PEER, self._selector.peers.name(node))
 
-    def _checked(self, question: Question, payload: Payload | None, source: Source, node: str) -> FoundFeatures | None:
+    def _to_result(
+        self, state: SearchState, payload: Payload | None, source: Source, node: str
+    ) -> FoundFeatures | None:
         """Wrap `payload` as a result, or return None if it is missing or the request does not accept it."""
-        if payload is None or not question.wants(payload):
+        if payload is None or not state.accepts(payload):
             return None
         return FoundFeatures(payload, source, node)
 
-    def _useless_at(self, question: Question) -> float:
+    def _encode_finish_time(self, state: SearchState) -> float:
         """Return when the local encode is expected to finish, after which a peer's response is useless."""
-        begins_at = max(question.started + self._costs.patience_s(question.ahead), question.hold_until)
-        return begins_at + (self._costs.encode_s(question.ahead) or FETCH_TIMEOUT_S)
+        begins_at = max(state.started + self._costs.fetch_wait_s(state.queue_depth), state.encode_at)
+        return begins_at + (self._costs.encode_s(state.queue_depth) or FETCH_TIMEOUT_S)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 BLOCK_ROWS = 16_384
 
 
-class Vectors:
+class VectorTable:
     """Maps packed keys to unit vectors of dimension `dim`."""
 
     def __init__(self, dim: int) -> None:
@@ -43,7 +43,7 @@ class Vectors:
             self._keys.append(key)
             if row == BLOCK_ROWS * len(self._blocks):
                 self._blocks.append(np.zeros((BLOCK_ROWS, self.dim), np.float32))
-        self._at(row)[:] = unit(vector)
+        self._get_row(row)[:] = normalize(vector)
 
     def discard(self, key: bytes) -> None:
         """Remove `key` if it is present, moving the last vector into its row."""
@@ -51,7 +51,7 @@ class Vectors:
             return
         last = self._keys.pop()
         if last != key:
-            self._at(row)[:] = self._at(len(self._keys))
+            self._get_row(row)[:] = self._get_row(len(self._keys))
             self._keys[row] = last
             self._rows[last] = row
         del self._blocks[-(-len(self._keys) // BLOCK_ROWS) :]
@@ -60,18 +60,18 @@ class Vectors:
         """Return the `count` keys nearest to `vector` with their cosine similarities, best first."""
         if not self._keys:
             return []
-        query = unit(vector)
-        cosines = np.concatenate([block @ query for block in self._filled()])
+        query = normalize(vector)
+        cosines = np.concatenate([block @ query for block in self._iter_blocks()])
         rows = np.arange(len(cosines)) if count >= len(cosines) else np.argpartition(-cosines, count)[:count]
         found = [(self._keys[row], min(1.0, float(cosines[row]))) for row in rows]
         return sorted(found, key=lambda item: (-item[1], item[0]))
 
-    def _filled(self) -> Iterator[NDArray[np.float32]]:
+    def _iter_blocks(self) -> Iterator[NDArray[np.float32]]:
         """Yield the occupied rows of each block."""
         for number, block in enumerate(self._blocks):
             yield block[: len(self._keys) - number * BLOCK_ROWS]
 
-    def _at(self, row: int) -> NDArray[np.float32]:
+    def _get_row(self, row: int) -> NDArray[np.float32]:
         """Return a writable view of the vector in `row`."""
         vector: NDArray[np.float32] = self._blocks[row // BLOCK_ROWS][row % BLOCK_ROWS]
         return vector
@@ -82,7 +82,7 @@ class Vectors:
         assert len(self._blocks) == -(-len(self._keys) // BLOCK_ROWS)
 
 
-def unit(vector: NDArray[np.float32]) -> NDArray[np.float32]:
+def normalize(vector: NDArray[np.float32]) -> NDArray[np.float32]:
     """Scale `vector` to unit length. A zero vector stays zero, so its similarity to everything is 0."""
     length = float(np.linalg.norm(vector.astype(np.float64)))
     scaled: NDArray[np.float32] = (vector / length if length else vector).astype(np.float32)

@@ -21,27 +21,27 @@ from typing import TYPE_CHECKING
 import xxhash
 
 from ...protocol import fingerprints as codes
-from ...protocol.datagrams import ListNews
+from ...protocol.datagrams import DirectoryUpdate
 from ...protocol.errors import RemoteProtocolError
 from ...protocol.messages import Keys
-from .holdings import Holdings
+from .fingerprint_set import FingerprintSet
 from .journal import Journal, boot_of
 
 if TYPE_CHECKING:
     from .ring import NodeId
 
 
-FOLLOWED_MAX = 64
+TRACKED_MAX = 64
 ENTRIES_MAX = 4_000_000
 
 
-class _Followed:
+class _PeerKeyList:
     """The local replica of a peer's key list, with its version."""
 
-    __slots__ = ("holdings", "version")
+    __slots__ = ("keys", "version")
 
     def __init__(self) -> None:
-        self.holdings = Holdings()
+        self.keys = FingerprintSet()
         self.version = 0
 
 
@@ -55,152 +55,152 @@ class Directory:
         self.changes = 0
         """Incremented whenever a list is first received or is dropped."""
         self._me = me
-        self._followed: dict[NodeId, _Followed] = {}
-        self._without_room: dict[NodeId, None] = {}
-        self._drawn: dict[NodeId, bool] = {}  # Cached sampling decisions for a cluster of `_sampled_for_size`.
-        self._drawn_of = 0
-        self._they_have: dict[NodeId, int] = {}  # The version of the local list that each peer has.
+        self._key_lists: dict[NodeId, _PeerKeyList] = {}
+        self._over_capacity: dict[NodeId, None] = {}
+        self._sampled: dict[NodeId, bool] = {}  # Cached sampling decisions for a cluster of `_sampled_for_size`.
+        self._sampled_for_size = 0
+        self._peer_versions: dict[NodeId, int] = {}  # The version of the local list that each peer has.
 
     # Queries
 
     def holders(self, key: bytes) -> list[NodeId]:
         """Return the peers whose key lists contain `key`, in arbitrary order."""
         fingerprint = codes.fingerprint(key)
-        return [node for node, key_list in self._followed.items() if fingerprint in key_list.holdings]
+        return [node for node, key_list in self._key_lists.items() if fingerprint in key_list.keys]
 
-    def has(self, node: NodeId) -> int:
+    def version_of(self, node: NodeId) -> int:
         """Return the locally known version of the key list of `node`, or 0 if the list is unknown."""
-        key_list = self._followed.get(node)
+        key_list = self._key_lists.get(node)
         return key_list.version if key_list is not None else 0
 
     def fingerprints(self, node: NodeId) -> array[int]:
         """Return the sorted fingerprints in the key list of `node`. The caller must not modify the array."""
-        key_list = self._followed.get(node)
-        return key_list.holdings.fingerprints() if key_list is not None else array("I")
+        key_list = self._key_lists.get(node)
+        return key_list.keys.fingerprints() if key_list is not None else array("I")
 
-    def is_followed(self, node: NodeId, members: int) -> bool:
+    def is_tracked(self, node: NodeId, cluster_size: int) -> bool:
         """Return whether this node should replicate the key list of `node` in a cluster of the given size."""
-        if node in self._without_room:
+        if node in self._over_capacity:
             return False
-        if members <= FOLLOWED_MAX + 1:
+        if cluster_size <= TRACKED_MAX + 1:
             return True
-        if members != self._drawn_of:
-            self._drawn_of = members
-            self._drawn.clear()
-        is_sampled = self._drawn.get(node)
+        if cluster_size != self._sampled_for_size:
+            self._sampled_for_size = cluster_size
+            self._sampled.clear()
+        is_sampled = self._sampled.get(node)
         if is_sampled is None:
             digest = xxhash.xxh32_intdigest(f"{self._me}\0{node}".encode())
-            is_sampled = self._drawn[node] = digest * members < FOLLOWED_MAX << 32
+            is_sampled = self._sampled[node] = digest * cluster_size < TRACKED_MAX << 32
         return is_sampled
 
     # Updates in datagrams
 
-    def news_for(self, node: NodeId, members: int) -> ListNews:
+    def build_update(self, node: NodeId, cluster_size: int) -> DirectoryUpdate:
         """Return the key list update to piggyback on a probe or ack to `node`, and assume that it will be delivered."""
-        version = self.journal.settle()
+        version = self.journal.flush()
         changes = None
-        peer_version = self._they_have.get(node, version)
+        peer_version = self._peer_versions.get(node, version)
         if peer_version != version and (changes := self.journal.changes(peer_version)) is not None:
-            self._they_have[node] = version  # If the datagram is lost, the next one from `node` corrects this.
-        if not self.is_followed(node, members):
-            return ListNews(version, None, changes)
-        key_list = self._followed.get(node)
-        return ListNews(version, key_list.version if key_list is not None else 0, changes)
+            self._peer_versions[node] = version  # If the datagram is lost, the next one from `node` corrects this.
+        if not self.is_tracked(node, cluster_size):
+            return DirectoryUpdate(version, None, changes)
+        key_list = self._key_lists.get(node)
+        return DirectoryUpdate(version, key_list.version if key_list is not None else 0, changes)
 
-    def heard(self, node: NodeId, news: ListNews, members: int) -> bool:
+    def apply_update(self, node: NodeId, update: DirectoryUpdate, cluster_size: int) -> bool:
         """Apply a piggybacked update from `node`, and return whether the replica of its list is still out of date.
 
         Raises `RemoteProtocolError` if the update is malformed.
         """
-        if news.has is None:
-            self._they_have.pop(node, None)
+        if update.has is None:
+            self._peer_versions.pop(node, None)
         else:
-            self._they_have[node] = news.has
-        if not self.is_followed(node, members):
+            self._peer_versions[node] = update.has
+        if not self.is_tracked(node, cluster_size):
             self._drop(node)
             return False
-        key_list = self._followed.get(node)
+        key_list = self._key_lists.get(node)
         if key_list is None:
-            key_list = self._followed[node] = _Followed()
-        if (changes := news.changes) is not None:
-            added, removed = codes.from_list(changes.added), codes.from_list(changes.removed)
+            key_list = self._key_lists[node] = _PeerKeyList()
+        if (changes := update.changes) is not None:
+            added, removed = codes.decode_list(changes.added), codes.decode_list(changes.removed)
             if changes.since:
-                self._apply(node, changes.since, news.version, added, removed)
+                self._apply_delta(node, changes.since, update.version, added, removed)
             else:
-                self._replace(node, array("I", sorted(set(added))), news.version)
-        return key_list.version != news.version
+                self._apply_snapshot(node, array("I", sorted(set(added))), update.version)
+        return key_list.version != update.version
 
     # Updates over TCP
 
-    def take(self, node: NodeId, keys: Keys, blob: bytes | memoryview) -> None:
+    def apply_response(self, node: NodeId, keys: Keys, blob: bytes | memoryview) -> None:
         """Apply a snapshot or delta fetched from `node`. Raises `RemoteProtocolError` if it is malformed."""
         if not keys.since:
-            self._replace(node, codes.unpack(keys.added, blob), keys.until)
+            self._apply_snapshot(node, codes.unpack(keys.added, blob), keys.until)
             return
         size = codes.FINGERPRINT_BYTES
         if len(blob) != (keys.added + keys.removed) * size:
             raise RemoteProtocolError(
                 f"a delta of {len(blob)} bytes does not match {keys.added} added and {keys.removed} removed keys"
             )
-        added = codes.from_list(blob[: keys.added * size])
-        removed = codes.from_list(blob[keys.added * size :])
-        self._apply(node, keys.since, keys.until, added, removed)
+        added = codes.decode_list(blob[: keys.added * size])
+        removed = codes.decode_list(blob[keys.added * size :])
+        self._apply_delta(node, keys.since, keys.until, added, removed)
 
-    def _apply(self, node: NodeId, since: int, until: int, added: list[int], removed: list[int]) -> None:
+    def _apply_delta(self, node: NodeId, since: int, until: int, added: list[int], removed: list[int]) -> None:
         """Advance the key list of `node` to version `until`. Do nothing unless its version is in [`since`, `until`)."""
         boot = boot_of(until)
         if boot_of(since) != boot:
             raise RemoteProtocolError(f"the key list delta from version {since} to {until} spans two boots")
-        key_list = self._followed.get(node)
+        key_list = self._key_lists.get(node)
         if key_list is None or not since <= key_list.version < until or boot_of(key_list.version) != boot:
             return
-        if self._has_room(node, len(added)):
-            self.entries += key_list.holdings.update(added, removed)
+        if self._admit_or_drop(node, len(added)):
+            self.entries += key_list.keys.update(added, removed)
             key_list.version = until
 
-    def _replace(self, node: NodeId, held: array[int], version: int) -> None:
+    def _apply_snapshot(self, node: NodeId, snapshot: array[int], version: int) -> None:
         """Replace the key list of `node` with `snapshot`, unless the replica is already at `version` or newer."""
-        key_list = self._followed.get(node)
+        key_list = self._key_lists.get(node)
         if key_list is None or (boot_of(key_list.version) == boot_of(version) and version <= key_list.version):
             return
-        if self._has_room(node, len(held) - len(key_list.holdings)):
+        if self._admit_or_drop(node, len(snapshot) - len(key_list.keys)):
             self.changes += not key_list.version
-            self.entries += len(held) - len(key_list.holdings)
-            key_list.holdings.replace(held)
+            self.entries += len(snapshot) - len(key_list.keys)
+            key_list.keys.replace(snapshot)
             key_list.version = version
 
-    def _has_room(self, node: NodeId, more: int) -> bool:
+    def _admit_or_drop(self, node: NodeId, count: int) -> bool:
         """Return whether `count` more keys fit in the directory. If they do not, stop tracking `node`."""
-        if self.entries + more <= ENTRIES_MAX:
+        if self.entries + count <= ENTRIES_MAX:
             return True
-        self._without_room[node] = None
+        self._over_capacity[node] = None
         self._drop(node)
         return False
 
     def _drop(self, node: NodeId) -> None:
         """Discard the replica of the key list of `node`, if any."""
-        if (key_list := self._followed.pop(node, None)) is not None:
-            self.entries -= len(key_list.holdings)
+        if (key_list := self._key_lists.pop(node, None)) is not None:
+            self.entries -= len(key_list.keys)
             self.changes += 1
 
     # Corrections
 
-    def correct(self, node: NodeId, key: bytes) -> None:
+    def record_miss(self, node: NodeId, key: bytes) -> None:
         """Remove `key` from the key list of `node` after that peer reported a miss."""
-        key_list = self._followed.get(node)
-        if key_list is not None and key_list.holdings.discard(codes.fingerprint(key)):
+        key_list = self._key_lists.get(node)
+        if key_list is not None and key_list.keys.discard(codes.fingerprint(key)):
             self.entries -= 1
 
-    def forget(self, node: NodeId) -> None:
+    def remove_peer(self, node: NodeId) -> None:
         """Discard all state for `node`, which has died or left."""
-        self._they_have.pop(node, None)
-        if node in self._followed or node in self._without_room:
+        self._peer_versions.pop(node, None)
+        if node in self._key_lists or node in self._over_capacity:
             self._drop(node)
-            self._without_room.clear()  # Lists that did not fit before may fit now.
+            self._over_capacity.clear()  # Lists that did not fit before may fit now.
 
     def check(self) -> None:
         """Assert the internal invariants."""
         self.journal.check()
-        assert self.entries == sum(len(key_list.holdings) for key_list in self._followed.values()) <= ENTRIES_MAX
-        for key_list in self._followed.values():
-            key_list.holdings.check()
+        assert self.entries == sum(len(key_list.keys) for key_list in self._key_lists.values()) <= ENTRIES_MAX
+        for key_list in self._key_lists.values():
+            key_list.keys.check()

@@ -13,14 +13,23 @@ from typing import TYPE_CHECKING
 import msgspec
 import xxhash
 
-from ...common.discovery.sightings import Sighting
+from ...common.discovery.candidates import PeerCandidate
 from ...protocol import datagrams, messages
-from ...protocol.datagrams import Alive, Exists, Gone, NowCurrent, Removed, Rumor, Said, Suspected
+from ...protocol.datagrams import (
+    Alive,
+    DatagramMessage,
+    DeleteRumor,
+    EncoderRumor,
+    Gone,
+    Rumor,
+    Suspected,
+    VersionRumor,
+)
 from ...protocol.errors import InvalidValue, RemoteProtocolError
 from ...protocol.frames import HEAD_BYTES_MAX
 from ...protocol.keys import UNNAMED, EncoderIdentity
-from ..validity.lengths import RUN_WEIGHT
-from ..validity.version_table import Current
+from ..validity.feature_dimensions import RUN_WEIGHT
+from ..validity.version_table import VersionRecord
 from .membership import MEMBERS_MAX
 
 if TYPE_CHECKING:
@@ -31,145 +40,151 @@ if TYPE_CHECKING:
     from ..validity.write_order import WriteOrder
     from .membership import Member, Membership
     from .ring import NodeId
-    from .rumors import Rumors
+    from .rumor_queue import RumorQueue
 
 _LIST_HEADER_BYTES = 5  # The largest MessagePack array header.
 # A node receives each `Alive` rumor about a dozen times. Duplicates are recognized by hash and skipped without
 # decoding.
-HEARD_MAX = 512
+SEEN_RUMORS_MAX = 512
 # A rumor reaches all of 200 nodes in 2 s, so a longer-lasting difference means that one was missed.
-SETTLED_S = 3.0
+PUSH_PULL_DELAY_S = 3.0
 # Under continuous writes the digest never settles, so push/pull also runs at this interval while digests differ.
-UNSETTLED_S = 15.0
+PUSH_PULL_INTERVAL_S = 15.0
 
 
 @dataclass(slots=True)
-class Heard:
+class MergeResult:
     """The changes that resulted from merging a gossip message."""
 
     changed: list[Member] = field(default_factory=list)
     outdated: list[str] = field(default_factory=list)
     """Names of encoders with a new current version."""
-    coming: list[str] = field(default_factory=list)
+    pending: list[str] = field(default_factory=list)
     """Names of encoders with a new pending version."""
-    removed: list[tuple[bytes, int]] = field(default_factory=list)
+    tombstones: list[tuple[bytes, int]] = field(default_factory=list)
     """Tombstones from older releases, which spread them as rumors."""
-    to_call: list[Sighting] = field(default_factory=list)
+    id_conflicts: list[PeerCandidate] = field(default_factory=list)
     """Addresses at which another node may be using this node's ID."""
-    is_all: bool = False
+    is_full_state: bool = False
     """Whether the message contained the sender's full state."""
 
 
 class Gossip:
     """Builds outgoing gossip, merges incoming gossip and decides when a push/pull is needed."""
 
-    def __init__(self, membership: Membership, versions: Versions, order: WriteOrder, rumors: Rumors) -> None:
+    def __init__(self, membership: Membership, versions: Versions, order: WriteOrder, rumors: RumorQueue) -> None:
         self._membership = membership
         self._versions = versions
         self._order = order
         self._rumors = rumors
         self._announced: dict[bytes, messages.Encoder] = {}
-        self._sent_until = 0
-        self._summed: tuple[int, int, int, int] | None = None
-        self._sum = b""
-        self._digest = b""
+        self._member_cursor = 0
+        self._digest_inputs: tuple[int, int, int, int] | None = None
+        self._cached_digest = b""
+        self._compared_digest = b""
         self._changed_at = 0.0
-        self._exchanged_at = 0.0
-        self._exchanged: dict[NodeId, tuple[bytes, bytes]] = {}
-        self._heard: dict[int, None] = {}
-        self._forgotten = 0
+        self._push_pull_at = 0.0
+        self._push_pull_digests: dict[NodeId, tuple[bytes, bytes]] = {}
+        self._seen_rumors: dict[int, None] = {}
+        self._reaped_count = 0
 
     # Outgoing gossip
 
     def digest(self) -> bytes:
         """Return a 16-byte digest of the cluster state, which is equal on nodes that agree."""
         inputs = (
-            self._membership.sum,
+            self._membership.checksum,
             self._versions.revision.changes,
             self._order.tombstones.checksum,
             self._order.horizon,
         )
-        if inputs != self._summed:
+        if inputs != self._digest_inputs:
             first_half = self._membership.digest()
             # Pending versions go in the first half, because older releases compute the second half without them.
-            if pending := self._versions.table.coming():
+            if pending := self._versions.table.pending():
                 first_half = xxhash.xxh3_64_digest(
                     first_half + b"\0".join(_version_bytes(name, version) for name, version in pending.items())
                 )
-            self._summed, self._sum = inputs, first_half + self._sum_of_versions(inputs[2] ^ inputs[3])
-        return self._sum
+            self._digest_inputs, self._cached_digest = inputs, first_half + self._hash_versions(inputs[2] ^ inputs[3])
+        return self._cached_digest
 
-    def _sum_of_versions(self, removed: int) -> bytes:
+    def _hash_versions(self, tombstone_checksum: int) -> bytes:
         """Return the digest's second half, which covers encoders, current versions and tombstones.
 
         This also queues rumors for any encoders that have changed.
         """
         self._announce_encoders()
         known = [
-            encoder.digest + _settled(self._versions.registry.length(encoder))
+            encoder.digest + _dimension_bytes(self._versions.registry.dimension(encoder))
             for encoder in self._versions.registry.known()
         ]
         current = [_version_bytes(name, version) for name, version in self._versions.table.current().items()]
-        return xxhash.xxh3_64_digest(b"\0\0".join([*known, b"", *current, b"", removed.to_bytes(8, "little")]))
+        return xxhash.xxh3_64_digest(
+            b"\0\0".join([*known, b"", *current, b"", tombstone_checksum.to_bytes(8, "little")])
+        )
 
-    def beside(self, said: Said, to: NodeId | None, news: datagrams.ListNews | None = None) -> list[bytes]:
+    def take_piggyback(
+        self, message: DatagramMessage, to: NodeId | None, update: datagrams.DirectoryUpdate | None = None
+    ) -> list[bytes]:
         """Take the queued rumors that fit in a datagram alongside `message` and `update`.
 
         If the recipient `to` is suspected or dead, that rumor comes first so that it can be refuted.
         """
-        accusation = self._membership.doubts(to) if to is not None else None
+        accusation = self._membership.accusation_against(to) if to is not None else None
         if accusation is None and not len(self._rumors):
             return []
-        free_bytes = datagrams.rumors_room(said, news)
+        free_bytes = datagrams.rumor_budget_bytes(message, update)
         if accusation is None:
             return self._rumors.take(free_bytes, self._membership.size)
         return [accusation, *self._rumors.take(free_bytes - len(accusation), self._membership.size)]
 
-    def state(self, beyond: messages.State | None = None) -> messages.State:
+    def local_state(self, remote_state: messages.State | None = None) -> messages.State:
         """Return this node's full state for a push/pull, omitting members that are identical in `remote_state`.
 
         If the members do not fit in one message, successive calls rotate through them.
         """
-        encoders = [self.encoder(known) for known in self._versions.registry.shared()]
-        members = self._membership.described()
-        if beyond is not None:
-            remote_keys = {_claim(member) for member in beyond.members}
+        encoders = [self.describe_encoder(known) for known in self._versions.registry.all_identities()]
+        members = self._membership.snapshot()
+        if remote_state is not None:
+            remote_keys = {_state_key(member) for member in remote_state.members}
             me = self._membership.me  # Always included, because only a `State` with members counts as a full state.
-            members = [member for member in members if member.id == me or _claim(member) not in remote_keys]
-        state = messages.State(members, encoders, self.current(), self.coming())
+            members = [member for member in members if member.id == me or _state_key(member) not in remote_keys]
+        state = messages.State(members, encoders, self.current_versions(), self.pending_versions())
         if len(messages.encode(state)) <= HEAD_BYTES_MAX:
             return state
-        state = messages.State([], encoders, self.current(), self.coming())
+        state = messages.State([], encoders, self.current_versions(), self.pending_versions())
         free_bytes = HEAD_BYTES_MAX - len(messages.encode(state)) - _LIST_HEADER_BYTES
-        first = self._sent_until if self._sent_until < len(members) else 0
+        first = self._member_cursor if self._member_cursor < len(members) else 0
         for member in members[first:] + members[:first]:
             free_bytes -= len(messages.encode(member))
             if free_bytes < 0:
-                self._sent_until = (first + len(state.members)) % len(members)
+                self._member_cursor = (first + len(state.members)) % len(members)
                 break
             state.members.append(member)
         return state
 
-    def current(self) -> list[messages.CurrentVersion]:
+    def current_versions(self) -> list[messages.CurrentVersion]:
         """Return the current encoder versions in wire format, for example to broadcast after an invalidation."""
-        return _versions(self._versions.table.current())
+        return _to_version_messages(self._versions.table.current())
 
-    def coming(self) -> list[messages.CurrentVersion]:
+    def pending_versions(self) -> list[messages.CurrentVersion]:
         """Return the pending encoder versions in wire format."""
-        return _versions(self._versions.table.coming())
+        return _to_version_messages(self._versions.table.pending())
 
-    def encoder(self, known: EncoderIdentity) -> messages.Encoder:
+    def describe_encoder(self, identity: EncoderIdentity) -> messages.Encoder:
         """Return the wire representation of an encoder, including its feature dimension."""
-        return messages.Encoder(known.name, known.version, known.fingerprint, self._versions.registry.length(known))
+        return messages.Encoder(
+            identity.name, identity.version, identity.fingerprint, self._versions.registry.dimension(identity)
+        )
 
     def _announce_encoders(self) -> None:
         """Queue a rumor for each encoder that is new or has changed."""
-        encoders = {known.digest: self.encoder(known) for known in self._versions.registry.shared()}
+        encoders = {known.digest: self.describe_encoder(known) for known in self._versions.registry.all_identities()}
         for digest, encoder in encoders.items():
             # Nodes of the first release would misinterpret a rumor about an unnamed encoder. Newer nodes learn about
             # those encoders through push/pull.
             if self._announced.get(digest) != encoder and encoder.name != UNNAMED:
-                rumor = Exists(encoder.name, encoder.version, encoder.fingerprint, encoder.length)
+                rumor = EncoderRumor(encoder.name, encoder.version, encoder.fingerprint, encoder.length)
                 self._rumors.add(f"encoder {digest.hex()}", datagrams.encode_rumor(rumor))
         self._announced = encoders
 
@@ -177,56 +192,60 @@ class Gossip:
         """Queue a rumor with the current version of the encoder `name`."""
         current = self._versions.table.current()[name]
         self._rumors.add(
-            f"current {name}", datagrams.encode_rumor(NowCurrent(name, current.version, current.counter, current.by))
+            f"current {name}", datagrams.encode_rumor(VersionRumor(name, current.version, current.counter, current.by))
         )
 
     # Incoming gossip
 
-    def hear_encoded(self, now: float, encoded: Sequence[Buffer]) -> Heard | None:
+    def merge_encoded_rumors(self, now: float, encoded: Sequence[Buffer]) -> MergeResult | None:
         """Decode and merge piggybacked rumors. Return the changes, or None if all rumors are duplicates.
 
         Raises `RemoteProtocolError` if a rumor is invalid.
         """
-        if self._forgotten != self._membership.forgotten:  # Old rumors about a reaped member are no longer duplicates.
-            self._forgotten = self._membership.forgotten
-            self._heard.clear()
+        if (
+            self._reaped_count != self._membership.reaped_count
+        ):  # Old rumors about a reaped member are no longer duplicates.
+            self._reaped_count = self._membership.reaped_count
+            self._seen_rumors.clear()
         hashes = [xxhash.xxh3_64_intdigest(rumor) for rumor in encoded]
-        unseen = [(hashed, rumor) for hashed, rumor in zip(hashes, encoded, strict=True) if hashed not in self._heard]
+        unseen = [
+            (hashed, rumor) for hashed, rumor in zip(hashes, encoded, strict=True) if hashed not in self._seen_rumors
+        ]
         if not unseen:
             return None
         rumors = [datagrams.decode_rumor(rumor) for _, rumor in unseen]
-        result = self.hear(now, rumors)
+        result = self.merge_rumors(now, rumors)
         for (hashed, _), rumor in zip(unseen, rumors, strict=True):
             # A repeated `Alive` rumor about a known member has no effect.
             if isinstance(rumor, Alive) and self._membership.get(rumor.id) is not None:
-                self._heard[hashed] = None
-        while len(self._heard) > HEARD_MAX:
-            del self._heard[next(iter(self._heard))]
+                self._seen_rumors[hashed] = None
+        while len(self._seen_rumors) > SEEN_RUMORS_MAX:
+            del self._seen_rumors[next(iter(self._seen_rumors))]
         return result
 
-    def hear(self, now: float, rumors: Sequence[Rumor]) -> Heard:
+    def merge_rumors(self, now: float, rumors: Sequence[Rumor]) -> MergeResult:
         """Merge decoded rumors and return the changes. Raises `RemoteProtocolError` if a rumor is invalid."""
-        result = Heard()
+        result = MergeResult()
         for rumor in rumors:
             match rumor:
                 case Alive():
-                    result.changed += self._membership.heard_alive(now, rumor)
+                    result.changed += self._membership.handle_alive(now, rumor)
                     if rumor.id == self._membership.me and rumor.boot != self._membership.boot and rumor.peer_host:
                         address = (rumor.peer_host, rumor.peer_port)
-                        result.to_call.append(Sighting(rumor.id, rumor.boot, rumor.name, address))
+                        result.id_conflicts.append(PeerCandidate(rumor.id, rumor.boot, rumor.name, address))
                 case Suspected():
-                    result.changed += self._membership.heard_suspected(now, rumor)
+                    result.changed += self._membership.handle_suspect(now, rumor)
                 case Gone():
-                    result.changed += self._membership.heard_gone(now, rumor)
-                case Exists():
-                    self._learn(rumor)
-                case NowCurrent():
-                    self._hear_current(rumor.encoder, Current(rumor.counter, rumor.version, rumor.by), result)
-                case Removed():
-                    result.removed.append((rumor.name, rumor.stamp))
+                    result.changed += self._membership.handle_dead(now, rumor)
+                case EncoderRumor():
+                    self._merge_encoder(rumor)
+                case VersionRumor():
+                    self._merge_current(rumor.encoder, VersionRecord(rumor.counter, rumor.version, rumor.by), result)
+                case DeleteRumor():
+                    result.tombstones.append((rumor.name, rumor.stamp))
         return result
 
-    def merge(self, now: float, state: messages.State) -> Heard:
+    def merge_state(self, now: float, state: messages.State) -> MergeResult:
         """Merge a peer's state and return the changes. Raises `RemoteProtocolError` if it is invalid or too large."""
         too_many = (
             len(state.members) > messages.MEMBERS_MAX
@@ -239,86 +258,94 @@ class Gossip:
                 f"current versions exceeds the limits of {messages.MEMBERS_MAX}, {messages.ENCODERS_MAX} and "
                 f"{messages.ENCODERS_MAX}"
             )
-        result = Heard(is_all=bool(state.members))
+        result = MergeResult(is_full_state=bool(state.members))
         for encoder in state.encoders:
-            self._learn(encoder)
+            self._merge_encoder(encoder)
         for entry in state.current:
-            self._hear_current(entry.encoder, Current(entry.counter, entry.version, entry.by), result)
+            self._merge_current(entry.encoder, VersionRecord(entry.counter, entry.version, entry.by), result)
         for entry in state.coming:
-            self._hear_coming(entry.encoder, Current(entry.counter, entry.version, entry.by), result)
-        result.changed += self._membership.heard_all(now, state.members)
+            self._merge_pending(entry.encoder, VersionRecord(entry.counter, entry.version, entry.by), result)
+        result.changed += self._membership.merge(now, state.members)
         return result
 
-    def _learn(self, said: messages.Encoder | Exists) -> None:
+    def _merge_encoder(self, encoder: messages.Encoder | EncoderRumor) -> None:
         """Register an encoder that a peer reported. Raises `RemoteProtocolError` if it is invalid."""
         try:
-            self._versions.registry.hear(EncoderIdentity(said.name, said.version, said.fingerprint), said.length)
+            self._versions.registry.merge(
+                EncoderIdentity(encoder.name, encoder.version, encoder.fingerprint), encoder.length
+            )
         except InvalidValue as error:
             raise RemoteProtocolError(f"state: {error}") from None
 
-    def _hear_current(self, name: str, current: Current, heard: Heard) -> None:
+    def _merge_current(self, name: str, current: VersionRecord, result: MergeResult) -> None:
         """Merge a peer's current version of the encoder `name`. If it is newer, add it to `result` and gossip it."""
         try:
-            is_newer = self._versions.table.hear_current(name, current)
+            is_newer = self._versions.table.merge_current(name, current)
         except InvalidValue as error:
             raise RemoteProtocolError(f"state: {error}") from None
         if is_newer:
-            heard.outdated.append(name)
+            result.outdated.append(name)
             self.announce_current(name)
 
-    def _hear_coming(self, name: str, coming: Current, heard: Heard) -> None:
+    def _merge_pending(self, name: str, pending: VersionRecord, result: MergeResult) -> None:
         """Merge a peer's pending version of the encoder `name`. If it is newer, add it to `result`."""
         try:
-            if self._versions.table.hear_coming(name, coming):
-                heard.coming.append(name)
+            if self._versions.table.merge_pending(name, pending):
+                result.pending.append(name)
         except InvalidValue as error:
             raise RemoteProtocolError(f"state: {error}") from None
 
     # Push/pull scheduling
 
-    def is_worth_an_exchange(self, now: float, node: NodeId, theirs: bytes) -> bool:
+    def try_start_push_pull(self, now: float, node: NodeId, remote_digest: bytes) -> bool:
         """Return whether to start a push/pull with `node`, whose digest differs, and record the time if so.
 
         A push/pull is due once rumors have had time to spread, unless one already ran for the same pair of digests.
         """
         local_digest = self.digest()
-        if local_digest != self._digest:
-            self._digest, self._changed_at = local_digest, now
-        is_busy = self._order.recorded > 0 and now - self._exchanged_at >= UNSETTLED_S
-        if self._exchanged.get(node) == (local_digest, theirs) or not (is_busy or now - self._changed_at >= SETTLED_S):
+        if local_digest != self._compared_digest:
+            self._compared_digest, self._changed_at = local_digest, now
+        is_busy = self._order.recorded > 0 and now - self._push_pull_at >= PUSH_PULL_INTERVAL_S
+        if self._push_pull_digests.get(node) == (local_digest, remote_digest) or not (
+            is_busy or now - self._changed_at >= PUSH_PULL_DELAY_S
+        ):
             return False
-        self._exchanged_at = now
+        self._push_pull_at = now
         return True
 
-    def may_differ_in_writes(self, theirs: bytes) -> bool:
+    def may_differ_in_writes(self, remote_digest: bytes) -> bool:
         """Return whether the half of a peer's digest that covers tombstones differs from this node's."""
-        return theirs != b"" and theirs[8:] != self.digest()[8:]
+        return remote_digest != b"" and remote_digest[8:] != self.digest()[8:]
 
-    def exchanged(self, node: NodeId, theirs: bytes) -> None:
+    def record_push_pull(self, node: NodeId, remote_digest: bytes) -> None:
         """Record a completed push/pull with `node`, so that a remaining difference does not trigger another."""
-        self._exchanged.pop(node, None)
-        self._exchanged[node] = (self.digest(), theirs)
-        while len(self._exchanged) > MEMBERS_MAX:
-            del self._exchanged[next(iter(self._exchanged))]
+        self._push_pull_digests.pop(node, None)
+        self._push_pull_digests[node] = (self.digest(), remote_digest)
+        while len(self._push_pull_digests) > MEMBERS_MAX:
+            del self._push_pull_digests[next(iter(self._push_pull_digests))]
 
 
-def _claim(member: messages.Member) -> tuple[str, str, int, int]:
+def _state_key(member: messages.Member) -> tuple[str, str, int, int]:
     """Return the fields that identify a member's state. Its addresses are implied by its boot ID."""
     return member.id, member.boot, member.incarnation, member.state
 
 
-def _version_bytes(name: str, version: Current) -> bytes:
+def _version_bytes(name: str, version: VersionRecord) -> bytes:
     """Serialize an encoder version as input to the state digest."""
     return f"{name}\0{version.version}\0{version.counter}".encode()
 
 
-def _versions(versions: Mapping[str, Current]) -> list[messages.CurrentVersion]:
+def _to_version_messages(versions: Mapping[str, VersionRecord]) -> list[messages.CurrentVersion]:
     return [messages.CurrentVersion(name, entry.version, entry.counter, entry.by) for name, entry in versions.items()]
 
 
-def _settled(length: messages.Length) -> bytes:
+def _dimension_bytes(dimension: messages.DimensionRecord) -> bytes:
     """Serialize a feature dimension as input to the state digest.
 
     Returns empty bytes if it is unknown, or if a node runs the encoder, whose identity then implies the dimension.
     """
-    return b"" if not length.dim or length.weight == RUN_WEIGHT else repr(msgspec.structs.astuple(length)).encode()
+    return (
+        b""
+        if not dimension.dim or dimension.weight == RUN_WEIGHT
+        else repr(msgspec.structs.astuple(dimension)).encode()
+    )

@@ -15,18 +15,18 @@ import xxhash
 from ...protocol import fingerprints, messages
 from ...protocol.datagrams import Changes
 from ...protocol.messages import Keys
-from .holdings import Holdings
+from .fingerprint_set import FingerprintSet
 
 _COUNT_BITS = 40
 # Each log entry takes 5 bytes. A peer that has missed more changes receives a snapshot.
 LOG_MAX = messages.CHANGES_MAX
 # Dirty keys are checked in batches of up to this size. A key that is put repeatedly, or moves from memory to disk,
 # produces no log entry.
-TOUCHED_MAX = 1024
-SENT_MAX = messages.CHANGES_BYTES_MAX // fingerprints.FINGERPRINT_BYTES
+DIRTY_MAX = 1024
+DATAGRAM_CHANGES_MAX = messages.CHANGES_BYTES_MAX // fingerprints.FINGERPRINT_BYTES
 # The packed snapshot is reused until 1/16 of the list has changed. Sending a small delta afterward is cheaper than
 # repacking 0.1 MB for each of 32 peers at startup.
-_WHOLE_AGE_SHARE = 16
+_SNAPSHOT_STALENESS_DIVISOR = 16
 
 
 def boot_of(version: int) -> int:
@@ -37,44 +37,44 @@ def boot_of(version: int) -> int:
 class Journal:
     """The fingerprints of the locally stored keys, with a log of recent changes."""
 
-    def __init__(self, boot: str, is_held: Callable[[bytes], bool]) -> None:
+    def __init__(self, boot: str, is_stored: Callable[[bytes], bool]) -> None:
         """Create an empty journal. `is_stored(key)` must return whether this node currently stores a packed key."""
-        self._is_held = is_held
-        self._touched: dict[bytes, None] = {}
-        self._holdings = Holdings()
+        self._is_stored = is_stored
+        self._dirty: dict[bytes, None] = {}
+        self._fingerprints = FingerprintSet()
         self._boot = ((xxhash.xxh32_intdigest(boot.encode()) & 0x7FFFFE) | 1) << _COUNT_BITS
         self._count = 1  # Version 0 means that the list is unknown.
         self._log = array("I")
         self._added = bytearray()  # One flag per log entry: 1 if added, 0 if removed.
-        self._whole: tuple[int, int, bytes] | None = None  # (change count, key count, packed fingerprints)
+        self._snapshot: tuple[int, int, bytes] | None = None  # (change count, key count, packed fingerprints)
 
     def __len__(self) -> int:
-        return len(self._holdings)
+        return len(self._fingerprints)
 
-    def touch(self, key: bytes) -> None:
+    def mark_dirty(self, key: bytes) -> None:
         """Mark `key` as possibly added or removed, so that the next `flush` checks it."""
-        self._touched[key] = None
-        if len(self._touched) >= TOUCHED_MAX:
-            self.settle()
+        self._dirty[key] = None
+        if len(self._dirty) >= DIRTY_MAX:
+            self.flush()
 
-    def missed(self, key: bytes) -> None:
+    def record_miss(self, key: bytes) -> None:
         """Recheck `key` if it is still listed although a peer's request for it missed."""
-        if fingerprints.fingerprint(key) in self._holdings:
-            self.touch(key)
-            self.settle()  # The peer has dropped the key. Log the removal now so that a later put is logged too.
+        if fingerprints.fingerprint(key) in self._fingerprints:
+            self.mark_dirty(key)
+            self.flush()  # The peer has dropped the key. Log the removal now so that a later put is logged too.
 
-    def settle(self) -> int:
+    def flush(self) -> int:
         """Log the additions and removals among the dirty keys, and return the current version."""
-        if not self._touched:
+        if not self._dirty:
             return self._boot + self._count
-        dirty, self._touched = self._touched, {}
+        dirty, self._dirty = self._dirty, {}
         for key in dirty:
             fingerprint = fingerprints.fingerprint(key)
-            if not self._is_held(key):
-                if self._holdings.discard(fingerprint):
-                    self._note(fingerprint, 0)
-            elif len(self._holdings) < messages.HOLDINGS_MAX and self._holdings.add(fingerprint):
-                self._note(fingerprint, 1)
+            if not self._is_stored(key):
+                if self._fingerprints.discard(fingerprint):
+                    self._append(fingerprint, 0)
+            elif len(self._fingerprints) < messages.HOLDINGS_MAX and self._fingerprints.add(fingerprint):
+                self._append(fingerprint, 1)
         return self._boot + self._count
 
     def changes(self, since: int) -> Changes | None:
@@ -82,51 +82,51 @@ class Journal:
 
         Returns None if nothing has changed or the result does not fit in a datagram.
         """
-        behind = self._behind(since)
+        behind = self._count_changes_since(since)
         if behind == 0:
             return None
-        if behind < 0 and len(self) <= SENT_MAX:
-            return Changes(0, fingerprints.listed(self._holdings.fingerprints()), b"")
-        if not 0 < behind <= SENT_MAX:
+        if behind < 0 and len(self) <= DATAGRAM_CHANGES_MAX:
+            return Changes(0, fingerprints.encode_list(self._fingerprints.fingerprints()), b"")
+        if not 0 < behind <= DATAGRAM_CHANGES_MAX:
             return None
-        added, removed = self._net(behind)
-        return Changes(since, fingerprints.listed(added), fingerprints.listed(removed))
+        added, removed = self._net_changes(behind)
+        return Changes(since, fingerprints.encode_list(added), fingerprints.encode_list(removed))
 
-    def answer(self, has: int) -> tuple[Keys, bytes]:
+    def build_response(self, peer_version: int) -> tuple[Keys, bytes]:
         """Return the response and blob for a peer at `peer_version`: the smaller of a delta and a snapshot."""
-        version = self.settle()
-        behind = self._behind(has)
+        version = self.flush()
+        behind = self._count_changes_since(peer_version)
         if behind >= 0 and behind * fingerprints.FINGERPRINT_BYTES <= fingerprints.packed_bytes(len(self)):
-            added, removed = self._net(behind)
-            blob = fingerprints.listed(added) + fingerprints.listed(removed)
-            return Keys(has, version, len(added), len(removed)), blob
-        if self._whole is None or (self._count - self._whole[0]) * _WHOLE_AGE_SHARE > len(self):
-            stored = self._holdings.fingerprints()
-            self._whole = self._count, len(stored), fingerprints.pack(stored)
-        count, keys, blob = self._whole
+            added, removed = self._net_changes(behind)
+            blob = fingerprints.encode_list(added) + fingerprints.encode_list(removed)
+            return Keys(peer_version, version, len(added), len(removed)), blob
+        if self._snapshot is None or (self._count - self._snapshot[0]) * _SNAPSHOT_STALENESS_DIVISOR > len(self):
+            stored = self._fingerprints.fingerprints()
+            self._snapshot = self._count, len(stored), fingerprints.pack(stored)
+        count, keys, blob = self._snapshot
         return Keys(0, self._boot + count, keys, 0), blob
 
     def check(self) -> None:
         """Assert that the log is consistent with the key list."""
-        self._holdings.check()
+        self._fingerprints.check()
         assert len(self._log) == len(self._added) <= min(LOG_MAX, self._count - 1)
         for fingerprint, added in dict(zip(self._log, self._added, strict=True)).items():
-            assert (fingerprint in self._holdings) is bool(added)
+            assert (fingerprint in self._fingerprints) is bool(added)
 
-    def _behind(self, version: int) -> int:
+    def _count_changes_since(self, version: int) -> int:
         """Return the number of changes since `version`, or -1 if the log does not cover that version."""
         behind = self._boot + self._count - version
         return behind if 0 <= behind <= len(self._log) else -1
 
-    def _net(self, behind: int) -> tuple[Sequence[int], Sequence[int]]:
+    def _net_changes(self, count: int) -> tuple[Sequence[int], Sequence[int]]:
         """Return the (added, removed) fingerprints of the last `count` log entries. Each key's last change wins."""
-        start = len(self._log) - behind
+        start = len(self._log) - count
         if self._added.find(0, start) < 0:  # Without removals there can be no duplicates.
             return self._log[start:], ()
         last = dict(zip(self._log[start:], self._added[start:], strict=True))
         return [fp for fp, added in last.items() if added], [fp for fp, added in last.items() if not added]
 
-    def _note(self, fingerprint: int, added: int) -> None:
+    def _append(self, fingerprint: int, added: int) -> None:
         """Append a change to the log, first dropping the older half if the log is full."""
         if len(self._log) >= LOG_MAX:
             del self._log[: LOG_MAX // 2], self._added[: LOG_MAX // 2]

@@ -33,28 +33,28 @@ from typing import TYPE_CHECKING
 import xxhash
 from msgspec.structs import replace
 
-from ...common.discovery.interfaces import is_only_here
+from ...common.discovery.interfaces import is_host_local
 from ...protocol import datagrams, messages
 from ...protocol.datagrams import Alive, Gone, Suspected
-from .introduction import Whereabouts
+from .advertiser import AdvertisedAddresses
 
 if TYPE_CHECKING:
     from ...protocol.messages import Hello
     from .ring import NodeId
-    from .rumors import Rumors
+    from .rumor_queue import RumorQueue
 
 # A member survives a 5 s stall: the first missed probe fails after 1 s, which leaves another 4.5 s to refute.
 SUSPICION_MIN_S = 4.5
 SUSPICION_MAX_S = 9.0
 CONFIRMATIONS_MAX = 3  # Lifeguard's K, the number of confirmations at which the timeout reaches its minimum.
-GONE_REMEMBERED_S = 3600.0
-ELSEWHERE_MAX = 3
+REAP_AFTER_S = 3600.0
+ALTERNATE_ADDRESSES_MAX = 3
 # Each member takes 0.7 KB on every node, and a push/pull of a full table takes three requests. Larger clusters are
 # limited by the probe round, because a directory change takes one second per member to spread.
 MEMBERS_MAX = 1024
 
 
-class State(StrEnum):
+class MemberState(StrEnum):
     """A member's liveness as seen by this node."""
 
     ALIVE = "alive"
@@ -63,9 +63,9 @@ class State(StrEnum):
     LEFT = "left"
 
 
-_STATES = tuple(State)  # In order of rank.
+_STATES = tuple(MemberState)  # In order of rank.
 _RANK = {state: rank for rank, state in enumerate(_STATES)}
-_IN_RING = (State.ALIVE, State.SUSPECT)
+_IN_RING = (MemberState.ALIVE, MemberState.SUSPECT)
 
 
 @dataclass(slots=True)
@@ -79,14 +79,14 @@ class Member:
     http: tuple[str, int]
     capacity_bytes: int
     used_bytes: int
-    state: State
+    state: MemberState
     since: float  # When `state` last changed.
     incarnation: int = 0
-    announced: tuple[str, int] | None = None
+    advertised: tuple[str, int] | None = None
     """The peer address that the member advertised, if any."""
-    elsewhere: list[tuple[str, int]] = field(default_factory=list)
+    alternate_addresses: list[tuple[str, int]] = field(default_factory=list)
     """Previous and candidate addresses, most recent first."""
-    logged: str = ""
+    last_logged: str = ""
     """The last status logged for the member, used to suppress duplicates."""
 
     @property
@@ -99,14 +99,14 @@ class Member:
 class _Suspicion:
     """The start time of a suspicion and its accusers: the original one, followed by those that confirmed it."""
 
-    began_at: float
-    by: list[NodeId] = field(default_factory=list)
+    started_at: float
+    accusers: list[NodeId] = field(default_factory=list)
 
 
 class Membership:
     """The table of other members. The `handle_*` methods and `tick` return the members that changed."""
 
-    def __init__(self, me: NodeId, boot: str, rumors: Rumors, *, tells_loopback: bool = False) -> None:
+    def __init__(self, me: NodeId, boot: str, rumors: RumorQueue, *, gossip_loopback: bool = False) -> None:
         """Create an empty table.
 
         Set `gossip_loopback` to share loopback addresses if all members are on this device.
@@ -122,18 +122,18 @@ class Membership:
         """The other members in the ring, unordered."""
         self.size = 1
         """The number of members in the ring, including this node."""
-        self.gone_ids: list[NodeId] = []
+        self.dead_ids: list[NodeId] = []
         """The dead members, excluding those that left gracefully."""
-        self.forgotten = 0
+        self.reaped_count = 0
         """The number of members that have been removed from the table."""
         self._rumors = rumors
-        self._tells_loopback = tells_loopback
-        self._self: Alive | None = None
+        self._gossip_loopback = gossip_loopback
+        self._local_alive: Alive | None = None
         self._is_leaving = False
         self._members: dict[NodeId, Member] = {}
         self._suspicions: dict[NodeId, _Suspicion] = {}
-        self._went: deque[tuple[float, NodeId]] = deque()
-        self.sum = _hash(me, boot)
+        self._departures: deque[tuple[float, NodeId]] = deque()
+        self.checksum = _hash_member(me, boot)
         """A 64-bit checksum of the node and boot IDs of all members in the ring."""
 
     # Queries
@@ -153,44 +153,59 @@ class Membership:
     def is_alive(self, node: NodeId) -> bool:
         """Return whether `node` is a live member that is not under suspicion."""
         member = self._members.get(node)
-        return member is not None and member.state is State.ALIVE
+        return member is not None and member.state is MemberState.ALIVE
 
     def digest(self) -> bytes:
         """Return the membership checksum as 8 bytes."""
-        return self.sum.to_bytes(8, "little")
+        return self.checksum.to_bytes(8, "little")
 
     # The local node
 
-    def introduce(self, me: Hello) -> None:
+    def announce(self, hello: Hello) -> None:
         """Queue the `Alive` rumor that announces this node, built from its `Hello`."""
-        self._self = Alive(
-            self.me, self.incarnation, self.boot, me.name, me.peer_host, me.peer_port, me.http_host, me.http_port,
-            me.capacity_bytes,
-        )  # fmt: skip
-        self._rumors.add(self.me, datagrams.encode_rumor(self._self))
+        self._local_alive = Alive(
+            self.me,
+            self.incarnation,
+            self.boot,
+            hello.name,
+            hello.peer_host,
+            hello.peer_port,
+            hello.http_host,
+            hello.http_port,
+            hello.capacity_bytes,
+        )
+        self._rumors.add(self.me, datagrams.encode_rumor(self._local_alive))
 
-    def is_at(self, at: Whereabouts, *, has_moved: bool) -> None:
+    def set_advertised_addresses(self, addresses: AdvertisedAddresses, *, has_moved: bool) -> None:
         """Set this node's advertised addresses. If `has_moved`, gossip them under a new incarnation."""
-        if self._self is None:
+        if self._local_alive is None:
             return
-        (peer_host, peer_port), (http_host, http_port) = at.peer, at.http
-        self._self = replace(
-            self._self, peer_host=peer_host, peer_port=peer_port, http_host=http_host, http_port=http_port
+        (peer_host, peer_port), (http_host, http_port) = addresses.peer, addresses.http
+        self._local_alive = replace(
+            self._local_alive, peer_host=peer_host, peer_port=peer_port, http_host=http_host, http_port=http_port
         )
         if has_moved and not self._is_leaving:
-            self._outdo(self.incarnation)
+            self._advance_incarnation(self.incarnation)
 
-    def described(self) -> list[messages.Member]:
+    def snapshot(self) -> list[messages.Member]:
         """Return this node and every member with a shareable address, in wire format."""
-        me = self._self
+        me = self._local_alive
         members = []
         if me is not None:
             members.append(
                 messages.Member(
-                    me.id, me.boot, me.name, me.peer_host, me.peer_port, me.http_host, me.http_port,
-                    me.capacity_bytes, self.incarnation, _RANK[State.LEFT if self._is_leaving else State.ALIVE],
+                    me.id,
+                    me.boot,
+                    me.name,
+                    me.peer_host,
+                    me.peer_port,
+                    me.http_host,
+                    me.http_port,
+                    me.capacity_bytes,
+                    self.incarnation,
+                    _RANK[MemberState.LEFT if self._is_leaving else MemberState.ALIVE],
                 )
-            )  # fmt: skip
+            )
         members += [
             messages.Member(
                 m.id, m.boot, m.name, *shared.peer, *shared.http, m.capacity_bytes, m.incarnation, _RANK[m.state]
@@ -209,234 +224,236 @@ class Membership:
 
     def _refute(self, incarnation: int) -> None:
         """Refute an accusation against this node at `incarnation`, unless it is outdated or this node is leaving."""
-        if self._is_leaving or self._self is None or incarnation < self.incarnation:
+        if self._is_leaving or self._local_alive is None or incarnation < self.incarnation:
             return
         self.refutations += 1
-        self._outdo(incarnation)
+        self._advance_incarnation(incarnation)
 
-    def _outdo(self, incarnation: int) -> None:
+    def _advance_incarnation(self, incarnation: int) -> None:
         """Raise this node's incarnation above `incarnation` and queue an `Alive` rumor."""
-        assert self._self is not None
+        assert self._local_alive is not None
         self.incarnation = min(incarnation + 1, messages.INCARNATION_MAX)
-        self._self = replace(self._self, incarnation=self.incarnation)
-        self._rumors.add(self.me, datagrams.encode_rumor(self._self))
+        self._local_alive = replace(self._local_alive, incarnation=self.incarnation)
+        self._rumors.add(self.me, datagrams.encode_rumor(self._local_alive))
 
     # Updates
 
-    def met(self, now: float, hello: Hello, peer: tuple[str, int], http: tuple[str, int]) -> list[Member]:
+    def handle_handshake(self, now: float, hello: Hello, peer: tuple[str, int], http: tuple[str, int]) -> list[Member]:
         """Record a successful outbound handshake, which verifies the address `peer`, and return the changed members."""
         known = self._members.get(hello.id)
         # A restarted node does not know the incarnation of its previous boot yet.
         incarnation = known.incarnation if known is not None and known.boot <= hello.boot else 0
         rumor = Alive(hello.id, incarnation, hello.boot, hello.name, *peer, *http, hello.capacity_bytes)
-        changed = self._alive(now, rumor, is_proof=True)
+        changed = self._apply_alive(now, rumor, is_verified=True)
         member = self._members.get(hello.id)
         if member is None:
             return changed
         if not member.is_in_ring and member.boot < hello.boot:  # The member will refute its death itself.
             member.boot = sys.intern(hello.boot)
         if host := hello.peer_host or hello.own_host:
-            member.announced = (host, hello.peer_port)
+            member.advertised = (host, hello.peer_port)
         if member.peer == peer:
             return changed
-        self._is_at(member, peer, http)
+        self._set_addresses(member, peer, http)
         return changed or [member]
 
-    def heard_alive(self, now: float, said: Alive) -> list[Member]:
+    def handle_alive(self, now: float, rumor: Alive) -> list[Member]:
         """Apply a rumor that a member is alive, and return the changed members."""
-        return self._alive(now, said, is_proof=False)
+        return self._apply_alive(now, rumor, is_verified=False)
 
-    def _alive(self, now: float, said: Alive, *, is_proof: bool) -> list[Member]:
+    def _apply_alive(self, now: float, rumor: Alive, *, is_verified: bool) -> list[Member]:
         """Apply and forward an `Alive` rumor if it supersedes the known state, and return the changed members.
 
         `is_verified` means that the address in the rumor comes from this node's own handshake.
         """
-        if said.id == self.me:
-            if said.boot != self.boot:
-                self._refute(said.incarnation)
+        if rumor.id == self.me:
+            if rumor.boot != self.boot:
+                self._refute(rumor.incarnation)
             else:  # Peers carried this incarnation over from an earlier boot.
-                self.incarnation = max(self.incarnation, said.incarnation)
+                self.incarnation = max(self.incarnation, rumor.incarnation)
             return []
-        known = self._members.get(said.id)
-        address = (said.peer_host, said.peer_port) if said.peer_host and said.peer_port else None
+        known = self._members.get(rumor.id)
+        address = (rumor.peer_host, rumor.peer_port) if rumor.peer_host and rumor.peer_port else None
         if known is None:
             if address is None:  # A member without an address would be unreachable.
                 return []
-            if len(self._members) >= MEMBERS_MAX and not self._make_room():
+            if len(self._members) >= MEMBERS_MAX and not self._reap_oldest():
                 return []
             # Every datagram decodes the ID into a new string, and many tables store it. Interning shares one copy.
-            node = sys.intern(said.id)
+            node = sys.intern(rumor.id)
             known = Member(
-                node, said.boot, said.name, address, (said.http_host, said.http_port), said.capacity_bytes, 0,
-                State.LEFT, now, -1, announced=None if is_proof else address,
+                node, rumor.boot, rumor.name, address, (rumor.http_host, rumor.http_port), rumor.capacity_bytes, 0,
+                MemberState.LEFT, now, -1, advertised=None if is_verified else address,
             )  # fmt: skip
             self._members[node] = known
-        elif (said.incarnation, 0, said.boot) <= (known.incarnation, _RANK[known.state], known.boot):
+        elif (rumor.incarnation, 0, rumor.boot) <= (known.incarnation, _RANK[known.state], known.boot):
             return []
-        self._suspicions.pop(said.id, None)
-        self._take_out(known)
-        is_new_boot = known.boot != said.boot
+        self._suspicions.pop(rumor.id, None)
+        self._remove_from_indexes(known)
+        is_new_boot = known.boot != rumor.boot
         if is_new_boot:
-            known.used_bytes, known.announced = 0, None
-        known.boot, known.name = sys.intern(said.boot), sys.intern(said.name)
-        known.capacity_bytes = said.capacity_bytes
-        known.incarnation = said.incarnation
-        if address is not None and not is_proof:
-            before, known.announced = known.announced, address
+            known.used_bytes, known.advertised = 0, None
+        known.boot, known.name = sys.intern(rumor.boot), sys.intern(rumor.name)
+        known.capacity_bytes = rumor.capacity_bytes
+        known.incarnation = rumor.incarnation
+        if address is not None and not is_verified:
+            before, known.advertised = known.advertised, address
             if is_new_boot or (before is not None and before != address):
-                self._is_at(known, address, (said.http_host, said.http_port))
+                self._set_addresses(known, address, (rumor.http_host, rumor.http_port))
             elif address != known.peer:
-                self.may_be_at(known, address)
+                self.add_alternate_address(known, address)
         elif address is not None:
-            self._is_at(known, address, (said.http_host, said.http_port))
-        self._turn(now, known, State.ALIVE)
-        self._put_in(known)
-        if address is None or self._tells_loopback or not is_only_here(address[0]):
+            self._set_addresses(known, address, (rumor.http_host, rumor.http_port))
+        self._set_state(now, known, MemberState.ALIVE)
+        self._add_to_ring(known)
+        if address is None or self._gossip_loopback or not is_host_local(address[0]):
             # Forward the rumor unchanged. The address that this node uses may be stale or unreachable for others.
-            self._rumors.add(known.id, datagrams.encode_rumor(said))
+            self._rumors.add(known.id, datagrams.encode_rumor(rumor))
         return [known]
 
-    def _is_at(self, member: Member, peer: tuple[str, int], http: tuple[str, int]) -> None:
+    def _set_addresses(self, member: Member, peer: tuple[str, int], http: tuple[str, int]) -> None:
         """Set the addresses of `member`, keeping its previous peer address as an alternate."""
         before = member.peer
         member.peer, member.http = (sys.intern(peer[0]), peer[1]), (sys.intern(http[0]), http[1])
         if peer != before:
             self.version += 1
-            member.elsewhere = [address for address in member.elsewhere if address != peer]
-            self.may_be_at(member, before)
+            member.alternate_addresses = [address for address in member.alternate_addresses if address != peer]
+            self.add_alternate_address(member, before)
 
-    def may_be_at(self, member: Member, peer: tuple[str, int]) -> bool:
+    def add_alternate_address(self, member: Member, peer: tuple[str, int]) -> bool:
         """Record `peer` as an address to try if `member` does not respond, and return whether it is new."""
-        if peer == member.peer or peer in member.elsewhere:
+        if peer == member.peer or peer in member.alternate_addresses:
             return False
-        member.elsewhere = [peer, *member.elsewhere][:ELSEWHERE_MAX]
+        member.alternate_addresses = [peer, *member.alternate_addresses][:ALTERNATE_ADDRESSES_MAX]
         return True
 
-    def heard_suspected(self, now: float, said: Suspected) -> list[Member]:
+    def handle_suspect(self, now: float, rumor: Suspected) -> list[Member]:
         """Start, confirm or refute a suspicion raised by a peer or the local prober, and return the changed members."""
-        if said.id == self.me:
-            self._refute(said.incarnation)
+        if rumor.id == self.me:
+            self._refute(rumor.incarnation)
             return []
-        member = self._members.get(said.id)
-        if member is None or (said.incarnation, 1) < (member.incarnation, _RANK[member.state]):
+        member = self._members.get(rumor.id)
+        if member is None or (rumor.incarnation, 1) < (member.incarnation, _RANK[member.state]):
             return []
-        if (said.incarnation, member.state) == (member.incarnation, State.SUSPECT):
-            suspicion = self._suspicions[said.id]
+        if (rumor.incarnation, member.state) == (member.incarnation, MemberState.SUSPECT):
+            suspicion = self._suspicions[rumor.id]
             # Forward only independent confirmations, and only as many as can shorten the timeout.
-            if said.by not in suspicion.by and len(suspicion.by) <= CONFIRMATIONS_MAX:
-                suspicion.by.append(said.by)
-                self._rumors.add(f"{said.id} {said.by}", datagrams.encode_rumor(said))
+            if rumor.by not in suspicion.accusers and len(suspicion.accusers) <= CONFIRMATIONS_MAX:
+                suspicion.accusers.append(rumor.by)
+                self._rumors.add(f"{rumor.id} {rumor.by}", datagrams.encode_rumor(rumor))
             return []
-        member.incarnation = said.incarnation
-        self._suspicions[said.id] = _Suspicion(now, [said.by])
-        self._take_out(member)  # Remove and re-add the member, which may have been dead and outside the ring.
-        self._turn(now, member, State.SUSPECT)
-        self._put_in(member)
-        self._rumors.add(said.id, datagrams.encode_rumor(said))
+        member.incarnation = rumor.incarnation
+        self._suspicions[rumor.id] = _Suspicion(now, [rumor.by])
+        self._remove_from_indexes(
+            member
+        )  # Remove and re-add the member, which may have been dead and outside the ring.
+        self._set_state(now, member, MemberState.SUSPECT)
+        self._add_to_ring(member)
+        self._rumors.add(rumor.id, datagrams.encode_rumor(rumor))
         return [member]
 
-    def heard_gone(self, now: float, said: Gone) -> list[Member]:
+    def handle_dead(self, now: float, rumor: Gone) -> list[Member]:
         """Apply a rumor that a member has died or left, and return the changed members."""
-        if said.id == self.me:
-            self._refute(said.incarnation)
+        if rumor.id == self.me:
+            self._refute(rumor.incarnation)
             return []
-        member = self._members.get(said.id)
-        state = State.LEFT if said.has_left else State.DEAD
-        if member is None or (said.incarnation, _RANK[state]) <= (member.incarnation, _RANK[member.state]):
+        member = self._members.get(rumor.id)
+        state = MemberState.LEFT if rumor.has_left else MemberState.DEAD
+        if member is None or (rumor.incarnation, _RANK[state]) <= (member.incarnation, _RANK[member.state]):
             return []
-        member.incarnation = said.incarnation
-        self._end(now, member, state)
+        member.incarnation = rumor.incarnation
+        self._mark_departed(now, member, state)
         return [member]
 
-    def left(self, now: float, node: NodeId, boot: str) -> list[Member]:
+    def handle_leave(self, now: float, node: NodeId, boot: str) -> list[Member]:
         """Apply a leave message from `node` and return the changed members. A message from another boot is ignored."""
         member = self._members.get(node)
         if member is None or member.boot != boot:
             return []
-        return self.heard_gone(now, Gone(node, member.incarnation, True))
+        return self.handle_dead(now, Gone(node, member.incarnation, True))
 
-    def heard_all(self, now: float, claims: Sequence[messages.Member]) -> list[Member]:
+    def merge(self, now: float, remote_members: Sequence[messages.Member]) -> list[Member]:
         """Merge a peer's member list from a push/pull, and return the changed members.
 
         A member that the peer considers dead only becomes a suspect. Each side of a partition considers the other side
         dead, and those members must not be lost when the partition heals.
         """
         changed: list[Member] = []
-        for remote in claims:
+        for remote in remote_members:
             state, known = _STATES[remote.state], self._members.get(remote.id)
             reported = state, remote.boot, remote.incarnation
-            if state is State.ALIVE and known and (known.state, known.boot, known.incarnation) == reported:
+            if state is MemberState.ALIVE and known and (known.state, known.boot, known.incarnation) == reported:
                 continue  # In the common case, nothing has changed.
             if state in _IN_RING:
-                changed += self.heard_alive(
+                changed += self.handle_alive(
                     now,
                     Alive(
                         remote.id, remote.incarnation, remote.boot, remote.name, remote.peer_host, remote.peer_port,
                         remote.http_host, remote.http_port, remote.capacity_bytes,
                     ),
                 )  # fmt: skip
-            if state is State.LEFT:
-                changed += self.heard_gone(now, Gone(remote.id, remote.incarnation, True))
-            elif state is not State.ALIVE:
-                changed += self.heard_suspected(now, Suspected(remote.id, remote.incarnation, self.me))
+            if state is MemberState.LEFT:
+                changed += self.handle_dead(now, Gone(remote.id, remote.incarnation, True))
+            elif state is not MemberState.ALIVE:
+                changed += self.handle_suspect(now, Suspected(remote.id, remote.incarnation, self.me))
         return changed
 
-    def doubts(self, node: NodeId) -> bytes | None:
+    def accusation_against(self, node: NodeId) -> bytes | None:
         """Return the encoded rumor that `node` is suspect, dead or has left, or None if it is alive or unknown.
 
         Sending this rumor to `node` first lets it refute early. This is Lifeguard's buddy system (section IV.C),
         extended to dead members.
         """
         member = self._members.get(node)
-        if member is None or member.state is State.ALIVE:
+        if member is None or member.state is MemberState.ALIVE:
             return None
-        if member.state is State.SUSPECT:
-            return datagrams.encode_rumor(Suspected(node, member.incarnation, self._suspicions[node].by[0]))
-        return datagrams.encode_rumor(Gone(node, member.incarnation, member.state is State.LEFT))
+        if member.state is MemberState.SUSPECT:
+            return datagrams.encode_rumor(Suspected(node, member.incarnation, self._suspicions[node].accusers[0]))
+        return datagrams.encode_rumor(Gone(node, member.incarnation, member.state is MemberState.LEFT))
 
     # Timeouts
 
     def deadline(self) -> float:
         """Return the time at which `tick` must next be called."""
         if self._suspicions:
-            return min(self._ends_at(suspicion) for suspicion in self._suspicions.values())
-        return self._went[0][0] + GONE_REMEMBERED_S if self._went else math.inf
+            return min(self._suspicion_deadline(suspicion) for suspicion in self._suspicions.values())
+        return self._departures[0][0] + REAP_AFTER_S if self._departures else math.inf
 
     def tick(self, now: float) -> list[Member]:
         """Declare timed-out suspects dead and return them. Also reap members that died or left an hour ago."""
         changed: list[Member] = []
         expired = (
-            [node for node, entry in self._suspicions.items() if now >= self._ends_at(entry)]
+            [node for node, entry in self._suspicions.items() if now >= self._suspicion_deadline(entry)]
             if self._suspicions
             else ()
         )
         for node in expired:
             member = self._members[node]
-            self._end(now, member, State.DEAD)
+            self._mark_departed(now, member, MemberState.DEAD)
             changed.append(member)
         # This must be the same floating-point sum as in `deadline`.
-        while self._went and now >= self._went[0][0] + GONE_REMEMBERED_S:
-            departed_at, node = self._went.popleft()
+        while self._departures and now >= self._departures[0][0] + REAP_AFTER_S:
+            departed_at, node = self._departures.popleft()
             departed = self._members.get(node)
             if departed is not None and not departed.is_in_ring and departed.since == departed_at:
-                self._forget(departed)
+                self._reap(departed)
         return changed
 
-    def stalled(self, late_s: float) -> None:
+    def extend_suspicions(self, stall_s: float) -> None:
         """Extend all suspicion timeouts by `stall_s`, during which this node could not receive refutations."""
         for suspicion in self._suspicions.values():
-            suspicion.began_at += late_s
+            suspicion.started_at += stall_s
 
-    def _ends_at(self, suspicion: _Suspicion) -> float:
+    def _suspicion_deadline(self, suspicion: _Suspicion) -> float:
         """Return when `suspicion` times out.
 
         The timeout shrinks logarithmically with confirmations (Lifeguard, IV.B).
         """
         expected = min(CONFIRMATIONS_MAX, self.size - 2)  # Only the remaining members can confirm.
         if expected < 1:
-            return suspicion.began_at + SUSPICION_MIN_S
-        fraction = math.log(len(suspicion.by)) / math.log(expected + 1)
-        return suspicion.began_at + max(
+            return suspicion.started_at + SUSPICION_MIN_S
+        fraction = math.log(len(suspicion.accusers)) / math.log(expected + 1)
+        return suspicion.started_at + max(
             SUSPICION_MIN_S, SUSPICION_MAX_S - (SUSPICION_MAX_S - SUSPICION_MIN_S) * fraction
         )
 
@@ -447,70 +464,72 @@ class Membership:
         in_ring = [m for m in self._members.values() if m.is_in_ring]
         assert sorted(self.in_ring_ids) == sorted(m.id for m in in_ring)
         assert self.size == len(in_ring) + 1
-        assert sorted(self.gone_ids) == sorted(m.id for m in self._members.values() if m.state is State.DEAD)
-        assert set(self._suspicions) == {m.id for m in in_ring if m.state is State.SUSPECT}
+        assert sorted(self.dead_ids) == sorted(m.id for m in self._members.values() if m.state is MemberState.DEAD)
+        assert set(self._suspicions) == {m.id for m in in_ring if m.state is MemberState.SUSPECT}
         assert len(self._members) <= MEMBERS_MAX
-        expected = _hash(self.me, self.boot)
+        expected = _hash_member(self.me, self.boot)
         for member in in_ring:
-            expected ^= _hash(member.id, member.boot)
-        assert self.sum == expected
+            expected ^= _hash_member(member.id, member.boot)
+        assert self.checksum == expected
 
-    def _end(self, now: float, member: Member, state: State) -> None:
+    def _mark_departed(self, now: float, member: Member, state: MemberState) -> None:
         """Mark `member` as dead or left, remove it from the ring and gossip the change."""
         self._suspicions.pop(member.id, None)
-        self._take_out(member)
-        self._turn(now, member, state)
-        if state is State.DEAD:
-            self.gone_ids.append(member.id)
-        self._went.append((now, member.id))
-        self._rumors.add(member.id, datagrams.encode_rumor(Gone(member.id, member.incarnation, state is State.LEFT)))
+        self._remove_from_indexes(member)
+        self._set_state(now, member, state)
+        if state is MemberState.DEAD:
+            self.dead_ids.append(member.id)
+        self._departures.append((now, member.id))
+        self._rumors.add(
+            member.id, datagrams.encode_rumor(Gone(member.id, member.incarnation, state is MemberState.LEFT))
+        )
 
-    def _put_in(self, member: Member) -> None:
+    def _add_to_ring(self, member: Member) -> None:
         """Add `member` to `in_ring_ids` and update the size, checksum and version."""
         self.in_ring_ids.append(member.id)
         self.size += 1
-        self.sum ^= _hash(member.id, member.boot)
+        self.checksum ^= _hash_member(member.id, member.boot)
         self.version += 1
 
-    def _take_out(self, member: Member) -> None:
+    def _remove_from_indexes(self, member: Member) -> None:
         """Remove `member` from `in_ring_ids` or `dead_ids`. Call this before changing its state or boot."""
         if member.is_in_ring:
             self.in_ring_ids.remove(member.id)
             self.size -= 1
-            self.sum ^= _hash(member.id, member.boot)
+            self.checksum ^= _hash_member(member.id, member.boot)
             self.version += 1
-        elif member.state is State.DEAD:
-            self.gone_ids.remove(member.id)
+        elif member.state is MemberState.DEAD:
+            self.dead_ids.remove(member.id)
 
-    def _turn(self, now: float, member: Member, state: State) -> None:
+    def _set_state(self, now: float, member: Member, state: MemberState) -> None:
         if member.state is not state:
             member.state = state
             member.since = now
 
-    def _shared_address(self, member: Member) -> Whereabouts | None:
+    def _shared_address(self, member: Member) -> AdvertisedAddresses | None:
         """Return the addresses of `member` to share with peers, or None if only host-local ones are known."""
-        for peer in (member.peer, member.announced):
-            if peer is not None and (self._tells_loopback or not is_only_here(peer[0])):
+        for peer in (member.peer, member.advertised):
+            if peer is not None and (self._gossip_loopback or not is_host_local(peer[0])):
                 http_host = peer[0] if member.http[0] == member.peer[0] else member.http[0]
-                return Whereabouts(peer, (http_host, member.http[1]))
+                return AdvertisedAddresses(peer, (http_host, member.http[1]))
         return None
 
-    def _forget(self, member: Member) -> None:
+    def _reap(self, member: Member) -> None:
         """Delete `member` from the table and stop gossiping about it."""
-        self._take_out(member)
+        self._remove_from_indexes(member)
         self._rumors.drop(member.id)
         del self._members[member.id]
-        self.forgotten += 1
+        self.reaped_count += 1
 
-    def _make_room(self) -> bool:
+    def _reap_oldest(self) -> bool:
         """Reap the member that died or left longest ago, and return whether there was one."""
         departed = [member for member in self.all() if not member.is_in_ring]
         oldest = min(departed, key=lambda member: member.since, default=None)
         if oldest is None:
             return False
-        self._forget(oldest)
+        self._reap(oldest)
         return True
 
 
-def _hash(node: NodeId, boot: str) -> int:
+def _hash_member(node: NodeId, boot: str) -> int:
     return xxhash.xxh3_64_intdigest(f"{node}\0{boot}".encode())

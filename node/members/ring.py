@@ -26,8 +26,8 @@ NodeId = str
 VIRTUAL_NODES = 40  # Ketama creates 4 points per virtual node.
 VIRTUAL_NODES_MIN = 32
 VIRTUAL_NODES_MAX = 64
-_USUAL_CAPACITY_BYTES = 1024**3
-_HOLDERS_REMEMBERED = 16_384
+_REFERENCE_CAPACITY_BYTES = 1024**3
+_HOLDERS_CACHE_SIZE = 16_384
 
 
 def virtual_nodes(capacity_bytes: int) -> int:
@@ -37,45 +37,45 @@ def virtual_nodes(capacity_bytes: int) -> int:
     ignores the other members, because a weight relative to the cluster mean would move keys between all nodes on every
     join.
     """
-    weight = math.pow(max(capacity_bytes, 1) / _USUAL_CAPACITY_BYTES, 0.25)
+    weight = math.pow(max(capacity_bytes, 1) / _REFERENCE_CAPACITY_BYTES, 0.25)
     return max(VIRTUAL_NODES_MIN, min(VIRTUAL_NODES_MAX, round(VIRTUAL_NODES * weight)))
 
 
 class Ring:
     """An immutable hash ring for one set of members."""
 
-    def __init__(self, capacities: Mapping[NodeId, int], copies: int) -> None:
-        self._place({node: virtual_nodes(capacities[node]) for node in sorted(capacities)}, copies)
+    def __init__(self, capacities: Mapping[NodeId, int], replicas: int) -> None:
+        self._build({node: virtual_nodes(capacities[node]) for node in sorted(capacities)}, replicas)
 
-    def _place(self, placed: dict[NodeId, int], copies: int) -> None:
+    def _build(self, counts: dict[NodeId, int], replicas: int) -> None:
         """Initialize the ring from the number of virtual nodes of each member."""
-        self.copies = copies
-        self.nodes = tuple(placed)
-        self.virtual_nodes = placed
-        self._points = _points(tuple(self.virtual_nodes.items()))
-        self._remembered = lru_cache(_HOLDERS_REMEMBERED)(self._first)
+        self.replicas = replicas
+        self.nodes = tuple(counts)
+        self.virtual_nodes = counts
+        self._points = _build_points(tuple(self.virtual_nodes.items()))
+        self._cached_holders = lru_cache(_HOLDERS_CACHE_SIZE)(self._compute_holders)
 
     def without(self, nodes: Collection[NodeId]) -> Ring:
         """Return a copy of this ring that excludes `nodes`."""
         ring = object.__new__(Ring)
-        ring._place({node: count for node, count in self.virtual_nodes.items() if node not in nodes}, self.copies)
+        ring._build({node: count for node, count in self.virtual_nodes.items() if node not in nodes}, self.replicas)
         return ring
 
     def holders(self, key: bytes) -> tuple[NodeId, ...]:
         """Return the `replicas` distinct nodes that should store `key`, owner first, or all if there are fewer."""
-        return self._remembered(key)
+        return self._cached_holders(key)
 
     def walk(self, key: bytes) -> Iterator[NodeId]:
         """Iterate over the preference list of `key`: every node once, in ring order, starting with the owner."""
         return self._points.walk(key)
 
-    def _first(self, key: bytes) -> tuple[NodeId, ...]:
+    def _compute_holders(self, key: bytes) -> tuple[NodeId, ...]:
         """Compute `holders(key)` without the cache."""
-        return tuple(islice(self._points.walk(key), self.copies))
+        return tuple(islice(self._points.walk(key), self.replicas))
 
 
-def takers(
-    key: bytes, me: NodeId, before: Ring, after: Ring, believed: Callable[[bytes], Collection[NodeId]]
+def rebalance_targets(
+    key: bytes, me: NodeId, before: Ring, after: Ring, reported_holders: Callable[[bytes], Collection[NodeId]]
 ) -> list[NodeId]:
     """Return the nodes to which `me` must send its copy of `key` when the ring changes from `before` to `after`.
 
@@ -87,7 +87,7 @@ def takers(
     new = [node for node in after.holders(key) if node not in previous and node != me]
     if not new or (previous and previous[0] == me):
         return new
-    others = [node for node in believed(key) if node in after.virtual_nodes]
+    others = [node for node in reported_holders(key) if node in after.virtual_nodes]
     for node in previous:
         if node == me:
             return new
@@ -120,5 +120,5 @@ class _Points:
 # A flapping member alternates between the same two rings. Simulated nodes also share this cache: separate rings for 250
 # nodes had 8 million points, which took 36 s and 1 GB.
 @lru_cache(8)
-def _points(virtual_nodes: tuple[tuple[NodeId, int], ...]) -> _Points:
+def _build_points(virtual_nodes: tuple[tuple[NodeId, int], ...]) -> _Points:
     return _Points(dict(virtual_nodes))

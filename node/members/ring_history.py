@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 
 # This is long enough for a restarted process to rejoin and for all members to learn of a failure.
-SETTLED_S = 10.0
+REBALANCE_DELAY_S = 10.0
 # Slower nodes may still be rebalancing after this time, but by then the directory shows where the keys are.
-FORMER_S = 120.0
+PREVIOUS_RING_TTL_S = 120.0
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class RingChange:
     """A ring transition that requires moving keys from their holders in `before` to their holders in `after`."""
 
     before: Ring
@@ -38,7 +38,7 @@ class Change:
 class RingHistory:
     """Provides the current and previous hash rings, and decides when rebalancing is due."""
 
-    def __init__(self, membership: Membership, capacity_bytes: int, copies: int, now: Callable[[], float]) -> None:
+    def __init__(self, membership: Membership, capacity_bytes: int, replicas: int, now: Callable[[], float]) -> None:
         """Create the history.
 
         `capacity_bytes` must be the advertised value so that all members compute the same ring.
@@ -46,14 +46,14 @@ class RingHistory:
         self._membership = membership
         self._capacity_bytes = capacity_bytes
         self._now = now
-        self._ring = Ring({}, copies)
+        self._ring = Ring({}, replicas)
         self._ring_version = -1
         self._seen_version = -1
         self._changed_at: float | None = now()  # None once this node has rebalanced for the current ring.
-        self._placed: Ring | None = None  # The ring of the last completed rebalance.
-        self._placed_boots: Mapping[NodeId, str] = {}
-        self._former: Ring | None = None  # The ring before that one.
-        self._former_until = 0.0
+        self._balanced: Ring | None = None  # The ring of the last completed rebalance.
+        self._balanced_boots: Mapping[NodeId, str] = {}
+        self._previous: Ring | None = None  # The ring before that one.
+        self._previous_until = 0.0
 
     # Key placement
 
@@ -63,65 +63,67 @@ class RingHistory:
             self._ring_version = self._membership.version
             capacities = {member.id: member.capacity_bytes for member in self._membership.in_ring()}
             capacities[self._membership.me] = self._capacity_bytes
-            ring = Ring(capacities, self._ring.copies)
+            ring = Ring(capacities, self._ring.replicas)
             if ring.virtual_nodes != self._ring.virtual_nodes:
                 self._ring = ring
         return self._ring
 
-    def placed_holders(self, key: bytes) -> tuple[NodeId, ...]:
+    def last_balanced_holders(self, key: bytes) -> tuple[NodeId, ...]:
         """Return the holders of `key` as of the last completed rebalance, or an empty tuple before the first one."""
-        return self._placed.holders(key) if self._placed is not None else ()
+        return self._balanced.holders(key) if self._balanced is not None else ()
 
-    def unsettled_holders(self, key: bytes) -> tuple[NodeId, ...]:
+    def holders_before_change(self, key: bytes) -> tuple[NodeId, ...]:
         """Return the holders of `key` before the pending membership change, or an empty tuple if none is pending."""
-        return () if self.is_settled else self.placed_holders(key)
+        return () if self.is_balanced else self.last_balanced_holders(key)
 
-    def former_holders(self, key: bytes) -> list[NodeId]:
+    def previous_holders(self, key: bytes) -> list[NodeId]:
         """Return the nodes that may still store `key` because they held it on a recent ring."""
-        previous = self._former.holders(key) if self._former is not None and self._now() < self._former_until else ()
-        return list(dict.fromkeys((*self.unsettled_holders(key), *previous)))
+        previous = (
+            self._previous.holders(key) if self._previous is not None and self._now() < self._previous_until else ()
+        )
+        return list(dict.fromkeys((*self.holders_before_change(key), *previous)))
 
     # Rebalancing
 
     @property
-    def is_settled(self) -> bool:
+    def is_balanced(self) -> bool:
         """Whether this node has rebalanced for the latest membership change that `tick` observed."""
         return self._changed_at is None
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """Restart the rebalance delay if the membership has changed. Call this every second."""
         if self._membership.version != self._seen_version:
             self._seen_version, self._changed_at = self._membership.version, self._now()
 
-    def due(self) -> Change | None:
+    def poll_change(self) -> RingChange | None:
         """Return the ring change to rebalance for, or None if none is due.
 
         A change that moves no keys is finished here.
         """
-        if self._changed_at is None or self._now() - self._changed_at < SETTLED_S:
+        if self._changed_at is None or self._now() - self._changed_at < REBALANCE_DELAY_S:
             return None
         ring = self.ring()
         boots = {member.id: member.boot for member in self._membership.in_ring()}
-        if self._placed is None:
+        if self._balanced is None:
             before = ring.without(ring.nodes)
         else:
-            restarted = [node for node, boot in boots.items() if self._placed_boots.get(node, boot) != boot]
-            before = self._placed.without(restarted)
-        change = Change(before, ring, boots, self._seen_version)
+            restarted = [node for node, boot in boots.items() if self._balanced_boots.get(node, boot) != boot]
+            before = self._balanced.without(restarted)
+        change = RingChange(before, ring, boots, self._seen_version)
         if ring.virtual_nodes != before.virtual_nodes:
             return change
         self.finish(change)
         return None
 
-    def is_current(self, change: Change) -> bool:
+    def is_current(self, change: RingChange) -> bool:
         """Return whether no membership change has been observed since `change` was computed."""
         return change.version == self._seen_version
 
-    def finish(self, change: Change) -> None:
+    def finish(self, change: RingChange) -> None:
         """Record that this node has finished rebalancing for `change`."""
-        if self._placed is not None and self._placed.virtual_nodes != change.after.virtual_nodes:
-            self._former, self._former_until = self._placed, self._now() + FORMER_S
-        self._placed, self._placed_boots, self._changed_at = change.after, change.boots, None
+        if self._balanced is not None and self._balanced.virtual_nodes != change.after.virtual_nodes:
+            self._previous, self._previous_until = self._balanced, self._now() + PREVIOUS_RING_TTL_S
+        self._balanced, self._balanced_boots, self._changed_at = change.after, change.boots, None
 
     def retry(self) -> None:
         """Make the pending change due again after `REBALANCE_DELAY_S`, for example because a peer did not respond."""

@@ -14,36 +14,36 @@ import logging
 import random
 from typing import TYPE_CHECKING, Protocol
 
-from ...common.discovery.sightings import Sighting
-from ...common.network.base import shown
+from ...common.discovery.candidates import PeerCandidate
+from ...common.network.base import format_address
 from ...protocol import messages
-from .contact import Contact
+from .bootstrapper import PeerBootstrapper
 from .directory import Directory
-from .directory_sync import Following
+from .directory_sync import DirectorySync
 from .gossip import Gossip
-from .heartbeat import Heartbeat
+from .isolation_detector import IsolationDetector
 from .journal import Journal
-from .links import Links
-from .meeting import Meeting
-from .membership import Membership, State
-from .rumors import Rumors
+from .link_pool import LinkPool
+from .membership import Membership, MemberState
+from .rumor_queue import RumorQueue
+from .swim_driver import SwimDriver
 from .write_sync import WriteSync
 
 if TYPE_CHECKING:
-    from ...common.discovery.interfaces import OwnAddresses
+    from ...common.discovery.interfaces import LocalAddresses
     from ...common.network.base import Address, Network
     from ...common.network.link import Link
     from ...common.network.peer_protocol import PeerProtocol
     from ...common.stats import Stats
-    from ..store.tiers import Tiers
-    from ..validity.admission import Validity
-    from ..validity.sweep import Sweep
-    from .gossip import Heard
-    from .introduction import Introduction
+    from ..store.tiered_store import TieredStore
+    from ..validity.admission import ValidityChecker
+    from ..validity.sweeper import Sweeper
+    from .advertiser import Advertiser
+    from .gossip import MergeResult
     from .membership import Member
     from .ring import NodeId
 
-GOODBYE_TIMEOUT_S = 1.0
+LEAVE_TIMEOUT_S = 1.0
 
 _log = logging.getLogger(__name__)
 
@@ -51,16 +51,16 @@ _log = logging.getLogger(__name__)
 class RosterListener(Protocol):
     """Receives membership events on behalf of the rest of the node."""
 
-    def member_is_there(self, member: Member) -> None:
+    def on_member_up(self, member: Member) -> None:
         """Handle a live member that has joined, recovered, or changed its address, name or capacity."""
 
-    def member_is_away(self, member: Member) -> None:
+    def on_member_down(self, member: Member) -> None:
         """Handle a member that is suspected, has died or has left."""
 
-    def probe_answered(self, node: NodeId, round_trip_s: float) -> None:
+    def on_round_trip(self, node: NodeId, round_trip_s: float) -> None:
         """Handle a round-trip time measured by a probe of `node`."""
 
-    def has_caught_up(self) -> None:
+    def on_caught_up(self) -> None:
         """Handle this node having merged a peer's full state and tombstones."""
 
 
@@ -69,16 +69,16 @@ class Roster:
 
     def __init__(
         self,
-        introduction: Introduction,
+        advertiser: Advertiser,
         network: Network,
         *,
-        store: Tiers,
-        validity: Validity,
-        sweep: Sweep,
+        store: TieredStore,
+        validity: ValidityChecker,
+        sweep: Sweeper,
         listener: RosterListener,
         stats: Stats,
         seed: str,
-        tells_loopback: bool,
+        gossip_loopback: bool,
         is_cloud: bool,
     ) -> None:
         """Create the components without starting any I/O.
@@ -87,10 +87,10 @@ class Roster:
             gossip_loopback: Whether to share loopback addresses, because this node listens only on loopback.
             is_cloud: Whether this is a cloud node, which accepts no members.
         """
-        me, boot = introduction.node, introduction.boot
-        self.twin = asyncio.Event()
+        me, boot = advertiser.node, advertiser.boot
+        self.id_conflict = asyncio.Event()
         """Set when another live node that started earlier has this node's ID."""
-        self._introduction = introduction
+        self._advertiser = advertiser
         self._network = network
         self._versions = validity.versions
         self._has_state = False
@@ -98,116 +98,116 @@ class Roster:
         self._listener = listener
         self._is_cloud = is_cloud
         self._lan: tuple[str, ...] = ()
-        rumors = Rumors()
-        self.membership = Membership(me, boot, rumors, tells_loopback=tells_loopback)
+        rumors = RumorQueue()
+        self.membership = Membership(me, boot, rumors, gossip_loopback=gossip_loopback)
         self.gossip = Gossip(self.membership, validity.versions, validity.order, rumors)
-        self.links = Links(
-            introduction=introduction,
+        self.links = LinkPool(
+            advertiser=advertiser,
             network=network,
             membership=self.membership,
             stats=stats,
-            on_met=self._met,
-            on_lost=self._lost,
-            on_twin=self._met_twin,
-            receive_into=store.memory.arriving,
+            on_connected=self._on_connected,
+            on_lost=self._on_disconnect,
+            on_id_conflict=self._on_id_conflict,
+            receive_into=store.memory.allocate_receive_buffer,
         )
         self.sync = WriteSync(
             self.links, self.membership, validity=validity, sweep=sweep, store=store, on_synced=self._check_caught_up
         )
-        self._meeting = Meeting(
-            self.membership, self.links, random.Random(f"{seed}:{me}:links"), on_met=self._met_stranger
+        self._bootstrapper = PeerBootstrapper(
+            self.membership, self.links, random.Random(f"{seed}:{me}:links"), on_connected=self._on_first_contact
         )
-        self.sighted = self._meeting.sighted
+        self.add_candidate = self._bootstrapper.add_candidate
         """Schedules a dial to a discovered address."""
         self.journal = Journal(boot, store.__contains__)
-        store.report_changes(self.journal.touch)
+        store.add_change_listener(self.journal.mark_dirty)
         self.directory = Directory(me, self.journal)
-        self.following = Following(self.directory, self.membership, self.links)
-        self.contact = Contact(self.membership)
-        self._heartbeat = Heartbeat(
+        self.directory_sync = DirectorySync(self.directory, self.membership, self.links)
+        self.isolation = IsolationDetector(self.membership)
+        self._swim = SwimDriver(
             membership=self.membership,
-            contact=self.contact,
+            isolation=self.isolation,
             gossip=self.gossip,
             sync=self.sync,
-            following=self.following,
+            directory_sync=self.directory_sync,
             rumors=rumors,
             links=self.links,
             stats=stats,
             rng=random.Random(f"{seed}:{me}:heartbeat"),
             store=store,
-            on_heard=self._heard,
-            on_change=self._changed,
-            on_timed=listener.probe_answered,
+            on_merge=self._on_merge,
+            on_change=self._on_members_changed,
+            on_round_trip=listener.on_round_trip,
         )
 
     # Lifecycle
 
     async def listen(self, address: Address) -> None:
         """Start the membership protocol on `address`. Raises `OSError` if the port is in use."""
-        await self._heartbeat.start(self._network, address)
+        await self._swim.start(self._network, address)
 
-    def introduce(self) -> None:
+    def announce(self) -> None:
         """Start gossiping that this node is alive. Call this once it is listening."""
-        self.membership.introduce(self._introduction.hello())
+        self.membership.announce(self._advertiser.hello())
 
-    def has_addresses(self, own: OwnAddresses) -> None:
+    def update_local_addresses(self, local: LocalAddresses) -> None:
         """Advertise the device's new addresses, drop stale connections and look for peers on a new LAN."""
-        has_moved = self._introduction.has_addresses(own)
-        self._say_where(has_moved=has_moved)
-        self.links.keep_to(own.all)
-        if own.lan != self._lan:  # Ignore changes that affect only container or VPN interfaces.
-            self._lan = own.lan
-            self._meeting.look_again()
-            self._heartbeat.seek()
+        has_moved = self._advertiser.update_local_addresses(local)
+        self._advertise_addresses(has_moved=has_moved)
+        self.links.retain_local_hosts(local.all)
+        if local.lan != self._lan:  # Ignore changes that affect only container or VPN interfaces.
+            self._lan = local.lan
+            self._bootstrapper.retry_all()
+            self._swim.probe_dead_members()
 
-    def _say_where(self, *, has_moved: bool) -> None:
+    def _advertise_addresses(self, *, has_moved: bool) -> None:
         """Copy the advertised addresses to the membership table, and gossip them immediately if `has_moved`."""
-        self.membership.is_at(self._introduction.whereabouts(), has_moved=has_moved)
+        self.membership.set_advertised_addresses(self._advertiser.advertised_addresses(), has_moved=has_moved)
         if has_moved:
-            _log.info("this node's address changed to %s", shown(self._introduction.whereabouts().peer))
-            self.spread()
+            _log.info("this node's address changed to %s", format_address(self._advertiser.advertised_addresses().peer))
+            self.gossip_now()
 
-    def spread(self) -> None:
+    def gossip_now(self) -> None:
         """Start gossiping the queued rumors without waiting for the next probe."""
-        self._heartbeat.spread()
+        self._swim.gossip_now()
 
     async def leave(self) -> None:
         """Notify all members that this node is leaving, by datagram and over the open connections."""
-        self._heartbeat.goodbye()
-        await self.links.tell(messages.Leave(), GOODBYE_TIMEOUT_S, open_only=True)
+        self._swim.broadcast_leave()
+        await self.links.broadcast(messages.Leave(), LEAVE_TIMEOUT_S, open_only=True)
 
     async def close(self) -> None:
         """Stop the membership protocol and close all outbound connections."""
-        self._heartbeat.close()
+        self._swim.close()
         await self.sync.close()
-        await self.following.close()
-        await self._meeting.close()
+        await self.directory_sync.close()
+        await self._bootstrapper.close()
         await self.links.close()
 
     # Connection events
 
-    def _met(self, link: Link) -> None:
+    def _on_connected(self, link: Link) -> None:
         """Record a successful outbound handshake in the membership table."""
         hello, peer = link.hello, link.address
         http = (hello.http_host or peer[0], hello.http_port)
-        self._changed(self.membership.met(asyncio.get_running_loop().time(), hello, peer, http))
+        self._on_members_changed(self.membership.handle_handshake(asyncio.get_running_loop().time(), hello, peer, http))
 
-    async def _met_stranger(self, link: Link) -> None:
+    async def _on_first_contact(self, link: Link) -> None:
         """Exchange the full cluster state with a newly discovered peer."""
-        await self._heartbeat.exchange(link)
+        await self._swim.push_pull(link)
 
-    def _lost(self, node: NodeId) -> None:
+    def _on_disconnect(self, node: NodeId) -> None:
         """Probe `node` after its connection was lost."""
-        self._heartbeat.lost(node)
+        self._swim.handle_disconnect(node)
 
-    def greeted(self, protocol: PeerProtocol, hello: messages.Hello) -> None:
+    def handle_hello(self, protocol: PeerProtocol, hello: messages.Hello) -> None:
         """Handle the `Hello` of an inbound connection by scheduling a dial back to the peer.
 
         The connection is closed if the peer has this node's ID or is trying to join a cloud node.
         """
-        if hello.id == self._introduction.node:
-            if hello.boot != self._introduction.boot:
-                self._met_twin(hello)
+        if hello.id == self._advertiser.node:
+            if hello.boot != self._advertiser.boot:
+                self._on_id_conflict(hello)
             protocol.close("this node has the same id")
         elif self._is_cloud and hello.peer_port:
             protocol.close(
@@ -215,48 +215,52 @@ class Roster:
             )
         elif 0 < hello.peer_port < 65536:
             if hello.your_host:
-                self._say_where(has_moved=self._introduction.was_reached_at((hello.your_host, hello.your_port)))
+                self._advertise_addresses(
+                    has_moved=self._advertiser.record_observed_address((hello.your_host, hello.your_port))
+                )
             for host in dict.fromkeys((hello.peer_host or protocol.remote_host, hello.own_host)):
                 if host:
-                    self.sighted(Sighting(hello.id, hello.boot, hello.name, (host, hello.peer_port)))
+                    self.add_candidate(PeerCandidate(hello.id, hello.boot, hello.name, (host, hello.peer_port)))
 
-    def _met_twin(self, hello: messages.Hello) -> None:
+    def _on_id_conflict(self, hello: messages.Hello) -> None:
         """Log that another node has this node's ID, and set `id_conflict` if this node started later."""
-        me = self._introduction
+        me = self._advertiser
         _log.error("node %r has this node's id %s; was its disk image cloned?", hello.name, me.node)
         if me.boot > hello.boot:
-            self.twin.set()
+            self.id_conflict.set()
 
     # Gossip events
 
-    def left(self, member: messages.Hello) -> None:
+    def handle_leave(self, member: messages.Hello) -> None:
         """Mark the sender of a leave message as having left."""
-        self._changed(self.membership.left(asyncio.get_running_loop().time(), member.id, member.boot))
+        self._on_members_changed(
+            self.membership.handle_leave(asyncio.get_running_loop().time(), member.id, member.boot)
+        )
 
-    def heard_state(self, state: messages.State) -> None:
+    def merge_state(self, state: messages.State) -> None:
         """Merge the cluster state that a peer pushed. Raises `RemoteProtocolError` if it is invalid."""
-        self._heard(self.gossip.merge(asyncio.get_running_loop().time(), state))
+        self._on_merge(self.gossip.merge_state(asyncio.get_running_loop().time(), state))
 
-    def _heard(self, heard: Heard) -> None:
+    def _on_merge(self, result: MergeResult) -> None:
         """Act on merged gossip: drop outdated entries, apply tombstones and propagate membership changes."""
-        for candidate in heard.to_call:
-            self.sighted(candidate)
-        if heard.outdated:
-            dropped = self._sweep.outdated()
-            for name in heard.outdated:
+        for candidate in result.id_conflicts:
+            self.add_candidate(candidate)
+        if result.outdated:
+            dropped = self._sweep.drop_outdated()
+            for name in result.outdated:
                 current = self._versions.table.current()[name]
                 args = f"{name}@{current.version}", current.by or "an unknown user", dropped
                 _log.info("%s is current now, requested by %s: dropped %d features of other versions", *args)
-        for name in heard.coming:
-            pending = self._versions.table.coming()[name]
+        for name in result.pending:
+            pending = self._versions.table.pending()[name]
             version = f"{name}@{pending.version}"
             _log.info("%s will be current when a node runs it, requested by %s", version, pending.by)
-        self._changed(heard.changed)
-        if heard.changed or heard.outdated:
-            self.spread()
-        if heard.removed:
-            self.sync.merge(heard.removed)
-        if heard.is_all:
+        self._on_members_changed(result.changed)
+        if result.changed or result.outdated:
+            self.gossip_now()
+        if result.tombstones:
+            self.sync.merge(result.tombstones)
+        if result.is_full_state:
             self._has_state = True
             self._check_caught_up()
 
@@ -266,23 +270,23 @@ class Roster:
             _log.info("dropped %d features that were deleted or replaced through other members", self.sync.dropped)
             self.sync.dropped = 0
         if self._has_state and self.sync.has_synced:
-            self._listener.has_caught_up()
+            self._listener.on_caught_up()
 
-    def _changed(self, members: list[Member]) -> None:
+    def _on_members_changed(self, members: list[Member]) -> None:
         """Log changed members and propagate their state to the listener, the connection pool and the directory."""
         for member in members:
-            if member.state is State.ALIVE:
+            if member.state is MemberState.ALIVE:
                 self.sync.mark_responsive(member.id)
-                self._listener.member_is_there(member)
+                self._listener.on_member_up(member)
             else:
-                self._listener.member_is_away(member)
-            status = f"member {member.name!r} at {shown(member.peer)} is {member.state}"
-            if status != member.logged:  # Often only the incarnation or capacity has changed.
+                self._listener.on_member_down(member)
+            status = f"member {member.name!r} at {format_address(member.peer)} is {member.state}"
+            if status != member.last_logged:  # Often only the incarnation or capacity has changed.
                 _log.info("%s (%d in the ring)", status, self.membership.size)
-                member.logged = status
+                member.last_logged = status
             if member.is_in_ring:
-                self.links.follow(member)
+                self.links.disconnect_if_moved(member)
             else:
-                self.directory.forget(member.id)
+                self.directory.remove_peer(member.id)
         if any(not member.is_in_ring for member in members):
-            self.links.tidy(asyncio.get_running_loop().time())
+            self.links.prune(asyncio.get_running_loop().time())

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ...common.tasks import Tasks
+from ...common.tasks import TaskSet
 from ...protocol import messages
 from ...protocol.errors import RemoteProtocolError
 from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
@@ -25,10 +25,10 @@ from ..validity.stamps import Progress
 
 if TYPE_CHECKING:
     from ...common.network.link import Link
-    from ..store.tiers import Tiers
-    from ..validity.admission import Validity
-    from ..validity.sweep import Sweep
-    from .links import Links
+    from ..store.tiered_store import TieredStore
+    from ..validity.admission import ValidityChecker
+    from ..validity.sweeper import Sweeper
+    from .link_pool import LinkPool
     from .membership import Membership
     from .ring import NodeId
 
@@ -43,7 +43,7 @@ _decode_rows = msgspec.msgpack.Decoder(list[Row]).decode
 
 
 @dataclass(slots=True)
-class _Peer:
+class _PeerSyncState:
     progress: bytes = b""
     """The version vectors in the peer's last summary, encoded to save memory."""
     verdict: tuple[int, bool] = -1, False
@@ -68,19 +68,19 @@ class WriteSync:
 
     def __init__(
         self,
-        links: Links,
+        links: LinkPool,
         membership: Membership,
         *,
-        validity: Validity,
-        sweep: Sweep,
-        store: Tiers,
+        validity: ValidityChecker,
+        sweep: Sweeper,
+        store: TieredStore,
         on_synced: Callable[[], None],
     ) -> None:
         self.has_synced = False
         """Whether this node has received all tombstones of some peer since startup."""
         self.is_catching_up = False
         """Whether a pull of several pages is in progress."""
-        self.was_away = False
+        self.was_long_offline = False
         """Whether this device was off for longer than 3417c24 keeps tombstones. That release does not report expiry."""
         self.dropped = 0
         """The number of entries that missed writes have superseded. The caller may reset it."""
@@ -91,15 +91,15 @@ class WriteSync:
         self._store = store
         self._on_synced = on_synced
         self._legacy = LegacyView(self._order)
-        self._peers: dict[NodeId, _Peer] = {}
-        self._tasks: Tasks[None] = Tasks()
+        self._peers: dict[NodeId, _PeerSyncState] = {}
+        self._tasks: TaskSet[None] = TaskSet()
         self._now = asyncio.get_running_loop().time
         self._repair_at = self._compare_at = self._digest_at = 0.0
         self._uploads_shared = 0
 
     # The state of each peer
 
-    def trusts(self, node: NodeId) -> bool:
+    def check_trusted(self, node: NodeId) -> bool:
         """Return whether `node` is known to have applied every discarded tombstone, and start a sync if it is not.
 
         Any other peer may hold deleted data that this node can no longer recognize.
@@ -111,7 +111,7 @@ class WriteSync:
             theirs = Progress.unpack(msgspec.msgpack.decode(peer.progress, type=messages.Progress))
             peer.verdict = mine.discarded.changes, not theirs.missed(mine)
         if not (is_trusted := peer.is_legacy or peer.verdict[1]):
-            self._start(node)
+            self._start_pull(node)
         return is_trusted
 
     def is_lagging(self, node: NodeId) -> bool:
@@ -137,12 +137,12 @@ class WriteSync:
         """Pull from a peer whose digest differs, at most once a second. Writes in flight also cause differences."""
         if self._now() >= self._digest_at and not self._peer(node).is_legacy:
             self._digest_at = self._now() + 1.0
-            self._start(node)
+            self._start_pull(node)
 
-    def _peer(self, node: NodeId) -> _Peer:
+    def _peer(self, node: NodeId) -> _PeerSyncState:
         """Return the sync state for `node`, creating it if necessary."""
         if node not in self._peers:
-            self._peers[node] = _Peer()
+            self._peers[node] = _PeerSyncState()
         return self._peers[node]
 
     # Scheduling
@@ -167,9 +167,9 @@ class WriteSync:
             node for node, peer in self._peers.items() if peer.is_due or (peer.expected and not covers(peer.expected))
         ]
         for node in sorted(due, key=lambda node: self._peers[node].pulled_at)[:PULLS_PER_TICK]:
-            self._start(node)
+            self._start_pull(node)
 
-    def _start(self, node: NodeId) -> None:
+    def _start_pull(self, node: NodeId) -> None:
         """Start a background pull from `node`, or schedule another if one is already running."""
         peer = self._peer(node)
         peer.is_due = peer.is_pulling
@@ -177,10 +177,10 @@ class WriteSync:
             peer.is_pulling, peer.expected, peer.pulled_at = True, 0, self._now()
             self._tasks.start(self._connect_and_pull(node, peer))
 
-    async def _connect_and_pull(self, node: NodeId, peer: _Peer) -> None:
+    async def _connect_and_pull(self, node: NodeId, peer: _PeerSyncState) -> None:
         """Connect to `node` and pull its tombstones, scheduling a retry on failure."""
         try:
-            link = await self._links.to(node, TIMEOUT_S)
+            link = await self._links.connect(node, TIMEOUT_S)
             if link is None or not await self.pull(link):
                 peer.is_due = True
         finally:
@@ -206,14 +206,14 @@ class WriteSync:
         try:
             is_complete = await (self._exchange_legacy(link) if peer.is_legacy else self._pull(link, peer))
         except RemoteProtocolError as error:
-            self._links.offended(link, error)
+            self._links.abort_with_error(link, error)
             return False
         if is_complete:
             peer.is_lagging = False
             self._mark_synced()
         return is_complete
 
-    async def _pull(self, link: Link, peer: _Peer) -> bool:
+    async def _pull(self, link: Link, peer: _PeerSyncState) -> bool:
         """Fetch and apply all pages of missing tombstones, and return whether the transfer completed.
 
         The whole table is requested if the checksums differ in a way that the version vectors do not explain.
@@ -250,8 +250,8 @@ class WriteSync:
 
         Raises `RemoteProtocolError` if the page is invalid.
         """
-        response = await link.ask(request, TIMEOUT_S)
-        if response is None or not isinstance(page := response.answer, messages.Tombstones):
+        response = await link.request(request, TIMEOUT_S)
+        if response is None or not isinstance(page := response.response, messages.Tombstones):
             return None
         if 0 < page.cursor <= request.cursor or len(response.blob) > PAGE_BYTES_MAX:
             raise RemoteProtocolError(f"a page of tombstones must advance and have at most {PAGE_BYTES_MAX} bytes")
@@ -281,7 +281,7 @@ class WriteSync:
         if order.progress.includes(theirs):
             self._mark_synced()
         elif not request.cursor:
-            self._start(node)
+            self._start_pull(node)
         return messages.Tombstones(self._summary(), cursor), msgspec.msgpack.encode(rows)
 
     def merge(self, rows: list[Row]) -> None:
@@ -295,8 +295,8 @@ class WriteSync:
         order, has_cloud = self._order, self._store.cloud is not None
         rewritten = {name for name, _ in rows if has_cloud and order.tombstones.rows_under(name[:DIGEST_BYTES])}
         for name, stamp in order.record(rows):
-            self._store.withdraw(name)
-            dropped = self._sweep.superseded(name)
+            self._store.cancel_transfers_for(name)
+            dropped = self._sweep.drop_superseded(name)
             self.dropped += dropped
             if dropped or name in rewritten:  # The losing side of a partition may have been the last to upload.
                 order.add_to_outbox([(name, stamp)])
@@ -314,7 +314,7 @@ class WriteSync:
         """
         peer, theirs = self._peer(node), Progress.unpack(summary.progress)
         peer.progress, peer.verdict = msgspec.msgpack.encode(summary.progress), (-1, False)
-        peer.recorded, peer.is_legacy, self.was_away = self._order.recorded, False, False
+        peer.recorded, peer.is_legacy, self.was_long_offline = self._order.recorded, False, False
         peer.writer = summary.writer
         self._retention.merge(summary.time)
         if missed := self._order.compare(theirs):
@@ -330,29 +330,29 @@ class WriteSync:
 
     async def _exchange_legacy(self, link: Link) -> bool:
         """Exchange the differing tombstone partitions with an older release, and return whether that completed."""
-        response = await link.ask(self._legacy.sums(), TIMEOUT_S)
-        if response is None or not isinstance(response.answer, messages.RemovedSums):
+        response = await link.request(self._legacy.checksums(), TIMEOUT_S)
+        if response is None or not isinstance(response.response, messages.TombstoneChecksums):
             return False
-        self._receive_sums(response.answer)
-        for number in self._legacy.differing(response.answer):
-            part = await link.ask(self._legacy.part(number), TIMEOUT_S)
-            if part is None or not isinstance(part.answer, messages.RemovedPart):
+        self._receive_sums(response.response)
+        for number in self._legacy.differing_partitions(response.response):
+            part = await link.request(self._legacy.partition(number), TIMEOUT_S)
+            if part is None or not isinstance(part.response, messages.TombstonePartition):
                 return False
-            self._receive_part(part.answer)
+            self._receive_part(part.response)
         return True
 
-    def respond_to_legacy(self, request: messages.RemovedSums | messages.RemovedPart) -> messages.Message:
+    def respond_to_legacy(self, request: messages.TombstoneChecksums | messages.TombstonePartition) -> messages.Message:
         """Apply the checksums or tombstone partition sent by an older release, and return the local counterpart."""
-        if isinstance(request, messages.RemovedPart):
+        if isinstance(request, messages.TombstonePartition):
             self._receive_part(request)
-            return self._legacy.part(request.part)
+            return self._legacy.partition(request.part)
         self._receive_sums(request)
         self.has_synced = True  # The peer sends the differing parts before its state.
-        return self._legacy.sums()
+        return self._legacy.checksums()
 
-    def _receive_sums(self, sums: messages.RemovedSums) -> None:
+    def _receive_sums(self, sums: messages.TombstoneChecksums) -> None:
         """Distrust local entries if a peer on an older release may have discarded tombstones that this node missed."""
-        was_long_offline, self.was_away = self.was_away, False
+        was_long_offline, self.was_long_offline = self.was_long_offline, False
         if sums.forgotten is None:
             if was_long_offline:
                 self._sweep.distrust(STAMP_MAX)
@@ -361,7 +361,7 @@ class WriteSync:
             theirs.discarded.add(sums.forgotten)
             self._sweep.distrust(self._order.compare(theirs))
 
-    def _receive_part(self, part: messages.RemovedPart) -> None:
+    def _receive_part(self, part: messages.TombstonePartition) -> None:
         """Apply one tombstone partition from an older release. Raises `RemoteProtocolError` if it is malformed."""
         if not len(part.names) == len(part.stamps) == len(part.ages) <= messages.KEYS_MAX:
             raise RemoteProtocolError(

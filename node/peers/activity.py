@@ -9,31 +9,31 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from ...protocol.messages import Activity
     from ..members.ring import NodeId
-    from .calls import PeerCalls
+    from .peer_client import PeerClient
 
-ANSWER_S = 1.0
-FRESH_S = 0.9  # Dashboards poll every second. With this cache, several cost the cluster no more than one.
-ASKED_MAX = 64  # Nobody reads more rows than this. Further members are listed without their activity.
+TIMEOUT_S = 1.0
+CACHE_TTL_S = 0.9  # Dashboards poll every second. With this cache, several cost the cluster no more than one.
+PEERS_MAX = 64  # Nobody reads more rows than this. Further members are listed without their activity.
 
 
-class Activities:
+class ActivityCollector:
     """Fetches the members' activity counters and caches them for just under a second."""
 
-    def __init__(self, peers: PeerCalls, now: Callable[[], float]) -> None:
+    def __init__(self, peers: PeerClient, now: Callable[[], float]) -> None:
         self._peers = peers
         self._now = now
-        self._asked_at = float("-inf")
-        self._answers: asyncio.Future[dict[NodeId, Activity]] | None = None
+        self._fetched_at = float("-inf")
+        self._responses: asyncio.Future[dict[NodeId, Activity]] | None = None
 
-    async def of(self, nodes: Sequence[NodeId]) -> dict[NodeId, Activity]:
+    async def collect(self, nodes: Sequence[NodeId]) -> dict[NodeId, Activity]:
         """Return the activity of each of `nodes` that responds in time. Older releases do not report activity."""
         now = self._now()
-        if self._answers is None or self._answers.cancelled() or now - self._asked_at >= FRESH_S:
-            self._asked_at = now
-            self._answers = asyncio.ensure_future(self._ask(nodes[:ASKED_MAX]))
-        return await asyncio.shield(self._answers)
+        if self._responses is None or self._responses.cancelled() or now - self._fetched_at >= CACHE_TTL_S:
+            self._fetched_at = now
+            self._responses = asyncio.ensure_future(self._fetch(nodes[:PEERS_MAX]))
+        return await asyncio.shield(self._responses)
 
-    async def _ask(self, nodes: Sequence[NodeId]) -> dict[NodeId, Activity]:
+    async def _fetch(self, nodes: Sequence[NodeId]) -> dict[NodeId, Activity]:
         """Query `nodes` concurrently and return the responses that arrive in time."""
-        responses = await asyncio.gather(*(self._peers.activity(node, ANSWER_S) for node in nodes))
+        responses = await asyncio.gather(*(self._peers.activity(node, TIMEOUT_S) for node in nodes))
         return {node: response for node, response in zip(nodes, responses, strict=True) if response is not None}

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
-from ...common.network.breaker import Breaker
-from .cost import PEERS_MAX
+from ...common.network.circuit_breaker import CircuitBreaker
+from .cost_model import PEERS_MAX
 from .peers import Peers, Reply
 
 if TYPE_CHECKING:
@@ -21,19 +21,19 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..members.ring import NodeId
     from ..members.ring_history import RingHistory
-    from .cost import Costs
+    from .cost_model import CostModel
 
 _T = TypeVar("_T")
 
 # Limits queries to peers whose key lists are unknown (`members/directory.py`), as after startup or where datagrams are
 # blocked.
-OTHERS_ASKED_MAX = 32
+UNSYNCED_PEERS_MAX = 32
 # A canceled request counts as a failure after this multiple of its expected latency. An earlier cancellation only means
 # that another peer was faster.
 LATE_FACTOR = 2.0
 
 
-class Neighbourhood:
+class PeerSelector:
     """Selects peers for requests and records the latency and outcome of each request."""
 
     def __init__(
@@ -42,7 +42,7 @@ class Neighbourhood:
         *,
         peers: Peers,
         rings: RingHistory,
-        costs: Costs,
+        costs: CostModel,
         rng: random.Random,
         now: Callable[[], float],
     ) -> None:
@@ -52,7 +52,7 @@ class Neighbourhood:
         self.costs = costs
         self._rng = rng
         self._now = now
-        self._breakers: dict[NodeId, Breaker] = {}
+        self._breakers: dict[NodeId, CircuitBreaker] = {}
 
     # Peer selection
 
@@ -60,42 +60,49 @@ class Neighbourhood:
         """Return the owner and replicas of `key` on the hash ring, excluding this node."""
         return [node for node in self.rings.ring().holders(key) if node != self.me]
 
-    def believed(self, key: bytes) -> list[NodeId]:
+    def extra_holders(self, key: bytes) -> list[NodeId]:
         """Return the available peers, other than its ring holders, that list `key` or held it on a recent ring."""
         holders = self.rings.ring().holders(key)
-        nodes = dict.fromkeys((*self.peers.believed(key), *self.rings.former_holders(key)))
-        return [node for node in nodes if node not in holders and node != self.me and self.may_ask(node)]
+        nodes = dict.fromkeys((*self.peers.reported_holders(key), *self.rings.previous_holders(key)))
+        return [node for node in nodes if node not in holders and node != self.me and self.is_available(node)]
 
-    def unlisted(self, without: Sequence[NodeId] = ()) -> list[NodeId]:
+    def unsynced_peers(self, exclude: Sequence[NodeId] = ()) -> list[NodeId]:
         """Return available peers whose key lists are unknown, as a last resort after all known holders have missed."""
-        available = (node for node in self.peers.unlisted() if node not in without and self.may_ask(node))
-        return list(islice(available, OTHERS_ASKED_MAX))
+        available = (node for node in self.peers.unsynced_peers() if node not in exclude and self.is_available(node))
+        return list(islice(available, UNSYNCED_PEERS_MAX))
 
-    def may_have(self, key: bytes) -> list[NodeId]:
+    def possible_holders(self, key: bytes) -> list[NodeId]:
         """Return every peer in the ring that may store `key`, including unresponsive ones."""
         ring = self.rings.ring()
         nodes = (
-            *ring.holders(key), *self.peers.believed(key), *self.rings.former_holders(key), *self.peers.unlisted()
-        )  # fmt: skip
+            *ring.holders(key),
+            *self.peers.reported_holders(key),
+            *self.rings.previous_holders(key),
+            *self.peers.unsynced_peers(),
+        )
         return [node for node in dict.fromkeys(nodes) if node != self.me and node in ring.virtual_nodes]
 
-    def may_ask(self, node: NodeId) -> bool:
+    def is_available(self, node: NodeId) -> bool:
         """Return whether `node` is healthy and its circuit breaker would admit a request."""
         breaker = self._breakers.get(node)
         return self.peers.is_healthy(node) and (breaker is None or breaker.would_allow(self._now()))
 
-    def worth_asking(self, nodes: Sequence[NodeId], ahead: int) -> list[NodeId]:
+    def cheaper_than_encoding(self, nodes: Sequence[NodeId], queued: int) -> list[NodeId]:
         """Return the available `nodes` from which fetching beats encoding behind `queued` images, cheapest first."""
-        return self.costs.worth_asking(self._now(), [node for node in nodes if self.may_ask(node)], ahead)
+        return self.costs.cheaper_than_encoding(
+            self._now(), [node for node in nodes if self.is_available(node)], queued
+        )
 
-    def by_cost(self, nodes: Sequence[NodeId]) -> list[NodeId]:
+    def sort_by_cost(self, nodes: Sequence[NodeId]) -> list[NodeId]:
         """Return the available `nodes` sorted by fetch cost, or all of them if none is available."""
-        available = [node for node in nodes if self.may_ask(node)]
-        return self.costs.cheapest_first(self._now(), available or nodes)
+        available = [node for node in nodes if self.is_available(node)]
+        return self.costs.sort_by_cost(self._now(), available or nodes)
 
     def owner(self, key: bytes) -> NodeId | None:
         """Return the node that grants the lease for `key`: its first available holder (possibly this node), or None."""
-        return next((node for node in self.rings.ring().holders(key) if node == self.me or self.may_ask(node)), None)
+        return next(
+            (node for node in self.rings.ring().holders(key) if node == self.me or self.is_available(node)), None
+        )
 
     def is_owner(self, key: bytes) -> bool:
         """Return whether this node is the first holder of `key` on the ring."""
@@ -105,36 +112,34 @@ class Neighbourhood:
         """Return the time after which a small response from `node` counts as overdue."""
         return LATE_FACTOR * self.costs.hedge_after_s(node)
 
-    def is_back(self, node: NodeId) -> None:
+    def reset_peer(self, node: NodeId) -> None:
         """Reset the circuit breaker and failure history of `node` after it has recovered."""
         self._breakers.pop(node, None)
-        self.costs.is_back(node)
+        self.costs.reset_peer(node)
 
     # Requests
 
     async def get(self, node: NodeId, key: bytes, timeout_s: float) -> Reply | None:
         """Fetch `key` from `node`. Returns None if the request fails."""
-        return await self._watched(node, self.peers.get(node, key, timeout_s), _bytes_of_reply, is_fetch=True)
+        return await self._measure(node, self.peers.get(node, key, timeout_s), _reply_size, is_fetch=True)
 
     async def claim(self, node: NodeId, key: bytes, encode_s: float, timeout_s: float) -> Reply | None:
         """Request `key` from its owner `node`, or on a miss the lease to encode it.
 
         Returns None if the request fails.
         """
-        return await self._watched(
-            node, self.peers.claim(node, key, encode_s, timeout_s), _bytes_of_reply, is_fetch=True
-        )
+        return await self._measure(node, self.peers.claim(node, key, encode_s, timeout_s), _reply_size, is_fetch=True)
 
     async def get_many(self, node: NodeId, keys: Sequence[bytes], timeout_s: float) -> dict[bytes, Payload | None]:
         """Fetch `keys` from `node`, mapping each to its payload or to None for a miss.
 
         Keys that time out are omitted.
         """
-        return await self._watched(node, self.peers.get_many(node, keys, timeout_s), _bytes_of_batch) or {}
+        return await self._measure(node, self.peers.get_many(node, keys, timeout_s), _batch_size) or {}
 
     async def has(self, node: NodeId, keys: Sequence[bytes], timeout_s: float) -> set[bytes] | None:
         """Return the subset of `keys` that `node` stores, or None if it does not respond."""
-        return await self._watched(node, self.peers.has(node, keys, timeout_s), _no_bytes)
+        return await self._measure(node, self.peers.has(node, keys, timeout_s), _zero_size)
 
     async def put(self, node: NodeId, payload: Payload, age_s: float, timeout_s: float) -> bool:
         """Send `payload` to `node` and return whether it was stored."""
@@ -145,12 +150,12 @@ class Neighbourhood:
         self, node: NodeId, payload: Payload, age_s: float, timeout_s: float, previous: int | None = None
     ) -> messages.Applied | None:
         """Send `payload` to `node` and return its response, or None if the request fails."""
-        return await self._watched(node, self.peers.put(node, payload, age_s, timeout_s, previous), _unknown)
+        return await self._measure(node, self.peers.put(node, payload, age_s, timeout_s, previous), _skip_measurement)
 
-    async def _watched(
+    async def _measure(
         self,
         node: NodeId,
-        question: Awaitable[_T | None],
+        request: Awaitable[_T | None],
         size: Callable[[_T], tuple[int, int] | None],
         *,
         is_fetch: bool = False,
@@ -161,53 +166,53 @@ class Neighbourhood:
         """
         started = self._now()
         breaker = self._breaker(node)
-        breaker.allows(started)  # The request is sent regardless. If the breaker was open, this is its trial call.
+        breaker.try_acquire(started)  # The request is sent regardless. If the breaker was open, this is its trial call.
         try:
-            response = await question
+            response = await request
         except BaseException:  # Usually a cancellation. An unreported trial would leave the breaker half-open forever.
             now = self._now()
             if now - started > LATE_FACTOR * self.costs.fetch_s(node):
-                self.costs.failed(now, node, now - started, is_fetch=is_fetch)
-                breaker.failed(now)
+                self.costs.record_failure(now, node, now - started, is_fetch=is_fetch)
+                breaker.record_failure(now)
             else:
-                breaker.gave_up(now)
+                breaker.record_cancellation(now)
             raise
         now = self._now()
-        if response is None or (isinstance(response, Reply) and response.is_wrong):
-            self.costs.failed(now, node, now - started, is_fetch=is_fetch)
-            breaker.failed(now)
+        if response is None or (isinstance(response, Reply) and response.is_corrupt):
+            self.costs.record_failure(now, node, now - started, is_fetch=is_fetch)
+            breaker.record_failure(now)
             return response
-        breaker.succeeded()
+        breaker.record_success()
         if (received := size(response)) is not None:
             nbytes, payloads = received
-            self.costs.answered(now, node, now - started, nbytes, payloads)
+            self.costs.record_response(now, node, now - started, nbytes, payloads)
         return response
 
-    def _breaker(self, node: NodeId) -> Breaker:
+    def _breaker(self, node: NodeId) -> CircuitBreaker:
         """Return the circuit breaker of `node`, creating it if necessary."""
         breaker = self._breakers.get(node)
         if breaker is None:
             if len(self._breakers) >= PEERS_MAX:
                 del self._breakers[next(iter(self._breakers))]
-            breaker = self._breakers[node] = Breaker(self._rng)
+            breaker = self._breakers[node] = CircuitBreaker(self._rng)
         return breaker
 
 
-def _bytes_of_reply(reply: Reply) -> tuple[int, int]:
+def _reply_size(reply: Reply) -> tuple[int, int]:
     """Return the (bytes, payload count) of a single-key reply."""
     return (reply.payload.nbytes, 1) if reply.payload is not None else (0, 0)
 
 
-def _bytes_of_batch(batch: dict[bytes, Payload | None]) -> tuple[int, int]:
+def _batch_size(batch: dict[bytes, Payload | None]) -> tuple[int, int]:
     """Return the (bytes, payload count) of a batch response."""
     payloads = [payload for payload in batch.values() if payload is not None]
     return sum(payload.nbytes for payload in payloads), len(payloads)
 
 
-def _no_bytes(answer: object) -> tuple[int, int]:
+def _zero_size(response: object) -> tuple[int, int]:
     """Return a size of zero, so that the response counts as a round-trip sample."""
     return 0, 0
 
 
-def _unknown(answer: object) -> None:
+def _skip_measurement(response: object) -> None:
     """Return None, for a response whose latency reflects neither the round-trip time nor the fetch time."""

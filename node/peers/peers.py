@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from ...protocol.payload import Payload
     from ..members.ring import NodeId
     from ..validity.write_order import Write
-    from .leases import Busy, Grant
-    from .offers import Offer
+    from .lease_table import LeaseBusy, LeaseGrant
+    from .offer_table import Offer
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,13 +27,13 @@ class Reply:
     """
 
     payload: Payload | None
-    lease: Grant | Busy | None = None
-    is_wrong: bool = False
+    lease: LeaseGrant | LeaseBusy | None = None
+    is_corrupt: bool = False
     """Whether the peer sent a corrupt or mismatched payload, which counts as a failed request."""
 
 
 @dataclass(frozen=True, slots=True)
-class Made:
+class DelegatedResult:
     """The result of a delegated encode. `is_new` is False if the peer found the features in the cache."""
 
     payload: Payload
@@ -45,13 +45,13 @@ class Made:
 class Peers(Protocol):
     """Sends requests to other members. Requests to a slow, dead or misbehaving peer return None instead of raising."""
 
-    def others(self) -> Sequence[NodeId]:
+    def peer_ids(self) -> Sequence[NodeId]:
         """Return the IDs of the peers in the ring, healthy ones first. This node is not included."""
 
-    def believed(self, key: bytes) -> Sequence[NodeId]:
+    def reported_holders(self, key: bytes) -> Sequence[NodeId]:
         """Return the peers that store `key` according to the directory. A miss corrects a stale entry."""
 
-    def unlisted(self) -> Sequence[NodeId]:
+    def unsynced_peers(self) -> Sequence[NodeId]:
         """Return the peers whose key lists are unknown and which may therefore store any key."""
 
     def is_healthy(self, node: NodeId) -> bool:
@@ -63,7 +63,7 @@ class Peers(Protocol):
     def name(self, node: NodeId) -> str:
         """Return the display name of `node`."""
 
-    def away(self) -> Sequence[str]:
+    def describe_unreachable(self) -> Sequence[str]:
         """Return "NAME at ADDRESS" for each member that is unresponsive, or died or left within the last hour."""
 
     async def get(self, node: NodeId, key: bytes, timeout_s: float) -> Reply | None:
@@ -97,12 +97,12 @@ class Peers(Protocol):
     async def apply(self, node: NodeId, write: Write) -> messages.Applied | None:
         """Send the tombstones of `write` to `node` and return its response."""
 
-    async def how_soon(self, node: NodeId, encoder: bytes, timeout_s: float) -> Offer | None:
+    async def request_offer(self, node: NodeId, encoder: bytes, timeout_s: float) -> Offer | None:
         """Request an estimate of how soon `node` could encode an image with the encoder whose digest is `encoder`."""
 
-    async def alike(
+    async def find_similar(
         self, node: NodeId, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float
-    ) -> messages.Alike | None:
+    ) -> messages.SimilarResult | None:
         """Return up to `count` images on `node` that are most similar to `key`, whose mean token is `mean`."""
 
     async def encode(
@@ -115,7 +115,7 @@ class Peers(Protocol):
         *,
         min_fidelity: float = -1.0,
         is_leased: bool = False,
-    ) -> Made | ImageError | EncoderUnavailable | None:
+    ) -> DelegatedResult | ImageError | EncoderUnavailable | None:
         """Have `node` encode `image` for storage under `key`, and return the features or the error that it reported.
 
         Set `is_leased` if this node holds the encode lease and is passing it on.

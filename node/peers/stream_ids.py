@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from ..eviction.policy import NO_FACTS, Facts
-from ..eviction.use_forecast import STREAM_BINS
+from ..eviction.policy import NO_HINTS, EvictionHints
+from ..eviction.reuse_predictor import STREAM_BINS
 
 # The number of streams that the eviction policy's forecast can distinguish.
 STREAM_IDS_MAX = STREAM_BINS - 1
@@ -17,9 +17,9 @@ class StreamIds:
     def __init__(self) -> None:
         self._ids: OrderedDict[str, int] = OrderedDict()
 
-    def facts(self, stream: str | None) -> Facts:
+    def eviction_hints(self, stream: str | None) -> EvictionHints:
         """Return the eviction hints for an entry that `stream` requested, assigning the stream an ID if needed."""
-        return Facts(stream=self.assign(stream)) if stream is not None else NO_FACTS
+        return EvictionHints(stream=self.assign(stream)) if stream is not None else NO_HINTS
 
     def assign(self, stream: str) -> int:
         """Mark `stream` as active and return its ID, which is in `range(STREAM_IDS_MAX)`.

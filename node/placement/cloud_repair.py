@@ -15,18 +15,18 @@ from typing import TYPE_CHECKING, Any
 
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import STAMP_MAX, Label, read_label
-from ..members.membership import State
-from ..store.cloud.queue import Kind, Write
+from ..members.membership import MemberState
+from ..store.cloud.queue import Write, WriteKind
 from ..validity.write_order import clear_name, is_clear
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
     from ...protocol.payload import Payload
     from ..members.roster import Roster
-    from ..peers.peer_selector import Neighbourhood
+    from ..peers.peer_selector import PeerSelector
     from ..store.tier import Cloud
-    from ..store.tiers import Tiers
-    from ..validity.admission import Validity
+    from ..store.tiered_store import TieredStore
+    from ..validity.admission import ValidityChecker
 
 RETRY_S = 10.0  # The pause after a pass, for each change that was refused or postponed. Requests cost money.
 RETRY_S_MAX = 3600.0
@@ -45,9 +45,9 @@ class CloudRepair:
     def __init__(
         self,
         cloud: Cloud,
-        store: Tiers,
-        validity: Validity,
-        neighbourhood: Neighbourhood,
+        store: TieredStore,
+        validity: ValidityChecker,
+        peer_selector: PeerSelector,
         roster: Roster,
         now: Callable[[], float],
     ) -> None:
@@ -55,7 +55,7 @@ class CloudRepair:
         self._store = store
         self._validity = validity
         self._order = validity.order
-        self._neighbourhood = neighbourhood
+        self._peer_selector = peer_selector
         self._now = now
         self._roster = roster
         self._adopted_for = -1  # The membership version.
@@ -65,8 +65,8 @@ class CloudRepair:
         self._expired_at = -math.inf
         self._written_at: dict[bytes, float] = {}  # By image digest, the oldest first.
         assert store.cloud is not None
-        cloud.on_written, cloud.on_withdrawn = self._on_written, self._on_withdrawn
-        store.cloud.on_unwanted = self._on_unwanted
+        cloud.on_written, cloud.on_uploads_canceled = self._on_written, self._on_withdrawn
+        store.cloud.on_rejected = self._on_unwanted
 
     def remove_encoders(self, encoders: Iterable[EncoderIdentity]) -> None:
         """Delete all objects of outdated encoder versions in the background."""
@@ -74,7 +74,7 @@ class CloudRepair:
             self._order.add_to_outbox([(_ALL_IMAGES + encoder.digest, STAMP_MAX)])
             self._cloud.remove_encoder(encoder.digest)
 
-    def due(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
+    def due_jobs(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
         """Return the background jobs to run now. Call this every second."""
         if self._postponed and self._has_majority():
             self._postponed = 0
@@ -134,7 +134,7 @@ class CloudRepair:
                         await self._cloud.purge(encoder.digest, lambda label: label.stamp < stamp)
                 self._order.remove_from_outbox(name, stamp)
             elif len(name) == DIGEST_BYTES:
-                await self._cloud.remove_now([name], 0.0, stamp)
+                await self._cloud.remove_and_wait([name], 0.0, stamp)
             else:
                 await self._repair_key(name, stamp)
 
@@ -148,44 +148,48 @@ class CloudRepair:
         if stored_stamp > stamp and order.progress.latest.entry(stored_stamp):
             stamp = stored_stamp  # A member made a newer write, whose tombstone is still on its way or was discarded.
         # Below the horizon, the cluster may hold a newer value than the tombstones show.
-        current = await self._current(key, stamp) if stored_stamp < stamp or stamp <= order.horizon else None
+        current = await self._fetch_current(key, stamp) if stored_stamp < stamp or stamp <= order.horizon else None
         if order.stamp_of_packed(key) != known or cloud.is_queued(key):
             return
-        if current is not None and current.knows > stored_stamp:
+        if current is not None and current.stamp > stored_stamp:
             if not self._has_majority():  # The other side of a partition may have deleted this value.
                 self._postponed += 1
                 if stored is not None:
                     cloud.remove(key)
             elif not cloud.put(key, current.data):
-                await cloud.remove_now([key], 0.0, stamp)
+                await cloud.remove_and_wait([key], 0.0, stamp)
         elif stored is not None and (stored_stamp == stamp or stored_stamp > stamp > known):
             await cloud.remove_shadowed(key, memoryview(stored))
-            self._on_written(Write(Kind.PUT, key, stamp=stored_stamp))
+            self._on_written(Write(WriteKind.PUT, key, stamp=stored_stamp))
         else:
-            await cloud.remove_now([key], 0.0, stamp)
+            await cloud.remove_and_wait([key], 0.0, stamp)
 
     def _has_majority(self) -> bool:
         """Return whether most members, counting this node but not those that have left, are alive."""
-        states = [member.state for member in self._roster.membership.all() if member.state is not State.LEFT]
-        return 2 * (states.count(State.ALIVE) + 1) > len(states) + 1
+        states = [member.state for member in self._roster.membership.all() if member.state is not MemberState.LEFT]
+        return 2 * (states.count(MemberState.ALIVE) + 1) > len(states) + 1
 
-    async def _current(self, key: bytes, stamp: int) -> Payload | None:
+    async def _fetch_current(self, key: bytes, stamp: int) -> Payload | None:
         """Fetch `key` locally or from a replica. Return None unless it is valid and at least as new as `stamp`."""
-        selector, payload = self._neighbourhood, await self._store.read(key)
+        selector, payload = self._peer_selector, await self._store.read(key)
         for node in selector.holders(key):
-            if payload is None and selector.may_ask(node) and (reply := await selector.get(node, key, FETCH_TIMEOUT_S)):
+            if (
+                payload is None
+                and selector.is_available(node)
+                and (reply := await selector.get(node, key, FETCH_TIMEOUT_S))
+            ):
                 payload = reply.payload
-        return payload if payload and payload.knows >= stamp and self._validity.may_answer(payload) else None
+        return payload if payload and payload.stamp >= stamp and self._validity.may_serve(payload) else None
 
     def _on_written(self, write: Write) -> None:
         """Remove a completed cloud `write` from the outbox, and requeue any newer change that it may have undone."""
         order = self._order
-        if write.kind is Kind.REMOVE_ENCODER:
+        if write.kind is WriteKind.REMOVE_ENCODER:
             order.remove_from_outbox(_ALL_IMAGES + write.name, STAMP_MAX)
             return
         order.remove_from_outbox(write.name, write.stamp)
         rows = order.tombstones.rows_under(write.name)
-        if write.kind is Kind.PUT:
+        if write.kind is WriteKind.PUT:
             rows.append((write.name, order.stamp_of_packed(write.name)))
         # This change may have landed on top of a newer one from another node.
         order.add_to_outbox(row for row in rows if row[1] > write.stamp)
@@ -205,7 +209,7 @@ class CloudRepair:
         self._cloud.mark_missing(key)
         if not self._order.allows(payload):
             self._order.add_to_outbox([(key, self._order.stamp_of(payload.key))])
-        elif not (validity.is_kept(payload.key.encoder) and validity.versions.registry.fits(payload)):
+        elif not (validity.is_retained(payload.key.encoder) and validity.versions.registry.has_expected_shape(payload)):
             self._cloud.remove(key)
 
     # Work that one member does for the whole cluster
@@ -213,7 +217,7 @@ class CloudRepair:
     def _is_adoption_due(self) -> bool:
         """Return whether to call `adopt`, which is needed after each membership change."""
         has_changed = self._adopted_for != self._roster.membership.version
-        return has_changed and self._neighbourhood.rings.is_settled and self._is_designated()
+        return has_changed and self._peer_selector.rings.is_balanced and self._is_designated()
 
     async def adopt(self) -> None:
         """Finish the cloud changes of coordinators that died or lost their outbox in a power cut."""
@@ -224,7 +228,7 @@ class CloudRepair:
 
     def _is_designated(self) -> bool:
         """Return whether the hash ring assigns cluster-wide cloud maintenance to this node."""
-        return self._neighbourhood.is_owner(2 * _ALL_IMAGES)
+        return self._peer_selector.is_owner(2 * _ALL_IMAGES)
 
     def _is_expiry_due(self) -> bool:
         retention = self._validity.retention

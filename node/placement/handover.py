@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from ..members.ring import NodeId, Ring
     from ..peers.peers import Peers
-    from ..store.tiers import Tiers
+    from ..store.tiered_store import TieredStore
 
 PUTS_IN_FLIGHT = 8
 BATCH_KEYS = 512
-ASK_TIMEOUT_S = 2.0
+QUERY_TIMEOUT_S = 2.0
 PUT_TIMEOUT_S = 2.0
 
 
-async def hand_over(store: Tiers, ring: Ring, peers: Peers, deadline: float, now: Callable[[], float]) -> int:
+async def hand_over(store: TieredStore, ring: Ring, peers: Peers, deadline: float, now: Callable[[], float]) -> int:
     """Send the entries in `store` to the replicas that lack them, and return the number of accepted transfers.
 
     `ring` must exclude this node. Entries without any other replica go first, memory before disk. An unresponsive
@@ -45,7 +45,7 @@ async def hand_over(store: Tiers, ring: Ring, peers: Peers, deadline: float, now
         if now() >= deadline:
             break
         batch = keys[at : at + BATCH_KEYS]
-        ring, stored = await _who_has(batch, ring, peers)
+        ring, stored = await _query_replicas(batch, ring, peers)
         unreplicated: list[tuple[NodeId, bytes]] = []
         for key in batch:
             holders = ring.holders(key)
@@ -56,14 +56,14 @@ async def hand_over(store: Tiers, ring: Ring, peers: Peers, deadline: float, now
     return accepted
 
 
-async def _who_has(batch: list[bytes], ring: Ring, peers: Peers) -> tuple[Ring, dict[NodeId, set[bytes]]]:
+async def _query_replicas(batch: list[bytes], ring: Ring, peers: Peers) -> tuple[Ring, dict[NodeId, set[bytes]]]:
     """Return `ring` without its unresponsive nodes, and the keys in `batch` that each remaining replica stores."""
     while True:
         wanted: dict[NodeId, list[bytes]] = {}
         for key in batch:
             for node in ring.holders(key):
                 wanted.setdefault(node, []).append(key)
-        responses = await asyncio.gather(*(peers.has(node, keys, ASK_TIMEOUT_S) for node, keys in wanted.items()))
+        responses = await asyncio.gather(*(peers.has(node, keys, QUERY_TIMEOUT_S) for node, keys in wanted.items()))
         stored = {node: present for node, present in zip(wanted, responses, strict=True) if present is not None}
         if len(stored) == len(wanted):
             return ring, stored

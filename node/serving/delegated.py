@@ -6,20 +6,20 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from ...common.tasks import aside
+from ...common.tasks import offload_if_large
 from ...protocol import messages
+from ...protocol.encode_errors import error_to_message
 from ...protocol.errors import EdgeCacheError, EncoderUnavailable, RemoteProtocolError
 from ...protocol.features import Source
 from ...protocol.keys import DIGEST_BYTES, FeatureKey, OpenKey, digest_of
-from ...protocol.refusals import refusal
 from ...protocol.texts import is_text
-from ..lookup.found import Asker
+from ..lookup.results import Requester
 
 if TYPE_CHECKING:
     from ...common.stats import Stats
-    from ..lookup.found import FoundFeatures
     from ..lookup.lookup import Lookup
-    from ..peers.cost import Costs
+    from ..lookup.results import FoundFeatures
+    from ..peers.cost_model import CostModel
     from ..validity.versions import Versions
 
 # Limits on the number and total size of delegated images, including queued ones. A single image may be as large as over
@@ -32,7 +32,7 @@ ENCODING_MAX = 2
 BUSY_RETRY_S = 0.1
 
 
-class DelegatedImages:
+class DelegationHandler:
     """Admits and encodes the images that other members delegate to this node."""
 
     def __init__(
@@ -40,7 +40,7 @@ class DelegatedImages:
         lookup: Lookup,
         *,
         versions: Versions,
-        costs: Costs,
+        costs: CostModel,
         stats: Stats,
         now: Callable[[], float],
         bytes_max: int = IMAGES_BYTES_MAX,
@@ -52,19 +52,21 @@ class DelegatedImages:
         self._now = now
         self._bytes_left = bytes_max
         self.count = 0
-        self._turns = asyncio.Semaphore(ENCODING_MAX)
+        self._encoder_slots = asyncio.Semaphore(ENCODING_MAX)
 
-    def how_soon(self, encoder: bytes) -> messages.Soon | messages.Missing:
+    def make_offer(self, encoder: bytes) -> messages.EncodeEstimate | messages.Missing:
         """Return the queue time, encode time and free space, or `Missing` if this node cannot run `encoder`."""
         own = self._versions.registry.own
         if own is None or own.digest != encoder or not self._versions.table.is_current(own):
             return messages.Missing()
         encode_s = self._costs.encode_s(0)
-        waiting = max(self._lookup.ahead, self.count)
+        waiting = max(self._lookup.queue_depth, self.count)
         total_s = self._costs.encode_s(waiting) if waiting else encode_s
         wait_s = total_s - encode_s if total_s is not None and encode_s is not None else 0.0
         free_bytes = self._bytes_left if self.count < IMAGES_MAX else 0
-        return messages.Soon(_ms(max(0.0, wait_s)), max(1, _ms(encode_s)) if encode_s is not None else 0, free_bytes)
+        return messages.EncodeEstimate(
+            _to_ms(max(0.0, wait_s)), max(1, _to_ms(encode_s)) if encode_s is not None else 0, free_bytes
+        )
 
     async def encode(self, request: messages.Encode, image: memoryview) -> FoundFeatures | messages.NotEncoded:
         """Look up or encode `image`, and return its features or the reason for failure.
@@ -73,9 +75,9 @@ class DelegatedImages:
         """
         own = self._versions.registry.own
         if own is None or own.digest != request.key[DIGEST_BYTES:] or not self._versions.table.is_current(own):
-            return refusal(EncoderUnavailable("this node does not run that encoder", retry_after_s=60))
+            return error_to_message(EncoderUnavailable("this node does not run that encoder", retry_after_s=60))
         if self.count >= IMAGES_MAX or len(image) > self._bytes_left:
-            return refusal(
+            return error_to_message(
                 EncoderUnavailable(
                     f"no capacity for {len(image)} more bytes with {self.count} delegated image(s) queued", BUSY_RETRY_S
                 )
@@ -84,31 +86,31 @@ class DelegatedImages:
         self.count += 1
         self._bytes_left -= len(image)
         try:
-            data = await aside(len(image), bytes, image)
-            if await aside(len(image), digest_of, data) != request.digest:
+            data = await offload_if_large(len(image), bytes, image)
+            if await offload_if_large(len(image), digest_of, data) != request.digest:
                 raise RemoteProtocolError(f"the image ({len(image)} bytes) does not match the digest in the request")
             async with asyncio.timeout_at(deadline):
-                await self._turns.acquire()
+                await self._encoder_slots.acquire()
             try:
                 async with asyncio.timeout_at(deadline):
-                    await self._lookup.users_are_served()
+                    await self._lookup.wait_for_local_encodes()
                 storage_digest = request.key[:DIGEST_BYTES]
                 is_open = storage_digest == request.digest and not is_text(data)
                 found = await self._lookup.get(
                     (OpenKey if is_open else FeatureKey)(storage_digest, own),
                     data,
                     min_fidelity=request.min_fidelity,
-                    may_stand_in=False,
-                    asker=Asker.LESSEE if request.is_leased else Asker.MEMBER,
+                    allow_conversion=False,
+                    requester=Requester.LESSEE if request.is_leased else Requester.MEMBER,
                 )
             finally:
-                self._turns.release()
+                self._encoder_slots.release()
         except TimeoutError:
-            return refusal(EncoderUnavailable("the encoder was busy with local requests", retry_after_s=1))
+            return error_to_message(EncoderUnavailable("the encoder was busy with local requests", retry_after_s=1))
         except RemoteProtocolError:
             raise
         except EdgeCacheError as error:
-            return refusal(error)
+            return error_to_message(error)
         finally:
             self.count -= 1
             self._bytes_left += len(image)
@@ -117,11 +119,11 @@ class DelegatedImages:
         return found
 
 
-def is_new(found: FoundFeatures) -> bool:
+def was_encoded(found: FoundFeatures) -> bool:
     """Return whether the features were computed for this request rather than found in a cache."""
     return found.source is Source.ENCODER
 
 
-def _ms(seconds: float) -> int:
+def _to_ms(seconds: float) -> int:
     """Convert seconds to milliseconds, capped at the protocol's maximum."""
     return min(round(seconds * 1000), messages.MS_MAX)

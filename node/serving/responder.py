@@ -14,41 +14,41 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from ...protocol import delta, messages, payload
+from ...protocol.compatibility import adapt_message, adapt_payload
 from ...protocol.connection import BATCH_BYTES_MAX, LARGE_BYTES
+from ...protocol.encode_errors import error_to_message
 from ...protocol.errors import CorruptPayload, EncoderUnavailable, RemoteProtocolError
-from ...protocol.given import DIM_MAX
+from ...protocol.input_tensor import DIM_MAX
 from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
-from ...protocol.readers import readable, understandable
-from ...protocol.refusals import refusal
-from ..peers.leases import Busy, Grant
-from ..store.tiers import DISK_TIMEOUT_S
+from ..peers.lease_table import LeaseBusy, LeaseGrant
+from ..store.tiered_store import DISK_TIMEOUT_S
 from ..validity.write_order import Write
-from .answer import Answer, batch
-from .delegated import is_new
+from .delegated import was_encoded
+from .response import PeerResponse, build_batch_response
 
 if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.messages import Hello, Message
     from ...protocol.payload import Payload
-    from ..lookup.keeping import Keeping
-    from ..lookup.similar import Likeness
+    from ..lookup.local_writer import LocalWriter
+    from ..lookup.similarity_index import SimilarityIndex
     from ..members.gossip import Gossip
     from ..members.journal import Journal
     from ..members.write_sync import WriteSync
-    from ..peers.lease_coordinator import LeaseDesk
-    from ..store.tiers import Tiers
+    from ..peers.lease_coordinator import LeaseCoordinator
+    from ..store.tiered_store import TieredStore
     from ..validity.versions import Versions
-    from .delegated import DelegatedImages
+    from .delegated import DelegationHandler
 
 # How long to wait for the disk to open if the request has no deadline.
 OPENING_TIMEOUT_S = 2.0
 # The number of concurrent disk reads per batch.
-READS_TOGETHER = 16
+CONCURRENT_READS = 16
 
 
-_MISSING = Answer(messages.Missing())
+_MISSING = PeerResponse(messages.Missing())
 # The peer treats this as inconclusive. `Missing` could make it report a false miss to its client.
-_NOT_OPEN = Answer(messages.Refused("the disk has not opened yet"))
+_NOT_OPEN = PeerResponse(messages.Refused("the disk has not opened yet"))
 _FOUND = messages.Found()
 _DIFFERENCE = messages.Difference()
 
@@ -59,285 +59,309 @@ class Responder:
     def __init__(
         self,
         *,
-        store: Tiers,
-        keeping: Keeping,
-        desk: LeaseDesk,
+        store: TieredStore,
+        writer: LocalWriter,
+        leases: LeaseCoordinator,
         gossip: Gossip,
         journal: Journal,
         versions: Versions,
         stats: Stats,
         now: Callable[[], float],
-        heard_state: Callable[[messages.State], None],
+        on_state: Callable[[messages.State], None],
         sync: WriteSync,
         activity: Callable[[], messages.Activity],
-        likeness: Likeness,
-        delegated: DelegatedImages | None = None,
+        similarity: SimilarityIndex,
+        delegated: DelegationHandler | None = None,
         is_cloud: bool = False,
     ) -> None:
         """Set `is_cloud` on a cloud node, which has no members and rejects membership requests."""
         self._store = store
-        self._keeping = keeping
-        self._desk = desk
+        self._writer = writer
+        self._leases = leases
         self._gossip = gossip
         self._journal = journal
         self._versions = versions
         self._stats = stats
         self._now = now
-        self._heard_state = heard_state
+        self._on_state = on_state
         self._is_cloud = is_cloud
         self._sync = sync
         self._activity = activity
-        self._likeness = likeness
+        self._similarity = similarity
         self.delegated = delegated
 
-    def answer(self, peer: Hello, request: Message, blob: memoryview) -> Answer | Coroutine[Any, Any, Answer]:
+    def respond(
+        self, peer: Hello, request: Message, blob: memoryview
+    ) -> PeerResponse | Coroutine[Any, Any, PeerResponse]:
         """Return the response to `request`, or a coroutine for it if it must wait, usually for the disk.
 
         Raises `RemoteProtocolError` for a request that a correct peer would never send.
         """
-        if self._is_cloud and request.kind not in messages.TO_CLOUD_NODE:
+        if self._is_cloud and request.kind not in messages.CLOUD_NODE_REQUESTS:
             raise RemoteProtocolError(f"{type(request).__name__}: this is a cloud node, which has no members")
         match request:
             case messages.Get():
-                if request.key not in self._store and not self._store.is_disk_open:
-                    return self._once_open(request.left_ms, lambda: self._get(peer, request))
-                return self._get(peer, request)
+                if request.key not in self._store and not self._store.is_disk_readable:
+                    return self._after_disk_opens(request.left_ms, lambda: self._handle_get(peer, request))
+                return self._handle_get(peer, request)
             case messages.Claim():
-                return self._claim(peer, request)
+                return self._handle_claim(peer, request)
             case messages.Await():
-                return self._await(peer, request)
+                return self._handle_await(peer, request)
             case messages.Release():
-                return Answer(messages.Done(int(self._desk.release(request.key, peer.id))))
+                return PeerResponse(messages.Done(int(self._leases.release(request.key, peer.id))))
             case messages.BatchGet():
-                keys = _checked(request.keys)
-                if not self._store.is_disk_open and any(key not in self._store for key in keys):
-                    return self._once_open(request.left_ms, lambda: self._batch(peer, keys, request.left_ms))
-                return self._batch(peer, keys, request.left_ms)
+                keys = _validate_keys(request.keys)
+                if not self._store.is_disk_readable and any(key not in self._store for key in keys):
+                    return self._after_disk_opens(
+                        request.left_ms, lambda: self._handle_batch_get(peer, keys, request.left_ms)
+                    )
+                return self._handle_batch_get(peer, keys, request.left_ms)
             case messages.Has():
-                keys, encoders = _checked(request.keys), _checked(request.encoders, {DIGEST_BYTES})
-                if not self._store.is_disk_open and any(key not in self._store for key in keys):
-                    return self._once_open(request.left_ms, lambda: self._held(keys, encoders))
-                return self._held(keys, encoders)
+                keys, encoders = _validate_keys(request.keys), _validate_keys(request.encoders, {DIGEST_BYTES})
+                if not self._store.is_disk_readable and any(key not in self._store for key in keys):
+                    return self._after_disk_opens(request.left_ms, lambda: self._handle_has(keys, encoders))
+                return self._handle_has(keys, encoders)
             case messages.Put():
-                return self._put(peer, request, blob)
-            case messages.Forget():
-                return self._forget(request)
+                return self._handle_put(peer, request, blob)
+            case messages.Drop():
+                return self._handle_unstamped_delete(request)
             case messages.Remove():
-                names = _checked(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES})
-                return Answer(self._keeping.apply_legacy_delete(names, request.stamp, request.by or peer.name))
+                names = _validate_keys(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES})
+                return PeerResponse(self._writer.apply_legacy_delete(names, request.stamp, request.by or peer.name))
             case messages.Apply():
-                names = _checked(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES})
-                applied = self._keeping.apply(Write(names, request.stamp, request.previous, request.deleted_by))
+                names = _validate_keys(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES})
+                applied = self._writer.apply(Write(names, request.stamp, request.previous, request.deleted_by))
                 self._sync.mark_received(peer.id, request.stamp)
-                return Answer(applied)
+                return PeerResponse(applied)
             case messages.GetTombstones():
                 page, rows = self._sync.respond(peer.id, request)
-                return Answer(page, (rows,), len(rows))
+                return PeerResponse(page, (rows,), len(rows))
             case messages.Ping():
-                return Answer(messages.Ack(self._gossip.digest(), self._store.used_bytes))
+                return PeerResponse(messages.Ack(self._gossip.digest(), self._store.used_bytes))
             case messages.GetState():
-                return Answer(understandable(self._gossip.state(), peer))
+                return PeerResponse(adapt_message(self._gossip.local_state(), peer))
             case messages.State():
-                self._heard_state(request)
-                return Answer(messages.Done(1))
-            case messages.RemovedSums() | messages.RemovedPart():
-                return Answer(self._sync.respond_to_legacy(request))
+                self._on_state(request)
+                return PeerResponse(messages.Done(1))
+            case messages.TombstoneChecksums() | messages.TombstonePartition():
+                return PeerResponse(self._sync.respond_to_legacy(request))
             case messages.GetKeys():
-                listing, encoded_keys = self._journal.answer(request.has)
-                return Answer(listing, (encoded_keys,), len(encoded_keys))
+                listing, encoded_keys = self._journal.build_response(request.has)
+                return PeerResponse(listing, (encoded_keys,), len(encoded_keys))
             case messages.GetActivity():
-                return Answer(self._activity())
-            case messages.FindAlike():
-                return self._alike(request, blob)
-            case messages.HowSoon():
-                return Answer(_MISSING.message if self.delegated is None else self.delegated.how_soon(request.encoder))
+                return PeerResponse(self._activity())
+            case messages.FindSimilar():
+                return self._handle_similar(request, blob)
+            case messages.GetEstimate():
+                return PeerResponse(
+                    _MISSING.message if self.delegated is None else self.delegated.make_offer(request.encoder)
+                )
             case messages.Encode() if self.delegated is not None:
-                return self._encode(peer, self.delegated, request, blob)
+                return self._handle_encode(peer, self.delegated, request, blob)
             case messages.Leave():  # `InboundConnections` updates the membership.
-                return Answer(messages.Done(1))
+                return PeerResponse(messages.Done(1))
             case _:
                 raise RemoteProtocolError(f"{type(request).__name__} is not a request")
 
-    async def _once_open(self, left_ms: int, answer: Callable[[], Answer | Coroutine[Any, Any, Answer]]) -> Answer:
+    async def _after_disk_opens(
+        self, timeout_ms: int, respond: Callable[[], PeerResponse | Coroutine[Any, Any, PeerResponse]]
+    ) -> PeerResponse:
         """Wait for the disk to open and then call `respond`.
 
         Refuse the request if that takes more than `timeout_ms`.
         """
-        if not await self._store.disk_opened(left_ms / 1000 if left_ms else OPENING_TIMEOUT_S):
+        if not await self._store.wait_disk_readable(timeout_ms / 1000 if timeout_ms else OPENING_TIMEOUT_S):
             return _NOT_OPEN
-        response = answer()
-        return response if isinstance(response, Answer) else await response
+        response = respond()
+        return response if isinstance(response, PeerResponse) else await response
 
-    def _held(self, keys: Sequence[bytes], encoders: Sequence[bytes]) -> Answer:
+    def _handle_has(self, keys: Sequence[bytes], encoders: Sequence[bytes]) -> PeerResponse:
         """Respond with a presence flag for each key, followed by usage flags for each encoder."""
-        present = [self._has(key) for key in keys]
+        present = [self._probe_key(key) for key in keys]
         # Until the disk has opened after a start, it may hold features of any encoder.
-        assumed_flags = 0 if self._store.is_disk_open else messages.HOLDS
-        usage = [self._versions.registry.uses(encoder) | assumed_flags for encoder in encoders]
-        return Answer(messages.Held(bytes([*present, *usage])))
+        assumed_flags = 0 if self._store.is_disk_readable else messages.HOLDS
+        usage = [self._versions.registry.usage_flags(encoder) | assumed_flags for encoder in encoders]
+        return PeerResponse(messages.HasResult(bytes([*present, *usage])))
 
-    def _has(self, key: bytes) -> bool:
+    def _probe_key(self, key: bytes) -> bool:
         """Return whether `key` is stored, and record a miss in the journal if it is not."""
         if key in self._store:
             return True
-        self._journal.missed(key)
+        self._journal.record_miss(key)
         return False
 
-    def _get(self, peer: Hello, request: messages.Get | messages.Claim) -> Answer | Coroutine[Any, Any, Answer]:
+    def _handle_get(
+        self, peer: Hello, request: messages.Get | messages.Claim
+    ) -> PeerResponse | Coroutine[Any, Any, PeerResponse]:
         """Respond with one payload from memory, or return a coroutine that reads it from disk."""
         stored = self._store.get(request.key)
         if stored is None:
             if self._store.is_on_disk(request.key):
                 return self._get_from_disk(peer, request)
-            self._journal.missed(request.key)
+            self._journal.record_miss(request.key)
             return _MISSING
-        return self._found(peer, stored, request.begun, request.like)
+        return self._build_hit_response(peer, stored, request.begun, request.like)
 
-    async def _get_from_disk(self, peer: Hello, request: messages.Get | messages.Claim) -> Answer:
+    async def _get_from_disk(self, peer: Hello, request: messages.Get | messages.Claim) -> PeerResponse:
         stored = await self._store.get_from_disk(request.key, self._disk_timeout_s(request.left_ms))
-        return self._found(peer, stored, request.begun, request.like) if stored is not None else _MISSING
+        return self._build_hit_response(peer, stored, request.begun, request.like) if stored is not None else _MISSING
 
-    def _claim(self, peer: Hello, request: messages.Claim) -> Answer | Coroutine[Any, Any, Answer]:
+    def _handle_claim(self, peer: Hello, request: messages.Claim) -> PeerResponse | Coroutine[Any, Any, PeerResponse]:
         """Respond with the payload if it is stored. Otherwise grant the encode lease or report that it is taken."""
         if request.key in self._store:
-            return self._get(peer, request)
-        (key,) = _checked([request.key])
-        self._journal.missed(key)
-        match self._desk.claim(key, peer.id, request.encode_ms / 1000):
-            case Grant(lease_s):
-                return Answer(messages.Granted(round(lease_s * 1000)))
-            case Busy(expected_s):
-                return Answer(messages.Leased(round(expected_s * 1000)))
+            return self._handle_get(peer, request)
+        (key,) = _validate_keys([request.key])
+        self._journal.record_miss(key)
+        match self._leases.claim(key, peer.id, request.encode_ms / 1000):
+            case LeaseGrant(lease_s):
+                return PeerResponse(messages.Granted(round(lease_s * 1000)))
+            case LeaseBusy(expected_s):
+                return PeerResponse(messages.Leased(round(expected_s * 1000)))
 
-    async def _await(self, peer: Hello, request: messages.Await) -> Answer:
+    async def _handle_await(self, peer: Hello, request: messages.Await) -> PeerResponse:
         """Respond with the payload of a leased key, first waiting for the lease holder to encode it if necessary."""
         if (stored := self._store.get(request.key)) is None:
-            await self._desk.wait(request.key, request.left_ms / 1000)
+            await self._leases.wait(request.key, request.left_ms / 1000)
             stored = self._store.get(request.key)
-        return self._found(peer, stored) if stored is not None else _MISSING
+        return self._build_hit_response(peer, stored) if stored is not None else _MISSING
 
     @staticmethod
-    def _disk_timeout_s(left_ms: int) -> float:
+    def _disk_timeout_s(timeout_ms: int) -> float:
         """Return the disk read timeout, capped at the peer's `timeout_ms` unless that is 0."""
-        return min(DISK_TIMEOUT_S, left_ms / 1000) if left_ms else DISK_TIMEOUT_S
+        return min(DISK_TIMEOUT_S, timeout_ms / 1000) if timeout_ms else DISK_TIMEOUT_S
 
-    def _found(
-        self, peer: Hello, stored: Payload, begun: messages.Begun | None = None, like: messages.Like | None = None
-    ) -> Answer:
+    def _build_hit_response(
+        self,
+        peer: Hello,
+        stored: Payload,
+        resume: messages.ResumePoint | None = None,
+        delta_base: messages.DeltaBase | None = None,
+    ) -> PeerResponse:
         """Build the response for a hit, sending as few bytes as possible.
 
         If possible, it resumes the interrupted transfer `resume` or sends a delta against `delta_base`.
         """
-        converted = readable(stored, peer)
+        converted = adapt_payload(stored, peer)
         if converted is None:
             return _MISSING
         size = converted.nbytes
-        if begun is not None and begun.size < size and converted.data[: payload.SAME_BYTES] == begun.same:
-            self._stats.bytes_out += size - begun.size
-            return Answer(messages.Found(begun.size), (converted.data[begun.size :],), size - begun.size)
-        base = self._store.peek(like.key) if like is not None else None
-        if base is not None and like is not None and delta.same(base) == like.same:
-            difference = delta.difference(base, converted)
+        if resume is not None and resume.size < size and converted.data[: payload.PAYLOAD_TAG_BYTES] == resume.same:
+            self._stats.bytes_out += size - resume.size
+            return PeerResponse(messages.Found(resume.size), (converted.data[resume.size :],), size - resume.size)
+        base = self._store.peek(delta_base.key) if delta_base is not None else None
+        if base is not None and delta_base is not None and delta.payload_tag(base) == delta_base.same:
+            difference = delta.encode_delta(base, converted)
             if difference is not None:
                 self._stats.bytes_out += len(difference)
-                return Answer(_DIFFERENCE, (difference,), len(difference))
+                return PeerResponse(_DIFFERENCE, (difference,), len(difference))
         self._stats.bytes_out += size
-        return Answer(_FOUND, (converted.sendable,), size)
+        return PeerResponse(_FOUND, (converted.sendable,), size)
 
-    def _batch(self, peer: Hello, keys: Sequence[bytes], left_ms: int) -> Answer | Coroutine[Any, Any, Answer]:
+    def _handle_batch_get(
+        self, peer: Hello, keys: Sequence[bytes], timeout_ms: int
+    ) -> PeerResponse | Coroutine[Any, Any, PeerResponse]:
         """Respond with the payloads of `keys`, or return a coroutine if any must be read from disk."""
         payloads = self._store.peek_many(keys)
         if all(payloads):
-            self._store.memory.uses.note_held(keys)
-            return self._batch_of(peer, keys, payloads)
-        self._store.memory.uses.note(keys)
+            self._store.memory.accesses.record_unchecked(keys)
+            return self._finish_batch(peer, keys, payloads)
+        self._store.memory.accesses.record(keys)
         if any(stored is None and self._store.is_on_disk(key) for key, stored in zip(keys, payloads, strict=True)):
-            return self._batch_from_disk(peer, keys, payloads, left_ms)
-        return self._batch_of(peer, keys, payloads)
+            return self._batch_from_disk(peer, keys, payloads, timeout_ms)
+        return self._finish_batch(peer, keys, payloads)
 
     async def _batch_from_disk(
-        self, peer: Hello, keys: Sequence[bytes], held: list[Payload | None], left_ms: int
-    ) -> Answer:
+        self, peer: Hello, keys: Sequence[bytes], payloads: list[Payload | None], timeout_ms: int
+    ) -> PeerResponse:
         """Fill the gaps in `payloads` from disk until the response is full or time runs out, and return it."""
-        deadline = self._now() + left_ms / 1000 if left_ms else math.inf
-        total = sum(stored.nbytes for stored in held if stored is not None)
-        on_disk = [index for index, stored in enumerate(held) if stored is None and self._store.is_on_disk(keys[index])]
+        deadline = self._now() + timeout_ms / 1000 if timeout_ms else math.inf
+        total = sum(stored.nbytes for stored in payloads if stored is not None)
+        on_disk = [
+            index for index, stored in enumerate(payloads) if stored is None and self._store.is_on_disk(keys[index])
+        ]
         unread: set[int] = set()
-        for first in range(0, len(on_disk), READS_TOGETHER):
-            batch = on_disk[first : first + READS_TOGETHER]
+        for first in range(0, len(on_disk), CONCURRENT_READS):
+            batch = on_disk[first : first + CONCURRENT_READS]
             if total > BATCH_BYTES_MAX or self._now() >= deadline:
                 unread.update(batch)
                 continue
             timeout_s = min(DISK_TIMEOUT_S, deadline - self._now())
             reads = await asyncio.gather(*(self._store.get_from_disk(keys[index], timeout_s) for index in batch))
             for index, read in zip(batch, reads, strict=True):
-                held[index] = read
+                payloads[index] = read
                 total += read.nbytes if read is not None else 0
-        return self._batch_of(peer, keys, held, unread)
+        return self._finish_batch(peer, keys, payloads, unread)
 
-    def _batch_of(
-        self, peer: Hello, keys: Sequence[bytes], held: Sequence[Payload | None], unread: Collection[int] = ()
-    ) -> Answer:
+    def _finish_batch(
+        self, peer: Hello, keys: Sequence[bytes], payloads: Sequence[Payload | None], unread: Collection[int] = ()
+    ) -> PeerResponse:
         """Build a batch response, and record its misses and size."""
-        response = batch(peer, held, unread)
+        response = build_batch_response(peer, payloads, unread)
         assert isinstance(response.message, messages.Batch)
-        if messages.NOT_HERE in response.message.sizes:
+        if messages.NOT_STORED in response.message.sizes:
             for key, size in zip(keys, response.message.sizes, strict=True):
-                if size == messages.NOT_HERE:
-                    self._journal.missed(key)
+                if size == messages.NOT_STORED:
+                    self._journal.record_miss(key)
         self._stats.bytes_out += response.blob_bytes
         return response
 
-    async def _encode(
-        self, peer: Hello, delegated: DelegatedImages, request: messages.Encode, image: memoryview
-    ) -> Answer:
+    async def _handle_encode(
+        self, peer: Hello, delegated: DelegationHandler, request: messages.Encode, image: memoryview
+    ) -> PeerResponse:
         """Encode a delegated image, and respond with its payload or the reason for failure."""
         found = await delegated.encode(request, image)
         if isinstance(found, messages.NotEncoded):
-            return Answer(found)
-        sent = readable(found.payload, peer)
+            return PeerResponse(found)
+        sent = adapt_payload(found.payload, peer)
         if sent is None:
-            return Answer(refusal(EncoderUnavailable("the requesting node cannot read this format", retry_after_s=60)))
+            return PeerResponse(
+                error_to_message(EncoderUnavailable("the requesting node cannot read this format", retry_after_s=60))
+            )
         self._stats.bytes_out += sent.nbytes
-        return Answer(messages.Encoded(found.node, is_new(found)), (sent.sendable,), sent.nbytes)
+        return PeerResponse(messages.Encoded(found.node, was_encoded(found)), (sent.sendable,), sent.nbytes)
 
-    async def _alike(self, request: messages.FindAlike, blob: memoryview) -> Answer:
+    async def _handle_similar(self, request: messages.FindSimilar, blob: memoryview) -> PeerResponse:
         """Search the local similarity index for the float32 query vector in `blob`."""
         mean = np.frombuffer(blob, "<f4") if len(blob) % 4 == 0 else np.empty(0)
         if not 1 <= len(mean) <= DIM_MAX or not np.isfinite(mean).all():
             raise RemoteProtocolError(f"the similarity query ({len(blob)} bytes) is not a valid float32 vector")
         # Half of the time is reserved for the comparison and the response.
-        found = await self._likeness.to(request.key, mean.astype(np.float32), request.count, request.left_ms / 2000)
+        found = await self._similarity.search(
+            request.key, mean.astype(np.float32), request.count, request.left_ms / 2000
+        )
         digests, cosines = [digest for digest, _ in found.found], [max(-1.0, cosine) for _, cosine in found.found]
-        return Answer(messages.Alike(b"".join(digests), cosines, found.compared, found.unread))
+        return PeerResponse(messages.SimilarResult(b"".join(digests), cosines, found.compared, found.unread))
 
-    def _forget(self, request: messages.Forget) -> Answer | Coroutine[Any, Any, Answer]:
+    def _handle_unstamped_delete(self, request: messages.Drop) -> PeerResponse | Coroutine[Any, Any, PeerResponse]:
         """Apply an unstamped delete of keys, images or encoders, and respond with the number of entries deleted."""
-        encoders = _checked(request.encoders, {DIGEST_BYTES})
-        deleted = self._keeping.forget(_checked(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES}))
-        return self._forget_encoders(encoders, deleted) if encoders else Answer(messages.Done(deleted))
+        encoders = _validate_keys(request.encoders, {DIGEST_BYTES})
+        deleted = self._writer.delete_unstamped(_validate_keys(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES}))
+        return self._delete_encoders(encoders, deleted) if encoders else PeerResponse(messages.Done(deleted))
 
-    async def _forget_encoders(self, encoders: Sequence[bytes], gone: int) -> Answer:
+    async def _delete_encoders(self, encoders: Sequence[bytes], deleted: int) -> PeerResponse:
         """Delete all entries of `encoders`, and respond with their number plus `deleted`."""
         for encoder in encoders:
-            gone += await self._store.remove_encoder(encoder)
+            deleted += await self._store.remove_encoder(encoder)
             if self._is_cloud:  # A cloud node lists only the encoders whose features it stores.
-                self._versions.registry.forget(encoder)
-        return Answer(messages.Done(gone))
+                self._versions.registry.unregister(encoder)
+        return PeerResponse(messages.Done(deleted))
 
-    def _put(self, peer: Hello, request: messages.Put, blob: memoryview) -> Answer | Coroutine[Any, Any, Answer]:
+    def _handle_put(
+        self, peer: Hello, request: messages.Put, blob: memoryview
+    ) -> PeerResponse | Coroutine[Any, Any, PeerResponse]:
         """Validate and store the payload in `blob`. For a large payload, return a coroutine that does so."""
         if len(blob) > LARGE_BYTES:
             return self._put_large(peer, request, blob)
-        return self._kept(peer, request, self._parsed(blob), request.age_ms / 1000)
+        return self._store_payload(peer, request, self._parse_payload(blob), request.age_ms / 1000)
 
-    async def _put_large(self, peer: Hello, request: messages.Put, blob: memoryview) -> Answer:
+    async def _put_large(self, peer: Hello, request: messages.Put, blob: memoryview) -> PeerResponse:
         """Validate a large payload in a thread and store it. Blocking the loop would make this node appear dead."""
         received_at = self._now()
-        received = await asyncio.to_thread(self._parsed, blob)
-        return self._kept(peer, request, received, request.age_ms / 1000 + self._now() - received_at)
+        received = await asyncio.to_thread(self._parse_payload, blob)
+        return self._store_payload(peer, request, received, request.age_ms / 1000 + self._now() - received_at)
 
-    def _parsed(self, blob: memoryview) -> Payload:
+    def _parse_payload(self, blob: memoryview) -> Payload:
         """Parse a received payload. Counts and raises `CorruptPayload` if it is invalid."""
         try:
             return payload.parse(blob)
@@ -345,22 +369,24 @@ class Responder:
             self._stats.rejected_payloads += 1
             raise
 
-    def _kept(self, peer: Hello, request: messages.Put, given: Payload, age_s: float) -> Answer:
+    def _store_payload(self, peer: Hello, request: messages.Put, received: Payload, age_s: float) -> PeerResponse:
         """Store a peer's payload as an ordered put or a plain replica, and return the acknowledgment."""
-        self._stats.bytes_in += given.nbytes
+        self._stats.bytes_in += received.nbytes
         response: messages.Applied | messages.Done = messages.Done(0)
         is_ordered = bool(peer.abilities & messages.ORDERED) and not self._is_cloud
-        if is_ordered and request.previous is not None and given.knows:
-            response = self._keeping.apply_put(given, request.previous)
-            self._sync.mark_received(peer.id, given.knows)
-        elif not is_ordered or self._sync.trusts(peer.id):
-            response = messages.Done(int(self._keeping.accept(given, max(0.0, age_s), may_be_put=not is_ordered)))
+        if is_ordered and request.previous is not None and received.stamp:
+            response = self._writer.apply_put(received, request.previous)
+            self._sync.mark_received(peer.id, received.stamp)
+        elif not is_ordered or self._sync.check_trusted(peer.id):
+            response = messages.Done(
+                int(self._writer.store_replica(received, max(0.0, age_s), may_be_put=not is_ordered))
+            )
         if response.count:
-            self._versions.registry.saw(given)
-        return Answer(response)
+            self._versions.registry.register_payload(received)
+        return PeerResponse(response)
 
 
-def _checked(names: Sequence[bytes], lengths: Collection[int] = (PACKED_KEY_BYTES,)) -> Sequence[bytes]:
+def _validate_keys(names: Sequence[bytes], lengths: Collection[int] = (PACKED_KEY_BYTES,)) -> Sequence[bytes]:
     """Return `names`, or raise `RemoteProtocolError` if there are too many or one has the wrong length."""
     if len(names) > messages.KEYS_MAX:
         raise RemoteProtocolError(f"{len(names)} keys in one request; the limit is {messages.KEYS_MAX}")

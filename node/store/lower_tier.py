@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from ...common.tasks import Tasks
+from ...common.tasks import TaskSet
 from ...protocol import payload as payloads
 from ...protocol.errors import CorruptPayload
 from ...protocol.keys import DIGEST_BYTES
@@ -55,15 +55,15 @@ class TierCounters:
 class LowerTier(Generic[_TierT]):
     """Wraps the disk or cloud tier to deduplicate, validate and count its reads."""
 
-    def __init__(self, tier: _TierT, is_wanted: Callable[[Payload], bool]) -> None:
+    def __init__(self, tier: _TierT, is_servable: Callable[[Payload], bool]) -> None:
         self.tier = tier
         self.counters = TierCounters()
-        self.on_unwanted: Callable[[Payload], object] = lambda payload: tier.remove(payload.key.packed)
+        self.on_rejected: Callable[[Payload], object] = lambda payload: tier.remove(payload.key.packed)
         """Called with each payload that was read but may not be served."""
-        self._is_wanted = is_wanted
-        self._places = asyncio.Semaphore(READS_MAX)
+        self._is_servable = is_servable
+        self._read_limit = asyncio.Semaphore(READS_MAX)
         self._reads: dict[bytes, asyncio.Task[Payload | None]] = {}
-        self._tasks: Tasks[Payload | None] = Tasks()
+        self._tasks: TaskSet[Payload | None] = TaskSet()
 
     async def get(self, key: bytes, timeout_s: float, promote: Promote) -> Payload | None:
         """Read and validate `key`, and return the result of `promote`. Concurrent callers share one read.
@@ -82,7 +82,7 @@ class LowerTier(Generic[_TierT]):
             return None
         payload = None if task.cancelled() else task.result()
         # A write may have arrived between the end of the read and this task's wakeup.
-        return payload if payload is not None and self._is_wanted(payload) else None
+        return payload if payload is not None and self._is_servable(payload) else None
 
     async def _read(self, key: bytes, promote: Promote) -> Payload | None:
         """Perform one read and promote the payload if it is valid. Corrupt entries are deleted."""
@@ -90,7 +90,7 @@ class LowerTier(Generic[_TierT]):
         now = asyncio.get_running_loop().time
         counters, started = self.counters, now()
         try:
-            async with self._places:
+            async with self._read_limit:
                 data = await self.tier.get(key)
             if data is None or self._reads.get(key) is not this_task:  # The key may have been deleted or overwritten.
                 counters.misses += 1
@@ -106,24 +106,24 @@ class LowerTier(Generic[_TierT]):
         finally:
             if self._reads.get(key) is this_task:
                 del self._reads[key]
-        if not self._is_wanted(payload):
+        if not self._is_servable(payload):
             counters.misses += 1
-            self.on_unwanted(payload)
+            self.on_rejected(payload)
             return None
         counters.hits += 1
         counters.bytes_out += payload.nbytes
         return promote(payload, now() - started)
 
-    def is_late(self, key: bytes) -> bool:
+    def is_inconclusive(self, key: bytes) -> bool:
         """Return whether a miss on `key` is inconclusive because its read is still running or would be shed."""
         return key in self._reads or (len(self._tasks) >= READS_WAITING_MAX and key in self.tier)
 
     @property
-    def reads(self) -> int:
+    def pending_reads(self) -> int:
         """The number of reads that are queued or in flight."""
         return len(self._tasks)
 
-    def forget_reads(self, name: bytes) -> None:
+    def invalidate_reads(self, name: bytes) -> None:
         """Turn in-flight reads into misses. `name` is a key, an image digest, or empty to match all reads."""
         if name in self._reads:
             del self._reads[name]

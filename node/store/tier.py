@@ -79,7 +79,7 @@ class Cloud(Tier, Protocol):
     """The number of changes that failed for a reason that an immediate retry would not fix."""
     on_written: Callable[[Write], None]
     """Called with each queued change once it is complete."""
-    on_withdrawn: Callable[[bytes], None]
+    on_uploads_canceled: Callable[[bytes], None]
     """Called with the name passed to `cancel_uploads`."""
 
     @property
@@ -101,24 +101,24 @@ class Cloud(Tier, Protocol):
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> None:
         """Delete an encoder's objects whose labels match. Raises OSError."""
 
-    def use_names_of(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
+    def set_fallback_encoders(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
         """Set the source of encoders to use for image deletes when the cloud denies permission to list them."""
 
     @property
     def is_degraded(self) -> bool:
         """Whether recent failures have tripped the circuit breaker."""
 
-    def pays(self, key: bytes, instead_s: float | None) -> bool:
+    def should_query(self, key: bytes, encode_s: float | None) -> bool:
         """Return whether looking up `key` is worthwhile.
 
         `encode_s` is the time needed to encode the image instead, or None if there is no image.
         """
 
-    def lacks(self, key: bytes) -> bool:
+    def is_known_missing(self, key: bytes) -> bool:
         """Return whether `key` is in the negative cache or has a pending delete."""
 
     @property
-    def miss_s(self) -> float:
+    def miss_latency_s(self) -> float:
         """The expected latency of a miss."""
 
     async def has(self, key: bytes) -> bool:
@@ -130,10 +130,10 @@ class Cloud(Tier, Protocol):
     async def has_encoder(self, encoder: bytes) -> bool:
         """Return whether any features exist for an encoder digest. Raises `OSError` on failure."""
 
-    def withdraw(self, name: bytes) -> None:
+    def cancel_uploads(self, name: bytes) -> None:
         """Cancel pending uploads for a key or an image digest. Another node deletes the stored objects."""
 
-    async def remove_now(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
+    async def remove_and_wait(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
         """Delete keys and images, and return the number of entries deleted within `timeout_s`."""
 
     def remove_encoder(self, encoder: bytes) -> None:
@@ -156,7 +156,7 @@ class DiskTier(Tier, Protocol):
     """Called with the key of each entry that is lost, other than by `remove`."""
 
     @property
-    def trouble(self) -> str | None:
+    def last_error(self) -> str | None:
         """A description of the current disk failure, or None if the disk is healthy."""
 
     @property
@@ -177,10 +177,10 @@ class DiskTier(Tier, Protocol):
     def touch(self, key: bytes) -> None:
         """Record an access to `key` in any tier. Unknown keys are ignored."""
 
-    def by_worth(self) -> list[bytes]:
+    def ranked_keys(self) -> list[bytes]:
         """Return the keys, most valuable first."""
 
-    def uses(self) -> Iterator[bytes]:
+    def recent_accesses(self) -> Iterator[bytes]:
         """Iterate over the keys of recent accesses, oldest first, including those from before a restart."""
 
     async def flush(self, key: bytes | None = None) -> bool:

@@ -10,12 +10,12 @@ import asyncio
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from .tiers import Tiers
+    from .tiered_store import TieredStore
 
-USES_REPLAYED_TOGETHER = 256
+REPLAY_BATCH_SIZE = 256
 
 
-async def warm_memory(store: Tiers) -> int:
+async def warm_memory(store: TieredStore) -> int:
     """Fill free memory from disk and return the number of entries loaded. Entries in memory are not overwritten."""
     if store.disk is None:
         return 0
@@ -23,7 +23,7 @@ async def warm_memory(store: Tiers) -> int:
     loop = asyncio.get_running_loop()
     await disk.ready()
     loaded = 0
-    for key in disk.by_worth():
+    for key in disk.ranked_keys():
         if key in memory or key not in disk:
             continue
         started = loop.time()
@@ -31,14 +31,14 @@ async def warm_memory(store: Tiers) -> int:
         if payload is None or key in memory:
             continue
         evictions = memory.evictions
-        if not memory.has_room(payload) or not memory.put(payload):
+        if not memory.has_space(payload) or not memory.put(payload):
             break
         loaded += 1
         if memory.evictions > evictions:  # No hole was large enough. Loading more would evict more valuable entries.
             break
         await asyncio.sleep(loop.time() - started)
-    for count, key in enumerate(disk.uses()):
+    for count, key in enumerate(disk.recent_accesses()):
         memory.touch(key)
-        if count % USES_REPLAYED_TOGETHER == 0:
+        if count % REPLAY_BATCH_SIZE == 0:
             await asyncio.sleep(0)
     return loaded

@@ -11,16 +11,18 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity, FeatureKey
     from ...protocol.payload import Payload
-    from .conversions import Conversions
+    from .conversions import ConversionTable
     from .retention import Retention
     from .versions import Versions
     from .write_order import WriteOrder
 
 
-class Validity:
+class ValidityChecker:
     """Decides which features may be stored and served, given what this node currently knows."""
 
-    def __init__(self, versions: Versions, order: WriteOrder, conversions: Conversions, retention: Retention) -> None:
+    def __init__(
+        self, versions: Versions, order: WriteOrder, conversions: ConversionTable, retention: Retention
+    ) -> None:
         self.versions = versions
         self.order = order
         self.retention = retention
@@ -28,36 +30,36 @@ class Validity:
 
     def observe(self, payload: Payload) -> None:
         """Advance this node's clocks to those of the member that created `payload`."""
-        self.order.observe(payload.knows)
+        self.order.observe(payload.stamp)
         if self.retention.max_age_s is not None:
             self.retention.observe(payload.label.created_s)
 
-    def is_sound(self, payload: Payload) -> bool:
+    def is_valid(self, payload: Payload) -> bool:
         """Return whether `payload` has its encoder's shape, and is neither superseded nor expired."""
         if self.retention.max_age_s is not None and self.retention.is_expired(payload.label.created_s):
             return False
-        return self.versions.registry.fits(payload) and self.order.allows(payload)
+        return self.versions.registry.has_expected_shape(payload) and self.order.allows(payload)
 
-    def may_answer(self, payload: Payload, min_fidelity: float = -1.0) -> bool:
+    def may_serve(self, payload: Payload, min_fidelity: float = -1.0) -> bool:
         """Return whether `payload` is valid, belongs to a current version and has at least `min_fidelity`."""
         is_current = self.versions.table.is_current(payload.key.encoder)
-        return is_current and payload.fidelity >= min_fidelity and self.is_sound(payload)
+        return is_current and payload.fidelity >= min_fidelity and self.is_valid(payload)
 
-    def is_wanted(self, payload: Payload) -> bool:
+    def may_store(self, payload: Payload) -> bool:
         """Return whether `payload` is valid and belongs to an encoder whose features are retained."""
-        return self.is_kept(payload.key.encoder) and self.is_sound(payload)
+        return self.is_retained(payload.key.encoder) and self.is_valid(payload)
 
-    def is_wanted_from_cloud(self, payload: Payload) -> bool:
+    def may_store_from_cloud(self, payload: Payload) -> bool:
         """Apply `may_store` more strictly for the cloud tier, which lags behind and is shared with other clusters."""
         is_trusted = self.order.trusts_cloud(payload) and not self.retention.is_postdated(payload.label.created_s)
-        return is_trusted and self.is_wanted(payload)
+        return is_trusted and self.may_store(payload)
 
     def may_reject_cloud(self, key: FeatureKey) -> bool:
         """Return whether an object must be read before this node can report that the cloud has `key`."""
         return bool(self.order.stamp_of(key)) or self.order.is_cloud_behind or self.retention.max_age_s is not None
 
-    def is_kept(self, encoder: EncoderIdentity) -> bool:
+    def is_retained(self, encoder: EncoderIdentity) -> bool:
         """Return whether `encoder` is current or its features can be converted to a current version."""
-        return self.versions.table.is_current(encoder) or self.conversions.keeps(
+        return self.versions.table.is_current(encoder) or self.conversions.can_convert(
             encoder, self.versions.table.is_current
         )

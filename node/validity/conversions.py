@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 CONVERSIONS_MAX = 16
 
 
-class Conversions:
+class ConversionTable:
     """The conversions configured on one node."""
 
-    def __init__(self, given: Iterable[Conversion] = ()) -> None:
+    def __init__(self, conversions: Iterable[Conversion] = ()) -> None:
         """Validate `conversions`. Raises `InvalidValue` for more than 16, or for two between the same encoders."""
         # Conversions are tried in order of decreasing fidelity.
-        self._all = sorted(given, key=lambda conversion: conversion.fidelity, reverse=True)
+        self._all = sorted(conversions, key=lambda conversion: conversion.fidelity, reverse=True)
         if len(self._all) > CONVERSIONS_MAX:
             raise InvalidValue(f"{len(self._all)} conversions: at most {CONVERSIONS_MAX}")
         seen: set[tuple[EncoderIdentity, EncoderIdentity]] = set()
@@ -42,7 +42,7 @@ class Conversions:
     def __len__(self) -> int:
         return len(self._all)
 
-    def keeps(self, old: EncoderIdentity, is_current: Callable[[EncoderIdentity], bool]) -> bool:
+    def can_convert(self, old: EncoderIdentity, is_current: Callable[[EncoderIdentity], bool]) -> bool:
         """Return whether features of the outdated encoder `old` can be converted to a current one."""
         return any(conversion.source == old and is_current(conversion.target) for conversion in self._all)
 
@@ -66,4 +66,4 @@ def convert(old: Payload, conversion: Conversion) -> Payload | None:
     except InvalidValue:  # The dimension is wrong, or the result overflows.
         return None
     angle = math.acos(max(-1.0, conversion.fidelity)) + math.acos(min(1.0, stored.fidelity))
-    return stored.of_fidelity(math.cos(min(math.pi, angle))).labelled(old.label)
+    return stored.with_fidelity(math.cos(min(math.pi, angle))).with_label(old.label)

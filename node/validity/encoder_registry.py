@@ -16,9 +16,9 @@ from ...protocol.keys import (
     UNNAMED,
     EncoderIdentity,
 )
-from ...protocol.messages import HOLDS, RUNS, Length
-from .errors import AnotherLength
-from .lengths import UNKNOWN, Lengths
+from ...protocol.messages import HOLDS, RUNS, DimensionRecord
+from .errors import DimensionMismatch
+from .feature_dimensions import UNKNOWN, FeatureDimensions
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
@@ -33,7 +33,7 @@ class Revision:
     def __init__(self) -> None:
         self.changes = 0
         """Number of changes to the state that nodes gossip."""
-        self.meanings = 0
+        self.generation = 0
         """Increases whenever a request could resolve to a different encoder than before."""
         self.on_change: Callable[[], None] = lambda: None
 
@@ -44,99 +44,105 @@ class Revision:
 
     def record_local_change(self) -> None:
         """Record a change that only affects how this node resolves requests."""
-        self.meanings += 1
+        self.generation += 1
         self.on_change()
 
 
 class EncoderRegistry:
     """Tracks the encoders in the cluster and their feature dimensions."""
 
-    def __init__(self, revision: Revision, held: Callable[[bytes], int]) -> None:
+    def __init__(self, revision: Revision, count_entries: Callable[[bytes], int]) -> None:
         self.own: EncoderIdentity | None = None
         self.own_shape: tuple[int, int] | None = None
         self.in_use: tuple[frozenset[bytes], frozenset[bytes]] | None = None  # (running, stored) on any member
         self._revision = revision
-        self._held = held
-        self._lengths = Lengths()
+        self._count_entries = count_entries
+        self._dimensions = FeatureDimensions()
         self._known: dict[bytes, EncoderIdentity] = {}
         # The results of `known` and `version_of`, each cached with the revision at which it was computed.
-        self._listed: tuple[int, list[EncoderIdentity]] = -1, []
-        self._spelled: tuple[int, dict[bytes, str]] = -1, {}
+        self._sorted_cache: tuple[int, list[EncoderIdentity]] = -1, []
+        self._version_cache: tuple[int, dict[bytes, str]] = -1, {}
 
-    def use(self, own: EncoderIdentity, shape: tuple[int, int] | None = None) -> None:
+    def set_local(self, own: EncoderIdentity, shape: tuple[int, int] | None = None) -> None:
         """Set this node's encoder, which is the default for requests. `shape` is its output's (tokens, dim)."""
         if own is self.own and shape == self.own_shape:
             return  # The common case: this is called on every request.
         self.own = own
         self.own_shape = shape
         self._revision.record_local_change()
-        self.learn(own)
-        if shape is not None and self._lengths.runs(own.digest, shape[1]):
+        self.register(own)
+        if shape is not None and self._dimensions.record_running(own.digest, shape[1]):
             self._revision.record_shared_change()
 
-    def fits(self, payload: Payload) -> bool:
+    def has_expected_shape(self, payload: Payload) -> bool:
         """Return whether `payload` has its encoder's shape. Only the local encoder's shape can be checked."""
         is_own = self.own_shape is not None and payload.key.encoder == self.own
         return not is_own or (payload.tokens, payload.dim) == self.own_shape
 
-    def learn(self, identity: EncoderIdentity) -> bool:
+    def register(self, identity: EncoderIdentity) -> bool:
         """Add or revive `identity` and return whether anything changed.
 
         Beyond `IDENTITIES_MAX`, the oldest retired identity is evicted, or else the oldest one that is not local.
         """
-        is_revived = self._lengths.is_over(identity.digest) and self._lengths.is_there(identity.digest)
+        is_revived = self._dimensions.is_retired(identity.digest) and self._dimensions.record_dimension(identity.digest)
         if identity.digest in self._known and not is_revived:
             return False
         self._known[identity.digest] = identity
         self.in_use = None
         self._revision.record_shared_change()
         while len(self._known) > IDENTITIES_MAX:
-            oldest = next((digest for digest in self._known if self._lengths.is_over(digest)), None)
+            oldest = next((digest for digest in self._known if self._dimensions.is_retired(digest)), None)
             del self._known[oldest or next(digest for digest, known in self._known.items() if known != self.own)]
         return True
 
-    def hear(self, identity: EncoderIdentity, length: Length = UNKNOWN) -> None:
+    def merge(self, identity: EncoderIdentity, record: DimensionRecord = UNKNOWN) -> None:
         """Merge a peer's announcement of `identity`. The dimension `record` may also mark it as retired."""
-        digest, before = identity.digest, self._lengths.of(identity.digest)
-        if self._lengths.hear(digest, length):
+        digest, before = identity.digest, self._dimensions.get(identity.digest)
+        if self._dimensions.merge(digest, record):
             self._revision.record_shared_change()
-        if identity == self.own and self.own_shape is not None and self._lengths.runs(digest, self.own_shape[1]):
+        if (
+            identity == self.own
+            and self.own_shape is not None
+            and self._dimensions.record_running(digest, self.own_shape[1])
+        ):
             self._revision.record_shared_change()
-        if self._lengths.is_over(digest):
-            if not self.uses(digest):
+        if self._dimensions.is_retired(digest):
+            if not self.usage_flags(digest):
                 return
-            self._lengths.is_there(digest, before.dim, self._held(digest))  # Still in use here, so revive it.
-        self.learn(identity)
+            self._dimensions.record_dimension(
+                digest, before.dim, self._count_entries(digest)
+            )  # Still in use here, so revive it.
+        self.register(identity)
 
-    def saw(self, payload: Payload) -> None:
+    def register_payload(self, payload: Payload) -> None:
         """Register the encoder and feature dimension of a locally stored `payload`."""
         encoder = payload.key.encoder
-        self.learn(encoder)
-        if not self._lengths.of(encoder.digest).dim and encoder.name != UNNAMED:
-            self._lengths.is_there(encoder.digest, payload.dim, self._held(encoder.digest))
+        self.register(encoder)
+        if not self._dimensions.get(encoder.digest).dim and encoder.name != UNNAMED:
+            self._dimensions.record_dimension(encoder.digest, payload.dim, self._count_entries(encoder.digest))
             self._revision.record_shared_change()
 
-    def forget(self, digest: bytes) -> None:
+    def unregister(self, digest: bytes) -> None:
         """Drop the identity with that `digest` on this node only, unless it is the node's own encoder."""
         if (known := self._known.get(digest)) is not None and known != self.own:
             del self._known[digest]
             self._revision.record_shared_change()
 
-    def end(self, identity: EncoderIdentity) -> None:
+    def retire(self, identity: EncoderIdentity) -> None:
         """Retire an unused `identity`, which resets its dimension. The change is gossiped to all members."""
-        self._lengths.end(identity.digest)
+        self._dimensions.retire(identity.digest)
         self._revision.record_shared_change()
 
     def known(self) -> list[EncoderIdentity]:
         """Return all identities that have not been retired, sorted by name and version."""
-        if self._listed[0] != self._revision.changes:
-            self._listed = (
+        if self._sorted_cache[0] != self._revision.changes:
+            self._sorted_cache = (
                 self._revision.changes,
-                [identity for identity in self.shared() if not self._lengths.is_over(identity.digest)],
+                [identity for identity in self.all_identities() if not self._dimensions.is_retired(identity.digest)],
             )
-        return list(self._listed[1])
+        return list(self._sorted_cache[1])
 
-    def shared(self) -> list[EncoderIdentity]:
+    def all_identities(self) -> list[EncoderIdentity]:
         """Return all identities, including retired ones, whose retirement must also be gossiped."""
         return sorted(self._known.values(), key=lambda known: (known.name, known.version, known.fingerprint))
 
@@ -144,78 +150,78 @@ class EncoderRegistry:
         """Return whether an encoder named `name` is known."""
         return any(known.name == name for known in self.known())
 
-    def uses(self, encoder: bytes) -> int:
+    def usage_flags(self, encoder: bytes) -> int:
         """Return the flags for an encoder digest: HOLDS if this node stores its features, and RUNS if it runs it."""
         runs = RUNS if self.own is not None and self.own.digest == encoder else 0
-        return runs | (HOLDS if self._held(encoder) else 0)
+        return runs | (HOLDS if self._count_entries(encoder) else 0)
 
-    def are_in_use(self, run: Collection[bytes], held: Collection[bytes]) -> None:
+    def set_usage(self, running: Collection[bytes], stored: Collection[bytes]) -> None:
         """Record the encoder digests that members are `running` or have `stored`. The resolver prefers these."""
-        in_use = frozenset(run), frozenset(held)
+        in_use = frozenset(running), frozenset(stored)
         if in_use != self.in_use:
             self.in_use = in_use
             self._revision.record_local_change()
 
-    def may_be_in_use(self) -> None:
+    def clear_usage(self) -> None:
         """Discard the outdated report from `set_usage`."""
         if self.in_use is not None:
             self.in_use = None
             self._revision.record_local_change()
 
-    def length(self, identity: EncoderIdentity) -> Length:
+    def dimension(self, identity: EncoderIdentity) -> DimensionRecord:
         """Return the feature dimension of `identity` in the form that nodes gossip."""
-        return self._lengths.of(identity.digest)
+        return self._dimensions.get(identity.digest)
 
-    def bring(self, identity: EncoderIdentity, dim: int) -> bool:
+    def register_put(self, identity: EncoderIdentity, dim: int) -> bool:
         """Register the encoder and dimension of a put, and return whether to notify the members immediately.
 
         Raises `DimensionMismatch` if the encoder's features have another dimension. Unnamed features may have any.
         """
         if not dim or identity.name == UNNAMED:
-            return self.learn(identity)
-        known = self._lengths.of(identity.digest).dim
+            return self.register(identity)
+        known = self._dimensions.get(identity.digest).dim
         if known not in (0, dim):
-            raise AnotherLength(
-                f"{self.shown(identity)}: its features have dimension {known}, but these have {dim}: "
+            raise DimensionMismatch(
+                f"{self.display_name(identity)}: its features have dimension {known}, but these have {dim}: "
                 "put them as another version (version=V), or under another name"
             )
-        is_new = self.learn(identity)
-        if self._lengths.is_there(identity.digest, dim, self._held(identity.digest) + 1):
+        is_new = self.register(identity)
+        if self._dimensions.record_dimension(identity.digest, dim, self._count_entries(identity.digest) + 1):
             self._revision.record_shared_change()
         return is_new or not known
 
-    def lengths(self) -> Mapping[bytes, Length]:
+    def persistent_dimensions(self) -> Mapping[bytes, DimensionRecord]:
         """Return the dimension records that must survive a restart, by encoder digest."""
-        return self._lengths.settled()
+        return self._dimensions.persistent_records()
 
-    def recall(self, lengths: Mapping[bytes, Length]) -> None:
+    def restore_dimensions(self, records: Mapping[bytes, DimensionRecord]) -> None:
         """Merge dimension `records` that were saved before a restart."""
-        for encoder, record in lengths.items():
-            self._lengths.hear(encoder, record)
+        for encoder, record in records.items():
+            self._dimensions.merge(encoder, record)
 
     def version_of(self, identity: EncoderIdentity) -> str:
         """Return the version of `identity`, with a fingerprint suffix if it would otherwise be ambiguous."""
-        if self._spelled[0] != self._revision.changes:
+        if self._version_cache[0] != self._revision.changes:
             known = self.known()
             counts = Counter((each.name, each.version) for each in known)
             ambiguous = [each for each in known if counts[each.name, each.version] > 1 or "~" in each.version]
-            self._spelled = self._revision.changes, {each.digest: self._spell(each) for each in ambiguous}
-        return self._spelled[1].get(identity.digest, identity.version)
+            self._version_cache = self._revision.changes, {each.digest: self._disambiguate(each) for each in ambiguous}
+        return self._version_cache[1].get(identity.digest, identity.version)
 
-    def shown(self, identity: EncoderIdentity) -> str:
+    def display_name(self, identity: EncoderIdentity) -> str:
         """Return a `NAME@VERSION` that distinguishes `identity` from all other known encoders."""
         return f"{identity.name}@{self.version_of(identity)}"
 
-    def _spell(self, identity: EncoderIdentity) -> str:
+    def _disambiguate(self, identity: EncoderIdentity) -> str:
         """Return the version of `identity` with the shortest fingerprint suffix that makes it unique."""
         text = identity.version
         for digits in range(FINGERPRINT_DIGITS_MIN, 2 * DIGEST_BYTES + 1):
-            if self.of_version(identity.name, text) == [identity]:
+            if self.find(identity.name, text) == [identity]:
                 break
             text = identity.version_with(digits)
         return text
 
-    def of_version(self, name: str, version: str) -> list[EncoderIdentity]:
+    def find(self, name: str, version: str) -> list[EncoderIdentity]:
         """Return the known identities that match `version` by its fingerprint suffix or, failing that, literally.
 
         An 8-digit suffix matches one fingerprint in four billion by chance.
@@ -224,7 +230,7 @@ class EncoderRegistry:
         by_fingerprint = [known for known in candidates if known.is_spelled(version)] if "~" in version else []
         return by_fingerprint or [known for known in candidates if known.version == version]
 
-    def made_by_nodes(self, name: str, version: str | None = None) -> list[EncoderIdentity]:
+    def node_encoders(self, name: str, version: str | None = None) -> list[EncoderIdentity]:
         """Return the matching encoders that nodes run or have run, excluding user-declared ones."""
         known = [encoder for encoder in self.known() if encoder.name == name and not encoder.is_declared]
         return [encoder for encoder in known if version in (None, encoder.version)]

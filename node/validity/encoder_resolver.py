@@ -15,15 +15,15 @@ from ...protocol.keys import (
     VERSION_USUAL,
     EncoderIdentity,
 )
-from ...protocol.links import is_linker
+from ...protocol.links import is_pseudo_encoder
 from .encoder_registry import EncoderRegistry
-from .errors import NAMED_MAX, AnotherVersionIsCurrent, SeveralEncoders, UnknownEncoder, format_names
+from .errors import LISTED_NAMES_MAX, AmbiguousEncoder, StaleVersion, UnknownEncoder, format_names
 from .version_table import VersionTable
 
 if TYPE_CHECKING:
     pass
 
-PART_CHARS_MIN = 4  # The shortest substring that yields a suggestion, such as `tiny` for `edgecache/tiny`.
+SUBSTRING_CHARS_MIN = 4  # The shortest substring that yields a suggestion, such as `tiny` for `edgecache/tiny`.
 
 
 class EncoderResolver:
@@ -45,58 +45,56 @@ class EncoderResolver:
             StaleVersion: If a different version is current.
         """
         if name is None and declare:
-            return self._unnamed(version)
+            return self._declare_unnamed(version)
         if name is None:
-            name = self._registry.own.name if self._registry.own is not None else self._usual_name()
+            name = self._registry.own.name if self._registry.own is not None else self._default_name()
         if version is None:
-            return self._usual(name, declare)
-        matches = self._registry.of_version(name, version)
+            return self._resolve_name(name, declare)
+        matches = self._registry.find(name, version)
         if matches and matches[0].version != version:  # `version` has a fingerprint suffix.
             self._table.check_current(name, matches[0].version)
-            return self._one_of(matches)
+            return self._choose(matches)
         self._table.check_current(name, version)
         if self._registry.own is not None and self._registry.own.name == name:
             if self._registry.own.version == version:
                 return self._registry.own
             if self._table.current_version(name) is None and (declare or not matches):
-                raise AnotherVersionIsCurrent(
-                    f"{name}: requested version {version}, but {self._registry.own.version} is current"
-                )
+                raise StaleVersion(f"{name}: requested version {version}, but {self._registry.own.version} is current")
         if matches:
-            return self._one_of(matches)
+            return self._choose(matches)
         if declare:
             return EncoderIdentity.declared(name, version)
         raise UnknownEncoder(
             f"{name}@{version}: this node does not know this encoder{self._table.known_encoders_hint(name)}"
         )
 
-    def like(self, name: str) -> list[str]:
+    def suggest_names(self, name: str) -> list[str]:
         """Return known encoder names similar to a mistyped `name`, or nothing if it has ever been invalidated."""
-        if self._table.current_version(name) is not None or name in self._table.coming() or name == UNNAMED:
+        if self._table.current_version(name) is not None or name in self._table.pending() or name == UNNAMED:
             return []
-        names = {known.name.lower(): known.name for known in self._registry.known() if not is_linker(known)}
+        names = {known.name.lower(): known.name for known in self._registry.known() if not is_pseudo_encoder(known)}
         query = name.lower()
-        containing = [known for known in names if len(query) >= PART_CHARS_MIN and query in known]
-        return [names[known] for known in containing or get_close_matches(query, names)][:NAMED_MAX]
+        containing = [known for known in names if len(query) >= SUBSTRING_CHARS_MIN and query in known]
+        return [names[known] for known in containing or get_close_matches(query, names)][:LISTED_NAMES_MAX]
 
-    def unnamed(self, version: str | None) -> list[EncoderIdentity]:
+    def unnamed_fallbacks(self, version: str | None) -> list[EncoderIdentity]:
         """Return the unnamed identities to try after a request without an encoder name misses."""
         unnamed = [known for known in self._registry.known() if known.name == UNNAMED and self._table.is_current(known)]
         wanted = [known for known in unnamed if version in (None, known.version)]
         return sorted(wanted, key=lambda known: known.version != VERSION_USUAL)
 
-    def _unnamed(self, version: str | None) -> EncoderIdentity:
+    def _declare_unnamed(self, version: str | None) -> EncoderIdentity:
         if version is None:
             version = self._table.current_version(UNNAMED) or VERSION_USUAL
         self._table.check_current(UNNAMED, version)
         return EncoderIdentity.declared(UNNAMED, version)
 
-    def _usual_name(self) -> str:
+    def _default_name(self) -> str:
         """Return the name of the encoder that nodes run, even if they are unreachable, or else the only known name.
 
         User-declared names are ignored as long as a node's encoder is known. Raises if there is no unique default.
         """
-        named = [known for known in self._registry.known() if known.name != UNNAMED and not is_linker(known)]
+        named = [known for known in self._registry.known() if known.name != UNNAMED and not is_pseudo_encoder(known)]
         known = [known for known in named if self._table.is_current(known)] or named
         run = [known for known in known if not known.is_declared]
         if self._registry.in_use is not None and len({known.name for known in run}) > 1:
@@ -105,12 +103,12 @@ class EncoderResolver:
         if len(names) == 1:
             return names[0]
         if run:
-            raise SeveralEncoders(f"encoder: missing, and nodes run {format_names(names)}: add encoder=NAME", run)
+            raise AmbiguousEncoder(f"encoder: missing, and nodes run {format_names(names)}: add encoder=NAME", run)
         if names:
             raise UnknownEncoder(f"encoder: missing, no node runs one, and users have put {format_names(names)}")
         raise UnknownEncoder("this node runs no encoder and does not know of any")
 
-    def _usual(self, name: str, declare: bool) -> EncoderIdentity:
+    def _resolve_name(self, name: str, declare: bool) -> EncoderIdentity:
         """Resolve `name` without a version, preferring the current version and the local encoder."""
         current = self._table.current_version(name)
         if (
@@ -121,16 +119,16 @@ class EncoderResolver:
             return self._registry.own
         known = [known for known in self._registry.known() if known.name == name and current in (None, known.version)]
         if known:
-            return self._one_of(known)
+            return self._choose(known)
         if declare:
             return EncoderIdentity.declared(name, current or VERSION_USUAL)
         if current is None:
             raise UnknownEncoder(f"{name}: this node does not know this encoder{self._table.known_encoders_hint(name)}")
         raise UnknownEncoder(f"{name}: version {current} is current, and this node knows no encoder with that version")
 
-    def _one_of(self, meant: Sequence[EncoderIdentity]) -> EncoderIdentity:
+    def _choose(self, candidates: Sequence[EncoderIdentity]) -> EncoderIdentity:
         """Return the single preferred candidate. Raises `AmbiguousEncoder` if several are equally likely."""
-        likely = self._likely(meant)
+        likely = self._prefer_in_use(candidates)
         if len(likely) == 1:
             return likely[0]
         name, versions = likely[0].name, [self._registry.version_of(known) for known in likely]
@@ -138,15 +136,15 @@ class EncoderResolver:
             problem = (
                 f"{likely[0]}: {len(likely)} encoders with different weights, preprocessing or shape have this name"
             )
-            raise SeveralEncoders(f"{problem}: add version={format_names(versions, ' or version=')}", likely)
-        raise SeveralEncoders(
+            raise AmbiguousEncoder(f"{problem}: add version={format_names(versions, ' or version=')}", likely)
+        raise AmbiguousEncoder(
             f"version: missing, and {name} has versions {format_names(versions)}: add version=V", likely
         )
 
-    def _likely(self, meant: Sequence[EncoderIdentity]) -> Sequence[EncoderIdentity]:
+    def _prefer_in_use(self, candidates: Sequence[EncoderIdentity]) -> Sequence[EncoderIdentity]:
         """Narrow `candidates` to those that a member runs, or else to those with stored features, if there are any."""
-        if len(meant) > 1 and self._registry.in_use is not None:
+        if len(candidates) > 1 and self._registry.in_use is not None:
             for in_use in self._registry.in_use:
-                if likely := [known for known in meant if known.digest in in_use]:
+                if likely := [known for known in candidates if known.digest in in_use]:
                     return likely
-        return meant
+        return candidates

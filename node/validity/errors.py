@@ -18,26 +18,28 @@ class UnknownEncoder(EdgeCacheError):
     """The encoder is unknown, so no node can have its features."""
 
 
-class SeveralEncoders(InvalidValue):
+class AmbiguousEncoder(InvalidValue):
     """A request matches more than one encoder. `candidates` lists them."""
 
-    def __init__(self, message: str, meant: Sequence[EncoderIdentity]) -> None:
+    def __init__(self, message: str, candidates: Sequence[EncoderIdentity]) -> None:
         super().__init__(message)
-        self.meant = tuple(meant)
+        self.candidates = tuple(candidates)
 
 
-class AnotherVersionIsCurrent(EdgeCacheError):
+class StaleVersion(EdgeCacheError):
     """The request names a version that is not the current one."""
 
 
-class AnotherLength(EdgeCacheError):
+class DimensionMismatch(EdgeCacheError):
     """The dimension of new features differs from that of the encoder's existing features."""
 
 
-NAMED_MAX = 8  # in one message
+LISTED_NAMES_MAX = 8  # in one message
 
 
-def format_names(names: Sequence[str], between: str = ", ") -> str:
+def format_names(names: Sequence[str], separator: str = ", ") -> str:
     """Join up to `LISTED_NAMES_MAX` names for an error message, followed by a count of the rest."""
-    more = len(names) - NAMED_MAX
-    return between.join(names[:NAMED_MAX]) + (f" and {more} more (GET /v1/cluster has all)" if more > 0 else "")
+    more = len(names) - LISTED_NAMES_MAX
+    return separator.join(names[:LISTED_NAMES_MAX]) + (
+        f" and {more} more (GET /v1/cluster has all)" if more > 0 else ""
+    )

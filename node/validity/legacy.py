@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ...common.files import decoded_small_file
+from ...common.files import load_small_file
 from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
-from ...protocol.messages import KEYS_MAX, Progress, RemovedPart, RemovedSums, Stamp
+from ...protocol.messages import KEYS_MAX, Progress, Stamp, TombstoneChecksums, TombstonePartition
 from ...protocol.payload import STAMP_MAX
 from .stamp_table import Row, row_hash
 
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from .write_order import WriteOrder
 
 # Those releases keep this many tombstones for this long, and compare them in this many parts.
-KEPT_MAX, KEPT_S, PARTS = 16_384, 30 * 24 * 3600.0, 64
+LEGACY_TOMBSTONES_MAX, LEGACY_TOMBSTONE_TTL_S, PARTS = 16_384, 30 * 24 * 3600.0, 64
 FILE_BYTES_MAX = 2 * 1024 * 1024
-FORGOTTEN_S = 120.0  # Any request that is older has missed its deadline.
-FORGOTTEN_MAX = 65_536
+RECENT_DELETE_TTL_S = 120.0  # Any request that is older has missed its deadline.
+RECENT_DELETES_MAX = 65_536
 
 
 class RemovalsFile(msgspec.Struct, frozen=True):
@@ -47,12 +47,12 @@ class RemovalsFile(msgspec.Struct, frozen=True):
 def read_removals_file(path: Path) -> RemovalsFile | None:
     """Read an older release's tombstones, if there are any. This call blocks."""
     decode = msgspec.msgpack.Decoder(RemovalsFile).decode
-    return decoded_small_file(path, FILE_BYTES_MAX, decode)
+    return load_small_file(path, FILE_BYTES_MAX, decode)
 
 
-def removed_part(number: int, rows: list[Row]) -> RemovedPart:
+def build_partition(number: int, rows: list[Row]) -> TombstonePartition:
     """Build the legacy message for tombstone partition `number` from (name, stamp) rows."""
-    return RemovedPart(number, [name for name, _ in rows], [stamp for _, stamp in rows], [0] * len(rows))
+    return TombstonePartition(number, [name for name, _ in rows], [stamp for _, stamp in rows], [0] * len(rows))
 
 
 class LegacyView:
@@ -65,31 +65,31 @@ class LegacyView:
         self._parts: dict[int, list[Row]] = {}
         self._sums = [0] * PARTS
 
-    def sums(self) -> RemovedSums:
+    def checksums(self) -> TombstoneChecksums:
         """Refresh the view and return the checksums of its parts. An exchange starts with these."""
         table = self._order.tombstones
         if self._checksum != table.checksum:
             self._checksum, self._parts, self._sums = table.checksum, {}, [0] * PARTS
-            lowest = table.nth_lowest(len(table) - KEPT_MAX) if len(table) > KEPT_MAX else 0
+            lowest = table.nth_lowest(len(table) - LEGACY_TOMBSTONES_MAX) if len(table) > LEGACY_TOMBSTONES_MAX else 0
             for rows, _ in table.scan(lambda stamps: stamps >= lowest):
                 for name, stamp in rows:
                     self._parts.setdefault(name[0] % PARTS, []).append((name, stamp))
                     self._sums[name[0] % PARTS] ^= row_hash(name, stamp)
-            self._omitted = table.nth_lowest(len(table) - KEPT_MAX - 1) if lowest else 0
+            self._omitted = table.nth_lowest(len(table) - LEGACY_TOMBSTONES_MAX - 1) if lowest else 0
         sums = b"".join(part.to_bytes(8, "little") for part in self._sums)
-        return RemovedSums(sums, max(self._order.horizon, self._omitted))
+        return TombstoneChecksums(sums, max(self._order.horizon, self._omitted))
 
-    def differing(self, theirs: RemovedSums) -> list[int]:
+    def differing_partitions(self, theirs: TombstoneChecksums) -> list[int]:
         """Return the numbers of the partitions whose checksums differ from a peer's."""
         sums = (int.from_bytes(theirs.sums[8 * part : 8 * part + 8], "little") for part in range(PARTS))
         return [part for part, checksum in enumerate(sums) if checksum != self._sums[part]]
 
-    def part(self, number: int) -> RemovedPart:
+    def partition(self, number: int) -> TombstonePartition:
         """Return the message with the newest tombstones of partition `number`."""
-        return removed_part(number, sorted(self._parts.get(number, ()), key=lambda row: row[1])[-KEYS_MAX:])
+        return build_partition(number, sorted(self._parts.get(number, ()), key=lambda row: row[1])[-KEYS_MAX:])
 
 
-class RecentlyForgotten:
+class RecentDeletes:
     """Names recently dropped by an unstamped `Drop`, so that copies in flight cannot bring them back.
 
     Older releases send `Drop` with each put. Cloud nodes receive it from every release, because the stamps of the
@@ -106,7 +106,7 @@ class RecentlyForgotten:
         """Record that `name` was dropped at `now`, and evict expired or excess records."""
         self._since.pop(name, None)
         self._since[name] = now
-        while len(self._since) > FORGOTTEN_MAX or next(iter(self._since.values())) < now - FORGOTTEN_S:
+        while len(self._since) > RECENT_DELETES_MAX or next(iter(self._since.values())) < now - RECENT_DELETE_TTL_S:
             self._since.popitem(last=False)
 
     def forbids(self, key: FeatureKey, started: float) -> bool:

@@ -20,7 +20,7 @@ from ...protocol.keys import (
     without_fingerprint,
 )
 from .encoder_registry import IDENTITIES_MAX, EncoderRegistry, Revision
-from .errors import AnotherVersionIsCurrent, UnknownEncoder, format_names
+from .errors import StaleVersion, UnknownEncoder, format_names
 
 if TYPE_CHECKING:
     pass
@@ -29,7 +29,7 @@ COUNTER_MAX = 2**53
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Current:
+class VersionRecord:
     """An invalidation that makes `version` current. The greater record wins, compared by `counter` first."""
 
     counter: int
@@ -39,15 +39,15 @@ class Current:
 
 
 @dataclass(frozen=True, slots=True)
-class Invalidated:
+class InvalidationResult:
     """The effect of a user's invalidation on the node that received it."""
 
     version: str
     is_current: bool
     """False while no node runs that version."""
-    forgotten: int = 0
+    dropped: int = 0
     """The number of entries that this node dropped."""
-    of_use: Mapping[str, int] = field(default_factory=dict)
+    still_serving: Mapping[str, int] = field(default_factory=dict)
     """While the version is pending, the local entry count of each encoder that is still served."""
 
 
@@ -57,8 +57,8 @@ class VersionTable:
     def __init__(self, revision: Revision, registry: EncoderRegistry) -> None:
         self._revision = revision
         self._registry = registry
-        self._current: dict[str, Current] = {}
-        self._coming: dict[str, Current] = {}
+        self._current: dict[str, VersionRecord] = {}
+        self._pending: dict[str, VersionRecord] = {}
 
     def current_version(self, name: str) -> str | None:
         """Return the current version of `name`, or None if it has never been invalidated."""
@@ -68,7 +68,7 @@ class VersionTable:
         """Raise `StaleVersion` if an invalidation has made another version of `name` current."""
         current = self._current.get(name)
         if current is not None and current.version != version:
-            raise AnotherVersionIsCurrent(f"{name}: requested version {version}, but {current.version} is current")
+            raise StaleVersion(f"{name}: requested version {version}, but {current.version} is current")
 
     def is_current(self, identity: EncoderIdentity) -> bool:
         """Return whether `identity` has the current version, or its name has never been invalidated."""
@@ -82,90 +82,88 @@ class VersionTable:
             UnknownEncoder: If `version` has an unknown fingerprint suffix, which would invalidate all features.
             InvalidValue: If `IDENTITIES_MAX` other names have a current version. Members would reject one more.
         """
-        self._check_spelling(name, version)
-        _check_room(self._current, name, "current")
-        self._current[name] = self._next(version, by)
-        self._coming.pop(name, None)
+        self._validate(name, version)
+        _check_capacity(self._current, name, "current")
+        self._current[name] = self._next_record(version, by)
+        self._pending.pop(name, None)
         self._revision.record_shared_change()
 
-    def _check_spelling(self, name: str, version: str) -> None:
+    def _validate(self, name: str, version: str) -> None:
         """Raise if `name` or `version` is malformed, or if the fingerprint suffix matches no known encoder."""
         EncoderIdentity.declared(name, version)  # Validates the syntax.
-        if not self._registry.of_version(name, version) and self._registry.of_version(
-            name, without_fingerprint(version)
-        ):
+        if not self._registry.find(name, version) and self._registry.find(name, without_fingerprint(version)):
             raise UnknownEncoder(
                 f"{name}@{version}: this node does not know this encoder{self.known_encoders_hint(name)}"
             )
 
-    def _next(self, version: str, by: str) -> Current:
+    def _next_record(self, version: str, by: str) -> VersionRecord:
         """Create a record whose Lamport timestamp follows all known ones."""
-        highest = max((record.counter for record in (*self._current.values(), *self._coming.values())), default=0)
-        return Current(min(highest + 1, COUNTER_MAX), version, by)  # members refuse higher counters
+        highest = max((record.counter for record in (*self._current.values(), *self._pending.values())), default=0)
+        return VersionRecord(min(highest + 1, COUNTER_MAX), version, by)  # members refuse higher counters
 
-    def hear_current(self, name: str, current: Current) -> bool:
+    def merge_current(self, name: str, current: VersionRecord) -> bool:
         """Merge a peer's invalidation and return whether it was new. Raises `InvalidValue` if it is malformed."""
-        if not self._take_over(self._current, name, current):
+        if not self._merge(self._current, name, current):
             return False
-        if name in self._coming and self._coming[name].counter <= current.counter:
-            del self._coming[name]
+        if name in self._pending and self._pending[name].counter <= current.counter:
+            del self._pending[name]
         return True
 
-    def _take_over(self, known: dict[str, Current], name: str, heard: Current) -> bool:
+    def _merge(self, table: dict[str, VersionRecord], name: str, record: VersionRecord) -> bool:
         """Store `record` in `table` if it is newer, and return whether it was stored.
 
         A full table evicts its oldest record, so nodes whose tables fill concurrently converge on the same records.
         """
-        EncoderIdentity.declared(name, heard.version)
-        if not 0 < heard.counter <= COUNTER_MAX:
-            raise InvalidValue(f"invalidation counter {heard.counter}: between 1 and {COUNTER_MAX}")
-        if name not in known and len(known) >= IDENTITIES_MAX:
-            oldest = min(known, key=lambda key: (known[key], key))
-            if (heard, name) <= (known[oldest], oldest):
+        EncoderIdentity.declared(name, record.version)
+        if not 0 < record.counter <= COUNTER_MAX:
+            raise InvalidValue(f"invalidation counter {record.counter}: between 1 and {COUNTER_MAX}")
+        if name not in table and len(table) >= IDENTITIES_MAX:
+            oldest = min(table, key=lambda key: (table[key], key))
+            if (record, name) <= (table[oldest], oldest):
                 return False
-            del known[oldest]
-        elif name in known and known[name] >= heard:
+            del table[oldest]
+        elif name in table and table[name] >= record:
             return False
-        known[name] = heard
+        table[name] = record
         self._revision.record_shared_change()
         return True
 
-    def announce(self, name: str, version: str, by: str = "") -> None:
+    def make_pending(self, name: str, version: str, by: str = "") -> None:
         """Mark `version` of `name` as pending until a node runs it. Raises the same errors as `make_current`."""
-        self._check_spelling(name, version)
-        _check_room(self._coming, name, "pending")
-        self._coming[name] = self._next(version, by)
+        self._validate(name, version)
+        _check_capacity(self._pending, name, "pending")
+        self._pending[name] = self._next_record(version, by)
         self._revision.record_shared_change()
 
-    def hear_coming(self, name: str, coming: Current) -> bool:
+    def merge_pending(self, name: str, pending: VersionRecord) -> bool:
         """Merge a peer's pending version and return whether it was new. Raises `InvalidValue` if it is malformed."""
         current = self._current.get(name)
-        is_superseded = current is not None and current.counter >= coming.counter
-        return not is_superseded and self._take_over(self._coming, name, coming)
+        is_superseded = current is not None and current.counter >= pending.counter
+        return not is_superseded and self._merge(self._pending, name, pending)
 
-    def has_come(self, name: str) -> None:
+    def promote(self, name: str) -> None:
         """Make the pending version of `name` current."""
-        self._current[name] = self._coming.pop(name)
+        self._current[name] = self._pending.pop(name)
         self._revision.record_shared_change()
 
-    def coming(self) -> dict[str, Current]:
+    def pending(self) -> dict[str, VersionRecord]:
         """Return the pending version of each name that has one."""
-        return dict(sorted(self._coming.items()))
+        return dict(sorted(self._pending.items()))
 
-    def current(self) -> dict[str, Current]:
+    def current(self) -> dict[str, VersionRecord]:
         """Return the latest invalidation of each name."""
         return dict(sorted(self._current.items()))
 
     def known_encoders_hint(self, name: str) -> str:
         """Return an error message suffix that lists the current encoders, or only those named `name` if any exist."""
         known = [known for known in self._registry.known() if self.is_current(known)]
-        names = [self._registry.shown(encoder) for encoder in known if encoder.name == name] or [
-            self._registry.shown(encoder) for encoder in known
+        names = [self._registry.display_name(encoder) for encoder in known if encoder.name == name] or [
+            self._registry.display_name(encoder) for encoder in known
         ]
         return f"; it knows {format_names(names)}" if names else ""
 
 
-def _check_room(known: Mapping[str, Current], name: str, kind: str) -> None:
+def _check_capacity(known: Mapping[str, VersionRecord], name: str, kind: str) -> None:
     """Raise `InvalidValue` if adding `name` would exceed the table's capacity."""
     if name not in known and len(known) >= IDENTITIES_MAX:
         raise InvalidValue(f"{name}: {IDENTITIES_MAX} other encoders have a {kind} version, which is the limit")

@@ -19,11 +19,13 @@ if TYPE_CHECKING:
 class Versions:
     """Groups a node's encoder registry, version table and resolver."""
 
-    def __init__(self, own: EncoderIdentity | None = None, held: Callable[[bytes], int] = lambda encoder: 0) -> None:
+    def __init__(
+        self, own: EncoderIdentity | None = None, count_entries: Callable[[bytes], int] = lambda encoder: 0
+    ) -> None:
         """Create the state. `count_entries(digest)` returns the number of local entries of an encoder."""
         self.revision = Revision()
-        self.registry = EncoderRegistry(self.revision, held)
+        self.registry = EncoderRegistry(self.revision, count_entries)
         self.table = VersionTable(self.revision, self.registry)
         self.resolver = EncoderResolver(self.registry, self.table)
         if own is not None:
-            self.registry.use(own)
+            self.registry.set_local(own)

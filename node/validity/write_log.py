@@ -22,8 +22,8 @@ from .stamp_table import Row, TableHeader
 from .write_order import Change
 
 if TYPE_CHECKING:
+    from ..store.disk.executors import DiskExecutor
     from ..store.disk.files import Directory
-    from ..store.disk.threads import Threads
     from .legacy import RemovalsFile
     from .retention import Retention
     from .write_order import WriteOrder
@@ -48,7 +48,7 @@ class _Checkpoint(msgspec.Struct, frozen=True, array_like=True, tag=0):
     time: ClusterTime | None
 
 
-class _Changed(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class _ChangeEntry(msgspec.Struct, frozen=True, array_like=True, tag=1):
     change: Change
     rows: list[Row]
 
@@ -61,14 +61,14 @@ class _Snapshot(msgspec.Struct, frozen=True, array_like=True):
     checkpoint: _Checkpoint
 
 
-_decode_entry = msgspec.msgpack.Decoder(_Checkpoint | _Changed).decode
+_decode_entry = msgspec.msgpack.Decoder(_Checkpoint | _ChangeEntry).decode
 
 
 class WriteLog:
     """The write log of one node. Disk errors are logged and retried, never raised."""
 
     def __init__(
-        self, open_directory: Callable[[], Directory], threads: Threads, legacy: RemovalsFile | None = None
+        self, open_directory: Callable[[], Directory], threads: DiskExecutor, legacy: RemovalsFile | None = None
     ) -> None:
         """Create the log. `legacy` is imported if an older release wrote it after this log was last saved."""
         self.saved_wall_s: float | None = None
@@ -97,7 +97,7 @@ class WriteLog:
             self.saved_wall_s, self._files = legacy.saved_at, []
         self._legacy = None
         self._saved = self._checkpoint()
-        order.on_change = lambda change, rows: self._append(_Changed(change, rows))
+        order.on_change = lambda change, rows: self._append(_ChangeEntry(change, rows))
         if not self._files and not self._is_failing:
             try:
                 self._files = [self._create(self._snapshot(self._saved))]
@@ -170,7 +170,7 @@ class WriteLog:
         await self._threads.write(self._commit, new)
         self._files = [file for file in self._files if file is new]
 
-    def _append(self, entry: _Checkpoint | _Changed) -> None:
+    def _append(self, entry: _Checkpoint | _ChangeEntry) -> None:
         """Append `entry` to the open log files without syncing them."""
         body, self._is_dirty = msgspec.msgpack.encode(entry), True
         if self._backlog is not None:
@@ -208,7 +208,7 @@ class WriteLog:
 
     # Blocking calls
 
-    def _opened(self) -> Directory:
+    def _ensure_directory(self) -> Directory:
         """Return the log directory, opening it on first use."""
         if self._directory is None:
             self._directory = self._open_directory()
@@ -216,7 +216,7 @@ class WriteLog:
 
     def _create(self, frames: list[bytes]) -> FrameFile:
         """Write `frames` to a temporary file that has space for further entries."""
-        directory, snapshot_bytes = self._opened(), sum(map(frame_bytes, frames))
+        directory, snapshot_bytes = self._ensure_directory(), sum(map(frame_bytes, frames))
         with suppress(FileNotFoundError):
             directory.remove(_NEW_FILE)
         file = FrameFile(directory.create(_NEW_FILE, snapshot_bytes + LOG_BYTES_MIN + int(snapshot_bytes * LOG_SHARE)))
@@ -228,12 +228,12 @@ class WriteLog:
     def _commit(self, file: FrameFile) -> None:
         """Sync the temporary `file` and atomically rename it over the log."""
         file.sync()
-        self._opened().rename(_NEW_FILE, _FILE)
-        self._opened().sync()
+        self._ensure_directory().rename(_NEW_FILE, _FILE)
+        self._ensure_directory().sync()
 
     def _load(self) -> None:
         """Restore the snapshot and replay the log. A corrupt file is renamed."""
-        directory, order = self._opened(), self._order
+        directory, order = self._ensure_directory(), self._order
         if _FILE not in directory.names():
             return
         file = FrameFile(directory.open(_FILE))
@@ -258,7 +258,7 @@ class WriteLog:
         if last.time is not None:
             self._retention.restore(last.time, last.wall_s)
 
-    def _replay(self, entry: _Checkpoint | _Changed) -> None:
+    def _replay(self, entry: _Checkpoint | _ChangeEntry) -> None:
         order = self._order
         if isinstance(entry, _Checkpoint):
             order.progress.merge(entry.progress)

@@ -111,7 +111,7 @@ class WriteOrder:
 
     def allows(self, payload: Payload) -> bool:
         """Return whether no known write supersedes `payload`."""
-        return payload.knows >= self.stamp_of(payload.key)
+        return payload.stamp >= self.stamp_of(payload.key)
 
     def stamp_to_beat(self, name: bytes) -> int:
         """Return the highest stamp that any earlier write to `name` can have, as far as this node knows."""
@@ -282,9 +282,9 @@ class WriteOrder:
     def trusts_cloud(self, payload: Payload) -> bool:
         """Return whether a payload from the cloud tier that passes `allows` is safe to serve."""
         stamp = self.stamp_of(payload.key)
-        if payload.knows > stamp and not self.progress.uploaded.covers(stamp):
+        if payload.stamp > stamp and not self.progress.uploaded.covers(stamp):
             return False  # Another cluster stamped it, and this cluster's write has not replaced it yet.
-        return payload.knows >= self.horizon or not self.is_cloud_behind
+        return payload.stamp >= self.horizon or not self.is_cloud_behind
 
 
 def _put_bounded(table: dict[_T, _T], key: _T, value: _T, length_max: int) -> None:

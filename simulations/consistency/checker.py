@@ -18,18 +18,18 @@ from contextlib import contextmanager, suppress
 
 import numpy as np
 
-from ...common.tasks import Tasks
-from ...node.lookup.unanswered import Unanswered
+from ...common.tasks import TaskSet
+from ...node.lookup.inconclusive import InconclusiveMiss
 from ...protocol import payload as payloads
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from ..machines import virtual_time
-from ..world import InvariantBroken
+from ..world import InvariantViolation
 from .fleet import Fleet
 from .history import History, Write
 
 FAULTS = ("crash", "shutdown", "pause", "partition", "full restart", "cloud outage", "denied deletes")
 HOT_KEYS, KEYS = 4, 120
-BURST_EVERY_S = 0.15
+BURST_INTERVAL_S = 0.15
 RECONNECT_S = 5.0  # A device counts as reachable again this long after a fault ends.
 UNSYNCED_S = 5.0  # A crash may lose what a device stored this recently, unless the write was durable.
 SETTLE_S = 60.0
@@ -43,9 +43,9 @@ def check_history(seed: int, rounds: int = 3, faults: Sequence[str] = FAULTS) ->
     """Run one random history and return its event counts.
 
     Raises:
-        InvariantBroken: If a guarantee was violated. The message includes the seed.
+        InvariantViolation: If a guarantee was violated. The message includes the seed.
     """
-    return virtual_time.run(Checker(seed, faults).run(rounds))
+    return virtual_time.run(HistoryChecker(seed, faults).run(rounds))
 
 
 def numbered_key(number: int) -> FeatureKey:
@@ -64,7 +64,7 @@ def value_of(payload: payloads.Payload) -> int:
     return int(payload.array().tobytes().removeprefix(b"value="))
 
 
-class Checker:
+class HistoryChecker:
     """Generates and checks one history. Odd seeds have a cloud tier; every third seed has tables that overflow."""
 
     def __init__(self, seed: int, faults: Sequence[str]) -> None:
@@ -86,7 +86,7 @@ class Checker:
         self._paused: set[int] = set()
         self._separations: dict[frozenset[int], float] = {}  # One side of a fault, and when it is reachable again.
         self._missed: dict[int, list[int]] = {}
-        self._requests: Tasks[None] = Tasks()
+        self._requests: TaskSet[None] = TaskSet()
         self._events: Counter[str] = Counter()
         self._violations: list[str] = []
 
@@ -107,25 +107,25 @@ class Checker:
                 await asyncio.sleep(SETTLE_S)
                 await self._check_settled()
                 if self._violations:
-                    raise InvariantBroken(f"{self._violations[0]} (seed {self._seed})")
+                    raise InvariantViolation(f"{self._violations[0]} (seed {self._seed})")
         return dict(self._events)
 
     # Requests
 
     async def _generate_load(self) -> None:
         while True:
-            await asyncio.sleep(self._rng.expovariate(1 / BURST_EVERY_S))
+            await asyncio.sleep(self._rng.expovariate(1 / BURST_INTERVAL_S))
             key = self._rng.randrange(self._rng.choice([HOT_KEYS, KEYS]))
             for _ in range(self._rng.randint(1, 3)):
-                self._requests.start(self._session(key))
+                self._requests.start(self._run_session(key))
 
-    async def _session(self, key: int) -> None:
+    async def _run_session(self, key: int) -> None:
         """Send two requests for `key` back to back, each through a random node."""
         for _ in range(2):
-            if not (available := self._available()):
+            if not (available := self._available_devices()):
                 return
             device, dice = self._rng.choice(available), self._rng.random()
-            with suppress(Unanswered, asyncio.CancelledError):  # A node that stops cancels its requests.
+            with suppress(InconclusiveMiss, asyncio.CancelledError):  # A node that stops cancels its requests.
                 if dice < 0.4:
                     await self._write(device, key, next(self._values) if dice < 0.3 else None)
                 else:
@@ -139,7 +139,7 @@ class Checker:
         members = {node.id, *node.membership.in_ring_ids}
         wants_durable = self._rng.random() < 0.3
         if value is None:
-            await node.lookup.forget([self._rng.choice([key.packed, key.digest])])
+            await node.lookup.delete([self._rng.choice([key.packed, key.digest])])
             write.is_durable = wants_durable and await node.lookup.flush()
         else:
             stored = await node.lookup.put(numbered_payload(key, value))
@@ -165,10 +165,10 @@ class Checker:
         if found is None:
             return None
         value = value_of(found.payload)
-        self._report(number, self._histories[number].check_read(value, device, started_at))
+        self._record_violation(number, self._histories[number].check_read(value, device, started_at))
         return value
 
-    def _available(self) -> list[int]:
+    def _available_devices(self) -> list[int]:
         return [device for device in self._devices if self._cluster.is_running(device) and device not in self._paused]
 
     # Faults
@@ -176,7 +176,7 @@ class Checker:
     async def _inject(self, fault: str) -> None:
         """Apply the named fault after a random delay, with a random victim and duration."""
         await asyncio.sleep(self._rng.uniform(0, 4))
-        if not (available := self._available()):
+        if not (available := self._available_devices()):
             return
         self._events[fault] += 1
         victim, duration_s = self._rng.choice(available), self._rng.choice([0.3, 3.0, 12.0, 30.0])
@@ -187,7 +187,7 @@ class Checker:
             case "full restart":
                 await asyncio.gather(*(self._restart(device, self._rng.uniform(0, 6)) for device in available))
             case "pause":
-                with self._separated(victim):
+                with self._mark_unreachable(victim):
                     self._paused.add(victim)
                     network.freeze(f"n{victim}")
                     await asyncio.sleep(duration_s)
@@ -195,7 +195,7 @@ class Checker:
                     self._paused.remove(victim)
             case "partition":
                 side = self._rng.sample(self._devices, self._rng.randint(1, 2))
-                with self._separated(*side):
+                with self._mark_unreachable(*side):
                     self._fleet.partition(*side)
                     await asyncio.sleep(duration_s)
                     network.heal()
@@ -208,12 +208,12 @@ class Checker:
 
     async def _restart(self, device: int, downtime_s: float, *, is_clean: bool = False) -> None:
         """Stop `device` for `downtime_s`. Unless `is_clean`, crash it and allow it to lose its unsynced writes."""
-        with self._separated(device):
+        with self._mark_unreachable(device):
             if is_clean:
                 await self._cluster.leave(device)
             else:
                 is_power_cut = self._rng.random() < 0.5
-                for write in self._writes():
+                for write in self._all_writes():
                     is_synced = write.is_durable and write.coordinator == device
                     if not is_synced and write.acknowledged_at > _now() - UNSYNCED_S:
                         write.replicas.discard(device)
@@ -224,14 +224,14 @@ class Checker:
             await self._cluster.restart(device)
 
     @contextmanager
-    def _separated(self, *devices: int) -> Iterator[None]:
+    def _mark_unreachable(self, *devices: int) -> Iterator[None]:
         """Record that `devices` are unreachable during the block and for `RECONNECT_S` afterward."""
         side = frozenset((*devices, -1 - len(self._separations)))  # The negative number keeps equal sides apart.
         self._separations[side] = math.inf
         yield
         self._separations[side] = _now() + RECONNECT_S
 
-    def _writes(self) -> Iterator[Write]:
+    def _all_writes(self) -> Iterator[Write]:
         return (write for history in self._histories.values() for write in history.writes)
 
     # Checks after each round
@@ -242,7 +242,7 @@ class Checker:
             if self._overflows and (missed := node.order.missed.pack()) != self._missed.get(device, [0]):
                 self._missed[device] = missed
                 self._events["device that distrusted its data"] += 1
-                for write in self._writes():
+                for write in self._all_writes():
                     write.replicas.discard(device)
         current = set(await asyncio.gather(*map(self._check_key, list(self._histories))))
         for name, content in self._fleet.files():
@@ -253,13 +253,13 @@ class Checker:
         """Read key `number` through every device, check that they agree on a legal value, and return that value."""
         try:
             values = [await self._read(device, number) for device in self._devices]
-        except Unanswered as error:
-            self._report(number, f"no response from a healed cluster: {error}")
+        except InconclusiveMiss as error:
+            self._record_violation(number, f"no response from a healed cluster: {error}")
             return None
-        self._report(number, self._histories[number].check_settled(values))
+        self._record_violation(number, self._histories[number].check_settled(values))
         return values[0]
 
-    def _report(self, key: int, violation: str | None) -> None:
+    def _record_violation(self, key: int, violation: str | None) -> None:
         if violation is not None:
             self._violations.append(f"{violation}; key {key} at {_now():.3f} s")
 

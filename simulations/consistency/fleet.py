@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from ...node.eviction.lru import LRU
-from ...node.store.cloud.cloud import CloudTier
-from ...node.store.cloud.objects import ObjectsRemote
+from ...node.store.cloud.cloud_tier import CloudTier
+from ...node.store.cloud.object_backend import ObjectBackend
 from ...node.store.cloud.queue import REMOVALS_MAX, WriteQueue
-from ...node.store.disk.disk import DiskStore
-from ...node.store.disk.threads import NoThreads
+from ...node.store.disk.disk_store import DiskStore
+from ...node.store.disk.executors import InlineExecutor
 from ...node.validity.write_log import WriteLog
 from ..cluster import Cluster
 from ..machines.bucket import Bucket, BucketClient
@@ -36,14 +36,21 @@ class Fleet:
         self._rng = random.Random(f"{seed}:fleet")
         options.setdefault("encoder", lambda index: None)
         self.cluster = Cluster(
-            size, seed=seed, disk=self._disk, cloud=self._cloud, write_log=self._write_log, **options
+            size,
+            seed=seed,
+            disk=self._create_disk,
+            cloud=self._create_cloud_tier,
+            write_log=self._create_write_log,
+            **options,
         )
 
     async def kill(self, index: int, *, is_power_cut: bool = False) -> None:
         """Kill a node. Nothing that it does from now on reaches its disk or the bucket."""
         for place, directory in self.directories.items():
             if place[0] == index:
-                self.directories[place] = directory.after_power_cut(self._rng) if is_power_cut else directory.reopened()
+                self.directories[place] = (
+                    directory.after_power_cut(self._rng) if is_power_cut else directory.after_process_crash()
+                )
         if index in self._clients:
             self._clients[index].is_connected = False
         await self.cluster.crash(index)
@@ -62,20 +69,20 @@ class Fleet:
             for name in directory.names():
                 yield f"{name} on n{index}", directory.open(name).content
 
-    def _disk(self, index: int) -> DiskStore:
+    def _create_disk(self, index: int) -> DiskStore:
         directory, now = self.directories[index, "features"], asyncio.get_running_loop().time
-        disk = DiskStore(lambda: directory, DISK_BYTES, LRU, threads=NoThreads(), entries_max=10_000, now=now)
+        disk = DiskStore(lambda: directory, DISK_BYTES, LRU, threads=InlineExecutor(), entries_max=10_000, now=now)
         disk.start()
         return disk
 
-    def _write_log(self, index: int) -> WriteLog:
+    def _create_write_log(self, index: int) -> WriteLog:
         directory = self.directories[index, "writes"]
-        return WriteLog(lambda: directory, NoThreads())
+        return WriteLog(lambda: directory, InlineExecutor())
 
-    def _cloud(self, index: int) -> CloudTier | None:
+    def _create_cloud_tier(self, index: int) -> CloudTier | None:
         if not self._has_cloud:
             return None
         now = asyncio.get_running_loop().time
         client = self._clients[index] = BucketClient(self.bucket)
         queue = WriteQueue(puts_bytes_max=1024 * self._queue_max, removals_max=self._queue_max)
-        return CloudTier(ObjectsRemote(client, now), now=now, rng=self._rng, queue=queue)
+        return CloudTier(ObjectBackend(client, now), now=now, rng=self._rng, queue=queue)

@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator, Sequence
 
-from ...common.objectstore.objects import AccessDenied, Buffer, ObjectStoreError, Part
+from ...common.objectstore.base import AccessDenied, Buffer, ObjectStoreError, ObjectStream
 
 LATENCY_S = 0.005, 0.05
 
@@ -28,11 +28,13 @@ class BucketClient:
         self.is_connected = True
         self._bucket = bucket
 
-    async def open(self, name: str, start: int = 0, end: int | None = None, etag: str | None = None) -> Part | None:
+    async def open(
+        self, name: str, start: int = 0, end: int | None = None, etag: str | None = None
+    ) -> ObjectStream | None:
         await self._transmit()
         data = self._bucket.objects.get(name)
         await self._transmit()
-        return None if data is None else Part(None, len(data), _chunks(data[start:end]))
+        return None if data is None else ObjectStream(None, len(data), _chunks(data[start:end]))
 
     async def size(self, name: str) -> int | None:
         part = await self.open(name)

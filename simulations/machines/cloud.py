@@ -9,15 +9,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from ...protocol.payload import Label
-from .disk import Held
-from .links import PACKET_BYTES, Access, Link, Path
-from .modelled import Bodies
+from .disk import PayloadTable
+from .links import PACKET_BYTES, AccessLink, Link, NetworkPath
+from .modeled import BodyPool
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
 
 # TCP slow start: an idle connection restarts with ten packets and doubles them each round trip (RFC 6928, RFC 9293).
-_FIRST_WINDOW_BYTES = 10 * PACKET_BYTES
+_INITIAL_WINDOW_BYTES = 10 * PACKET_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,17 +39,17 @@ class CloudService:
 class Site:
     """The uplink and object store that all devices at one location share."""
 
-    def __init__(self, uplink: Link, service: CloudService, bodies: Bodies, seed: object) -> None:
+    def __init__(self, uplink: Link, service: CloudService, bodies: BodyPool, seed: object) -> None:
         self.uplink = uplink
         self.service = service
         self.gets = 0
         self.puts = 0
         self.bytes_up = 0
         self.bytes_down = 0
-        self._objects = Held(bodies)
+        self._objects = PayloadTable(bodies)
         self._rng = random.Random(f"{seed}:cloud")
-        access, data_center = Access(uplink), Access(_DATA_CENTRE)
-        self._up, self._down = Path(access, data_center, self._rng), Path(data_center, access, self._rng)
+        access, data_center = AccessLink(uplink), AccessLink(_DATA_CENTER)
+        self._up, self._down = NetworkPath(access, data_center, self._rng), NetworkPath(data_center, access, self._rng)
         self._is_reachable = asyncio.Event()
         self._is_reachable.set()
 
@@ -64,7 +64,7 @@ class Site:
     def __contains__(self, key: object) -> bool:
         return key in self._objects
 
-    def store_price(self) -> float:
+    def store_cost_usd(self) -> float:
         """Return the object store's request and egress charges so far, in USD."""
         return (
             self.gets * self.service.price_per_get
@@ -77,13 +77,13 @@ class Site:
         await self._is_reachable.wait()
         loop = asyncio.get_running_loop()
         self.gets += 1
-        await asyncio.sleep(self._up.carry(loop.time(), 600) - loop.time())  # The headers of a signed request.
+        await asyncio.sleep(self._up.transmit(loop.time(), 600) - loop.time())  # The headers of a signed request.
         await asyncio.sleep(self._rng.uniform(*self.service.first_byte_s))
         data = self._objects.get(key)
         size = len(data) if data is not None else 0
         self.bytes_up += 600
         self.bytes_down += size + 600
-        arrives_at = self._down.carry(loop.time(), size + 600)
+        arrives_at = self._down.transmit(loop.time(), size + 600)
         stall_s = slow_start_s(size, self.uplink.down_bytes_per_s, self.uplink.round_trip_s)
         await asyncio.sleep(arrives_at + stall_s - loop.time())
         return data
@@ -95,10 +95,10 @@ class Site:
         self.gets += 1
         self.bytes_up += 600
         self.bytes_down += 600
-        await asyncio.sleep(self._up.carry(loop.time(), 600) - loop.time())
+        await asyncio.sleep(self._up.transmit(loop.time(), 600) - loop.time())
         await asyncio.sleep(self._rng.uniform(*self.service.first_byte_s))
         exists = key in self._objects
-        await asyncio.sleep(self._down.carry(loop.time(), 600) - loop.time())
+        await asyncio.sleep(self._down.transmit(loop.time(), 600) - loop.time())
         return exists
 
     async def put(self, key: bytes, data: memoryview) -> None:
@@ -107,7 +107,7 @@ class Site:
         loop = asyncio.get_running_loop()
         self.puts += 1
         self.bytes_up += len(data) + 600
-        await asyncio.sleep(self._up.carry(loop.time(), len(data) + 600) - loop.time())
+        await asyncio.sleep(self._up.transmit(loop.time(), len(data) + 600) - loop.time())
         self._objects.put(key, data)
 
     async def has_encoder(self, encoder: bytes) -> bool:
@@ -134,7 +134,7 @@ class SiteRemote:
     def __init__(self, site: Site) -> None:
         self._site = site
 
-    def is_known(self, key: bytes) -> bool:
+    def is_known_present(self, key: bytes) -> bool:
         """Return False: nothing is known without a request, because other nodes also write to the store."""
         return False
 
@@ -189,7 +189,7 @@ def slow_start_s(size: int, bytes_per_s: float, round_trip_s: float) -> float:
 
     The sender stalls for acknowledgments, and its window doubles each round trip until it saturates the link.
     """
-    window, waits_s = _FIRST_WINDOW_BYTES, 0.0
+    window, waits_s = _INITIAL_WINDOW_BYTES, 0.0
     while size > window and window < bytes_per_s * round_trip_s:
         waits_s += round_trip_s - window / bytes_per_s
         size -= window
@@ -198,4 +198,4 @@ def slow_start_s(size: int, bytes_per_s: float, round_trip_s: float) -> float:
 
 
 # Much faster than any uplink and close to the backbone, so only the uplink contributes delay.
-_DATA_CENTRE = Link("data center", 0.0, 0.0, 10e9, 10e9, 0.0, False, 0.0, 0.0, 0.0, "never the bottleneck")
+_DATA_CENTER = Link("data center", 0.0, 0.0, 10e9, 10e9, 0.0, False, 0.0, 0.0, 0.0, "never the bottleneck")

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from ...common.network.base import Address
-from .links import Access
+from .links import AccessLink
 from .virtual_time import running_loop
 
 IP_HEADERS_BYTES = 28
@@ -19,9 +19,9 @@ class DatagramNetwork(Protocol):
     """The part of `InMemoryNetwork` that a datagram socket uses."""
 
     bytes_sent: int
-    is_whole: bool
+    is_healthy: bool
 
-    def at(self, address: str) -> DatagramHost | None: ...
+    def host_at(self, address: str) -> DatagramHost | None: ...
     def is_cut(self, source: str, target: str) -> bool: ...
     def is_frozen(self, host: str) -> bool: ...
 
@@ -31,7 +31,7 @@ class DatagramHost(Protocol):
 
     name: str
     address: str
-    access: Access
+    access: AccessLink
     sockets: dict[int, InMemoryDatagrams]
     bytes_sent: int
     bytes_received: int
@@ -60,26 +60,26 @@ class InMemoryDatagrams:
         network, source = self._network, self._host
         if source.sockets.get(self._port) is not self:
             return
-        if not network.is_whole and network.is_frozen(source.name):
+        if not network.is_healthy and network.is_frozen(source.name):
             return
         size = len(data)
         network.bytes_sent += size
         source.bytes_sent += size
         source.datagrams_sent += 1
-        target = network.at(address[0])
+        target = network.host_at(address[0])
         if target is None:
             return
-        arrives_at = source.access.carry_packet(self._loop.time(), size + IP_HEADERS_BYTES, target.access, self._rng)
+        arrives_at = source.access.transmit_packet(self._loop.time(), size + IP_HEADERS_BYTES, target.access, self._rng)
         if arrives_at is not None:
-            self._loop.post_at(arrives_at, self._arrive, data, target, address[1])
+            self._loop.post_at(arrives_at, self._deliver, data, target, address[1])
 
-    def _arrive(self, data: bytes, target: DatagramHost, port: int) -> None:
+    def _deliver(self, data: bytes, target: DatagramHost, port: int) -> None:
         """Deliver a datagram to `target`. Buffer it if the process is frozen, and drop it if the path is cut."""
         socket = target.sockets.get(port)
         if socket is None:
             return
         network = self._network
-        if not network.is_whole:
+        if not network.is_healthy:
             if network.is_cut(self._host.name, target.name):
                 return
             if network.is_frozen(target.name):
@@ -89,7 +89,7 @@ class InMemoryDatagrams:
         target.bytes_received += len(data)
         socket._receive(data, (self._host.address, self._port))
 
-    def read(self) -> None:
+    def deliver_buffered(self) -> None:
         """Deliver the datagrams that were buffered while the process was frozen."""
         unread, self._unread = self._unread, []
         for data, address in unread:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from ...common.discovery.sightings import Announcement, Sighting
+from ...common.discovery.candidates import Announcement, PeerCandidate
 
 if TYPE_CHECKING:
     from .network import Host
@@ -22,9 +22,11 @@ class InMemoryDiscovery:
         self._lan = lan
         self._host = host
 
-    async def start(self, me: Announcement, found: Callable[[Sighting], None]) -> None:
+    async def start(self, me: Announcement, on_discovered: Callable[[PeerCandidate], None]) -> None:
         """Announce this node and report every other node to the callback."""
-        self._lan.join(self._host, Sighting(me.id, me.boot, me.name, (self._host.address, me.peer_port)), found)
+        self._lan.join(
+            self._host, PeerCandidate(me.id, me.boot, me.name, (self._host.address, me.peer_port)), on_discovered
+        )
 
     async def stop(self) -> None:
         """Withdraw this node's announcement."""
@@ -35,23 +37,23 @@ class Lan:
     """Passes announcements between the nodes of one network."""
 
     def __init__(self) -> None:
-        self._heard: dict[str, tuple[Sighting, Callable[[Sighting], None]]] = {}
+        self._announcements: dict[str, tuple[PeerCandidate, Callable[[PeerCandidate], None]]] = {}
 
-    def join(self, host: Host, me: Sighting, found: Callable[[Sighting], None]) -> None:
+    def join(self, host: Host, announcement: PeerCandidate, on_discovered: Callable[[PeerCandidate], None]) -> None:
         """Announce a node to all others, and report each of them to `on_discovered`."""
         loop = asyncio.get_running_loop()
-        for name, (other, notify) in self._heard.items():
+        for name, (other, notify) in self._announcements.items():
             if name != host.name:
-                loop.call_later(InMemoryDiscovery.DELAY_S, found, other)
-                loop.call_later(InMemoryDiscovery.DELAY_S, notify, me)
-        self._heard[host.name] = (me, found)
+                loop.call_later(InMemoryDiscovery.DELAY_S, on_discovered, other)
+                loop.call_later(InMemoryDiscovery.DELAY_S, notify, announcement)
+        self._announcements[host.name] = (announcement, on_discovered)
 
-    def moved(self, host: Host) -> None:
+    def reannounce(self, host: Host) -> None:
         """Announce the node on `host` at its new address."""
-        if (entry := self._heard.get(host.name)) is not None:
+        if (entry := self._announcements.get(host.name)) is not None:
             announcement, on_discovered = entry
             self.join(host, replace(announcement, address=(host.address, announcement.address[1])), on_discovered)
 
     def leave(self, host: Host) -> None:
         """Stop announcing `host`."""
-        self._heard.pop(host.name, None)
+        self._announcements.pop(host.name, None)

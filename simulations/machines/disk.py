@@ -9,17 +9,17 @@ from collections.abc import Callable, Iterator
 
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import Label, read_label
-from .devices import Device
+from .devices import DeviceProfile
 from .links import Channel
-from .modelled import Bodies
+from .modeled import BodyPool
 
-_BODY_AT = struct.Struct("<I")  # The body offset, stored at byte 16 of a payload.
+_BODY_OFFSET = struct.Struct("<I")  # The body offset, stored at byte 16 of a payload.
 
 
-class Held:
+class PayloadTable:
     """Maps keys to serialized payloads in LRU order, storing identical bodies only once."""
 
-    def __init__(self, bodies: Bodies) -> None:
+    def __init__(self, bodies: BodyPool) -> None:
         self._bodies = bodies
         self._parts: OrderedDict[bytes, tuple[bytes, bytes]] = OrderedDict()
         self._encoders: Counter[bytes] = Counter()
@@ -55,7 +55,7 @@ class Held:
     def put(self, key: bytes, data: memoryview) -> None:
         """Store `data` under `key`, replacing any existing entry."""
         self.remove(key)
-        self._parts[key] = self._bodies.split(data, _BODY_AT.unpack_from(data, 16)[0])
+        self._parts[key] = self._bodies.split(data, _BODY_OFFSET.unpack_from(data, 16)[0])
         self._encoders[key[DIGEST_BYTES:]] += 1
         self.used_bytes += len(data)
 
@@ -81,59 +81,59 @@ class Held:
         return [key for key in self._parts if key[:DIGEST_BYTES] == digest]
 
 
-class ModelledDisk:
+class ModeledDisk:
     """An in-memory `DiskTier` with simulated latency and LRU eviction. Its contents survive node restarts."""
 
-    def __init__(self, capacity_bytes: int, device: Device, bodies: Bodies) -> None:
+    def __init__(self, capacity_bytes: int, device: DeviceProfile, bodies: BodyPool) -> None:
         self.capacity_bytes = capacity_bytes
         self.queued_bytes = 0
         self.evictions = 0
         self.written_bytes = 0
-        self.trouble: str | None = None
+        self.last_error: str | None = None
         self.on_drop: Callable[[bytes], None] | None = None
-        self._held = Held(bodies)
+        self._payloads = PayloadTable(bodies)
         self._device = device
-        self._reading = Channel(device.disk_read_bytes_per_s)
-        self._writing = Channel(device.disk_write_bytes_per_s)
+        self._read_channel = Channel(device.disk_read_bytes_per_s)
+        self._write_channel = Channel(device.disk_write_bytes_per_s)
 
     @property
     def used_bytes(self) -> int:
         """The total size of the stored entries."""
-        return self._held.used_bytes
+        return self._payloads.used_bytes
 
     @property
     def file_bytes(self) -> int:
         """The same as `used_bytes`, because file overhead is not modeled."""
-        return self._held.used_bytes
+        return self._payloads.used_bytes
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._payloads)
 
     def __contains__(self, key: object) -> bool:
-        return key in self._held
+        return key in self._payloads
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(self._held)
+        return iter(self._payloads)
 
     def count_of(self, encoder: bytes) -> int:
         """Return the number of entries for an encoder digest."""
-        return self._held.count_of(encoder)
+        return self._payloads.count_of(encoder)
 
     def keys_of_image(self, digest: bytes) -> list[bytes]:
         """Return all stored keys for an image digest."""
-        return self._held.keys_of_image(digest)
+        return self._payloads.keys_of_image(digest)
 
     def label_of(self, key: bytes) -> Label | None:
         """Return the label from the payload's header, or None if `key` is absent."""
-        return self._held.label_of(key)
+        return self._payloads.label_of(key)
 
     async def get(self, key: bytes) -> bytes | None:
         """Return the payload for `key` after the simulated seek and read time, or None if it is absent."""
-        data = self._held.get(key)
+        data = self._payloads.get(key)
         if data is None:
             return None
         now = asyncio.get_running_loop().time()
-        await asyncio.sleep(self._device.disk_seek_s + self._reading.carry(now, len(data)) - now)
+        await asyncio.sleep(self._device.disk_seek_s + self._read_channel.transmit(now, len(data)) - now)
         return data
 
     def put(self, key: bytes, data: memoryview) -> bool:
@@ -141,49 +141,49 @@ class ModelledDisk:
         size = len(data)
         if size > self.capacity_bytes:
             return False
-        self._held.put(key, data)
-        while self._held.used_bytes > self.capacity_bytes:
-            evicted = self._held.remove_oldest()
+        self._payloads.put(key, data)
+        while self._payloads.used_bytes > self.capacity_bytes:
+            evicted = self._payloads.remove_oldest()
             self.evictions += 1
             if self.on_drop is not None:
                 self.on_drop(evicted)
         self.queued_bytes += size
         self.written_bytes += size
         loop = asyncio.get_running_loop()
-        loop.call_at(self._writing.carry(loop.time(), size), self._was_written, size)
+        loop.call_at(self._write_channel.transmit(loop.time(), size), self._on_write_complete, size)
         return True
 
-    def _was_written(self, size: int) -> None:
+    def _on_write_complete(self, size: int) -> None:
         self.queued_bytes -= size
 
     def remove(self, key: bytes) -> bool:
         """Delete `key` and return whether it existed."""
-        return self._held.remove(key)
+        return self._payloads.remove(key)
 
     def remove_image(self, digest: bytes) -> int:
         """Delete all entries for an image digest and return how many there were."""
-        return sum(self._held.remove(key) for key in self._held.keys_of_image(digest))
+        return sum(self._payloads.remove(key) for key in self._payloads.keys_of_image(digest))
 
     async def ready(self) -> None:
         """Return immediately, because there is no index to load."""
 
     def touch(self, key: bytes) -> None:
         """Mark `key` as recently used."""
-        self._held.touch(key)
+        self._payloads.touch(key)
 
-    def by_worth(self) -> list[bytes]:
+    def ranked_keys(self) -> list[bytes]:
         """Return the keys from most to least recently used."""
-        return list(self._held)[::-1]
+        return list(self._payloads)[::-1]
 
-    def uses(self) -> Iterator[bytes]:
+    def recent_accesses(self) -> Iterator[bytes]:
         """Iterate over the keys from least to most recently used."""
-        return iter(list(self._held))
+        return iter(list(self._payloads))
 
     async def flush(self, key: bytes | None = None) -> bool:
         """Wait for pending writes. Return False if `key` is given and is not stored."""
         loop = asyncio.get_running_loop()
-        await asyncio.sleep(self._writing.carry(loop.time(), 0) - loop.time() if self.queued_bytes else 0)
-        return key is None or key in self._held
+        await asyncio.sleep(self._write_channel.transmit(loop.time(), 0) - loop.time() if self.queued_bytes else 0)
+        return key is None or key in self._payloads
 
     async def close(self) -> None:
         """Do nothing: there are no files or threads."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from types import MappingProxyType
 
-from ...common.command_line import nearest
+from ...common.command_line import suggest_closest
 from ...protocol.errors import InvalidValue
 
 PACKET_BYTES = 1448  # The TCP payload of a 1,500-byte Ethernet frame.
@@ -53,7 +53,7 @@ class Link:
 
 
 @lru_cache(64)
-def _way(one: Link, other: Link) -> tuple[float, tuple[float, ...], float]:
+def _combine_links(one: Link, other: Link) -> tuple[float, tuple[float, ...], float]:
     """Return the total delay, the mean jitters and the loss probability of a path across two links."""
     jitters_s = tuple(link.jitter_s for link in (one, other) if link.jitter_s)
     return one.delay_s + other.delay_s, jitters_s, 1 - (1 - one.loss) * (1 - other.loss)
@@ -99,10 +99,10 @@ LINKS: Mapping[str, Link] = MappingProxyType(
 )  # fmt: skip
 
 
-def link_named(name: str) -> Link:
+def get_link(name: str) -> Link:
     """Return the link type `name`. Raises `InvalidValue` if it is unknown."""
     if name not in LINKS:
-        raise InvalidValue(f"unknown link {name!r}; choose from {', '.join(LINKS)}{nearest(name, LINKS)}")
+        raise InvalidValue(f"unknown link {name!r}; choose from {', '.join(LINKS)}{suggest_closest(name, LINKS)}")
     return LINKS[name]
 
 
@@ -115,7 +115,7 @@ class Channel:
         self._bytes_per_s = bytes_per_s
         self._free_at = 0.0
 
-    def carry(self, now: float, size: int) -> float:
+    def transmit(self, now: float, size: int) -> float:
         """Queue `size` bytes at time `now` and return the time at which their transmission completes.
 
         A single packet skips the queue, because Linux's default fq_codel (RFC 8290) prioritizes sparse flows. Otherwise
@@ -126,7 +126,7 @@ class Channel:
         return now + duration_s if size <= PACKET_BYTES else self._free_at
 
 
-class Access:
+class AccessLink:
     """The upstream and downstream channels that connect a device to the network, or a site to the cloud."""
 
     __slots__ = ("down", "extra_delay_s", "link", "up")
@@ -139,47 +139,47 @@ class Access:
         self.extra_delay_s = 0.0
         """Additional delay of a slow device."""
 
-    def carry_packet(self, now: float, size: int, target: Access, rng: random.Random) -> float | None:
+    def transmit_packet(self, now: float, size: int, target: AccessLink, rng: random.Random) -> float | None:
         """Send one packet at time `now` and return its arrival time at `target`, or None if it is lost."""
-        delay_s, jitters_s, loss = _way(self.link, target.link)
+        delay_s, jitters_s, loss = _combine_links(self.link, target.link)
         if loss and rng.random() < loss:
             return None
-        up_at, down_at = self.up.carry(now, size), target.down.carry(now, size)
+        up_at, down_at = self.up.transmit(now, size), target.down.transmit(now, size)
         at = (up_at if up_at > down_at else down_at) + delay_s + self.extra_delay_s + target.extra_delay_s
         for jitter_s in jitters_s:
             at -= jitter_s * math.log(1.0 - rng.random())
         return at
 
 
-class Path:
+class NetworkPath:
     """One direction of a TCP connection between two access links. Bytes arrive in order."""
 
     __slots__ = ("_arrived_at", "_delay_s", "_jitters_s", "_loss", "_rng", "_round_trip_s", "_source", "_target")
 
-    def __init__(self, source: Access, target: Access, rng: random.Random) -> None:
+    def __init__(self, source: AccessLink, target: AccessLink, rng: random.Random) -> None:
         self._source = source
         self._target = target
         self._rng = rng
-        self._delay_s, self._jitters_s, self._loss = _way(source.link, target.link)
+        self._delay_s, self._jitters_s, self._loss = _combine_links(source.link, target.link)
         self._round_trip_s = source.link.round_trip_s + target.link.round_trip_s
         self._arrived_at = 0.0
 
-    def carry(self, now: float, size: int) -> float:
+    def transmit(self, now: float, size: int) -> float:
         """Send `size` bytes at time `now` and return the arrival time of the last byte."""
         source, target = self._source, self._target
         # Packets are forwarded as they arrive, so the slower channel is the bottleneck. A shared channel such as Wi-Fi
         # is used twice: to the access point and from it.
-        up_at, down_at = source.up.carry(now, size), target.down.carry(now, size)
+        up_at, down_at = source.up.transmit(now, size), target.down.transmit(now, size)
         at = (up_at if up_at > down_at else down_at) + self._delay_s + source.extra_delay_s + target.extra_delay_s
         for jitter_s in self._jitters_s:
             at -= jitter_s * math.log(1.0 - self._rng.random())
         if self._loss:
-            at += self._sent_again_s(size)
+            at += self._retransmission_delay_s(size)
         if at > self._arrived_at:
             self._arrived_at = at
         return self._arrived_at
 
-    def _sent_again_s(self, size: int) -> float:
+    def _retransmission_delay_s(self, size: int) -> float:
         """Sample the delay that packet loss adds to a transfer of `size` bytes. It is usually 0."""
         packets = max(1, math.ceil(size / PACKET_BYTES))
         is_lost = self._rng.random() < 1 - (1 - self._loss) ** packets

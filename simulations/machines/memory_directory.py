@@ -32,7 +32,7 @@ class MemoryFile:
 
     def write(self, parts: Sequence[bytes | memoryview], offset: int) -> None:
         """Write the concatenated `parts` at `offset`. The data is not durable until `sync` is called."""
-        self._directory.raise_error()
+        self._directory.raise_write_error()
         written = b"".join(parts)
         assert offset + len(written) <= self.nbytes, "write extends past the end of the segment"
         self.content[offset : offset + len(written)] = written
@@ -40,7 +40,7 @@ class MemoryFile:
 
     def sync(self) -> None:
         """Make all writes durable."""
-        self._directory.raise_error()
+        self._directory.raise_write_error()
         for offset, written in self.unsynced:
             self.durable[offset : offset + len(written)] = written
         self.unsynced.clear()
@@ -70,7 +70,7 @@ class MemoryDirectory:
         self._files = {name: MemoryFile(self, content) for name, content in (files or {}).items()}
         self._durable = dict(self._files)
 
-    def raise_error(self) -> None:
+    def raise_write_error(self) -> None:
         """Raise the injected write error, if there is one."""
         if self.error is not None:
             raise OSError(self.error, os.strerror(self.error))
@@ -86,7 +86,7 @@ class MemoryDirectory:
 
     def create(self, name: str, nbytes: int) -> MemoryFile:
         """Create and return a zero-filled file. Raises `OSError` if it exists or there is not enough free space."""
-        self.raise_error()
+        self.raise_write_error()
         if name in self._files:
             raise FileExistsError(errno.EEXIST, name)
         if self.free_bytes is not None:
@@ -109,12 +109,12 @@ class MemoryDirectory:
 
     def rename(self, old: str, new: str) -> None:
         """Rename a file, replacing any file already named `new`."""
-        self.raise_error()
+        self.raise_write_error()
         self._files[new] = self._files.pop(old)
 
     def remove(self, name: str) -> None:
         """Delete the file."""
-        self.raise_error()
+        self.raise_write_error()
         self.size(name)
         file = self._files.pop(name)
         if self.free_bytes is not None:
@@ -122,13 +122,13 @@ class MemoryDirectory:
 
     def sync(self) -> None:
         """Make the list of files durable."""
-        self.raise_error()
+        self.raise_write_error()
         self._durable = dict(self._files)
 
     def close(self) -> None:
         """Do nothing: there are no descriptors."""
 
-    def reopened(self) -> MemoryDirectory:
+    def after_process_crash(self) -> MemoryDirectory:
         """Return a copy of the directory as it would be after SIGKILL, with all writes intact."""
         return MemoryDirectory({name: bytearray(file.content) for name, file in self._files.items()})
 

@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from ...common.network.base import Address
 from .datagrams import InMemoryDatagrams
-from .links import LINKS, Access, Channel, Link, Path
+from .links import LINKS, AccessLink, Channel, Link, NetworkPath
 from .transport import InMemoryTransport
 
 _P = TypeVar("_P", bound=asyncio.BaseProtocol)
@@ -30,82 +30,82 @@ class InMemoryNetwork:
         self._link = link
         self.seed = seed
         self.hosts: dict[str, Host] = {}
-        self._at: dict[str, Host | None] = {}  # An address maps to None after its host has moved away.
+        self._by_address: dict[str, Host | None] = {}  # An address maps to None after its host has moved away.
         self._asleep: set[str] = set()
         self._channels: dict[str, Channel] = {}
         self._cut: set[tuple[str, str]] = set()
         self._frozen: set[str] = set()
-        self._held: dict[tuple[str, str], deque[Callable[[], None]]] = {}
-        self.is_whole = True
+        self._pending: dict[tuple[str, str], deque[Callable[[], None]]] = {}
+        self.is_healthy = True
 
     def host(self, name: str, link: Link | None = None) -> Host:
         """Return the host called `name`, creating it if necessary."""
         if name not in self.hosts:
-            self.hosts[name] = self._at[name] = Host(self, name, self._access(link or self._link))
+            self.hosts[name] = self._by_address[name] = Host(self, name, self._create_access_link(link or self._link))
         return self.hosts[name]
 
-    def at(self, address: str) -> Host | None:
+    def host_at(self, address: str) -> Host | None:
         """Return the host at `address`, or None if it has moved away. A host's initial address is its name."""
-        return self._at[address] if address in self._at else self.host(address)
+        return self._by_address[address] if address in self._by_address else self.host(address)
 
-    def path(self, source: str, target: str) -> Path:
+    def path(self, source: str, target: str) -> NetworkPath:
         """Create a path from `source` to `target` for one direction of a connection."""
-        return Path(self.host(source).access, self.host(target).access, self.host(source).rng)
+        return NetworkPath(self.host(source).access, self.host(target).access, self.host(source).rng)
 
-    def _access(self, link: Link) -> Access:
+    def _create_access_link(self, link: Link) -> AccessLink:
         if not link.is_shared:
-            return Access(link)
+            return AccessLink(link)
         channel = self._channels.setdefault(link.name, Channel(link.down_bytes_per_s))
-        return Access(link, channel)
+        return AccessLink(link, channel)
 
     # -- faults -------------------------------------------------------------------------------------------------
 
     def cut(self, a: str, b: str) -> None:
         """Block traffic between `a` and `b`. Stream data is queued until `heal`, as TCP would retransmit it."""
         self._cut |= {(a, b), (b, a)}
-        self.is_whole = False
+        self.is_healthy = False
 
     def cut_one_way(self, source: str, target: str) -> None:
         """Block traffic from `source` to `target` only."""
         self._cut.add((source, target))
-        self.is_whole = False
+        self.is_healthy = False
 
     def heal(self) -> None:
         """End all partitions and deliver the queued data."""
         self._cut.clear()
-        self._release()
+        self._deliver_pending()
 
     def freeze(self, host: str) -> None:
         """Stop the process on `host` like SIGSTOP: its kernel still accepts connections, but nothing is read."""
         self._frozen.add(host)
-        self.is_whole = False
+        self.is_healthy = False
 
     def thaw(self, host: str) -> None:
         """Resume the process on `host`, as SIGCONT would."""
         self._frozen.discard(host)
-        self._release()
+        self._deliver_pending()
         for socket in tuple(self.host(host).sockets.values()):
-            socket.read()
+            socket.deliver_buffered()
 
-    def move(self, host: str, address: str) -> None:
+    def change_address(self, host: str, address: str) -> None:
         """Change the address of `host`. Its open connections are black-holed without notifying either end."""
         target = self.host(host)
-        if self._at.get(target.address) is target:
-            self._at[target.address] = None
-        self._at[address] = target
+        if self._by_address.get(target.address) is target:
+            self._by_address[target.address] = None
+        self._by_address[address] = target
         target.address = address
         for transport in target.transports.values():
-            transport.leads_nowhere = transport.other.leads_nowhere = True
+            transport.is_black_holed = transport.other.is_black_holed = True
 
-    def put_to_sleep(self, host: str) -> None:
+    def suspend(self, host: str) -> None:
         """Suspend `host` so that it neither sends nor receives until `wake` is called."""
         self._asleep.add(host)
-        self.is_whole = False
+        self.is_healthy = False
 
     def wake(self, host: str) -> None:
         """Resume a suspended host and deliver its queued data."""
         self._asleep.discard(host)
-        self._release()
+        self._deliver_pending()
 
     def slow_down(self, host: str, extra_delay_s: float) -> None:
         """Add `extra_delay_s` to all traffic to and from `host`. Pass 0 to remove the delay."""
@@ -117,17 +117,17 @@ class InMemoryNetwork:
 
     # -- for hosts and connections ------------------------------------------------------------------------------
 
-    def passes(self, source: str, target: str) -> bool:
+    def can_deliver(self, source: str, target: str) -> bool:
         """Return whether data can currently be delivered from `source` to `target`."""
         return not self.is_cut(source, target) and not self._frozen & {source, target}
 
     def deliver(self, source: str, target: str, action: Callable[[], None]) -> None:
         """Call `action` now, or queue it in order until `source` can reach `target` again."""
-        if self.is_whole:
+        if self.is_healthy:
             action()
             return
-        pending = self._held.setdefault((source, target), deque())
-        if pending or not self.passes(source, target):
+        pending = self._pending.setdefault((source, target), deque())
+        if pending or not self.can_deliver(source, target):
             pending.append(action)
         else:
             action()
@@ -142,21 +142,21 @@ class InMemoryNetwork:
 
     def listener(self, address: Address) -> Callable[[], asyncio.BaseProtocol] | None:
         """Return the protocol factory listening at `address`, or None if there is none."""
-        host = self._at.get(address[0])
+        host = self._by_address.get(address[0])
         return host.listeners.get(address[1]) if host is not None else None
 
-    def _release(self) -> None:
+    def _deliver_pending(self) -> None:
         """Run the queued deliveries whose paths are no longer blocked."""
-        for (source, target), pending in self._held.items():
-            while pending and self.passes(source, target):
+        for (source, target), pending in self._pending.items():
+            while pending and self.can_deliver(source, target):
                 pending.popleft()()
-        self.is_whole = not (self._cut or self._frozen or self._asleep or any(self._held.values()))
+        self.is_healthy = not (self._cut or self._frozen or self._asleep or any(self._pending.values()))
 
 
 class Host:
     """One device's simulated network stack. Implements `Network`."""
 
-    def __init__(self, network: InMemoryNetwork, name: str, access: Access) -> None:
+    def __init__(self, network: InMemoryNetwork, name: str, access: AccessLink) -> None:
         self.network = network
         self.name = name
         self.address = name
@@ -177,13 +177,13 @@ class Host:
         The call hangs while the address is unreachable. Raises `ConnectionRefusedError` if nothing is listening.
         """
         loop = asyncio.get_running_loop()
-        network, remote = self.network, self.network.at(address[0])
+        network, remote = self.network, self.network.host_at(address[0])
         if remote is None:
             await loop.create_future()  # Hang forever: there is no host to refuse the connection.
             raise AssertionError
         outbound, inbound = network.path(self.name, remote.name), network.path(remote.name, self.name)
-        await asyncio.sleep(inbound.carry(outbound.carry(loop.time(), 0), 0) - loop.time())
-        if not (network.is_whole or network.is_frozen(remote.name)):  # The kernel accepts for a frozen process.
+        await asyncio.sleep(inbound.transmit(outbound.transmit(loop.time(), 0), 0) - loop.time())
+        if not (network.is_healthy or network.is_frozen(remote.name)):  # The kernel accepts for a frozen process.
             reachable: asyncio.Future[None] = loop.create_future()
 
             def arrive() -> None:
@@ -211,7 +211,7 @@ class Host:
         self.listeners[port] = protocol_factory
         return Listener(self, (address[0], port))
 
-    async def datagrams(self, receive: Callable[[bytes, Address], None], address: Address) -> InMemoryDatagrams:
+    async def bind_datagrams(self, receive: Callable[[bytes, Address], None], address: Address) -> InMemoryDatagrams:
         """Bind and return a datagram socket that passes incoming datagrams to the callback."""
         rng = random.Random(f"{self.network.seed}:{self.name}:datagrams")
         self.sockets[address[1]] = InMemoryDatagrams(self, address[1], receive, rng)

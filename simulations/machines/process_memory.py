@@ -16,15 +16,15 @@ from ...protocol.frames import CHUNK_BYTES
 
 _M_MMAP_THRESHOLD = -3  # malloc.h
 _MADV_COLLAPSE = 25  # asm-generic/mman-common.h, Linux 6.1 and later
-_HUGE_BYTES = 2 * 1024 * 1024
-_GARBAGE_AFTER = 50_000  # Allocations. A few requests would reach Python's default of 700.
+_HUGE_PAGE_BYTES = 2 * 1024 * 1024
+_GC_THRESHOLD = 50_000  # Allocations. A few requests would reach Python's default of 700.
 # Young collections per full collection. Startup creates no garbage, but later every closed connection leaves some. With
 # Python's default of 10, it would fill memory before being collected.
-_FULL_LOOK_EVERY_AT_START, _FULL_LOOK_EVERY = 1000, 2
+_STARTUP_FULL_GC_INTERVAL, _FULL_GC_INTERVAL = 1000, 2
 _REGION = re.compile(r"^([0-9a-f]+)-([0-9a-f]+) rw-p \S+ 00:00 0 +(?:\[heap\])?$")
 
 
-def give_buffers_no_used_memory() -> None:
+def use_mmap_for_buffers() -> None:
     """Make glibc allocate each receive buffer with a fresh mmap, so that only the pages written to use memory.
 
     By default the buffers reuse memory freed by features, so a few received bytes pin whole resident pages.
@@ -34,13 +34,13 @@ def give_buffers_no_used_memory() -> None:
 
 
 @contextlib.contextmanager
-def garbage_looked_for_seldom() -> Iterator[None]:
+def reduce_gc_frequency() -> Iterator[None]:
     """Run the cyclic garbage collector less often within the block.
 
     Nodes create few cycles, and with hundreds of idle nodes most of the run time would go to scanning their data.
     """
     thresholds = gc.get_threshold()
-    gc.set_threshold(_GARBAGE_AFTER, thresholds[1], _FULL_LOOK_EVERY_AT_START)
+    gc.set_threshold(_GC_THRESHOLD, thresholds[1], _STARTUP_FULL_GC_INTERVAL)
     try:
         yield
     finally:
@@ -48,14 +48,14 @@ def garbage_looked_for_seldom() -> Iterator[None]:
         gc.set_threshold(*thresholds)
 
 
-def settle() -> None:
+def freeze_heap() -> None:
     """Exclude all existing objects from garbage collection and ask Linux to back them with 2 MB pages.
 
     Every simulated second touches the state of every node, so address translation is a large part of the run time. See
     docs/simulations.md for measurements.
     """
     gc.freeze()
-    gc.set_threshold(*gc.get_threshold()[:2], _FULL_LOOK_EVERY)
+    gc.set_threshold(*gc.get_threshold()[:2], _FULL_GC_INTERVAL)
     _use_huge_pages()
 
 
@@ -72,8 +72,8 @@ def _use_huge_pages() -> None:
             start, end = (int(address, 16) for address in region.groups())
         elif line.startswith("Rss:"):
             # Skip mostly untouched regions, where huge pages would only increase memory use.
-            first, last = -(-start // _HUGE_BYTES), end // _HUGE_BYTES
+            first, last = -(-start // _HUGE_PAGE_BYTES), end // _HUGE_PAGE_BYTES
             if int(line.split()[1]) * 1024 > (end - start) // 2:
                 for page in range(first, last):
-                    madvise(ctypes.c_void_p(page * _HUGE_BYTES), ctypes.c_size_t(_HUGE_BYTES), _MADV_COLLAPSE)
+                    madvise(ctypes.c_void_p(page * _HUGE_PAGE_BYTES), ctypes.c_size_t(_HUGE_PAGE_BYTES), _MADV_COLLAPSE)
             start = end = 0

@@ -15,10 +15,10 @@ from numpy.typing import NDArray
 
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import EncoderIdentity, digest_of
-from .devices import model_named
-from .modelled import FeatureModel
+from .devices import get_model_shape
+from .modeled import FeatureModel
 
-VARIABLE = "EDGECACHE_MODELLED"
+MODEL_ENV_VAR = "EDGECACHE_MODELLED"
 
 
 class SleepingEncoder:
@@ -45,12 +45,12 @@ class SleepingEncoder:
 
 def encoder() -> SleepingEncoder:
     """Create the encoder configured by `EDGECACHE_MODELLED`. Raises `InvalidValue` if the value is malformed."""
-    text = os.environ.get(VARIABLE, "vit-b16:0.05")
+    text = os.environ.get(MODEL_ENV_VAR, "vit-b16:0.05")
     name, _, seconds = text.partition(":")
     try:
         encode_s = float(seconds)
     except ValueError:
         encode_s = -1.0
     if not 0 <= encode_s < 60:
-        raise InvalidValue(f"{VARIABLE}={text!r}: expected a model and seconds such as vit-b16:0.05")
-    return SleepingEncoder(FeatureModel(*model_named(name)), encode_s)
+        raise InvalidValue(f"{MODEL_ENV_VAR}={text!r}: expected a model and seconds such as vit-b16:0.05")
+    return SleepingEncoder(FeatureModel(*get_model_shape(name)), encode_s)

@@ -9,17 +9,17 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol, cast
 
-from .links import Path
+from .links import NetworkPath
 from .virtual_time import running_loop
 
-_numbers = itertools.count()
+_transport_ids = itertools.count()
 
 
 class StreamNetwork(Protocol):
     """The part of `InMemoryNetwork` that a connection uses."""
 
     bytes_sent: int
-    is_whole: bool
+    is_healthy: bool
 
     def deliver(self, source: str, target: str, action: Callable[[], None]) -> None: ...
 
@@ -44,11 +44,11 @@ class InMemoryTransport(asyncio.Transport):
     """
 
     def __init__(
-        self, host: StreamHost, remote: StreamHost, path: Path, protocol: asyncio.BaseProtocol, port: int
+        self, host: StreamHost, remote: StreamHost, path: NetworkPath, protocol: asyncio.BaseProtocol, port: int
     ) -> None:
         """Create the end of a connection on `host`. `port` is the remote port."""
         super().__init__({"sockname": (host.address, 0), "peername": (remote.address, port)})
-        self.number = next(_numbers)
+        self.number = next(_transport_ids)
         self.other: InMemoryTransport
         self._host = host
         self._remote = remote
@@ -56,15 +56,15 @@ class InMemoryTransport(asyncio.Transport):
         self._protocol = cast(asyncio.BufferedProtocol, protocol)
         self._loop = running_loop()
         self._network = host.network
-        self._underway: deque[Callable[[], None] | Any] = deque()  # Buffers, followed by a close or reset callback.
-        self._in_flight = 0
-        self._high = 64 * 1024
+        self._send_queue: deque[Callable[[], None] | Any] = deque()  # Buffers, followed by a close or reset callback.
+        self._in_flight_bytes = 0
+        self._high_water_bytes = 64 * 1024
         self._is_paused = False
         self._is_reading = True
         self._unread: list[Any] = []  # Usually empty.
         self._is_closing = False
-        self._is_over = False
-        self.leads_nowhere = False
+        self._is_closed = False
+        self.is_black_holed = False
         """Whether all data is silently dropped because one end has changed its address."""
         host.transports[self.number] = self
 
@@ -72,7 +72,7 @@ class InMemoryTransport(asyncio.Transport):
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Set the number of bytes in flight above which the protocol is paused. `low` is ignored."""
-        self._high = 64 * 1024 if high is None else high
+        self._high_water_bytes = 64 * 1024 if high is None else high
 
     def is_closing(self) -> bool:
         """Return whether the transport is closing or closed."""
@@ -85,10 +85,10 @@ class InMemoryTransport(asyncio.Transport):
         size = len(data)
         self._network.bytes_sent += size
         self._host.bytes_sent += size
-        self._in_flight += size
-        self._underway.append(data)
-        self._loop.post_at(self._path.carry(self._loop.time(), size), self._arrive)
-        if self._in_flight > self._high and not self._is_paused:
+        self._in_flight_bytes += size
+        self._send_queue.append(data)
+        self._loop.post_at(self._path.transmit(self._loop.time(), size), self._deliver_next)
+        if self._in_flight_bytes > self._high_water_bytes and not self._is_paused:
             self._is_paused = True
             self._protocol.pause_writing()
 
@@ -105,36 +105,36 @@ class InMemoryTransport(asyncio.Transport):
         """Deliver the buffered data and resume normal delivery."""
         self._is_reading = True
         while self._unread and self._is_reading:
-            self._give(self._unread.pop(0))
+            self._feed_protocol(self._unread.pop(0))
 
     def close(self) -> None:
         """Close the connection. The other end receives EOF after all data written so far."""
         if not self._is_closing:
             self._is_closing = True
-            self._last(self.other._ended)
-            self._loop.call_soon(self._over, None)
+            self._send_close(self.other._on_eof)
+            self._loop.call_soon(self._finish_close, None)
 
     def abort(self) -> None:
         """Reset the connection. The other end receives `ConnectionResetError`."""
-        if not self._is_over:
+        if not self._is_closed:
             self._is_closing = True
-            self._last(lambda: self.other._broken(ConnectionResetError("connection reset by peer")))
-            self._loop.call_soon(self._over, None)
+            self._send_close(lambda: self.other._on_reset(ConnectionResetError("connection reset by peer")))
+            self._loop.call_soon(self._finish_close, None)
 
     # -- delivery ------------------------ -----------------------------------------------------------------------
 
-    def _last(self, action: Callable[[], None]) -> None:
+    def _send_close(self, action: Callable[[], None]) -> None:
         """Schedule `action`, an EOF or a reset, to reach the other end after all data in flight."""
-        self._underway.append(action)
-        self._loop.post_at(self._path.carry(self._loop.time(), 0), self._arrive)
+        self._send_queue.append(action)
+        self._loop.post_at(self._path.transmit(self._loop.time(), 0), self._deliver_next)
 
-    def _arrive(self) -> None:
+    def _deliver_next(self) -> None:
         """Pass the oldest in-flight item to the other end, subject to the current network faults."""
-        item = self._underway.popleft()
-        if self.leads_nowhere:
+        item = self._send_queue.popleft()
+        if self.is_black_holed:
             return
         if not callable(item):
-            if self._network.is_whole:
+            if self._network.is_healthy:
                 self.other._receive(item)
                 return
             item = functools.partial(self.other._receive, item)
@@ -142,15 +142,15 @@ class InMemoryTransport(asyncio.Transport):
 
     def _receive(self, data: Any) -> None:
         """Pass incoming data to the protocol, or buffer it while reading is paused."""
-        if self._is_over or self._is_closing:
+        if self._is_closed or self._is_closing:
             return
         self._host.bytes_received += len(data)
         if self._is_reading:
-            self._give(data)
+            self._feed_protocol(data)
         else:
             self._unread.append(data)
 
-    def _give(self, data: Any) -> None:
+    def _feed_protocol(self, data: Any) -> None:
         """Copy `data` into the protocol's receive buffers and acknowledge it to the sender."""
         size = len(data)
         buffer = cast(memoryview, self._protocol.get_buffer(size))
@@ -165,27 +165,27 @@ class InMemoryTransport(asyncio.Transport):
                 buffer[:count] = view[:count]
                 view = view[count:]
                 self._protocol.buffer_updated(count)
-        self.other._was_read(size)
+        self.other._on_ack(size)
 
-    def _was_read(self, size: int) -> None:
+    def _on_ack(self, size: int) -> None:
         """Account for `size` bytes read by the other end, and resume writing at the low-water mark."""
-        self._in_flight -= size
-        if self._is_paused and self._in_flight <= self._high // 4 and not self._is_over:
+        self._in_flight_bytes -= size
+        if self._is_paused and self._in_flight_bytes <= self._high_water_bytes // 4 and not self._is_closed:
             self._is_paused = False
             self._protocol.resume_writing()
 
-    def _ended(self) -> None:
-        if not self._is_over:
+    def _on_eof(self) -> None:
+        if not self._is_closed:
             self._protocol.eof_received()
             self.close()
 
-    def _broken(self, error: Exception) -> None:
+    def _on_reset(self, error: Exception) -> None:
         self._is_closing = True
-        self._over(error)
+        self._finish_close(error)
 
-    def _over(self, error: Exception | None) -> None:
+    def _finish_close(self, error: Exception | None) -> None:
         """Unregister the transport and call `connection_lost`, at most once."""
-        if not self._is_over:
-            self._is_over = True
+        if not self._is_closed:
+            self._is_closed = True
             self._host.transports.pop(self.number, None)
             self._protocol.connection_lost(error)

@@ -22,7 +22,7 @@ _P = ParamSpec("_P")
 _Ts = TypeVarTuple("_Ts")
 
 
-class NothingWillHappen(RuntimeError):
+class DeadlockError(RuntimeError):
     """Every task is blocked and no timer is pending."""
 
 
@@ -69,12 +69,12 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
     def __init__(self) -> None:
         super().__init__()
         self._now = 0.0
-        self._near: list[list[Any]] = []  # All timers due before `_heap_until`.
-        self._near_until = 0.0
-        self._later: dict[int, list[list[Any]]] = {}  # The remaining timers.
+        self._heap: list[list[Any]] = []  # All timers due before `_heap_until`.
+        self._heap_until = 0.0
+        self._timers_by_slot: dict[int, list[list[Any]]] = {}  # The remaining timers.
         self._slots: list[int] = []  # A heap of slot numbers.
         self._soon: deque[_Handle] = deque()
-        self._numbers = itertools.count()
+        self._sequence = itertools.count()
         self.cancelled = 0
         """The number of timers canceled since the last purge. Most of them are still queued."""
         self.cancelled_max = _CANCELLED_MIN
@@ -94,11 +94,11 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
         """Call `callback` at the time `when`, or now if that has passed."""
-        timer = _Handle((when, next(self._numbers), callback, args, context, self))
-        if when < self._near_until:
-            heapq.heappush(self._near, timer)
+        timer = _Handle((when, next(self._sequence), callback, args, context, self))
+        if when < self._heap_until:
+            heapq.heappush(self._heap, timer)
         else:
-            self._put_off(when, timer)
+            self._add_to_slot(when, timer)
         return timer  # type: ignore[return-value]
 
     def call_later(
@@ -110,37 +110,37 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
     ) -> asyncio.TimerHandle:
         """Call `callback` after `delay` seconds."""
         when = self._now + delay  # `call_at` is inlined, because this is a hot path.
-        timer = _Handle((when, next(self._numbers), callback, args, context, self))
-        if when < self._near_until:
-            heapq.heappush(self._near, timer)
+        timer = _Handle((when, next(self._sequence), callback, args, context, self))
+        if when < self._heap_until:
+            heapq.heappush(self._heap, timer)
         else:
-            self._put_off(when, timer)
+            self._add_to_slot(when, timer)
         return timer  # type: ignore[return-value]
 
     def post_at(self, when: float, callback: Callable[[Unpack[_Ts]], object], *args: *_Ts) -> None:
         """Schedule a callback that cannot be canceled, such as an arrival, at a third of the cost of `call_at`."""
-        timer = [when, next(self._numbers), callback, args, None, None]
-        if when < self._near_until:
-            heapq.heappush(self._near, timer)
+        timer = [when, next(self._sequence), callback, args, None, None]
+        if when < self._heap_until:
+            heapq.heappush(self._heap, timer)
         else:
-            self._put_off(when, timer)
+            self._add_to_slot(when, timer)
 
-    def _put_off(self, when: float, timer: list[Any]) -> None:
+    def _add_to_slot(self, when: float, timer: list[Any]) -> None:
         """Add a timer to the unsorted future slot that covers `when`."""
         slot = int((when if when < _LATEST_S else _LATEST_S) * _SLOTS_PER_S)
-        timers = self._later.get(slot)
+        timers = self._timers_by_slot.get(slot)
         if timers is None:
-            self._later[slot] = [timer]
+            self._timers_by_slot[slot] = [timer]
             heapq.heappush(self._slots, slot)
         else:
             timers.append(timer)
 
-    def _come_near(self) -> None:
+    def _load_next_slot(self) -> None:
         """Move the timers of the earliest slot into the heap. At least one slot must exist."""
         slot = heapq.heappop(self._slots)
-        self._near += [timer for timer in self._later.pop(slot) if timer[_CALLBACK] is not None]
-        heapq.heapify(self._near)
-        self._near_until = (slot + 1) / _SLOTS_PER_S
+        self._heap += [timer for timer in self._timers_by_slot.pop(slot) if timer[_CALLBACK] is not None]
+        heapq.heapify(self._heap)
+        self._heap_until = (slot + 1) / _SLOTS_PER_S
 
     def call_soon(
         self,
@@ -180,15 +180,15 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
     def drop_cancelled(self) -> None:
         """Purge canceled timers from the heap and from all slots."""
         remaining = 0
-        for timers in (self._near, *self._later.values()):
+        for timers in (self._heap, *self._timers_by_slot.values()):
             timers[:] = [timer for timer in timers if timer[_CALLBACK] is not None]
             remaining += len(timers)
-        heapq.heapify(self._near)
+        heapq.heapify(self._heap)
         self.cancelled, self.cancelled_max = 0, max(_CANCELLED_MIN, remaining)
 
     def _run_once(self) -> None:
         """Run callbacks until the loop is stopped. Raises `DeadlockError` if nothing is left to run."""
-        heap, soon, pop = self._near, self._soon, heapq.heappop
+        heap, soon, pop = self._heap, self._soon, heapq.heappop
         while not self._stopping:  # type: ignore[attr-defined]
             if soon:
                 _, _, callback, args, context, _ = soon.popleft()
@@ -197,10 +197,10 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
                 if callback is not None and when > self._now:
                     self._now = when
             elif self._slots:
-                self._come_near()
+                self._load_next_slot()
                 continue
             else:
-                raise NothingWillHappen("deadlock: every task is blocked and no timer is pending")
+                raise DeadlockError("deadlock: every task is blocked and no timer is pending")
             if callback is None:
                 continue
             try:

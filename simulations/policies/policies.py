@@ -13,7 +13,7 @@ from ...node.eviction.published.belady import Belady
 from .traces import Trace
 
 # Each factory takes the capacity and the sequence of future accesses, which only Belady's algorithm uses.
-MAKERS: Mapping[str, Callable[[int, Sequence[int]], EvictionPolicy[int]]] = MappingProxyType(
+POLICY_FACTORIES: Mapping[str, Callable[[int, Sequence[int]], EvictionPolicy[int]]] = MappingProxyType(
     {name: (lambda capacity, uses, make=make: make(capacity)) for name, make in POLICIES.items()}
     | {"belady": lambda capacity, uses: Belady(uses)}
 )
@@ -34,7 +34,7 @@ class Result:
 
 
 @dataclass(frozen=True)
-class Cell:
+class Experiment:
     """A combination of trace, eviction policy and cache size to evaluate."""
 
     trace: Trace
@@ -57,27 +57,31 @@ class Cell:
         )
 
 
-def cells(traces: Iterable[Trace], policies: Sequence[str], size_fractions: Sequence[float]) -> list[Cell]:
+def experiments_at_fractions(
+    traces: Iterable[Trace], policies: Sequence[str], size_fractions: Sequence[float]
+) -> list[Experiment]:
     """Return an experiment for each trace, policy and cache size. Sizes are fractions of the trace's footprint."""
     return [
-        Cell(trace, policy, fraction, max(1, round(fraction * sum(trace.sizes))))
+        Experiment(trace, policy, fraction, max(1, round(fraction * sum(trace.sizes))))
         for trace in traces
         for fraction in size_fractions
         for policy in policies
     ]
 
 
-def cells_where(traces: Sequence[Trace], policies: Sequence[str], lru_sizes: Sequence[int | None]) -> list[Cell]:
+def experiments_at_sizes(
+    traces: Sequence[Trace], policies: Sequence[str], lru_sizes: Sequence[int | None]
+) -> list[Experiment]:
     """Return an experiment for each trace and policy at the trace's size in `lru_sizes`, skipping sizes of None."""
     return [
-        Cell(trace, policy, size / sum(trace.sizes), size)
+        Experiment(trace, policy, size / sum(trace.sizes), size)
         for trace, size in zip(traces, lru_sizes, strict=True)
         if size is not None
         for policy in policies
     ]
 
 
-def lru_size(trace: Trace, hit_ratio: float) -> int | None:
+def find_lru_size(trace: Trace, hit_ratio: float) -> int | None:
     """Return the smallest cache size, to within 0.1%, at which LRU reaches `hit_ratio`, or None if it never does."""
     needed = hit_ratio * len(trace.keys)
     low, high = 0, sum(trace.sizes)
@@ -99,7 +103,7 @@ def replay(trace: Trace, policy: str, capacity: int) -> tuple[int, float]:
     """
     sizes = trace.sizes
     keys = trace.keys if max(sizes) <= capacity else [key for key in trace.keys if sizes[key] <= capacity]
-    eviction = MAKERS[policy](capacity, keys)
+    eviction = POLICY_FACTORIES[policy](capacity, keys)
     hit, admit, evict = eviction.hit, eviction.admit, eviction.evict
     is_cached = bytearray(len(sizes))
     free = capacity

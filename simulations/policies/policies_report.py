@@ -10,20 +10,20 @@ from statistics import fmean
 
 from ...common.columns import format_columns
 from ..outputs import require_matplotlib
-from .policies import MAKERS, Result
+from .policies import POLICY_FACTORIES, Result
 
 # Twelve colors that are distinguishable as thin lines on white. Each policy has the same color in every plot.
-_COLOURS = (
+_PALETTE = (
     *("#9e9e9e", "#1f77b4", "#8c564b", "#17becf", "#bcbd22", "#2ca02c"),
     *("#e377c2", "#00695c", "#ff7f0e", "#9467bd", "#283593", "#d62728"),
 )
-COLOURS = {"belady": "black"} | dict(zip([name for name in MAKERS if name != "belady"], _COLOURS, strict=True))
+COLORS = {"belady": "black"} | dict(zip([name for name in POLICY_FACTORIES if name != "belady"], _PALETTE, strict=True))
 
 _COLUMNS_MAX = 3  # Subplots per row.
-_NAMES_BELOW = 3
+_LEGEND_COLUMNS_PER_PLOT = 3
 
 
-def table(results: Sequence[Result]) -> str:
+def format_table(results: Sequence[Result]) -> str:
     """Format hit ratios with a row per trace and size and a column per policy.
 
     The last rows show each policy's mean and, if Belady's algorithm was run, its mean relative to that.
@@ -33,11 +33,11 @@ def table(results: Sequence[Result]) -> str:
     for result in results:
         cell = f"{result.trace} {result.size_fraction * 100:.3g} %"
         cells.setdefault(cell, {})[result.policy] = result.hit_ratio
-    rows = [[cell, *(_ratio(hit_ratios[policy]) for policy in policies)] for cell, hit_ratios in cells.items()]
-    rows.append(["mean", *(_ratio(fmean(row[policy] for row in cells.values())) for policy in policies)])
+    rows = [[cell, *(_format_ratio(hit_ratios[policy]) for policy in policies)] for cell, hit_ratios in cells.items()]
+    rows.append(["mean", *(_format_ratio(fmean(row[policy] for row in cells.values())) for policy in policies)])
     if "belady" in policies and all(row["belady"] for row in cells.values()):
         shares = (fmean(row[policy] / row["belady"] for row in cells.values()) for policy in policies)
-        rows.append(["mean of Belady's", *(_ratio(share) for share in shares)])
+        rows.append(["mean of Belady's", *(_format_ratio(share) for share in shares)])
     return "\n".join(format_columns([["", *policies], *rows], numeric=True))
 
 
@@ -49,13 +49,13 @@ def plot(results: Sequence[Result], path: Path) -> None:
     columns = min(_COLUMNS_MAX, len(traces))
     rows = math.ceil(len(traces) / columns)
     policies = list(dict.fromkeys(result.policy for result in results))
-    legend_rows = math.ceil(len(policies) / (_NAMES_BELOW * columns))
+    legend_rows = math.ceil(len(policies) / (_LEGEND_COLUMNS_PER_PLOT * columns))
     legend_height, height = 0.2 + 0.24 * legend_rows, 3.4 * rows  # Inches.
     figure, axes = pyplot.subplots(rows, columns, figsize=(4.2 * columns, height + legend_height), squeeze=False)
     for axis, trace in zip(axes.flat, traces, strict=False):
         for policy in policies:
             points = sorted((r.size_fraction, r.hit_ratio) for r in results if (r.trace, r.policy) == (trace, policy))
-            style = {"color": COLOURS[policy], "linestyle": "--" if policy == "belady" else "-"}
+            style = {"color": COLORS[policy], "linestyle": "--" if policy == "belady" else "-"}
             axis.plot(*zip(*points, strict=True), marker="o", markersize=3, linewidth=1.2, label=policy, **style)
         axis.set_title(trace)
         axis.set_xscale("log")
@@ -74,5 +74,5 @@ def plot(results: Sequence[Result], path: Path) -> None:
     pyplot.close(figure)
 
 
-def _ratio(value: float) -> str:
+def _format_ratio(value: float) -> str:
     return f"{value:.4f}"

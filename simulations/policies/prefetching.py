@@ -9,17 +9,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from ...node.eviction.policy import EvictionPolicy, Facts
-from ...node.lookup.forecasts import Forecast, Prefetcher
-from ..workloads.edge_vision import HOUR_S, HOURS_PER_DAY, Look
+from ...node.eviction.policy import EvictionHints, EvictionPolicy
+from ...node.lookup.forecasts import Forecast, PrefetchPlanner
+from ..workloads.edge_vision import HOUR_S, HOURS_PER_DAY, CameraRequest
 
 
-class Outcome(NamedTuple):
+class PrefetchResult(NamedTuple):
     """The request, hit and prefetch counts of one run."""
 
-    looks: int
+    requests: int
     hits: int
-    by_prefetch: dict[Forecast, int]
+    prefetch_hits: dict[Forecast, int]
     """Hits that were the first access to a prefetched entry."""
     issued: dict[Forecast, int]
     fetched_bytes: int
@@ -27,12 +27,15 @@ class Outcome(NamedTuple):
     @property
     def hit_ratio(self) -> float:
         """The fraction of requests served from memory."""
-        return self.hits / self.looks
+        return self.hits / self.requests
 
 
 def run(
-    looks: Iterable[Look], capacity_bytes: int, policy: EvictionPolicy[str], prefetcher: Prefetcher[str] | None = None
-) -> Outcome:
+    requests: Iterable[CameraRequest],
+    capacity_bytes: int,
+    policy: EvictionPolicy[str],
+    prefetcher: PrefetchPlanner[str] | None = None,
+) -> PrefetchResult:
     """Replay `requests` and return the counts. Misses are admitted, and predicted keys are prefetched instantly."""
     sizes: dict[str, int] = {}  # The entries that exist in a lower tier.
     used_bytes = fetched_bytes = count = hits = 0
@@ -42,12 +45,14 @@ def run(
         while used_bytes + sizes[key] > capacity_bytes:
             used_bytes -= sizes[policy.evict()]
         used_bytes += sizes[key]
-        policy.admit(key, sizes[key], Facts(stream=camera, hour=int(time_s / HOUR_S) % HOURS_PER_DAY))
+        policy.admit(key, sizes[key], EvictionHints(stream=camera, hour=int(time_s / HOUR_S) % HOURS_PER_DAY))
 
-    for time_s, camera, key, size in looks:
+    for time_s, camera, key, size in requests:
         count += 1
         hour = int(time_s / HOUR_S) % HOURS_PER_DAY
-        predictions = prefetcher.seen(camera, key, time_s, hour, policy.__contains__) if prefetcher is not None else []
+        predictions = (
+            prefetcher.observe(camera, key, time_s, hour, policy.__contains__) if prefetcher is not None else []
+        )
         sizes[key] = size
         if key in policy:
             hits += 1
@@ -57,13 +62,13 @@ def run(
         for predicted, forecast in predictions:
             assert prefetcher is not None
             if predicted not in policy:
-                prefetcher.begun(predicted, forecast)
-                prefetcher.came(predicted, sizes.get(predicted, 0), time_s)
+                prefetcher.start_fetch(predicted, forecast)
+                prefetcher.finish_fetch(predicted, sizes.get(predicted, 0), time_s)
                 if predicted in sizes:
                     admit(predicted, camera, time_s)
                     fetched_bytes += sizes[predicted]
     records = prefetcher.records if prefetcher is not None else {}
-    return Outcome(
+    return PrefetchResult(
         count,
         hits,
         {forecast: record.used for forecast, record in records.items()},

@@ -11,9 +11,9 @@ from pathlib import Path
 import numpy as np
 
 from ...protocol.errors import InvalidValue
-from ..tables import Table
+from ..tables import TableReader
 
-U64 = ".u64.gz"
+U64_SUFFIX = ".u64.gz"
 SIZE_MAX = 10**15
 """The largest entry size, in bytes or the trace's own unit. Sums of such sizes remain accurate as floats."""
 
@@ -29,7 +29,7 @@ class Trace:
 
 def read(path: Path) -> Trace:
     """Read a trace from a log or a `.u64.gz` file. Raises `InvalidValue` if it is unreadable, malformed or empty."""
-    is_u64 = path.name.lower().endswith(U64)
+    is_u64 = path.name.lower().endswith(U64_SUFFIX)
     name = Path(path.stem if path.suffix.lower() == ".gz" else path).stem
     trace = _read_u64(name, path) if is_u64 else _read_table(name, path)
     if not trace.keys:
@@ -51,20 +51,20 @@ def _read_u64(name: str, path: Path) -> Trace:
 
 def _read_table(name: str, path: Path) -> Trace:
     """Read a tabular trace and sort it by time. Each key gets its number and size from its first occurrence."""
-    table = Table(path, ("time", "key"), ("size",))
+    table = TableReader(path, ("time", "key"), ("size",))
     key_ids: dict[str, int] = {}
     keys: list[int] = []
     sizes: list[int] = []
     times, has_sizes = array("d"), False
     for line, (timestamp, key, size) in table.rows():
         try:
-            times.append(table.times.read(timestamp))
+            times.append(table.times.parse(timestamp))
             if not keys:
                 has_sizes = bool(size)
             if (key_id := key_ids.get(key)) is None:
-                key_id = key_ids[key] = key_ids.setdefault(_key(key), len(sizes))
+                key_id = key_ids[key] = key_ids.setdefault(_parse_key(key), len(sizes))
                 if key_id == len(sizes):
-                    sizes.append(table.numbers.size(size, "size", SIZE_MAX) if has_sizes else 1)
+                    sizes.append(table.numbers.parse_size(size, "size", SIZE_MAX) if has_sizes else 1)
         except ValueError as error:
             raise InvalidValue(f"{path}, line {line}: {error}") from None
         keys.append(key_id)
@@ -72,7 +72,7 @@ def _read_table(name: str, path: Path) -> Trace:
     return Trace(name, np.array(keys, np.int64)[order].tolist(), sizes)
 
 
-def _key(cell: str) -> str:
+def _parse_key(cell: str) -> str:
     if not (key := cell.strip()):
         raise ValueError("missing key")
     return key

@@ -10,61 +10,66 @@ from numpy.typing import NDArray
 
 from ..machines.cloud import slow_start_s
 from ..machines.links import LINKS
-from ..record import Answer, Meter, Record
+from ..record import Meter, Outcome, RunRecord
 from ..scenario import Scenario, entry_bytes
 from ..workloads.requests import HOUR_S
 from . import costs
-from .costs import CLOUD, rounded
+from .costs import CLOUD, round_significant
 
 TIERS = ("memory", "disk", "peer", "cloud", "encoder")
 PERCENTILES = (50, 95, 99)
 
 
-def summary(record: Record) -> dict[str, Any]:
+def summarize(record: RunRecord) -> dict[str, Any]:
     """Return the statistics of a run as a JSON-serializable dict. Equal records serialize to identical bytes."""
     scenario = record.scenario
-    sent = record.answers != Answer.DOWN
-    outcomes, latencies, times = record.answers[sent], record.latencies[sent], record.requests.times[sent]
+    sent = record.outcomes != Outcome.DOWN
+    outcomes, latencies, times = record.outcomes[sent], record.latencies[sent], record.requests.times[sent]
     devices = record.requests.devices[sent]
-    served = outcomes <= Answer.ENCODER
+    served = outcomes <= Outcome.ENCODER
     warm = times >= 0.25 * times[-1] if len(times) else np.zeros(0, bool)
-    encoding, in_cloud = always_encode(record), always_cloud(record)
-    images_up, features_down = int(image_bytes(record)[sent].sum()), len(outcomes) * entry_bytes(scenario.model)
+    encoding, in_cloud = always_encode_latencies(record), cloud_only_latencies(record)
+    images_up, features_down = int(image_sizes(record)[sent].sum()), len(outcomes) * entry_bytes(scenario.model)
     return {
-        "scenario": described(scenario),
-        **_answers(record, sent, record.meters[-1]),
+        "scenario": describe_scenario(scenario),
+        **_summarize_requests(record, sent, record.meters[-1]),
         "not_asked": int((~sent).sum()),
         "unique_images": len(np.unique(record.requests.images[sent])),
-        "hit_rate_warm": _share(outcomes[warm] < Answer.ENCODER),
-        "local_hit_rate_warm": _share(outcomes[warm] <= Answer.DISK),
+        "hit_rate_warm": _fraction_true(outcomes[warm] < Outcome.ENCODER),
+        "local_hit_rate_warm": _fraction_true(outcomes[warm] <= Outcome.DISK),
         "latency_ms": {
-            **_latencies(latencies[served]),
-            "warm": _latencies(latencies[served & warm]),
-            **{tier: _latencies(latencies[outcomes == number]) for number, tier in enumerate(TIERS)},
+            **_latency_stats(latencies[served]),
+            "warm": _latency_stats(latencies[served & warm]),
+            **{tier: _latency_stats(latencies[outcomes == number]) for number, tier in enumerate(TIERS)},
         },
         "without_cache": {
             "always_encode": {
-                "latency_ms": _latencies(encoding[sent]),
-                **costs.always_encoding(scenario, len(outcomes)),
+                "latency_ms": _latency_stats(encoding[sent]),
+                **costs.estimate_always_encode(scenario, len(outcomes)),
             },
             "cloud_only": {
-                "latency_ms": _latencies(in_cloud[sent]),
-                **costs.in_the_cloud(scenario, len(outcomes), images_up, features_down),
+                "latency_ms": _latency_stats(in_cloud[sent]),
+                **costs.estimate_cloud_only(scenario, len(outcomes), images_up, features_down),
             },
         },
         "delegated": record.delegated,
         "evictions": record.evictions,
-        "fetched_ahead": {"all": record.fetched_ahead, "in_time": record.fetched_in_time},
-        "by_hour": _by_hour(record),
+        "fetched_ahead": {"all": record.prefetched, "in_time": record.prefetch_hits},
+        "by_hour": _summarize_by_hour(record),
         "by_device": [
-            {"device": f"n{device}", **counts(outcomes[devices == device]), "encodes": int(record.encodes[device]),
-             "bytes_sent": int(record.bytes_sent[device]), "bytes_received": int(record.bytes_received[device])}
+            {
+                "device": f"n{device}",
+                **count_by_tier(outcomes[devices == device]),
+                "encodes": int(record.encodes[device]),
+                "bytes_sent": int(record.bytes_sent[device]),
+                "bytes_received": int(record.bytes_received[device]),
+            }
             for device in range(scenario.nodes)
         ],
-    }  # fmt: skip
+    }
 
 
-def described(scenario: Scenario) -> dict[str, Any]:
+def describe_scenario(scenario: Scenario) -> dict[str, Any]:
     """Return the scenario's effective settings as a JSON-serializable dict."""
     return {
         "name": scenario.name,
@@ -93,31 +98,31 @@ def described(scenario: Scenario) -> dict[str, Any]:
 # -- without a cache ------------------------------------------------------------------------------------------------
 
 
-def always_encode(record: Record) -> NDArray[np.float64]:
+def always_encode_latencies(record: RunRecord) -> NDArray[np.float64]:
     """Return each request's latency in seconds if every device encoded all of its images serially, without a cache."""
     device = record.scenario.profile
     encode_s = device.encode_s[record.scenario.model]
     latencies = np.zeros(len(record.requests))
     for number in range(record.scenario.devices):
         mask = record.requests.devices == number
-        latencies[mask] = _in_a_queue(record.requests.times[mask], encode_s) + device.answer_s
+        latencies[mask] = _queue_latencies(record.requests.times[mask], encode_s) + device.answer_s
     return latencies
 
 
-def always_cloud(record: Record) -> NDArray[np.float64]:
+def cloud_only_latencies(record: RunRecord) -> NDArray[np.float64]:
     """Return each request's latency in seconds if every image were uploaded and encoded in the cloud."""
     scenario, uplink = record.scenario, LINKS[record.scenario.uplink]
-    images = image_bytes(record)
+    images = image_sizes(record)
     size = entry_bytes(scenario.model)
     up, down, round_trip_s = uplink.up_bytes_per_s, uplink.down_bytes_per_s, uplink.round_trip_s
     fixed_s = round_trip_s + CLOUD.encode_s + size / down + slow_start_s(size, down, round_trip_s)
     stall_by_size = {image: slow_start_s(image, up, round_trip_s) for image in np.unique(images).tolist()}
     stalls_s = np.array([stall_by_size[image] for image in images.tolist()])
-    waits: NDArray[np.float64] = _in_a_queue(record.requests.times, images / up) + stalls_s
+    waits: NDArray[np.float64] = _queue_latencies(record.requests.times, images / up) + stalls_s
     return waits + fixed_s
 
 
-def image_bytes(record: Record) -> NDArray[np.int64]:
+def image_sizes(record: RunRecord) -> NDArray[np.int64]:
     """Return the image size of each request, using the scenario's default where the log has none."""
     requests, default = record.requests, record.scenario.image_bytes
     if requests.sizes is None:
@@ -126,76 +131,78 @@ def image_bytes(record: Record) -> NDArray[np.int64]:
     return np.where(sizes > 0, sizes, default)
 
 
-def _in_a_queue(times: NDArray[np.float64], each_s: NDArray[np.float64] | float) -> NDArray[np.float64]:
+def _queue_latencies(times: NDArray[np.float64], service_s: NDArray[np.float64] | float) -> NDArray[np.float64]:
     """Return the waiting plus service time of each arrival at a single-server FIFO queue.
 
     Request i completes `service_s` after its arrival or the completion of request i - 1, whichever is later.
     """
     if not len(times):
         return times
-    ends = np.cumsum(np.broadcast_to(each_s, times.shape))
-    starts = ends - each_s
+    ends = np.cumsum(np.broadcast_to(service_s, times.shape))
+    starts = ends - service_s
     ends = ends + np.maximum.accumulate(times - starts)
     waits: NDArray[np.float64] = ends - times
     return waits
 
 
-def _by_hour(record: Record) -> list[dict[str, Any]]:
+def _summarize_by_hour(record: RunRecord) -> list[dict[str, Any]]:
     """Return the statistics for each hour of the run. The last row includes any usage after the final hour."""
     hours = (record.requests.times // HOUR_S).astype(np.int64)
     last = int(hours[-1]) if record.scenario.is_log else max(0, int(np.ceil(record.scenario.hours)) - 1)
     before = Meter()
     rows = []
-    baselines = {"always_encode": always_encode(record), "cloud_only": always_cloud(record)}
+    baselines = {"always_encode": always_encode_latencies(record), "cloud_only": cloud_only_latencies(record)}
     for hour in range(last + 1):
-        mask = (hours == hour) & (record.answers != Answer.DOWN)
+        mask = (hours == hour) & (record.outcomes != Outcome.DOWN)
         meter = record.meters[hour] if hour < min(last, len(record.meters)) else record.meters[-1]
         usage = meter.since(before)
         before = meter
         rows.append(
             {
                 "hour": hour,
-                **_answers(record, mask, usage),
-                "without_cache": {name: {"latency_ms": _latencies(values[mask])} for name, values in baselines.items()},
+                **_summarize_requests(record, mask, usage),
+                "without_cache": {
+                    name: {"latency_ms": _latency_stats(values[mask])} for name, values in baselines.items()
+                },
             }
         )
     return rows
 
 
-def _answers(record: Record, mine: NDArray[np.bool_], meter: Meter) -> dict[str, Any]:
+def _summarize_requests(record: RunRecord, mask: NDArray[np.bool_], meter: Meter) -> dict[str, Any]:
     """Return the statistics for the requests selected by `mask` and the usage in `meter`."""
-    outcomes = record.answers[mine]
-    served = mine & (record.answers <= Answer.ENCODER)
+    outcomes = record.outcomes[mask]
+    served = mask & (record.outcomes <= Outcome.ENCODER)
     return {
         "requests": len(outcomes),
-        "failed": int((outcomes == Answer.FAILED).sum()),
-        "answers": counts(outcomes),
-        "hit_rate": _share(outcomes < Answer.ENCODER),
-        "latency_ms": _latencies(record.latencies[served]),
+        "failed": int((outcomes == Outcome.FAILED).sum()),
+        "answers": count_by_tier(outcomes),
+        "hit_rate": _fraction_true(outcomes < Outcome.ENCODER),
+        "latency_ms": _latency_stats(record.latencies[served]),
         "encodes": meter.encodes,
         "encodes_saved": int(served.sum()) - meter.encodes,
         "bytes": {"lan": meter.lan_sent, "uplink_up": meter.uplink_up, "uplink_down": meter.uplink_down},
-        **costs.with_cache(record.scenario, meter),
+        **costs.estimate_with_cache(record.scenario, meter),
     }
 
 
-def counts(answers: NDArray[np.int8]) -> dict[str, int]:
+def count_by_tier(outcomes: NDArray[np.int8]) -> dict[str, int]:
     """Return the number of requests that each tier served."""
-    totals = np.bincount(answers, minlength=len(TIERS))
+    totals = np.bincount(outcomes, minlength=len(TIERS))
     return {tier: int(totals[number]) for number, tier in enumerate(TIERS)}
 
 
-def _share(which: NDArray[np.bool_]) -> float | None:
-    return round(float(which.mean()), 6) if len(which) else None
+def _fraction_true(mask: NDArray[np.bool_]) -> float | None:
+    return round(float(mask.mean()), 6) if len(mask) else None
 
 
-def _latencies(seconds: NDArray[np.float64]) -> dict[str, float | None]:
+def _latency_stats(seconds: NDArray[np.float64]) -> dict[str, float | None]:
     """Return the mean and percentiles of `seconds` in milliseconds. The values are None if there are no samples."""
     names: Sequence[str] = [f"p{percentile}" for percentile in PERCENTILES]
     if not len(seconds):
         return {"mean": None, **dict.fromkeys(names)}
     values = np.percentile(seconds, PERCENTILES) * 1000
     return {
-        "mean": rounded(float(seconds.mean()) * 1000),
-        **{n: rounded(v) for n, v in zip(names, values, strict=True)},
+        "mean": round_significant(float(seconds.mean()) * 1000),
+        **{n: round_significant(v) for n, v in zip(names, values, strict=True)},
     }

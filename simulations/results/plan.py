@@ -12,28 +12,28 @@ import numpy as np
 from ...common.columns import format_columns
 from ..scenario import Scenario, entry_bytes
 from ..workloads.requests import Requests
-from ..world import requests_of, simulate
-from .measure import summary
+from ..world import load_requests, simulate
+from .measure import summarize
 
-SEEDS = 3  # Near the target, one seed may fail while the next passes.
+DEFAULT_SEEDS = 3  # Near the target, one seed may fail while the next passes.
 UPLINKS = ("none", "4g", "5g", "wan")
 REPLICAS = (1, 2)
 _MIB = 1024**2
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class RunResult:
     """The hit rate and latency of one simulation after warmup."""
 
     hit_rate: float
     p50_ms: float | None
     """None if no request was served."""
     p95_ms: float | None
-    is_enough: bool
+    meets_target: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Tried:
+class Candidate:
     """A cluster configuration and its results for each seed.
 
     Hardware bought from a plan must meet the target on any day, so the worst seed decides. The remaining seeds are
@@ -43,18 +43,18 @@ class Tried:
     memory_bytes: int
     replicas: int
     uplink: str
-    runs: tuple[Run, ...]
+    runs: tuple[RunResult, ...]
     """One or more runs with consecutive seeds, starting at the scenario's seed."""
 
     @property
-    def worst(self) -> Run:
+    def worst(self) -> RunResult:
         """The run with the highest p95."""
         return max(self.runs, key=lambda run: math.inf if run.p95_ms is None else run.p95_ms)
 
     @property
-    def is_enough(self) -> bool:
+    def meets_target(self) -> bool:
         """Whether every run met the latency target."""
-        return all(run.is_enough for run in self.runs)
+        return all(run.meets_target for run in self.runs)
 
     @property
     def cost(self) -> tuple[int, int, int]:
@@ -66,16 +66,16 @@ class Tried:
 class Plan:
     """The recommended configuration and all evaluated candidates. `best` is None if none met the target."""
 
-    best: Tried | None
-    tried: list[Tried]
-    never_seen: float
+    best: Candidate | None
+    candidates: list[Candidate]
+    compulsory_miss_rate: float
     """The fraction of requests after warmup that are for new images, which no cache can serve."""
     requests: int
-    asking: int
+    active_devices: int
     """The number of devices that send requests. A log may have fewer devices than the cluster."""
 
 
-def ladder(scenario: Scenario) -> list[int]:
+def candidate_memory_sizes(scenario: Scenario) -> list[int]:
     """Return the memory sizes to try: powers of two from 4 MiB (and at least 8 entries) up to the device's capacity."""
     size = 4 * _MIB
     while size < 8 * entry_bytes(scenario.model):
@@ -88,7 +88,10 @@ def ladder(scenario: Scenario) -> list[int]:
 
 
 def plan(
-    scenario: Scenario, p95_ms: float, seeds: int = SEEDS, begin: Callable[[str], None] = lambda description: None
+    scenario: Scenario,
+    p95_ms: float,
+    seeds: int = DEFAULT_SEEDS,
+    on_candidate: Callable[[str], None] = lambda description: None,
 ) -> Plan:
     """Find the cheapest configuration whose p95 latency is at most `p95_ms` for every seed.
 
@@ -96,13 +99,13 @@ def plan(
     and uplink is found by bisection. A combination is dropped as soon as it needs as much memory as the best so far.
     `on_candidate` receives a description of each candidate before it is simulated.
     """
-    sizes = ladder(scenario)
-    candidates: list[Tried] = []
+    sizes = candidate_memory_sizes(scenario)
+    candidates: list[Candidate] = []
 
     def try_candidate(memory: int, replicas: int, uplink: str) -> bool:
-        begin(f"{memory / _MIB:g} MiB, --replicas {replicas}, uplink {uplink}")
-        candidates.append(_try(scenario, memory, replicas, uplink, p95_ms, seeds))
-        return candidates[-1].is_enough
+        on_candidate(f"{memory / _MIB:g} MiB, --replicas {replicas}, uplink {uplink}")
+        candidates.append(_evaluate_candidate(scenario, memory, replicas, uplink, p95_ms, seeds))
+        return candidates[-1].meets_target
 
     best_index = len(sizes)  # Only smaller indices can beat the best so far.
     for replicas in REPLICAS:
@@ -117,31 +120,33 @@ def plan(
                 else:
                     low = middle + 1
             best_index = high
-    best = min((run for run in candidates if run.is_enough), key=lambda run: run.cost, default=None)
-    requests = requests_of(scenario)
-    return Plan(best, candidates, _never_seen(requests), len(requests), len(np.unique(requests.devices)))
+    best = min((run for run in candidates if run.meets_target), key=lambda run: run.cost, default=None)
+    requests = load_requests(scenario)
+    return Plan(best, candidates, _compulsory_miss_rate(requests), len(requests), len(np.unique(requests.devices)))
 
 
-def _try(scenario: Scenario, memory: int, replicas: int, uplink: str, p95_ms: float, seeds: int) -> Tried:
+def _evaluate_candidate(
+    scenario: Scenario, memory: int, replicas: int, uplink: str, p95_ms: float, seeds: int
+) -> Candidate:
     """Simulate one configuration with up to `seeds` seeds, stopping at the first that misses the target."""
     variant = replace(scenario, memory_bytes=memory, replicas=replicas, cloud=uplink != "none")
     if uplink != "none":
         variant = replace(variant, uplink=uplink)
-    runs: list[Run] = []
-    while len(runs) < seeds and all(run.is_enough for run in runs):
+    runs: list[RunResult] = []
+    while len(runs) < seeds and all(run.meets_target for run in runs):
         runs.append(_run(replace(variant, seed=scenario.seed + len(runs)), p95_ms))
-    return Tried(memory, replicas, uplink, tuple(runs))
+    return Candidate(memory, replicas, uplink, tuple(runs))
 
 
-def _run(scenario: Scenario, p95_ms: float) -> Run:
+def _run(scenario: Scenario, p95_ms: float) -> RunResult:
     """Simulate `scenario` once and check that no request failed and that the warm p95 is at most `p95_ms`."""
-    result = summary(simulate(scenario))
+    result = summarize(simulate(scenario))
     warm = result["latency_ms"]["warm"]
     meets_target = not result["failed"] and warm["p95"] <= p95_ms  # p95 is None if every request failed.
-    return Run(result["hit_rate_warm"], warm["p50"], warm["p95"], meets_target)
+    return RunResult(result["hit_rate_warm"], warm["p50"], warm["p95"], meets_target)
 
 
-def _never_seen(requests: Requests) -> float:
+def _compulsory_miss_rate(requests: Requests) -> float:
     """Return the fraction of requests after warmup that are the first for their image."""
     first = np.zeros(len(requests), bool)
     first[np.unique(requests.images, return_index=True)[1]] = True
@@ -149,63 +154,72 @@ def _never_seen(requests: Requests) -> float:
     return float(first[warm].mean())
 
 
-def report(found: Plan, scenario: Scenario, p95_ms: float, seeds: int = SEEDS) -> str:
+def format_report(result: Plan, scenario: Scenario, p95_ms: float, seeds: int = DEFAULT_SEEDS) -> str:
     """Format the recommendation, followed by a table of the evaluated candidates."""
     lines = []
-    if found.best is None:
+    if result.best is None:
         lines.append(f"nothing up to {scenario.profile.memory_bytes / _MIB:g} MiB each keeps p95 below {p95_ms:g} ms")
         encode_ms = scenario.profile.encode_s[scenario.model] * 1000
-        if found.never_seen > 0.05 and encode_ms > p95_ms:
+        if result.compulsory_miss_rate > 0.05 and encode_ms > p95_ms:
             lines.append(
-                f"{found.never_seen:.1%} of the requests are for images never seen before, and encoding one "
+                f"{result.compulsory_miss_rate:.1%} of the requests are for images never seen before, and encoding one "
                 f"takes {encode_ms:g} ms: more memory will not help; use a faster device or model"
             )
     else:
-        best = found.best
+        best = result.best
         uplink = "no cloud tier" if best.uplink == "none" else f"a cloud tier over {best.uplink}"
         lines.append(
             f"{best.memory_bytes / _MIB:g} MiB for features on each of {scenario.devices} × {scenario.device}, "
-            f"--replicas {best.replicas}, {uplink}: p95 {_span(best)} ms, hit rate {best.worst.hit_rate:.1%} "
+            f"--replicas {best.replicas}, {uplink}: p95 {_format_p95_range(best)} ms, "
+            f"hit rate {best.worst.hit_rate:.1%} "
             f"once warm"
         )
     lines += [
         "",
-        f"{found.requests:,} requests of {found.asking} devices, "
+        f"{result.requests:,} requests of {result.active_devices} devices, "
         f"the first {scenario.hours:g} h of {scenario.workload}, "
         f"{scenario.model} in {scenario.profile.encode_s[scenario.model] * 1000:g} ms, {scenario.link}, "
-        f"{_seeds(scenario.seed, seeds)}; the first quarter is warmup",
+        f"{_format_seeds(scenario.seed, seeds)}; the first quarter is warmup",
     ]
     rows = [["MiB each", "copies", "uplink", "hit rate", "p50 ms", "p95 ms", "seeds", f"p95 ≤ {p95_ms:g} ms"]]
-    for run in sorted(found.tried, key=lambda run: (run.replicas, UPLINKS.index(run.uplink), run.memory_bytes)):
+    for run in sorted(result.candidates, key=lambda run: (run.replicas, UPLINKS.index(run.uplink), run.memory_bytes)):
         rows.append(
-            [f"{run.memory_bytes / _MIB:g}", str(run.replicas), run.uplink, f"{run.worst.hit_rate:.1%}",
-             _milliseconds(run.worst.p50_ms), _span(run), str(len(run.runs)), "yes" if run.is_enough else "no"]
-        )  # fmt: skip
+            [
+                f"{run.memory_bytes / _MIB:g}",
+                str(run.replicas),
+                run.uplink,
+                f"{run.worst.hit_rate:.1%}",
+                _format_ms(run.worst.p50_ms),
+                _format_p95_range(run),
+                str(len(run.runs)),
+                "yes" if run.meets_target else "no",
+            ]
+        )
     return "\n".join([*lines, *format_columns(rows, numeric=True)])
 
 
-def _seeds(first: int, count: int) -> str:
+def _format_seeds(first: int, count: int) -> str:
     if count == 1:
         return f"seed {first}"
     return f"seeds {first} to {first + count - 1}, the worst decides"
 
 
-def _span(tried: Tried) -> str:
+def _format_p95_range(candidate: Candidate) -> str:
     """Format the range of p95 latencies across seeds. Return "" if a run served no requests."""
-    if tried.worst.p95_ms is None:
+    if candidate.worst.p95_ms is None:
         return ""
-    lowest = min(run.p95_ms for run in tried.runs if run.p95_ms is not None)
-    return f"{lowest:.1f}-{tried.worst.p95_ms:.1f}" if len(tried.runs) > 1 else f"{lowest:.1f}"
+    lowest = min(run.p95_ms for run in candidate.runs if run.p95_ms is not None)
+    return f"{lowest:.1f}-{candidate.worst.p95_ms:.1f}" if len(candidate.runs) > 1 else f"{lowest:.1f}"
 
 
-def _milliseconds(value: float | None) -> str:
+def _format_ms(value: float | None) -> str:
     return "" if value is None else f"{value:.1f}"
 
 
-def as_json(found: Plan) -> dict[str, Any]:
+def as_json(result: Plan) -> dict[str, Any]:
     """Return the plan as a JSON-serializable dict."""
 
-    def row(run: Tried) -> dict[str, Any]:
+    def row(run: Candidate) -> dict[str, Any]:
         return {
             "memory_bytes": run.memory_bytes,
             "replicas": run.replicas,
@@ -214,14 +228,14 @@ def as_json(found: Plan) -> dict[str, Any]:
             "p50_ms": run.worst.p50_ms,
             "p95_ms": run.worst.p95_ms,
             "p95_ms_by_seed": [each.p95_ms for each in run.runs],
-            "is_enough": run.is_enough,
+            "is_enough": run.meets_target,
         }
 
-    best = row(found.best) if found.best is not None else None
+    best = row(result.best) if result.best is not None else None
     return {
         "best": best,
-        "never_seen": round(found.never_seen, 6),
-        "requests": found.requests,
-        "asking": found.asking,
-        "tried": [row(run) for run in found.tried],
+        "never_seen": round(result.compulsory_miss_rate, 6),
+        "requests": result.requests,
+        "asking": result.active_devices,
+        "tried": [row(run) for run in result.candidates],
     }

@@ -14,18 +14,18 @@ from ...common.text_files import read_toml
 from ...protocol.errors import InvalidValue
 from .. import processes
 from ..outputs import check_writable
-from ..scenario import Scenario, changed, preset
-from ..world import InvariantBroken, simulate
-from .measure import TIERS, described, summary
+from ..scenario import Scenario, apply_overrides, get_preset
+from ..world import InvariantViolation, simulate
+from .measure import TIERS, describe_scenario, summarize
 
 RUNS_MAX = 100_000
-DASK_WITHIN_S = 10
+DASK_TIMEOUT_S = 10
 SUFFIXES = (".csv", ".parquet")
 
 Row = dict[str, Any]
 
 
-def scenarios_of(path: Path) -> list[Scenario]:
+def load_grid(path: Path) -> list[Scenario]:
     """Return a scenario for every combination of the values under `[grid]` in a TOML file.
 
     The file's other settings apply to all of them. Raises `InvalidValue` if the file is invalid.
@@ -43,21 +43,23 @@ def scenarios_of(path: Path) -> list[Scenario]:
     if runs > RUNS_MAX:
         raise InvalidValue(f"{path}: {runs:,} combinations; the limit is {RUNS_MAX:,}")
     try:
-        base = changed(preset(table.pop("scenario", "retail")), table)
-        return [changed(base, dict(zip(grid, values, strict=True))) for values in itertools.product(*grid.values())]
+        base = apply_overrides(get_preset(table.pop("scenario", "retail")), table)
+        return [
+            apply_overrides(base, dict(zip(grid, values, strict=True))) for values in itertools.product(*grid.values())
+        ]
     except InvalidValue as error:
         raise InvalidValue(f"{path}: {error}") from None
 
 
-def row_of(scenario: Scenario) -> Row:
+def run_scenario(scenario: Scenario) -> Row:
     """Simulate `scenario` and return a row of settings and results. An `InvariantViolation` includes the settings."""
     try:
-        result = summary(simulate(scenario))
-    except InvariantBroken as error:
-        raise InvariantBroken(f"{error}, in a run of {json.dumps(described(scenario))}") from error
+        result = summarize(simulate(scenario))
+    except InvariantViolation as error:
+        raise InvariantViolation(f"{error}, in a run of {json.dumps(describe_scenario(scenario))}") from error
     by_tier, requests = result["answers"], max(1, result["requests"])
     return {
-        **settings_of(scenario),
+        **flatten_settings(scenario),
         "requests": result["requests"],
         "failed": result["failed"],
         "hit_rate": result["hit_rate"],
@@ -74,9 +76,9 @@ def row_of(scenario: Scenario) -> Row:
     }
 
 
-def settings_of(scenario: Scenario) -> Row:
+def flatten_settings(scenario: Scenario) -> Row:
     """Return the settings that identify a run, flattened into table columns."""
-    settings = described(scenario)
+    settings = describe_scenario(scenario)
     settings["faults"] = " ".join(settings["faults"]) or "none"
     for table in ("parameters", "device_numbers"):
         settings[table] = json.dumps(settings[table], sort_keys=True)
@@ -92,9 +94,11 @@ def run(scenarios: Sequence[Scenario], out: Path, jobs: int, dask: str | None) -
     Each new row is appended to a checkpoint file next to `out`, and `out` is written in grid order at the end. Rows
     from other grids are expensive to recompute, so they are preserved after this grid's rows.
     """
-    checkpoint = _aside(out)
-    saved = {_identity(row): row for row in [*(_read(out) if out.exists() else []), *_read_lines(checkpoint)]}
-    run_keys = [_identity(settings_of(scenario)) for scenario in scenarios]
+    checkpoint = _checkpoint_path(out)
+    saved = {
+        _run_key(row): row for row in [*(_read_results(out) if out.exists() else []), *_read_checkpoint(checkpoint)]
+    }
+    run_keys = [_run_key(flatten_settings(scenario)) for scenario in scenarios]
     rows: list[Row | None] = [saved.get(identity) for identity in run_keys]
     for index, row in enumerate(rows):
         if row is not None:
@@ -102,7 +106,9 @@ def run(scenarios: Sequence[Scenario], out: Path, jobs: int, dask: str | None) -
     missing = [index for index, row in enumerate(rows) if row is None]
     work = [scenarios[index] for index in missing]
     with checkpoint.open("a") as file:
-        for position, row in processes.each(row_of, work, jobs) if dask is None else _on_dask(work, dask):
+        for position, row in (
+            processes.map_unordered(run_scenario, work, jobs) if dask is None else _run_on_dask(work, dask)
+        ):
             index = missing[position]
             file.write(json.dumps(row) + "\n")
             file.flush()
@@ -113,7 +119,7 @@ def run(scenarios: Sequence[Scenario], out: Path, jobs: int, dask: str | None) -
     checkpoint.unlink(missing_ok=True)
 
 
-def _on_dask(work: Sequence[Scenario], address: str) -> Iterator[tuple[int, Row]]:
+def _run_on_dask(work: Sequence[Scenario], address: str) -> Iterator[tuple[int, Row]]:
     """Run scenarios on a Dask cluster and yield (index, row) in completion order.
 
     The workers need edgecache installed. Raises `InvalidValue` if Dask is missing or the scheduler is unreachable.
@@ -123,13 +129,13 @@ def _on_dask(work: Sequence[Scenario], address: str) -> Iterator[tuple[int, Row]
     except ImportError as error:
         raise InvalidValue("--dask needs distributed: pip install 'edgecache[dask]'") from error
     try:
-        client = distributed.Client(address, timeout=DASK_WITHIN_S)
+        client = distributed.Client(address, timeout=DASK_TIMEOUT_S)
     except ValueError as error:
         raise InvalidValue(f"--dask {address}: {error}; expected tcp://HOST:PORT") from None
     except OSError as error:
-        raise InvalidValue(f"--dask {address}: no response from the scheduler within {DASK_WITHIN_S} s") from error
+        raise InvalidValue(f"--dask {address}: no response from the scheduler within {DASK_TIMEOUT_S} s") from error
     with client:
-        futures = {client.submit(row_of, scenario, pure=False): number for number, scenario in enumerate(work)}
+        futures = {client.submit(run_scenario, scenario, pure=False): number for number, scenario in enumerate(work)}
         for future in distributed.as_completed(futures):
             yield futures[future], future.result()
 
@@ -137,25 +143,25 @@ def _on_dask(work: Sequence[Scenario], address: str) -> Iterator[tuple[int, Row]
 # -- files ----------------------------------------------------------------------------------------------------------
 
 
-def check_out(out: Path) -> None:
+def check_output_path(out: Path) -> None:
     """Raise `InvalidValue` if results cannot be written to `out`, or if it holds something other than sweep results."""
     if out.suffix not in SUFFIXES:
         raise InvalidValue(f"{out}: the output file must end in {' or '.join(SUFFIXES)}")
     if not out.parent.is_dir():
         raise InvalidValue(f"{out}: there is no directory {out.parent}")
     if out.suffix == ".parquet":
-        _parquet(out)
+        _import_pyarrow(out)
     check_writable(out)
-    check_writable(_aside(out))
+    check_writable(_checkpoint_path(out))
     if out.exists():
-        _read(out)
+        _read_results(out)
 
 
 def write(rows: Sequence[Row], out: Path) -> None:
     """Atomically write `rows` to a CSV or Parquet file."""
     temporary = out.with_name(out.name + ".new")
     if out.suffix == ".parquet":
-        pyarrow, parquet = _parquet(out)
+        pyarrow, parquet = _import_pyarrow(out)
         parquet.write_table(pyarrow.Table.from_pylist(list(rows)), temporary)
     else:
         with temporary.open("w", newline="") as file:
@@ -165,31 +171,31 @@ def write(rows: Sequence[Row], out: Path) -> None:
     temporary.replace(out)
 
 
-def _read(out: Path) -> list[Row]:
+def _read_results(out: Path) -> list[Row]:
     """Read the results of an earlier sweep. Raises `InvalidValue` for any other file so that it is not overwritten."""
     try:
         if out.suffix == ".parquet":
-            rows: list[Row] = _parquet(out)[1].read_table(out).to_pylist()
+            rows: list[Row] = _import_pyarrow(out)[1].read_table(out).to_pylist()
         else:
             with out.open(newline="") as file:
-                rows = [{name: _value(text or "") for name, text in row.items()} for row in csv.DictReader(file)]
+                rows = [{name: _parse_cell(text or "") for name, text in row.items()} for row in csv.DictReader(file)]
     except (OSError, ValueError, TypeError, csv.Error) as error:
         raise InvalidValue(f"{out}: not a sweep result file: {getattr(error, 'strerror', None) or error}") from None
-    rows = [{**_LATER_SETTINGS, **row} for row in rows]
+    rows = [{**_LEGACY_DEFAULTS, **row} for row in rows]
     for name in SETTINGS:
         if rows and name not in rows[0]:
             raise InvalidValue(f"{out}: not a sweep result file of this version: missing column {name!r}")
     return rows
 
 
-def _aside(out: Path) -> Path:
+def _checkpoint_path(out: Path) -> Path:
     return out.with_name(out.name + ".unfinished")
 
 
-def _read_lines(aside: Path) -> list[Row]:
+def _read_checkpoint(checkpoint: Path) -> list[Row]:
     """Read the rows saved by an interrupted sweep, ignoring a truncated last line."""
     rows = []
-    for line in aside.read_text().splitlines() if aside.exists() else []:
+    for line in checkpoint.read_text().splitlines() if checkpoint.exists() else []:
         try:
             rows.append(json.loads(line))
         except ValueError:
@@ -197,7 +203,7 @@ def _read_lines(aside: Path) -> list[Row]:
     return rows
 
 
-def _value(text: str) -> Any:
+def _parse_cell(text: str) -> Any:
     """Convert a CSV cell to a bool, int or float if possible. An empty cell becomes None."""
     if text in ("True", "False"):
         return text == "True"
@@ -209,18 +215,18 @@ def _value(text: str) -> Any:
     return text or None
 
 
-SETTINGS = tuple(settings_of(Scenario()))
+SETTINGS = tuple(flatten_settings(Scenario()))
 # The values of settings that result files from the first release do not have.
-_LATER_SETTINGS: Row = {"helper": "none", "no_encoder": False}
+_LEGACY_DEFAULTS: Row = {"helper": "none", "no_encoder": False}
 
 
-def _identity(row: Mapping[str, Any]) -> str:
+def _run_key(row: Mapping[str, Any]) -> str:
     """Return a canonical string of the row's settings that is the same in every file format."""
     values = [row.get(name) for name in SETTINGS]
     return json.dumps(["" if value is None else float(value) if isinstance(value, int) else value for value in values])
 
 
-def _parquet(out: Path) -> tuple[Any, Any]:
+def _import_pyarrow(out: Path) -> tuple[Any, Any]:
     """Import and return `pyarrow` and `pyarrow.parquet`. Raises `InvalidValue` if they are not installed."""
     try:
         return importlib.import_module("pyarrow"), importlib.import_module("pyarrow.parquet")
@@ -231,11 +237,11 @@ def _parquet(out: Path) -> tuple[Any, Any]:
 # -- means and the Pareto front -------------------------------------------------------------------------------------
 
 
-def means(rows: Iterable[Row]) -> list[Row]:
+def average_over_seeds(rows: Iterable[Row]) -> list[Row]:
     """Merge rows that differ only in their seed, averaging each result and adding a `runs` count."""
     groups: dict[str, list[Row]] = {}
     for row in rows:
-        groups.setdefault(_identity({**row, "seed": 0}), []).append(row)
+        groups.setdefault(_run_key({**row, "seed": 0}), []).append(row)
     return [{**{name: _mean(name, group) for name in group[0]}, "runs": len(group)} for group in groups.values()]
 
 
@@ -253,7 +259,7 @@ def uplink_bytes_per_request(row: Row) -> float:
     return per_request
 
 
-def pareto(rows: Iterable[Row]) -> list[Row]:
+def pareto_front(rows: Iterable[Row]) -> list[Row]:
     """Return the rows that are Pareto-optimal in hit rate, total memory and uplink bytes per request."""
     points = [
         (-(row["hit_rate_warm"] or 0.0), row["memory_bytes"] * row["devices"], uplink_bytes_per_request(row), row)

@@ -8,7 +8,7 @@ from itertools import takewhile
 import numpy as np
 
 from .edge_vision import HOURS_PER_DAY, EdgeVision
-from .requests import HOUR_S, Requests, bounded, in_order
+from .requests import HOUR_S, Requests, check_request_count, sort_requests
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ class Cameras:
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
         """Generate requests with one camera per device."""
-        bounded(devices * hours * self.things_per_hour / (1 - EdgeVision.again))
+        check_request_count(devices * hours * self.things_per_hour / (1 - EdgeVision.again))
         start_s = (self.begins if hours < HOURS_PER_DAY else 0.0) * HOUR_S
         site = EdgeVision(
             cameras=devices,
@@ -36,7 +36,9 @@ class Cameras:
             overlap=self.overlap,
             zipf=self.exponent,
         )
-        events = takewhile(lambda event: event.time_s < start_s + hours * HOUR_S, site.looks(int(rng.integers(2**31))))
+        events = takewhile(
+            lambda event: event.time_s < start_s + hours * HOUR_S, site.requests(int(rng.integers(2**31)))
+        )
         image_ids: dict[str, int] = {}
         rows = [
             (event.time_s - start_s, event.camera, image_ids.setdefault(event.key, len(image_ids)))
@@ -44,4 +46,4 @@ class Cameras:
             if event.time_s >= start_s
         ]
         times, device_ids, images = zip(*rows, strict=True) if rows else ((), (), ())
-        return in_order(np.array(times, np.float64), np.array(device_ids, np.int64), np.array(images, np.int64))
+        return sort_requests(np.array(times, np.float64), np.array(device_ids, np.int64), np.array(images, np.int64))

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from ...protocol.errors import InvalidValue
-from .requests import HOUR_S, Requests, arrivals, bounded, in_order, numbered, zipf
+from .requests import HOUR_S, Requests, check_request_count, pack_ids, poisson_arrivals, sample_zipf, sort_requests
 
 
 @dataclass(frozen=True)
@@ -36,11 +36,13 @@ class Chat:
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
         """Generate requests at a constant rate. The requests of one turn are simultaneous."""
-        bounded(devices * hours * self.per_hour * self.turns * self.pictures * (1 + self.returns))
-        starts, chat_devices = arrivals(rng, devices, hours, lambda hour: self.per_hour)
+        check_request_count(devices * hours * self.per_hour * self.turns * self.pictures * (1 + self.returns))
+        starts, chat_devices = poisson_arrivals(rng, devices, hours, lambda hour: self.per_hour)
         shape = len(starts), self.pictures
-        common = numbered(0, 0, zipf(rng, self.catalogue, self.exponent, starts.size * self.pictures)).reshape(shape)
-        unique = numbered(1, 0, np.arange(starts.size * self.pictures)).reshape(shape)
+        common = pack_ids(0, 0, sample_zipf(rng, self.catalogue, self.exponent, starts.size * self.pictures)).reshape(
+            shape
+        )
+        unique = pack_ids(1, 0, np.arange(starts.size * self.pictures)).reshape(shape)
         chat_images = np.where(rng.random(shape) < self.overlap, common, unique)
         is_resumed = rng.random(len(starts)) < self.returns
         resumes = starts + self.turns * self.turn_s + rng.exponential(self.returns_h * HOUR_S, len(starts))
@@ -55,4 +57,4 @@ class Chat:
             images.append(image_ids[:, slot[is_included]].ravel())
         time, source, image = np.concatenate(times), np.concatenate(device_ids), np.concatenate(images)
         is_within = time < hours * HOUR_S
-        return in_order(time[is_within], source[is_within], image[is_within])
+        return sort_requests(time[is_within], source[is_within], image[is_within])

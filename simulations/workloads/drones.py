@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from .requests import HOUR_S, Requests, bounded, in_order, numbered
+from .requests import HOUR_S, Requests, check_request_count, pack_ids, sort_requests
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class Drones:
         flight_s = self.strip * self.length * self.tile_s
         flights = int(np.ceil(hours * HOUR_S / (flight_s + self.pause_s)))
         columns, rows = spacing * devices + self.strip, self.length
-        bounded(flights * self.length * max(columns, devices * self.strip))
+        check_request_count(flights * self.length * max(columns, devices * self.strip))
         revision = np.cumsum(rng.random((flights, columns, rows)) < self.changed, axis=0)
         times, device_ids, images = [], [], []
         line, along = np.divmod(np.arange(self.strip * rows), rows)
@@ -43,7 +43,7 @@ class Drones:
                 at = flight * (flight_s + self.pause_s) + device * 5.0 + np.arange(len(line)) * self.tile_s
                 times.append(at + rng.random(len(line)) * 0.5)
                 device_ids.append(np.full(len(line), device, np.int64))
-                images.append(numbered(column * rows + along, revision[flight, column, along]))
+                images.append(pack_ids(column * rows + along, revision[flight, column, along]))
         time, source, image = np.concatenate(times), np.concatenate(device_ids), np.concatenate(images)
         is_within = time < hours * HOUR_S
-        return in_order(time[is_within], source[is_within], image[is_within])
+        return sort_requests(time[is_within], source[is_within], image[is_within])

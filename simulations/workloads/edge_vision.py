@@ -30,15 +30,15 @@ from ...protocol.errors import InvalidValue
 
 HOUR_S = 3600.0
 HOURS_PER_DAY = 24
-LATE = range(7)  # The hours with little activity.
+NIGHT_HOURS = range(7)  # The hours with little activity.
 
 # An entry is a header plus 768-dimensional INT8 tokens with one scale each. A full view has the 14 × 14 tokens of
 # ViT-B/16 at 224 pixels. Token merging reduces a crop to a half, a quarter or an eighth of that.
-TOKENS_OF_VIEW, TOKENS_OF_CROP = 196, (98, 49, 24)
-BYTES_PER_TOKEN, BYTES_OF_HEADER = 772, 192
+VIEW_TOKENS, CROP_TOKENS = 196, (98, 49, 24)
+BYTES_PER_TOKEN, HEADER_BYTES = 772, 192
 
 
-class Look(NamedTuple):
+class CameraRequest(NamedTuple):
     """A request by `camera` at `time_s` for the features of `key`, which occupy `size` bytes."""
 
     time_s: float
@@ -84,23 +84,25 @@ class EdgeVision:
             tour_s <= self.tour_every_s, "tour_every_s", self.tour_every_s, f"no shorter than the tour, {tour_s:g} s"
         )
 
-    def looks(self, seed: int) -> Iterator[Look]:
+    def requests(self, seed: int) -> Iterator[CameraRequest]:
         """Yield the requests of all cameras in time order. The result depends on `seed` but not on PYTHONHASHSEED."""
-        schedule = self._program(seed)
-        yield from heapq.merge(*(self._camera(seed, camera, schedule) for camera in range(self.cameras)))
+        schedule = self._daily_schedule(seed)
+        yield from heapq.merge(*(self._camera_requests(seed, camera, schedule) for camera in range(self.cameras)))
 
-    def _program(self, seed: int) -> list[int]:
+    def _daily_schedule(self, seed: int) -> list[int]:
         """Return the scene for each hour of the day: scene 0 at night, and random scenes during the day."""
         rng = random.Random(f"{seed}:program")
         by_day = [rng.randrange(1, self.scenes) if self.scenes > 1 else 0 for _ in range(HOURS_PER_DAY)]
-        return [0 if hour in LATE else scene for hour, scene in enumerate(by_day)]
+        return [0 if hour in NIGHT_HOURS else scene for hour, scene in enumerate(by_day)]
 
-    def _camera(self, seed: int, camera: int, program: list[int]) -> Iterator[Look]:
+    def _camera_requests(self, seed: int, camera: int, schedule: list[int]) -> Iterator[CameraRequest]:
         """Yield one camera's object and tour requests in time order."""
-        timeline = self._whereabouts(seed, camera, program)
-        yield from heapq.merge(self._encounters(seed, camera, timeline), self._tours(seed, camera, timeline))
+        timeline = self._scene_timeline(seed, camera, schedule)
+        yield from heapq.merge(
+            self._object_requests(seed, camera, timeline), self._tour_requests(seed, camera, timeline)
+        )
 
-    def _whereabouts(self, seed: int, camera: int, program: list[int]) -> list[tuple[float, int]]:
+    def _scene_timeline(self, seed: int, camera: int, schedule: list[int]) -> list[tuple[float, int]]:
         """Return a camera's (start time, scene) pairs, which follow `schedule` except during random diversions."""
         rng = random.Random(f"{seed}:{camera}:whereabouts")
         end = self.days * HOURS_PER_DAY * HOUR_S
@@ -116,19 +118,19 @@ class EdgeVision:
         timeline = []
         for change in sorted(changes):
             diverted = next((scene for start, until, scene in diversions if start <= change < until), None)
-            scheduled = program[int(change // HOUR_S) % HOURS_PER_DAY]
+            scheduled = schedule[int(change // HOUR_S) % HOURS_PER_DAY]
             timeline.append((change, scheduled if diverted is None else diverted))
         return timeline
 
-    def _encounters(self, seed: int, camera: int, whereabouts: list[tuple[float, int]]) -> Iterator[Look]:
+    def _object_requests(self, seed: int, camera: int, timeline: list[tuple[float, int]]) -> Iterator[CameraRequest]:
         """Yield possibly overlapping bursts of requests for scene objects and passersby, in time order."""
         rng = random.Random(f"{seed}:{camera}:encounters")
-        catalog = _Catalogue(self, seed, camera)
-        pending: list[Look] = []  # A heap of the remaining requests of active bursts.
+        catalog = _ObjectCatalog(self, seed, camera)
+        pending: list[CameraRequest] = []  # A heap of the remaining requests of active bursts.
         end = self.days * HOURS_PER_DAY * HOUR_S
         now = 0.0
         for number in itertools.count():
-            is_night = int(now // HOUR_S) % HOURS_PER_DAY in LATE
+            is_night = int(now // HOUR_S) % HOURS_PER_DAY in NIGHT_HOURS
             now += rng.expovariate(self.things_per_hour * (self.late_share if is_night else 1.0) / HOUR_S)
             if now >= end:
                 break
@@ -137,9 +139,9 @@ class EdgeVision:
             if rng.random() < self.passers_by:
                 key = f"passer-by/{camera}/{number}"
             else:
-                key = catalog.thing(_at(whereabouts, now), int(now // (HOURS_PER_DAY * HOUR_S)), rng.random())
-            size = _bytes(TOKENS_OF_CROP[crc32(key.encode()) % len(TOKENS_OF_CROP)])
-            request = Look(now, camera, key, size)
+                key = catalog.sample(_scene_at(timeline, now), int(now // (HOURS_PER_DAY * HOUR_S)), rng.random())
+            size = _payload_bytes(CROP_TOKENS[crc32(key.encode()) % len(CROP_TOKENS)])
+            request = CameraRequest(now, camera, key, size)
             yield request
             while rng.random() < self.again:
                 request = request._replace(time_s=request.time_s + rng.expovariate(1 / self.again_after_s))
@@ -147,7 +149,7 @@ class EdgeVision:
         while pending and pending[0].time_s < end:
             yield heapq.heappop(pending)
 
-    def _tours(self, seed: int, camera: int, whereabouts: list[tuple[float, int]]) -> Iterator[Look]:
+    def _tour_requests(self, seed: int, camera: int, timeline: list[tuple[float, int]]) -> Iterator[CameraRequest]:
         """Yield the requests of periodic tours through all preset views. Each camera starts at a random offset."""
         start = random.Random(f"{seed}:{camera}:tours").random() * self.tour_every_s
         for round_ in itertools.count():
@@ -155,13 +157,13 @@ class EdgeVision:
                 now = start + round_ * self.tour_every_s + view * self.view_s
                 if now >= self.days * HOURS_PER_DAY * HOUR_S:
                     return
-                key = f"view/{_at(whereabouts, now)}/{camera}/{view}"
-                yield Look(now, camera, key, _bytes(TOKENS_OF_VIEW))
+                key = f"view/{_scene_at(timeline, now)}/{camera}/{view}"
+                yield CameraRequest(now, camera, key, _payload_bytes(VIEW_TOKENS))
             if not self.tour_views:
                 return
 
 
-class _Catalogue:
+class _ObjectCatalog:
     """One camera's objects by scene and popularity rank. Some are shared by all cameras, and some change daily."""
 
     def __init__(self, site: EdgeVision, seed: int, camera: int) -> None:
@@ -172,14 +174,14 @@ class _Catalogue:
         self._popularity = list(itertools.accumulate(weights))
         self._names: dict[tuple[int, int], list[str]] = {}
 
-    def thing(self, scene: int, day: int, chance: float) -> str:
+    def sample(self, scene: int, day: int, quantile: float) -> str:
         """Return the key of the object at `quantile` (0 to 1) of the scene's popularity distribution."""
         names = self._names.get((scene, day))
         if names is None:
-            names = self._names[scene, day] = self._named(scene, day)
-        return names[bisect(self._popularity, chance * self._popularity[-1])]
+            names = self._names[scene, day] = self._build_keys(scene, day)
+        return names[bisect(self._popularity, quantile * self._popularity[-1])]
 
-    def _named(self, scene: int, day: int) -> list[str]:
+    def _build_keys(self, scene: int, day: int) -> list[str]:
         """Return the object keys by rank. All cameras agree on which objects are shared and which are replaced."""
         ranks = range(self._site.things_per_scene)
         shared = random.Random(f"{self._seed}:{scene}:shared")
@@ -191,15 +193,15 @@ class _Catalogue:
         return [f"thing/{scene}/{owners[rank]}/{rank}.{ages[rank]}" for rank in ranks]
 
 
-def _at(whereabouts: list[tuple[float, int]], now: float) -> int:
-    return whereabouts[bisect(whereabouts, (now, 1 << 62)) - 1][1]
+def _scene_at(timeline: list[tuple[float, int]], now: float) -> int:
+    return timeline[bisect(timeline, (now, 1 << 62)) - 1][1]
 
 
-def _bytes(tokens: int) -> int:
-    return tokens * BYTES_PER_TOKEN + BYTES_OF_HEADER
+def _payload_bytes(tokens: int) -> int:
+    return tokens * BYTES_PER_TOKEN + HEADER_BYTES
 
 
-def _require(is_so: bool, name: str, value: float, what: str) -> None:
+def _require(condition: bool, name: str, value: float, expected: str) -> None:
     """Raise `InvalidValue` for the parameter `name` unless `condition` is true."""
-    if not is_so:
-        raise InvalidValue(f"edge-vision: {name} is {value:g}, but must be {what}")
+    if not condition:
+        raise InvalidValue(f"edge-vision: {name} is {value:g}, but must be {expected}")

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...protocol.errors import InvalidValue
-from .requests import HOUR_S, Requests, arrivals, in_order, numbered, zipf
+from .requests import HOUR_S, Requests, pack_ids, poisson_arrivals, sample_zipf, sort_requests
 
 
 @dataclass(frozen=True)
@@ -28,22 +28,24 @@ class Kiosks:
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
         """Generate Poisson requests at a constant rate."""
-        times, device_ids = arrivals(rng, devices, hours, lambda hour: self.per_hour)
-        return in_order(times, device_ids, self._choose(times, device_ids, devices, rng))
+        times, device_ids = poisson_arrivals(rng, devices, hours, lambda hour: self.per_hour)
+        return sort_requests(times, device_ids, self._choose_images(times, device_ids, devices, rng))
 
-    def _choose(
-        self, times: NDArray[np.float64], of: NDArray[np.int64], devices: int, rng: np.random.Generator
+    def _choose_images(
+        self, times: NDArray[np.float64], device_ids: NDArray[np.int64], devices: int, rng: np.random.Generator
     ) -> NDArray[np.int64]:
         """Return a random image ID for each arrival, from the shared or the local catalog."""
         count, local_size = len(times), max(1, self.catalogue // 10)
         is_common = rng.random(count) < self.overlap
         rank = np.where(
-            is_common, zipf(rng, self.catalogue, self.exponent, count), zipf(rng, local_size, self.exponent, count)
+            is_common,
+            sample_zipf(rng, self.catalogue, self.exponent, count),
+            sample_zipf(rng, local_size, self.exponent, count),
         )
-        catalog_id = np.where(is_common, 0, of + 1)
+        catalog_id = np.where(is_common, 0, device_ids + 1)
         phase = rng.random((devices + 1, self.catalogue)) * self.lifetime_h
         revision = ((times / HOUR_S + phase[catalog_id, rank]) // self.lifetime_h).astype(np.int64)
-        return numbered(catalog_id, rank, revision)
+        return pack_ids(catalog_id, rank, revision)
 
 
 @dataclass(frozen=True)
@@ -63,12 +65,12 @@ class FlashCrowd(Kiosks):
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
         """Generate the normal kiosk requests and add those of the spike."""
-        times, device_ids = arrivals(rng, devices, hours, lambda hour: self.per_hour)
-        images = self._choose(times, device_ids, devices, rng)
+        times, device_ids = poisson_arrivals(rng, devices, hours, lambda hour: self.per_hour)
+        images = self._choose_images(times, device_ids, devices, rng)
         crowd_h = min(self.crowd_minutes / 60, hours / 2)
-        offsets, source = arrivals(rng, devices, crowd_h, lambda hour: self.per_hour * (self.crowd_factor - 1))
-        hot_images = numbered(devices + 1, 0, rng.integers(0, self.crowd_images, len(offsets)))
-        return in_order(
+        offsets, source = poisson_arrivals(rng, devices, crowd_h, lambda hour: self.per_hour * (self.crowd_factor - 1))
+        hot_images = pack_ids(devices + 1, 0, rng.integers(0, self.crowd_images, len(offsets)))
+        return sort_requests(
             np.concatenate([times, hours / 2 * HOUR_S + offsets]),
             np.concatenate([device_ids, source]),
             np.concatenate([images, hot_images]),

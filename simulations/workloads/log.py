@@ -11,15 +11,15 @@ import numpy as np
 
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import DIGEST_BYTES
-from ..cells import Unclear
-from ..tables import Table
+from ..cells import AmbiguousValue
+from ..tables import TableReader
 from .requests import REQUESTS_MAX, Requests
 
 COLUMNS = ("time", "device", "digest")
 IMAGE_BYTES_MAX = 10**10 - 1  # 10 GB exceeds any image, and the sum of 10^8 such sizes still fits in 64 bits.
 _DIGEST = re.compile(r"(?:sha256:)?([0-9a-fA-F]{64})", re.ASCII)
 _DIGEST_COLUMNS = ("digest", "sha256")
-_AROUND = " \t\u00a0\"'=`"  # Spreadsheets write ="12" to force text, and pasted values may include quotes.
+_STRIP_CHARS = " \t\u00a0\"'=`"  # Spreadsheets write ="12" to force text, and pasted values may include quotes.
 
 
 def read_log(path: Path) -> Requests:
@@ -31,21 +31,21 @@ def read_log(path: Path) -> Requests:
     Raises:
         InvalidValue: If the log is unreadable, empty or malformed. The message includes the offending line.
     """
-    table = Table(path, COLUMNS, ("bytes",))
+    table = TableReader(path, COLUMNS, ("bytes",))
     times, device_ids, image_ids = array("d"), array("q"), array("q")
     devices: dict[str, int] = {}
     images: dict[bytes, int] = {}
     sizes: list[int] = []
     for line, (timestamp, device, digest, size) in table.rows():
         try:
-            time = table.times.read(timestamp)
+            time = table.times.parse(timestamp)
             if (number := devices.get(device)) is None:
-                number = devices[device] = _device(device, devices)
-            image = images.setdefault(_digest(digest, table.called[2]), len(images))
+                number = devices[device] = _assign_device_id(device, devices)
+            image = images.setdefault(_parse_digest(digest, table.header_names[2]), len(images))
             if image == len(sizes):
                 sizes.append(0)
             if size and not sizes[image]:
-                sizes[image] = table.numbers.size(size, "bytes", IMAGE_BYTES_MAX) if size.strip() else 0
+                sizes[image] = table.numbers.parse_size(size, "bytes", IMAGE_BYTES_MAX) if size.strip() else 0
         except ValueError as error:
             raise InvalidValue(f"{path}, line {line}: {error}") from None
         if len(times) == REQUESTS_MAX:
@@ -58,8 +58,8 @@ def read_log(path: Path) -> Requests:
     # Servers log slow responses out of order, and logs may have been concatenated.
     order = np.argsort(np.array(times, np.float64), kind="stable")
     try:
-        times_s = table.times.seconds(np.array(times, np.float64)[order])
-    except Unclear as error:
+        times_s = table.times.to_seconds(np.array(times, np.float64)[order])
+    except AmbiguousValue as error:
         raise InvalidValue(f"{path}, from line {table.first_line}: {error}") from None
     return Requests(
         times_s - times_s[0],
@@ -70,7 +70,7 @@ def read_log(path: Path) -> Requests:
     )
 
 
-def _device(cell: str, known: dict[str, int]) -> int:
+def _assign_device_id(cell: str, known: dict[str, int]) -> int:
     """Return the index of the device named in `cell`, adding it to `known` if it is new."""
     name = cell.strip()
     if not name:
@@ -78,7 +78,7 @@ def _device(cell: str, known: dict[str, int]) -> int:
     return known.setdefault(name, len(set(known.values())))
 
 
-def _digest(cell: str, column: str) -> bytes:
+def _parse_digest(cell: str, column: str) -> bytes:
     """Parse a hexadecimal SHA-256 digest, or hash any other image identifier.
 
     Raises `ValueError` if the cell is empty, or if `column` is a digest column and the cell is not a digest.
@@ -88,7 +88,7 @@ def _digest(cell: str, column: str) -> bytes:
             return digest
     except ValueError:
         pass
-    name = cell.strip(_AROUND)
+    name = cell.strip(_STRIP_CHARS)
     if (match := _DIGEST.fullmatch(name)) is not None:
         return bytes.fromhex(match[1])
     if not name:

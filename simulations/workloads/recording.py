@@ -17,21 +17,21 @@ from numpy.typing import NDArray
 from ...client.client import Client
 from ...client.images.files import Unreadable
 from ...client.images.snapshot import ImageLike
-from ...client.video.likeness import Gallery, Thumbnail
-from ...client.video.reuse import Limit
+from ...client.video.center_crop import CenterCrop, detect_crop
+from ...client.video.distance import Thumbnail, ThumbnailBatch
+from ...client.video.reuse import AdaptiveThreshold
 from ...client.video.stream import Stream
-from ...client.video.view import Part, seen_by
 from ...client.video.watch import Watch
 from ...common.progress import ProgressBar
 from ...protocol.errors import InvalidValue
 from ...protocol.features import Features
 from ..outputs import check_writable, progress_bar
-from .films import SUFFIX, Film, distance_bytes, lost_bytes
+from .video_trace import SUFFIX, VideoTrace, quantize_cosines, quantize_distances
 
 MINUTES_MAX = 24.0 * 60
 FRAMES_MAX = 200_000
 """Recording stops at this many frames, which take 100 MB."""
-_COMPARED, _COMPARED_BYTES = 256, 256 << 20
+_WINDOW_FRAMES_MAX, _WINDOW_BYTES_MAX = 256, 256 << 20
 """Limits on the window of preceding frames with which each frame is compared."""
 
 
@@ -39,9 +39,9 @@ class Recorder:
     """Builds a video trace by comparing each frame with a sliding window of earlier frames."""
 
     def __init__(self) -> None:
-        self._seen: deque[tuple[Thumbnail, NDArray[np.float32]]] = deque()
+        self._window: deque[tuple[Thumbnail, NDArray[np.float32]]] = deque()
         self._distances: list[NDArray[np.uint8]] = []
-        self._lost: list[NDArray[np.uint8]] = []
+        self._cosine_distances: list[NDArray[np.uint8]] = []
 
     def __len__(self) -> int:
         return len(self._distances)
@@ -50,47 +50,51 @@ class Recorder:
         """Append a frame, given its thumbnail and its (tokens, dim) features."""
         norms = np.linalg.norm(features, axis=1, keepdims=True)
         tokens = (features / np.maximum(norms, 1e-12)).ravel()
-        if self._seen and (self._seen[0][0].kind, self._seen[0][1].shape) != (thumbnail.kind, tokens.shape):
-            self._seen.clear()
-        distances = Gallery([earlier for earlier, _ in self._seen]).distances(thumbnail) if self._seen else np.zeros(0)
-        cosines = np.array([other @ tokens for _, other in self._seen], np.float64) / len(features)
-        self._distances.append(distance_bytes(distances))
-        self._lost.append(lost_bytes(cosines))
-        self._seen.appendleft((thumbnail, tokens))
-        while len(self._seen) > min(_COMPARED, max(1, _COMPARED_BYTES // tokens.nbytes)):
-            self._seen.pop()
+        if self._window and (self._window[0][0].kind, self._window[0][1].shape) != (thumbnail.kind, tokens.shape):
+            self._window.clear()
+        distances = (
+            ThumbnailBatch([earlier for earlier, _ in self._window]).distances(thumbnail)
+            if self._window
+            else np.zeros(0)
+        )
+        cosines = np.array([other @ tokens for _, other in self._window], np.float64) / len(features)
+        self._distances.append(quantize_distances(distances))
+        self._cosine_distances.append(quantize_cosines(cosines))
+        self._window.appendleft((thumbnail, tokens))
+        while len(self._window) > min(_WINDOW_FRAMES_MAX, max(1, _WINDOW_BYTES_MAX // tokens.nbytes)):
+            self._window.pop()
 
-    def film(self, fps: float) -> Film:
+    def build_trace(self, fps: float) -> VideoTrace:
         """Return a trace of the frames added so far. Pairs that were not compared get the maximum distance."""
         shape = len(self), max(1, *(len(row) for row in self._distances))
         distances, lost = np.full(shape, 255, np.uint8), np.full(shape, 255, np.uint8)
-        for number, (row, other) in enumerate(zip(self._distances, self._lost, strict=True)):
+        for number, (row, other) in enumerate(zip(self._distances, self._cosine_distances, strict=True)):
             distances[number, : len(row)], lost[number, : len(row)] = row, other
-        return Film(fps, distances, lost)
+        return VideoTrace(fps, distances, lost)
 
 
-class _Whole(Stream):
+class _RecordingStream(Stream):
     """A stream that encodes every frame without reuse and exposes the latest thumbnail."""
 
     def __init__(self, encode: Callable[[ImageLike], Awaitable[Features]]) -> None:
         super().__init__(encode)
-        self._made = encode
-        self._sees: Part = None
+        self._encode_uncached = encode
+        self._recorded_region: CenterCrop = None
         self.thumbnail: Thumbnail | None = None
 
-    async def begin(self) -> None:
+    async def detect_recorded_region(self) -> None:
         """Detect which region of a frame the encoder uses."""
-        self._sees = await seen_by(self._made)
+        self._recorded_region = await detect_crop(self._encode_uncached)
 
-    async def features_of(
+    async def encode_lazily(
         self,
-        thumbnail: Callable[[Part], Awaitable[Thumbnail | None]],
+        thumbnail: Callable[[CenterCrop], Awaitable[Thumbnail | None]],
         image: Callable[[], ImageLike],
         is_unchanged: Callable[[], bool] = lambda: True,
     ) -> Features:
         """Save the frame's thumbnail, then encode the frame and return its features."""
-        self.thumbnail = await thumbnail(self._sees)
-        return await self._made(image())
+        self.thumbnail = await thumbnail(self._recorded_region)
+        return await self._encode_uncached(image())
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -104,16 +108,16 @@ def run(arguments: argparse.Namespace) -> int:
         raise InvalidValue(f"{out}: a video trace must end in {SUFFIX}")
     check_writable(out)
     with progress_bar("record", quiet=arguments.quiet) as progress:
-        trace, was_interrupted = asyncio.run(_recorded(arguments, progress))
+        trace, was_interrupted = asyncio.run(_connect_and_record(arguments, progress))
     trace.write(out)
-    limit = Limit()
-    trace.shown(range(len(trace)), limit)
+    limit = AdaptiveThreshold()
+    trace.replay(range(len(trace)), limit)
     reused = limit.stats.reused / len(trace)
     print(f"{out}: {len(trace):,} frames, {trace.fps:.3g} per second, of which {reused:.0%} would be reused")
     return 130 if was_interrupted else 0
 
 
-async def _recorded(arguments: argparse.Namespace, progress: ProgressBar) -> tuple[Film, bool]:
+async def _connect_and_record(arguments: argparse.Namespace, progress: ProgressBar) -> tuple[VideoTrace, bool]:
     async with Client(arguments.url, cluster_key=os.environ.get("EDGECACHE_CLUSTER_KEY") or None) as cache:
         try:
             return await record(cache, arguments.source, arguments.fps, arguments.minutes * 60, progress.update)
@@ -126,8 +130,8 @@ async def record(
     source: str,
     fps: float,
     seconds: float,
-    tell: Callable[[float, str], None] = lambda fraction, status: None,
-) -> tuple[Film, bool]:
+    on_progress: Callable[[float, str], None] = lambda fraction, status: None,
+) -> tuple[VideoTrace, bool]:
     """Record up to `seconds` of `source` and return the trace and whether Ctrl-C interrupted it.
 
     Raises `InvalidValue` if the frames are too few or deeper than 8 bits, as well as any error of `Client.watch`.
@@ -136,10 +140,10 @@ async def record(
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGINT, task.cancel)
-    stream = _Whole(cache.encode)
+    stream = _RecordingStream(cache.encode)
     frames = Watch(source, fps, stream)
     try:
-        await stream.begin()
+        await stream.detect_recorded_region()
         async for frame in frames:
             if stream.thumbnail is None:
                 raise InvalidValue(f"{frames.name}: frames with more than 8 bits per channel are not supported")
@@ -148,11 +152,11 @@ async def record(
                 break
             last = frame.time
             recorder.add(stream.thumbnail, frame.features.array)
-            tell((last - first) / seconds, f"{len(recorder):,} frames")
+            on_progress((last - first) / seconds, f"{len(recorder):,} frames")
     except asyncio.CancelledError:
         was_interrupted = True
     finally:
         frames.close()
     if len(recorder) < 2 or last <= first:
         raise InvalidValue(f"{frames.name}: too few frames ({len(recorder)}); at least 2 are required")
-    return recorder.film((len(recorder) - 1) / (last - first)), was_interrupted
+    return recorder.build_trace((len(recorder) - 1) / (last - first)), was_interrupted

@@ -45,7 +45,7 @@ class Workload(Protocol):
         """Generate `hours` of requests for `devices` devices. The result is determined by the state of `rng`."""
 
 
-def in_order(times: NDArray[np.float64], devices: NDArray[np.int64], images: NDArray[np.int64]) -> Requests:
+def sort_requests(times: NDArray[np.float64], devices: NDArray[np.int64], images: NDArray[np.int64]) -> Requests:
     """Sort requests by time and then device, and renumber the images from 0 in order of first access."""
     order = np.lexsort((devices, times))
     _, first, numbers = np.unique(images[order], return_index=True, return_inverse=True)
@@ -54,13 +54,13 @@ def in_order(times: NDArray[np.float64], devices: NDArray[np.int64], images: NDA
     return Requests(times[order], devices[order], by_first_use[numbers])
 
 
-def arrivals(
+def poisson_arrivals(
     rng: np.random.Generator, devices: int, hours: float, per_hour: Callable[[float], float]
 ) -> tuple[NDArray[np.float64], NDArray[np.int64]]:
     """Return the unsorted times and device IDs of Poisson arrivals. `per_hour(hour)` is the mean rate per device."""
     times, device_ids = [], []
     lengths_h = [min(1.0, hours - hour) for hour in range(int(np.ceil(hours)))]
-    bounded(devices * sum(per_hour(hour) * length_h for hour, length_h in enumerate(lengths_h)))
+    check_request_count(devices * sum(per_hour(hour) * length_h for hour, length_h in enumerate(lengths_h)))
     for hour, length_h in enumerate(lengths_h):
         counts = rng.poisson(per_hour(hour) * length_h, devices)
         device_ids.append(np.repeat(np.arange(devices), counts))
@@ -68,25 +68,25 @@ def arrivals(
     return np.concatenate(times), np.concatenate(device_ids)
 
 
-def zipf(rng: np.random.Generator, items: int, exponent: float, count: int) -> NDArray[np.int64]:
+def sample_zipf(rng: np.random.Generator, items: int, exponent: float, count: int) -> NDArray[np.int64]:
     """Sample `count` ranks from 0 to `items` - 1, where rank r has the weight 1 / (r + 1) ** exponent."""
     cumulative = np.cumsum(1 / np.arange(1, items + 1) ** exponent)
     ranks: NDArray[np.int64] = np.searchsorted(cumulative, rng.random(count) * cumulative[-1]).astype(np.int64)
     return ranks
 
 
-def opening_hours(per_hour: float, opens: float, closes: float) -> Callable[[float], float]:
+def opening_hours_rate(per_hour: float, opens: float, closes: float) -> Callable[[float], float]:
     """Return a function from hours since midnight to the request rate: `per_hour` when open, 2% of it when closed."""
     return lambda hour: per_hour if opens <= hour % 24 < closes else per_hour / 50
 
 
-def bounded(requests: float) -> None:
+def check_request_count(requests: float) -> None:
     """Raise `InvalidValue` if `requests` exceeds `REQUESTS_MAX`."""
     if requests > REQUESTS_MAX:
         raise InvalidValue(f"{requests:,.0f} requests, at most {REQUESTS_MAX:,}: reduce devices, hours or the rate")
 
 
-def numbered(*parts: NDArray[np.int64] | int) -> NDArray[np.int64]:
+def pack_ids(*parts: NDArray[np.int64] | int) -> NDArray[np.int64]:
     """Pack up to three integers or arrays into unique 63-bit IDs. Raises `InvalidValue` if a part is out of range."""
     packed = np.asarray(parts[0], np.int64)
     bits = 63 - _PART_BITS * (len(parts) - 1)

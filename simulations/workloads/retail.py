@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from ...protocol.errors import InvalidValue
-from .requests import HOUR_S, Requests, arrivals, in_order, numbered, opening_hours, zipf
+from .requests import HOUR_S, Requests, opening_hours_rate, pack_ids, poisson_arrivals, sample_zipf, sort_requests
 
 
 @dataclass(frozen=True)
@@ -41,12 +41,14 @@ class Retail:
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
         """Generate requests starting at midnight, or at opening time if the run is shorter than a day."""
         start_hour = 0.0 if hours >= 24 else self.opens
-        rate = opening_hours(self.per_hour, self.opens, self.closes)
-        times, device_ids = arrivals(rng, devices, hours, lambda hour: rate(start_hour + hour))
+        rate = opening_hours_rate(self.per_hour, self.opens, self.closes)
+        times, device_ids = poisson_arrivals(rng, devices, hours, lambda hour: rate(start_hour + hour))
         count = len(times)
-        products = numbered(0, 0, zipf(rng, self.products, self.exponent, count))
+        products = pack_ids(0, 0, sample_zipf(rng, self.products, self.exponent, count))
         hour = (np.floor(start_hour + times / HOUR_S + rng.normal(0, 0.7, count)) % 24).astype(np.int64)
-        scenes = numbered(1, device_ids, hour * self.scenes_per_hour + zipf(rng, self.scenes_per_hour, 0.8, count))
+        scenes = pack_ids(
+            1, device_ids, hour * self.scenes_per_hour + sample_zipf(rng, self.scenes_per_hour, 0.8, count)
+        )
         images = np.where(rng.random(count) < self.overlap, products, scenes)
-        novel = numbered(2, 0, np.arange(count))
-        return in_order(times, device_ids, np.where(rng.random(count) < self.novel, novel, images))
+        novel = pack_ids(2, 0, np.arange(count))
+        return sort_requests(times, device_ids, np.where(rng.random(count) < self.novel, novel, images))

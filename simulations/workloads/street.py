@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from .requests import HOUR_S, Requests, bounded, in_order, numbered
+from .requests import HOUR_S, Requests, check_request_count, pack_ids, sort_requests
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class Street:
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
         """Generate requests for vehicles that enter at a random camera and travel in a random direction."""
-        bounded(self.per_hour * devices * hours * self.looks)
+        check_request_count(self.per_hour * devices * hours * self.looks)
         hops = min(float(devices), 1 / max(1 - self.overlap, 1e-9))
         vehicles = int(rng.poisson(self.per_hour * devices * hours / hops))
         enters_at = rng.random(vehicles) * hours * HOUR_S
@@ -36,7 +36,7 @@ class Street:
         direction = np.where(rng.random(vehicles) < 0.5, 1, -1)
         is_regular = rng.random(vehicles) < self.regulars
         regular = rng.integers(0, self.regular_vehicles, vehicles)
-        vehicle_image = np.where(is_regular, numbered(0, 0, regular), numbered(1, 0, np.arange(vehicles)))
+        vehicle_image = np.where(is_regular, pack_ids(0, 0, regular), pack_ids(1, 0, np.arange(vehicles)))
         at, position, active = enters_at, camera, np.arange(vehicles)
         times, device_ids, images = [at[:0]], [position[:0]], [active[:0]]
         while len(active):
@@ -50,4 +50,4 @@ class Street:
             position, active = position[continues], active[continues]
         time, device, image = np.concatenate(times), np.concatenate(device_ids), np.concatenate(images)
         is_within = time < hours * HOUR_S
-        return in_order(time[is_within], device[is_within], image[is_within])
+        return sort_requests(time[is_within], device[is_within], image[is_within])

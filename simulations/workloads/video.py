@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from ...client.video.reuse import PROMISE, Limit
-from .films import Film, read
-from .requests import HOUR_S, Requests, bounded, in_order, numbered, zipf
+from ...client.video.reuse import PROMISE, AdaptiveThreshold
+from .requests import HOUR_S, Requests, check_request_count, pack_ids, sample_zipf, sort_requests
+from .video_trace import VideoTrace, read
 
 # Traces from `edgecache-sim record`. Their sources are listed in docs/simulations.md.
 _STILL, _MOVING = ("bottles", "road"), ("hands", "driving")
@@ -40,19 +40,19 @@ class Video:
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
         """Generate one request per frame, with a random phase for each camera."""
-        bounded(devices * hours * HOUR_S * self.frames_per_s)
-        traces = self._films(devices)
+        check_request_count(devices * hours * HOUR_S * self.frames_per_s)
+        traces = self._load_traces(devices)
         times, device_ids, images = [], [], []
         count = int(hours * HOUR_S * self.frames_per_s)
         for device, trace in enumerate(traces):
             times.append((np.arange(count) + rng.random()) / self.frames_per_s)
             device_ids.append(np.full(count, device, np.int64))
-            images.append(self._seen(trace, device, devices, count, rng))
+            images.append(self._frame_image_ids(trace, device, devices, count, rng))
         time, source, image = np.concatenate(times), np.concatenate(device_ids), np.concatenate(images)
         is_within = time < hours * HOUR_S
-        return in_order(time[is_within], source[is_within], image[is_within])
+        return sort_requests(time[is_within], source[is_within], image[is_within])
 
-    def _films(self, devices: int) -> list[Film]:
+    def _load_traces(self, devices: int) -> list[VideoTrace]:
         """Return the video trace for each device: the user's file, or a bundled static or moving trace."""
         if self.film:
             return [read(Path(self.film))] * devices
@@ -60,17 +60,19 @@ class Video:
         names = [_STILL[number % 2] if number < still else _MOVING[number % 2] for number in range(devices)]
         return [read(Path(__file__).with_name(f"{name}.npz")) for name in names]
 
-    def _seen(self, film: Film, device: int, devices: int, count: int, rng: np.random.Generator) -> NDArray[np.int64]:
+    def _frame_image_ids(
+        self, trace: VideoTrace, device: int, devices: int, count: int, rng: np.random.Generator
+    ) -> NDArray[np.int64]:
         """Return the image ID that each of a camera's `count` frames requests."""
-        limit = Limit(self.promise)
-        step = max(1, round(film.fps / self.frames_per_s))
+        limit = AdaptiveThreshold(self.promise)
+        step = max(1, round(trace.fps / self.frames_per_s))
         image_ids, number = [np.zeros(0, np.int64)], 0
         while count > 0:
-            source, recording, start = device, self.scenes + number, int(rng.integers(min(step, len(film))))
+            source, recording, start = device, self.scenes + number, int(rng.integers(min(step, len(trace))))
             if rng.random() >= self.novel:
                 source = devices if rng.random() < self.overlap else device
-                recording, start = int(zipf(rng, self.scenes, 0.8, 1)[0]), 0
-            frames = film.shown(range(start, len(film), step), limit)[:count]
-            image_ids.append(numbered(source, recording, np.array(frames, np.int64)))
+                recording, start = int(sample_zipf(rng, self.scenes, 0.8, 1)[0]), 0
+            frames = trace.replay(range(start, len(trace), step), limit)[:count]
+            image_ids.append(pack_ids(source, recording, np.array(frames, np.int64)))
             count, number = count - len(frames), number + 1
         return np.concatenate(image_ids)

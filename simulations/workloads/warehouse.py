@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from .requests import HOUR_S, Requests, bounded, in_order, numbered
+from .requests import HOUR_S, Requests, check_request_count, pack_ids, sort_requests
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class Warehouse:
 
     def requests(self, devices: int, hours: float, rng: np.random.Generator) -> Requests:
         """Generate requests for robots that are spread evenly over the loop and vary in speed by up to 5%."""
-        bounded(devices * hours * HOUR_S / self.step_s)
+        check_request_count(devices * hours * HOUR_S / self.step_s)
         shared = round(self.waypoints * self.overlap)
         times, device_ids, images = [], [], []
         phases = rng.random(self.waypoints * (devices + 1)) * self.changes_h
@@ -40,9 +40,9 @@ class Warehouse:
             is_own = waypoint >= shared
             place = np.where(is_own, waypoint + self.waypoints * (device + 1), waypoint)
             state = ((at / HOUR_S + phases[place]) // self.changes_h).astype(np.int64) % self.looks
-            image = numbered(0, place, state)
-            novel = numbered(1, device, np.arange(count))
+            image = pack_ids(0, place, state)
+            novel = pack_ids(1, device, np.arange(count))
             times.append(at)
             device_ids.append(np.full(count, device, np.int64))
             images.append(np.where(rng.random(count) < self.novel, novel, image))
-        return in_order(np.concatenate(times), np.concatenate(device_ids), np.concatenate(images))
+        return sort_requests(np.concatenate(times), np.concatenate(device_ids), np.concatenate(images))

@@ -22,13 +22,13 @@ from pathlib import Path
 import aiohttp
 import numpy as np
 from edgecache.simulations.machines import virtual_time
-from edgecache.simulations.machines.devices import DEVICES, Device
-from edgecache.simulations.machines.sleeping import VARIABLE
-from edgecache.simulations.record import Answer, Record
+from edgecache.simulations.machines.devices import DEVICES, DeviceProfile
+from edgecache.simulations.machines.sleeping import MODEL_ENV_VAR
+from edgecache.simulations.record import Outcome, RunRecord
 from edgecache.simulations.results import measure
-from edgecache.simulations.scenario import Scenario, changed
+from edgecache.simulations.scenario import Scenario, apply_overrides
 from edgecache.simulations.workloads.requests import Requests
-from edgecache.simulations.world import World, requests_of
+from edgecache.simulations.world import World, load_requests
 
 from tests.system.nodes import MODELLED, Nodes, RunningNode
 
@@ -40,7 +40,7 @@ MEMORY = "8MiB"
 PACE_S = 3600 / (NODES * 7200.0)
 _PAYLOAD = "application/vnd.edgecache.payload"
 Ask = Callable[[RunningNode, bytes], Awaitable[tuple[str, float]]]
-_ANSWERS = {"memory": Answer.MEMORY, "peer": Answer.PEER, "encoder": Answer.ENCODER}
+_ANSWERS = {"memory": Outcome.MEMORY, "peer": Outcome.PEER, "encoder": Outcome.ENCODER}
 
 
 @dataclass(frozen=True)
@@ -57,12 +57,12 @@ def scenario(seconds: float, seed: int = 1) -> Scenario:
     """What both run."""
     settings = {"workload": WORKLOAD, "devices": NODES, "hours": seconds / 3600, "memory": MEMORY, "policy": "lru",
                 "link": "loopback", "device": "x86-mini-pc", "seed": seed}  # fmt: skip
-    return changed(Scenario(name="agreement"), settings)
+    return apply_overrides(Scenario(name="agreement"), settings)
 
 
-def real(plan: Scenario, nodes: Nodes, images: int) -> tuple[Record, list[str], Device]:
+def real(plan: Scenario, nodes: Nodes, images: int) -> tuple[RunRecord, list[str], DeviceProfile]:
     """Ask real processes; what came of it, the nodes' ids, and this machine as a device."""
-    environment = {VARIABLE: f"{plan.model}:{ENCODE_S}"}
+    environment = {MODEL_ENV_VAR: f"{plan.model}:{ENCODE_S}"}
     flags = (*MODELLED, "--memory", MEMORY, "--disk", "0",
              "--eviction", plan.policy)  # fmt: skip
     running = [nodes.start(*flags, environment=environment) for _ in range(plan.devices)]
@@ -74,9 +74,9 @@ def real(plan: Scenario, nodes: Nodes, images: int) -> tuple[Record, list[str], 
 
 async def _ask(
     plan: Scenario, running: list[RunningNode], ids: list[str], images: int
-) -> tuple[Record, list[str], Device]:
-    requests = requests_of(plan)
-    record = Record(plan, requests, np.full(len(requests), Answer.FAILED, np.int8), np.zeros(len(requests)))
+) -> tuple[RunRecord, list[str], DeviceProfile]:
+    requests = load_requests(plan)
+    record = RunRecord(plan, requests, np.full(len(requests), Outcome.FAILED, np.int8), np.zeros(len(requests)))
     async with aiohttp.ClientSession(headers={"Accept": _PAYLOAD}) as session:
 
         async def ask(node: RunningNode, image: bytes) -> tuple[str, float]:
@@ -91,7 +91,7 @@ async def _ask(
         async def request(number: int) -> None:
             node = running[int(requests.devices[number])]
             source, took_s = await ask(node, _image(requests, number))
-            record.answers[number], record.latencies[number] = _ANSWERS[source], took_s
+            record.outcomes[number], record.latencies[number] = _ANSWERS[source], took_s
 
         began = time.perf_counter()
         tasks = []
@@ -102,7 +102,7 @@ async def _ask(
     return record, ids, device
 
 
-async def _profiled(running: list[RunningNode], ask: Ask, images: int) -> Device:
+async def _profiled(running: list[RunningNode], ask: Ask, images: int) -> DeviceProfile:
     """This machine: what an answer from memory and one from a peer take here, as medians over `images`.
 
     They are asked for at the pace of the workload: a processor that is asked without a pause answers in half the time.
@@ -133,16 +133,16 @@ def _image(requests: Requests, number: int) -> bytes:
     return b"image %d" % requests.images[number]
 
 
-def simulated(plan: Scenario, ids: list[str], device: Device) -> Record:
+def simulated(plan: Scenario, ids: list[str], device: DeviceProfile) -> RunRecord:
     """Ask simulated nodes with those ids, on devices like that."""
-    return virtual_time.run(World(plan, requests_of(plan), device=device, ids=ids).run())
+    return virtual_time.run(World(plan, load_requests(plan), device=device, ids=ids).run())
 
 
-def side(record: Record) -> Side:
+def side(record: RunRecord) -> Side:
     """A record in a few figures."""
     count = len(record.requests)
-    shares = {tier: of / count for tier, of in measure.counts(record.answers).items()}
-    of_tier = {tier: record.latencies[record.answers == number] * 1000 for number, tier in enumerate(measure.TIERS)}
+    shares = {tier: of / count for tier, of in measure.count_by_tier(record.outcomes).items()}
+    of_tier = {tier: record.latencies[record.outcomes == number] * 1000 for number, tier in enumerate(measure.TIERS)}
     p50, p95 = np.percentile(record.latencies, (50, 95)) * 1000
     by_tier = {tier: float(np.median(values)) for tier, values in of_tier.items() if len(values)}
     return Side(shares, float(p50), float(p95), by_tier)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 import torch
 import torch.nn.functional as F
 from edgecache.encoder.models.vit import VitShape
-from edgecache.encoder.shortcuts.ways import way
+from edgecache.encoder.shortcuts.attention_variants import make_attention
 from torch import Tensor
 
 from .report import Table
@@ -47,7 +47,7 @@ def crossings() -> Table:
     times: dict[int, dict[str, float]] = {}
     for rows in ROWS:
         shape = VitShape(image_side=16 * rows, stem=(), patch_side=16, dim=HEADS * HEAD_DIM, heads=HEADS)
-        ways = {name: way(name, shape, 1) for name in NAMES}
+        ways = {name: make_attention(name, shape, 1) for name in NAMES}
         times[rows * rows] = fastest_ms({"exact": F.scaled_dot_product_attention, **ways}, rows * rows)
     lines = []
     for name in ("exact", *NAMES):

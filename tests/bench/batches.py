@@ -16,21 +16,21 @@ from pathlib import Path
 import torch
 from edgecache.encoder.runtimes import Runtime
 from edgecache.encoder.shortcuts.build import build
-from edgecache.encoder.shortcuts.exits import Asked
+from edgecache.encoder.shortcuts.exits import FidelityTarget
 from edgecache.encoder.shortcuts.options import Options, Precision
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
 from edgecache.encoder.workbench import candidates, measure
-from edgecache.encoder.workbench.subject import Bench
+from edgecache.encoder.workbench.workload import Workload
 
 from .report import Table
 
 BATCHES = (1, 8)
-ASKED = Asked(0.0, 0.95)
+ASKED = FidelityTarget(0.0, 0.95)
 
 
-def measured(work: Bench) -> Table:
+def measured(work: Workload) -> Table:
     """Milliseconds per image of each configuration, by batch and threads."""
-    exits = candidates.exits_of(work.model.shape.depth)[-1]
+    exits = candidates.list_exit_placements(work.model.shape.depth)[-1]
     configurations = {
         "torch float32": Options(),
         "torch float32, same-exit batching": Options(shortcuts=Shortcuts(is_bridged=True), exits=exits),
@@ -46,14 +46,14 @@ def measured(work: Bench) -> Table:
             if options.exits:  # found once: fitted anew they are the same
                 options = Options(shortcuts=options.shortcuts, exits=exits, exit_sureness=thresholds)
             built = build(
-                work.model, options, work.fitted.pixels, threads=threads, batch=batch, asked=ASKED,
-                plain=work.plain_fitted,
+                work.model, options, work.fit_set.pixels, threads=threads, batch=batch, required=ASKED,
+                baseline=work.fit_baseline,
             )  # fmt: skip
             thresholds = built.options.exit_sureness or thresholds
             towers[name] = built.tower
-        for name, ms in measure.milliseconds(towers, work.measured.pixels, batch=batch).items():
+        for name, ms in measure.time_towers(towers, work.eval_set.pixels, batch=batch).items():
             rows[name].append(f"{ms:.1f}")
-        work.say(f"{threads} threads, batch {batch}: done")
+        work.log(f"{threads} threads, batch {batch}: done")
     return Table(
         f"Milliseconds per image of {work.encoder.identity.name}, on the clock",
         ["", *(f"{threads} thread{'s' * (threads > 1)}, batch {batch}" for threads, batch in columns)],
@@ -69,9 +69,9 @@ def main() -> None:
     parser.add_argument("--fitted", type=int, default=100, help="images that exits are fitted on")
     parser.add_argument("--timed", type=int, default=32, help="images that are timed")
     options = parser.parse_args()
-    work = Bench.prepare(
+    work = Workload.prepare(
         options.encoder, options.images, count=options.fitted + options.timed, threads=1, batch=1,
-        say=lambda line: print(line, file=sys.stderr, flush=True), fitted_count=options.fitted,
+        log=lambda line: print(line, file=sys.stderr, flush=True), fitted_count=options.fitted,
     )  # fmt: skip
     print(measured(work).markdown())
 

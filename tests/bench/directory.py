@@ -20,11 +20,11 @@ from dataclasses import replace
 from itertools import count
 
 from edgecache.node.members.directory import Directory
-from edgecache.node.members.holdings import Holdings
+from edgecache.node.members.fingerprint_set import FingerprintSet
 from edgecache.node.members.journal import Journal
-from edgecache.node.members.probing import PERIOD_S
+from edgecache.node.members.prober import PROBE_INTERVAL_S
 from edgecache.protocol import fingerprints
-from edgecache.protocol.datagrams import ListNews
+from edgecache.protocol.datagrams import DirectoryUpdate
 from edgecache.protocol.messages import Keys
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.links import LINKS
@@ -50,8 +50,10 @@ def _full(keys: int, nodes: int) -> tuple[Directory, list[bytes]]:
         held = [_key(rng) for _ in range(keys)]
         known += held[:100]
         listed = array("I", sorted({fingerprints.fingerprint(key) for key in held}))
-        directory.heard(f"n{number}", ListNews((number + 1) << 40, 0), nodes)
-        directory.take(f"n{number}", Keys(0, ((number + 1) << 40) + 1, len(listed), 0), fingerprints.pack(listed))
+        directory.apply_update(f"n{number}", DirectoryUpdate((number + 1) << 40, 0), nodes)
+        directory.apply_response(
+            f"n{number}", Keys(0, ((number + 1) << 40) + 1, len(listed), 0), fingerprints.pack(listed)
+        )
     return directory, known
 
 
@@ -81,11 +83,11 @@ def lists(keys: int, nodes: int) -> None:
     journal = Journal("boot", held.__contains__)
     began = time.process_time()
     for key in held:
-        journal.touch(key)
-    journal.settle()
+        journal.mark_dirty(key)
+    journal.flush()
     touched_s = time.process_time() - began
     began = time.process_time()
-    answer, blob = journal.answer(0)
+    answer, blob = journal.build_response(0)
     packed_s = time.process_time() - began
     began = time.process_time()
     fingerprints.unpack(answer.added, blob)
@@ -101,7 +103,7 @@ def copies(keys: int, nodes: int) -> None:
     """What a change takes in a copy of another's list, short lists and long ones: one key comes, one goes."""
     rng = random.Random(13)
     for size in (1_000, 16_000, keys):
-        held = Holdings()
+        held = FingerprintSet()
         held.replace(array("I", sorted({rng.getrandbits(32) for _ in range(size)})))
         there = list(held.fingerprints())
         rng.shuffle(there)
@@ -119,28 +121,31 @@ async def _fill(cluster: Cluster, keys: int) -> list[set[bytes]]:
     held: list[set[bytes]] = []
     for node in cluster.nodes:
         mine = {_key(rng) for _ in range(keys)}
-        node.directory.journal._is_held = mine.__contains__
+        node.directory.journal._is_stored = mine.__contains__
         for key in mine:
-            node.directory.journal.touch(key)
+            node.directory.journal.mark_dirty(key)
         held.append(mine)
     return held
 
 
 def _is_told(cluster: Cluster) -> bool:
-    versions = [(node.id, node.directory.journal.settle()) for node in cluster.nodes]
-    return all(node.directory.has(id) == version for node in cluster.nodes for id, version in versions if id != node.id)
+    versions = [(node.id, node.directory.journal.flush()) for node in cluster.nodes]
+    return all(
+        node.directory.version_of(id) == version for node in cluster.nodes for id, version in versions if id != node.id
+    )
 
 
 async def _join(keys: int, nodes: int) -> None:
     async with Cluster(nodes, encoder=lambda index: None) as cluster:
         await _fill(cluster, keys)
         before = cluster.network.bytes_sent
-        took_s = await cluster.until(lambda: _is_told(cluster), 20.0 * nodes)
+        took_s = await cluster.wait_until(lambda: _is_told(cluster), 20.0 * nodes)
         sent = cluster.network.bytes_sent - before
         each = nodes * (nodes - 1) * keys
         print(
             f"{nodes} nodes that hold {keys:,} keys each from one moment on: all told after {took_s:.0f} s "
-            f"(bound: {2 * (nodes - 1) * PERIOD_S:.0f}), {sent / each:.2f} bytes for each key and node that learnt it, "
+            f"(bound: {2 * (nodes - 1) * PROBE_INTERVAL_S:.0f}), "
+            f"{sent / each:.2f} bytes for each key and node that learnt it, "
             f"{sent / nodes / took_s:,.0f} B/s a node"
         )
 
@@ -153,7 +158,7 @@ def join(keys: int, nodes: int) -> None:
 async def _steady(keys: int, nodes: int, changes_per_s: float, seconds: float) -> None:
     async with Cluster(nodes, encoder=lambda index: None) as cluster:
         held = await _fill(cluster, keys)
-        await cluster.until(lambda: _is_told(cluster), 20.0 * nodes)
+        await cluster.wait_until(lambda: _is_told(cluster), 20.0 * nodes)
         await asyncio.sleep(10.0)
         idle_before = cluster.network.bytes_sent
         await asyncio.sleep(60.0)
@@ -168,7 +173,7 @@ async def _steady(keys: int, nodes: int, changes_per_s: float, seconds: float) -
             held[node].add(new)
             held[node].discard(old)
             for key in (new, old):
-                cluster.nodes[node].directory.journal.touch(key)
+                cluster.nodes[node].directory.journal.mark_dirty(key)
             changes += 2
         sent = (cluster.network.bytes_sent - before) / seconds / nodes
         print(
@@ -189,21 +194,21 @@ async def _changes(nodes: int, link: str, loss: float, times: int) -> list[float
     lossy = replace(LINKS[link], loss=1 - (1 - loss) ** 0.5)
     async with Cluster(nodes, encoder=lambda index: None, link=lambda index: lossy) as cluster:
         held = await _fill(cluster, 100)
-        await cluster.until(lambda: _is_told(cluster), 60.0 * nodes)
+        await cluster.wait_until(lambda: _is_told(cluster), 60.0 * nodes)
         rng, took = random.Random(12), []
         for _, number in zip(range(times), count(), strict=False):
             node = cluster.nodes[number % nodes]
             await asyncio.sleep(rng.uniform(0.0, 5.0))
             key = _key(rng)
             held[number % nodes].add(key)
-            node.directory.journal.touch(key)
-            version, began = node.directory.journal.settle(), asyncio.get_running_loop().time()
+            node.directory.journal.mark_dirty(key)
+            version, began = node.directory.journal.flush(), asyncio.get_running_loop().time()
             waiting = [other for other in cluster.nodes if other is not node]
             while waiting:
                 await asyncio.sleep(0.05)
                 now = asyncio.get_running_loop().time()
-                took += [now - began for other in waiting if other.directory.has(node.id) >= version]
-                waiting = [other for other in waiting if other.directory.has(node.id) < version]
+                took += [now - began for other in waiting if other.directory.version_of(node.id) >= version]
+                waiting = [other for other in waiting if other.directory.version_of(node.id) < version]
         return sorted(took)
 
 
@@ -215,7 +220,8 @@ def change(keys: int, nodes: int) -> None:
             print(
                 f"a change at {size} nodes, {100 * loss:.0f} % of datagrams lost: another knows it after "
                 f"{statistics.mean(took):.1f} s on average, {took[int(0.99 * len(took))]:.1f} s (p99), "
-                f"{took[-1]:.1f} s (worst of {len(took)}); bound without loss {2 * (size - 1) * PERIOD_S:.0f} s",
+                f"{took[-1]:.1f} s (worst of {len(took)}); "
+                f"bound without loss {2 * (size - 1) * PROBE_INTERVAL_S:.0f} s",
                 flush=True,
             )
 

@@ -13,10 +13,10 @@ import asyncio
 import logging
 
 from edgecache.node.eviction.s3_fifo import S3FIFO
-from edgecache.node.store.disk.disk import DiskStore
-from edgecache.node.store.disk.threads import NoThreads
+from edgecache.node.store.disk.disk_store import DiskStore
+from edgecache.node.store.disk.executors import InlineExecutor
 from edgecache.protocol.keys import FeatureKey, digest_of
-from edgecache.simulations.cluster import Cluster, ModelledEncoder
+from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import run
 
@@ -30,12 +30,17 @@ async def _written(seconds: int, again_every: int, *, spares_disk: bool) -> int:
     def disk(index: int) -> DiskStore:
         now = asyncio.get_running_loop().time
         made = DiskStore(
-            MemoryDirectory, DISK_BYTES, lambda: S3FIFO(DISK_BYTES), threads=NoThreads(), entries_max=100_000, now=now
+            MemoryDirectory,
+            DISK_BYTES,
+            lambda: S3FIFO(DISK_BYTES),
+            threads=InlineExecutor(),
+            entries_max=100_000,
+            now=now,
         )
         made.start()
         return made
 
-    encoder = ModelledEncoder(tokens=196, dim=768)
+    encoder = ModeledEncoder(tokens=196, dim=768)
     async with Cluster(1, encoder=lambda index: encoder, disk=disk, spares_disk=spares_disk) as cluster:
         node = cluster.nodes[0]
 

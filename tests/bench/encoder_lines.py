@@ -21,10 +21,10 @@ import torch
 from edgecache.encoder.runtimes import Array, Graph, Runtime, open_graph
 from edgecache.encoder.runtimes.torch_graph import TorchGraph
 from edgecache.encoder.shortcuts.options import Options
-from edgecache.encoder.shortcuts.towers import Cascade, Exiting, Routed, Tower, tower_of
+from edgecache.encoder.shortcuts.towers import CascadeTower, DetailRoutingTower, EarlyExitTower, Tower, assemble_tower
 from edgecache.encoder.workbench import measure
-from edgecache.encoder.workbench.measure import Row
-from edgecache.encoder.workbench.subject import Bench, Say
+from edgecache.encoder.workbench.measure import Measurement
+from edgecache.encoder.workbench.workload import LogFunction, Workload
 from edgecache.protocol.errors import InvalidValue
 
 from .encoder_cases import Case, Maker
@@ -40,7 +40,7 @@ class Line(msgspec.Struct, frozen=True):
 
     technique: str
     says: str
-    row: Row
+    row: Measurement
     """With ms 0 until it is timed."""
     number: int
     options: Options
@@ -61,7 +61,7 @@ class Line(msgspec.Struct, frozen=True):
     @property
     def is_alone(self) -> bool:
         """A runtime alone, which leaves nothing out, of a model that nothing was done to."""
-        return self.options.is_whole and self.row.name == str(self.options)
+        return self.options.is_full_model and self.row.name == str(self.options)
 
 
 class Lines:
@@ -87,12 +87,12 @@ class Lines:
         """Whose lines these are."""
         return (self._directory / "encoder").read_text()
 
-    def ask(self, work: Bench, cases: Mapping[int, Case], cosine_min: float) -> None:
+    def ask(self, work: Workload, cases: Mapping[int, Case], cosine_min: float) -> None:
         """How true is each, by its place in the table? Those that are kept are as they were."""
         with self.alone_with("fidelity"):
             self._ask(work, cases, cosine_min)
 
-    def _ask(self, work: Bench, cases: Mapping[int, Case], cosine_min: float) -> None:
+    def _ask(self, work: Workload, cases: Mapping[int, Case], cosine_min: float) -> None:
         (self._directory / "encoder").write_text(str(work.encoder.identity))
         self.kept, maker = self._read(), Maker(work, cosine_min)
         for place, case in cases.items():
@@ -104,27 +104,27 @@ class Lines:
             try:
                 line = self._asked(work, case, maker, place)
             except InvalidValue as error:
-                work.say(f"left out: {case.name}: {str(error)[:200]}")
+                work.log(f"left out: {case.name}: {str(error)[:200]}")
                 continue
             self._keep(line)
             row = line.row
-            work.say(
+            work.log(
                 f"{line.technique}: {row.name}: cosine {row.cosine_mean:.4f}, top-1 {row.top1}, ways {line.shares}, "
                 f"{time.perf_counter() - started:.0f} s"
             )
 
-    def time(self, pixels: Array, strongest: Line | None, say: Say) -> None:
+    def time(self, pixels: Array, strongest: Line | None, say: LogFunction) -> None:
         """How fast is each that is not timed yet? Until a strongest is known, only those that leave nothing out."""
         with self.alone_with("timing"):
             self._time(pixels, strongest, say)
 
-    def _time(self, pixels: Array, strongest: Line | None, say: Say) -> None:
+    def _time(self, pixels: Array, strongest: Line | None, say: LogFunction) -> None:
         waiting = [line for line in self.all if not line.row.ms and (strongest or line.is_alone)]
         beside = {"plain": self.plain} | ({"strongest": strongest} if strongest else {})
         for start in range(0, len(waiting), GROUP):
             group = {f"{line.number}": line for line in waiting[start : start + GROUP]} | beside
             towers = {f"{name}/{way}": one for name, line in group.items() for way, one in self._ways(line).items()}
-            times = measure.milliseconds(towers, pixels, rounds=ROUNDS, clock=time.process_time)
+            times = measure.time_towers(towers, pixels, rounds=ROUNDS, clock=time.process_time)
             taken = {
                 name: sum(share * times[f"{name}/{way}"] for way, share in enumerate(line.shares) if share)
                 for name, line in group.items()
@@ -150,7 +150,7 @@ class Lines:
                 ) from None
             yield
 
-    def _asked(self, work: Bench, case: Case, maker: Maker, place: int) -> Line:
+    def _asked(self, work: Workload, case: Case, maker: Maker, place: int) -> Line:
         number = 1 + max((line.number for line in self.kept.values()), default=0)
         options, files, modules = maker.made(case)
         for name, file in files.items():
@@ -158,17 +158,17 @@ class Lines:
         if not files:
             torch.save(modules, self._directory / f"{number}.pt")
         held = sum(map(len, files.values())) or sum(_held(module) for module in modules.values())
-        row = Row(case.name, 0.0, megabytes=held / 1e6)
-        plain = measure.fidelity(row, work.plain_measured, work.plain_measured, work.measured.labels, work.classify)
-        asked_on = (len(work.measured.pixels), len(work.fitted.pixels), plain.top1)
+        row = Measurement(case.name, 0.0, megabytes=held / 1e6)
+        plain = measure.add_fidelity(row, work.eval_baseline, work.eval_baseline, work.eval_set.labels, work.classify)
+        asked_on = (len(work.eval_set.pixels), len(work.fit_set.pixels), plain.top1)
         line = Line(case.technique, case.says, row, number, options, tuple(files), (), place, *asked_on)
-        tower = tower_of(options, self._graphs(line))
+        tower = assemble_tower(options, self._graphs(line))
         if (seconds := _seconds(tower, work)) > SECONDS_MAX:
             raise InvalidValue(f"{seconds:.0f} s for an image, at most {SECONDS_MAX:g}")
-        tower = tower_of(options, self._graphs(line))  # with its counters at zero
+        tower = assemble_tower(options, self._graphs(line))  # with its counters at zero
         is_plain = options == Options() and not case.make and not case.change
-        made = work.plain_measured if is_plain else measure.features_of(tower, work.measured.pixels)
-        row = measure.fidelity(row, made, work.plain_measured, work.measured.labels, work.classify)
+        made = work.eval_baseline if is_plain else measure.compute_features(tower, work.eval_set.pixels)
+        row = measure.add_fidelity(row, made, work.eval_baseline, work.eval_set.labels, work.classify)
         return msgspec.structs.replace(line, row=row, shares=shares_of(tower, len(made)))
 
     def _graphs(self, line: Line) -> dict[str, Graph]:
@@ -184,7 +184,7 @@ class Lines:
 
     def _ways(self, line: Line) -> dict[int, Tower]:
         graphs = self._graphs(line)
-        towers = (tower_of(options, graphs) for options in ways(line.options))
+        towers = (assemble_tower(options, graphs) for options in ways(line.options))
         return {way: tower for way, tower in enumerate(towers) if line.shares[way]}
 
     def _read(self) -> dict[tuple[str, str], Line]:
@@ -214,16 +214,16 @@ def ways(options: Options) -> list[Options]:
 
 def shares_of(tower: Tower, count: int) -> tuple[float, ...]:
     """The share of `count` images that went each of the `ways`."""
-    small = [tower.went_small] if isinstance(tower, Routed | Cascade) else []
-    main = tower.main if isinstance(tower, Routed | Cascade) else tower
-    left = main.left_at if isinstance(main, Exiting) else [count - sum(small)]
+    small = [tower.low_resolution_count] if isinstance(tower, DetailRoutingTower | CascadeTower) else []
+    main = tower.main if isinstance(tower, DetailRoutingTower | CascadeTower) else tower
+    left = main.exit_counts if isinstance(main, EarlyExitTower) else [count - sum(small)]
     return tuple(number / count for number in [*small, *left])
 
 
-def _seconds(tower: Tower, work: Bench) -> float:
-    tower(work.measured.pixels[:1])
+def _seconds(tower: Tower, work: Workload) -> float:
+    tower(work.eval_set.pixels[:1])
     started = time.process_time()
-    tower(work.measured.pixels[:1])
+    tower(work.eval_set.pixels[:1])
     return time.process_time() - started
 
 

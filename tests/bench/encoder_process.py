@@ -20,7 +20,7 @@ from statistics import median
 from edgecache.encoder.workbench import measure
 from edgecache.encoder.workbench.export_command import export
 from edgecache.encoder.workbench.shapes import vit_s16
-from edgecache.encoder.workbench.subject import any_image
+from edgecache.encoder.workbench.workload import make_noise_image
 from edgecache.encoder.worker.worker import EncoderWorker
 
 from .report import Table
@@ -39,7 +39,7 @@ async def _started(spec: str, image: bytes, threads: int) -> tuple[float, float,
         first_s, computed_s = time.perf_counter() - started, _computed_s(worker.process_id)
         for _ in range(5):
             await worker.encode(image)
-        return first_s, computed_s, measure.peak_megabytes(worker.process_id) or 0.0
+        return first_s, computed_s, measure.read_peak_megabytes(worker.process_id) or 0.0
     finally:
         await worker.close()
 
@@ -73,7 +73,7 @@ async def _each_ms(spec: str, image: bytes, threads: int, *, is_busy: bool) -> f
 
 async def measured() -> Table:
     """One line for each process."""
-    image = any_image(vit_s16())
+    image = make_noise_image(vit_s16())
     lines = []
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory) / "vit-s.onnx"

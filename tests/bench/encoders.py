@@ -25,8 +25,8 @@ import torch
 from edgecache.encoder.images.image_set import ImageSet
 from edgecache.encoder.shortcuts.options import Options
 from edgecache.encoder.workbench import candidates, measure, plot
-from edgecache.encoder.workbench.export_command import torch_encoder
-from edgecache.encoder.workbench.subject import Bench
+from edgecache.encoder.workbench.export_command import load_torch_encoder
+from edgecache.encoder.workbench.workload import Workload
 from edgecache.protocol.errors import InvalidValue
 
 from .encoder_cases import alone, on
@@ -76,19 +76,19 @@ def measure_and_write(options: argparse.Namespace) -> None:
     lines = Lines(options.keep)
     if "fidelity" in parts:
         count = options.count + options.fitted
-        work = Bench.prepare(
-            options.encoder, options.images, count=count, threads=1, batch=1, say=say, fitted_count=options.fitted
+        work = Workload.prepare(
+            options.encoder, options.images, count=count, threads=1, batch=1, log=say, fitted_count=options.fitted
         )
-        whole = dict(enumerate(alone(candidates.installed_runtimes())))
+        whole = dict(enumerate(alone(candidates.find_installed_runtimes())))
         chosen = {
             place: case
             for place, case in whole.items()
             if not options.runtime or case.options == Options() or case.name in options.runtime
         }
         lines.ask(work, chosen, options.min_cosine)
-        timed = work.measured.pixels
+        timed = work.eval_set.pixels
     else:
-        timed = ImageSet.read(options.images, torch_encoder(options.encoder).preprocessing, options.timed).pixels
+        timed = ImageSet.read(options.images, load_torch_encoder(options.encoder).preprocessing, options.timed).pixels
     timed = timed[:: max(1, len(timed) // options.timed)][: options.timed]
     lines.time(timed, None, say)
     best = strongest(lines.all, options.min_cosine)
@@ -120,7 +120,7 @@ def write(section: str, lines: Lines) -> None:
         for line in lines.all
         if line.row.ms
     ]
-    title = f"{lines.encoder} on {measure.processor_name()}, one thread, batch 1"
+    title = f"{lines.encoder} on {measure.get_processor_name()}, one thread, batch 1"
     print(written(title, done))
     plot.draw([line.row for line in done], title, DOCUMENT.with_name(f"encoders-{section}.png"))
     begin, end = (f"<!-- {section}: {edge} -->" for edge in ("begin", "end"))

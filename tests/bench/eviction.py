@@ -25,7 +25,7 @@ from typing import Any
 
 import numpy as np
 from edgecache.node.eviction.policies import POLICIES
-from edgecache.node.eviction.policy import NO_FACTS, EvictionPolicy, Facts
+from edgecache.node.eviction.policy import NO_HINTS, EvictionHints, EvictionPolicy
 from edgecache.node.eviction.predictive_lru_k import PredictiveLRUK
 
 ENTRIES = 100_000
@@ -76,14 +76,14 @@ def measure(name: str, keys: list[bytes]) -> None:
 def tell_of_learning(policy: EvictionPolicy[bytes], keys: list[bytes]) -> None:
     """Of the mean, what learning and ranking take, which is done on the event loop."""
     took: list[int] = []
-    study = policy._study  # type: ignore[attr-defined]
+    study = policy._train_and_rank  # type: ignore[attr-defined]
 
     def timed_study() -> None:
         start = time.thread_time_ns()
         study()
         took.append(time.thread_time_ns() - start)
 
-    policy._study = timed_study  # type: ignore[attr-defined]
+    policy._train_and_rank = timed_study  # type: ignore[attr-defined]
     for key in keys:
         use(policy, key)
     times = ", ".join(f"{np.percentile(took, share) / 1e6:.2f} ms" for share in (50, 99))
@@ -97,9 +97,9 @@ def tell_of_learning(policy: EvictionPolicy[bytes], keys: list[bytes]) -> None:
 class Told(PredictiveLRUK[bytes]):
     """What a key's entry is like, the key says."""
 
-    FACTS = tuple(Facts(cost_ms=1 + code % 50, stream=code % 8, hour=code // 11) for code in range(256))
+    FACTS = tuple(EvictionHints(cost_ms=1 + code % 50, stream=code % 8, hour=code // 11) for code in range(256))
 
-    def admit(self, key: bytes, size: int = 1, facts: Facts = NO_FACTS) -> None:
+    def admit(self, key: bytes, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
         super().admit(key, 1 + key[0] % 8, self.FACTS[key[1]])
 
 

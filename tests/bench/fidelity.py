@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 
 import numpy as np
-from edgecache.protocol.fidelity import Channels
-from edgecache.protocol.given import Given
+from edgecache.protocol.fidelity import ChannelStats
+from edgecache.protocol.input_tensor import InputTensor
 from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.protocol.payload import Codec, encode
 from edgecache.protocol.quantization import dequantize, quantize
@@ -46,7 +46,7 @@ def fidelity() -> Table:
         over_all = float(np.vdot(array, decoded) / np.linalg.norm(array) / np.linalg.norm(decoded))
         payload = encode(array, FeatureKey(digest_of(b""), ENCODER))
         kept = "INT8" if payload.codec is Codec.INT8 else "INT8 by channels"
-        worst = Channels(Given.of(array)).nearness(0, array, decoded)
+        worst = ChannelStats(InputTensor.from_array(array)).fidelity(0, array, decoded)
         rows.append((name, f"{over_all:.5f}", f"{worst:.5f}", kept, f"{payload.fidelity:.5f}"))
     headings = ("features", "INT8, all values", "INT8, worst token", "kept as", "worst token")
     return Table(f"{SHAPE[0]} × {SHAPE[1]}", headings, rows)

@@ -20,10 +20,10 @@ from bisect import bisect
 from collections.abc import Callable
 
 import numpy as np
-from edgecache.node.eviction.policies import POLICIES, POLICY_USUAL
+from edgecache.node.eviction.policies import DEFAULT_POLICY, POLICIES
 from edgecache.node.setting_values import parse_size
 from edgecache.node.store.memory.arena import Arena
-from edgecache.node.store.memory.memory import ENTRY_OVERHEAD_BYTES, MemoryStore
+from edgecache.node.store.memory.memory_store import ENTRY_OVERHEAD_BYTES, MemoryStore
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.payload import Codec, Compression, Payload
 
@@ -82,7 +82,7 @@ def lost(
         assert store.put(Payload(data, keys[image], Codec.INT8, Compression.NONE, 1, 1, 1.0, 0, 0))
         put_bytes += sizes[image]
         if put_bytes > FILLED * memory_bytes:
-            samples.append(1 - store.utilisation)
+            samples.append(1 - store.utilization)
             assert store.resident_bytes <= memory_bytes
     store.check()
     return samples, store
@@ -93,7 +93,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.fragmentation", description=__doc__)
     parser.add_argument("--memory", type=parse_size, default=64 * 1024 * 1024, metavar="SIZE", help="default: 64MiB")
     parser.add_argument("--mix", choices=MIXES, action="append", help="default: all")
-    parser.add_argument("--eviction", choices=POLICIES, default="lru", help=f"default: lru; a node's: {POLICY_USUAL}")
+    parser.add_argument("--eviction", choices=POLICIES, default="lru", help=f"default: lru; a node's: {DEFAULT_POLICY}")
     parser.add_argument("--page", type=parse_size, default=mmap.PAGESIZE, metavar="SIZE", help="default: the system's")
     options = parser.parse_args()
     rows = []

@@ -15,7 +15,7 @@ import random
 
 import numpy as np
 from edgecache.protocol import messages
-from edgecache.simulations.cluster import Cluster, ModelledEncoder
+from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.virtual_time import run
 
 NODES, ZIPF, REQUESTS, SEEDS = 8, 1.1, 40_000, 3
@@ -28,7 +28,7 @@ async def _load(nodes: int, zipf: float, requests: int, seed: int, share: float)
     """Questions of peers and of all that each node answered, and how many encodes there were; the second half."""
     memory_bytes = int(share * IMAGES * ENTRY_BYTES)
     async with Cluster(
-        nodes, seed=seed, memory_bytes=memory_bytes, encoder=lambda index: ModelledEncoder(0.02)
+        nodes, seed=seed, memory_bytes=memory_bytes, encoder=lambda index: ModeledEncoder(0.02)
     ) as cluster:
         rng = np.random.default_rng(seed)
         weights = np.arange(1, IMAGES + 1) ** -zipf
@@ -36,13 +36,13 @@ async def _load(nodes: int, zipf: float, requests: int, seed: int, share: float)
         at = random.Random(seed)
         of_peers, of_all = [0] * nodes, [0] * nodes
         for index, node in enumerate(cluster.nodes):
-            answer = node.responder.answer
+            answer = node.responder.respond
 
             def counting(peer, request, blob, answer=answer, index=index):  # type: ignore[no-untyped-def]
                 of_peers[index] += isinstance(request, messages.Get | messages.Claim | messages.BatchGet)
                 return answer(peer, request, blob)
 
-            node.responder.answer = counting  # type: ignore[method-assign]
+            node.responder.respond = counting  # type: ignore[method-assign]
         asking: set[asyncio.Task[object]] = set()
         encodes = 0
         for number, image in enumerate(images):

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from urllib.parse import urlencode
 
 import numpy as np
-from edgecache.protocol.http import BatchForm, Form
+from edgecache.protocol.http import BatchMediaType, MediaType
 from edgecache.protocol.tensor_files import safetensors_entries
 
 from .caches import Value
@@ -22,7 +22,7 @@ _HEAD_BYTES_MAX = 64 * 1024
 class Http(asyncio.BufferedProtocol):
     """Gets features in one form, `application/vnd.edgecache.payload` or npy."""
 
-    def __init__(self, form: Form) -> None:
+    def __init__(self, form: MediaType) -> None:
         self._form = form
         self._transport: asyncio.Transport
         self._received = bytearray(_HEAD_BYTES_MAX)
@@ -78,15 +78,15 @@ class Http(asyncio.BufferedProtocol):
     async def get_many(self, keys: Sequence[bytes]) -> Sequence[Value]:
         digests = [key[:32].hex() for key in keys]
         asked = json.dumps({"digests": digests}).encode()
-        answer = await self._ask(f"POST /v1/features:batchGet?{_QUERY}", BatchForm.PAYLOADS, asked)
+        answer = await self._ask(f"POST /v1/features:batchGet?{_QUERY}", BatchMediaType.PAYLOADS, asked)
         _, entries = safetensors_entries(answer)  # type: ignore[arg-type]
         return [entries[digest] for digest in digests]
 
     async def put(self, key: bytes, value: Value) -> None:
-        await self._ask(f"PUT /v1/features/{key[:32].hex()}?{_QUERY}", "*/*", value, Form.PAYLOAD)
+        await self._ask(f"PUT /v1/features/{key[:32].hex()}?{_QUERY}", "*/*", value, MediaType.PAYLOAD)
 
 
-async def connected(form: Form, address: Address) -> Http:
+async def connected(form: MediaType, address: Address) -> Http:
     """A connection to the HTTP face at `address`."""
     _, client = await asyncio.get_running_loop().create_connection(lambda: Http(form), *address)
     return client

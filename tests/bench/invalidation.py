@@ -41,7 +41,7 @@ def _all(knows: Callable[[Node], bool], cluster: Cluster) -> bool:
 
 
 async def _tell(node: Node) -> None:
-    await asyncio.gather(node.invalidate("mine", "2"), node.lookup.forget([IMAGE]))
+    await asyncio.gather(node.invalidate("mine", "2"), node.lookup.delete([IMAGE]))
 
 
 async def _spread(size: int, seed: int, loss: float, split: bool) -> tuple[float, float]:
@@ -64,7 +64,7 @@ async def _spread(size: int, seed: int, loss: float, split: bool) -> tuple[float
             telling = None
         else:
             telling = asyncio.ensure_future(_tell(cluster.nodes[0]))
-        took = await asyncio.gather(*(cluster.until(partial(_all, knows, cluster), 120) for knows in KNOWS))
+        took = await asyncio.gather(*(cluster.wait_until(partial(_all, knows, cluster), 120) for knows in KNOWS))
         if telling is not None:
             await telling
         assert not any(given.key.packed in node.store for node in cluster.nodes)

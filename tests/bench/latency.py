@@ -81,7 +81,7 @@ async def _hits(shape: str, held: list[Payload], at_peer: servers.Address, url: 
 async def _neighbour_of(at_peer: servers.Address) -> Node:
     """A second member, in this process."""
     settings = Settings(
-        name="bench", cluster="default", copies=1, memory_bytes=1 << 30, peer_listen=("127.0.0.1", 0),
+        name="bench", cluster="default", replicas=1, memory_bytes=1 << 30, peer_listen=("127.0.0.1", 0),
         http=("127.0.0.1", 0), seeds=(at_peer,),
     )  # fmt: skip
     identity = Identity(secrets.token_hex(16), secrets.token_hex(16), None, 0)
@@ -97,7 +97,7 @@ async def _looked_up(node: Node, key: FeatureKey, source: Source) -> None:
     found = await node.lookup.get(key)
     assert found is not None
     assert found.source is source
-    assert found.features().array.size
+    assert found.to_features().array.size
     if source is Source.PEER:
         node.store.remove(key.packed)  # to be asked for there again
 

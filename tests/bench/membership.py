@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-from edgecache.node.members.membership import State
+from edgecache.node.members.membership import MemberState
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.links import LINKS, Link
 from edgecache.simulations.machines.virtual_time import run
@@ -32,7 +32,7 @@ def _cluster(size: int, seed: int, link: Link = LINKS["lan"], *, can_move: bool 
 
 def _knows_dead(cluster: Cluster, node: int, dead: int) -> bool:
     member = cluster.nodes[node].membership.get(cluster.nodes[dead].id)
-    return member is None or member.state is State.DEAD
+    return member is None or member.state is MemberState.DEAD
 
 
 async def _death(size: int, seed: int, how: Callable[[Cluster], None] | None) -> tuple[float, float]:
@@ -44,8 +44,8 @@ async def _death(size: int, seed: int, how: Callable[[Cluster], None] | None) ->
             await cluster.crash(0)
         else:
             how(cluster)
-        first = await cluster.until(lambda: any(_knows_dead(cluster, node, 0) for node in others))
-        rest = await cluster.until(lambda: all(_knows_dead(cluster, node, 0) for node in others))
+        first = await cluster.wait_until(lambda: any(_knows_dead(cluster, node, 0) for node in others))
+        rest = await cluster.wait_until(lambda: all(_knows_dead(cluster, node, 0) for node in others))
         return first, first + rest
 
 
@@ -83,7 +83,7 @@ async def _lossy(size: int, seed: int, minutes: float) -> tuple[int, int]:
             await asyncio.sleep(0.5)
             for node, before in zip(cluster.nodes, seen, strict=True):
                 for member in node.membership.all():
-                    deaths += member.state is State.DEAD
+                    deaths += member.state is MemberState.DEAD
                     suspicions += member.incarnation > before.get(member.id, 0)
                     before[member.id] = member.incarnation
         return deaths, suspicions // (size - 1)
@@ -137,7 +137,7 @@ async def _split(size: int, seed: int) -> float:
         await asyncio.sleep(60.0)
         assert len(cluster.nodes[0].membership.in_ring()) == half - 1
         cluster.network.heal()
-        return await cluster.until(cluster.has_met, 120)
+        return await cluster.wait_until(cluster.membership_converged, 120)
 
 
 def split(seeds: int) -> None:
@@ -155,11 +155,11 @@ async def _moved(size: int, seed: int, asleep_s: float) -> float:
     async with _cluster(size, seed, can_move=True) as cluster:
         await asyncio.sleep(10.0 + seed * 0.137)
         if asleep_s:
-            cluster.network.put_to_sleep("n0")
+            cluster.network.suspend("n0")
             await asyncio.sleep(asleep_s)
-        cluster.move(0)
+        cluster.change_address(0)
         cluster.network.wake("n0")
-        return await cluster.until(lambda: cluster.has_met() and cluster.has_found(), 120)
+        return await cluster.wait_until(lambda: cluster.membership_converged() and cluster.addresses_converged(), 120)
 
 
 def moved(seeds: int) -> None:

@@ -15,8 +15,8 @@ from edgecache.encoder.shortcuts import profile
 from edgecache.encoder.shortcuts.build import build
 from edgecache.encoder.shortcuts.options import Options, Precision
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
-from edgecache.encoder.workbench.export_command import torch_encoder
-from edgecache.encoder.workbench.measure import profile_of
+from edgecache.encoder.workbench.export_command import load_torch_encoder
+from edgecache.encoder.workbench.measure import make_profile
 
 
 def main() -> None:
@@ -26,9 +26,9 @@ def main() -> None:
     parser.add_argument("count", type=int)
     parser.add_argument("out", type=Path)
     options = parser.parse_args()
-    encoder = torch_encoder(options.encoder)
+    encoder = load_torch_encoder(options.encoder)
     built = build(encoder.model, Options(Runtime.ONNX, Precision.INT8, Shortcuts(merge=options.count)))
-    profile.write(options.out, profile_of(options.encoder, encoder, built, {}), built.files)
+    profile.write(options.out, make_profile(options.encoder, encoder, built, {}), built.files)
     print(f"{options.out}: {built.options}")
 
 

@@ -56,14 +56,14 @@ async def _join(size: int) -> None:
     values = np.random.default_rng(0).standard_normal((TOKENS, DIM), dtype=np.float32)
     made = [payloads.encode(values, FeatureKey(digest_of(b"%d" % number), encoder)) for number in range(HELD)]
     async with Cluster(size, encoder=lambda index: None) as cluster:
-        await cluster.until(lambda: all(node.moving.is_done for node in cluster.nodes))
+        await cluster.wait_until(lambda: all(node.rebalancer.is_done for node in cluster.nodes))
         for number, payload in enumerate(made):
             await cluster.nodes[number % size].lookup.put(payload)
         newcomer = await cluster.join()
-        await cluster.until(cluster.has_met)
+        await cluster.wait_until(cluster.membership_converged)
         before = cluster.network.bytes_sent
-        began_s = await cluster.until(lambda: any(node.stats.moved for node in cluster.nodes))
-        took_s = await cluster.until(lambda: all(node.moving.is_done for node in cluster.nodes), 600.0)
+        began_s = await cluster.wait_until(lambda: any(node.stats.moved for node in cluster.nodes))
+        took_s = await cluster.wait_until(lambda: all(node.rebalancer.is_done for node in cluster.nodes), 600.0)
         moved = sum(node.stats.moved for node in cluster.nodes)
         wanted = sum(newcomer.id in newcomer.ring().holders(payload.key.packed) for payload in made)
         sent = cluster.network.bytes_sent - before

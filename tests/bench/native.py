@@ -12,7 +12,7 @@ from statistics import median
 
 import numpy as np
 from edgecache.protocol import native
-from edgecache.protocol.given import FloatType, Given, in_type
+from edgecache.protocol.input_tensor import FloatType, InputTensor, cast_floats
 from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.protocol.payload import encode
 
@@ -30,7 +30,7 @@ def compared(rounds: int) -> Table:
     for tokens, dim in SHAPES:
         array = np.random.default_rng(0).standard_normal((tokens, dim), np.float32)
         unequal = array * np.where(np.arange(dim) % 100, np.float32(1), np.float32(300))
-        half = Given(in_type(unequal, FloatType.BFLOAT16), FloatType.BFLOAT16)
+        half = InputTensor(cast_floats(unequal, FloatType.BFLOAT16), FloatType.BFLOAT16)
         steps: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
             "normally distributed": (lambda array=array: encode(array, KEY), encode(array, KEY).array),
             "bfloat16, a few large channels": (lambda half=half: encode(half, KEY), encode(half, KEY).array),

@@ -16,11 +16,11 @@ import tracemalloc
 from pathlib import Path
 
 import numpy as np
-from edgecache.node.eviction.policies import POLICIES, POLICY_USUAL
-from edgecache.node.eviction.policy import Facts
+from edgecache.node.eviction.policies import DEFAULT_POLICY, POLICIES
+from edgecache.node.eviction.policy import EvictionHints
 from edgecache.node.setting_values import parse_size
 from edgecache.node.store.memory.arena import ENTRY_BYTES, Arena
-from edgecache.node.store.memory.memory import MemoryStore
+from edgecache.node.store.memory.memory_store import MemoryStore
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.payload import Codec
@@ -39,7 +39,7 @@ def main() -> None:
     """Fill, and print."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.overhead", description=__doc__)
     parser.add_argument("--memory", type=parse_size, default=64 * 1024 * 1024, metavar="SIZE", help="default: 64MiB")
-    parser.add_argument("--eviction", choices=POLICIES, default=POLICY_USUAL, help=f"default: {POLICY_USUAL}")
+    parser.add_argument("--eviction", choices=POLICIES, default=DEFAULT_POLICY, help=f"default: {DEFAULT_POLICY}")
     parser.add_argument("--objects", action="store_true", help="count what is allocated, not what the process takes")
     options = parser.parse_args()
     rng = random.Random(1)
@@ -53,7 +53,7 @@ def main() -> None:
     while store.evictions < EVICTIONS:
         encoder, token = rng.choice(ENCODERS), rng.randrange(len(NOISE))
         features = NOISE[token : token + 1, : int(encoder.version)]
-        facts = Facts(cost_ms=rng.uniform(50, 100), stream=rng.randrange(8), hour=rng.randrange(24))
+        facts = EvictionHints(cost_ms=rng.uniform(50, 100), stream=rng.randrange(8), hour=rng.randrange(24))
         store.put(payloads.encode(features, FeatureKey(rng.randbytes(32), encoder), codec=Codec.INT8), facts)
     if options.objects:
         each = tracemalloc.get_traced_memory()[0] / len(store)

@@ -28,15 +28,15 @@ class Peer:
         self.link = link
 
     async def get(self, key: bytes) -> Value | None:
-        answered = await self.link.ask(messages.Get(key), TIMEOUT_S)
+        answered = await self.link.request(messages.Get(key), TIMEOUT_S)
         assert answered is not None
-        return answered.blob if isinstance(answered.answer, messages.Found) else None
+        return answered.blob if isinstance(answered.response, messages.Found) else None
 
     async def get_many(self, keys: Sequence[bytes]) -> Sequence[Value]:
-        answered = await self.link.ask(self._batch(keys), TIMEOUT_S)
+        answered = await self.link.request(self._batch(keys), TIMEOUT_S)
         assert answered is not None
-        assert isinstance(answered.answer, messages.Batch)
-        sizes, blob = answered.answer.sizes, answered.blob
+        assert isinstance(answered.response, messages.Batch)
+        sizes, blob = answered.response.sizes, answered.blob
         # Copied, as `node.peers` does and as the other clients' values are: one that is kept keeps no others in memory.
         return [bytes(blob[end - size : end]) for size, end in zip(sizes, accumulate(sizes), strict=True)]
 
@@ -44,9 +44,9 @@ class Peer:
         return messages.BatchGet(list(keys))
 
     async def put(self, key: bytes, value: Value) -> None:
-        answered = await self.link.ask(messages.Put(0), TIMEOUT_S, (value,), len(value))
+        answered = await self.link.request(messages.Put(0), TIMEOUT_S, (value,), len(value))
         assert answered is not None
-        assert answered.answer == messages.Done(1)
+        assert answered.response == messages.Done(1)
 
     def close(self) -> None:
         self.link.protocol.close()
@@ -56,17 +56,19 @@ class Program(Peer):
     """Asks as programs on other devices do, who name an encoder and not its digest."""
 
     async def get(self, key: bytes) -> Value | None:
-        answered = await self.link.ask(messages.Look(key[:DIGEST_BYTES], ENCODER.name, ENCODER.version), TIMEOUT_S)
+        answered = await self.link.request(
+            messages.ClientGet(key[:DIGEST_BYTES], ENCODER.name, ENCODER.version), TIMEOUT_S
+        )
         assert answered is not None
-        return answered.blob if isinstance(answered.answer, messages.Found) else None
+        return answered.blob if isinstance(answered.response, messages.Found) else None
 
     def _batch(self, keys: Sequence[bytes]) -> messages.Message:
-        return messages.LookMany([key[:DIGEST_BYTES] for key in keys], ENCODER.name, ENCODER.version)
+        return messages.ClientBatchGet([key[:DIGEST_BYTES] for key in keys], ENCODER.name, ENCODER.version)
 
 
 async def connected(address: Address, kind: type[Peer] = Peer) -> Peer:
     """A connection to the node at `address`, from where nobody listens."""
-    abilities = messages.PAYLOAD_2 | messages.LOOKS
+    abilities = messages.PAYLOAD_2 | messages.CLIENT_GETS
     me = messages.Hello(
         messages.PROTOCOL_VERSION, "default", secrets.token_hex(16), secrets.token_hex(8), "bench", "", 0, "", 0, 0,
         abilities,

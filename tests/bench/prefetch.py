@@ -14,18 +14,18 @@ from collections.abc import Sequence
 from statistics import fmean, stdev
 
 from edgecache.node.eviction.policies import POLICIES
-from edgecache.node.lookup.forecasts import Forecast, Prefetcher
+from edgecache.node.lookup.forecasts import Forecast, PrefetchPlanner
 from edgecache.simulations.policies import policies
-from edgecache.simulations.policies.prefetching import Outcome, run
+from edgecache.simulations.policies.prefetching import PrefetchResult, run
 from edgecache.simulations.policies.traces import Trace
-from edgecache.simulations.workloads.edge_vision import EdgeVision, Look
+from edgecache.simulations.workloads.edge_vision import CameraRequest, EdgeVision
 
 ALONE = ("lru", "s3-fifo", "lru-2", "adaptive-lru-k", "predictive-lru-k")
 AHEAD = ("lru", "predictive-lru-k")
 STUDENT_T = {2: 12.706, 3: 4.303, 4: 3.182, 5: 2.776, 6: 2.571, 7: 2.447, 8: 2.365, 9: 2.306, 10: 2.262}  # of 95 %
 
 
-def trace_of(looks: Sequence[Look]) -> Trace:
+def trace_of(looks: Sequence[CameraRequest]) -> Trace:
     """The looks as a trace: keys by number, sizes in bytes."""
     numbers: dict[str, int] = {}
     keys = [numbers.setdefault(look.key, len(numbers)) for look in looks]
@@ -37,9 +37,9 @@ def trace_of(looks: Sequence[Look]) -> Trace:
 
 def measure(seed: int, lru_at: float) -> tuple[float, dict[str, float]]:
     """The size, as a share of all that is looked at, and hit ratios by name for one seed."""
-    looks = list(EdgeVision().looks(seed))
+    looks = list(EdgeVision().requests(seed))
     trace = trace_of(looks)
-    capacity = policies.lru_size(trace, lru_at)
+    capacity = policies.find_lru_size(trace, lru_at)
     if capacity is None:
         raise SystemExit(f"--lru-at {lru_at:g}: with seed {seed} LRU never has that")
     seen_mb = sum(trace.sizes) / 1e6
@@ -48,17 +48,19 @@ def measure(seed: int, lru_at: float) -> tuple[float, dict[str, float]]:
     for name in ALONE:
         ratios[name] = run(looks, capacity, POLICIES[name](capacity)).hit_ratio
     for name in AHEAD:
-        ahead = run(looks, capacity, POLICIES[name](capacity), Prefetcher(capacity))
+        ahead = run(looks, capacity, POLICIES[name](capacity), PrefetchPlanner(capacity))
         ratios[f"{name} + prefetch"] = ahead.hit_ratio
     ratios |= parts(ahead)
     ratios["belady"] = policies.replay(trace, "belady", capacity)[0] / len(looks)
     return capacity / sum(trace.sizes), ratios
 
 
-def parts(outcome: Outcome) -> dict[str, float]:
+def parts(outcome: PrefetchResult) -> dict[str, float]:
     """What was answered first by a prefetched entry, and how much of what was fetched was ever asked for."""
-    by = {f"- first answers, by {forecast}": outcome.by_prefetch[forecast] / outcome.looks for forecast in Forecast}
-    used, issued = sum(outcome.by_prefetch.values()), sum(outcome.issued.values())
+    by = {
+        f"- first answers, by {forecast}": outcome.prefetch_hits[forecast] / outcome.requests for forecast in Forecast
+    }
+    used, issued = sum(outcome.prefetch_hits.values()), sum(outcome.issued.values())
     return by | {"- fetched and then asked for": used / max(issued, 1)}
 
 

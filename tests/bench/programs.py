@@ -35,7 +35,7 @@ def gets(rounds: int, round_s: float) -> list[Table]:
         with _on_another_device(), SyncClient(f"http://{host}:{port}") as ours:
             for tokens, dim in SHAPES:
                 elsewhere.append(_compared(theirs, ours, tokens, dim, rounds, round_s))
-            assert ours._client._nodes.direct.kind == "network"
+            assert ours._client._http.socket.kind == "network"
     columns = ("features", "redis-py, µs", "SyncClient, µs", "×", f"{BATCH}: redis-py, µs", "SyncClient, µs", "×")
     return [
         Table("One get, and one batch, from the node on the same device", columns, here),
@@ -46,18 +46,18 @@ def gets(rounds: int, round_s: float) -> list[Table]:
 @contextmanager
 def _on_another_device() -> Iterator[None]:
     """Clients made meanwhile take the node for one on another device."""
-    direct.CAN_BE = False
+    direct.HAS_ABSTRACT_SOCKETS = False
     try:
         yield
     finally:
-        direct.CAN_BE = True
+        direct.HAS_ABSTRACT_SOCKETS = True
 
 
 def _until_memory_is_read(ours: SyncClient) -> None:
     """Wait until the client has found its quickest way, as it does after its first answer."""
     ours.put(bytes(32), np.ones((1, 4), np.float32), encoder="first", version="1")
     ends_at = time.monotonic() + 10
-    while (way := ours._client._nodes.direct) is None or way.memory is None:
+    while (way := ours._client._http.socket) is None or way.memory is None:
         assert time.monotonic() < ends_at, "this client cannot read the node's memory"
         time.sleep(0.01)
 

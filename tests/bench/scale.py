@@ -23,14 +23,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
-from edgecache.common.network.base import Address, Datagrams
-from edgecache.protocol.datagrams import Here, Probe, decode_datagram, encode_datagram
+from edgecache.common.network.base import Address, DatagramSocket
+from edgecache.protocol.datagrams import Probe, ProbeAck, decode_datagram, encode_datagram
 from edgecache.simulations.cluster import PEER_PORT
 from edgecache.simulations.machines import virtual_time
 from edgecache.simulations.machines.network import InMemoryNetwork
-from edgecache.simulations.record import Answer
-from edgecache.simulations.scenario import scenario_named
-from edgecache.simulations.world import requests_of, simulate
+from edgecache.simulations.record import Outcome
+from edgecache.simulations.scenario import load_scenario
+from edgecache.simulations.world import load_requests, simulate
 
 NODES = (10, 30, 100, 300)
 REQUESTS, PER_HOUR = 10_000, 333
@@ -65,18 +65,18 @@ class _Clock:
 
 def _measure(nodes: int, requests: int, per_hour: float) -> None:
     hours = max(DISTINCT_MIN_HOURS, requests / nodes / per_hour)
-    scenario = scenario_named("kiosks", {"devices": nodes, "hours": hours, "per_hour": per_hour})
-    asked = requests_of(scenario)
+    scenario = load_scenario("kiosks", {"devices": nodes, "hours": hours, "per_hour": per_hour})
+    asked = load_requests(scenario)
     clock = _Clock()
     record = simulate(scenario, clock.hears, replace(asked, times=asked.times + SETTLE_S + IDLE_S))
     took_s, count = clock.answered - clock.idle_to, len(asked)
-    answers = np.bincount(record.answers, minlength=len(Answer))
+    answers = np.bincount(record.outcomes, minlength=len(Outcome))
     print(
         f"{nodes} nodes, {hours:.2f} h, {count:,} requests: {clock.started - clock.began:.1f} s to start, "
         f"{(clock.idle_to - clock.idle_from) / nodes / IDLE_S * 1e6:.0f} µs for an idle node's second, "
         f"{took_s / count * 1e3:.2f} ms a request with what is idle between ({took_s / nodes / hours / 3600 * 1e6:.0f} "
         f"µs for a node's second), {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024:.0f} MiB; "
-        f"{answers[Answer.PEER] / count:.0%} from peers, {answers[Answer.ENCODER] / count:.0%} encoded",
+        f"{answers[Outcome.PEER] / count:.0%} from peers, {answers[Outcome.ENCODER] / count:.0%} encoded",
         flush=True,
     )
 
@@ -91,10 +91,10 @@ class _Bare:
         self._rng = rng
         self._asked = 0
         self._loop = asyncio.get_running_loop()
-        self._datagrams: Datagrams | None = None
+        self._datagrams: DatagramSocket | None = None
 
     async def start(self) -> None:
-        self._datagrams = await self._host.datagrams(self._receive, (self._host.name, PEER_PORT))
+        self._datagrams = await self._host.bind_datagrams(self._receive, (self._host.name, PEER_PORT))
         self._loop.call_later(self._rng.random(), self._probe)
 
     def _probe(self) -> None:
@@ -106,9 +106,9 @@ class _Bare:
     def _receive(self, data: bytes, address: Address) -> None:
         said, _, _ = decode_datagram(data)
         if isinstance(said, Probe):
-            self._send(Here(said.number, _DIGEST, 0), address)
+            self._send(ProbeAck(said.number, _DIGEST, 0), address)
 
-    def _send(self, said: Probe | Here, address: Address) -> None:
+    def _send(self, said: Probe | ProbeAck, address: Address) -> None:
         assert self._datagrams is not None
         self._datagrams.send(encode_datagram(said, []), address)
 

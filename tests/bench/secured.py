@@ -20,8 +20,8 @@ from pathlib import Path
 from statistics import median
 
 from edgecache.common.network.base import Network
-from edgecache.common.network.certificates import contexts
-from edgecache.common.network.cluster_key import new_key, read_keys
+from edgecache.common.network.certificates import create_tls_contexts
+from edgecache.common.network.cluster_key import create_key_file, read_keys
 from edgecache.common.network.link import dial
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.common.network.tls import TlsNetwork
@@ -42,7 +42,7 @@ async def measure(rounds: int) -> None:
     """Print both figures."""
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as running:
         key_file, me = Path(directory) / "key", secrets.token_hex(16)
-        new_key(key_file)
+        create_key_file(key_file)
         keys = read_keys(key_file)
         addresses = {
             "plain": running.enter_context(_node(directory, "plain")),
@@ -50,7 +50,7 @@ async def measure(rounds: int) -> None:
         }
         networks: dict[str, Network] = {
             "plain": TcpNetwork(),
-            "key": TlsNetwork(contexts(keys, me), [key.datagrams for key in keys], Stats()),
+            "key": TlsNetwork(create_tls_contexts(keys, me), [key.datagrams for key in keys], Stats()),
         }
         running.enter_context(on_core(CLIENT_CORE))
         seconds: dict[str, list[float]] = {"plain": [], "key": []}

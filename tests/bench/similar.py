@@ -16,9 +16,9 @@ from statistics import median
 
 import numpy as np
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.lookup.similar import Likeness
-from edgecache.node.store.memory.memory import MemoryStore
-from edgecache.node.store.tiers import Tiers
+from edgecache.node.lookup.similarity_index import SimilarityIndex
+from edgecache.node.store.memory.memory_store import MemoryStore
+from edgecache.node.store.tiered_store import TieredStore
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, OpenKey
 
@@ -29,11 +29,11 @@ AGAIN = 20
 async def measured(count: int, tokens: int, dim: int) -> str:
     """The cells of one row."""
     encoder, numbers = EncoderIdentity.declared("bench", "1"), np.random.default_rng(1)
-    store = Tiers(MemoryStore(16 << 30, LRU()))
+    store = TieredStore(MemoryStore(16 << 30, LRU()))
     made = payloads.encode(numbers.normal(size=(tokens, dim)).astype("f4"), OpenKey(bytes(32), encoder))
     for number in range(count):
-        store.put(made.under(OpenKey(number.to_bytes(32, "big"), encoder)))
-    likeness, stalls = Likeness(store), [0.0]
+        store.put(made.with_key(OpenKey(number.to_bytes(32, "big"), encoder)))
+    likeness, stalls = SimilarityIndex(store), [0.0]
 
     async def tick() -> None:
         while True:
@@ -45,14 +45,14 @@ async def measured(count: int, tokens: int, dim: int) -> str:
     times = []
     for _ in range(1 + AGAIN):
         started = time.perf_counter()
-        found = await likeness.to(made.key.packed, made.mean(), 10, patience_s=600)
+        found = await likeness.search(made.key.packed, made.mean(), 10, wait_s=600)
         times.append(time.perf_counter() - started)
         assert (found.compared, found.unread) == (count, 0)
     longest = max(stalls)
     stalls[:] = [0.0]
     await asyncio.sleep(sum(times))
     ticking.cancel()
-    nbytes = next(iter(likeness._known.values())).vectors.nbytes
+    nbytes = next(iter(likeness._indexes.values())).vectors.nbytes
     again_ms = 1000 * median(times[1:])
     stall = f"{1000 * longest:.0f} ms, {1000 * max(stalls):.0f} ms"
     return f"{count:,} | {times[0]:.1f} s | {again_ms:.0f} ms | {stall} | {nbytes / 1e6:.0f} MB"

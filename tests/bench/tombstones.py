@@ -8,8 +8,8 @@ import time
 from functools import partial
 from pathlib import Path
 
+from edgecache.node.store.disk.executors import ThreadedExecutor
 from edgecache.node.store.disk.files import RealDirectory
-from edgecache.node.store.disk.threads import RealThreads
 from edgecache.node.validity.retention import Retention
 from edgecache.node.validity.write_log import WriteLog
 from edgecache.node.validity.write_order import TOMBSTONES_MAX, WriteOrder
@@ -18,7 +18,7 @@ COUNT = 1_000_000
 
 
 def opened(path):
-    order, log = WriteOrder(random.Random()), WriteLog(partial(RealDirectory, path), RealThreads(1))
+    order, log = WriteOrder(random.Random()), WriteLog(partial(RealDirectory, path), ThreadedExecutor(1))
     log.open(order, Retention())
     return order, log
 

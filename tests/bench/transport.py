@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 
-from edgecache.node.http.answers import answer_parts
-from edgecache.protocol.http import Form
+from edgecache.node.http.responses import iter_body
+from edgecache.protocol.http import MediaType
 
 from . import caches, http, peer, servers
 from .caches import Cache
@@ -70,13 +70,13 @@ async def over_http(rounds: int, round_s: float) -> list[Table]:
             for name, shape in SHAPES.items():
                 held = payloads(shape)
                 as_payload = {made.key.packed: bytes(made.data) for made in held}
-                as_npy = {made.key.packed: b"".join(answer_parts(made, Form.NPY)) for made in held}
-                seed = await http.connected(Form.PAYLOAD, at_node.http)
+                as_npy = {made.key.packed: b"".join(iter_body(made, MediaType.NPY)) for made in held}
+                seed = await http.connected(MediaType.PAYLOAD, at_node.http)
                 for key, value in as_payload.items():
                     await seed.put(key, value)
                 seed.close()
-                for form, values in ((Form.PAYLOAD, as_payload), (Form.NPY, as_npy)):
-                    for batch in BATCHES if form is Form.PAYLOAD else BATCHES[:1]:
+                for form, values in ((MediaType.PAYLOAD, as_payload), (MediaType.NPY, as_npy)):
+                    for batch in BATCHES if form is MediaType.PAYLOAD else BATCHES[:1]:
                         title = f"{name}, `{form}`, {_size(values)} each, "
                         title += f"batches of {batch}" if batch > 1 else "singly"
                         rows = []

@@ -20,14 +20,14 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from edgecache.client.images.pixel_files import bmp_parts, bmp_rows
-from edgecache.client.images.snapshot import digest_of_pixels
-from edgecache.client.video.decoding import shots
+from edgecache.client.images.pixel_files import iter_bmp_chunks, pack_bmp_rows
+from edgecache.client.images.snapshot import hash_pixels
+from edgecache.client.video.center_crop import detect_crop
+from edgecache.client.video.decoding import read_frames
 from edgecache.client.video.reuse import PROMISE, ReuseStats
 from edgecache.client.video.sampling import FPS
-from edgecache.client.video.sources import source_of
+from edgecache.client.video.sources import parse_source
 from edgecache.client.video.stream import Stream
-from edgecache.client.video.view import seen_by
 from edgecache.encoder.load import load
 from edgecache.protocol.features import Features, Source
 from edgecache.protocol.keys import FeatureKey
@@ -62,14 +62,14 @@ class Encoder:
         if pixels is self._frame:
             self.asked_s += self._took_s
             return self._own
-        digest = digest_of_pixels(pixels)
+        digest = hash_pixels(pixels)
         if digest not in self._known:
             self._known[digest] = self.made(pixels)
         return self._known[digest]
 
     def made(self, pixels: Any) -> Features:
         height, width = pixels.shape[:2]
-        file = b"".join(bmp_parts(width, height, lambda start, end: bmp_rows(pixels[start:end])))
+        file = b"".join(iter_bmp_chunks(width, height, lambda start, end: pack_bmp_rows(pixels[start:end])))
         (array,) = self._encoder.encode_batch([file])
         assert isinstance(array, np.ndarray), array
         return Features(array, FeatureKey(sha256(file).digest(), self.identity), 1.0, "float32", Source.ENCODER, "")
@@ -119,8 +119,8 @@ class Taker:
 
 async def measure(film: Path, encoder: Encoder, whole: Encoder, fps: float, promise: float, seconds: float) -> Result:
     """See `film` once, by a stream with `encoder`, and each frame by `whole`."""
-    result, stream = Result(film.stem), Stream(encoder.asked, promise, is_probed=True)
-    frames: Iterator[Any] = shots(source_of(film), fps, Taker())  # type: ignore[arg-type]
+    result, stream = Result(film.stem), Stream(encoder.asked, promise, probe_crop=True)
+    frames: Iterator[Any] = read_frames(parse_source(film), fps, Taker())  # type: ignore[arg-type]
     while True:
         started = time.process_time()
         shot = next(frames, None)
@@ -133,7 +133,7 @@ async def measure(film: Path, encoder: Encoder, whole: Encoder, fps: float, prom
             encoder.frame(shot)
         encoder.asked_s = 0.0
         started = time.process_time()
-        given = await stream.features_of(shot.thumbnail, shot.given)
+        given = await stream.encode_lazily(shot.thumbnail, shot.encoder_input)
         result.stream_s += time.process_time() - started + encoder.asked_s
         a, b = own.array, given.array
         lengths = np.linalg.norm(a, axis=1) * np.linalg.norm(b, axis=1)
@@ -158,7 +158,7 @@ def main() -> None:
         parser.error(f"{options.directory}: no films in there ({' '.join(FILMS)})")
     encoder, rows = Encoder(options.encoder), []
     whole = encoder if options.whole is None else Encoder(options.whole)
-    asyncio.run(seen_by(encoder.asked))  # a cluster encodes these few pictures once, not for each camera
+    asyncio.run(detect_crop(encoder.asked))  # a cluster encodes these few pictures once, not for each camera
     for film in films:
         result = asyncio.run(measure(film, encoder, whole, options.fps, options.promise, options.seconds))
         rows.append(result.row(options.promise))

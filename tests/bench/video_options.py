@@ -21,15 +21,15 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from edgecache.client.images.snapshot import digest_of_pixels
-from edgecache.client.video.decoding import shots
-from edgecache.client.video.regions import Box, Region, tiles
+from edgecache.client.images.snapshot import hash_pixels
+from edgecache.client.video.center_crop import CROPS, make_probe_image
+from edgecache.client.video.decoding import read_frames
+from edgecache.client.video.regions import Box, Region, split_into_tiles
 from edgecache.client.video.reuse import PROMISE
 from edgecache.client.video.sampling import FPS
-from edgecache.client.video.sources import source_of
+from edgecache.client.video.sources import parse_source
 from edgecache.client.video.stream import Stream
-from edgecache.client.video.view import PARTS, picture
-from edgecache.encoder.experimental.motion import PATCH, moved
+from edgecache.encoder.experimental.motion import PATCH, warp_features
 from edgecache.protocol.features import Features
 from numpy.typing import NDArray
 from PIL import Image
@@ -48,7 +48,7 @@ class Parts:
         self._encoder = encoder
         self._made: dict[bytes, tuple[Features, float]] = {}
         # By these a stream finds out what the encoder sees. A cluster encodes them once, not for each tile.
-        self._known = {digest_of_pixels(picture(part)) for part in PARTS}
+        self._known = {hash_pixels(make_probe_image(part)) for part in CROPS}
         self._asked_s = self._inside_s = 0.0
         self.each_s = self.stream_s = 0.0
         self.cosines: list[float] = []
@@ -56,7 +56,7 @@ class Parts:
 
     def made(self, part: NDArray[np.uint8]) -> tuple[Features, float]:
         """Its features, and the processor time that they took."""
-        digest = digest_of_pixels(part)
+        digest = hash_pixels(part)
         if digest not in self._made:
             started = time.process_time()
             features = self._encoder.made(part)
@@ -67,7 +67,7 @@ class Parts:
         """What a stream asks for."""
         started = time.process_time()
         features, took_s = self.made(part)
-        if digest_of_pixels(part) not in self._known:
+        if hash_pixels(part) not in self._known:
             self._asked_s += took_s
         self._inside_s += time.process_time() - started
         return features
@@ -102,9 +102,9 @@ async def regions(film: str, frames: Sequence[NDArray[np.uint8]], encoder: Encod
     height, width = frames[0].shape[:2]
     middle = np.array([width, height, 3 * width, 3 * height]) / 4
     of_tiles, of_box = Parts(encoder), Parts(encoder)
-    tiled, boxed = (Stream(parts.asked, promise, is_probed=True) for parts in (of_tiles, of_box))
+    tiled, boxed = (Stream(parts.asked, promise, probe_crop=True) for parts in (of_tiles, of_box))
     for frame in frames:
-        for box in tiles(frame, 2):
+        for box in split_into_tiles(frame, 2):
             await of_tiles.see(tiled.region(str(box)), frame, box)
         sides = np.array([width, height, width, height]) / 2
         left, top, right, bottom = np.rint(middle + _TREMBLE / 2 * sides * rng.standard_normal(4)).astype(int).tolist()
@@ -120,7 +120,7 @@ def motion(film: str, frames: Sequence[NDArray[np.uint8]], encoder: Encoder) -> 
     found, took_s = [], 0.0
     for old, new, before, after in zip(features, features[1:], grey, grey[1:], strict=False):
         started = time.process_time()
-        guess = moved(old, before, after)
+        guess = warp_features(old, before, after)
         took_s += time.process_time() - started
         still, along = (_cosines(given, new)[-len(guess.residual) :] for given in (old, guess.features))
         mended = along.copy()
@@ -163,7 +163,7 @@ def main() -> None:
     encoder = Encoder(options.encoder)
     parts, tokens = [], []
     for film in sorted(path for path in options.directory.iterdir() if path.suffix.lower() in FILMS):
-        seen = shots(source_of(film), options.fps, Taker())  # type: ignore[arg-type]
+        seen = read_frames(parse_source(film), options.fps, Taker())  # type: ignore[arg-type]
         frames = [shot.pixels() for shot in takewhile(lambda shot: shot.time < options.seconds, seen)]
         parts += asyncio.run(regions(film.stem, frames, encoder, options.promise))
         tokens.append(motion(film.stem, frames, encoder))

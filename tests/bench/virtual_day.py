@@ -41,7 +41,7 @@ async def _day(hours: int) -> None:
                     version += 1
                     await node.invalidate("mine", str(version))
                 elif rng.random() < 0.02:
-                    await node.lookup.forget([key.digest])
+                    await node.lookup.delete([key.digest])
                 elif await node.lookup.get(key) is None:
                     array = np.random.default_rng(number).standard_normal((4, 256), dtype=np.float32)
                     await node.lookup.put(payloads.encode(array, key))

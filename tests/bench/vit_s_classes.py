@@ -26,10 +26,10 @@ import torch.nn.functional as F
 from edgecache.encoder.images.preprocessing import Preprocessing
 from edgecache.encoder.models import checkpoint, vit_file
 from edgecache.encoder.models.vit import VisionTransformer
-from edgecache.encoder.shortcuts.reduced import ReducedVit, Tokens
+from edgecache.encoder.shortcuts.reduced import ReducedVit, TokenState
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
 from edgecache.encoder.spec import TINY_PREPROCESSING
-from edgecache.encoder.workbench.train_tiny import Labelled, rate_share
+from edgecache.encoder.workbench.train_tiny import LabeledImages, schedule_learning_rate
 from torch import Tensor, nn
 
 SIDE = 224
@@ -70,7 +70,7 @@ class Lessons:
     def step(self, images: Tensor, labels: Tensor, progress: float) -> float:
         """Learn from a batch of 32 × 32; `progress`, 0 to 1, is how much of the time is over. The loss."""
         for group in self._optimizer.param_groups:
-            group["lr"] = group["peak"] * rate_share(progress)
+            group["lr"] = group["peak"] * schedule_learning_rate(progress)
         side = self._chance.choice(next(sides for until, sides in SIDES if progress <= until))
         share = self._chance.choice((0.0, MERGED_SHARE))
         logits, watched = self._logits(scaled(images, side), share)
@@ -90,13 +90,13 @@ class Lessons:
         frozen = FROZEN_AT_SIDE if pixels.shape[-1] == SIDE else FROZEN_BLOCKS
         watched: list[Tensor] = []
         with torch.no_grad():
-            kept = Tokens.all_of(model.embed(pixels))
+            kept = TokenState.from_tokens(model.embed(pixels))
         for index in range(model.shape.depth):
             with torch.set_grad_enabled(index >= frozen):
-                reduced.block(kept, index)
+                reduced.run_block(kept, index)
             if index in WATCHED:
-                watched.append(self.watching[len(watched)](model.norm(kept.on_the_grid()).mean(dim=1)))
-        return model.classify(model.norm(kept.on_the_grid())), watched
+                watched.append(self.watching[len(watched)](model.norm(kept.restore_grid()).mean(dim=1)))
+        return model.classify(model.norm(kept.restore_grid())), watched
 
     def _groups(self) -> list[dict[str, object]]:
         groups: list[dict[str, object]] = []
@@ -125,7 +125,7 @@ def scaled(images: Tensor, side: int) -> Tensor:
 
 
 @torch.inference_mode()
-def right_share(model: VisionTransformer, test: Labelled, side: int, count: int) -> float:
+def right_share(model: VisionTransformer, test: LabeledImages, side: int, count: int) -> float:
     """Top-1 on some of the test images at a size."""
     chosen = torch.arange(count) * len(test.labels) // count
     batches = zip(*(torch.split(part[chosen], BATCH) for part in (test.pixels, test.labels)), strict=True)
@@ -133,10 +133,10 @@ def right_share(model: VisionTransformer, test: Labelled, side: int, count: int)
     return float(torch.cat(right).double().mean())
 
 
-def small_batches(train: Labelled, generator: torch.Generator) -> Iterator[tuple[Tensor, Tensor]]:
+def small_batches(train: LabeledImages, generator: torch.Generator) -> Iterator[tuple[Tensor, Tensor]]:
     """Every image over and over, moved and mirrored by chance."""
     while True:
-        for pixels, labels in train.shuffled(generator):
+        for pixels, labels in train.iter_batches(generator):
             yield from zip(torch.split(pixels, BATCH), torch.split(labels, BATCH), strict=True)
 
 
@@ -153,8 +153,12 @@ def main() -> None:
     options = parser.parse_args()
     torch.set_num_threads(1)
     torch.manual_seed(options.seed)
-    train, test = (Labelled.read(options.data, part) for part in ("train", "test"))
-    before = vit_file.model_of(options.resume.read_bytes()) if options.resume else checkpoint.load(options.directory)
+    train, test = (LabeledImages.read(options.data, part) for part in ("train", "test"))
+    before = (
+        vit_file.deserialize_model(options.resume.read_bytes())
+        if options.resume
+        else checkpoint.load(options.directory)
+    )
     lessons = Lessons(before, options.seed)
     model = lessons.model
     generator = torch.Generator().manual_seed(options.seed)

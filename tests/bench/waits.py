@@ -20,7 +20,7 @@ from dataclasses import dataclass, field, replace
 from edgecache.protocol.features import Source
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.links import LINKS, Link
-from edgecache.simulations.machines.modelled import DeviceEncoder, FeatureModel
+from edgecache.simulations.machines.modeled import DeviceEncoder, FeatureModel
 from edgecache.simulations.machines.virtual_time import run
 
 NODES = 5
@@ -125,7 +125,7 @@ async def _get(cluster: Cluster, model: FeatureModel, index: int, image: bytes) 
     asked_at = loop.time()
     found = await cluster.nodes[index].lookup.get(cluster.key(image), image)
     assert found is not None
-    assert model.made(found.payload, cluster.key(image).digest)
+    assert model.matches(found.payload, cluster.key(image).digest)
     return found.source, loop.time() - asked_at
 
 

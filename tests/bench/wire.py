@@ -30,8 +30,8 @@ from edgecache.common.network.tcp import TcpNetwork
 from edgecache.encoder.spec import TINY
 from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.protocol import delta, messages, payload
-from edgecache.protocol.coding import LEVEL
-from edgecache.protocol.connection import Asked, Event
+from edgecache.protocol.compression import LEVEL
+from edgecache.protocol.connection import Event, RequestReceived
 from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.protocol.payload import Codec, Payload
 from edgecache.protocol.quantization import quantize
@@ -107,8 +107,8 @@ def _told(base: Features, array: Features) -> int:
         payload.encode(each, FeatureKey(digest_of(bytes([number])), ENCODER), codec=Codec.INT8)
         for number, each in enumerate((base, array))
     )
-    difference = delta.difference(before, now)
-    return len(difference) - now.body_at if difference is not None else _coded(_body(array))
+    difference = delta.encode_delta(before, now)
+    return len(difference) - now.body_offset if difference is not None else _coded(_body(array))
 
 
 def _lz4(body: bytes) -> int:
@@ -173,7 +173,7 @@ class _End:
         """Ask for one, and check it."""
         sent = self._sent_bytes
         began = time.perf_counter()
-        answered = await self.link.ask(messages.Get(key), 60.0)
+        answered = await self.link.request(messages.Get(key), 60.0)
         self._took.append(time.perf_counter() - began)
         assert answered is not None
         assert answered.blob == self._held[key].data
@@ -194,9 +194,9 @@ class _End:
         return self._answering
 
     def _answer(self, protocol: PeerProtocol, event: Event) -> None:
-        if isinstance(event, Asked) and isinstance(event.request, messages.Get):
+        if isinstance(event, RequestReceived) and isinstance(event.request, messages.Get):
             found = self._held[event.request.key]
-            protocol.connection.answer(event.stream, messages.Found(), (found.data,), found.nbytes)
+            protocol.connection.send_response(event.stream, messages.Found(), (found.data,), found.nbytes)
 
     def _hello(self) -> messages.Hello:
         me = ("0" * 32, "b" * 32, "n")

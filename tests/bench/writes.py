@@ -27,7 +27,7 @@ ENCODER = EncoderIdentity.declared("bench", "1")
 
 async def measure(node, label, keys, rng, **options):
     now, latencies_ms = asyncio.get_running_loop().time, []
-    with patch.object(Link, "ask", autospec=True, side_effect=Link.ask) as ask:
+    with patch.object(Link, "request", autospec=True, side_effect=Link.request) as ask:
         for number in range(PUTS):
             key = FeatureKey(digest_of(f"{keys} {number}".encode()), ENCODER)
             started = now()
@@ -45,7 +45,7 @@ async def run(size):
     print(f"{size} nodes")
     async with Cluster(size, encoder=lambda index: None) as cluster:
         node, rng = cluster.nodes[0], np.random.default_rng(0)
-        await node.introduce(ENCODER, SHAPE[1])
+        await node.announce_encoder(ENCODER, SHAPE[1])
         await asyncio.sleep(20)
         await measure(node, "first put", "put", rng)
         await measure(node, "overwrite", "put", rng)

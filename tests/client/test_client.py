@@ -11,7 +11,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from edgecache import Client, NoNodeAnswers, Refused
 from edgecache.client.transports import http as client_nodes
-from edgecache.client.transports.urls import checked
+from edgecache.client.transports.urls import normalize_url
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.features import Source
@@ -270,7 +270,7 @@ def test_malformed_url_is_rejected(url: str) -> None:
 
 @pytest.mark.parametrize("url", ["jetson-1", "jetson-1:7440", "http://jetson-1:7440/"])
 def test_bare_host_is_accepted_as_url(url: str) -> None:
-    assert checked(url) == "http://jetson-1:7440"
+    assert normalize_url(url) == "http://jetson-1:7440"
 
 
 @pytest.mark.parametrize("digest", ["abc", b"abc", "../../etc/passwd", 7])

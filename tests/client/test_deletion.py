@@ -44,7 +44,7 @@ async def test_deleting_a_frame_deletes_its_thumbnail(connect, node, scope, is_p
     cache = await connect(node, **MINE)
     stream = cache.stream("door")
     frame = await stream.encode(seen(CORRIDOR))
-    await (stream.close() if is_published else stream._shared._telling.close())
+    await (stream.close() if is_published else stream._shared._publish_tasks.close())
     assert has_pixels() == is_published
     await cache.forget(frame.key.digest, **scope)
     await stream.close()

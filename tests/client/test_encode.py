@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from edgecache import Client, Refused
-from edgecache.client.images.pixel_files import bmp
+from edgecache.client.images.pixel_files import encode_bmp
 from edgecache.node.http.problems import Problem
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import InvalidValue
@@ -129,7 +129,7 @@ async def test_non_callable_encoder_is_rejected_immediately(connect: Connect, no
 
 
 async def test_encoder_version_is_optional(connect: Connect, node: FakeNode) -> None:
-    node.versions.registry.learn(EncoderIdentity.declared("mine", "3"))
+    node.versions.registry.register(EncoderIdentity.declared("mine", "3"))
     cache = await connect(node, encode=mean, encoder="mine")
     for source in (Source.ENCODER, Source.MEMORY):
         features = await cache.encode(wall(1))
@@ -144,9 +144,9 @@ async def test_upload_is_identical_for_every_input_type(connect: Connect, node: 
     image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
     array = np.random.default_rng(3).integers(0, 256, (300, 200, 3), np.uint8)
     cache = await connect(node)
-    keys = [(await cache.encode(given)).key for given in (array, image.fromarray(array), bmp(array))]
+    keys = [(await cache.encode(given)).key for given in (array, image.fromarray(array), encode_bmp(array))]
     assert keys[0] == keys[1] == keys[2]
-    assert node.encoder.images == [bmp(array)]
+    assert node.encoder.images == [encode_bmp(array)]
 
 
 async def test_client_switches_to_bmp_if_node_rejects_tiff() -> None:
@@ -155,10 +155,10 @@ async def test_client_switches_to_bmp_if_node_rejects_tiff() -> None:
 
     async def old(request: web.Request) -> web.Response:
         if request.method == "GET":
-            return Problem(404, "nobody holds it").response()
+            return Problem(404, "nobody holds it").to_response()
         sent.append(body := await request.read())
         if body.startswith(b"II"):
-            return Problem(415, "the image looks like TIFF").response()
+            return Problem(415, "the image looks like TIFF").to_response()
         key = FeatureKey(digest_of(body), EncoderIdentity.declared("theirs", "1"))
         data = payloads.encode(np.ones((1, 8), np.float32), key).data
         return web.Response(body=bytes(data), headers={"EdgeCache-Source": "encoder", "EdgeCache-Node": "old"})
@@ -169,7 +169,7 @@ async def test_client_switches_to_bmp_if_node_rejects_tiff() -> None:
         grey = [image.new("L", (300, 200), value) for value in (7, 9)]
         for picture in grey:
             await cache.encode(picture)
-        expected = [bmp(np.full((200, 300, 3), value, np.uint8)) for value in (7, 9)]
+        expected = [encode_bmp(np.full((200, 300, 3), value, np.uint8)) for value in (7, 9)]
         assert [body[:2] for body in sent] == [b"II", b"BM", b"BM"]
         assert sent[1:] == expected
         with pytest.raises(Refused, match="TIFF"):

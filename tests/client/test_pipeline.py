@@ -11,8 +11,8 @@ import sys
 import numpy as np
 import pytest
 from edgecache import Client, InvalidValue, SyncClient
-from edgecache.client.transports.http import Nodes
-from edgecache.client.transports.socket import Direct
+from edgecache.client.transports.http import HttpTransport
+from edgecache.client.transports.socket import SocketTransport
 
 from tests.system.nodes import Nodes as Processes
 
@@ -92,15 +92,25 @@ async def caller(request, url, transport, method, namespace, monkeypatch):
         return False
 
     if transport != "shared memory":
-        monkeypatch.setattr(Direct, (Direct.open if transport == "http" else Direct.attach).__name__, unavailable)
+        monkeypatch.setattr(
+            SocketTransport,
+            (SocketTransport.open if transport == "http" else SocketTransport.attach).__name__,
+            unavailable,
+        )
     client = request.param(url, namespace=namespace, **ENCODER)
     caller = Caller(client, method)
-    for owner, function in ((Direct, Direct.look), (Direct, Direct.look_soon), (Nodes, Nodes.ask)):
-        monkeypatch.setattr(owner, function.__name__, caller.spy(function, "http" if owner is Nodes else "socket"))
+    for owner, function in (
+        (SocketTransport, SocketTransport.send_blocking),
+        (SocketTransport, SocketTransport.send),
+        (HttpTransport, HttpTransport.request),
+    ):
+        monkeypatch.setattr(
+            owner, function.__name__, caller.spy(function, "http" if owner is HttpTransport else "socket")
+        )
     try:
         digest = await caller.store()
         async_client: Client = client._client if isinstance(client, SyncClient) else client
-        while not async_client._nodes._opening.done():  # noqa: ASYNC110 (the task may belong to another loop)
+        while not async_client._http._open_task.done():  # noqa: ASYNC110 (the task may belong to another loop)
             await asyncio.sleep(0.002)
         await caller.read(digest)
         yield caller

@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from edgecache.client.tensors import given, made, note
+from edgecache.client.tensors import convert_encoder_output, convert_features, convert_note
 from edgecache.protocol.errors import InvalidValue
-from edgecache.protocol.given import FloatType
-from edgecache.protocol.notes import packed, shown
+from edgecache.protocol.input_tensor import FloatType
+from edgecache.protocol.notes import note_to_dict, pack_note
 
 torch = pytest.importorskip("torch")
 
@@ -40,21 +40,21 @@ class OwnTensor(torch.Tensor):  # type: ignore[misc, name-defined]
     ],
 )
 def test_common_model_outputs_are_accepted(features: Any, kind: FloatType) -> None:
-    taken = given(features)
+    taken = convert_features(features)
     assert (taken.type, taken.values.shape, taken.values.flags.c_contiguous) == (kind, (4, 6), True)
     expected = PLAIN.to(getattr(torch, kind.label)).float().numpy()
     assert np.allclose(taken.array(), expected, atol=0, rtol=1e-7)
 
 
 def test_vectors_and_integers_are_converted() -> None:
-    assert given(PLAIN[0]).values.shape == (1, 6)
-    assert given(np.arange(5)).array().tolist() == [[0, 1, 2, 3, 4]]
-    assert given([[True, False]]).array().tolist() == [[1, 0]]
+    assert convert_features(PLAIN[0]).values.shape == (1, 6)
+    assert convert_features(np.arange(5)).array().tolist() == [[0, 1, 2, 3, 4]]
+    assert convert_features([[True, False]]).array().tolist() == [[1, 0]]
 
 
 def test_features_are_copied() -> None:
     for array in (PLAIN.clone(), PLAIN.bfloat16().clone(), PLAIN.numpy().copy()):
-        taken = given(array)
+        taken = convert_features(array)
         before = taken.array().copy()
         array *= 0
         assert np.array_equal(taken.array(), before)
@@ -81,25 +81,27 @@ def test_features_are_copied() -> None:
 )
 def test_lossy_conversion_is_rejected_with_a_reason(features: Any, complaint: str) -> None:
     with pytest.raises(InvalidValue, match=complaint):
-        given(features)
+        convert_features(features)
 
 
 def test_encoder_may_return_a_dict_with_a_note() -> None:
-    features, beside = made({"features": PLAIN, "grid_thw": torch.tensor([[1, 2, 2]]), "scale": PLAIN.bfloat16()[0]})
+    features, beside = convert_encoder_output(
+        {"features": PLAIN, "grid_thw": torch.tensor([[1, 2, 2]]), "scale": PLAIN.bfloat16()[0]}
+    )
     assert features.values.shape == (4, 6)
     assert (beside["grid_thw"].type, beside["scale"].type) == ("I64", "BF16")  # type: ignore[union-attr]
     with pytest.raises(InvalidValue, match="encode= returned None"):
-        made(None)
+        convert_encoder_output(None)
     with pytest.raises(InvalidValue, match="without 'features': 'tokens'"):
-        made({"tokens": PLAIN})
+        convert_encoder_output({"tokens": PLAIN})
     with pytest.raises(InvalidValue, match="reserved for the features"):
-        note({"features": "x"})
+        convert_note({"features": "x"})
 
 
 def test_notes_accept_numbers_and_strings() -> None:
-    kept = note({"text": np.str_("wide"), "one": torch.tensor(1.5).bfloat16(), "mask": [torch.tensor(True)]})
-    assert shown(kept) == {"text": "wide", "one": 1.5, "mask": [True]}
+    kept = convert_note({"text": np.str_("wide"), "one": torch.tensor(1.5).bfloat16(), "mask": [torch.tensor(True)]})
+    assert note_to_dict(kept) == {"text": "wide", "one": 1.5, "mask": [True]}
     with pytest.raises(InvalidValue, match="note 'sizes': sparse, nested, quantized and meta tensors"):
-        note({"sizes": PLAIN.to_sparse()})
+        convert_note({"sizes": PLAIN.to_sparse()})
     with pytest.raises(InvalidValue, match="this name is reserved by safetensors"):
-        packed(note({"__metadata__": [1]}))
+        pack_note(convert_note({"__metadata__": [1]}))

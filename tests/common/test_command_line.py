@@ -12,16 +12,16 @@ from pathlib import Path
 
 import pytest
 from edgecache.client.cli import main as client
-from edgecache.common.command_line import OneLineParser, nearest
+from edgecache.common.command_line import OneLineParser, suggest_closest
 from edgecache.encoder.workbench import cli as encoder
 from edgecache.node import config as node
 from edgecache.simulations import cli as simulations
 
 COMMANDS = {
-    "edgecache": client._parser,
-    "edgecache-node": node.flag_parser,
-    "edgecache-sim": simulations._parser,
-    "edgecache-encoder": encoder._parser,
+    "edgecache": client._build_parser,
+    "edgecache-node": node.build_parser,
+    "edgecache-sim": simulations._build_parser,
+    "edgecache-encoder": encoder._build_parser,
 }
 
 
@@ -66,13 +66,13 @@ def test_every_command_prints_the_same_version(command: str, capsys: pytest.Capt
 def test_help_and_version_are_commands_too(asked: list[str], usage: str, capsys: pytest.CaptureFixture[str]) -> None:
     for words, printed in ((asked, usage), (["version"], "edgecache ")):
         with pytest.raises(SystemExit) as ended:
-            client._parser().parse_args(words)
+            client._build_parser().parse_args(words)
         assert ended.value.code == 0
         assert capsys.readouterr().out.startswith(printed)
 
 
 def test_version_after_a_subcommand_refers_to_the_encoder() -> None:
-    assert client._parser().parse_args(["get", "--version", "2", "ab"]).version == "2"
+    assert client._build_parser().parse_args(["get", "--version", "2", "ab"]).version == "2"
 
 
 @pytest.mark.parametrize("parser", EVERY_PARSER, ids=lambda parser: parser.prog.replace(" ", "-"))
@@ -83,23 +83,23 @@ def test_every_list_option_accumulates(parser: OneLineParser) -> None:
 
 def test_repeated_list_option_merges_its_values() -> None:
     line = "policies --trace a.csv b.csv --policy lru --size 1%,5% --trace c.csv --policy arc lru --size 9%"
-    given = simulations._parser().parse_args(line.split())
+    given = simulations._build_parser().parse_args(line.split())
     assert given.trace == [Path("a.csv"), Path("b.csv"), Path("c.csv")]
     assert given.policy == ["lru", "arc"]
     assert given.size == [0.01, 0.05, 0.09]
 
 
 def test_last_value_of_a_single_option_wins() -> None:
-    parser = node.flag_parser()
+    parser = node.build_parser()
     for _ in range(2):  # a node reads its flags again on SIGHUP
         assert parser.parse_args(["--memory", "1GiB", "--name", "a", "--memory", "2GiB"]).memory == "2GiB"
-    parsed = client._parser().parse_args(["--url", "http://127.0.0.1:1", "status", "--url", "http://127.0.0.1:2"])
+    parsed = client._build_parser().parse_args(["--url", "http://127.0.0.1:1", "status", "--url", "http://127.0.0.1:2"])
     assert parsed.url == "http://127.0.0.1:2"
 
 
 def test_error_is_one_escaped_line(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        node.flag_parser().parse_args(["--no\n\x1b[2J\u202e"])
+        node.build_parser().parse_args(["--no\n\x1b[2J\u202e"])
     assert capsys.readouterr().err == (
         "edgecache-node: unrecognized arguments: --no\\n\\x1b[2J\\u202e (see edgecache-node --help)\n"
     )
@@ -133,9 +133,9 @@ def test_typo_suggests_the_closest_word(command: str, parsed: str, capsys: pytes
 
 
 def test_prefix_suggests_the_full_word() -> None:
-    assert nearest("jetson", ["rpi5", "jetson-orin-nano"]) == "; did you mean jetson-orin-nano?"
-    assert nearest("--port", ["--convert", "--listen"]) == ""  # dashes are no likeness
-    assert nearest("moon", ["rpi5", "jetson-orin-nano"]) == ""
+    assert suggest_closest("jetson", ["rpi5", "jetson-orin-nano"]) == "; did you mean jetson-orin-nano?"
+    assert suggest_closest("--port", ["--convert", "--listen"]) == ""  # dashes are no likeness
+    assert suggest_closest("moon", ["rpi5", "jetson-orin-nano"]) == ""
 
 
 @pytest.mark.parametrize(
@@ -154,7 +154,7 @@ def test_missing_package_error_gives_the_install_command(
         raise ModuleNotFoundError("No module named 'torch'", name="torch")
 
     monkeypatch.chdir(tmp_path)
-    for run in ("_bench", "_tune", "_export", "_library_build"):
+    for run in ("_run_bench", "_run_tune", "_run_export", "_run_library_build"):
         monkeypatch.setattr(encoder, run, lacking)
     assert encoder.main(command.split()) == 1
     assert capsys.readouterr().err == f"edgecache-encoder: torch is not installed: pip install 'edgecache[{extra}]'\n"

@@ -8,7 +8,7 @@ import threading
 from pathlib import Path
 
 import pytest
-from edgecache.common.files import SmallFiles, read_small_file, replace_small_file, set_aside
+from edgecache.common.files import SmallFileWriter, quarantine_file, read_small_file, replace_small_file
 
 
 def test_a_written_file_can_be_read_and_is_private(tmp_path: Path) -> None:
@@ -61,14 +61,14 @@ def test_a_write_that_fails_leaves_the_old_file(tmp_path: Path, monkeypatch: pyt
 
 def test_an_unusable_file_is_renamed(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"broken")
-    set_aside(tmp_path / "file", "broken")
+    quarantine_file(tmp_path / "file", "broken")
     assert (tmp_path / "file.corrupt").read_bytes() == b"broken"
-    set_aside(tmp_path / "file", "there is none: logged, and no error")
+    quarantine_file(tmp_path / "file", "there is none: logged, and no error")
 
 
 async def test_canceled_write_waits_for_its_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that stops cancels its writers, and writes once more: two at a time would take each other's new file."""
-    files, sync, is_writing, may_go_on = SmallFiles("peers"), os.fsync, threading.Event(), threading.Event()
+    files, sync, is_writing, may_go_on = SmallFileWriter("peers"), os.fsync, threading.Event(), threading.Event()
 
     def slow(descriptor: int) -> None:
         is_writing.set()

@@ -9,13 +9,13 @@ import sys
 
 import pytest
 from edgecache.common.logs import (
-    REFUSAL_AGAIN_S,
+    REFUSAL_REPEAT_S,
     REFUSALS_MAX,
     REFUSALS_PERIOD_S,
-    Refusals,
-    escaped,
-    formatter,
-    is_worth_a_line,
+    RefusalLogLimiter,
+    create_formatter,
+    escape_unprintable,
+    should_log,
 )
 
 
@@ -26,19 +26,19 @@ def record(message: str, *, failed: bool = False) -> logging.LogRecord:
             raise ValueError("bad\nvalue")
         except ValueError:
             info = sys.exc_info()
-    return logging.LogRecord("edgecache.node.members.links", logging.WARNING, "", 0, message, None, info)
+    return logging.LogRecord("edgecache.node.members.link_pool", logging.WARNING, "", 0, message, None, info)
 
 
 @pytest.mark.parametrize("forged", ["a\r\n12:00:00 INFO links: all is well", "\x1b[2J", "\u2028", "\u202e", "\x9b31m"])
 def test_control_characters_are_escaped(forged: str) -> None:
-    line = formatter("text").format(record(f"node {forged} joined"))
+    line = create_formatter("text").format(record(f"node {forged} joined"))
     assert line.isprintable()
-    assert "WARNING links: node " in line
-    assert escaped(forged) in line
+    assert "WARNING link_pool: node " in line
+    assert escape_unprintable(forged) in line
 
 
 def test_a_traceback_is_indented_below_its_line() -> None:
-    first, *rest = formatter("text").format(record("it failed", failed=True)).split("\n")
+    first, *rest = create_formatter("text").format(record("it failed", failed=True)).split("\n")
     assert first.endswith("it failed")
     assert rest
     assert all(line.startswith("    ") for line in rest)
@@ -56,39 +56,42 @@ def test_a_write_to_a_broken_tls_connection_has_no_traceback() -> None:
     with pytest.raises(RuntimeError) as late, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(write_too_late())
     other = record("Fatal error on SSL protocol", failed=True)
-    assert is_worth_a_line(other)
+    assert should_log(other)
     other.exc_info = (late.type, late.value, late.tb)
-    assert not is_worth_a_line(other)
+    assert not should_log(other)
 
 
 def test_a_json_event_is_one_line() -> None:
-    line = formatter("json").format(record("two\nlines", failed=True))
+    line = create_formatter("json").format(record("two\nlines", failed=True))
     assert "\n" not in line
     event = json.loads(line)
-    assert (event["level"], event["room"], event["message"]) == ("warning", "links", "two\nlines")
+    assert (event["level"], event["room"], event["message"]) == ("warning", "link_pool", "two\nlines")
     assert "ValueError" in event["traceback"]
 
 
 def test_each_host_and_reason_is_logged_once_an_hour() -> None:
-    refusals = Refusals()
-    assert refusals.line(0.0, "10.0.0.7", "no") == "no connection with 10.0.0.7: no"
-    assert [refusals.line(1.0, "10.0.0.7", "no") for _ in range(5)] == [None] * 5
-    assert refusals.line(2.0, "10.0.0.8", "no") == (
+    refusals = RefusalLogLimiter()
+    assert refusals.record(0.0, "10.0.0.7", "no") == "no connection with 10.0.0.7: no"
+    assert [refusals.record(1.0, "10.0.0.7", "no") for _ in range(5)] == [None] * 5
+    assert refusals.record(2.0, "10.0.0.8", "no") == (
         "no connection with 10.0.0.8: no (and 5 refused since the last such line)"
     )
-    calls = [refusals.line(30.0 * call, "10.0.0.7", "no") for call in range(1, 121)]
+    calls = [refusals.record(30.0 * call, "10.0.0.7", "no") for call in range(1, 121)]
     assert calls == [None] * 119 + ["no connection with 10.0.0.7: no (and 119 refused since the last such line)"]
 
 
 def test_refusal_prefix_is_configurable() -> None:
-    assert Refusals().line(0.0, "10.0.0.7", "no", "closed a connection from") == "closed a connection from 10.0.0.7: no"
+    assert (
+        RefusalLogLimiter().record(0.0, "10.0.0.7", "no", "closed a connection from")
+        == "closed a connection from 10.0.0.7: no"
+    )
 
 
 def test_a_scan_of_many_hosts_fills_neither_the_log_nor_memory() -> None:
-    refusals = Refusals()
-    lines = [refusals.line(0.0, f"10.0.{host >> 8}.{host & 255}", "no") for host in range(10_000)]
+    refusals = RefusalLogLimiter()
+    lines = [refusals.record(0.0, f"10.0.{host >> 8}.{host & 255}", "no") for host in range(10_000)]
     assert sum(line is not None for line in lines) == REFUSALS_MAX
-    assert "and 9990 refused" in str(refusals.line(REFUSALS_PERIOD_S, "10.1.0.1", "no"))
+    assert "and 9990 refused" in str(refusals.record(REFUSALS_PERIOD_S, "10.1.0.1", "no"))
     for minute in range(1000):
-        refusals.line(minute * REFUSALS_PERIOD_S, f"10.2.{minute}", "no")
-    assert len(refusals._logged) <= REFUSALS_MAX * REFUSAL_AGAIN_S / REFUSALS_PERIOD_S
+        refusals.record(minute * REFUSALS_PERIOD_S, f"10.2.{minute}", "no")
+    assert len(refusals._logged_at) <= REFUSALS_MAX * REFUSAL_REPEAT_S / REFUSALS_PERIOD_S

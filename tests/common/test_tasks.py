@@ -8,13 +8,13 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
-from edgecache.common.tasks import INLINE_BYTES_MAX, Tasks, aside, first_of
+from edgecache.common.tasks import INLINE_BYTES_MAX, TaskSet, offload_if_large, race_staggered
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 
 @in_virtual_time
 async def test_a_task_is_held_until_it_is_done() -> None:
-    tasks: Tasks[int] = Tasks()
+    tasks: TaskSet[int] = TaskSet()
 
     async def later() -> int:
         await asyncio.sleep(1)
@@ -28,7 +28,7 @@ async def test_a_task_is_held_until_it_is_done() -> None:
 
 @in_virtual_time
 async def test_tasks_are_canceled_in_start_order() -> None:
-    tasks: Tasks[None] = Tasks()
+    tasks: TaskSet[None] = TaskSet()
     ended: list[int] = []
 
     async def until_cancelled(number: int) -> None:
@@ -47,7 +47,7 @@ async def test_tasks_are_canceled_in_start_order() -> None:
 
 @in_virtual_time
 async def test_a_failing_task_does_not_stop_the_others_from_ending() -> None:
-    tasks: Tasks[None] = Tasks()
+    tasks: TaskSet[None] = TaskSet()
 
     async def fail() -> None:
         try:
@@ -79,21 +79,21 @@ async def test_first_success_cancels_the_other_attempts() -> None:
         partial(attempt, "fails", 0.25, OSError()),
         partial(attempt, "works", 0.5),
     )
-    assert await first_of([hangs, fails, works, hangs], gap_s=1.0) == "works"
+    assert await race_staggered([hangs, fails, works, hangs], gap_s=1.0) == "works"
     assert begun == [(0, "hangs"), (1.0, "fails"), (1.25, "works")]
     with pytest.raises(KeyError):
-        await first_of([partial(attempt, "late", 9, KeyError()), fails], gap_s=1.0)
+        await race_staggered([partial(attempt, "late", 9, KeyError()), fails], gap_s=1.0)
     assert loop.time() == 1.75 + 9
 
 
 async def test_large_work_runs_on_a_thread() -> None:
     here = threading.get_ident()
-    assert await aside(INLINE_BYTES_MAX, threading.get_ident) == here
-    assert await aside(INLINE_BYTES_MAX + 1, threading.get_ident) != here
+    assert await offload_if_large(INLINE_BYTES_MAX, threading.get_ident) == here
+    assert await offload_if_large(INLINE_BYTES_MAX + 1, threading.get_ident) != here
 
 
 async def test_work_runs_inline_after_executor_shutdown() -> None:
     ended = ThreadPoolExecutor()
     ended.shutdown()
     asyncio.get_running_loop().set_default_executor(ended)
-    assert await aside(INLINE_BYTES_MAX + 1, threading.get_ident) == threading.get_ident()
+    assert await offload_if_large(INLINE_BYTES_MAX + 1, threading.get_ident) == threading.get_ident()

@@ -24,7 +24,7 @@ def one_thread() -> None:
 @pytest.fixture(scope="session")
 def tiny_model() -> VisionTransformer:
     torch.set_num_threads(1)
-    return vit_file.model_of(TINY_WEIGHTS.read_bytes())
+    return vit_file.deserialize_model(TINY_WEIGHTS.read_bytes())
 
 
 @pytest.fixture(scope="session")

@@ -8,10 +8,10 @@ import torch.nn.functional as F
 from edgecache.encoder.models.vit import VisionTransformer, VitShape
 from edgecache.encoder.shortcuts import approximate
 from edgecache.encoder.shortcuts.approximate import KERNELS
+from edgecache.encoder.shortcuts.attention_variants import make_attention
 from edgecache.encoder.shortcuts.reduced import ReducedVit
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
-from edgecache.encoder.shortcuts.ways import way
-from edgecache.encoder.shortcuts.window import window
+from edgecache.encoder.shortcuts.window import window_attention
 from edgecache.protocol.errors import InvalidValue
 from torch import Tensor
 
@@ -48,7 +48,7 @@ def test_window_attention_equals_masked_attention(extra: int, shift: int) -> Non
     same = shifted[:, None] == shifted[None]
     near = same[:, None, :, None] & same[None, :, None, :]  # (row, column, row, column)
     mask[extra:, extra:] = near.reshape(rows * rows, rows * rows)
-    assert torch.allclose(window(q, k, v, side, shift, extra), exact(q, k, v, mask), atol=1e-5)
+    assert torch.allclose(window_attention(q, k, v, side, shift, extra), exact(q, k, v, mask), atol=1e-5)
 
 
 @pytest.mark.parametrize("name", KERNELS)
@@ -57,7 +57,7 @@ def test_linear_attention_matches_explicit_kernel(name: str) -> None:
     phi = KERNELS[name]
     weights = phi(q) @ phi(k).transpose(-1, -2)  # quadratic, as it should not be computed
     expected = weights / (weights.sum(dim=-1, keepdim=True) + 1e-6) @ v
-    assert torch.allclose(approximate.linear(q, k, v, phi), expected, atol=1e-4)
+    assert torch.allclose(approximate.linear_attention(q, k, v, phi), expected, atol=1e-4)
 
 
 def test_performer_converges_with_more_features() -> None:
@@ -65,7 +65,10 @@ def test_performer_converges_with_more_features() -> None:
     q, k = q / 2, k / 2
     errors = [
         sum(
-            error(approximate.performer(q, k, v, approximate.orthogonal_features(16, count, seed)), exact(q, k, v))
+            error(
+                approximate.performer_attention(q, k, v, approximate.sample_orthogonal_features(16, count, seed)),
+                exact(q, k, v),
+            )
             for seed in range(4)
         )
         / 4
@@ -76,7 +79,7 @@ def test_performer_converges_with_more_features() -> None:
 
 
 def test_features_are_orthogonal_within_a_block() -> None:
-    directions = F.normalize(approximate.orthogonal_features(16, 40))
+    directions = F.normalize(approximate.sample_orthogonal_features(16, 40))
     for start, end in ((0, 16), (16, 32), (32, 40)):
         block = directions[start:end]
         assert torch.allclose(block @ block.T, torch.eye(end - start), atol=1e-5)
@@ -84,26 +87,32 @@ def test_features_are_orthogonal_within_a_block() -> None:
 
 def test_performer_is_stable_for_large_norms() -> None:
     q, k, v = tensors()
-    assert torch.isfinite(approximate.performer(30 * q, 30 * k, v, approximate.orthogonal_features(16, 64))).all()
+    assert torch.isfinite(
+        approximate.performer_attention(30 * q, 30 * k, v, approximate.sample_orthogonal_features(16, 64))
+    ).all()
 
 
 def test_linformer_without_a_reduction_is_exact_and_with_one_averages() -> None:
     q, k, v = tensors(64)
-    assert torch.allclose(approximate.linformer(q, k, v, approximate.pooling(64, 64)), exact(q, k, v), atol=1e-5)
+    assert torch.allclose(
+        approximate.linformer_attention(q, k, v, approximate.make_pooling_matrix(64, 64)), exact(q, k, v), atol=1e-5
+    )
     k, v = (tensor[:, :, ::4].repeat_interleave(4, dim=2) for tensor in (k, v))  # neighbours are equal: nothing is lost
-    assert torch.allclose(approximate.linformer(q, k, v, approximate.pooling(64, 16)), exact(q, k, v), atol=1e-5)
+    assert torch.allclose(
+        approximate.linformer_attention(q, k, v, approximate.make_pooling_matrix(64, 16)), exact(q, k, v), atol=1e-5
+    )
 
 
 def test_grouped_heads_are_exact_where_heads_are_equal() -> None:
     q, k, v = tensors()
-    assert torch.allclose(approximate.grouped(q, k, v, 6), exact(q, k, v), atol=1e-5)
+    assert torch.allclose(approximate.grouped_query_attention(q, k, v, 6), exact(q, k, v), atol=1e-5)
     k, v = (tensor[:, ::3].repeat_interleave(3, dim=1) for tensor in (k, v))
-    assert torch.allclose(approximate.grouped(q, k, v, 2), exact(q, k, v), atol=1e-5)
+    assert torch.allclose(approximate.grouped_query_attention(q, k, v, 2), exact(q, k, v), atol=1e-5)
 
 
 def test_int8_attention_has_only_rounding_error() -> None:
     q, k, v = tensors()
-    assert 0 < error(approximate.int8(q, k, v), exact(q, k, v)) < 0.02
+    assert 0 < error(approximate.int8_attention(q, k, v), exact(q, k, v)) < 0.02
 
 
 @pytest.mark.parametrize(
@@ -139,7 +148,7 @@ def test_every_kind_of_attention_runs_in_a_copy_of_the_model(name: str) -> None:
 )
 def test_incompatible_attention_variant_is_rejected(name: str, says: str) -> None:
     with pytest.raises(InvalidValue, match=says):
-        way(name, SHAPE, 0)
+        make_attention(name, SHAPE, 0)
 
 
 def test_merged_tokens_need_exact_attention() -> None:

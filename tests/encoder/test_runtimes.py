@@ -16,7 +16,7 @@ from edgecache.encoder.runtimes import Array, Runtime, open_graph
 from edgecache.encoder.runtimes.onnx_graph import OnnxGraph
 from edgecache.encoder.runtimes.torch_graph import TorchGraph
 from edgecache.encoder.shortcuts import quantization
-from edgecache.encoder.shortcuts.export import OPSET, check, error_of, exported
+from edgecache.encoder.shortcuts.export import OPSET, export_onnx, measure_export_error, verify_export
 from edgecache.encoder.spec import TINY_WEIGHTS
 from edgecache.protocol.errors import InvalidValue
 
@@ -24,12 +24,12 @@ from edgecache.protocol.errors import InvalidValue
 @pytest.fixture(scope="module")
 def model() -> VisionTransformer:
     torch.set_num_threads(1)
-    return vit_file.model_of(TINY_WEIGHTS.read_bytes())
+    return vit_file.deserialize_model(TINY_WEIGHTS.read_bytes())
 
 
 @pytest.fixture(scope="module")
 def onnx_file(model: VisionTransformer) -> bytes:
-    return exported(model, [torch.zeros(1, 3, 32, 32)], ["features"])
+    return export_onnx(model, [torch.zeros(1, 3, 32, 32)], ["features"])
 
 
 def pictures(count: int) -> list[tuple[Array, ...]]:
@@ -46,14 +46,14 @@ def cosine(made: Array, expected: Array) -> float:
 def test_export_matches_original(runtime: Runtime, model: VisionTransformer, onnx_file: bytes) -> None:
     graph = open_graph(runtime, onnx_file, 1)
     for picture in pictures(3):
-        assert error_of(model, graph, picture) < 1e-4
+        assert measure_export_error(model, graph, picture) < 1e-4
 
 
 def test_mismatched_export_is_rejected(model: VisionTransformer, onnx_file: bytes) -> None:
     torch.manual_seed(0)
     other = VisionTransformer(VitShape()).eval()
     with pytest.raises(InvalidValue, match=r"differs by .* of the largest value, at most 0\.001"):
-        check(other, open_graph(Runtime.ONNX, onnx_file, 1), pictures(1)[0])
+        verify_export(other, open_graph(Runtime.ONNX, onnx_file, 1), pictures(1)[0])
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,11 @@ def test_mismatched_export_is_rejected(model: VisionTransformer, onnx_file: byte
 def test_int8_is_smaller_and_accurate(
     runtime: Runtime, is_static: bool, model: VisionTransformer, onnx_file: bytes
 ) -> None:
-    small = quantization.static_int8(onnx_file, pictures(8)) if is_static else quantization.dynamic_int8(onnx_file)
+    small = (
+        quantization.quantize_static_int8(onnx_file, pictures(8))
+        if is_static
+        else quantization.quantize_dynamic_int8(onnx_file)
+    )
     assert len(small) < 0.65 * len(onnx_file)
     graph = open_graph(runtime, small, 1)
     for picture in pictures(3):
@@ -71,7 +75,7 @@ def test_int8_is_smaller_and_accurate(
 
 
 def test_int8_file_uses_only_standard_operators(onnx_file: bytes) -> None:
-    graph = onnx.load_from_string(quantization.dynamic_int8(onnx_file))
+    graph = onnx.load_from_string(quantization.quantize_dynamic_int8(onnx_file))
     assert [(one.domain, one.version) for one in graph.opset_import] == [("", OPSET)]
     assert {node.domain for node in graph.graph.node} == {""}
     assert not [node for node in graph.graph.node if node.op_type == "Constant"]
@@ -120,4 +124,4 @@ def test_a_gpu_is_used_if_there_is_one(provider: str, model: VisionTransformer, 
         pytest.skip(f"this onnxruntime has no {provider}: it wants onnxruntime-gpu and a GPU")
     graph = OnnxGraph(onnx_file, 1)
     assert provider in graph.providers
-    check(model, graph, list(pictures(1)[0]))
+    verify_export(model, graph, list(pictures(1)[0]))

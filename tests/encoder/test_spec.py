@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from edgecache.encoder import describe, spec
 from edgecache.encoder.describe import describe_encoder
-from edgecache.encoder.description import fingerprint_of
+from edgecache.encoder.description import compute_fingerprint
 from edgecache.encoder.spec import Kind, Spec
 from edgecache.protocol.errors import InvalidValue
 
@@ -116,17 +116,17 @@ def test_the_identity_changes_with_the_weights(monkeypatch: pytest.MonkeyPatch, 
 def test_every_input_affects_fingerprint() -> None:
     how = spec.TINY_PREPROCESSING
     made = [
-        fingerprint_of(FILES, how, (64, 192)),
-        fingerprint_of(FILES[:1], how, (64, 192)),
-        fingerprint_of([("other.safetensors", FILES[0][1]), FILES[1]], how, (64, 192)),
-        fingerprint_of([("model.safetensors", sha256(b"others").digest()), FILES[1]], how, (64, 192)),
-        fingerprint_of(FILES, replace(how, shorter_side=36), (64, 192)),
-        fingerprint_of(FILES, how, (192, 64)),
+        compute_fingerprint(FILES, how, (64, 192)),
+        compute_fingerprint(FILES[:1], how, (64, 192)),
+        compute_fingerprint([("other.safetensors", FILES[0][1]), FILES[1]], how, (64, 192)),
+        compute_fingerprint([("model.safetensors", sha256(b"others").digest()), FILES[1]], how, (64, 192)),
+        compute_fingerprint(FILES, replace(how, shorter_side=36), (64, 192)),
+        compute_fingerprint(FILES, how, (192, 64)),
     ]
     assert len(set(made)) == len(made)
 
 
 def test_a_change_in_decoding_changes_the_identity(monkeypatch: pytest.MonkeyPatch) -> None:
-    before = fingerprint_of(FILES, spec.TINY_PREPROCESSING, (64, 192))
+    before = compute_fingerprint(FILES, spec.TINY_PREPROCESSING, (64, 192))
     monkeypatch.setattr("edgecache.encoder.images.preprocessing.DECODING_REVISION", 1_000)
-    assert fingerprint_of(FILES, spec.TINY_PREPROCESSING, (64, 192)) != before
+    assert compute_fingerprint(FILES, spec.TINY_PREPROCESSING, (64, 192)) != before

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 import torch
-from edgecache.encoder.experimental.sensitivity import kept_in_float, sensitivities
+from edgecache.encoder.experimental.sensitivity import measure_sensitivity, select_float_blocks
 from edgecache.encoder.models.vit import Attention, Block, VisionTransformer, VitShape
 from edgecache.encoder.runtimes import Array
-from edgecache.encoder.shortcuts import numbers, slimming
-from edgecache.encoder.shortcuts.factors import RmsNorm, factored, low_rank, with_rms_norms
+from edgecache.encoder.shortcuts import structured_pruning, weight_compression
+from edgecache.encoder.shortcuts.factors import RmsNorm, convert_to_rms_norm, factorize_linear, factorize_mlps
 from edgecache.encoder.shortcuts.reduced import ReducedVit
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
 from torch import Tensor, nn
@@ -37,7 +37,7 @@ def cosine(a: Tensor, b: Tensor) -> float:
 )
 def test_rms_norm_preserves_features(shape: VitShape) -> None:
     model, pixels = made(shape), torch.randn(2, 3, 32, 32)
-    simpler = with_rms_norms(model)
+    simpler = convert_to_rms_norm(model)
     assert not any(isinstance(module, nn.LayerNorm) for module in simpler.modules())
     assert any(isinstance(module, RmsNorm) for module in simpler.modules())
     with torch.inference_mode():
@@ -49,19 +49,19 @@ def test_factorization_error_matches_dropped_singular_values() -> None:
     layer = nn.Linear(20, 30)
     values = torch.linalg.svdvals(layer.weight)
     for rank in (1, 5, 20):
-        inner, outer = factored(layer, rank)
+        inner, outer = factorize_linear(layer, rank)
         lost = (outer.weight @ inner.weight - layer.weight).norm()  # type: ignore[operator]
         assert lost.item() == pytest.approx(values[rank:].square().sum().sqrt().item(), abs=1e-5)
     tokens = torch.randn(3, 20)
-    assert torch.allclose(factored(layer, 20)(tokens), layer(tokens), atol=1e-5)
+    assert torch.allclose(factorize_linear(layer, 20)(tokens), layer(tokens), atol=1e-5)
 
 
 def test_low_rank_mlps_trade_size_for_accuracy(tiny_model: VisionTransformer, pictures: Array) -> None:
     pixels = torch.from_numpy(pictures[:8])
     with torch.inference_mode():
-        near = [cosine(low_rank(tiny_model, share)(pixels), tiny_model(pixels)) for share in (0.3, 0.9)]
+        near = [cosine(factorize_mlps(tiny_model, share)(pixels), tiny_model(pixels)) for share in (0.3, 0.9)]
     assert near[0] < near[1]
-    count = [sum(w.numel() for w in model.parameters()) for model in (low_rank(tiny_model, 0.5), tiny_model)]
+    count = [sum(w.numel() for w in model.parameters()) for model in (factorize_mlps(tiny_model, 0.5), tiny_model)]
     assert count[0] < 0.8 * count[1]
 
 
@@ -70,15 +70,19 @@ def test_int4_is_eighth_size_with_half_step_error(shape: tuple[int, int]) -> Non
     torch.manual_seed(0)
     weight = torch.randn(shape)
     weight[0, :5] = 0
-    packed, scales = numbers.packed_int4(weight)
-    again = numbers.unpacked_int4(packed, scales, shape)
-    flat = nn.functional.pad((again - weight).flatten(), (0, -weight.numel() % numbers.GROUP)).view(-1, numbers.GROUP)
+    packed, scales = weight_compression.pack_int4(weight)
+    again = weight_compression.unpack_int4(packed, scales, shape)
+    flat = nn.functional.pad((again - weight).flatten(), (0, -weight.numel() % weight_compression.GROUP_SIZE)).view(
+        -1, weight_compression.GROUP_SIZE
+    )
     assert bool((flat.abs() <= 0.51 * scales[:, None].float()).all())
-    assert packed.numel() + 2 * scales.numel() <= -(-weight.numel() // numbers.GROUP) * (numbers.GROUP / 2 + 2)
+    assert packed.numel() + 2 * scales.numel() <= -(-weight.numel() // weight_compression.GROUP_SIZE) * (
+        weight_compression.GROUP_SIZE / 2 + 2
+    )
 
 
 def test_int4_model_is_small_and_accurate(tiny_model: VisionTransformer, pictures: Array) -> None:
-    small = numbers.in_int4(tiny_model)
+    small = weight_compression.quantize_int4(tiny_model)
     with torch.inference_mode():
         assert 0.97 < cosine(small(torch.from_numpy(pictures)), tiny_model(torch.from_numpy(pictures))) < 1 - 1e-6
     layer = small.blocks[0].mlp[0]  # type: ignore[index, union-attr]
@@ -89,16 +93,16 @@ def test_int4_model_is_small_and_accurate(tiny_model: VisionTransformer, picture
 def test_masks_keep_largest_weights() -> None:
     torch.manual_seed(0)
     weight = torch.randn(32, 64)
-    mask = numbers.magnitude_mask(weight, 0.3)
+    mask = weight_compression.magnitude_mask(weight, 0.3)
     assert float(mask.float().mean()) == pytest.approx(0.7, abs=0.001)
     assert weight.abs()[mask].min() > weight.abs()[~mask].max()
-    fours = numbers.two_of_four_mask(weight).view(32, 16, 4)
+    fours = weight_compression.two_of_four_mask(weight).view(32, 16, 4)
     assert (fours.sum(dim=-1) == 2).all()
-    blocks = numbers.block_mask(weight, 0.5).view(2, 16, 4, 16).float().mean(dim=(1, 3))
+    blocks = weight_compression.block_mask(weight, 0.5).view(2, 16, 4, 16).float().mean(dim=(1, 3))
     assert sorted(blocks.flatten().tolist()) == [0.0] * 4 + [1.0] * 4
-    assert numbers.magnitude_mask(weight, 0.0).all()
-    zeroed = numbers.masked(nn.Sequential(nn.Linear(8, 8)), numbers.two_of_four_mask)
-    assert numbers.zeros_share(zeroed) == 0.5
+    assert weight_compression.magnitude_mask(weight, 0.0).all()
+    zeroed = weight_compression.apply_mask(nn.Sequential(nn.Linear(8, 8)), weight_compression.two_of_four_mask)
+    assert weight_compression.measure_sparsity(zeroed) == 0.5
 
 
 def test_pruning_removes_weights_and_refit_recovers_fidelity(tiny_model: VisionTransformer, pictures: Array) -> None:
@@ -106,7 +110,7 @@ def test_pruning_removes_weights_and_refit_recovers_fidelity(tiny_model: VisionT
     smooth = nn.functional.avg_pool2d(pixels, 3, 1, 1)  # others than were fitted on
     near = {}
     for is_recovered in (False, True):
-        slim = slimming.slimmed(tiny_model, pixels, heads=2 / 3, channels=0.6, is_recovered=is_recovered)
+        slim = structured_pruning.prune_structured(tiny_model, pixels, heads=2 / 3, channels=0.6, refit=is_recovered)
         with torch.inference_mode():
             near[is_recovered] = cosine(slim(smooth), tiny_model(smooth))
     block = slim.blocks[0]
@@ -120,18 +124,25 @@ def test_pruning_removes_weights_and_refit_recovers_fidelity(tiny_model: VisionT
 def test_keeping_all_weights_preserves_output(tiny_model: VisionTransformer, pictures: Array) -> None:
     pixels = torch.from_numpy(pictures[:4])
     with torch.inference_mode():
-        assert torch.equal(slimming.slimmed(tiny_model, pixels)(pixels), tiny_model(pixels))
+        assert torch.equal(structured_pruning.prune_structured(tiny_model, pixels)(pixels), tiny_model(pixels))
 
 
 def test_structured_pruning_combines_with_shortcuts(tiny_model: VisionTransformer, pictures: Array) -> None:
     pixels = torch.from_numpy(pictures)
-    slim = slimming.slimmed(tiny_model, pixels, channels=0.7)
+    slim = structured_pruning.prune_structured(tiny_model, pixels, channels=0.7)
     with torch.inference_mode():
         assert ReducedVit(slim, Shortcuts(merge=4))(pixels).shape == (len(pictures), 64, 192)
 
 
-@pytest.mark.parametrize("importance", [slimming.head_norms, slimming.head_gradients, slimming.head_entropies])
-def test_dead_head_has_lowest_importance(importance: slimming.Importance) -> None:
+@pytest.mark.parametrize(
+    "importance",
+    [
+        structured_pruning.score_heads_by_norm,
+        structured_pruning.score_heads_by_gradient,
+        structured_pruning.score_heads_by_entropy,
+    ],
+)
+def test_dead_head_has_lowest_importance(importance: structured_pruning.Importance) -> None:
     torch.manual_seed(0)
     attention, tokens = Attention(24, 4), torch.randn(2, 10, 24)
     with torch.no_grad():
@@ -144,9 +155,9 @@ def test_dead_head_has_lowest_importance(importance: slimming.Importance) -> Non
 
 
 def test_the_most_sensitive_block_stays_in_float(tiny_model: VisionTransformer, pictures: Array) -> None:
-    lost = sensitivities(tiny_model, torch.from_numpy(pictures[:4]))
+    lost = measure_sensitivity(tiny_model, torch.from_numpy(pictures[:4]))
     assert len(lost) == 4
     assert all(0 < share < 0.05 for share in lost)
-    assert kept_in_float([0.1, 0.5, 0.2], 0.35) == [1]
-    assert kept_in_float([0.1, 0.5, 0.2], 0.0) == [0, 1, 2]
-    assert kept_in_float([0.1, 0.5, 0.2], 1.0) == []
+    assert select_float_blocks([0.1, 0.5, 0.2], 0.35) == [1]
+    assert select_float_blocks([0.1, 0.5, 0.2], 0.0) == [0, 1, 2]
+    assert select_float_blocks([0.1, 0.5, 0.2], 1.0) == []

@@ -34,9 +34,9 @@ def test_simulations_read_the_log_of_several_runs_and_devices(tmp_path: Path, cl
     path = tmp_path / "access.csv"
     for device in ("Tür, vorn", "till-2"):
         log = AccessLog(path, device, clock)
-        log.asked([A, B])
+        log.record_requests([A, B])
         clock.now += 1.5
-        log.asked([A])
+        log.record_requests([A])
         log.write()
         clock.now -= 0.5  # a clock is corrected
     requests = read_log(path)
@@ -49,10 +49,10 @@ def test_simulations_read_the_log_of_several_runs_and_devices(tmp_path: Path, cl
 
 def test_upload_after_miss_is_logged_once(tmp_path: Path, clock: Clock) -> None:
     log = AccessLog(tmp_path / "access.csv", "cam", clock)
-    log.asked([A])
-    log.missed([A])
+    log.record_requests([A])
+    log.record_misses([A])
     for digest in (A, B, A):
-        log.sent(digest)
+        log.record_upload(digest)
     log.write()
     assert images(tmp_path / "access.csv") == [A, B, A]
 
@@ -63,11 +63,11 @@ def test_log_rotates_on_size_limit_and_clock_jump(
     monkeypatch.setattr(access_log, "FILE_BYTES_MAX", 200)
     log = AccessLog(tmp_path / "access.csv", "cam", clock)
     for digest in (A, B, C):
-        log.asked([digest])
+        log.record_requests([digest])
         log.write()
     assert (images(tmp_path / "access.1.csv"), images(tmp_path / "access.csv")) == ([A, B], [C])
     clock.now -= 3600
-    log.asked([A])
+    log.record_requests([A])
     log.write()
     assert (images(tmp_path / "access.1.csv"), images(tmp_path / "access.csv")) == ([C], [A])
 
@@ -76,11 +76,11 @@ def test_partial_last_line_is_truncated(tmp_path: Path, clock: Clock) -> None:
     path = tmp_path / "access.csv"
     for _ in range(2):
         log = AccessLog(path, "cam", clock)
-        log.asked([A])
+        log.record_requests([A])
         log.write()
         with path.open("a") as file:
             file.write("1797584")
-    AccessLog(path, "cam", clock)._resumed()
+    AccessLog(path, "cam", clock)._recover()
     assert images(path) == [A, A]
 
 
@@ -91,11 +91,11 @@ def test_full_disk_drops_rows_and_warns_once(
     monkeypatch.setattr(os, "write", lambda file, data: write(file, data[: room[0]]))
     log = AccessLog(path, "cam", clock)
     for digest in (A, B):
-        log.asked([digest])
+        log.record_requests([digest])
         log.write()
     assert path.read_bytes() == b""
     room[0] = 1000
-    log.asked([C])
+    log.record_requests([C])
     log.write()
     assert images(path) == [C]
     assert [record.getMessage() for record in caplog.records] == [
@@ -107,7 +107,7 @@ def test_unrelated_file_is_not_modified(tmp_path: Path, clock: Clock) -> None:
     path = tmp_path / "photos.csv"
     path.write_text("name,size\na.jpg,1")
     log = AccessLog(path, "cam", clock)
-    log.asked([A])
+    log.record_requests([A])
     log.write()
     assert path.read_text() == "name,size\na.jpg,1"
 
@@ -115,6 +115,6 @@ def test_unrelated_file_is_not_modified(tmp_path: Path, clock: Clock) -> None:
 def test_close_flushes_remaining_rows(tmp_path: Path, clock: Clock) -> None:
     log = AccessLog(tmp_path / "access.csv", "cam", clock)
     log.start()
-    log.asked([A])
+    log.record_requests([A])
     log.close()
     assert images(tmp_path / "access.csv") == [A]

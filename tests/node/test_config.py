@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from edgecache.node.config import Config, default_disk_bytes, default_memory_bytes, load
-from edgecache.node.peers.cost import ONLY_TIME, Prices
+from edgecache.node.peers.cost_model import LATENCY_ONLY, EnergyPrices
 from edgecache.node.setting_values import cloud_node_address, parse_address, parse_size
 from edgecache.protocol.errors import InvalidValue
 
@@ -268,8 +268,8 @@ def test_convert_accepts_file_paths(tmp_path: Path) -> None:
 
 
 def test_energy_parses_three_costs() -> None:
-    assert load(["--energy", "0.1,1e-6,2.4"], {}).energy == Prices(0.1, 1e-6, 2.4)
-    assert load([], {}).energy == ONLY_TIME
+    assert load(["--energy", "0.1,1e-6,2.4"], {}).energy == EnergyPrices(0.1, 1e-6, 2.4)
+    assert load([], {}).energy == LATENCY_ONLY
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("7d", 604_800), ("1.5h", 5400), ("2s", 2), ("off", None)])

@@ -19,8 +19,8 @@ from edgecache.protocol.messages import (
     MEMBERS_MAX,
     CurrentVersion,
     Done,
+    Drop,
     Encoder,
-    Forget,
     Found,
     Get,
     Has,
@@ -150,12 +150,12 @@ async def test_repeated_tls_handshakes_are_counted_and_do_not_fill_the_log(
 async def test_duplicate_id_is_disconnected_and_newer_node_detects_it(node: Node) -> None:
     for boot, is_newer in (("66" * 16, False), ("44" * 16, True)):
         assert b"this node has the same id" in await _attack(node, frame(hello(id=NODE_ID, boot=boot)))
-        assert node.twin.is_set() is is_newer
+        assert node.id_conflict.is_set() is is_newer
     assert node.membership.all() == []
 
 
 async def test_requests_from_duplicate_id_are_ignored(node: Node) -> None:
-    await _attack(node, frame(hello(id=NODE_ID)) + frame(Forget([HELD.key.packed])))
+    await _attack(node, frame(hello(id=NODE_ID)) + frame(Drop([HELD.key.packed])))
     assert HELD.key.packed in node.store
 
 
@@ -175,10 +175,10 @@ async def test_requests_from_duplicate_id_are_ignored(node: Node) -> None:
         (frame(Found(), 1, bytes(HELD.data)), "Found from the dialing side"),
         (frame(Get.kind, head=b"\x92\xc4\x00" + b"\x91" * 60_000), "Get cannot be decoded"),
         (frame(Has([b"short"])), "key of 5 bytes: 64 expected"),
-        (frame(Has([bytes(64)] * 900)), "900 keys at once, at most 512"),
-        (frame(Forget([bytes(31)])), "key of 31 bytes: 32 or 64 expected"),
-        (frame(Forget([b""])), "key of 0 bytes"),
-        (frame(Forget([bytes(65)])), "key of 65 bytes"),
+        (frame(Has([bytes(64)] * 900)), "900 keys in one request; the limit is 512"),
+        (frame(Drop([bytes(31)])), "key of 31 bytes: 32 or 64 expected"),
+        (frame(Drop([b""])), "key of 0 bytes"),
+        (frame(Drop([bytes(65)])), "key of 65 bytes"),
         (frame(State([Member("a", "b", "", "h", 1)] * (MEMBERS_MAX + 1), [], [])), "state of 1025 members"),
         (frame(State.kind, head=b"\x93\xdd\x00\x0f\x42\x40" + b"\x90" * 60_000), "State cannot be decoded"),
         (frame(State([], [Encoder("a\nb", "1", bytes(32))], [])), "state: encoder name"),
@@ -243,18 +243,18 @@ async def test_a_put_with_any_flipped_bit_is_rejected_and_counted(node: Node) ->
 async def test_put_is_served_only_under_its_own_key(node: Node) -> None:
     link = await linked(node)
     put, other = features(b"another"), features(b"a third")
-    done = await link.ask(Put(0), PATIENCE_S, (put.data,), put.nbytes)
+    done = await link.request(Put(0), PATIENCE_S, (put.data,), put.nbytes)
     assert done is not None
-    assert done.answer == Done(1)
+    assert done.response == Done(1)
     by_another = FeatureKey(put.key.digest, OTHER_IDENTITY)
     for key, answer in ((put.key, Found()), (other.key, Missing()), (by_another, Missing())):
-        got = await link.ask(Get(key.packed), PATIENCE_S)
+        got = await link.request(Get(key.packed), PATIENCE_S)
         assert got is not None
-        assert got.answer == answer
+        assert got.response == answer
     for wrong in (b"", b"../../etc/passwd", put.key.packed[:63], put.key.packed + b"\0", put.key.digest):
-        got = await link.ask(Get(wrong), PATIENCE_S)
+        got = await link.request(Get(wrong), PATIENCE_S)
         assert got is not None
-        assert got.answer == Missing()
+        assert got.response == Missing()
     link.protocol.close()
 
 
@@ -263,9 +263,9 @@ async def test_an_invalidation_replayed_or_old_changes_nothing(node: Node) -> No
     node.versions.table.make_current("theirs", "1")
     node.versions.table.make_current("theirs", "1")
     for counter in (1, 2):
-        said = await link.ask(State([], [], [CurrentVersion("theirs", "0", counter)]), PATIENCE_S)
+        said = await link.request(State([], [], [CurrentVersion("theirs", "0", counter)]), PATIENCE_S)
         assert said is not None
-        assert said.answer == Done(1)
+        assert said.response == Done(1)
     assert node.versions.table.is_current(IDENTITY)
     assert HELD.key.packed in node.store
     link.protocol.close()
@@ -280,16 +280,16 @@ async def test_members_without_an_address_are_not_added(node: Node) -> None:
         Member("odd", BOOT, "", "x" * 255, 1),
         Member(NODE_ID, BOOT, "", "127.0.0.1", 2),
     ]
-    said = await link.ask(State(given, [], []), PATIENCE_S)
+    said = await link.request(State(given, [], []), PATIENCE_S)
     assert said is not None
-    assert said.answer == Done(1)
+    assert said.response == Done(1)
     assert [member.id for member in node.membership.all()] == ["ghost", "odd"]
     link.protocol.close()
 
 
 async def test_leave_from_non_member_is_ignored(node: Node) -> None:
     link = await linked(node)
-    assert await link.ask(Leave(), PATIENCE_S) is not None
+    assert await link.request(Leave(), PATIENCE_S) is not None
     assert node.membership.all() == []
     link.protocol.close()
 
@@ -305,9 +305,9 @@ async def test_connections_are_limited_and_those_within_the_limit_served(
     for _ in range(5):
         assert b"more than 3 connections" in await _attack(node, frame(hello()))
     for link in links:
-        got = await link.ask(Get(HELD.key.packed), PATIENCE_S)
+        got = await link.request(Get(HELD.key.packed), PATIENCE_S)
         assert got is not None
-        assert got.answer == Found()
+        assert got.response == Found()
         link.protocol.close()
     await until(lambda: node.counters()["peer_connections"] == 0)
 

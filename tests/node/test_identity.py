@@ -12,17 +12,26 @@ from pathlib import Path
 
 import pytest
 from edgecache.node import identity as identity_module
-from edgecache.node.identity import SLOTS_MAX, HeldIdentity, Identity, Kin, Marks, claim, kin, machine_marks
+from edgecache.node.identity import (
+    SLOTS_MAX,
+    DirectoryOrigin,
+    HardwareFingerprint,
+    Identity,
+    IdentityLock,
+    claim,
+    detect_origin,
+    read_hardware_fingerprint,
+)
 from edgecache.node.process import default_data_root
 from edgecache.protocol.errors import InvalidValue
 
-BOARD = Marks(serials=("board",), cards=("eth", "wifi"), virtual=("bridge",))
-OTHER_BOARD = Marks(serials=("other board",), cards=("other eth",))
-SPACE = Marks(virtual=("veth",))
-OTHER_SPACE = Marks(virtual=("other veth",))
+BOARD = HardwareFingerprint(serials=("board",), cards=("eth", "wifi"), virtual=("bridge",))
+OTHER_BOARD = HardwareFingerprint(serials=("other board",), cards=("other eth",))
+SPACE = HardwareFingerprint(virtual=("veth",))
+OTHER_SPACE = HardwareFingerprint(virtual=("other veth",))
 
 
-def lived(root: Path, marks: Marks, data_dir: Path | None = None) -> Identity:
+def lived(root: Path, marks: HardwareFingerprint, data_dir: Path | None = None) -> Identity:
     """The identity of a node that started and stopped."""
     held = claim(data_dir, root, marks)
     held.release()
@@ -32,22 +41,32 @@ def lived(root: Path, marks: Marks, data_dir: Path | None = None) -> Identity:
 @pytest.mark.parametrize(
     ("stored", "mine", "answer"),
     [
-        (BOARD, BOARD, Kin.HERE),
-        (BOARD, OTHER_BOARD, Kin.ELSEWHERE),
-        (BOARD, Marks(serials=("board",), cards=("dongle", "wifi")), Kin.HERE),
-        (BOARD, Marks(serials=("board",)), Kin.HERE),  # both cards unplugged
-        (BOARD, Marks(cards=("eth",)), Kin.HERE),  # a user who may not read the serial
-        (BOARD, Marks(serials=("board",), cards=("other eth",)), Kin.ELSEWHERE),  # a serial that a series shares
-        (BOARD, Marks(serials=("other board",), cards=("eth",)), Kin.ELSEWHERE),  # a USB card that was carried over
-        (BOARD, SPACE, Kin.UNSURE),
-        (SPACE, SPACE, Kin.HERE),
-        (SPACE, OTHER_SPACE, Kin.UNSURE),
-        (Marks(), BOARD, Kin.HERE),
-        (BOARD, Marks(), Kin.HERE),
+        (BOARD, BOARD, DirectoryOrigin.HERE),
+        (BOARD, OTHER_BOARD, DirectoryOrigin.ELSEWHERE),
+        (BOARD, HardwareFingerprint(serials=("board",), cards=("dongle", "wifi")), DirectoryOrigin.HERE),
+        (BOARD, HardwareFingerprint(serials=("board",)), DirectoryOrigin.HERE),  # both cards unplugged
+        (BOARD, HardwareFingerprint(cards=("eth",)), DirectoryOrigin.HERE),  # a user who may not read the serial
+        (
+            BOARD,
+            HardwareFingerprint(serials=("board",), cards=("other eth",)),
+            DirectoryOrigin.ELSEWHERE,
+        ),  # a serial that a series shares
+        (
+            BOARD,
+            HardwareFingerprint(serials=("other board",), cards=("eth",)),
+            DirectoryOrigin.ELSEWHERE,
+        ),  # a USB card that was carried over
+        (BOARD, SPACE, DirectoryOrigin.UNSURE),
+        (SPACE, SPACE, DirectoryOrigin.HERE),
+        (SPACE, OTHER_SPACE, DirectoryOrigin.UNSURE),
+        (HardwareFingerprint(), BOARD, DirectoryOrigin.HERE),
+        (BOARD, HardwareFingerprint(), DirectoryOrigin.HERE),
     ],
 )
-def test_directory_is_local_if_all_known_hardware_matches(stored: Marks, mine: Marks, answer: Kin) -> None:
-    assert kin(stored, mine) is answer
+def test_directory_is_local_if_all_known_hardware_matches(
+    stored: HardwareFingerprint, mine: HardwareFingerprint, answer: DirectoryOrigin
+) -> None:
+    assert detect_origin(stored, mine) is answer
 
 
 def test_an_id_survives_a_restart_and_a_boot_does_not(tmp_path: Path) -> None:
@@ -123,7 +142,7 @@ def test_a_cloned_disk_gets_its_own_id_and_a_warning(
 
 
 def test_machines_that_share_a_root_each_find_their_own_slot(tmp_path: Path) -> None:
-    spaces = [Marks(virtual=(f"veth{number}",)) for number in range(5)]
+    spaces = [HardwareFingerprint(virtual=(f"veth{number}",)) for number in range(5)]
     first = {marks: lived(tmp_path, marks).id for marks in spaces}
     assert len(set(first.values())) == 5
     assert {marks: lived(tmp_path, marks).id for marks in reversed(spaces)} == first
@@ -131,7 +150,7 @@ def test_machines_that_share_a_root_each_find_their_own_slot(tmp_path: Path) -> 
 
 def test_slot_with_closest_fingerprint_is_claimed(tmp_path: Path) -> None:
     # Network namespaces on one board: the board's serial is seen by all.
-    spaces = [Marks(serials=("board",), virtual=(f"veth{number}",)) for number in range(3)]
+    spaces = [HardwareFingerprint(serials=("board",), virtual=(f"veth{number}",)) for number in range(3)]
     running = [claim(None, tmp_path, marks) for marks in spaces]
     for held in running:
         held.release()
@@ -140,7 +159,7 @@ def test_slot_with_closest_fingerprint_is_claimed(tmp_path: Path) -> None:
 
 
 def test_without_a_fresh_slot_the_longest_unused_one_gets_a_new_id(tmp_path: Path) -> None:
-    strangers = [lived(tmp_path, Marks(virtual=(f"veth{number}",))) for number in range(SLOTS_MAX)]
+    strangers = [lived(tmp_path, HardwareFingerprint(virtual=(f"veth{number}",))) for number in range(SLOTS_MAX)]
     os.utime(tmp_path / "node-7/node.json", (1, 1))
     late = lived(tmp_path, OTHER_SPACE)
     assert late.slot == 7
@@ -160,8 +179,8 @@ def test_a_directory_copied_to_another_container_gets_a_new_id(tmp_path: Path) -
 
 def test_unreadable_hardware_identifiers_are_preserved(tmp_path: Path) -> None:
     original = lived(tmp_path, BOARD)
-    assert lived(tmp_path, Marks(cards=("eth",))).id == original.id
-    assert lived(tmp_path, Marks(serials=("other board",), cards=("eth",))).id != original.id
+    assert lived(tmp_path, HardwareFingerprint(cards=("eth",))).id == original.id
+    assert lived(tmp_path, HardwareFingerprint(serials=("other board",), cards=("eth",))).id != original.id
 
 
 @pytest.mark.parametrize(
@@ -226,7 +245,7 @@ def test_an_unusable_slot_is_skipped(tmp_path: Path) -> None:
 
 
 def test_a_new_id_after_a_conflict_is_permanent(tmp_path: Path) -> None:
-    held: HeldIdentity = claim(None, tmp_path, BOARD)
+    held: IdentityLock = claim(None, tmp_path, BOARD)
     before = held.identity
     after = held.renew()
     held.release()
@@ -256,7 +275,7 @@ def test_hardware_fingerprint_is_read_from_sysfs(tmp_path: Path) -> None:
     put("tree/serial-number", "10000000abcdef01\0")
     put("class/dmi/id/product_serial", "To Be Filled By O.E.M.\n")
     put("class/dmi/id/product_uuid", "00000000-0000-0000-0000-000000000000\n")
-    marks = machine_marks(tmp_path, tmp_path / "tree")
+    marks = read_hardware_fingerprint(tmp_path, tmp_path / "tree")
     assert (len(marks.serials), len(marks.cards), len(marks.virtual)) == (1, 1, 1)
-    assert machine_marks(tmp_path / "none", tmp_path / "none") == Marks()
+    assert read_hardware_fingerprint(tmp_path / "none", tmp_path / "none") == HardwareFingerprint()
     assert "b8:27:eb" not in str(marks)

@@ -13,7 +13,7 @@ from edgecache.common.network.base import Address
 from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.node.node import Node
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.connection import Asked, Event
+from edgecache.protocol.connection import Event, RequestReceived
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.protocol.messages import (
@@ -24,14 +24,14 @@ from edgecache.protocol.messages import (
     Get,
     GetState,
     Has,
-    Held,
+    HasResult,
     Message,
     Ping,
     Refused,
     State,
     encode,
 )
-from edgecache.simulations.cluster import ModelledEncoder
+from edgecache.simulations.cluster import ModeledEncoder
 
 from .victim import IDENTITY, PATIENCE_S, features, frame, hello, is_served, started, until
 
@@ -57,7 +57,7 @@ class Neighbour:
         return "127.0.0.1", self._port
 
     def _on_event(self, protocol: PeerProtocol, event: Event) -> None:
-        if not isinstance(event, Asked):
+        if not isinstance(event, RequestReceived):
             return
         answer: Message
         blob: Sequence[bytes] = ()
@@ -66,14 +66,14 @@ class Neighbour:
                 self.gets.append(event.request.key)
                 answer, blob = self._gives(event.request.key)
             case Has():
-                answer = Held(b"\1" * len(event.request.keys))
+                answer = HasResult(b"\1" * len(event.request.keys))
             case Ping():
                 answer = Ack(bytes(16), 0)
             case GetState():
                 answer = State([], [], [])
             case _:
                 answer = Done(1)
-        protocol.connection.answer(event.stream, answer, blob, sum(map(len, blob)))
+        protocol.connection.send_response(event.stream, answer, blob, sum(map(len, blob)))
 
     def _on_lost(self, protocol: PeerProtocol, reason: str) -> None:
         self.closed += 1
@@ -98,7 +98,7 @@ LIES: dict[str, tuple[Message, Sequence[bytes]]] = {
 def _asked_first(node: Node, liar: str) -> FeatureKey:
     """A key for which the node asks `liar` before any other."""
     keys = (FeatureKey(digest_of(struct.pack("<I", number)), IDENTITY) for number in range(10_000))
-    return next(key for key in keys if node.neighbourhood.holders(key.packed)[:1] == [liar])
+    return next(key for key in keys if node.peer_selector.holders(key.packed)[:1] == [liar])
 
 
 @pytest.mark.parametrize("lie", LIES)
@@ -128,12 +128,12 @@ async def test_invalid_payload_disconnects_peer_and_tries_next_replica(lie: str)
 
 
 async def test_invalid_payloads_from_all_replicas_cause_miss_or_encode() -> None:
-    encoder = ModelledEncoder(encode_s=0.0)
+    encoder = ModeledEncoder(encode_s=0.0)
     liar = Neighbour("liar", lambda key: LIES["the features of another image"])
     node = await started(seeds=(await liar.start(),), encoder=encoder)
     try:
         await until(lambda: node.roster.links.nodes() == ["liar"])
-        node.lasting.caught_up()  # the liar is all there is
+        node.persistence.mark_caught_up()  # the liar is all there is
         image = b"a photograph"
         assert await node.lookup.get(FeatureKey(digest_of(image), IDENTITY)) is None
         await until(lambda: liar.closed == 1)
@@ -152,7 +152,7 @@ async def test_invalid_payloads_from_all_replicas_cause_miss_or_encode() -> None
 
 async def test_response_of_wrong_kind_is_ignored() -> None:
     answers: list[tuple[Message, Sequence[bytes]]] = [
-        (Done(1), []), (Refused("no\r\n"), []), (State([], [], []), []), (Held(b"\1"), []),
+        (Done(1), []), (Refused("no\r\n"), []), (State([], [], []), []), (HasResult(b"\1"), []),
     ]  # fmt: skip
     odd = Neighbour("odd", lambda key: answers.pop())
     node = await started(seeds=(await odd.start(),))
@@ -194,7 +194,7 @@ async def test_endless_response_is_bounded_by_deadline(
         await until(lambda: node.roster.links.nodes() == ["slow"])
         assert await node.peers.get("slow", WANTED.key.packed, 0.2) is None
         assert asked.is_set()
-        link = node.roster.links.link("slow")
+        link = node.roster.links.get("slow")
         assert link is not None
         assert link.protocol.connection._arriving_bytes == 0
         assert await is_served(node)

@@ -20,7 +20,7 @@ from edgecache.protocol.frames import DATA
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.messages import PROTOCOL_VERSION, Get, Hello, Message, encode
 from edgecache.protocol.payload import Payload
-from edgecache.simulations.cluster import ModelledEncoder
+from edgecache.simulations.cluster import ModeledEncoder
 
 NODE_ID = "77" * 16
 BOOT = "55" * 16
@@ -36,7 +36,7 @@ def features(image: bytes, tokens: int = 4, dim: int = 8) -> Payload:
 HELD = features(b"what the node holds")
 
 
-async def started(*, seeds: tuple[Address, ...] = (), encoder: ModelledEncoder | None = None) -> Node:
+async def started(*, seeds: tuple[Address, ...] = (), encoder: ModeledEncoder | None = None) -> Node:
     settings = Settings("victim", "home", 2, 64 * 1024 * 1024, ("127.0.0.1", 0), ("127.0.0.1", 0), seeds=seeds)
     node = Node(
         settings,
@@ -50,7 +50,7 @@ async def started(*, seeds: tuple[Address, ...] = (), encoder: ModelledEncoder |
 
 async def is_served(node: Node) -> bool:
     honest = await linked(node)
-    got = await honest.ask(Get(HELD.key.packed), PATIENCE_S)
+    got = await honest.request(Get(HELD.key.packed), PATIENCE_S)
     honest.protocol.close()
     return got is not None and bytes(got.blob) == bytes(HELD.data)
 

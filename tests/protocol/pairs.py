@@ -8,7 +8,7 @@ from collections.abc import Callable
 import msgspec
 import numpy as np
 from edgecache.protocol.connection import Connection, Event
-from edgecache.protocol.frames import CHUNK_BYTES, uninitialized
+from edgecache.protocol.frames import CHUNK_BYTES, allocate_uninitialized
 from edgecache.protocol.messages import PROTOCOL_VERSION, Hello, Message, encode
 from hypothesis import strategies as st
 
@@ -42,13 +42,13 @@ def feed(connection: Connection, data: bytes, now: float = 0.0) -> list[Event]:
         count = min(len(buffer), len(view))
         buffer[:count] = view[:count]
         view = view[count:]
-        events += connection.received(now, count)
+        events += connection.receive(now, count)
     connection.check()
     return events
 
 
 def taken(connection: Connection, bytes_wanted: int = 2**40) -> bytes:
-    return b"".join(connection.take(bytes_wanted))
+    return b"".join(connection.data_to_send(bytes_wanted))
 
 
 def framed(
@@ -68,7 +68,7 @@ class Pair:
         self,
         *,
         are_open: bool = True,
-        receive_into: Callable[[int], memoryview] = uninitialized,
+        receive_into: Callable[[int], memoryview] = allocate_uninitialized,
         abilities: int = 0,
     ) -> None:
         dialer, dialled = (
@@ -89,6 +89,6 @@ class Pair:
         return feed(self.dialer, taken(self.dialled), now)
 
     def ask(self, request: Message, deadline: float = 1.0, blob: bytes = b"") -> int:
-        stream = self.dialer.ask(request, deadline, (blob,) if blob else (), len(blob))
+        stream = self.dialer.send_request(request, deadline, (blob,) if blob else (), len(blob))
         assert stream is not None
         return stream

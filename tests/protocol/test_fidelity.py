@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 import pytest
 from edgecache.protocol.errors import InvalidValue
-from edgecache.protocol.fidelity import INEXACT_MAX, Channels
-from edgecache.protocol.given import FloatType, Given, narrowed
+from edgecache.protocol.fidelity import INEXACT_MAX, ChannelStats
+from edgecache.protocol.input_tensor import FloatType, InputTensor, to_bfloat16
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
-from edgecache.protocol.payload import FIDELITY_USUAL, Codec, encode
+from edgecache.protocol.payload import DEFAULT_FIDELITY, Codec, encode
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
@@ -48,7 +48,7 @@ FEATURES = st.builds(
 
 
 @settings(max_examples=200)
-@given(FEATURES, st.sampled_from([0.9, FIDELITY_USUAL, 0.999, 0.99999]), st.sampled_from(list(FloatType)))
+@given(FEATURES, st.sampled_from([0.9, DEFAULT_FIDELITY, 0.999, 0.99999]), st.sampled_from(list(FloatType)))
 def test_every_token_meets_requested_fidelity(array: NDArray[np.float32], least: float, kind: FloatType) -> None:
     original = _as(kind, array)
     payload = encode(original, KEY, min_fidelity=least)
@@ -57,10 +57,10 @@ def test_every_token_meets_requested_fidelity(array: NDArray[np.float32], least:
     assert measured < payload.fidelity + 0.04  # and the payload does not claim too little
 
 
-def _as(kind: FloatType, array: NDArray[np.float32]) -> Given:
+def _as(kind: FloatType, array: NDArray[np.float32]) -> InputTensor:
     if kind is FloatType.BFLOAT16:
-        return Given.of(narrowed(array), kind)
-    return Given.of(np.clip(array, -6e4, 6e4).astype(np.float16) if kind is FloatType.FLOAT16 else array)
+        return InputTensor.from_array(to_bfloat16(array), kind)
+    return InputTensor.from_array(np.clip(array, -6e4, 6e4).astype(np.float16) if kind is FloatType.FLOAT16 else array)
 
 
 @pytest.mark.parametrize("channels", [1, 4])
@@ -94,7 +94,7 @@ def test_similar_features_keep_their_differences() -> None:
 def test_a_fidelity_holds_after_rounding_to_the_models_type(kind: FloatType) -> None:
     original = _as(kind, _features(9, 200, 256, 1, 1, 1))
     payload, given = encode(original, KEY), original.rows(0, 200)
-    for decoded in (payload.array(), payload.given().rows(0, 200)):
+    for decoded in (payload.array(), payload.to_input_tensor().rows(0, 200)):
         assert payload.fidelity <= _least_cosine(given, decoded) + 1e-8
 
 
@@ -103,7 +103,7 @@ def test_variation_near_rounding_error_is_measured(apart: float) -> None:
     rng = np.random.default_rng(8)
     array = (100 * rng.standard_normal(64) + apart * 100 * rng.standard_normal((2000, 64))).astype(np.float32)
     payload = encode(array, KEY)
-    assert FIDELITY_USUAL <= payload.fidelity <= _least_cosine(array, payload.array()) + 1e-7
+    assert DEFAULT_FIDELITY <= payload.fidelity <= _least_cosine(array, payload.array()) + 1e-7
 
 
 def test_losing_sign_of_zero_is_inexact() -> None:
@@ -116,13 +116,13 @@ def test_losing_sign_of_zero_is_inexact() -> None:
 def test_fidelity_one_means_bit_exact() -> None:
     array = np.ones((2, 1000), np.float32)
     array[0, 0] = np.nextafter(np.float32(1), np.float32(2))
-    channels = Channels(Given.of(array))
-    assert channels.nearness(0, array, array.copy()) == 1.0
-    assert channels.nearness(0, array, np.ones_like(array)) < 1.0
+    channels = ChannelStats(InputTensor.from_array(array))
+    assert channels.fidelity(0, array, array.copy()) == 1.0
+    assert channels.fidelity(0, array, np.ones_like(array)) < 1.0
     near = np.random.default_rng(4).standard_normal((4, 64), np.float32)
     nearer = near.copy()
     nearer[1, 1] = np.nextafter(near[1, 1], np.float32(9))
-    assert Channels(Given.of(near)).nearness(0, near, nearer) == INEXACT_MAX
+    assert ChannelStats(InputTensor.from_array(near)).fidelity(0, near, nearer) == INEXACT_MAX
 
 
 def test_identical_tokens_are_stored_losslessly() -> None:
@@ -137,7 +137,7 @@ def test_identical_tokens_are_stored_losslessly() -> None:
 def test_features_of_any_magnitude_are_measured(size: float, tokens: int) -> None:
     array = np.random.default_rng(6).uniform(-1, 1, (tokens, 64)) * size
     payload = encode(array.astype(np.float32), KEY)
-    assert payload.fidelity >= FIDELITY_USUAL
+    assert payload.fidelity >= DEFAULT_FIDELITY
 
 
 def test_float64_is_measured_as_float64() -> None:

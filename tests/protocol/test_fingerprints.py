@@ -60,6 +60,6 @@ def test_size_mismatch_is_rejected_before_allocation(count: int, size: int) -> N
 
 
 def test_truncated_list_is_rejected() -> None:
-    assert fingerprints.from_list(fingerprints.listed([7, 2**32 - 1])) == [7, 2**32 - 1]
+    assert fingerprints.decode_list(fingerprints.encode_list([7, 2**32 - 1])) == [7, 2**32 - 1]
     with pytest.raises(RemoteProtocolError, match="of 5 bytes"):
-        fingerprints.from_list(bytes(5))
+        fingerprints.decode_list(bytes(5))

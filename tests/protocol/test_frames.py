@@ -9,7 +9,7 @@ from collections.abc import Iterable
 import numpy as np
 import pytest
 import zstandard
-from edgecache.protocol.coding import Coder
+from edgecache.protocol.compression import AdaptiveCompressor
 from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.frames import (
     BODY_BYTES_MAX,
@@ -21,7 +21,7 @@ from edgecache.protocol.frames import (
     Frame,
     FrameReader,
     FrameWriter,
-    uninitialized,
+    allocate_uninitialized,
 )
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -92,7 +92,7 @@ def test_the_largest_frame_fits_and_the_buffer_is_never_full() -> None:
         assert count
         buffer[:count] = wire[:count]
         wire = wire[count:]
-        got += _said(reader.received(count))
+        got += _said(reader.receive(count))
     assert got == 3 * [largest]
 
 
@@ -104,7 +104,7 @@ def test_small_frames_are_read_in_batches() -> None:
         count = min(len(buffer := reader.buffer()), len(wire))
         buffer[:count], wire = wire[:count], wire[count:]
         reads.append(count)
-        got += _said(reader.received(count))
+        got += _said(reader.receive(count))
     assert got == 40 * [small]
     assert len(reads) <= 4
 
@@ -151,9 +151,9 @@ def test_garbage_is_rejected_or_yields_frames_within_limits(garbage: bytes) -> N
 # -- coded ---------------------------------------------------------------------------------------------------------
 
 
-def _slow_link() -> Coder:
-    coder = Coder()
-    coder.set_pace(1000)
+def _slow_link() -> AdaptiveCompressor:
+    coder = AdaptiveCompressor()
+    coder.set_bandwidth(1000)
     return coder
 
 
@@ -166,7 +166,7 @@ def _uneven(size: int) -> bytes:
 @settings(max_examples=30)
 def test_compressed_blob_round_trips_at_any_split(size: int, data: st.DataObject) -> None:
     writer, reader, blob = FrameWriter(2 * BLOB_MAX), FrameReader(BLOB_MAX), _uneven(size)
-    writer.coder = _slow_link()
+    writer.compressor = _slow_link()
     writer.send(11, 7, b"head", [blob[: size // 3], blob[size // 3 :]], size)
     wire = _taken(writer)
     assert size < 2 * SHORT_BYTES_MAX or len(wire) < 0.8 * size
@@ -296,7 +296,7 @@ def test_oversized_head_fails_assertion() -> None:
 
 
 def test_memory_for_an_announced_blob_is_writable() -> None:
-    room = uninitialized(5)
+    room = allocate_uninitialized(5)
     room[:] = b"hello"
     assert bytes(room.toreadonly()) == b"hello"
     assert room.format == "B"

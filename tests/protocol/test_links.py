@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
-from edgecache.protocol.links import earlier_of, link, linker
+from edgecache.protocol.links import create_link, link_encoder, link_target
 
 MINE = EncoderIdentity.declared("mine", "1")
 KEY = FeatureKey(digest_of(b"frame 2"), MINE)
@@ -14,19 +14,19 @@ KEY = FeatureKey(digest_of(b"frame 2"), MINE)
 
 @pytest.mark.parametrize("promise", [0.95, 0.99, 0.999, 1.0])
 def test_link_resolves_only_if_similarity_suffices(promise: float) -> None:
-    kept = payloads.parse(link(KEY, digest_of(b"frame 1"), promise).data)
-    assert earlier_of(kept, promise) == digest_of(b"frame 1")
-    assert earlier_of(kept, promise - 0.01) == digest_of(b"frame 1")
-    assert earlier_of(kept, promise + 0.001) is None
+    kept = payloads.parse(create_link(KEY, digest_of(b"frame 1"), promise).data)
+    assert link_target(kept, promise) == digest_of(b"frame 1")
+    assert link_target(kept, promise - 0.01) == digest_of(b"frame 1")
+    assert link_target(kept, promise + 0.001) is None
 
 
 def test_link_key_differs_from_feature_key() -> None:
-    kept = link(KEY, digest_of(b"frame 1"), 0.99)
-    assert kept.key == FeatureKey(KEY.digest, linker(MINE))
-    assert kept.key.encoder not in (MINE, linker(EncoderIdentity.declared("mine", "2")))
+    kept = create_link(KEY, digest_of(b"frame 1"), 0.99)
+    assert kept.key == FeatureKey(KEY.digest, link_encoder(MINE))
+    assert kept.key.encoder not in (MINE, link_encoder(EncoderIdentity.declared("mine", "2")))
     assert kept.nbytes < 600
 
 
 def test_malformed_link_has_no_target() -> None:
     for values in (np.ones((4, 8)), np.full((1, 33), 0.5), np.full((1, 33), 300.0), np.full((1, 33), -1.0)):
-        assert earlier_of(payloads.encode(values.astype(np.float32), KEY, exact=True), 0.1) is None
+        assert link_target(payloads.encode(values.astype(np.float32), KEY, exact=True), 0.1) is None

@@ -11,7 +11,7 @@ import pytest
 from edgecache.protocol import native
 from edgecache.protocol.codecs import Body, Codec
 from edgecache.protocol.errors import InvalidValue
-from edgecache.protocol.given import FloatType, Given, in_type
+from edgecache.protocol.input_tensor import FloatType, InputTensor, cast_floats
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.payload import Payload, encode
 from hypothesis import given, settings
@@ -66,12 +66,12 @@ def test_partial_decode_matches_numpy(codec: Codec, tokens: int, span: tuple[int
 @pytest.mark.parametrize("kind", [FloatType.FLOAT16, FloatType.BFLOAT16])
 def test_all_16_bit_values_convert_like_numpy(kind: FloatType) -> None:
     bits = np.arange(1 << 16, dtype=np.uint16).reshape(256, 256)
-    given = Given(bits if kind is FloatType.BFLOAT16 else bits.view(np.float16), kind)
+    given = InputTensor(bits if kind is FloatType.BFLOAT16 else bits.view(np.float16), kind)
     wide = given.rows(0, 256)
     with np.errstate(invalid="ignore"):  # Arm processors report a NaN
         assert _same(wide, _by_numpy(given.rows, 0, 256))
     is_number = ~np.isnan(wide)
-    assert (in_type(wide, kind).view(np.uint16) == bits)[is_number].all()
+    assert (cast_floats(wide, kind).view(np.uint16) == bits)[is_number].all()
 
 
 @given(st.integers(0, 2**32))
@@ -82,8 +82,8 @@ def test_rounding_to_16_bits_matches_numpy(seed: int) -> None:
     for wide in (values, values * np.float32(1e-30), halfway.view(np.float32)):
         for kind in FloatType:
             with np.errstate(all="ignore"):
-                expected = _by_numpy(in_type, wide, kind)
-            assert in_type(wide, kind).tobytes() == expected.tobytes()
+                expected = _by_numpy(cast_floats, wide, kind)
+            assert cast_floats(wide, kind).tobytes() == expected.tobytes()
 
 
 @pytest.mark.parametrize("codec", Codec)
@@ -118,7 +118,7 @@ def test_shapes_and_arrays_that_do_not_fit_are_refused() -> None:
 # -- writing -----------------------------------------------------------------------------------------------------------
 
 
-def _features(seed: int, tokens: int, dim: int, kind: FloatType, layout: str) -> Given:
+def _features(seed: int, tokens: int, dim: int, kind: FloatType, layout: str) -> InputTensor:
     """What vision transformers make, and tokens and sizes that they rarely do."""
     rng = np.random.default_rng(seed)
     array = rng.standard_normal((tokens, dim)) * np.exp(rng.uniform(0, 3) * rng.standard_normal(dim))
@@ -128,7 +128,7 @@ def _features(seed: int, tokens: int, dim: int, kind: FloatType, layout: str) ->
         array[token] = [0, -0.0, 1e-42, 3, np.sign(array[token])][rng.integers(5)]
     if kind is not FloatType.FLOAT32:
         array = np.clip(array, -6e4, 6e4)
-    typed = in_type(array, kind)
+    typed = cast_floats(array, kind)
     match layout:
         case "every second":
             wide = np.zeros((2 * tokens, 2 * dim), typed.dtype)
@@ -138,7 +138,7 @@ def _features(seed: int, tokens: int, dim: int, kind: FloatType, layout: str) ->
             typed = np.asfortranarray(typed)
         case "swapped bytes":
             typed = typed.astype(typed.dtype.newbyteorder())
-    return Given(typed, kind)
+    return InputTensor(typed, kind)
 
 
 FEATURES = st.builds(
@@ -149,7 +149,7 @@ FEATURES = st.builds(
 
 @settings(max_examples=200)
 @given(FEATURES, st.sampled_from([None, None, *Codec]))
-def test_encoded_payload_matches_numpy(features: Given, codec: Codec | None) -> None:
+def test_encoded_payload_matches_numpy(features: InputTensor, codec: Codec | None) -> None:
     made: list[Payload | str] = []
     for way in (encode, lambda *words, **named: _by_numpy(encode, *words, **named)):
         try:
@@ -161,7 +161,7 @@ def test_encoded_payload_matches_numpy(features: Given, codec: Codec | None) -> 
         assert here == there
         return
     assert (here.codec, here.compression) == (there.codec, there.compression)
-    assert here.data[here.body_at :] == there.data[there.body_at :]
+    assert here.data[here.body_offset :] == there.data[there.body_offset :]
     assert here.fidelity == pytest.approx(there.fidelity, abs=1e-6)
 
 
@@ -170,7 +170,7 @@ def test_chunked_statistics_match_numpy() -> None:
     array[:, :9] *= 300
     here, there = encode(array, KEY), _by_numpy(encode, array, KEY)
     assert here.codec is Codec.CHANNELS
-    assert here.data[here.body_at :] == there.data[there.body_at :]
+    assert here.data[here.body_offset :] == there.data[there.body_offset :]
 
 
 @pytest.mark.parametrize("kind", FloatType)
@@ -181,7 +181,7 @@ def test_error_locates_non_finite_value(kind: FloatType, codec: Codec | None, to
         array = np.random.default_rng(1).standard_normal((tokens, 40), np.float32)
         array[-1, 33] = bad
         with pytest.raises(InvalidValue, match=f"{bad} at token {tokens - 1}, column 33: features must be finite"):
-            encode(Given(_by_numpy(in_type, array, kind), kind), KEY, codec=codec)
+            encode(InputTensor(_by_numpy(cast_floats, array, kind), kind), KEY, codec=codec)
 
 
 def test_encode_rejects_wrong_buffer_sizes() -> None:

@@ -8,7 +8,15 @@ import msgspec
 import numpy as np
 import pytest
 from edgecache.protocol.errors import CorruptPayload, InvalidValue
-from edgecache.protocol.notes import ENTRIES_MAX, NOTE_BYTES_MAX, NoteArray, entry, packed, shown, unpacked
+from edgecache.protocol.notes import (
+    ENTRIES_MAX,
+    NOTE_BYTES_MAX,
+    NoteArray,
+    note_to_dict,
+    pack_note,
+    to_note_entry,
+    unpack_note,
+)
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
@@ -23,7 +31,7 @@ NAMES = st.text(st.characters(categories=["L", "N", "P"]), min_size=1, max_size=
 
 @given(st.dictionaries(NAMES, ARRAYS | st.text(max_size=50), max_size=6))
 def test_note_round_trips_exactly(given: dict[str, Any]) -> None:
-    back = shown(unpacked(packed({name: entry(name, value) for name, value in given.items()})))
+    back = note_to_dict(unpack_note(pack_note({name: to_note_entry(name, value) for name, value in given.items()})))
     assert list(back) == list(given)
     for name, value in given.items():
         if isinstance(value, str):
@@ -36,13 +44,13 @@ def test_note_round_trips_exactly(given: dict[str, Any]) -> None:
 
 
 def test_numbers_and_lists_become_arrays() -> None:
-    assert entry("grid_thw", [[1, 20, 32]]) == NoteArray("I64", [1, 3], np.array([1, 20, 32], "<i8").tobytes())
-    assert entry("scale", 0.5) == NoteArray("F64", [], np.array(0.5, "<f8").tobytes())
+    assert to_note_entry("grid_thw", [[1, 20, 32]]) == NoteArray("I64", [1, 3], np.array([1, 20, 32], "<i8").tobytes())
+    assert to_note_entry("scale", 0.5) == NoteArray("F64", [], np.array(0.5, "<f8").tobytes())
 
 
 def test_bfloat16_is_returned_as_float32() -> None:
     bits = np.array([0x3F80, 0xC000], "<u2").tobytes()
-    assert shown({"mask": NoteArray("BF16", [2], bits)})["mask"].tolist() == [1.0, -2.0]  # type: ignore[union-attr]
+    assert note_to_dict({"mask": NoteArray("BF16", [2], bits)})["mask"].tolist() == [1.0, -2.0]  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize(
@@ -57,7 +65,7 @@ def test_bfloat16_is_returned_as_float32() -> None:
 )
 def test_error_names_unsupported_entry(value: object, complaint: str) -> None:
     with pytest.raises(InvalidValue, match=rf"note 'grid': .*{complaint}"):
-        entry("grid", value)
+        to_note_entry("grid", value)
 
 
 @pytest.mark.parametrize(
@@ -72,7 +80,7 @@ def test_error_names_unsupported_entry(value: object, complaint: str) -> None:
 )
 def test_a_note_past_its_limits_is_refused(note: dict[str, str], complaint: str) -> None:
     with pytest.raises(InvalidValue, match=complaint):
-        packed(note)
+        pack_note(note)
 
 
 @pytest.mark.parametrize(
@@ -85,10 +93,10 @@ def test_a_note_past_its_limits_is_refused(note: dict[str, str], complaint: str)
 )  # fmt: skip
 def test_a_forged_note_is_refused(forged: bytes) -> None:
     with pytest.raises(CorruptPayload):
-        unpacked(forged)
+        unpack_note(forged)
 
 
 def test_a_notes_arrays_are_read_only() -> None:
-    array: NDArray[Any] = shown(unpacked(packed({"a": entry("a", [1, 2])})))["a"]  # type: ignore[assignment]
+    array: NDArray[Any] = note_to_dict(unpack_note(pack_note({"a": to_note_entry("a", [1, 2])})))["a"]  # type: ignore[assignment]
     with pytest.raises(ValueError, match="read-only"):
         array[0] = 5

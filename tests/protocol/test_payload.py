@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 import xxhash
 from edgecache.protocol.errors import InvalidValue
-from edgecache.protocol.fidelity import Channels
-from edgecache.protocol.given import Given
+from edgecache.protocol.fidelity import ChannelStats
+from edgecache.protocol.input_tensor import InputTensor
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
-from edgecache.protocol.payload import STORED_SHARE_MAX, Codec, Compression, encode, parse
+from edgecache.protocol.payload import LZ4_FRACTION_MAX, Codec, Compression, encode, parse
 from edgecache.protocol.quantization import quantize
 from hypothesis import given
 from hypothesis import strategies as st
@@ -98,7 +98,7 @@ def test_a_fidelity_is_never_rounded_up(seed: int, min_fidelity: float) -> None:
     payload = encode(array, KEY, min_fidelity=min_fidelity)
     assert payload.fidelity >= min_fidelity
     if payload.fidelity < 1:
-        measured = Channels(Given.of(array)).nearness(0, array, payload.array())
+        measured = ChannelStats(InputTensor.from_array(array)).fidelity(0, array, payload.array())
         assert payload.fidelity <= measured
         assert payload.fidelity == pytest.approx(measured, abs=1e-7)
 
@@ -120,9 +120,9 @@ def test_the_body_is_aligned_to_64_bytes_and_read_without_a_copy(name_chars: int
     array = usual()
     data = bytes(encode(array, key, codec=Codec.FLOAT32).data)
     payload = parse(data)
-    assert payload.body_at % 64 == 0
+    assert payload.body_offset % 64 == 0
     assert np.shares_memory(payload.array(), np.frombuffer(data, np.uint8))
-    assert np.array_equal(np.frombuffer(data, "<f4", offset=payload.body_at).reshape(4, 16), array)
+    assert np.array_equal(np.frombuffer(data, "<f4", offset=payload.body_offset).reshape(4, 16), array)
 
 
 def test_header_matches_documented_layout() -> None:
@@ -143,11 +143,11 @@ def test_header_matches_documented_layout() -> None:
 def test_compression_requires_ten_percent_saving(array: NDArray[np.float32], codec: Codec) -> None:
     payload = encode(array, KEY, codec=codec)
     full = codec.body_bytes(*array.shape)
-    stored = payload.nbytes - payload.body_at
+    stored = payload.nbytes - payload.body_offset
     if payload.compression is Compression.NONE:
         assert stored == full
     else:
-        assert stored <= STORED_SHARE_MAX * full
+        assert stored <= LZ4_FRACTION_MAX * full
     assert parse(bytes(payload.data)).array().tobytes() == payload.array().tobytes()
 
 

@@ -7,27 +7,27 @@ import struct
 import numpy as np
 import pytest
 from edgecache.protocol.errors import CorruptPayload
-from edgecache.protocol.given import FloatType, Given, narrowed, widened
-from edgecache.protocol.notes import entry, shown
-from edgecache.protocol.payload import Codec, encode, for_version_1, parse
+from edgecache.protocol.input_tensor import FloatType, InputTensor, from_bfloat16, to_bfloat16
+from edgecache.protocol.notes import note_to_dict, to_note_entry
+from edgecache.protocol.payload import Codec, encode, parse, to_version_1
 
 from .test_payload import KEY, usual
-from .test_payload_refused import _resigned
+from .test_payload_validation import _resigned
 
 pytestmark = pytest.mark.usefixtures("either_way")
 
-NOTE = {"grid_thw": entry("grid_thw", [[1, 4, 4]]), "prompt": "what is this?"}
+NOTE = {"grid_thw": to_note_entry("grid_thw", [[1, 4, 4]]), "prompt": "what is this?"}
 UNEQUAL = usual(40, 64) * np.geomspace(1, 1e4, 64, dtype=np.float32)
 
 
 def test_payload_preserves_model_dtype() -> None:
-    bits = narrowed(usual(40, 64))
+    bits = to_bfloat16(usual(40, 64))
     for exact, codec in ((True, Codec.BFLOAT16), (False, Codec.INT8)):
-        payload = parse(bytes(encode(Given.of(bits, FloatType.BFLOAT16), KEY, exact=exact).data))
+        payload = parse(bytes(encode(InputTensor.from_array(bits, FloatType.BFLOAT16), KEY, exact=exact).data))
         assert (payload.type, payload.codec) == (FloatType.BFLOAT16, codec)
-    exactly = encode(Given.of(bits, FloatType.BFLOAT16), KEY, exact=True)
+    exactly = encode(InputTensor.from_array(bits, FloatType.BFLOAT16), KEY, exact=True)
     assert np.array_equal(exactly.body().values, bits)
-    assert np.array_equal(exactly.array(), widened(bits))
+    assert np.array_equal(exactly.array(), from_bfloat16(bits))
     assert encode(usual().astype(np.float16), KEY, exact=True).type is FloatType.FLOAT16
 
 
@@ -36,7 +36,7 @@ def test_note_is_stored_with_features() -> None:
         payload = parse(bytes(encode(array, KEY, note=NOTE).data))
         assert not payload.is_version_1
         assert payload.note() == NOTE
-        assert shown(payload.note())["prompt"] == "what is this?"
+        assert note_to_dict(payload.note())["prompt"] == "what is this?"
         assert np.array_equal(payload.array(), encode(array, KEY).array())
 
 
@@ -48,7 +48,7 @@ def test_version_1_is_written_whenever_it_is_enough() -> None:
 
 
 def test_older_nodes_get_nearly_equal_features() -> None:
-    bits = Given.of(narrowed(usual(40, 64)), FloatType.BFLOAT16)
+    bits = InputTensor.from_array(to_bfloat16(usual(40, 64)), FloatType.BFLOAT16)
     for payload, codec, most in (
         (encode(usual(), KEY), Codec.INT8, 0.0),
         (encode(usual(), KEY, note=NOTE), Codec.INT8, 0.0),
@@ -56,9 +56,9 @@ def test_older_nodes_get_nearly_equal_features() -> None:
         (encode(UNEQUAL, KEY), Codec.FLOAT16, 1e-3),
         (encode(UNEQUAL * 100, KEY), Codec.FLOAT32, 0.0),
     ):
-        converted = for_version_1(payload.knowing(7))
+        converted = to_version_1(payload.with_stamp(7))
         assert converted is not None
-        assert (converted.is_version_1, converted.codec, converted.note(), converted.knows) == (True, codec, {}, 7)
+        assert (converted.is_version_1, converted.codec, converted.note(), converted.stamp) == (True, codec, {}, 7)
         assert struct.unpack_from("<I", converted.data, 4) == (1,)
         assert 0.999 * payload.fidelity <= converted.fidelity <= payload.fidelity
         assert np.allclose(converted.array(), payload.array(), rtol=most, atol=0)

@@ -28,7 +28,7 @@ def made(digest: bytes, codec: Codec, tokens: int, dim: int, seed: int = 0) -> P
 
 def read(payloads: bytes, digests: list[bytes], like: Payload, min_fidelity: float = -1.0) -> list[np.ndarray]:
     out = np.full((len(digests), like.tokens, like.dim), 7, np.float32)
-    right = native.read_payloads(payloads, b"".join(digests), like.data[: like.body_at], min_fidelity, out)
+    right = native.read_payloads(payloads, b"".join(digests), like.data[: like.body_offset], min_fidelity, out)
     assert (out[right + 1 :] == 7).all()
     return list(out[:right])
 
@@ -59,7 +59,7 @@ def test_corruption_rejected_by_parse_is_also_rejected(codec: Codec) -> None:
     taken = 0
     for _ in range(1500):
         data, least = bytearray(like.data), chance.choice([-1.0, 0.9, 1.0])
-        at = chance.choice([chance.randrange(like.body_at), chance.randrange(like.body_at, len(data) - 2)])
+        at = chance.choice([chance.randrange(like.body_offset), chance.randrange(like.body_offset, len(data) - 2)])
         if chance.random() < 0.5:
             data[at] ^= 1 << chance.randrange(8)
         else:
@@ -83,7 +83,7 @@ def test_possible_overflow_falls_back_to_parse() -> None:
         like = made(DIGESTS[0], codec, 5, 33)
         for scale in (3e36, 3e38, np.inf, np.nan, 0.0, -1.0):
             data = bytearray(like.data)
-            struct.pack_into("<f", data, like.body_at + offset, scale)
+            struct.pack_into("<f", data, like.body_offset + offset, scale)
             assert read(bytes(with_checksum(data)), DIGESTS[:1], like) == [], scale
 
 
@@ -99,7 +99,7 @@ def test_batch_stops_at_first_invalid_payload() -> None:
 
 def test_buffers_of_another_size_are_refused() -> None:
     payload = made(DIGESTS[0], Codec.INT8, 9, 70)
-    data, header, out = bytes(payload.data), bytes(payload.data[: payload.body_at]), np.zeros((9, 70), np.float32)
+    data, header, out = bytes(payload.data), bytes(payload.data[: payload.body_offset]), np.zeros((9, 70), np.float32)
     right = [data, DIGESTS[0], header, -1.0, out]
     assert native.read_payloads(*right) == 1
     compressed, noted = bytearray(header), bytearray(header)

@@ -4,7 +4,7 @@ import io
 
 import numpy as np
 import pytest
-from edgecache.protocol.tensor_files import NotATensor, npy_array, npy_head
+from edgecache.protocol.tensor_files import InvalidTensor, npy_header, parse_npy
 
 
 @pytest.mark.parametrize("version", [1, 2, 3])
@@ -13,17 +13,17 @@ from edgecache.protocol.tensor_files import NotATensor, npy_array, npy_head
 def test_reads_every_version_byte_order_and_layout(version, dtype, order) -> None:
     array, file = np.arange(6).reshape(2, 3).astype(dtype, order=order), io.BytesIO()
     np.lib.format.write_array(file, array, (version, 0))
-    np.testing.assert_array_equal(npy_array(file.getvalue()), array, strict=True)
+    np.testing.assert_array_equal(parse_npy(file.getvalue()), array, strict=True)
 
 
 @pytest.mark.parametrize("descr", ["'m8[s/0]'", "'<f4', 'descr': 'm8[s/0]'", "[('f4', 'f4')]", "()", "None", "'<f16'"])
 def test_rejects_unsupported_types_without_crashing(descr) -> None:
     header = f"{{'descr': {descr}, 'fortran_order': False, 'shape': (1,)}}".encode()
-    with pytest.raises(NotATensor, match="npy: the header"):
-        npy_array(b"\x93NUMPY\x01\x00" + len(header).to_bytes(2, "little") + header + bytes(4))
+    with pytest.raises(InvalidTensor, match="npy: the header"):
+        parse_npy(b"\x93NUMPY\x01\x00" + len(header).to_bytes(2, "little") + header + bytes(4))
 
 
 @pytest.mark.parametrize("shape", [(1,), (196, 768), (1_000_000, 65_536, 16_384)])
 def test_written_header_is_stable(shape) -> None:
     text = f"{{'descr': '<f4', 'fortran_order': False, 'shape': {shape}, }}"
-    assert npy_head(shape) == b"\x93NUMPY\x01\x00\x76\x00" + text.ljust(117).encode() + b"\n"
+    assert npy_header(shape) == b"\x93NUMPY\x01\x00\x76\x00" + text.ljust(117).encode() + b"\n"

@@ -6,16 +6,16 @@ import asyncio
 
 import numpy as np
 import pytest
-from edgecache.node.lookup.found import FoundFeatures, Reach
-from edgecache.node.members.links import LINK_IDLE_S, TOLD_S_DIALLED, TOLD_S_MIN
-from edgecache.node.members.membership import State
+from edgecache.node.lookup.results import FoundFeatures, LookupScope
+from edgecache.node.members.link_pool import BROADCAST_DIAL_WAIT_S, BROADCAST_WAIT_S_MIN, LINK_IDLE_S
+from edgecache.node.members.membership import MemberState
 from edgecache.node.node import Node
-from edgecache.node.peers.offers import Delegate
+from edgecache.node.peers.offer_table import DelegationPolicy
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import EncoderUnavailable, UndecodableImage
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
-from edgecache.simulations.cluster import Cluster, ModelledEncoder
+from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.virtual_time import in_virtual_time, run
 
 IMAGES = [f"image {number}".encode() for number in range(40)]
@@ -40,7 +40,7 @@ async def test_new_node_contacts_few_peers() -> None:
         dialled = sum(node.counters()["peer_connections"] for node in cluster.nodes) // 2
         assert dialled < 60 * 12  # of the 59 others that each has met
         newcomer = await cluster.join()
-        await cluster.until(cluster.has_met, 5.0)
+        await cluster.wait_until(cluster.membership_converged, 5.0)
         assert newcomer.counters()["peer_connections"] <= 12
 
 
@@ -106,7 +106,7 @@ async def test_local_request_contacts_no_peers() -> None:
     async with Cluster(3, copies=1) as cluster:
         key = (await encoded_on(cluster.nodes[0], cluster, IMAGES[0])).payload.key
         asker = next(node for node in cluster.nodes if key.packed not in node.store)
-        assert await asker.lookup.get(key, reach=Reach.LOCAL) is None
+        assert await asker.lookup.get(key, scope=LookupScope.LOCAL) is None
 
 
 @in_virtual_time
@@ -127,7 +127,7 @@ async def test_batch_omits_only_cluster_wide_misses() -> None:
             await encoded_on(cluster.nodes[number % 5], cluster, image)
         wanted = [cluster.key(image) for image in IMAGES] + [cluster.key(b"never seen")]
         newcomer = await cluster.join()
-        await cluster.until(cluster.has_met)
+        await cluster.wait_until(cluster.membership_converged)
         found = await newcomer.lookup.get_many(wanted)
         assert set(found) == set(wanted[:-1])
         for key, answer in found.items():
@@ -142,7 +142,7 @@ async def test_batch_skips_low_fidelity_replicas() -> None:
         owner = next(node for node in cluster.nodes if node.id == node.ring().holders(key.packed)[0])
         asker = next(node for node in cluster.nodes if node is not owner)
         assert await asker.lookup.get(key) is not None
-        fine = await owner.lookup.get(key, IMAGES[0], min_fidelity=0.9999999, reach=Reach.LOCAL)
+        fine = await owner.lookup.get(key, IMAGES[0], min_fidelity=0.9999999, scope=LookupScope.LOCAL)
         assert fine is not None
         assert key in await asker.lookup.get_many([key], min_fidelity=0.9)
         many = await asker.lookup.get_many([key], min_fidelity=0.9999999)
@@ -153,14 +153,14 @@ async def test_batch_skips_low_fidelity_replicas() -> None:
 async def test_external_encoder_propagates_before_first_ack() -> None:
     async with Cluster(5) as cluster:
         mine = EncoderIdentity.declared("mine", "1")
-        await cluster.nodes[0].introduce(mine)
+        await cluster.nodes[0].announce_encoder(mine)
         assert all(node.versions.resolver.resolve("mine", None) == mine for node in cluster.nodes)
         sent = cluster.nodes[0].counters()["bytes_out"]
-        await cluster.nodes[0].introduce(mine)  # nothing new, so nothing is sent
+        await cluster.nodes[0].announce_encoder(mine)  # nothing new, so nothing is sent
         assert cluster.nodes[0].counters()["bytes_out"] == sent
 
 
-@pytest.mark.parametrize(("idle_s", "limit_s"), [(1, TOLD_S_MIN), (2 * LINK_IDLE_S, TOLD_S_DIALLED)])
+@pytest.mark.parametrize(("idle_s", "limit_s"), [(1, BROADCAST_WAIT_S_MIN), (2 * LINK_IDLE_S, BROADCAST_DIAL_WAIT_S)])
 def test_a_hanging_member_does_not_delay_a_new_encoder(idle_s: float, limit_s: float) -> None:
     async def story() -> None:
         async with Cluster(5) as cluster:
@@ -168,7 +168,7 @@ def test_a_hanging_member_does_not_delay_a_new_encoder(idle_s: float, limit_s: f
             cluster.network.freeze("n1")
             began = asyncio.get_running_loop().time()
             mine = EncoderIdentity.declared("mine", "1")
-            await cluster.nodes[0].introduce(mine)
+            await cluster.nodes[0].announce_encoder(mine)
             assert 0.8 * limit_s < asyncio.get_running_loop().time() - began < 1.2 * limit_s
             assert [mine in node.versions.registry.known() for node in cluster.nodes] == [True, False, True, True, True]
             cluster.network.thaw("n1")
@@ -191,10 +191,10 @@ async def test_a_bad_image_is_the_callers_error_only() -> None:
 
 @in_virtual_time
 async def test_a_node_without_an_encoder_serves_features_of_others() -> None:
-    def encoder(index: int) -> ModelledEncoder | None:
-        return ModelledEncoder() if index == 0 else None
+    def encoder(index: int) -> ModeledEncoder | None:
+        return ModeledEncoder() if index == 0 else None
 
-    async with Cluster(3, encoder=encoder, delegate=Delegate.NEVER) as cluster:
+    async with Cluster(3, encoder=encoder, delegate=DelegationPolicy.NEVER) as cluster:
         await encoded_on(cluster.nodes[0], cluster, IMAGES[0])
         found = await cluster.nodes[1].lookup.get(cluster.key(IMAGES[0]), IMAGES[0])
         assert found is not None
@@ -246,7 +246,7 @@ async def test_delete_propagates_to_all_nodes() -> None:
         for node in cluster.nodes:
             await node.lookup.get(key)
         await asyncio.sleep(0.1)
-        assert await cluster.nodes[2].lookup.forget([key.digest]) == 4
+        assert await cluster.nodes[2].lookup.delete([key.digest]) == 4
         assert [await node.lookup.get(key) for node in cluster.nodes] == [None] * 4
 
 
@@ -255,7 +255,7 @@ async def test_image_deleted_during_encode_is_not_stored() -> None:
     async with Cluster(3) as cluster:
         encoding = asyncio.ensure_future(encoded_on(cluster.nodes[0], cluster, IMAGES[0]))
         await asyncio.sleep(0.03)
-        await cluster.nodes[1].lookup.forget([digest_of(IMAGES[0])])
+        await cluster.nodes[1].lookup.delete([digest_of(IMAGES[0])])
         key = (await encoding).payload.key
         assert copies(cluster, key) == 0
 
@@ -285,7 +285,7 @@ async def test_an_invalidation_reaches_a_node_that_was_cut_off() -> None:
         await asyncio.sleep(20)
         assert cluster.nodes[2].versions.table.is_current(old.key.encoder)
         cluster.network.heal()
-        took_s = await cluster.until(lambda: not cluster.nodes[2].versions.table.is_current(old.key.encoder))
+        took_s = await cluster.wait_until(lambda: not cluster.nodes[2].versions.table.is_current(old.key.encoder))
         assert took_s < 10
         assert copies(cluster, old.key) == 0
 
@@ -324,9 +324,9 @@ async def test_a_hanging_member_costs_one_short_wait() -> None:
             assert loop.time() - asked_at < 0.1
         frozen = cluster.nodes[2].membership.get(cluster.nodes[1].id)
         assert frozen is not None
-        await cluster.until(lambda: frozen.state is State.DEAD, 12)
+        await cluster.wait_until(lambda: frozen.state is MemberState.DEAD, 12)
         cluster.network.thaw("n1")
-        await cluster.until(cluster.has_met, 30)
+        await cluster.wait_until(cluster.membership_converged, 30)
 
 
 @in_virtual_time
@@ -335,7 +335,7 @@ async def test_put_creates_two_replicas_despite_hung_member() -> None:
         cluster.network.freeze("n1")
         for image in IMAGES[:10]:
             key = (await encoded_on(cluster.nodes[0], cluster, image)).payload.key
-            await cluster.until(lambda key=key: copies(cluster, key, without=1) >= 2, 1.0)  # type: ignore[misc]
+            await cluster.wait_until(lambda key=key: copies(cluster, key, without=1) >= 2, 1.0)  # type: ignore[misc]
 
 
 @in_virtual_time
@@ -345,7 +345,7 @@ async def test_leaving_node_hands_off_unreplicated_entries() -> None:
         for leaving in (0, 1):
             await cluster.nodes[leaving].leave()
             await asyncio.sleep(1)
-        assert [m.state for m in cluster.nodes[3].membership.all()].count(State.LEFT) == 2
+        assert [m.state for m in cluster.nodes[3].membership.all()].count(MemberState.LEFT) == 2
         for answer in made:
             assert await cluster.nodes[3].lookup.get(answer.payload.key) is not None
 
@@ -356,7 +356,7 @@ async def test_a_restarted_node_is_back_within_seconds() -> None:
         await cluster.crash(1)
         await asyncio.sleep(0.5)
         await cluster.restart(1)
-        assert await cluster.until(cluster.has_met) < 5
+        assert await cluster.wait_until(cluster.membership_converged) < 5
         assert len(cluster.nodes[0].membership.all()) == 2
 
 
@@ -372,7 +372,7 @@ async def test_cluster_merges_after_partition() -> None:
         for node in cluster.nodes:  # both halves serve
             assert await encoded_on(node, cluster, node.name.encode()) is not None
         cluster.network.heal()
-        assert await cluster.until(cluster.has_met) < 15
+        assert await cluster.wait_until(cluster.membership_converged) < 15
 
 
 @in_virtual_time
@@ -384,7 +384,7 @@ async def test_cluster_merges_after_long_partition_without_mdns() -> None:
         await asyncio.sleep(2 * 3600)
         assert len(cluster.nodes[0].membership.all()) == 1  # the others are forgotten
         cluster.network.heal()
-        assert await cluster.until(cluster.has_met, timeout_s=180) < 120
+        assert await cluster.wait_until(cluster.membership_converged, timeout_s=180) < 120
 
 
 @in_virtual_time
@@ -392,15 +392,15 @@ async def test_members_discover_each_other_through_peers() -> None:
     async with Cluster(1) as cluster:
         for _ in range(3):
             await cluster.join(discovery=False, seeds=[("n0", 7441)])
-        assert await cluster.until(cluster.has_met) < 5
+        assert await cluster.wait_until(cluster.membership_converged) < 5
 
 
 @in_virtual_time
 async def test_newer_node_reports_duplicate_id() -> None:
     async with Cluster(2) as cluster:
         clone = await cluster.join(node_id=cluster.nodes[0].id)
-        await cluster.until(clone.twin.is_set)
-        assert not cluster.nodes[0].twin.is_set()
+        await cluster.wait_until(clone.id_conflict.is_set)
+        assert not cluster.nodes[0].id_conflict.is_set()
 
 
 @in_virtual_time
@@ -440,4 +440,4 @@ async def test_a_peers_features_of_another_shape_are_refused() -> None:
         wrong = payloads.encode(np.ones((3, 3), np.float32), key)
         cluster.nodes[1].store.put(wrong)
         assert await cluster.nodes[0].lookup.get(key) is None
-        assert not cluster.nodes[0].keeping.accept(wrong, age_s=0.0)
+        assert not cluster.nodes[0].local_writer.store_replica(wrong, age_s=0.0)

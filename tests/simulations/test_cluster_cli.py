@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from edgecache.simulations import cli, outputs
-from edgecache.simulations.scenario import SCENARIOS, scenario_named
+from edgecache.simulations.scenario import SCENARIOS, load_scenario
 
 SHORT = ["--devices", "3", "--hours", "0.1", "--quiet"]
 
@@ -92,7 +92,7 @@ def test_scenario_loads_from_toml(tmp_path: Path, capsys: pytest.CaptureFixture[
 def test_parameter_may_precede_workload_key(tmp_path: Path) -> None:
     path = tmp_path / "shop.toml"
     path.write_text('overlap = 0.9\n[workload]\nkind = "kiosks"\ncatalogue = 50\n')
-    assert scenario_named(str(path), {}).parameters == {"overlap": 0.9, "catalogue": 50}
+    assert load_scenario(str(path), {}).parameters == {"overlap": 0.9, "catalogue": 50}
 
 
 def test_writability_check_preserves_existing_file(tmp_path: Path) -> None:

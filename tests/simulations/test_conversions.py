@@ -7,23 +7,23 @@ from collections.abc import Sequence
 
 import numpy as np
 import pytest
-from edgecache.node.lookup.found import FoundFeatures, Reach
+from edgecache.node.lookup.results import FoundFeatures, LookupScope
 from edgecache.node.node import Node
 from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import FeatureKey, digest_of
-from edgecache.simulations.cluster import Cluster, ModelledEncoder
+from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from numpy.typing import NDArray
 
-from tests.node.store.disk.test_disk import opened
+from tests.node.store.disk.test_disk_store import start_store
 
 IMAGES = [b"photograph %d" % number for number in range(10)]
 DIM = 8
 
 
-class Upgraded(ModelledEncoder):
+class Upgraded(ModeledEncoder):
     """Version 2: its features are twice those of version 1."""
 
     def __init__(self, version: str = "2", encode_s: float = 0.06) -> None:
@@ -33,7 +33,7 @@ class Upgraded(ModelledEncoder):
         return np.float32(2) * await super().encode(image)
 
 
-OLD, NEW = ModelledEncoder(dim=DIM), Upgraded()
+OLD, NEW = ModeledEncoder(dim=DIM), Upgraded()
 
 
 def map_of(fidelity: float = 0.97) -> Conversion:
@@ -52,9 +52,9 @@ class Device:
         self.directories = [MemoryDirectory() for _ in range(size)]
         self.cluster = Cluster(
             size,
-            encoder=lambda index: ModelledEncoder(dim=DIM),
+            encoder=lambda index: ModeledEncoder(dim=DIM),
             conversions=conversions,
-            disk=lambda index: opened(self.directories[index]) if has_disk else None,
+            disk=lambda index: start_store(self.directories[index]) if has_disk else None,
         )
 
     async def filled(self) -> None:
@@ -98,7 +98,7 @@ async def test_converted_features_are_served_by_digest_but_not_stored() -> None:
                 assert found is not None
                 assert (found.source, found.converted_from) == (Source.MEMORY, OLD.known.identity)
                 assert 0.95 < found.payload.fidelity <= 0.97
-                assert found.features().converted_from == "modelled@1"
+                assert found.to_features().converted_from == "modelled@1"
                 assert key(image).packed not in node.store
         assert node.stats.converted == 2 * len(IMAGES)
         assert await node.lookup.get_many([key(image) for image in IMAGES]) == {}
@@ -174,7 +174,7 @@ async def test_converted_result_is_not_shared_and_completes_no_lease() -> None:
         cluster.encoders[1] = Upgraded()
         await cluster.restart(1)  # with nothing in memory
         node = await device.upgraded()
-        await cluster.until(cluster.has_met)
+        await cluster.wait_until(cluster.membership_converged)
         loop = asyncio.get_running_loop()
         for image in IMAGES:
             found = await node.lookup.get(key(image), image)
@@ -194,9 +194,9 @@ async def test_deleted_features_are_not_converted() -> None:
     async with device.cluster:
         await device.filled()
         node = await device.upgraded()
-        await node.lookup.forget([digest_of(IMAGES[0])])
+        await node.lookup.delete([digest_of(IMAGES[0])])
         assert await node.lookup.get(key(IMAGES[0])) is None
-        await node.lookup.forget([key(IMAGES[1]).packed])
+        await node.lookup.delete([key(IMAGES[1]).packed])
         assert await node.lookup.get(key(IMAGES[1])) is None
 
 
@@ -207,7 +207,7 @@ async def test_old_features_on_disk_are_converted() -> None:
         await device.filled()
         await asyncio.sleep(1)
         await cluster.crash(0)
-        device.directories[0] = device.directories[0].reopened()
+        device.directories[0] = device.directories[0].after_process_crash()
         cluster.encoders[0] = Upgraded()
         node = await cluster.restart(0)
         await asyncio.sleep(5)
@@ -215,7 +215,7 @@ async def test_old_features_on_disk_are_converted() -> None:
         assert node.store.disk is not None
         for image in IMAGES:
             node.store.memory.remove(FeatureKey(digest_of(image), OLD.known.identity).packed)
-        found = await node.lookup.get(key(IMAGES[0]), reach=Reach.LOCAL)
+        found = await node.lookup.get(key(IMAGES[0]), scope=LookupScope.LOCAL)
         assert is_true(found, IMAGES[0])
         assert found is not None
         assert found.source is Source.DISK
@@ -227,6 +227,6 @@ async def test_caller_can_opt_out_of_conversion() -> None:
     async with device.cluster:
         await device.filled()
         node = await device.upgraded()
-        found = await node.lookup.get(key(IMAGES[0]), IMAGES[0], may_stand_in=False)
+        found = await node.lookup.get(key(IMAGES[0]), IMAGES[0], allow_conversion=False)
         assert found is not None
         assert (found.source, found.converted_from) == (Source.ENCODER, None)

@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from edgecache.node.lookup.found import FoundFeatures, Reach
-from edgecache.node.peers.offers import Delegate
+from edgecache.node.lookup.results import FoundFeatures, LookupScope
+from edgecache.node.peers.offer_table import DelegationPolicy
 from edgecache.node.serving.delegated import IMAGES_MAX
 from edgecache.protocol.errors import EncoderUnavailable, UndecodableImage
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import FeatureKey
-from edgecache.protocol.messages import CUT, PAYLOAD_2
+from edgecache.protocol.messages import ABORT, PAYLOAD_2
 from edgecache.protocol.namespaces import Namespace
-from edgecache.simulations.cluster import Cluster, ModelledEncoder
-from edgecache.simulations.machines.modelled import DeviceEncoder, FeatureModel
+from edgecache.simulations.cluster import Cluster, ModeledEncoder
+from edgecache.simulations.machines.modeled import DeviceEncoder, FeatureModel
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 PHOTO = b"a photo"
@@ -22,7 +22,7 @@ PHOTO = b"a photo"
 
 def devices(*encode_s: float | None):
     """The `encoder` of a cluster whose devices take so long; None for a device without one."""
-    return lambda index: None if (each_s := encode_s[index]) is None else ModelledEncoder(each_s)
+    return lambda index: None if (each_s := encode_s[index]) is None else ModeledEncoder(each_s)
 
 
 def one_by_one(*encode_s: float | None):
@@ -92,7 +92,7 @@ async def test_image_requested_on_all_nodes_is_encoded_once() -> None:
 
 @in_virtual_time
 async def test_image_is_encoded_once_while_models_load() -> None:
-    class Cold(ModelledEncoder):
+    class Cold(ModeledEncoder):
         async def encode(self, image: bytes):
             await asyncio.sleep(0.0 if self.encoded else 4.0)
             return await super().encode(image)
@@ -153,11 +153,11 @@ def test_delegation_fails_over_to_next_fastest_member(trouble: str) -> None:
 
 @in_virtual_time
 async def test_delegation_continues_after_encoder_failure() -> None:
-    class Broken(ModelledEncoder):
+    class Broken(ModeledEncoder):
         async def encode(self, image: bytes):
             raise EncoderUnavailable("its model is gone", retry_after_s=30)
 
-    async with Cluster(3, encoder=lambda index: (None, Broken(), ModelledEncoder())[index]) as cluster:
+    async with Cluster(3, encoder=lambda index: (None, Broken(), ModeledEncoder())[index]) as cluster:
         assert (await put(cluster, 0)).node == "n2"
         assert (await put(cluster, 1, b"another")).node == "n2"  # its own node, too, has a neighbour that can
 
@@ -207,17 +207,17 @@ async def test_request_fails_fast_if_no_member_can_encode() -> None:
 
 @in_virtual_time
 async def test_images_are_not_sent_when_delegation_is_disallowed() -> None:
-    async with Cluster(2, encoder=devices(0.06, None), delegate=Delegate.NEVER) as cluster:
+    async with Cluster(2, encoder=devices(0.06, None), delegate=DelegationPolicy.NEVER) as cluster:
         with pytest.raises(EncoderUnavailable, match="--delegate never keeps images on this node"):
             await put(cluster, 1)
     async with Cluster(2, encoder=devices(0.06, None)) as cluster:
         with pytest.raises(EncoderUnavailable):
-            await cluster.nodes[1].lookup.get(cluster.key(PHOTO), PHOTO, reach=Reach.LOCAL)
+            await cluster.nodes[1].lookup.get(cluster.key(PHOTO), PHOTO, scope=LookupScope.LOCAL)
 
 
 @in_virtual_time
 async def test_nodes_of_the_first_release_are_not_sent_images() -> None:
-    async with Cluster(2, encoder=devices(0.06, None), abilities=CUT | PAYLOAD_2) as cluster:
+    async with Cluster(2, encoder=devices(0.06, None), abilities=ABORT | PAYLOAD_2) as cluster:
         with pytest.raises(EncoderUnavailable, match="no reachable member runs"):
             await put(cluster, 1)
         assert all(node.stats.protocol_errors == 0 for node in cluster.nodes)
@@ -227,7 +227,7 @@ async def test_nodes_of_the_first_release_are_not_sent_images() -> None:
 async def test_namespaced_image_keeps_salted_digest() -> None:
     async with Cluster(3, encoder=devices(0.06, None, None)) as cluster:
         plain = cluster.key(PHOTO)
-        salted = FeatureKey(Namespace("a-secret-of-sixteen").salted(plain.digest), plain.encoder)
+        salted = FeatureKey(Namespace("a-secret-of-sixteen").salt(plain.digest), plain.encoder)
         found = await cluster.nodes[1].lookup.get(salted, PHOTO)
         assert found is not None
         assert found.payload.key == salted
@@ -240,17 +240,17 @@ async def test_namespaced_image_keeps_salted_digest() -> None:
 @pytest.mark.parametrize(
     ("delegate", "is_secured", "is_handed"),
     [
-        (Delegate.AUTO, True, True),
-        (Delegate.AUTO, False, False),
-        (Delegate.ALWAYS, False, True),
+        (DelegationPolicy.AUTO, True, True),
+        (DelegationPolicy.AUTO, False, False),
+        (DelegationPolicy.ALWAYS, False, True),
         ("never", True, False),
     ],
 )
-def test_slow_device_delegates_to_fast_device(delegate: Delegate, is_secured: bool, is_handed: bool) -> None:
+def test_slow_device_delegates_to_fast_device(delegate: DelegationPolicy, is_secured: bool, is_handed: bool) -> None:
     @in_virtual_time
     async def story() -> None:
         async with Cluster(
-            4, encoder=one_by_one(0.4, 0.4, 0.4, 0.02), delegate=Delegate(delegate), is_secured=is_secured
+            4, encoder=one_by_one(0.4, 0.4, 0.4, 0.02), delegate=DelegationPolicy(delegate), is_secured=is_secured
         ) as cluster:
             await let_know(cluster, 0, 1, 2, 3)
             before = encodes(cluster)
@@ -269,7 +269,7 @@ def test_slow_device_delegates_to_fast_device(delegate: Delegate, is_secured: bo
 
 @in_virtual_time
 async def test_unused_fast_device_is_discovered() -> None:
-    async with Cluster(3, encoder=one_by_one(0.4, 0.4, 0.02), delegate=Delegate.ALWAYS) as cluster:
+    async with Cluster(3, encoder=one_by_one(0.4, 0.4, 0.02), delegate=DelegationPolicy.ALWAYS) as cluster:
         await let_know(cluster, 0, 1)
         makers = [(await put(cluster, number % 2, b"photo %d" % number)).node for number in range(10)]
         assert makers[4:] == ["n2"] * 6
@@ -287,7 +287,7 @@ async def test_a_device_whose_encoder_fails_is_not_sent_every_image() -> None:
     broken = Broken(FeatureModel(4, 8), 0.01)
     usual = one_by_one(0.4, 0.4)
     async with Cluster(
-        3, encoder=lambda index: broken if index == 2 else usual(index), delegate=Delegate.ALWAYS
+        3, encoder=lambda index: broken if index == 2 else usual(index), delegate=DelegationPolicy.ALWAYS
     ) as cluster:
         await let_know(cluster, 0)
         for number in range(10):
@@ -297,7 +297,7 @@ async def test_a_device_whose_encoder_fails_is_not_sent_every_image() -> None:
 
 @in_virtual_time
 async def test_slow_device_encodes_locally_when_delegate_hangs() -> None:
-    async with Cluster(3, encoder=one_by_one(0.4, 0.4, 0.02), delegate=Delegate.ALWAYS) as cluster:
+    async with Cluster(3, encoder=one_by_one(0.4, 0.4, 0.02), delegate=DelegationPolicy.ALWAYS) as cluster:
         await let_know(cluster, 0, 1, 2)
         await put(cluster, 0, b"first")
         loop = asyncio.get_running_loop()

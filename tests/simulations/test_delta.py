@@ -12,7 +12,7 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import CorruptPayload
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
-from edgecache.protocol.messages import CUT, DELTA, ZSTD
+from edgecache.protocol.messages import ABORT, DELTA, ZSTD
 from edgecache.protocol.payload import Payload
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.links import LINKS
@@ -48,7 +48,7 @@ async def followed(cluster: Cluster, made: Sequence[Payload]) -> int:
     return asker.stats.bytes_in
 
 
-@pytest.mark.parametrize(("abilities", "share"), [(CUT | ZSTD, 1.0), (CUT | ZSTD | DELTA, 0.7)])
+@pytest.mark.parametrize(("abilities", "share"), [(ABORT | ZSTD, 1.0), (ABORT | ZSTD | DELTA, 0.7)])
 def test_follower_on_slow_link_receives_only_deltas(abilities: int, share: float) -> None:
     @in_virtual_time
     async def story() -> None:
@@ -67,8 +67,10 @@ async def test_failed_delta_falls_back_to_full_payload(monkeypatch: pytest.Monke
     def broken(base: Payload, changes: bytes) -> bytes:
         raise CorruptPayload("as if both held another base")
 
-    monkeypatch.setattr(delta, "applied", broken)
-    async with Cluster(2, encoder=lambda index: None, link=lambda index: SLOW, abilities=CUT | ZSTD | DELTA) as cluster:
+    monkeypatch.setattr(delta, "apply_delta", broken)
+    async with Cluster(
+        2, encoder=lambda index: None, link=lambda index: SLOW, abilities=ABORT | ZSTD | DELTA
+    ) as cluster:
         await followed(cluster, frames())
         assert cluster.nodes[1].stats.rejected_payloads > 0
         assert cluster.nodes[1].stats.protocol_errors == 0

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
-from edgecache.node.members.journal import SENT_MAX
+from edgecache.node.members.journal import DATAGRAM_CHANGES_MAX
 from edgecache.node.node import Node
 from edgecache.protocol import messages
 from edgecache.protocol import payload as payloads
@@ -37,12 +37,12 @@ def test_keys_propagate_within_two_probe_rounds() -> None:
             await asyncio.sleep(25.0)
             _hold(cluster.nodes[0], range(20))
             _hold(cluster.nodes[1], range(10, 400))  # more than a datagram holds
-            assert await cluster.until(cluster.has_told, 9.0) > 0.1
+            assert await cluster.wait_until(cluster.directories_converged, 9.0) > 0.1
             key = _features(15).key.packed
             assert sorted(cluster.nodes[4].directory.holders(key)) == sorted(n.id for n in cluster.nodes[:2])
             cluster.nodes[0].store.remove(key)
-            _hold(cluster.nodes[0], range(1000, 1000 + SENT_MAX + 1))
-            await cluster.until(cluster.has_told, 9.0)
+            _hold(cluster.nodes[0], range(1000, 1000 + DATAGRAM_CHANGES_MAX + 1))
+            await cluster.wait_until(cluster.directories_converged, 9.0)
             assert cluster.nodes[4].directory.holders(key) == [cluster.nodes[1].id]
 
     run(day())
@@ -54,13 +54,15 @@ def test_new_peers_exchange_directories() -> None:
 
             def all_have_told() -> bool:
                 nodes = cluster.nodes
-                return all(node.directory.has(other.id) for node in nodes for other in nodes if node is not other)
+                return all(
+                    node.directory.version_of(other.id) for node in nodes for other in nodes if node is not other
+                )
 
-            await cluster.until(all_have_told, 12.0)
+            await cluster.wait_until(all_have_told, 12.0)
             await cluster.crash(7)
             await asyncio.sleep(15.0)
             await cluster.restart(7)
-            await cluster.until(all_have_told, 12.0)
+            await cluster.wait_until(all_have_told, 12.0)
 
     run(day())
 
@@ -70,7 +72,7 @@ def test_directories_survive_packet_loss_restarts_and_partitions() -> None:
         async with Cluster(6, link=lambda index: LOSSY) as cluster:
             for index, node in enumerate(cluster.nodes):
                 _hold(node, range(100 * index, 100 * index + 150))
-            await cluster.until(cluster.has_told, 60.0)
+            await cluster.wait_until(cluster.directories_converged, 60.0)
             await cluster.crash(0)
             await asyncio.sleep(15.0)
             assert all(cluster.nodes[0].id not in node.directory.holders(_features(3).key.packed)
@@ -82,8 +84,8 @@ def test_directories_survive_packet_loss_restarts_and_partitions() -> None:
                     cluster.network.cut(name, other)
             await asyncio.sleep(20.0)
             cluster.network.heal()
-            await cluster.until(cluster.has_met, 60.0)
-            await cluster.until(cluster.has_told, 60.0)
+            await cluster.wait_until(cluster.membership_converged, 60.0)
+            await cluster.wait_until(cluster.directories_converged, 60.0)
 
     run(day())
 
@@ -93,7 +95,7 @@ def test_an_idle_node_sends_only_a_few_bytes() -> None:
         async with Cluster(8) as cluster:
             _hold(cluster.nodes[0], range(100))
             await asyncio.sleep(25.0)  # and what of it belongs to others was brought there
-            await cluster.until(cluster.has_told, 30.0)
+            await cluster.wait_until(cluster.directories_converged, 30.0)
             before = cluster.network.bytes_sent
             await asyncio.sleep(100.0)
             assert (cluster.network.bytes_sent - before) / 800 < 200
@@ -105,7 +107,7 @@ def _requests_of(cluster: Cluster) -> list[tuple[str, str]]:
     """Record from now on which node answers which request for features."""
     requests: list[tuple[str, str]] = []
     for node in cluster.nodes:
-        answer = node.responder.answer
+        answer = node.responder.respond
 
         def answering(
             peer: messages.Hello,
@@ -117,7 +119,7 @@ def _requests_of(cluster: Cluster) -> list[tuple[str, str]]:
             requests.append((name, type(request).__name__))
             return answer(peer, request, blob)
 
-        node.responder.answer = answering  # type: ignore[method-assign]
+        node.responder.respond = answering  # type: ignore[method-assign]
     return requests
 
 
@@ -127,17 +129,17 @@ def test_replica_is_located_through_directory() -> None:
             held = next(
                 made
                 for made in map(_features, range(1000))
-                if cluster.nodes[0].neighbourhood.holders(made.key.packed) == [cluster.nodes[1].id]
+                if cluster.nodes[0].peer_selector.holders(made.key.packed) == [cluster.nodes[1].id]
             )
             for index in (2, 3):
                 assert cluster.nodes[index].store.put(held)
-            await cluster.until(cluster.has_told, 30.0)
+            await cluster.wait_until(cluster.directories_converged, 30.0)
             requests = _requests_of(cluster)
             found = await cluster.nodes[0].lookup.get(held.key)
             assert found is not None
             assert found.node in ("n2", "n3")
             assert requests == [("n1", "Get"), (found.node, "Get")]
-            assert await cluster.nodes[4].lookup.has(held.key) is not None
+            assert await cluster.nodes[4].lookup.locate(held.key) is not None
 
             # Both lose it, and a node that has not heard of that yet asks: each says so, and no other node is asked.
             for index in (0, 2, 3):
@@ -148,7 +150,7 @@ def test_replica_is_located_through_directory() -> None:
             requests.clear()
             assert await cluster.nodes[4].lookup.get(held.key) is None
             assert requests == [("n1", "Get")]
-            await cluster.until(cluster.has_told, 30.0)
+            await cluster.wait_until(cluster.directories_converged, 30.0)
 
     run(day())
 
@@ -157,13 +159,13 @@ def test_new_node_queries_peers_without_synced_directory() -> None:
     async def day() -> None:
         async with Cluster(5, copies=1, encoder=lambda index: None) as cluster:
             made = [_features(number) for number in range(200)]
-            held = next(m for m in made if cluster.nodes[0].neighbourhood.holders(m.key.packed)
+            held = next(m for m in made if cluster.nodes[0].peer_selector.holders(m.key.packed)
                         == [cluster.nodes[1].id])  # fmt: skip
             assert cluster.nodes[2].store.put(held)
             newcomer = await cluster.join()
-            await cluster.until(lambda: len(newcomer.membership.in_ring()) == 5)
+            await cluster.wait_until(lambda: len(newcomer.membership.in_ring()) == 5)
             found = await newcomer.lookup.get_many([m.key for m in made])
             assert [(m.source, m.node) for m in found.values()] == [(Source.PEER, "n2")]
-            await cluster.until(lambda: not newcomer.peers.unlisted(), 30.0)
+            await cluster.wait_until(lambda: not newcomer.peers.unsynced_peers(), 30.0)
 
     run(day())

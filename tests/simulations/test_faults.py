@@ -6,11 +6,11 @@ import asyncio
 
 import numpy as np
 import pytest
-from edgecache.node.members.membership import State
+from edgecache.node.members.membership import MemberState
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
-from edgecache.simulations.cluster import Cluster, ModelledEncoder
+from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.links import LINKS
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -43,14 +43,14 @@ def test_peer_crash_during_transfer_causes_no_error(seed: int) -> None:
             assert found is not None
             assert found.source is Source.PEER
             assert found.node != f"n{first}"
-            assert found.payload.knowing(0).data == given.data
+            assert found.payload.with_stamp(0).data == given.data
 
     story()
 
 
 @in_virtual_time
 async def test_encoder_takes_over_when_last_replica_dies() -> None:
-    made = ModelledEncoder(tokens=2000, dim=1000)
+    made = ModeledEncoder(tokens=2000, dim=1000)
     async with Cluster(2, copies=1, encoder=lambda index: made) as cluster:
         key = cluster.key(IMAGE)
         found = await cluster.nodes[1].lookup.get(key, IMAGE)
@@ -74,7 +74,7 @@ def test_one_way_partition_marks_no_node_dead(seed: int) -> None:
         async with Cluster(5, seed=seed) as cluster:
             await asyncio.sleep(5)
             cluster.network.cut_one_way("n0", "n1")
-            seen: set[State] = set()
+            seen: set[MemberState] = set()
             turns = 0
             before = {node.name: node.membership.version for node in cluster.nodes}
             for _ in range(600):
@@ -82,7 +82,7 @@ def test_one_way_partition_marks_no_node_dead(seed: int) -> None:
                 for node in cluster.nodes:
                     seen |= {member.state for member in node.membership.all()}
             turns = sum(node.membership.version - before[node.name] for node in cluster.nodes)
-            assert State.DEAD not in seen
+            assert MemberState.DEAD not in seen
             assert turns == 0, "the ring did not change"
             made = await cluster.nodes[0].lookup.get(cluster.key(IMAGE), IMAGE)
             assert made is not None
@@ -98,7 +98,7 @@ async def test_features_invalidated_in_flight_are_not_stored() -> None:
         key = cluster.key(IMAGE)
         encoding = asyncio.ensure_future(cluster.nodes[0].lookup.get(key, IMAGE))
         await asyncio.sleep(0.03)
-        await cluster.nodes[1].invalidate("modelled", "2", at_once=True)
+        await cluster.nodes[1].invalidate("modelled", "2", immediately=True)
         await encoding
         await asyncio.sleep(2)
         assert not any(key.packed in node.store for node in cluster.nodes)
@@ -131,4 +131,4 @@ async def test_lossy_link_loses_no_entries_or_members() -> None:
         for number in range(50):
             for node in cluster.nodes:
                 assert await node.lookup.get(cluster.key(b"photograph %d" % number)) is not None
-        assert all(member.state is State.ALIVE for node in cluster.nodes for member in node.membership.all())
+        assert all(member.state is MemberState.ALIVE for node in cluster.nodes for member in node.membership.all())

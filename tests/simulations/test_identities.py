@@ -6,12 +6,12 @@ import asyncio
 
 import numpy as np
 import pytest
-from edgecache.node.encoders import LOOK_S
+from edgecache.node.encoder_manager import RETIRE_INTERVAL_S
 from edgecache.node.node import Node
-from edgecache.node.validity.errors import AnotherLength, SeveralEncoders
+from edgecache.node.validity.errors import AmbiguousEncoder, DimensionMismatch
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
-from edgecache.simulations.cluster import Cluster, ModelledEncoder
+from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 MINE = EncoderIdentity.declared("mine", "1")
@@ -21,14 +21,14 @@ async def put(node: Node, image: bytes, dim: int) -> FeatureKey:
     """Put features as the HTTP face does."""
     key = FeatureKey(digest_of(image), MINE)
     payload = payloads.encode(np.ones((1, dim), np.float32), key)
-    await node.introduce(MINE, dim)
+    await node.announce_encoder(MINE, dim)
     await node.lookup.put(payload)
-    node.versions.registry.saw(payload)
+    node.versions.registry.register_payload(payload)
     return key
 
 
 def lengths(cluster: Cluster) -> set[int]:
-    return {node.versions.registry.length(MINE).dim for node in cluster.nodes}
+    return {node.versions.registry.dimension(MINE).dim for node in cluster.nodes}
 
 
 @in_virtual_time
@@ -36,13 +36,13 @@ async def test_first_external_dimension_applies_cluster_wide() -> None:
     async with Cluster(5, strict_width=True) as cluster:
         await put(cluster.nodes[0], b"first", 512)
         for node in cluster.nodes:
-            with pytest.raises(AnotherLength, match="512"):
-                await node.introduce(MINE, 768)
+            with pytest.raises(DimensionMismatch, match="512"):
+                await node.announce_encoder(MINE, 768)
         newcomer = await cluster.join()
-        await cluster.until(cluster.has_met)
-        await cluster.until(lambda: lengths(cluster) == {512})
-        with pytest.raises(AnotherLength):
-            await newcomer.introduce(MINE, 768)
+        await cluster.wait_until(cluster.membership_converged)
+        await cluster.wait_until(lambda: lengths(cluster) == {512})
+        with pytest.raises(DimensionMismatch):
+            await newcomer.announce_encoder(MINE, 768)
 
 
 @in_virtual_time
@@ -50,7 +50,7 @@ async def test_concurrent_first_dimensions_converge() -> None:
     async with Cluster(5) as cluster:
         one, other = cluster.nodes[:2]
         keys = await asyncio.gather(put(one, b"one", 512), put(other, b"other", 768))
-        await cluster.until(lambda: lengths(cluster) == {768})
+        await cluster.wait_until(lambda: lengths(cluster) == {768})
         await asyncio.sleep(60)
         assert lengths(cluster) == {768}
         for node in cluster.nodes:
@@ -69,19 +69,19 @@ async def test_conflicting_dimensions_converge_after_partition() -> None:
             await put(cluster.nodes[0], b"left %d" % number, 512)
         await put(cluster.nodes[2], b"right", 768)
         cluster.network.heal()
-        await cluster.until(cluster.has_met)
-        await cluster.until(lambda: lengths(cluster) == {512})  # of which there are more
+        await cluster.wait_until(cluster.membership_converged)
+        await cluster.wait_until(lambda: lengths(cluster) == {512})  # of which there are more
 
 
 @in_virtual_time
 async def test_deleted_encoder_name_accepts_new_dimension() -> None:
     async with Cluster(5, strict_width=True) as cluster:
         key = await put(cluster.nodes[0], b"first", 512)
-        await cluster.nodes[1].lookup.forget([key.digest])
+        await cluster.nodes[1].lookup.delete([key.digest])
         await put(cluster.nodes[2], b"second", 768)
-        await cluster.until(lambda: lengths(cluster) == {768})
-        with pytest.raises(AnotherLength, match="768"):
-            await cluster.nodes[0].introduce(MINE, 512)
+        await cluster.wait_until(lambda: lengths(cluster) == {768})
+        with pytest.raises(DimensionMismatch, match="768"):
+            await cluster.nodes[0].announce_encoder(MINE, 512)
 
 
 @in_virtual_time
@@ -92,9 +92,9 @@ async def test_isolated_node_does_not_set_conflicting_dimension() -> None:
         for other in cluster.nodes:
             if other is not alone:
                 cluster.network.cut(alone.name, other.name)
-        await cluster.until(lambda: alone.membership.size == 1)
-        with pytest.raises(AnotherLength, match="512"):
-            await alone.introduce(MINE, 768)
+        await cluster.wait_until(lambda: alone.membership.size == 1)
+        with pytest.raises(DimensionMismatch, match="512"):
+            await alone.announce_encoder(MINE, 768)
 
 
 @in_virtual_time
@@ -104,18 +104,18 @@ async def test_invalidation_frees_superseded_versions() -> None:
         await cluster.nodes[1].invalidate("mine", "2")
         await cluster.nodes[1].invalidate("mine", "1")
         await put(cluster.nodes[2], b"second", 768)
-        await cluster.until(lambda: lengths(cluster) == {768})
+        await cluster.wait_until(lambda: lengths(cluster) == {768})
 
 
 @in_virtual_time
 async def test_only_unused_encoders_are_evicted() -> None:
     async with Cluster(5) as cluster:
         key = await put(cluster.nodes[0], b"first", 512)
-        await asyncio.sleep(20 * LOOK_S)
+        await asyncio.sleep(20 * RETIRE_INTERVAL_S)
         assert all(MINE in node.versions.registry.known() for node in cluster.nodes)
-        await cluster.nodes[1].lookup.forget([key.digest])
-        await cluster.until(lambda: all(MINE not in node.versions.registry.known() for node in cluster.nodes), 80)
-        await asyncio.sleep(10 * LOOK_S)
+        await cluster.nodes[1].lookup.delete([key.digest])
+        await cluster.wait_until(lambda: all(MINE not in node.versions.registry.known() for node in cluster.nodes), 80)
+        await asyncio.sleep(10 * RETIRE_INTERVAL_S)
         modelled = cluster.key(b"").encoder
         assert [node.versions.registry.known() for node in cluster.nodes] == [[modelled]] * 5
         await put(cluster.nodes[3], b"again", 768)
@@ -130,26 +130,26 @@ async def test_encoder_of_dead_device_is_retained() -> None:
         for index in holders[:2]:
             await cluster.crash(index)
         left = next(node for index, node in enumerate(cluster.nodes) if cluster.is_running(index))
-        left.keeping.forget([key.digest])
-        await asyncio.sleep(20 * LOOK_S)
+        left.local_writer.delete_unstamped([key.digest])
+        await asyncio.sleep(20 * RETIRE_INTERVAL_S)
         assert MINE in left.versions.registry.known()
 
 
 @in_virtual_time
 async def test_ambiguous_name_resolves_to_running_fine_tune() -> None:
-    tuned, again = ModelledEncoder(dim=8), ModelledEncoder(dim=16)  # one name, one version
+    tuned, again = ModeledEncoder(dim=8), ModeledEncoder(dim=16)  # one name, one version
     async with Cluster(3, encoder=lambda index: (tuned, again, None)[index]) as cluster:
         one, other = tuned.known.identity, again.known.identity
         third = cluster.nodes[2]
         made = await cluster.nodes[0].lookup.get(FeatureKey(digest_of(b"image"), one), b"image")
         assert made is not None
-        await cluster.until(lambda: len(third.versions.registry.known()) == 2)
-        await third.ask_who_runs()
-        with pytest.raises(SeveralEncoders, match="2 encoders"):
+        await cluster.wait_until(lambda: len(third.versions.registry.known()) == 2)
+        await third.refresh_encoder_usage()
+        with pytest.raises(AmbiguousEncoder, match="2 encoders"):
             third.versions.resolver.resolve("modelled", None)
         await cluster.leave(0)
-        await cluster.until(lambda: third.membership.size == 2)
-        await third.ask_who_runs()
+        await cluster.wait_until(lambda: third.membership.size == 2)
+        await third.refresh_encoder_usage()
         assert (
             third.versions.resolver.resolve("modelled", None)
             == third.versions.resolver.resolve("modelled", "1")
@@ -163,12 +163,12 @@ async def test_ambiguous_name_resolves_to_running_fine_tune() -> None:
 
 @in_virtual_time
 async def test_a_fine_tune_made_current_replaces_the_other() -> None:
-    tuned, again = ModelledEncoder(dim=8), ModelledEncoder(dim=16)
+    tuned, again = ModeledEncoder(dim=8), ModeledEncoder(dim=16)
     async with Cluster(3, encoder=lambda index: (tuned, again, None)[index]) as cluster:
         keys = [FeatureKey(digest_of(b"image"), encoder.known.identity) for encoder in (tuned, again)]
         for node, key in zip(cluster.nodes, keys, strict=False):
             await node.lookup.get(key, b"image")
         third = cluster.nodes[2]
-        await cluster.until(lambda: len(third.versions.registry.known()) == 2)
+        await cluster.wait_until(lambda: len(third.versions.registry.known()) == 2)
         await third.invalidate("modelled", keys[1].encoder.version_with(8))
         assert [await third.lookup.get(key) is not None for key in keys] == [False, True]

@@ -17,9 +17,9 @@ from edgecache.common.network.link import Link
 from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.simulations.machines.transport import InMemoryTransport
 from edgecache.simulations.machines.virtual_time import VirtualTimeLoop
-from edgecache.simulations.scenario import scenario_named
+from edgecache.simulations.scenario import load_scenario
 from edgecache.simulations.soak import soak
-from edgecache.simulations.world import requests_of, simulate
+from edgecache.simulations.world import load_requests, simulate
 
 
 def _arrivals(run: Callable[[], object], hash_seed: int) -> str:
@@ -68,10 +68,10 @@ def _arrivals(run: Callable[[], object], hash_seed: int) -> str:
 
 @pytest.mark.parametrize("fault", ["rolling-upgrade", "churn", "partition", "flash-crowd"])
 def test_a_scenario_does_not_depend_on_addresses_in_memory(fault: str) -> None:
-    scenario = scenario_named(fault, {"devices": 5, "hours": 0.05, "seed": 7})
+    scenario = load_scenario(fault, {"devices": 5, "hours": 0.05, "seed": 7})
 
     def run() -> None:
-        simulate(scenario, lambda share, what: None, requests_of(scenario))
+        simulate(scenario, lambda share, what: None, load_requests(scenario))
 
     assert _arrivals(run, 1) == _arrivals(run, 2) == _arrivals(run, 3)
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from edgecache.node.lookup.found import FoundFeatures, Reach
+from edgecache.node.lookup.results import FoundFeatures, LookupScope
 from edgecache.node.node import Node
-from edgecache.node.restart import CATCH_UP_TIMEOUT_S
-from edgecache.node.store.disk.disk import DiskStore
+from edgecache.node.persistent_state import CATCH_UP_TIMEOUT_S
+from edgecache.node.store.disk.disk_store import DiskStore
 from edgecache.protocol.features import Source
-from edgecache.simulations.cluster import Cluster, ModelledEncoder
+from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from tests.node.store.disk.test_disk import opened
+from tests.node.store.disk.test_disk_store import start_store
 
 from .test_cluster import made_elsewhere
 
@@ -26,11 +26,11 @@ class Devices:
 
     def __init__(self, size: int, versions: tuple[str, ...] = ("1",)) -> None:
         self.directories = [MemoryDirectory() for _ in range(size)]
-        self.cluster = Cluster(size, disk=self._disk, encoder=lambda index: ModelledEncoder(version=versions[0]))
+        self.cluster = Cluster(size, disk=self._disk, encoder=lambda index: ModeledEncoder(version=versions[0]))
 
     def _disk(self, index: int) -> DiskStore:
-        self.directories[index] = self.directories[index].reopened()
-        return opened(self.directories[index])
+        self.directories[index] = self.directories[index].after_process_crash()
+        return start_store(self.directories[index])
 
 
 def source(found: FoundFeatures | None) -> Source | None:
@@ -52,7 +52,7 @@ async def test_single_node_reloads_memory_tier() -> None:
         node = await cluster.restart(0)
         await asyncio.sleep(CATCH_UP_TIMEOUT_S + 1)
         for image in IMAGES:
-            assert source(await node.lookup.get(cluster.key(image), reach=Reach.LOCAL)) is Source.MEMORY
+            assert source(await node.lookup.get(cluster.key(image), scope=LookupScope.LOCAL)) is Source.MEMORY
         assert node.stats.encodes == 0
 
 
@@ -63,11 +63,11 @@ async def test_an_invalidation_reaches_a_node_that_was_off() -> None:
         await encoded(cluster, cluster.nodes[0])
         await asyncio.sleep(1)
         await cluster.crash(0)
-        await cluster.nodes[1].invalidate("modelled", "2", at_once=True)
+        await cluster.nodes[1].invalidate("modelled", "2", immediately=True)
         node = await cluster.restart(0)
         seen: set[Source | None] = set()
         for _ in range(40):
-            seen |= {source(await node.lookup.get(cluster.key(image), reach=Reach.LOCAL)) for image in IMAGES}
+            seen |= {source(await node.lookup.get(cluster.key(image), scope=LookupScope.LOCAL)) for image in IMAGES}
             await asyncio.sleep(0.1)
         assert seen == {None}, "not for a moment"
         assert node.store.disk is not None
@@ -103,7 +103,7 @@ async def test_disk_serves_soon_without_peers() -> None:
         await cluster.crash(1)
         node = await cluster.restart(0)
         await asyncio.sleep(CATCH_UP_TIMEOUT_S + 0.5)
-        assert source(await node.lookup.get(cluster.key(IMAGES[0]), reach=Reach.LOCAL)) is not None
+        assert source(await node.lookup.get(cluster.key(IMAGES[0]), scope=LookupScope.LOCAL)) is not None
 
 
 @in_virtual_time
@@ -112,13 +112,13 @@ async def test_delete_survives_crash() -> None:
     async with devices.cluster as cluster:
         node = cluster.nodes[0]
         await encoded(cluster, node)
-        await node.lookup.forget([cluster.key(IMAGES[0]).digest])
+        await node.lookup.delete([cluster.key(IMAGES[0]).digest])
         await asyncio.sleep(1)
         await cluster.crash(0)
         node = await cluster.restart(0)
         await asyncio.sleep(CATCH_UP_TIMEOUT_S + 1)
-        assert await node.lookup.get(cluster.key(IMAGES[0]), reach=Reach.LOCAL) is None
-        assert await node.lookup.get(cluster.key(IMAGES[1]), reach=Reach.LOCAL) is not None
+        assert await node.lookup.get(cluster.key(IMAGES[0]), scope=LookupScope.LOCAL) is None
+        assert await node.lookup.get(cluster.key(IMAGES[1]), scope=LookupScope.LOCAL) is not None
 
 
 @in_virtual_time

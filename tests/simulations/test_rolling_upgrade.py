@@ -8,7 +8,7 @@ import random
 import numpy as np
 import pytest
 from edgecache.protocol.keys import FeatureKey, digest_of
-from edgecache.simulations.cluster import Cluster, ModelledEncoder
+from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from numpy.typing import NDArray
 
@@ -16,7 +16,7 @@ IMAGES = [b"photograph %d" % number for number in range(20)]
 SIZE = 5
 
 
-class Versioned(ModelledEncoder):
+class Versioned(ModeledEncoder):
     """An encoder whose features depend on its version, too."""
 
     async def encode(self, image: bytes) -> NDArray[np.float32]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 
 import numpy as np
-from edgecache.node.lookup.found import FoundFeatures
+from edgecache.node.lookup.results import FoundFeatures
 from edgecache.protocol import payload
 from edgecache.protocol.features import Source
-from edgecache.simulations.cluster import Cluster, ModelledEncoder
+from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.virtual_time import run
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -30,8 +30,8 @@ def test_every_path_gives_an_image_the_same_array(
     """A request has a node, an image, whether the caller has the image, and whether the test waits for the answer."""
 
     async def story() -> None:
-        async with Cluster(NODES, seed=seed, encoder=lambda index: ModelledEncoder(tokens=shape[0], dim=shape[1])) as c:
-            reference = ModelledEncoder(encode_s=0.0, tokens=shape[0], dim=shape[1])
+        async with Cluster(NODES, seed=seed, encoder=lambda index: ModeledEncoder(tokens=shape[0], dim=shape[1])) as c:
+            reference = ModeledEncoder(encode_s=0.0, tokens=shape[0], dim=shape[1])
             right = {image: payload.encode(await reference.encode(image), c.key(image)) for image in images}
             pending: list[tuple[bytes, asyncio.Task[FoundFeatures | None]]] = []
             for node, index, has_image, is_waited_for in questions:
@@ -44,7 +44,7 @@ def test_every_path_gives_an_image_the_same_array(
                 if (found := await task) is not None:
                     assert found.payload.data == right[image].data
                     assert np.array_equal(found.payload.array(), right[image].array())
-                    assert found.features().key == c.key(image)
+                    assert found.to_features().key == c.key(image)
             for member in c.nodes:  # and whatever is left anywhere is right as well
                 for held in member.store.memory:
                     assert held.data == next(p.data for p in right.values() if p.key == held.key)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 
 import numpy as np
-from edgecache.node.lookup.everywhere import MEMBER_S
-from edgecache.node.lookup.found import Reach
-from edgecache.node.lookup.similar import READING_S, Similar
+from edgecache.node.lookup.cluster_similarity import MEMBER_TIMEOUT_S
+from edgecache.node.lookup.results import LookupScope
+from edgecache.node.lookup.similarity_index import INDEXING_WAIT_S, SimilarityResult
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, OpenKey
-from edgecache.protocol.messages import ALIKE, CUT
+from edgecache.protocol.messages import ABORT, SIMILARITY
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -22,15 +22,17 @@ def payload(at: int, kind: type[FeatureKey] = OpenKey) -> payloads.Payload:
     return payloads.encode(np.array([DIRECTIONS[at]] * 3, np.float32), kind(bytes([at]) * 32, MINE), exact=True)
 
 
-async def similar(cluster: Cluster, reach: Reach = Reach.ANY, count: int = 10) -> tuple[list[int], Similar]:
+async def similar(
+    cluster: Cluster, reach: LookupScope = LookupScope.ANY, count: int = 10
+) -> tuple[list[int], SimilarityResult]:
     """The pictures that the first node finds like picture 0, and its whole answer."""
-    answer = await cluster.nodes[0].lookup.similar(payload(0), count, reach=reach, patience_s=READING_S)
+    answer = await cluster.nodes[0].lookup.find_similar(payload(0), count, scope=reach, wait_s=INDEXING_WAIT_S)
     return [digest[0] for digest, _ in answer.found], answer
 
 
 @in_virtual_time
 async def test_each_member_searches_its_own_images() -> None:
-    async with Cluster(4, copies=1, encoder=lambda index: None, abilities=CUT | ALIKE) as cluster:
+    async with Cluster(4, copies=1, encoder=lambda index: None, abilities=ABORT | SIMILARITY) as cluster:
         for at, node in enumerate(cluster.nodes):
             node.store.put(payload(at))
         cluster.nodes[1].store.put(payload(2))  # a copy
@@ -38,25 +40,25 @@ async def test_each_member_searches_its_own_images() -> None:
         names, answer = await similar(cluster)
         assert names == [1, 2, 3]
         assert [round(cosine, 3) for _, cosine in answer.found] == [0.949, 0.53, -1.0]
-        assert (answer.compared, answer.unread, answer.asked, answer.answered) == (5, 0, 3, 3)
+        assert (answer.compared, answer.unread, answer.queried, answer.responded) == (5, 0, 3, 3)
         assert (await similar(cluster, count=1))[0] == [1]
-        names, answer = await similar(cluster, Reach.LOCAL)
-        assert (names, answer.compared, answer.asked) == ([], 1, 0)
+        names, answer = await similar(cluster, LookupScope.LOCAL)
+        assert (names, answer.compared, answer.queried) == ([], 1, 0)
 
 
 @in_virtual_time
 async def test_old_or_hung_members_are_skipped_with_little_delay() -> None:
-    async with Cluster(3, copies=1, encoder=lambda index: None, abilities=CUT | ALIKE) as cluster:
-        cluster._abilities = CUT
+    async with Cluster(3, copies=1, encoder=lambda index: None, abilities=ABORT | SIMILARITY) as cluster:
+        cluster._abilities = ABORT
         await cluster.join()
-        await cluster.until(cluster.has_met)
+        await cluster.wait_until(cluster.membership_converged)
         for at, node in enumerate(cluster.nodes):
             node.store.put(payload(at))
         _, answer = await similar(cluster)
-        assert (answer.asked, answer.answered) == (3, 2)
+        assert (answer.queried, answer.responded) == (3, 2)
         cluster.network.freeze("n1")
         started = asyncio.get_running_loop().time()
         names, answer = await similar(cluster)
-        assert asyncio.get_running_loop().time() - started <= MEMBER_S + 0.01
-        assert (names, answer.asked, answer.answered) == ([2], 3, 1)
+        assert asyncio.get_running_loop().time() - started <= MEMBER_TIMEOUT_S + 0.01
+        assert (names, answer.queried, answer.responded) == ([2], 3, 1)
         cluster.network.thaw("n1")

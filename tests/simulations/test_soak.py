@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from edgecache.node.lookup.lookup import Lookup
 from edgecache.simulations import cli, soak
-from edgecache.simulations.world import InvariantBroken
+from edgecache.simulations.world import InvariantViolation
 
 
 @pytest.fixture(autouse=True)
@@ -52,7 +52,7 @@ def test_wrong_features_are_reported_with_seed(
 
 def test_hung_call_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(soak, "DEADLINE_S", 0.02)  # less than an encode takes
-    with pytest.raises(InvariantBroken, match=r"did not finish get within 0\.02 s"):
+    with pytest.raises(InvariantViolation, match=r"did not finish get within 0\.02 s"):
         soak.soak(1, 0.2)
 
 

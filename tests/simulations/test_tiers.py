@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Iterable
 
 import pytest
-from edgecache.node.lookup.found import FoundFeatures, Reach
-from edgecache.node.lookup.unanswered import Unanswered
+from edgecache.node.lookup.inconclusive import InconclusiveMiss
+from edgecache.node.lookup.results import FoundFeatures, LookupScope
 from edgecache.node.node import Node
-from edgecache.node.restart import CATCH_UP_TIMEOUT_S
+from edgecache.node.persistent_state import CATCH_UP_TIMEOUT_S
 from edgecache.protocol.features import Source
-from edgecache.simulations.cluster import Cluster, ModelledEncoder
+from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.fakes import FakeTier
@@ -46,8 +46,8 @@ async def test_disk_is_tried_before_peers() -> None:
         node, key = cluster.nodes[0], cluster.key(IMAGE)
         await node.lookup.get(key, IMAGE)
         forget_in_memory([node])
-        assert await node.lookup.has(key) == (Source.DISK, "n0")
-        assert source(await node.lookup.get(key, reach=Reach.LOCAL)) is Source.DISK
+        assert await node.lookup.locate(key) == (Source.DISK, "n0")
+        assert source(await node.lookup.get(key, scope=LookupScope.LOCAL)) is Source.DISK
         assert source(await node.lookup.get(key)) is Source.MEMORY
         assert node.stats.hits[Source.DISK] == 1
 
@@ -59,7 +59,7 @@ async def test_peer_request_is_served_from_disk() -> None:
         key = cluster.key(IMAGE)
         made = await cluster.nodes[0].lookup.get(key, IMAGE)
         forget_in_memory(cluster.nodes)
-        devices.disks[2].held.clear()
+        devices.disks[2].entries.clear()
         for asker in cluster.nodes[2:]:
             found = await asker.lookup.get(key)
             assert found is not None
@@ -81,10 +81,10 @@ async def test_batch_uses_all_tiers_and_peers() -> None:
         for packed in (on_disk, with_peer, in_cloud):
             node.store.memory.remove(packed)
         for packed in (with_peer, in_cloud):
-            del devices.disks[0].held[packed]
+            del devices.disks[0].entries[packed]
         for packed in (in_memory, on_disk, in_cloud):
             other.store.memory.remove(packed)
-            del devices.disks[1].held[packed]
+            del devices.disks[1].entries[packed]
         found = await node.lookup.get_many(keys)
         assert [source(found.get(key)) for key in keys] == [
             Source.MEMORY, Source.DISK, Source.PEER, Source.CLOUD, None
@@ -100,12 +100,12 @@ async def test_cloud_is_tried_after_peers_and_before_encoder() -> None:
     async with devices.cluster as cluster:
         node, key = cluster.nodes[0], cluster.key(IMAGE)
         await node.lookup.get(key, IMAGE)
-        assert list(devices.bucket.held) == [key.packed]  # sent there by the one that made it
+        assert list(devices.bucket.entries) == [key.packed]  # sent there by the one that made it
         forget_in_memory(cluster.nodes)
         for disk in devices.disks:
-            disk.held.clear()
-        for reach in (Reach.LOCAL, Reach.CLUSTER):
-            assert await node.lookup.get(key, reach=reach) is None
+            disk.entries.clear()
+        for reach in (LookupScope.LOCAL, LookupScope.CLUSTER):
+            assert await node.lookup.get(key, scope=reach) is None
         assert source(await node.lookup.get(key, IMAGE)) is Source.CLOUD
         assert node.stats.encodes == 1
 
@@ -122,7 +122,7 @@ async def test_hung_cloud_barely_delays_encode_and_times_out_on_miss() -> None:
         assert loop.time() - started < 0.6
         await asyncio.sleep(CATCH_UP_TIMEOUT_S)
         started = loop.time()
-        with pytest.raises(Unanswered, match="the cloud did not respond"):
+        with pytest.raises(InconclusiveMiss, match="the cloud did not respond"):
             await node.lookup.get(cluster.key(b"another"))
         assert loop.time() - started < 5.1
 
@@ -135,11 +135,11 @@ async def test_a_hanging_disk_costs_a_peer_half_a_second() -> None:
         key = cluster.key(IMAGE)
         await node.lookup.get(key, IMAGE)
         forget_in_memory([node, other])
-        devices.disks[0].held.clear()
+        devices.disks[0].entries.clear()
         devices.disks[1].gate.clear()
-        request = asyncio.ensure_future(node.lookup.get(key, reach=Reach.CLUSTER))
+        request = asyncio.ensure_future(node.lookup.get(key, scope=LookupScope.CLUSTER))
         await asyncio.sleep(10.0)
-        assert cluster.has_met()
+        assert cluster.membership_converged()
         assert await request is None
 
 
@@ -149,8 +149,8 @@ async def test_delete_reaches_every_disk_and_cloud() -> None:
     async with devices.cluster as cluster:
         key = cluster.key(IMAGE)
         await cluster.nodes[0].lookup.get(key, IMAGE)
-        await cluster.nodes[1].lookup.forget([key.digest])
-        assert not any(tier.held for tier in (*devices.disks, devices.bucket))
+        await cluster.nodes[1].lookup.delete([key.digest])
+        assert not any(tier.entries for tier in (*devices.disks, devices.bucket))
         assert await cluster.nodes[2].lookup.get(key) is None
 
 
@@ -161,9 +161,9 @@ async def test_outdated_versions_are_deleted_from_disk() -> None:
         key = cluster.key(IMAGE)
         await cluster.nodes[0].lookup.get(key, IMAGE)
         forget_in_memory(cluster.nodes)
-        await cluster.nodes[0].invalidate("modelled", "2", at_once=True)
+        await cluster.nodes[0].invalidate("modelled", "2", immediately=True)
         await asyncio.sleep(1.0)
-        assert not any(disk.held for disk in devices.disks)
+        assert not any(disk.entries for disk in devices.disks)
 
 
 @in_virtual_time
@@ -174,15 +174,15 @@ async def test_leaving_node_hands_off_disk_entries() -> None:
         await leaving.lookup.get(cluster.key(IMAGE), IMAGE)
         forget_in_memory(cluster.nodes)
         for disk in devices.disks[1:]:
-            disk.held.clear()
-        devices.disks[0].held[cluster.key(IMAGE).packed] = next(iter(devices.bucket.held.values()))
+            disk.entries.clear()
+        devices.disks[0].entries[cluster.key(IMAGE).packed] = next(iter(devices.bucket.entries.values()))
         await leaving.leave()
         assert all(cluster.key(IMAGE).packed in node.store for node in staying)
 
 
 @in_virtual_time
 async def test_after_a_restart_a_node_knows_the_encoders_on_its_disk() -> None:
-    encoders = [ModelledEncoder(), None]
+    encoders = [ModeledEncoder(), None]
     disks = [FakeTier(), FakeTier()]
     async with Cluster(2, encoder=lambda index: encoders[index], disk=lambda index: disks[index]) as cluster:
         await cluster.nodes[0].lookup.get(cluster.key(IMAGE), IMAGE)

@@ -8,29 +8,29 @@ from typing import Any
 import numpy as np
 import pytest
 from edgecache.node.lookup.lookup import Lookup
-from edgecache.node.store.tiers import Tiers
+from edgecache.node.store.tiered_store import TieredStore
 from edgecache.protocol.errors import InvalidValue
 from edgecache.simulations import world
 from edgecache.simulations.machines.links import LINKS
-from edgecache.simulations.record import Answer, Meter, Record
+from edgecache.simulations.record import Meter, Outcome, RunRecord
 from edgecache.simulations.results import measure
-from edgecache.simulations.scenario import SCENARIOS, Scenario, changed, scenario_named
-from edgecache.simulations.world import InvariantBroken, World, simulate
+from edgecache.simulations.scenario import SCENARIOS, Scenario, apply_overrides, load_scenario
+from edgecache.simulations.world import InvariantViolation, World, simulate
 
 SHORT: dict[str, Any] = {"devices": 3, "hours": 0.2}
 
 
 def short(name: str, **changes: Any) -> Scenario:
-    return scenario_named(name, {**SHORT, **changes})
+    return load_scenario(name, {**SHORT, **changes})
 
 
 @pytest.fixture(scope="module")
-def kiosks() -> Record:
+def kiosks() -> RunRecord:
     return simulate(short("kiosks", disk="64MiB", memory="4MiB", per_hour=900.0))
 
 
-def test_every_request_is_served_and_counted_once(kiosks: Record) -> None:
-    result = measure.summary(kiosks)
+def test_every_request_is_served_and_counted_once(kiosks: RunRecord) -> None:
+    result = measure.summarize(kiosks)
     assert result["requests"] == len(kiosks.requests) == sum(result["answers"].values())
     assert result["failed"] == result["not_asked"] == 0
     assert result["encodes"] == result["answers"]["encoder"] == sum(row["encodes"] for row in result["by_device"])
@@ -46,15 +46,15 @@ def test_every_request_is_served_and_counted_once(kiosks: Record) -> None:
     assert result["hit_rate"] == pytest.approx(1 - result["answers"]["encoder"] / result["requests"], abs=1e-6)
 
 
-def test_nearer_tiers_have_lower_latency(kiosks: Record) -> None:
-    latency = measure.summary(kiosks)["latency_ms"]
-    assert all(measure.counts(kiosks.answers)[tier] > 0 for tier in ("memory", "disk", "peer", "encoder"))
+def test_nearer_tiers_have_lower_latency(kiosks: RunRecord) -> None:
+    latency = measure.summarize(kiosks)["latency_ms"]
+    assert all(measure.count_by_tier(kiosks.outcomes)[tier] > 0 for tier in ("memory", "disk", "peer", "encoder"))
     assert latency["memory"]["p50"] < latency["disk"]["p50"] < latency["encoder"]["p50"]
     assert latency["memory"]["p50"] < latency["peer"]["p50"] < latency["encoder"]["p50"]
 
 
 def test_a_helper_encodes_for_devices_that_cannot() -> None:
-    result = measure.summary(simulate(short("jetson", no_encoder=True)))
+    result = measure.summarize(simulate(short("jetson", no_encoder=True)))
     *cameras, helper = result["by_device"]
     assert result["failed"] == 0
     assert [camera["encodes"] for camera in cameras] == [0, 0, 0]
@@ -66,18 +66,18 @@ def test_a_helper_encodes_for_devices_that_cannot() -> None:
         short("jetson", no_encoder=True, helper="none")
 
 
-def test_without_a_cache_each_request_pays_for_an_encode(kiosks: Record) -> None:
+def test_without_a_cache_each_request_pays_for_an_encode(kiosks: RunRecord) -> None:
     encode_s = 0.194
-    encoding = measure.always_encode(kiosks)
+    encoding = measure.always_encode_latencies(kiosks)
     assert encoding.min() == pytest.approx(encode_s + 0.0006)
     mine = kiosks.requests.devices == 0
     finished = kiosks.requests.times[mine] + encoding[mine] - 0.0006
     assert (np.diff(finished) >= encode_s - 1e-9).all()  # never two at once
-    assert measure.always_cloud(kiosks).min() > 120_000 / (38e6 / 8)
+    assert measure.cloud_only_latencies(kiosks).min() > 120_000 / (38e6 / 8)
 
 
 def test_device_measurements_override_profile() -> None:
-    result = measure.summary(simulate(short("retail", device={"kind": "rpi4", "encode_ms": 50.0, "answer_ms": 2.0})))
+    result = measure.summarize(simulate(short("retail", device={"kind": "rpi4", "encode_ms": 50.0, "answer_ms": 2.0})))
     assert result["scenario"]["device_numbers"] == {"answer_ms": 2.0, "encode_ms": 50.0}
     assert result["without_cache"]["always_encode"]["latency_ms"]["p50"] == 52.0
     assert 52.0 <= result["latency_ms"]["encoder"]["p50"] < 65.0
@@ -88,19 +88,19 @@ def test_cloud_baseline_uses_image_sizes_from_log(tmp_path: Path) -> None:
     digests = [f"{number:064x}" for number in range(3)]
     log = tmp_path / "log.csv"
     log.write_text(f"0,cam,{digests[0]},1000000\n10,cam,{digests[1]},\n20,cam,{digests[0]},\n3600,cam,{digests[2]},5\n")
-    scenario = changed(Scenario(), {"workload": str(log), "devices": 1, "hours": 1.0, "image_bytes": 2000})
-    requests = world.requests_of(scenario)
+    scenario = apply_overrides(Scenario(), {"workload": str(log), "devices": 1, "hours": 1.0, "image_bytes": 2000})
+    requests = world.load_requests(scenario)
     none = np.zeros(1, np.int64)
-    record = Record(scenario, requests, np.zeros(3, np.int8), np.zeros(3), none, none, none, [Meter()])
-    assert measure.image_bytes(record).tolist() == [1_000_000, 2000, 1_000_000]  # the last request is after the hour
-    assert measure.summary(record)["without_cache"]["cloud_only"]["bytes"]["uplink_up"] == 2_002_000
-    first, second, third = measure.always_cloud(record)
+    record = RunRecord(scenario, requests, np.zeros(3, np.int8), np.zeros(3), none, none, none, [Meter()])
+    assert measure.image_sizes(record).tolist() == [1_000_000, 2000, 1_000_000]  # the last request is after the hour
+    assert measure.summarize(record)["without_cache"]["cloud_only"]["bytes"]["uplink_up"] == 2_002_000
+    first, second, third = measure.cloud_only_latencies(record)
     assert first == pytest.approx(third)
     assert first > 1_000_000 / LINKS[scenario.uplink].up_bytes_per_s > second
 
 
 def test_seed_determines_result() -> None:
-    one, same, other = (measure.summary(simulate(short("retail", seed=seed))) for seed in (3, 3, 4))
+    one, same, other = (measure.summarize(simulate(short("retail", seed=seed))) for seed in (3, 3, 4))
     assert one == same
     assert one != other
 
@@ -108,12 +108,12 @@ def test_seed_determines_result() -> None:
 @pytest.mark.parametrize("name", [name for name in SCENARIOS if SCENARIOS[name].faults])
 def test_faults_of_devices_break_no_invariant(name: str) -> None:
     record = simulate(short(name, hours=0.25))
-    answers = measure.counts(record.answers)
+    answers = measure.count_by_tier(record.outcomes)
     assert answers["encoder"] > 0
     assert answers["memory"] + answers["peer"] > 0
-    assert (record.answers >= 0).all()
+    assert (record.outcomes >= 0).all()
     if name == "churn":
-        assert (record.answers == Answer.DOWN).any()
+        assert (record.outcomes == Outcome.DOWN).any()
 
 
 @pytest.mark.parametrize("name", [name for name in SCENARIOS if not SCENARIOS[name].faults])
@@ -121,7 +121,7 @@ def test_each_scenario_runs(name: str) -> None:
     # The longer ways round take half an hour, and chats begin six minutes apart.
     brisk = {"warehouse": {"waypoints": 60}, "drones": {"length": 6}, "chat": {"per_hour": 60, "turn_s": 5}}
     brisk["video"] = {"frames_per_s": 0.5}
-    result = measure.summary(simulate(short(name, hours=0.15, **brisk.get(name, {}))))
+    result = measure.summarize(simulate(short(name, hours=0.15, **brisk.get(name, {}))))
     assert result["requests"] > 50
     assert result["failed"] == 0
     assert result["hit_rate"] > 0
@@ -137,7 +137,7 @@ def test_wrong_response_is_reported_with_seed(monkeypatch: pytest.MonkeyPatch) -
         return first[0]
 
     monkeypatch.setattr(Lookup, "get", wrong)
-    with pytest.raises(InvariantBroken, match=r"returned .* for .* s after the start \(--seed 7\)"):
+    with pytest.raises(InvariantViolation, match=r"returned .* for .* s after the start \(--seed 7\)"):
         simulate(short("kiosks", seed=7))
 
 
@@ -146,7 +146,7 @@ def test_node_error_is_reported_with_seed(monkeypatch: pytest.MonkeyPatch) -> No
         raise KeyError("lost")
 
     monkeypatch.setattr(Lookup, "get", broken)
-    with pytest.raises(InvariantBroken, match=r"device \d raised KeyError\('lost'\), .* \(--seed 7\)"):
+    with pytest.raises(InvariantViolation, match=r"device \d raised KeyError\('lost'\), .* \(--seed 7\)"):
         simulate(short("kiosks", seed=7))
 
 
@@ -155,50 +155,54 @@ def test_fault_error_is_reported_with_seed(monkeypatch: pytest.MonkeyPatch) -> N
         raise KeyError("lost")
 
     monkeypatch.setattr(World, "crash", broken)
-    with pytest.raises(InvariantBroken, match=r"churn raised KeyError\('lost'\), .* \(--seed 7\)"):
+    with pytest.raises(InvariantViolation, match=r"churn raised KeyError\('lost'\), .* \(--seed 7\)"):
         simulate(short("churn", seed=7))
 
 
 def test_retained_outdated_features_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Tiers, "remove_outdated", lambda *arguments: 0)
-    with pytest.raises(InvariantBroken, match=r"still holds .* \(--seed 1\)"):
+    monkeypatch.setattr(TieredStore, "remove_outdated", lambda *arguments: 0)
+    with pytest.raises(InvariantViolation, match=r"still holds .* \(--seed 1\)"):
         simulate(short("rolling-upgrade"))
 
 
 @pytest.mark.parametrize("devices", [1, 2])
 def test_all_faults_work_with_very_few_devices(devices: int) -> None:
     faults = ["churn", "churn", "partition", "slow-device", "cloud-outage", "rolling-upgrade"]
-    record = simulate(changed(Scenario(), {"workload": "kiosks", "devices": devices, "hours": 0.5, "faults": faults}))
-    assert (record.answers == Answer.MEMORY).any()
+    record = simulate(
+        apply_overrides(Scenario(), {"workload": "kiosks", "devices": devices, "hours": 0.5, "faults": faults})
+    )
+    assert (record.outcomes == Outcome.MEMORY).any()
 
 
 def test_faults_are_scheduled_within_log_duration(tmp_path: Path) -> None:
     log = tmp_path / "log.csv"
     log.write_text("".join(f"{number * 10},cam-{number % 3},{number % 20:064x}\n" for number in range(61)))
-    scenario = changed(Scenario(), {"workload": str(log), "devices": 3, "faults": ["cloud-outage"], "cloud": True})
-    assert world.World(scenario, world.requests_of(scenario)).minutes == 10.0
+    scenario = apply_overrides(
+        Scenario(), {"workload": str(log), "devices": 3, "faults": ["cloud-outage"], "cloud": True}
+    )
+    assert world.World(scenario, world.load_requests(scenario)).minutes == 10.0
 
 
 def test_hung_request_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(world, "DEADLINE_S", -100.0)
-    with pytest.raises(InvariantBroken, match=r"device . waited 0\.\d+ s for a response"):
+    with pytest.raises(InvariantViolation, match=r"device . waited 0\.\d+ s for a response"):
         simulate(short("kiosks"))
 
 
 def test_extra_log_devices_share_nodes(tmp_path: Any) -> None:
     log = tmp_path / "log.csv"
     log.write_text("".join(f"{number * 10},cam-{number % 7},{number % 20:064x}\n" for number in range(60)))
-    record = simulate(changed(Scenario(), {"workload": str(log), "devices": 3, "hours": 1.0}))
+    record = simulate(apply_overrides(Scenario(), {"workload": str(log), "devices": 3, "hours": 1.0}))
     assert len(record.requests) == 60
     assert set(record.requests.devices.tolist()) == {0, 1, 2}
-    assert measure.summary(record)["unique_images"] == 20
+    assert measure.summarize(record)["unique_images"] == 20
 
 
 def test_fixed_route_is_prefetched(tmp_path: Path) -> None:
     log = tmp_path / "log.csv"
     rounds = [number % 20 for number in range(160)]  # its memory holds 14
     log.write_text("".join(f"{at},robot,{image:064x}\n" for at, image in enumerate(rounds)))
-    record = simulate(changed(Scenario(), {"workload": str(log), "devices": 3, "hours": 1.0, "memory": "2MiB"}))
-    ahead = measure.summary(record)["fetched_ahead"]
+    record = simulate(apply_overrides(Scenario(), {"workload": str(log), "devices": 3, "hours": 1.0, "memory": "2MiB"}))
+    ahead = measure.summarize(record)["fetched_ahead"]
     assert ahead["all"] >= ahead["in_time"] > 20
-    assert measure.summary(record)["answers"]["memory"] > 100
+    assert measure.summarize(record)["answers"]["memory"] > 100

@@ -8,7 +8,7 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from edgecache.common.network.cluster_key import new_key
+from edgecache.common.network.cluster_key import create_key_file
 
 from tests.common.objectstore.s3 import OBJECTS_ONLY, serving_s3
 from tests.system.nodes import MODELLED, NODE, Nodes, RunningNode, edgecache, photo, until
@@ -170,7 +170,7 @@ def test_invalid_cloud_url_exits_with_status_2(prelude: str, url: str, expected:
 
 def test_cloud_node_refills_an_empty_edge_and_its_outage_is_tolerated(nodes: Nodes, tmp_path: Path) -> None:
     key, cluster = str(tmp_path / "key"), ("--cluster", "home")
-    new_key(Path(key))
+    create_key_file(Path(key))
     cloud = nodes.start("--role", "cloud", "--cluster-key", key, "--disk", "64MiB", *cluster)
     flags = ("--cloud", f"edgecache://{cloud.peer}", "--cluster-key", key, "--no-mdns", *cluster)
     edge = nodes.start(*flags, *MODELLED)

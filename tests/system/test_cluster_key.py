@@ -12,7 +12,7 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from edgecache.common.network.cluster_key import new_key, read_keys, retire, rotate
+from edgecache.common.network.cluster_key import create_key_file, read_keys, retire, rotate
 
 from tests.system.lan import Lan
 from tests.system.nodes import CLIENT, MODELLED, NODE, Nodes, edgecache, photo, until
@@ -36,7 +36,7 @@ def keys(tmp_path: Path) -> tuple[str, str]:
     """The files of two keys."""
     files = tmp_path / "key", tmp_path / "other-key"
     for file in files:
-        new_key(file)
+        create_key_file(file)
     return str(files[0]), str(files[1])
 
 

@@ -6,7 +6,7 @@ import socket
 from urllib.parse import urlsplit
 
 import pytest
-from edgecache.common.network.cluster_key import new_key
+from edgecache.common.network.cluster_key import create_key_file
 
 from tests.system.nodes import NODE, Nodes, until
 
@@ -19,7 +19,7 @@ QUESTION = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
 def test_descriptor_exhaustion_does_not_affect_connected_clients(nodes: Nodes, is_secured: bool) -> None:
     flags = []
     if is_secured:
-        new_key(nodes.directory / "key")
+        create_key_file(nodes.directory / "key")
         flags = ["--cluster-key", str(nodes.directory / "key"), "--peer-listen", "127.0.0.1:0"]
     node = nodes.start("--no-encoder", "--no-mdns", *flags, program=LIMITED)
     http, (peer_host, _, peer_port) = urlsplit(node.url), node.peer.rpartition(":")

@@ -7,11 +7,11 @@ from tests.system.lan import Lan
 _NODE = """
 import asyncio, random, secrets, sys
 from edgecache.common.discovery.mdns import MdnsDiscovery
-from edgecache.common.discovery.sightings import Announcement
+from edgecache.common.discovery.candidates import Announcement
 
 async def main(host, name, port):
     me = Announcement(secrets.token_hex(16), secrets.token_hex(16), name, "lan", 1, int(port), 7440)
-    mdns = MdnsDiscovery(host, random.Random(name), poll_s=0.05, round_s=(0.5, 0.6))
+    mdns = MdnsDiscovery(host, random.Random(name), poll_s=0.05, initial_interval_s=(0.5, 0.6))
     await mdns.start(me, lambda sighting: print(sighting.name, *sighting.address, flush=True))
     await asyncio.to_thread(sys.stdin.read)
     await mdns.stop()

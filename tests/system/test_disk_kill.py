@@ -17,7 +17,7 @@ ROUNDS = 24
 ROUNDS_SOAK = 200
 
 
-def killed_writer(path: Path, rng: random.Random, generation: int) -> list[str]:
+def run_and_kill_writer(path: Path, rng: random.Random, generation: int) -> list[str]:
     """Start a writer at `generation`, kill it after a random delay and return its output lines."""
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.system.disk_writer", str(path), str(rng.random()), str(generation)],
@@ -34,13 +34,13 @@ def killed_writer(path: Path, rng: random.Random, generation: int) -> list[str]:
     return lines
 
 
-async def checked(path: Path, owed: dict[int, int]) -> dict[int, int]:
+async def verify_store(path: Path, durable: dict[int, int]) -> dict[int, int]:
     """Reopen the store, assert that every durable key is intact and return each readable key's generation."""
     store = store_in(path)
     store.start()
     try:
         await store.ready()
-        assert store.trouble is None
+        assert store.last_error is None
         store.check()
         found: dict[int, int] = {}
         for number in range(KEYS):
@@ -49,7 +49,7 @@ async def checked(path: Path, owed: dict[int, int]) -> dict[int, int]:
             except CorruptPayload:  # SIGKILL can interrupt a write between two pages. A node treats this as a miss.
                 data = None
             if data is None:
-                assert number not in owed, f"key {number} was durable in generation {owed[number]} and is gone"
+                assert number not in durable, f"key {number} was durable in generation {durable[number]} and is gone"
                 continue
             generation = generation_of(number, data)
             assert generation is not None, f"key {number} holds {bytes(data[:40])!r}…"
@@ -59,14 +59,14 @@ async def checked(path: Path, owed: dict[int, int]) -> dict[int, int]:
     return found
 
 
-async def killed_again_and_again(path: Path, rounds: int) -> None:
+async def kill_repeatedly(path: Path, rounds: int) -> None:
     rng = random.Random(rounds)
     durable: dict[int, int] = {}
     for _ in range(rounds):
-        for line in killed_writer(path, rng, max(durable.values(), default=0) + 1):
+        for line in run_and_kill_writer(path, rng, max(durable.values(), default=0) + 1):
             generation, *numbers = map(int, line.split())
             durable.update(dict.fromkeys(numbers, generation))
-        found = await checked(path, durable)
+        found = await verify_store(path, durable)
         assert all(found[number] >= generation for number, generation in durable.items()), "a stale value returned"
         durable = found  # Anything that survived one kill must survive the next.
     # Check that the writers made progress. The exact count depends on the random keys and on machine load.
@@ -84,17 +84,17 @@ async def test_torn_record_is_accepted_only_if_it_was_never_durable(tmp_path: Pa
         segment.write_bytes(segment.read_bytes().replace(data, data[:4000].ljust(len(data), b"\0")))
 
     await write_torn_record()
-    assert await checked(tmp_path, {}) == {}
+    assert await verify_store(tmp_path, {}) == {}
     await write_torn_record()
     with pytest.raises(AssertionError, match="key 1 was durable"):
-        await checked(tmp_path, {1: 1})
+        await verify_store(tmp_path, {1: 1})
 
 
 async def test_a_writer_killed_two_dozen_times(tmp_path: Path) -> None:
-    await killed_again_and_again(tmp_path, ROUNDS)
+    await kill_repeatedly(tmp_path, ROUNDS)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 async def test_a_writer_killed_two_hundred_times(tmp_path: Path) -> None:
-    await killed_again_and_again(tmp_path, ROUNDS_SOAK)
+    await kill_repeatedly(tmp_path, ROUNDS_SOAK)

@@ -63,7 +63,7 @@ class Asking:
         data = answer.read()
         if answer.status == 404:
             return "nobody"
-        assert parse(data).knowing(0).data == body(image)
+        assert parse(data).with_stamp(0).data == body(image)
         return answer.headers["EdgeCache-Source"]
 
     @staticmethod

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from edgecache.simulations.machines.sleeping import VARIABLE
+from edgecache.simulations.machines.sleeping import MODEL_ENV_VAR
 
 from tests.system.nodes import CLIENT, MODELLED, NODE, Nodes, RunningNode, photo, until
 
@@ -134,7 +134,7 @@ def test_a_command_without_standard_streams_leaves_no_traceback(command: str, re
 
 
 def test_in_flight_request_completes_during_shutdown(nodes: Nodes) -> None:
-    node = nodes.start(*MODELLED, environment={VARIABLE: "vit-b16:1.5"})
+    node = nodes.start(*MODELLED, environment={MODEL_ENV_VAR: "vit-b16:1.5"})
     node.request("POST", "/v1/features", b"to have it loaded")
     with ThreadPoolExecutor(1) as pool:
         asked = pool.submit(node.request, "POST", "/v1/features", b"an image")

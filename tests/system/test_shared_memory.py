@@ -16,13 +16,13 @@ from urllib.parse import urlsplit
 import numpy as np
 import pytest
 from edgecache import Client, SyncClient
-from edgecache.client.answers import Wanted
+from edgecache.client.models import RequestOptions
 from edgecache.client.transports import socket as direct
-from edgecache.client.transports.http import Nodes
-from edgecache.client.transports.shared_memory import attached
-from edgecache.client.transports.socket import Direct, Way, kind_of
-from edgecache.common.discovery.interfaces import OwnAddresses
-from edgecache.common.network.local import MEMORY
+from edgecache.client.transports.http import HttpTransport
+from edgecache.client.transports.shared_memory import attach_memory
+from edgecache.client.transports.socket import Endpoint, SocketTransport, detect_transport
+from edgecache.common.discovery.interfaces import LocalAddresses
+from edgecache.common.network.local import MEMORY_SUFFIX
 from edgecache.protocol import native
 from edgecache.protocol.features import Source
 
@@ -55,15 +55,15 @@ def no_questions(monkeypatch):
         raise AssertionError("asked the node")
 
     def forbid() -> None:
-        monkeypatch.setattr(Nodes, "ask", refuse)
-        monkeypatch.setattr(Direct, "look", refuse)
-        monkeypatch.setattr(Direct, "look_soon", refuse)
+        monkeypatch.setattr(HttpTransport, "request", refuse)
+        monkeypatch.setattr(SocketTransport, "send_blocking", refuse)
+        monkeypatch.setattr(SocketTransport, "send", refuse)
 
     return forbid
 
 
 def memory_of(client: SyncClient):
-    direct = client._client._nodes.direct
+    direct = client._client._http.socket
     return None if direct is None else direct.memory
 
 
@@ -113,7 +113,7 @@ def test_views_stay_valid_when_the_entry_changes(node) -> None:
     with SyncClient(node.url) as client:
         filled(client, exact=True)
         asked = client.get(DIGESTS[1], **MINE, copy=False)  # maybe a copy: the node hears first that views are wanted
-        until(lambda: memory_of(client)._pins.has_room(1), "the node allows views")
+        until(lambda: memory_of(client)._pins.fits_budget(1), "the node allows views")
         seen = client.get(DIGESTS[1], **MINE, copy=False)
         array = seen.array
         assert np.shares_memory(array, np.frombuffer(memory_of(client)._map, np.uint8))
@@ -135,7 +135,7 @@ def test_views_stay_valid_when_the_entry_changes(node) -> None:
 async def test_async_client_returns_views(node, no_questions) -> None:
     async with Client(node.url) as client:
         await client.put(DIGESTS[1], features(1), **MINE)
-        await client._nodes._opening
+        await client._http._open_task
         for _ in range(2):
             assert near(await client.get(DIGESTS[1], **MINE, copy=False), 1)
         no_questions()
@@ -148,8 +148,8 @@ async def test_async_client_returns_views(node, no_questions) -> None:
 async def test_async_client_reads_shared_memory(node, no_questions) -> None:
     async with Client(node.url) as client:
         await client.put(DIGESTS[0], features(0), **MINE)
-        await client._nodes._opening
-        assert client._nodes.direct.memory is not None
+        await client._http._open_task
+        assert client._http.socket.memory is not None
         assert near(await client.get(DIGESTS[0], **MINE), 0)
         no_questions()
         assert near(await client.get(DIGESTS[0], **MINE), 0)
@@ -195,12 +195,12 @@ def test_node_records_client_accesses(node) -> None:
 def test_concurrent_clients_survive_others_being_killed(node) -> None:
     with SyncClient(node.url) as client:
         filled(client)
-        way, encoder = client._client._nodes.direct.way, client.get(DIGESTS[0], **MINE).key.encoder
-        ask = Wanted("mine", "1", None)
+        way, encoder = client._client._http.socket.endpoint, client.get(DIGESTS[0], **MINE).key.encoder
+        ask = RequestOptions("mine", "1", None)
 
         def read(number: int) -> bool:
-            memory, until_then = asyncio.run(attached(way.addresses[0][0] + MEMORY, "n1"))
-            memory.learn(ask, encoder, memory.meaning)
+            memory, until_then = asyncio.run(attach_memory(way.addresses[0][0] + MEMORY_SUFFIX, "n1"))
+            memory.record_encoder(ask, encoder, memory.generation)
             is_right = all(near(memory.get(DIGESTS[n % 8], ask), n % 8) for n in range(200))
             if number % 8 == 0:
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -215,10 +215,10 @@ def test_concurrent_clients_survive_others_being_killed(node) -> None:
 async def test_local_node_is_recognized_at_any_address(node, monkeypatch) -> None:
     async with Client(node.url) as client:
         cluster = await client.cluster()
-    assert await kind_of(node.url, cluster) == "memory"
-    monkeypatch.setattr(direct, "own_addresses", lambda _: OwnAddresses(all=frozenset({"192.0.2.1"})))
-    assert Way.to("http://192.0.2.1:7440", cluster).addresses[0][0].startswith("\0")
-    assert not Way.to("http://192.0.2.2:7440", cluster).addresses[0][0].startswith("\0")
+    assert await detect_transport(node.url, cluster) == "memory"
+    monkeypatch.setattr(direct, "get_local_addresses", lambda _: LocalAddresses(all=frozenset({"192.0.2.1"})))
+    assert Endpoint.from_cluster("http://192.0.2.1:7440", cluster).addresses[0][0].startswith("\0")
+    assert not Endpoint.from_cluster("http://192.0.2.2:7440", cluster).addresses[0][0].startswith("\0")
 
 
 def test_hit_makes_few_python_calls(node) -> None:
@@ -282,7 +282,7 @@ def test_client_falls_back_without_shared_memory(nodes: Processes, flags, progra
     with SyncClient(node.url) as client:
         for n, digest in enumerate(DIGESTS):
             client.put(digest, features(n), **MINE)
-        until(lambda: client._client._nodes.direct is not None, "the direct way is open")
+        until(lambda: client._client._http.socket is not None, "the direct way is open")
         assert memory_of(client) is None
         assert near(client.get(DIGESTS[3], **MINE), 3)
 
@@ -300,7 +300,7 @@ def test_other_users_read_only_what_is_shared_with_their_group(nodes: Processes,
         os.setuid(12345)
         with SyncClient(node.url) as other:
             other.put(DIGESTS[0], features(0), **MINE)
-            until(lambda: other._client._nodes.direct is not None, "the direct way is open")
+            until(lambda: other._client._http.socket is not None, "the direct way is open")
             if is_shared_with:
                 until(lambda: memory_of(other) is not None, "the node's memory is mapped")
             return (memory_of(other) is not None) == is_shared_with and near(other.get(DIGESTS[0], **MINE), 0)

@@ -87,9 +87,9 @@ def _run(name: str, *words: str) -> int | None:
     if name == "edgecache-node":
         config.load(words, {})
     elif name == "edgecache-sim":
-        simulations._parser().parse_args(words)
+        simulations._build_parser().parse_args(words)
     elif name == "edgecache-encoder":
-        workbench._parser().parse_args(words)
+        workbench._build_parser().parse_args(words)
     elif name == "run-blocks":
         return _run_blocks(json.loads(Path(words[0]).read_text()))
     elif words[0] == "-m":

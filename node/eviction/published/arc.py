@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Generic
 
-from ..policy import NO_FACTS, Facts, Key
+from ..policy import NO_HINTS, EvictionHints, Key
 
 
 class ARC(Generic[Key]):
@@ -50,7 +50,7 @@ class ARC(Generic[Key]):
             self._recent_size -= size
             self._frequent_size += size
 
-    def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
+    def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
         """Add `key`. If it is a ghost, grow the target size of the list that evicted it."""
         if key in self._recent_ghosts:
             recent, frequent = self._recent_ghosts_size, self._frequent_ghosts_size
@@ -67,7 +67,7 @@ class ARC(Generic[Key]):
         else:
             self._recent[key] = size
             self._recent_size += size
-        self._bound_ghosts()
+        self._trim_ghosts()
 
     def evict(self) -> Key:
         """Evict the least recently used entry of the list that exceeds its share, and keep it as a ghost."""
@@ -83,7 +83,7 @@ class ARC(Generic[Key]):
             self._frequent_size -= size
             self._frequent_ghosts_size += size
         if is_over:  # The capacity has just been reduced.
-            self._bound_ghosts()
+            self._trim_ghosts()
         return key
 
     def remove(self, key: Key) -> None:
@@ -97,7 +97,7 @@ class ARC(Generic[Key]):
         """Set the capacity, and clamp the target and ghost lists to it."""
         self._capacity = capacity
         self._recent_target = min(self._recent_target, float(capacity))
-        self._bound_ghosts()
+        self._trim_ghosts()
 
     def check(self) -> None:
         """Assert that the lists are disjoint, their sizes are correct and the paper's bounds hold."""
@@ -109,7 +109,7 @@ class ARC(Generic[Key]):
         assert not self._recent_ghosts or self._recent_size + self._recent_ghosts_size <= self._capacity
         assert not self._frequent_ghosts or sum(sizes) <= 2 * self._capacity
 
-    def _bound_ghosts(self) -> None:
+    def _trim_ghosts(self) -> None:
         """Drop ghosts until the recent list and its ghosts fit in the capacity, and all lists in twice the capacity."""
         over = self._recent_size + self._recent_ghosts_size - self._capacity
         while over > 0 and self._recent_ghosts:

@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Sequence
 from typing import Generic
 
-from ..policy import NO_FACTS, Facts, Key
+from ..policy import NO_HINTS, EvictionHints, Key
 
 _HEAP_SLACK = 64
 
@@ -22,36 +22,36 @@ class Belady(Generic[Key]):
 
     def __init__(self, future: Sequence[Key]) -> None:
         self._future = future
-        self._next_use = _next_uses(future)
+        self._next_access = _find_next_accesses(future)
         self._now = 0
-        self._held: dict[Key, int] = {}  # Maps each key to its next access time.
+        self._resident: dict[Key, int] = {}  # Maps each key to its next access time.
         self._heap: list[tuple[int, int]] = []  # Items are (-next access, previous access) and may be stale.
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._resident)
 
     def __contains__(self, key: object) -> bool:
-        return key in self._held
+        return key in self._resident
 
     def hit(self, key: Key) -> None:
         """Reprioritize `key` by its next access in the trace."""
-        self._use(key)
+        self._advance(key)
 
-    def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
+    def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
         """Add `key`, prioritized by its next access in the trace."""
-        self._use(key)
+        self._advance(key)
 
     def evict(self) -> Key:
         """Evict and return the key needed last. Among keys that are never needed again, choose the newest."""
         while True:
             next_access, since = heapq.heappop(self._heap)
             key = self._future[since]
-            if self._held.get(key) == -next_access:
-                del self._held[key]
+            if self._resident.get(key) == -next_access:
+                del self._resident[key]
                 return key
 
     def remove(self, key: Key) -> None:
-        del self._held[key]
+        del self._resident[key]
 
     def resize(self, capacity: int) -> None:
         """Do nothing: the order does not depend on the capacity."""
@@ -59,21 +59,21 @@ class Belady(Generic[Key]):
     def check(self) -> None:
         """Assert that the heap is bounded and lists every entry under its next access time."""
         known = {(self._future[since], -next_access) for next_access, since in self._heap}
-        assert known >= self._held.items()
-        assert len(self._heap) <= 2 * len(self._held) + _HEAP_SLACK or not self._held
+        assert known >= self._resident.items()
+        assert len(self._heap) <= 2 * len(self._resident) + _HEAP_SLACK or not self._resident
 
-    def _use(self, key: Key) -> None:
+    def _advance(self, key: Key) -> None:
         """Consume the next access in the trace, which must be to `key`, and record when the key is needed again."""
         assert self._future[self._now] == key, f"Access {self._now} must be to {self._future[self._now]!r}, not {key!r}"
-        self._held[key] = self._next_use[self._now]
-        heapq.heappush(self._heap, (-self._next_use[self._now], self._now))
+        self._resident[key] = self._next_access[self._now]
+        heapq.heappush(self._heap, (-self._next_access[self._now], self._now))
         self._now += 1
-        if len(self._heap) > 2 * len(self._held) + _HEAP_SLACK:
-            self._heap = [item for item in self._heap if self._held.get(self._future[item[1]]) == -item[0]]
+        if len(self._heap) > 2 * len(self._resident) + _HEAP_SLACK:
+            self._heap = [item for item in self._heap if self._resident.get(self._future[item[1]]) == -item[0]]
             heapq.heapify(self._heap)
 
 
-def _next_uses(future: Sequence[Key]) -> list[int]:
+def _find_next_accesses(future: Sequence[Key]) -> list[int]:
     """Return the index of the next access to the same key for each access, or an index past the end if none follows."""
     never = len(future)
     following: dict[Key, int] = {}

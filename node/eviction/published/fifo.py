@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Generic
 
-from ..policy import NO_FACTS, Facts, Key
+from ..policy import NO_HINTS, EvictionHints, Key
 
 
 class FIFO(Generic[Key]):
@@ -23,7 +23,7 @@ class FIFO(Generic[Key]):
     def hit(self, key: Key) -> None:
         """Do nothing, because accesses do not affect the order."""
 
-    def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
+    def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
         """Append `key` to the queue."""
         self._queue[key] = None
 

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Generic
 
-from ..policy import NO_FACTS, Facts, Key
+from ..policy import NO_HINTS, EvictionHints, Key
 
 
-class _Rank(Generic[Key]):
+class _Bucket(Generic[Key]):
     """A linked-list node that holds the keys with one access count, least recently used first."""
 
     __slots__ = ("above", "below", "keys", "uses")
 
-    def __init__(self, uses: int) -> None:
-        self.uses = uses
+    def __init__(self, accesses: int) -> None:
+        self.uses = accesses
         self.keys: OrderedDict[Key, None] = OrderedDict()
-        self.above: _Rank[Key] = self
-        self.below: _Rank[Key] = self
+        self.above: _Bucket[Key] = self
+        self.below: _Bucket[Key] = self
 
 
 class LFU(Generic[Key]):
@@ -33,64 +33,64 @@ class LFU(Generic[Key]):
     """
 
     def __init__(self) -> None:
-        self._ends: _Rank[Key] = _Rank(0)  # The sentinel of the circular list never holds a key.
-        self._rank: dict[Key, _Rank[Key]] = {}
+        self._sentinel: _Bucket[Key] = _Bucket(0)  # The sentinel of the circular list never holds a key.
+        self._buckets: dict[Key, _Bucket[Key]] = {}
 
     def __len__(self) -> int:
-        return len(self._rank)
+        return len(self._buckets)
 
     def __contains__(self, key: object) -> bool:
-        return key in self._rank
+        return key in self._buckets
 
     def hit(self, key: Key) -> None:
         """Move `key` to the next frequency bucket."""
-        bucket = self._rank[key]
-        self._place(key, bucket.uses + 1, bucket)
-        self._leave(key, bucket)
+        bucket = self._buckets[key]
+        self._add_to_bucket(key, bucket.uses + 1, bucket)
+        self._remove_from_bucket(key, bucket)
 
-    def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
+    def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
         """Add `key` with an access count of 1."""
-        self._place(key, 1, self._ends)
+        self._add_to_bucket(key, 1, self._sentinel)
 
     def evict(self) -> Key:
         """Evict and return the least recently used key with the lowest access count."""
-        bucket = self._ends.above
+        bucket = self._sentinel.above
         key = next(iter(bucket.keys))
-        del self._rank[key]
-        self._leave(key, bucket)
+        del self._buckets[key]
+        self._remove_from_bucket(key, bucket)
         return key
 
     def remove(self, key: Key) -> None:
-        self._leave(key, self._rank.pop(key))
+        self._remove_from_bucket(key, self._buckets.pop(key))
 
     def resize(self, capacity: int) -> None:
         """Do nothing: the order does not depend on the capacity."""
 
     def check(self) -> None:
         """Assert that the buckets are ascending, nonempty and consistent with the index."""
-        resident, bucket = 0, self._ends.above
-        while bucket is not self._ends:
+        resident, bucket = 0, self._sentinel.above
+        while bucket is not self._sentinel:
             assert bucket.keys
             assert bucket.uses > bucket.below.uses
             assert bucket.above.below is bucket
-            assert all(self._rank[key] is bucket for key in bucket.keys)
+            assert all(self._buckets[key] is bucket for key in bucket.keys)
             resident += len(bucket.keys)
             bucket = bucket.above
-        assert resident == len(self._rank)
+        assert resident == len(self._buckets)
 
-    def _place(self, key: Key, uses: int, below: _Rank[Key]) -> None:
+    def _add_to_bucket(self, key: Key, accesses: int, below: _Bucket[Key]) -> None:
         """Add `key` to the bucket for this access count, creating it after `below` if necessary."""
         bucket = below.above
-        if bucket.uses != uses:
-            bucket = _Rank(uses)
+        if bucket.uses != accesses:
+            bucket = _Bucket(accesses)
             bucket.below, bucket.above = below, below.above
             below.above.below = bucket
             below.above = bucket
         bucket.keys[key] = None
-        self._rank[key] = bucket
+        self._buckets[key] = bucket
 
-    def _leave(self, key: Key, rank: _Rank[Key]) -> None:
+    def _remove_from_bucket(self, key: Key, bucket: _Bucket[Key]) -> None:
         """Remove `key` from its bucket, and unlink the bucket if it becomes empty."""
-        del rank.keys[key]
-        if not rank.keys:
-            rank.below.above, rank.above.below = rank.above, rank.below
+        del bucket.keys[key]
+        if not bucket.keys:
+            bucket.below.above, bucket.above.below = bucket.above, bucket.below

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Generic, cast
 
-from ..policy import NO_FACTS, Facts, Key
+from ..policy import NO_HINTS, EvictionHints, Key
 from .sized_queue import SizedQueue
 
 # The fraction of the capacity for HIR entries (Lhirs in section 3.2 of the paper).
@@ -58,15 +58,15 @@ class LIRS(Generic[Key]):
             if not stack[next(iter(stack))]:
                 self._prune()
         elif on_stack is not None:
-            self._promote(key, self._hir.take(key))
+            self._promote(key, self._hir.remove(key))
         else:
             stack[key] = 0
-            self._hir.renew(key)
+            self._hir.move_to_end(key)
 
-    def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
+    def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
         """Add `key` as LIR if there is space or it has a ghost, and otherwise as HIR."""
         if key in self._ghosts:
-            self._ghosts.take(key)
+            self._ghosts.remove(key)
             self._promote(key, size)
         elif self._lir_size + size <= self._lir_max:
             self._promote(key, size)
@@ -81,7 +81,7 @@ class LIRS(Generic[Key]):
         key, size = self._hir.pop()
         if key in self._stack:
             self._ghosts.push(key, size)
-            self._bound_ghosts()
+            self._trim_ghosts()
         return key
 
     def remove(self, key: Key) -> None:
@@ -91,15 +91,15 @@ class LIRS(Generic[Key]):
             self._lir_count -= 1
             self._lir_size -= size
         else:
-            self._hir.take(key)
+            self._hir.remove(key)
         self._prune()
 
     def resize(self, capacity: int) -> None:
         """Recompute the limits, demoting the oldest LIR entries and dropping the oldest ghosts as needed."""
         self._lir_max = capacity - max(1, int(self._hir_share * capacity))
         self._ghost_max = self._ghost_capacities * capacity
-        self._bound_lir()
-        self._bound_ghosts()
+        self._trim_lir()
+        self._trim_ghosts()
 
     def check(self) -> None:
         """Assert that each key is in the right queues, and that the stack ends in a LIR entry."""
@@ -122,15 +122,15 @@ class LIRS(Generic[Key]):
         self._stack.move_to_end(key)
         self._lir_count += 1
         self._lir_size += size
-        self._bound_lir()
+        self._trim_lir()
         self._prune()
 
-    def _bound_lir(self) -> None:
+    def _trim_lir(self) -> None:
         """Demote the oldest LIR entries until the rest fit within their limit."""
         while self._lir_size > self._lir_max and self._lir_count > 1:
             self._demote()
 
-    def _bound_ghosts(self) -> None:
+    def _trim_ghosts(self) -> None:
         """Drop the oldest ghosts until the rest fit within their limit."""
         while self._ghosts.size > self._ghost_max:
             del self._stack[self._ghosts.pop()[0]]
@@ -152,4 +152,4 @@ class LIRS(Generic[Key]):
                 return
             del stack[key]
             if key in self._ghosts:
-                self._ghosts.take(key)
+                self._ghosts.remove(key)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Generic
 
-from ..policy import NO_FACTS, Facts, Key
+from ..policy import NO_HINTS, EvictionHints, Key
 
 
 class _Entry(Generic[Key]):
@@ -29,8 +29,8 @@ class Sieve(Generic[Key]):
     """
 
     def __init__(self) -> None:
-        self._ends: _Entry[Key] = _Entry(None)  # Its `newer` is the oldest entry and its `older` the newest.
-        self._hand = self._ends
+        self._sentinel: _Entry[Key] = _Entry(None)  # Its `newer` is the oldest entry and its `older` the newest.
+        self._hand = self._sentinel
         self._entries: dict[Key, _Entry[Key]] = {}
 
     def __len__(self) -> int:
@@ -43,12 +43,12 @@ class Sieve(Generic[Key]):
         """Mark `key` as visited."""
         self._entries[key].is_used = True
 
-    def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
+    def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
         """Append `key` to the queue as unvisited."""
         entry = _Entry(key)
-        newest = self._ends.older
-        entry.older, entry.newer = newest, self._ends
-        newest.newer = self._ends.older = entry
+        newest = self._sentinel.older
+        entry.older, entry.newer = newest, self._sentinel
+        newest.newer = self._sentinel.older = entry
         self._entries[key] = entry
 
     def evict(self) -> Key:
@@ -73,7 +73,7 @@ class Sieve(Generic[Key]):
 
     def check(self) -> None:
         """Assert that the queue holds each key once, and that the hand is on it."""
-        resident, entry, is_hand_seen = 0, self._ends.newer, self._hand is self._ends
+        resident, entry, is_hand_seen = 0, self._sentinel.newer, self._hand is self._sentinel
         while entry.key is not None:
             assert self._entries[entry.key] is entry
             assert entry.newer.older is entry

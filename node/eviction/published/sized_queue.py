@@ -32,7 +32,7 @@ class SizedQueue(Generic[Key]):
         self._sizes[key] = size
         self.size += size
 
-    def renew(self, key: Key) -> None:
+    def move_to_end(self, key: Key) -> None:
         """Move `key` to the newest end of the queue."""
         self._sizes.move_to_end(key)
 
@@ -42,7 +42,7 @@ class SizedQueue(Generic[Key]):
         self.size -= size
         return key, size
 
-    def take(self, key: Key) -> int:
+    def remove(self, key: Key) -> int:
         """Remove `key` and return its size."""
         size = self._sizes.pop(key)
         self.size -= size

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Generic
 
-from ..policy import NO_FACTS, Facts, Key
+from ..policy import NO_HINTS, EvictionHints, Key
 from .sized_queue import SizedQueue
 
 # The shares for new entries and ghosts recommended in section 3.2 of the paper.
@@ -38,12 +38,12 @@ class TwoQ(Generic[Key]):
     def hit(self, key: Key) -> None:
         """Mark `key` as most recently used if it is in the main queue. Hits in the FIFO are ignored."""
         if key in self._main:
-            self._main.renew(key)
+            self._main.move_to_end(key)
 
-    def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
+    def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
         """Add `key` to the FIFO, or to the main queue if it has a ghost."""
         if key in self._out:
-            self._out.take(key)
+            self._out.remove(key)
             self._main.push(key, size)
         else:
             self._in.push(key, size)
@@ -59,7 +59,7 @@ class TwoQ(Generic[Key]):
 
     def remove(self, key: Key) -> None:
         """Remove `key` without leaving a ghost."""
-        (self._main if key in self._main else self._in).take(key)
+        (self._main if key in self._main else self._in).remove(key)
 
     def resize(self, capacity: int) -> None:
         """Recompute the queue limits, which subsequent evictions enforce."""

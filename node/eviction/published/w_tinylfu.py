@@ -8,7 +8,7 @@ from typing import Generic
 from xxhash import xxh3_64_intdigest
 
 from ..frequency_sketch import FrequencySketch, key_digest
-from ..policy import NO_FACTS, Facts, Key
+from ..policy import NO_HINTS, EvictionHints, Key
 
 # These are the shares from section 4 of the paper. The protected share is a fraction of the main cache.
 WINDOW_SHARE = 0.01
@@ -28,7 +28,7 @@ class WTinyLFU(Generic[Key]):
     """
 
     def __init__(self, capacity: int) -> None:
-        self._uses = FrequencySketch()
+        self._sketch = FrequencySketch()
         # Each queue maps keys to sizes, least recently used first.
         self._window: OrderedDict[Key, int] = OrderedDict()
         self._probation: OrderedDict[Key, int] = OrderedDict()
@@ -44,24 +44,24 @@ class WTinyLFU(Generic[Key]):
 
     def hit(self, key: Key) -> None:
         """Record an access, promoting `key` to the protected segment if it is on probation."""
-        self._uses.add(xxh3_64_intdigest(key) if isinstance(key, bytes) else key_digest(key))
+        self._sketch.add(xxh3_64_intdigest(key) if isinstance(key, bytes) else key_digest(key))
         if key in self._protected:
             self._protected.move_to_end(key)
         elif key in self._probation:
             self._protected[key] = size = self._probation.pop(key)
             self._probation_size -= size
             self._protected_size += size
-            self._bound_protected()
+            self._trim_protected()
         else:
             self._window.move_to_end(key)
 
-    def admit(self, key: Key, size: int = 1, facts: Facts = NO_FACTS) -> None:
+    def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
         """Add `key` to the window. Overflow enters the main cache unfiltered while there is space."""
         self._window[key] = size
         self._window_size += size
         if self._window_size > self._window_max and self._probation_size + self._protected_size < self._main_max:
             self._fill_main()
-        self._uses.add(xxh3_64_intdigest(key) if isinstance(key, bytes) else key_digest(key))
+        self._sketch.add(xxh3_64_intdigest(key) if isinstance(key, bytes) else key_digest(key))
 
     def evict(self) -> Key:
         """Evict and return the less frequent of the window's oldest key and the main cache's victim."""
@@ -71,7 +71,7 @@ class WTinyLFU(Generic[Key]):
         victim = next(iter(main))
         if self._window_size >= self._window_max:
             candidate = next(iter(self._window))
-            counts, mask = self._uses.counts, self._uses.mask
+            counts, mask = self._sketch.counts, self._sketch.mask
             if isinstance(candidate, bytes) and isinstance(victim, bytes):  # This inlines `key_digest` for speed.
                 candidate_digest, victim_digest = xxh3_64_intdigest(candidate), xxh3_64_intdigest(victim)
             else:
@@ -99,11 +99,11 @@ class WTinyLFU(Generic[Key]):
         """Recompute the segment limits and demote excess protected entries to probation."""
         resident = self._window_size + self._probation_size + self._protected_size
         if resident > capacity:
-            self._uses.shrink(len(self) * capacity // resident)
+            self._sketch.shrink(len(self) * capacity // resident)
         self._window_max = max(1.0, WINDOW_SHARE * capacity)
         self._main_max = capacity - self._window_max
         self._protected_max = PROTECTED_SHARE * self._main_max
-        self._bound_protected()
+        self._trim_protected()
 
     def check(self) -> None:
         """Assert that the queues are disjoint, their sizes are correct and the protected segment is bounded."""
@@ -112,7 +112,7 @@ class WTinyLFU(Generic[Key]):
         assert len({key for queue in queues for key in queue}) == len(self)
         assert [sum(queue.values()) for queue in queues] == sizes
         assert self._protected_size <= self._protected_max
-        self._uses.check()
+        self._sketch.check()
 
     def _pop_window(self) -> Key:
         """Remove and return the oldest key in the window."""
@@ -120,7 +120,7 @@ class WTinyLFU(Generic[Key]):
         self._window_size -= size
         return key
 
-    def _bound_protected(self) -> None:
+    def _trim_protected(self) -> None:
         """Demote the oldest protected entries to probation until the segment is within its limit."""
         while self._protected_size > self._protected_max:
             key, size = self._protected.popitem(False)
@@ -135,4 +135,4 @@ class WTinyLFU(Generic[Key]):
             self._probation[key] = size
             self._window_size -= size
             self._probation_size += size
-        self._uses.ensure_room(len(self))
+        self._sketch.reserve(len(self))

@@ -13,16 +13,16 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from ....common.objectstore import names
+from ....common.objectstore.base import AccessDenied
 from ....common.objectstore.download import download
-from ....common.objectstore.objects import AccessDenied
 from ....common.objectstore.pack import PackIndex
-from ....common.objectstore.pack_reading import read_index
+from ....common.objectstore.pack_reader import read_index
 from ....protocol.errors import CorruptPayload
 from ....protocol.keys import DIGEST_BYTES
 from ....protocol.payload import PAYLOAD_BYTES_MAX
 
 if TYPE_CHECKING:
-    from ....common.objectstore.objects import Buffer, Objects
+    from ....common.objectstore.base import Buffer, ObjectStore
 
 # Libraries are rarely built. Restart a node to make it see a new one immediately.
 REFRESH_S = 300.0
@@ -30,12 +30,12 @@ REFRESH_S = 300.0
 RETRY_S = 60.0
 INDEX_BYTES_MAX = 16 * 1024 * 1024
 REMOVED_MAX = 65_536
-_READS_TOGETHER = 8
+_CONCURRENT_READS_MAX = 8
 
 _log = logging.getLogger(__name__)
 
 
-class Place(NamedTuple):
+class PackLocation(NamedTuple):
     """The byte range of a payload within a pack."""
 
     pack: str
@@ -44,7 +44,7 @@ class Place(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Packs:
+class _EncoderPacks:
     """The known packs of one encoder."""
 
     read_at: float
@@ -55,100 +55,100 @@ class _Packs:
     """False if listing was denied, in which case there may be packs that only other nodes can see."""
 
 
-class Packs:
+class PackCatalog:
     """Finds and reads features in packs."""
 
-    def __init__(self, objects: Objects, now: Callable[[], float]) -> None:
+    def __init__(self, objects: ObjectStore, now: Callable[[], float]) -> None:
         self._objects = objects
         self._now = now
-        self._known: dict[bytes, _Packs] = {}
-        self._reading: dict[bytes, asyncio.Task[None]] = {}
+        self._by_encoder: dict[bytes, _EncoderPacks] = {}
+        self._refreshes: dict[bytes, asyncio.Task[None]] = {}
         self._failing: set[bytes] = set()  # Encoders whose last refresh failed.
 
     @property
     def features(self) -> int:
         """The number of features in all known packs."""
-        return sum(len(index) for packs in self._known.values() for index in packs.indexes.values())
+        return sum(len(index) for packs in self._by_encoder.values() for index in packs.indexes.values())
 
     @property
     def nbytes(self) -> int:
         """The memory used by the cached indexes."""
-        return sum(index.nbytes for packs in self._known.values() for index in packs.indexes.values())
+        return sum(index.nbytes for packs in self._by_encoder.values() for index in packs.indexes.values())
 
-    def find(self, key: bytes) -> Place | None:
+    def find(self, key: bytes) -> PackLocation | None:
         """Return the location of `key` according to the cached indexes, or None."""
-        digest, packs = key[:DIGEST_BYTES], self._known.get(key[DIGEST_BYTES:])
+        digest, packs = key[:DIGEST_BYTES], self._by_encoder.get(key[DIGEST_BYTES:])
         if packs is None or digest in packs.removed:
             return None
         for name, index in packs.indexes.items():
             if (location := index.find(digest)) is not None:
-                return Place(name, location[0], location[0] + location[1])
+                return PackLocation(name, location[0], location[0] + location[1])
         return None
 
     def may_have(self, key: bytes) -> bool:
         """Return whether any node might still find `key` in a pack."""
-        packs = self._known.get(key[DIGEST_BYTES:])
+        packs = self._by_encoder.get(key[DIGEST_BYTES:])
         return packs is None or not packs.are_listed or self.find(key) is not None
 
-    async def look(self, key: bytes) -> Place | None:
+    async def lookup(self, key: bytes) -> PackLocation | None:
         """Return the location of `key`, or None, loading the indexes on first use.
 
         Raises:
             ObjectStoreError: If the indexes cannot be loaded.
         """
         encoder = key[DIGEST_BYTES:]
-        packs = self._known.get(encoder)
+        packs = self._by_encoder.get(encoder)
         if packs is None:
             await self.refresh(encoder)
         elif self._now() - packs.read_at > REFRESH_S:
-            self._reading_of(encoder)  # Use the cached indexes while the refresh runs.
+            self._start_refresh(encoder)  # Use the cached indexes while the refresh runs.
         return self.find(key)
 
     async def read(self, key: bytes) -> Buffer | None:
         """Download `key` from its pack, or return None if it is in none. Raises `ObjectStoreError` on failure."""
-        if (location := await self.look(key)) is None:
+        if (location := await self.lookup(key)) is None:
             return None
         data = await download(self._objects, location.pack, location.start, location.end, bytes_max=PAYLOAD_BYTES_MAX)
-        if data is None and (packs := self._known.get(key[DIGEST_BYTES:])) is not None:
+        if data is None and (packs := self._by_encoder.get(key[DIGEST_BYTES:])) is not None:
             packs.indexes.pop(location.pack, None)  # The pack was deleted, perhaps by a lifecycle rule.
         return data
 
     async def refresh(self, encoder: bytes) -> None:
         """Update the cached pack indexes for `encoder`. Raises `ObjectStoreError` on failure."""
-        await asyncio.shield(self._reading_of(encoder))
+        await asyncio.shield(self._start_refresh(encoder))
 
-    def forget(self, key: bytes) -> None:
+    def mark_deleted(self, key: bytes) -> None:
         """Hide `key` from future lookups on this node."""
-        if (packs := self._known.get(key[DIGEST_BYTES:])) is not None and len(packs.removed) < REMOVED_MAX:
+        if (packs := self._by_encoder.get(key[DIGEST_BYTES:])) is not None and len(packs.removed) < REMOVED_MAX:
             packs.removed.add(key[:DIGEST_BYTES])
 
-    def forget_encoder(self, encoder: bytes) -> None:
+    def drop_encoder(self, encoder: bytes) -> None:
         """Discard the cached indexes for `encoder`."""
-        self._known.pop(encoder, None)
+        self._by_encoder.pop(encoder, None)
 
     async def close(self) -> None:
         """Cancel all refreshes in flight."""
-        tasks = tuple(self._reading.values())
+        tasks = tuple(self._refreshes.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     # Internals
 
-    def _reading_of(self, encoder: bytes) -> asyncio.Task[None]:
+    def _start_refresh(self, encoder: bytes) -> asyncio.Task[None]:
         """Return the refresh task for `encoder`, starting one if none is running (single-flight)."""
-        task = self._reading.get(encoder)
+        task = self._refreshes.get(encoder)
         if task is None:
-            task = self._reading[encoder] = asyncio.ensure_future(self._read_indexes(encoder))
-            task.add_done_callback(lambda done: self._ended(encoder, done))
+            task = self._refreshes[encoder] = asyncio.ensure_future(self._read_indexes(encoder))
+            task.add_done_callback(lambda done: self._on_refresh_done(encoder, done))
         return task
 
-    def _ended(self, encoder: bytes, task: asyncio.Task[None]) -> None:
+    def _on_refresh_done(self, encoder: bytes, task: asyncio.Task[None]) -> None:
         """Clear a finished refresh and, if it failed, log the error and schedule a retry."""
-        del self._reading[encoder]
+        del self._refreshes[encoder]
         if task.cancelled() or (error := task.exception()) is None:
             self._failing.discard(encoder)
-        elif (packs := self._known.get(encoder)) is not None:  # On the first load, the caller receives the error.
+        elif (packs := self._by_encoder.get(encoder)) is not None:  # On the first load, the caller receives the error.
             packs.read_at = self._now() - REFRESH_S + RETRY_S
             if encoder not in self._failing:  # Log only the first of consecutive failures.
                 _log.warning("Cannot read packs from the cloud: %s", error)
@@ -156,33 +156,33 @@ class Packs:
 
     async def _read_indexes(self, encoder: bytes) -> None:
         """List an encoder's tombstones and packs, and download the indexes of new packs."""
-        old = self._known.get(encoder)
-        packs = _Packs(self._now())
+        old = self._by_encoder.get(encoder)
+        packs = _EncoderPacks(self._now())
         new: list[tuple[str, int]] = []
         try:
-            async for name, _ in self._objects.list(names.of_encoder(names.REMOVED, encoder)):
-                if (digest := names.last_digest(name)) is not None and len(packs.removed) < REMOVED_MAX:
+            async for name, _ in self._objects.list(names.encoder_prefix(names.REMOVED, encoder)):
+                if (digest := names.parse_trailing_digest(name)) is not None and len(packs.removed) < REMOVED_MAX:
                     packs.removed.add(digest)
-            async for name, size in self._objects.list(names.of_encoder(names.PACKS, encoder)):
-                if names.last_digest(name) is None or (old is not None and name in old.unusable):
+            async for name, size in self._objects.list(names.encoder_prefix(names.PACKS, encoder)):
+                if names.parse_trailing_digest(name) is None or (old is not None and name in old.unusable):
                     continue
                 if old is not None and name in old.indexes:
                     packs.indexes[name] = old.indexes[name]
                 else:
                     new.append((name, size))
         except AccessDenied:  # Packs cannot be read safely without the list of tombstones.
-            self._known[encoder] = _Packs(self._now(), are_listed=False)
+            self._by_encoder[encoder] = _EncoderPacks(self._now(), are_listed=False)
             return
         if old is not None:
             packs.removed |= old.removed
             packs.unusable = old.unusable
-        self._known[encoder] = packs
-        for at in range(0, len(new), _READS_TOGETHER):
-            batch = new[at : at + _READS_TOGETHER]
-            indexes = await asyncio.gather(*(self._index(name, size, encoder, packs) for name, size in batch))
+        self._by_encoder[encoder] = packs
+        for at in range(0, len(new), _CONCURRENT_READS_MAX):
+            batch = new[at : at + _CONCURRENT_READS_MAX]
+            indexes = await asyncio.gather(*(self._fetch_index(name, size, encoder, packs) for name, size in batch))
             packs.indexes.update((name, index) for (name, _), index in zip(batch, indexes, strict=True) if index)
 
-    async def _index(self, name: str, size: int, encoder: bytes, packs: _Packs) -> PackIndex | None:
+    async def _fetch_index(self, name: str, size: int, encoder: bytes, packs: _EncoderPacks) -> PackIndex | None:
         """Download a pack's index. Returns None if it is corrupt or the index cache is full."""
         if self.nbytes > INDEX_BYTES_MAX:
             _log.warning(

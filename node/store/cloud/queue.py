@@ -23,11 +23,11 @@ from ....protocol.payload import read_label
 PUTS_BYTES_MAX = 32 * 1024 * 1024
 PUTS_MEMORY_SHARE = 1 / 8
 REMOVALS_MAX = 16_384
-REMOVALS_TOGETHER_MAX = 500  # An object store deletes 1,000 objects per request, and a key may have two.
+DELETE_BATCH_MAX = 500  # An object store deletes 1,000 objects per request, and a key may have two.
 PUT_ATTEMPTS_MAX = 4
 
 
-class Kind(StrEnum):
+class WriteKind(StrEnum):
     """The kind of a write."""
 
     PUT = "put"
@@ -40,10 +40,10 @@ class Kind(StrEnum):
 class Write:
     """A change to `name`, which is a packed key, an image digest or an encoder digest."""
 
-    kind: Kind
+    kind: WriteKind
     name: bytes
     data: memoryview | None = None
-    since: float = 0.0
+    received_at: float = 0.0
     """The time at which the node received the data for a put."""
     must_replace: bool = False
     """Whether an older payload in the cloud would be wrong, not merely old."""
@@ -56,7 +56,7 @@ class Write:
         """The size of the payload, or 0 for a delete."""
         return len(self.data) if self.data is not None else 0
 
-    def touches(self, other: Write) -> bool:
+    def conflicts_with(self, other: Write) -> bool:
         """Return whether this write and `other` affect the same entry and must run in order."""
         return _covers(self, other) or _covers(other, self)
 
@@ -76,55 +76,55 @@ class WriteQueue:
         self._puts_bytes_max = puts_bytes_max
         self._removals_max = removals_max
         self._puts: OrderedDict[bytes, Write] = OrderedDict()
-        self._removals: OrderedDict[tuple[Kind, bytes], Write] = OrderedDict()
-        self._under_way: list[Write] = []
-        self._together = REMOVALS_TOGETHER_MAX
+        self._removals: OrderedDict[tuple[WriteKind, bytes], Write] = OrderedDict()
+        self._in_flight: list[Write] = []
+        self._delete_batch_size = DELETE_BATCH_MAX
 
     def __len__(self) -> int:
-        return len(self._puts) + len(self._removals) + len(self._under_way)
+        return len(self._puts) + len(self._removals) + len(self._in_flight)
 
     # Producer interface
 
     def put(self, key: bytes, data: memoryview, now: float, *, must_replace: bool) -> bool:
         """Queue an upload, dropping the oldest ones if necessary. Returns False if it does not fit."""
-        self._forget_put(key)
-        self._removals.pop((Kind.REMOVE, key), None)
-        write = Write(Kind.PUT, key, data, now, must_replace, stamp=read_label(data).stamp)
+        self._pop_put(key)
+        self._removals.pop((WriteKind.REMOVE, key), None)
+        write = Write(WriteKind.PUT, key, data, now, must_replace, stamp=read_label(data).stamp)
         if write.nbytes > self._puts_bytes_max:
             self._drop(write)
             return False
         self._puts[key] = write
         self.queued_bytes += write.nbytes
         while self.queued_bytes > self._puts_bytes_max and self._puts:
-            self._drop(self._forget_put(next(iter(self._puts))))
+            self._drop(self._pop_put(next(iter(self._puts))))
         return key in self._puts
 
-    def remove(self, kind: Kind, name: bytes, stamp: int = 0) -> Write:
+    def remove(self, kind: WriteKind, name: bytes, stamp: int = 0) -> Write:
         """Queue and return a delete, canceling the queued puts that it covers."""
         write = Write(kind, name, stamp=stamp)
-        self._forget_puts(write)
+        self._cancel_covered_puts(write)
         self._removals.pop((kind, name), None)
         self._removals[kind, name] = write
-        self._bound_removals()
+        self._trim_removals()
         return write
 
-    def withdraw(self, name: bytes) -> None:
+    def cancel_uploads(self, name: bytes) -> None:
         """Cancel waiting puts whose keys start with `name`. A put in flight is removed once it has been written."""
         for key in [name] if len(name) == PACKED_KEY_BYTES else [key for key in self._puts if key.startswith(name)]:
-            self._forget_put(key)
-        for write in self._under_way:
-            if write.kind is Kind.PUT and write.name.startswith(name):
-                self.remove(Kind.REMOVE, write.name)
+            self._pop_put(key)
+        for write in self._in_flight:
+            if write.kind is WriteKind.PUT and write.name.startswith(name):
+                self.remove(WriteKind.REMOVE, write.name)
 
     def pending(self, key: bytes) -> Write | None:
         """Return the queued or in-flight write that determines the final state of `key`, or None."""
         if (put := self._puts.get(key)) is not None:
             return put
-        for slot in _covering(key):
+        for slot in _covering_deletes(key):
             if (removal := self._removals.get(slot)) is not None:
                 return removal
-        probe = Write(Kind.REMOVE, key)
-        return next((write for write in self._under_way if write.touches(probe)), None)
+        probe = Write(WriteKind.REMOVE, key)
+        return next((write for write in self._in_flight if write.conflicts_with(probe)), None)
 
     # Writer interface
 
@@ -135,97 +135,99 @@ class WriteQueue:
         """
         batch: list[Write] = []
         for write in self._removals.values():
-            if any(write.touches(other) for other in self._under_way):
+            if any(write.conflicts_with(other) for other in self._in_flight):
                 continue
-            if write.kind is Kind.REMOVE:
+            if write.kind is WriteKind.REMOVE:
                 batch.append(write)
             elif not batch:
                 batch = [write]
                 break
-            if len(batch) >= self._together:
+            if len(batch) >= self._delete_batch_size:
                 break
         for write in batch:
             del self._removals[write.kind, write.name]
-        if not batch and (put := next(self._free_puts(), None)) is not None:
+        if not batch and (put := next(self._ready_puts(), None)) is not None:
             del self._puts[put.name]
             batch = [put]
-        self._under_way += batch
+        self._in_flight += batch
         return batch
 
-    def done(self, writes: list[Write]) -> None:
+    def mark_done(self, writes: list[Write]) -> None:
         """Remove in-flight writes that have completed or are no longer needed."""
-        self._together = min(2 * self._together, REMOVALS_TOGETHER_MAX)
+        self._delete_batch_size = min(2 * self._delete_batch_size, DELETE_BATCH_MAX)
         for write in writes:
-            self._under_way.remove(write)
+            self._in_flight.remove(write)
             self.queued_bytes -= write.nbytes
 
-    def refused(self, writes: list[Write]) -> None:
+    def mark_denied(self, writes: list[Write]) -> None:
         """Drop in-flight writes for which the cloud denied permission."""
         for write in writes:
-            self._under_way.remove(write)
-            if write.kind is Kind.PUT:
+            self._in_flight.remove(write)
+            if write.kind is WriteKind.PUT:
                 self.queued_bytes -= write.nbytes
                 self._drop(write, is_final=True)
             else:
                 self.dropped_removals += 1
 
-    def failed(self, writes: list[Write], *, is_out: bool = False) -> None:
+    def mark_failed(self, writes: list[Write], *, is_outage: bool = False) -> None:
         """Requeue failed writes at the front, except for puts that are superseded or out of attempts.
 
         If `is_outage` is set, the attempt is not counted and a put moves to the back, in case the cloud is rejecting
         only that put. Deletes are retried in smaller batches, because a large batch can time out on a slow uplink.
         """
-        self._together = max(1, len(writes) // 4)
+        self._delete_batch_size = max(1, len(writes) // 4)
         for write in reversed(writes):
-            self._under_way.remove(write)
-            write.attempts += not is_out
-            if write.kind is not Kind.PUT:
-                if not (write.kind is Kind.REMOVE and write.name in self._puts):
+            self._in_flight.remove(write)
+            write.attempts += not is_outage
+            if write.kind is not WriteKind.PUT:
+                if not (write.kind is WriteKind.REMOVE and write.name in self._puts):
                     self._removals.setdefault((write.kind, write.name), write)
                     self._removals.move_to_end((write.kind, write.name), last=False)
-                    self._bound_removals()
+                    self._trim_removals()
                 continue
-            is_superseded = write.name in self._puts or any(slot in self._removals for slot in _covering(write.name))
+            is_superseded = write.name in self._puts or any(
+                slot in self._removals for slot in _covering_deletes(write.name)
+            )
             if is_superseded or write.attempts >= PUT_ATTEMPTS_MAX:
                 self.queued_bytes -= write.nbytes
                 if not is_superseded:
                     self._drop(write)
             else:
                 self._puts[write.name] = write
-                self._puts.move_to_end(write.name, last=is_out)
+                self._puts.move_to_end(write.name, last=is_outage)
 
     def check(self) -> None:
         """Assert that the bookkeeping agrees with the contents."""
-        writes = [*self._puts.values(), *self._under_way]
+        writes = [*self._puts.values(), *self._in_flight]
         assert self.queued_bytes == sum(write.nbytes for write in writes), (self.queued_bytes, writes)
         assert len(self._removals) <= self._removals_max
-        for index, write in enumerate(self._under_way):
-            assert not any(write.touches(other) for other in self._under_way[index + 1 :])
+        for index, write in enumerate(self._in_flight):
+            assert not any(write.conflicts_with(other) for other in self._in_flight[index + 1 :])
 
     # Internals
 
-    def _free_puts(self) -> Iterator[Write]:
+    def _ready_puts(self) -> Iterator[Write]:
         """Yield the queued puts that no other write blocks."""
         for put in self._puts.values():
-            is_free = not any(put.touches(other) for other in self._under_way)
-            if is_free and not any(slot in self._removals for slot in _covering(put.name)):
+            is_free = not any(put.conflicts_with(other) for other in self._in_flight)
+            if is_free and not any(slot in self._removals for slot in _covering_deletes(put.name)):
                 yield put
 
-    def _forget_put(self, key: bytes) -> Write | None:
+    def _pop_put(self, key: bytes) -> Write | None:
         """Remove and return the queued put for `key`, if there is one."""
         write = self._puts.pop(key, None)
         if write is not None:
             self.queued_bytes -= write.nbytes
         return write
 
-    def _forget_puts(self, removal: Write) -> None:
+    def _cancel_covered_puts(self, removal: Write) -> None:
         """Remove the queued puts that `removal` covers."""
-        covered = [removal.name] if removal.kind is Kind.REMOVE else list(self._puts)
+        covered = [removal.name] if removal.kind is WriteKind.REMOVE else list(self._puts)
         for key in covered:
             if key in self._puts and _covers(removal, self._puts[key]):
-                self._forget_put(key)
+                self._pop_put(key)
 
-    def _bound_removals(self) -> None:
+    def _trim_removals(self) -> None:
         """Drop the oldest queued deletes until their number is within the limit."""
         while len(self._removals) > self._removals_max:
             self._removals.popitem(last=False)
@@ -239,23 +241,23 @@ class WriteQueue:
         assert write is not None
         self.dropped_puts += 1
         if write.must_replace:  # A miss is better than a stale payload.
-            self.remove(Kind.REMOVE, write.name, write.stamp if is_final else 0)
+            self.remove(WriteKind.REMOVE, write.name, write.stamp if is_final else 0)
 
 
 def _covers(removal: Write, write: Write) -> bool:
     """Return whether the scope of `removal` includes the target of `write`. A put covers its own key."""
     match removal.kind:
-        case Kind.REMOVE_IMAGE:
-            return write.name[:DIGEST_BYTES] == removal.name and write.kind is not Kind.REMOVE_ENCODER
-        case Kind.REMOVE_ENCODER:
-            return write.name[-DIGEST_BYTES:] == removal.name and write.kind is not Kind.REMOVE_IMAGE
+        case WriteKind.REMOVE_IMAGE:
+            return write.name[:DIGEST_BYTES] == removal.name and write.kind is not WriteKind.REMOVE_ENCODER
+        case WriteKind.REMOVE_ENCODER:
+            return write.name[-DIGEST_BYTES:] == removal.name and write.kind is not WriteKind.REMOVE_IMAGE
     return write.name == removal.name and len(write.name) == PACKED_KEY_BYTES
 
 
-def _covering(key: bytes) -> tuple[tuple[Kind, bytes], ...]:
+def _covering_deletes(key: bytes) -> tuple[tuple[WriteKind, bytes], ...]:
     """Return the (kind, name) pair of every delete that would cover `key`."""
     return (
-        (Kind.REMOVE, key),
-        (Kind.REMOVE_IMAGE, key[:DIGEST_BYTES]),
-        (Kind.REMOVE_ENCODER, key[DIGEST_BYTES:]),
+        (WriteKind.REMOVE, key),
+        (WriteKind.REMOVE_IMAGE, key[:DIGEST_BYTES]),
+        (WriteKind.REMOVE_ENCODER, key[DIGEST_BYTES:]),
     )

@@ -151,7 +151,7 @@ class RealDirectory:
         return os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600, dir_fd=self._descriptor)
 
 
-def held_bytes(path: Path) -> int:
+def disk_usage_bytes(path: Path) -> int:
     """Return the disk space used by the files in `path`, or 0 if the directory cannot be read."""
     try:
         with os.scandir(path) as entries:

@@ -14,10 +14,10 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-USES_MAX = 262_144
-USE_BYTES_MAX = 9  # The serialized size of one access if compression saves nothing.
+ACCESSES_MAX = 262_144
+ACCESS_BYTES_MAX = 9  # The serialized size of one access if compression saves nothing.
 # Accesses to one entry within this window count once. At 1,000 requests per second, the order is enough.
-SAME_USE_S = 1.0
+COALESCE_WINDOW_S = 1.0
 
 _MAGIC = b"ECHIST01"
 _CHECKSUM_BYTES = 8
@@ -26,41 +26,41 @@ _CHECKSUM_BYTES = 8
 class AccessHistory:
     """Holds up to `accesses_max` accesses in order, at 8 bytes each. When full, it drops the oldest eighth."""
 
-    def __init__(self, uses: Iterable[int] = (), uses_max: int = USES_MAX) -> None:
-        self.uses_max = min(uses_max, USES_MAX)
-        self._uses = array("q", uses)
-        del self._uses[: -self.uses_max or len(self._uses)]
-        self._lately: dict[int, None] = {}
-        self._since = -SAME_USE_S
+    def __init__(self, accesses: Iterable[int] = (), accesses_max: int = ACCESSES_MAX) -> None:
+        self.accesses_max = min(accesses_max, ACCESSES_MAX)
+        self._accesses = array("q", accesses)
+        del self._accesses[: -self.accesses_max or len(self._accesses)]
+        self._seen_in_window: dict[int, None] = {}
+        self._window_start = -COALESCE_WINDOW_S
 
     def __iter__(self) -> Iterator[int]:
-        return iter(self._uses)
+        return iter(self._accesses)
 
     def __len__(self) -> int:
-        return len(self._uses)
+        return len(self._accesses)
 
-    def used(self, sequence: int, now: float) -> None:
+    def record(self, sequence: int, now: float) -> None:
         """Record an access to the entry with this record sequence number."""
-        if now - self._since >= SAME_USE_S:
-            self._lately.clear()
-            self._since = now
-        if sequence not in self._lately:
-            self._lately[sequence] = None
-            if len(self._uses) >= self.uses_max:
-                del self._uses[: max(1, self.uses_max // 8)]
-            self._uses.append(sequence)
+        if now - self._window_start >= COALESCE_WINDOW_S:
+            self._seen_in_window.clear()
+            self._window_start = now
+        if sequence not in self._seen_in_window:
+            self._seen_in_window[sequence] = None
+            if len(self._accesses) >= self.accesses_max:
+                del self._accesses[: max(1, self.accesses_max // 8)]
+            self._accesses.append(sequence)
 
-    def packed(self) -> bytes:
+    def pack(self) -> bytes:
         """Serialize the history with delta encoding and compression, at 1 to 3 bytes per access."""
-        accesses = np.array(self._uses, "<i8")
+        accesses = np.array(self._accesses, "<i8")
         body = zlib.compress(np.diff(accesses, prepend=np.int64(0)).tobytes(), 1)
         return _MAGIC + xxhash.xxh3_64_digest(body) + body
 
-    def worth(self, sequences: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
+    def score(self, sequences: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
         """Return a decayed access count for each entry. The half-life is a quarter of the history's length."""
-        half_life = max(1.0, len(self._uses) / 4)
-        ages = np.arange(len(self._uses))[::-1]
-        unique, inverse = np.unique(np.array(self._uses, np.int64), return_inverse=True)
+        half_life = max(1.0, len(self._accesses) / 4)
+        ages = np.arange(len(self._accesses))[::-1]
+        unique, inverse = np.unique(np.array(self._accesses, np.int64), return_inverse=True)
         scores = np.append(np.bincount(inverse, np.exp2(-ages / half_life), len(unique)), 0.0)
         positions = np.searchsorted(unique, sequences)
         return np.where(np.append(unique, -1)[positions] == sequences, scores[positions], 0.0)
@@ -74,7 +74,7 @@ def unpack_history(packed: bytes) -> list[int]:
         raise ValueError("The access history is truncated or corrupt.")
     decompressor = zlib.decompressobj()
     try:
-        content = decompressor.decompress(body, USES_MAX * 8)
+        content = decompressor.decompress(body, ACCESSES_MAX * 8)
     except zlib.error as error:
         raise ValueError(f"Cannot decompress the access history: {error}") from None
     if not decompressor.eof or len(content) % 8:

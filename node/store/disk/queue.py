@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 
 @dataclass(slots=True, eq=False)
-class Put:
+class PendingWrite:
     """A pending put, or a delete if `data` is None."""
 
     data: memoryview | None
     number: int
-    was_used: bool = False
+    was_accessed: bool = False
     """Whether the entry was accessed while queued."""
 
     @property
@@ -27,9 +27,9 @@ class PutQueue:
     def __init__(self) -> None:
         self.nbytes = 0
         """The total size of the queued data."""
-        self.accepted = 0
+        self.last_number = 0
         """The number of the latest write."""
-        self._puts: dict[bytes, Put] = {}
+        self._puts: dict[bytes, PendingWrite] = {}
 
     def __len__(self) -> int:
         return len(self._puts)
@@ -40,21 +40,21 @@ class PutQueue:
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._puts)
 
-    def get(self, key: object) -> Put | None:
+    def get(self, key: object) -> PendingWrite | None:
         """Return the pending write for `key`, or None."""
         return self._puts.get(key)  # type: ignore[call-overload, no-any-return]
 
     def add(self, key: bytes, data: memoryview | None) -> None:
         """Queue a put, or a delete if `data` is None, replacing any pending write for `key`."""
-        self.accepted += 1
+        self.last_number += 1
         if (previous := self._puts.pop(key, None)) is not None:
             self.nbytes -= previous.nbytes
-        self._puts[key] = put = Put(data, self.accepted)
+        self._puts[key] = put = PendingWrite(data, self.last_number)
         self.nbytes += put.nbytes
 
-    def batch(self, bytes_max: int) -> list[tuple[bytes, Put]]:
+    def peek_batch(self, bytes_max: int) -> list[tuple[bytes, PendingWrite]]:
         """Return the oldest writes, up to `bytes_max`, without removing them. The first write may exceed the limit."""
-        batch: list[tuple[bytes, Put]] = []
+        batch: list[tuple[bytes, PendingWrite]] = []
         batch_bytes = 0
         for key, put in self._puts.items():
             batch_bytes += put.nbytes
@@ -63,16 +63,16 @@ class PutQueue:
             batch.append((key, put))
         return batch
 
-    def done(self, key: bytes, put: Put) -> None:
+    def mark_done(self, key: bytes, put: PendingWrite) -> None:
         """Remove a completed write, unless a later write for `key` has replaced it."""
         if self._puts.get(key) is put:
             del self._puts[key]
             self.nbytes -= put.nbytes
 
     @property
-    def written(self) -> int:
+    def completed_number(self) -> int:
         """The number up to which every write has completed or been superseded."""
-        return next(iter(self._puts.values())).number - 1 if self._puts else self.accepted
+        return next(iter(self._puts.values())).number - 1 if self._puts else self.last_number
 
     def clear(self) -> int:
         """Drop all pending writes and return how many of them were puts."""

@@ -17,7 +17,7 @@ import xxhash
 from ....protocol.keys import PACKED_KEY_BYTES
 
 HEADER_BYTES = 96
-ERASED = bytes(HEADER_BYTES)
+ERASED_HEADER = bytes(HEADER_BYTES)
 
 _HEADER = struct.Struct("<4sIQQ64s")
 _CHECKSUM = struct.Struct("<Q")
@@ -33,7 +33,7 @@ class Header(NamedTuple):
     checksum: int
 
 
-def header_of(key: bytes, sequence: int, data: memoryview) -> bytes:
+def pack_header(key: bytes, sequence: int, data: memoryview) -> bytes:
     """Return the serialized record header for `data`."""
     fields = _HEADER.pack(_MAGIC, len(data), sequence, xxhash.xxh3_64_intdigest(data), key)
     return fields + _CHECKSUM.pack(xxhash.xxh3_64_intdigest(fields))
@@ -50,7 +50,7 @@ def read_header(record: bytes | memoryview) -> Header | None:
     return Header(key, sequence, data_bytes, checksum)
 
 
-def data_of(record: bytes, key: bytes, sequence: int) -> memoryview | None:
+def read_data(record: bytes, key: bytes, sequence: int) -> memoryview | None:
     """Return the data in `record`, or None if its key, sequence number, size or checksum does not match."""
     header = read_header(record)
     if header is None or header.key != key or header.sequence != sequence:

@@ -18,9 +18,9 @@ import xxhash
 
 from ....protocol.payload import LABEL_BYTES, Label, read_label
 from .files import Directory, File
-from .history import USE_BYTES_MAX, USES_MAX, unpack_history
-from .records import ERASED, HEADER_BYTES, Header, data_of, header_of, read_header
-from .slots import SEGMENT_HEADER_BYTES, SLOT_BYTES_MIN, Place, Segment
+from .history import ACCESS_BYTES_MAX, ACCESSES_MAX, unpack_history
+from .records import ERASED_HEADER, HEADER_BYTES, Header, pack_header, read_data, read_header
+from .slots import SEGMENT_HEADER_BYTES, SLOT_BYTES_MIN, Segment, SlotLocation
 
 _HEADER = struct.Struct("<8sIIQ")
 _CHECKSUM = struct.Struct("<Q")
@@ -41,16 +41,16 @@ _log = logging.getLogger(__name__)
 class Write(NamedTuple):
     """A record to write."""
 
-    place: Place
+    location: SlotLocation
     sequence: int
     key: bytes
     data: memoryview
 
 
-class Loaded(NamedTuple):
+class ScannedRecord(NamedTuple):
     """A valid header found in a slot."""
 
-    place: Place
+    location: SlotLocation
     header: Header
     label: Label
 
@@ -60,20 +60,20 @@ class SegmentFiles:
 
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
-        self._open: dict[int, tuple[Segment, File]] = {}
+        self._handles: dict[int, tuple[Segment, File]] = {}
         self.written_bytes = 0
         """The number of bytes passed to the file system, including headers, relocated records and the history."""
 
     # Startup
 
-    def load(self, capacity_bytes: int) -> tuple[list[Segment], list[Loaded], list[Place]]:
+    def load(self, capacity_bytes: int) -> tuple[list[Segment], list[ScannedRecord], list[SlotLocation]]:
         """Open the newest segments that fit, and delete the rest.
 
         Returns the segments, their records, and the free slots that still contain data.
         """
-        records: list[Loaded] = []
-        remnants: list[Place] = []
-        total_bytes = self.set_aside_bytes()
+        records: list[ScannedRecord] = []
+        remnants: list[SlotLocation] = []
+        total_bytes = self.quarantined_bytes()
         for name in reversed(self._directory.names()):
             match = _NAME.fullmatch(name)
             if match is None:
@@ -81,30 +81,30 @@ class SegmentFiles:
                     self._directory.remove(name)
                 continue
             try:
-                segment, file = self._opened(name, int(match[1], 16))
+                segment, file = self._open_segment(name, int(match[1], 16))
                 slots = list(_scan(segment, file))
             except (OSError, ValueError) as error:
                 if isinstance(error, OSError) and error.errno != errno.EIO:
                     raise  # The file may be intact if the process only lacks permission or descriptors.
-                self._set_aside(name, error)
+                self._quarantine(name, error)
                 continue
             if total_bytes + segment.nbytes > capacity_bytes:  # The capacity has been reduced.
                 self._directory.remove(name)
                 continue
             total_bytes += segment.nbytes
-            self._open[segment.number] = segment, file
-            records.extend(slot for slot in slots if isinstance(slot, Loaded))
-            remnants.extend(slot for slot in slots if isinstance(slot, Place))
-        return [segment for segment, _ in self._open.values()], records, remnants
+            self._handles[segment.number] = segment, file
+            records.extend(slot for slot in slots if isinstance(slot, ScannedRecord))
+            remnants.extend(slot for slot in slots if isinstance(slot, SlotLocation))
+        return [segment for segment, _ in self._handles.values()], records, remnants
 
-    def set_aside_bytes(self) -> int:
+    def quarantined_bytes(self) -> int:
         """Return the size of the quarantined segment file, or 0 if there is none."""
         try:
             return self._directory.size(_CORRUPT)
         except FileNotFoundError:
             return 0
 
-    def _opened(self, name: str, number: int) -> tuple[Segment, File]:
+    def _open_segment(self, name: str, number: int) -> tuple[Segment, File]:
         """Open a segment file and parse its header. Raises `ValueError` if the header or size is invalid."""
         file = self._directory.open(name)
         page = file.read(_HEADER.size + _CHECKSUM.size, 0)
@@ -118,22 +118,22 @@ class SegmentFiles:
             raise ValueError(f"the file has {file.nbytes} bytes; expected {nbytes}")
         return Segment(number, slot_bytes, nbytes), file
 
-    def _set_aside(self, name: str, why: Exception) -> None:
+    def _quarantine(self, name: str, reason: Exception) -> None:
         """Rename an unusable segment to `segment.corrupt` and log the reason."""
         try:
             self._directory.rename(name, _CORRUPT)
         except OSError as error:
-            _log.warning("%s cannot be used (%s) and could not be quarantined (%s).", name, why, error)
+            _log.warning("%s cannot be used (%s) and could not be quarantined (%s).", name, reason, error)
         else:
-            _log.warning("%s cannot be used (%s) and was renamed to %s.", name, why, _CORRUPT)
+            _log.warning("%s cannot be used (%s) and was renamed to %s.", name, reason, _CORRUPT)
 
     # Access history
 
     def load_history(self) -> list[int]:
         """Return the saved access history, or an empty list if it is missing or unreadable."""
         try:
-            if (nbytes := self._directory.size(_HISTORY)) > USES_MAX * USE_BYTES_MAX:
-                raise ValueError(f"the file has {nbytes} bytes; the limit is {USES_MAX * USE_BYTES_MAX}")
+            if (nbytes := self._directory.size(_HISTORY)) > ACCESSES_MAX * ACCESS_BYTES_MAX:
+                raise ValueError(f"the file has {nbytes} bytes; the limit is {ACCESSES_MAX * ACCESS_BYTES_MAX}")
             return unpack_history(self._directory.open(_HISTORY).read(nbytes, 0))
         except FileNotFoundError:
             return []
@@ -155,7 +155,7 @@ class SegmentFiles:
 
     def create(self, segment: Segment) -> None:
         """Create and sync a segment file before any record is written to it. Raises `OSError` on failure."""
-        name = _name(segment.number)
+        name = _segment_file_name(segment.number)
         file = self._directory.create(name, segment.nbytes)
         try:
             fields = _HEADER.pack(_MAGIC, segment.number, segment.slot_bytes, segment.nbytes)
@@ -165,44 +165,46 @@ class SegmentFiles:
         except OSError:
             self._directory.remove(name)
             raise
-        self._open[segment.number] = segment, file
+        self._handles[segment.number] = segment, file
 
     def delete(self, number: int) -> None:
         """Delete a drained segment. If this raises `OSError`, the segment remains open and usable."""
         with contextlib.suppress(FileNotFoundError):  # Another process may have deleted it.
-            self._directory.remove(_name(number))
+            self._directory.remove(_segment_file_name(number))
         self._directory.sync()  # Otherwise a power cut could restore the file, including entries deleted since.
-        del self._open[number]
+        del self._handles[number]
 
     def probe(self, nbytes: int) -> None:
         """Create, write and sync a temporary file of `nbytes` to test the disk. Raises `OSError` on failure."""
         file = self._directory.create(_PROBE, nbytes)
         try:
-            self._write(file, [ERASED], 0)
+            self._write(file, [ERASED_HEADER], 0)
             file.sync()
         finally:
             self._directory.remove(_PROBE)
 
     # Records
 
-    def write(self, writes: Iterable[Write], erase: Iterable[Place], reused: Container[Place] = ()) -> None:
+    def write(
+        self, writes: Iterable[Write], erase: Iterable[SlotLocation], reused: Container[SlotLocation] = ()
+    ) -> None:
         """Write records to their slots, then wipe the headers in `erase`. Raises OSError.
 
         Records in `reused` slots are padded with zeros, since the previous record may have been longer.
         """
         for location, sequence, key, data in writes:
-            segment, file = self._open[location.segment]
+            segment, file = self._handles[location.segment]
             padding = [bytes(segment.slot_bytes - HEADER_BYTES - len(data))] if location in reused else []
-            self._write(file, [header_of(key, sequence, data), data, *padding], segment.offset(location.slot))
+            self._write(file, [pack_header(key, sequence, data), data, *padding], segment.offset(location.slot))
         for location in erase:
-            if (handle := self._open.get(location.segment)) is not None:
+            if (handle := self._handles.get(location.segment)) is not None:
                 segment, file = handle
-                self._write(file, [ERASED], segment.offset(location.slot))
+                self._write(file, [ERASED_HEADER], segment.offset(location.slot))
 
-    def zero(self, places: Iterable[Place]) -> None:
+    def zero(self, locations: Iterable[SlotLocation]) -> None:
         """Overwrite whole slots, from back to front so that `load` notices an interrupted run. Raises OSError."""
-        for location in places:
-            segment, file = self._open[location.segment]
+        for location in locations:
+            segment, file = self._handles[location.segment]
             for at in reversed(range(0, segment.slot_bytes, _ZERO_CHUNK_BYTES)):
                 zeros = bytes(min(_ZERO_CHUNK_BYTES, segment.slot_bytes - at))
                 self._write(file, [zeros], segment.offset(location.slot) + at)
@@ -212,53 +214,55 @@ class SegmentFiles:
         file.write(parts, offset)
         self.written_bytes += sum(map(len, parts))
 
-    def read(self, place: Place, key: bytes, sequence: int, data_bytes: int) -> memoryview | None:
+    def read(self, location: SlotLocation, key: bytes, sequence: int, data_bytes: int) -> memoryview | None:
         """Return a record's data, or None if it is corrupt or its slot was reused. Raises `OSError` on failure."""
-        handle = self._open.get(place.segment)
+        handle = self._handles.get(location.segment)
         if handle is None:
             return None
         segment, file = handle
-        return data_of(file.read(HEADER_BYTES + data_bytes, segment.offset(place.slot)), key, sequence)
+        return read_data(file.read(HEADER_BYTES + data_bytes, segment.offset(location.slot)), key, sequence)
 
     def sync(self, numbers: Iterable[int]) -> None:
         """Make all writes to these segments durable. Raises `OSError` on failure."""
         for number in numbers:
-            if (handle := self._open.get(number)) is not None:
+            if (handle := self._handles.get(number)) is not None:
                 handle[1].sync()
 
     def close(self) -> None:
         """Close the files and the directory."""
-        self._open.clear()
+        self._handles.clear()
         self._directory.close()
 
 
-def newest(found: Iterable[Loaded], files: SegmentFiles) -> tuple[list[Loaded], list[Place]]:
+def select_newest(
+    records: Iterable[ScannedRecord], files: SegmentFiles
+) -> tuple[list[ScannedRecord], list[SlotLocation]]:
     """Return the newest record for each key in sequence order, and the locations of all other records.
 
     A crash after an overwrite or a move can leave two records for a key. The newer one wins if its data is intact. A
     key's only record is not verified until it is read.
     """
-    live: dict[bytes, Loaded] = {}
-    stale: list[Place] = []
-    for record in sorted(found, key=lambda record: (record.header.sequence, record.place)):
+    live: dict[bytes, ScannedRecord] = {}
+    stale: list[SlotLocation] = []
+    for record in sorted(records, key=lambda record: (record.header.sequence, record.location)):
         key, sequence, data_bytes, _ = record.header
         older = live.get(key)
         if older is None:
             live[key] = record
-        elif files.read(record.place, key, sequence, data_bytes) is not None:
-            stale.append(older.place)
+        elif files.read(record.location, key, sequence, data_bytes) is not None:
+            stale.append(older.location)
             live[key] = record
         else:  # The write was torn after its header.
-            stale.append(record.place)
+            stale.append(record.location)
     return sorted(live.values(), key=lambda record: record.header.sequence), stale
 
 
-def is_full(error: OSError) -> bool:
+def is_disk_full(error: OSError) -> bool:
     """Return whether `error` indicates a full disk or quota, which leaves existing data usable."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
-def _scan(segment: Segment, file: File) -> Iterator[Loaded | Place]:
+def _scan(segment: Segment, file: File) -> Iterator[ScannedRecord | SlotLocation]:
     """Yield each record, and the location of each slot that has data but no valid header."""
     if segment.slot_bytes <= _SCAN_WHOLE_SLOT_BYTES_MAX:
         whole = memoryview(file.read(segment.nbytes, 0))
@@ -268,12 +272,12 @@ def _scan(segment: Segment, file: File) -> Iterator[Loaded | Place]:
     for slot, piece in enumerate(pieces):
         header = read_header(piece)
         if header is not None and header.data_bytes <= segment.slot_bytes - HEADER_BYTES:
-            yield Loaded(Place(segment.number, slot), header, read_label(piece[HEADER_BYTES:]))
+            yield ScannedRecord(SlotLocation(segment.number, slot), header, read_label(piece[HEADER_BYTES:]))
         elif bytes(piece) != _EMPTY:
-            yield Place(segment.number, slot)
+            yield SlotLocation(segment.number, slot)
 
 
-def _name(number: int) -> str:
+def _segment_file_name(number: int) -> str:
     return f"segment-{number:08x}"
 
 

@@ -17,16 +17,16 @@ from typing import NamedTuple
 _PAGE_BYTES = 4096
 SEGMENT_HEADER_BYTES = _PAGE_BYTES
 SEGMENT_BYTES_MIN = 256 * 1024
-SEGMENTS_USUAL = 256  # Each segment needs a descriptor, and at worst one per slot size is nearly empty.
-SLOTS_USUAL_MIN = 8
+TARGET_SEGMENTS = 256  # Each segment needs a descriptor, and at worst one per slot size is nearly empty.
+TARGET_SLOTS_MIN = 8
 SEGMENT_SHARE_MAX = 32  # A segment may use up to 1/32 of the capacity to reach that number of slots.
 SLOT_BYTES_MIN = 256
-_STEPS = 32
+_SIZES_PER_OCTAVE = 32
 # Prefer a slot oversized by up to this ratio to an eviction, so that similar sizes share segments.
-_LARGER = 9 / 8
+_OVERSIZE_RATIO_MAX = 9 / 8
 
 
-class Place(NamedTuple):
+class SlotLocation(NamedTuple):
     """A segment number and a slot index within that segment."""
 
     segment: int
@@ -51,8 +51,8 @@ class Segment(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Occupied:
-    shape: Segment
+class _SegmentState:
+    layout: Segment
     keys: list[bytes | None]
     free: list[int]
 
@@ -66,16 +66,16 @@ def slot_bytes_for(record_bytes: int) -> int:
     """Round a record size up to the nearest slot size."""
     if record_bytes <= SLOT_BYTES_MIN:
         return SLOT_BYTES_MIN
-    step = (1 << (record_bytes - 1).bit_length()) // (2 * _STEPS)
+    step = (1 << (record_bytes - 1).bit_length()) // (2 * _SIZES_PER_OCTAVE)
     return -(-record_bytes // step) * step
 
 
 def segment_bytes_for(capacity_bytes: int) -> int:
     """Return the default segment size for a store of `capacity_bytes`."""
-    return max(SEGMENT_BYTES_MIN, capacity_bytes // SEGMENTS_USUAL)
+    return max(SEGMENT_BYTES_MIN, capacity_bytes // TARGET_SEGMENTS)
 
 
-class Slots:
+class SlotTable:
     """Tracks the free and occupied slots in a store's segments.
 
     `allocated_bytes` is the size of all segments and stays within `capacity_bytes`. `occupied_bytes` is the size of the
@@ -84,44 +84,44 @@ class Slots:
 
     def __init__(self, capacity_bytes: int) -> None:
         self.capacity_bytes = capacity_bytes
-        self.held_bytes = 0
+        self.allocated_bytes = 0
         self.occupied_bytes = 0
         self._segment_bytes = segment_bytes_for(capacity_bytes)
-        self._segments: dict[int, _Occupied] = {}
+        self._segments: dict[int, _SegmentState] = {}
         # Maps a slot size to the ordered segments that have a free slot.
-        self._with_room: dict[int, dict[int, None]] = {}
+        self._with_free_slots: dict[int, dict[int, None]] = {}
         self._next = 0
 
     # Segments
 
     def segments(self) -> list[Segment]:
         """Return all segments, oldest first."""
-        return [self._segments[number].shape for number in sorted(self._segments)]
+        return [self._segments[number].layout for number in sorted(self._segments)]
 
-    def shape(self, number: int) -> Segment:
+    def layout(self, number: int) -> Segment:
         """Return the layout of segment `number`."""
-        return self._segments[number].shape
+        return self._segments[number].layout
 
-    def add(self, shape: Segment) -> None:
+    def add(self, layout: Segment) -> None:
         """Add a new segment with all slots free."""
-        self._segments[shape.number] = _Occupied(shape, [None] * shape.slots, list(range(shape.slots))[::-1])
-        self._with_room.setdefault(shape.slot_bytes, {})[shape.number] = None
-        self.held_bytes += shape.nbytes
-        self._next = max(self._next, shape.number + 1)
+        self._segments[layout.number] = _SegmentState(layout, [None] * layout.slots, list(range(layout.slots))[::-1])
+        self._with_free_slots.setdefault(layout.slot_bytes, {})[layout.number] = None
+        self.allocated_bytes += layout.nbytes
+        self._next = max(self._next, layout.number + 1)
 
-    def lose(self, number: int) -> None:
+    def remove_segment(self, number: int) -> None:
         """Stop tracking a deleted segment."""
         segment = self._segments.pop(number)
-        self._with_room[segment.shape.slot_bytes].pop(number, None)
-        self.held_bytes -= segment.shape.nbytes
-        self.occupied_bytes -= segment.used * segment.shape.slot_bytes
+        self._with_free_slots[segment.layout.slot_bytes].pop(number, None)
+        self.allocated_bytes -= segment.layout.nbytes
+        self.occupied_bytes -= segment.used * segment.layout.slot_bytes
 
-    def next_segment(self, slot_bytes: int, taken_bytes: int = 0) -> Segment | None:
+    def next_segment(self, slot_bytes: int, reserved_bytes: int = 0) -> Segment | None:
         """Return the layout for a new segment, or None if it would exceed the capacity minus `reserved_bytes`."""
-        slots_min = min(SLOTS_USUAL_MIN, self.capacity_bytes // SEGMENT_SHARE_MAX // slot_bytes)
+        slots_min = min(TARGET_SLOTS_MIN, self.capacity_bytes // SEGMENT_SHARE_MAX // slot_bytes)
         slots = max(self._segment_bytes // slot_bytes, slots_min, 1)
         nbytes = SEGMENT_HEADER_BYTES + -(-slots * slot_bytes // _PAGE_BYTES) * _PAGE_BYTES
-        if self.held_bytes + taken_bytes + nbytes > self.capacity_bytes:
+        if self.allocated_bytes + reserved_bytes + nbytes > self.capacity_bytes:
             return None
         return Segment(self._next, slot_bytes, nbytes)
 
@@ -129,16 +129,16 @@ class Slots:
         """Skip a segment number whose file name is already taken."""
         self._next = max(self._next, number + 1)
 
-    def to_drain(self, slot_bytes: int, without: Container[int] = ()) -> int | None:
+    def find_drainable(self, slot_bytes: int, exclude: Container[int] = ()) -> int | None:
         """Return the emptiest segment of a different slot size whose entries fit into other segments, or None."""
         best: tuple[int, int] | None = None
-        for size, numbers in self._with_room.items():
+        for size, numbers in self._with_free_slots.items():
             if size == slot_bytes or not numbers:
                 continue
             free_slots = sum(len(self._segments[number].free) for number in numbers)
             used, number = min((self._segments[number].used, number) for number in numbers)
             if (
-                number not in without
+                number not in exclude
                 and used <= free_slots - len(self._segments[number].free)
                 and (best is None or (used, number) < best)
             ):
@@ -147,56 +147,56 @@ class Slots:
 
     # Slots
 
-    def take(self, slot_bytes: int, key: bytes, *, without: int | None = None) -> Place | None:
+    def reserve(self, slot_bytes: int, key: bytes, *, exclude: int | None = None) -> SlotLocation | None:
         """Reserve a slot of exactly this size for `key`, or return None if none is free outside segment `exclude`."""
-        for number in self._with_room.get(slot_bytes, ()):
-            if number != without:
-                location = Place(number, self._segments[number].free[-1])
+        for number in self._with_free_slots.get(slot_bytes, ()):
+            if number != exclude:
+                location = SlotLocation(number, self._segments[number].free[-1])
                 self.occupy(location, key)
                 return location
         return None
 
-    def take_larger(self, slot_bytes: int, key: bytes) -> Place | None:
+    def reserve_larger(self, slot_bytes: int, key: bytes) -> SlotLocation | None:
         """Reserve a slightly larger slot for `key`, or return None if none is free."""
-        sizes = [size for size, numbers in self._with_room.items() if numbers and slot_bytes < size]
-        if not sizes or min(sizes) > slot_bytes * _LARGER:
+        sizes = [size for size, numbers in self._with_free_slots.items() if numbers and slot_bytes < size]
+        if not sizes or min(sizes) > slot_bytes * _OVERSIZE_RATIO_MAX:
             return None
-        return self.take(min(sizes), key)
+        return self.reserve(min(sizes), key)
 
-    def occupy(self, place: Place, key: bytes) -> None:
+    def occupy(self, location: SlotLocation, key: bytes) -> None:
         """Mark a free slot as holding `key`."""
-        segment = self._segments[place.segment]
-        assert segment.keys[place.slot] is None, place
-        if segment.free[-1] == place.slot:
+        segment = self._segments[location.segment]
+        assert segment.keys[location.slot] is None, location
+        if segment.free[-1] == location.slot:
             segment.free.pop()
         else:  # This happens only during loading.
-            segment.free.remove(place.slot)
-        segment.keys[place.slot] = key
-        self.occupied_bytes += segment.shape.slot_bytes
+            segment.free.remove(location.slot)
+        segment.keys[location.slot] = key
+        self.occupied_bytes += segment.layout.slot_bytes
         if not segment.free:
-            self._with_room[segment.shape.slot_bytes].pop(place.segment, None)
+            self._with_free_slots[segment.layout.slot_bytes].pop(location.segment, None)
 
-    def free(self, place: Place) -> None:
+    def free(self, location: SlotLocation) -> None:
         """Free a slot, unless its segment has been deleted."""
-        segment = self._segments.get(place.segment)
+        segment = self._segments.get(location.segment)
         if segment is None:
             return
-        assert segment.keys[place.slot] is not None, place
-        segment.keys[place.slot] = None
-        self.occupied_bytes -= segment.shape.slot_bytes
-        segment.free.append(place.slot)
-        self._with_room[segment.shape.slot_bytes][place.segment] = None
+        assert segment.keys[location.slot] is not None, location
+        segment.keys[location.slot] = None
+        self.occupied_bytes -= segment.layout.slot_bytes
+        segment.free.append(location.slot)
+        self._with_free_slots[segment.layout.slot_bytes][location.segment] = None
 
-    def occupants(self, number: int) -> Iterator[tuple[Place, bytes]]:
+    def occupants(self, number: int) -> Iterator[tuple[SlotLocation, bytes]]:
         """Yield the location and key of each occupied slot in a segment."""
         for slot, key in enumerate(tuple(self._segments[number].keys)):
             if key is not None:
-                yield Place(number, slot), key
+                yield SlotLocation(number, slot), key
 
     def check(self) -> None:
         """Assert that the bookkeeping is consistent."""
-        assert self.held_bytes == sum(segment.shape.nbytes for segment in self._segments.values())
-        assert self.occupied_bytes == sum(it.used * it.shape.slot_bytes for it in self._segments.values())
+        assert self.allocated_bytes == sum(segment.layout.nbytes for segment in self._segments.values())
+        assert self.occupied_bytes == sum(it.used * it.layout.slot_bytes for it in self._segments.values())
         for number, segment in self._segments.items():
             assert sorted(segment.free) == [slot for slot, key in enumerate(segment.keys) if key is None]
-            assert (number in self._with_room[segment.shape.slot_bytes]) == bool(segment.free)
+            assert (number in self._with_free_slots[segment.layout.slot_bytes]) == bool(segment.free)

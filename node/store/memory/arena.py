@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
-from ....protocol.frames import uninitialized
+from ....protocol.frames import allocate_uninitialized
 from ....protocol.shared_memory import ENTRY_BYTES as INDEX_BYTES
-from ....protocol.shared_memory import pin_of, rounded
-from .addresses import MADV_REMOVE, mapped
-from .extents import Extents
+from ....protocol.shared_memory import align_size, pack_pin
+from .address_space import MADV_REMOVE, map_private
+from .extents import ExtentAllocator
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     from .shared import SharedMemory
 
 # Entries of up to this many pages are compacted when memory is low, because each can keep a page resident.
-MOVED_PAGES_MAX = 16
+RELOCATE_PAGES_MAX = 16
 # Process memory per entry, excluding arena pages. Measured with 25,000 entries of 1.3 KB: 1,183 with LRU, 1,419 with
 # adaptive LRU-K and 1,339 with predictive LRU-K (`python -m tests.bench.overhead`).
 ENTRY_BYTES = 1250
 # Payloads up to this size are received directly into a slot. Larger ones are copied after validation.
-ARRIVING_BYTES_MAX = 1024 * 1024
+RECEIVE_IN_PLACE_BYTES_MAX = 1024 * 1024
 
 _NO_HUGE_PAGE = getattr(mmap, "MADV_NOHUGEPAGE", 15)
 
@@ -52,7 +52,7 @@ class _Slot(np.ndarray[tuple[int], np.dtype[np.uint8]]):
 class Arena:
     """An `Allocator` backed by one mapping in which only used pages are resident. Any thread may release slots."""
 
-    spare_share = 1 / 64
+    reserve_share = 1 / 64
     """The fraction of the capacity kept free so that payloads can be received in place."""
 
     def __init__(
@@ -65,20 +65,20 @@ class Arena:
         """
         self._shared = shared
         self._pins = None if shared is None else shared.pins
-        self._at = 0 if shared is None else shared.arena_at
+        self._base_offset = 0 if shared is None else shared.arena_offset
         self.entry_bytes = ENTRY_BYTES if shared is None else ENTRY_BYTES + INDEX_BYTES
-        self._map = shared.arena if shared is not None else mapped(capacity_bytes, page_bytes)
+        self._map = shared.arena if shared is not None else map_private(capacity_bytes, page_bytes)
         self.capacity_bytes_max = max(capacity_bytes, len(self._map) // 2)
         """The limit to which the capacity may grow."""
-        self._extents = Extents(len(self._map), self._give_back, page_bytes)
-        self._moved_bytes_max = MOVED_PAGES_MAX * page_bytes
+        self._extents = ExtentAllocator(len(self._map), self._release_pages, page_bytes)
+        self._relocate_bytes_max = RELOCATE_PAGES_MAX * page_bytes
         with contextlib.suppress(OSError):  # The kernel may not support huge pages.
             # A huge page of 2 MiB would stay resident for a single feature in it.
             self._map.madvise(_NO_HUGE_PAGE)
         self._bytes = np.frombuffer(self._map, np.uint8).view(_Slot)
         self._keys: dict[int, bytes] = {}  # Keys of small payloads by offset.
-        self._sparse: list[int] = []
-        self._let_go: deque[int] = deque()  # Offsets of released slots.
+        self._sparse_blocks: list[int] = []
+        self._release_queue: deque[int] = deque()  # Offsets of released slots.
         self._pinned: list[int] = []  # Offsets of released slots that clients still pin.
 
     @property
@@ -94,44 +94,44 @@ class Arena:
 
     def footprint(self, payload: Payload) -> int:
         """Return the size of `payload`, rounded up to the arena's alignment."""
-        return rounded(payload.nbytes)
+        return align_size(payload.nbytes)
 
     def place(self, payload: Payload, resident_max: int) -> Payload | None:
         """Return `payload` backed by a slot, copying it if necessary, or None if that would exceed `resident_max`."""
-        if (slot := self._slot(payload)) is not None:
+        if (slot := self._find_slot(payload)) is not None:
             self.trim(resident_max)
             if self.resident_bytes > resident_max:
                 return None
-            return self._kept(payload, slot)
+            return self._register(payload, slot)
         slot = self.allocate(payload.nbytes, resident_max)
-        return self._copied(payload, slot) if slot is not None else None
+        return self._copy_to_slot(payload, slot) if slot is not None else None
 
-    def arriving(self, size: int, resident_max: int) -> memoryview:
+    def allocate_receive_buffer(self, size: int, resident_max: int) -> memoryview:
         """Return a receive buffer of `size` bytes, from the arena if possible and otherwise from the heap."""
-        slot = self.allocate(size, resident_max) if size <= ARRIVING_BYTES_MAX else None
-        return slot.data if slot is not None else uninitialized(size)
+        slot = self.allocate(size, resident_max) if size <= RECEIVE_IN_PLACE_BYTES_MAX else None
+        return slot.data if slot is not None else allocate_uninitialized(size)
 
-    def sparse(self) -> list[bytes]:
+    def next_compaction_keys(self) -> list[bytes]:
         """Return the keys of the small payloads in the next most fragmented block."""
         self._collect()
-        if not self._sparse:
-            self._sparse = self._extents.sparse_blocks()
+        if not self._sparse_blocks:
+            self._sparse_blocks = self._extents.sparse_blocks()
         keys: list[bytes] = []
-        while self._sparse and not keys:
-            starts = self._extents.starts_in(self._sparse.pop())
+        while self._sparse_blocks and not keys:
+            starts = self._extents.starts_in(self._sparse_blocks.pop())
             keys = [key for start in starts if (key := self._keys.get(start)) is not None]
         return keys
 
-    def moved(self, payload: Payload) -> Payload | None:
+    def relocate(self, payload: Payload) -> Payload | None:
         """Copy a small payload next to previously relocated ones. Returns None if it is too large or does not fit."""
-        if payload.nbytes > self._moved_bytes_max:
+        if payload.nbytes > self._relocate_bytes_max:
             return None
         # Allow a few extra pages until the old slots are released.
         resident_max = self.resident_bytes + 2 * self._extents.page_bytes + payload.nbytes
         slot = self.allocate(payload.nbytes, resident_max, is_moving=True)
-        return self._copied(payload, slot) if slot is not None else None
+        return self._copy_to_slot(payload, slot) if slot is not None else None
 
-    def let_go(self, payload: Payload) -> None:
+    def release(self, payload: Payload) -> None:
         """Remove `payload` from the shared index. Its slot is freed when the last reference is dropped."""
         if self._shared is not None:
             self._shared.remove(payload.key.packed)
@@ -141,17 +141,17 @@ class Arena:
         self._collect()
         self._extents.trim(resident_max)
 
-    def take_back(self) -> None:
+    def reclaim_client_pages(self) -> None:
         """Free slots that clients have unpinned, and release unused pages that clients have faulted in.
 
         A client can fault in a page by reading an entry that has just been evicted.
         """
-        self._let_go.extend(self._pinned)
+        self._release_queue.extend(self._pinned)
         self._pinned.clear()
         self._collect()
         if self._shared is not None and self._shared.size > self.resident_bytes + self._shared.index_bytes_max:
-            for start, size in self._extents.cold():
-                self._give_back(start, size)
+            for start, size in self._extents.nonresident_ranges():
+                self._release_pages(start, size)
 
     def check(self) -> None:
         """Assert that the bookkeeping is consistent."""
@@ -166,47 +166,47 @@ class Arena:
         if start is None:
             return None
         slot = cast("_Slot", self._bytes[start : start + size])
-        slot.start, slot.release_queue = start, self._let_go
+        slot.start, slot.release_queue = start, self._release_queue
         return slot
 
-    def _slot(self, payload: Payload) -> _Slot | None:
+    def _find_slot(self, payload: Payload) -> _Slot | None:
         """Return the slot of this arena that `payload` fills exactly, or None."""
-        buffer = payload.held
+        buffer = payload.buffer
         owner = buffer.obj if isinstance(buffer, memoryview) else buffer
-        if isinstance(owner, _Slot) and owner.release_queue is self._let_go and len(owner) == payload.nbytes:
+        if isinstance(owner, _Slot) and owner.release_queue is self._release_queue and len(owner) == payload.nbytes:
             return owner
         return None
 
-    def _copied(self, payload: Payload, slot: _Slot) -> Payload:
+    def _copy_to_slot(self, payload: Payload, slot: _Slot) -> Payload:
         """Copy `payload` into `slot` and return the payload backed by that slot."""
         slot.data[:] = payload.data
-        return self._kept(payload, slot)
+        return self._register(payload, slot)
 
-    def _kept(self, payload: Payload, slot: _Slot) -> Payload:
+    def _register(self, payload: Payload, slot: _Slot) -> Payload:
         """Index a filled slot for compaction and for clients, and return the payload backed by it."""
         if payload.nbytes <= self._extents.block_bytes:
             self._keys[slot.start] = payload.key.packed
         if self._shared is not None:
             self._shared.add(payload, slot.start)
-        return payload.at(slot)
+        return payload.with_buffer(slot)
 
     def _collect(self) -> None:
         """Free released slots that no client has pinned. This must run on the store's thread."""
-        if not self._let_go:
+        if not self._release_queue:
             return
         pins: Collection[int] = ()
-        if self._pins is not None and self._pins.programs:
-            pins = self._pins.held()  # These slots have already been removed from the shared index.
-            self._let_go.extend(self._pinned)
+        if self._pins is not None and self._pins.clients:
+            pins = self._pins.snapshot()  # These slots have already been removed from the shared index.
+            self._release_queue.extend(self._pinned)
             self._pinned.clear()
-        while self._let_go:
-            start = self._let_go.popleft()
+        while self._release_queue:
+            start = self._release_queue.popleft()
             self._keys.pop(start, None)
-            if pins and pin_of(self._at + start, self._extents.size_of(start)) in pins:
+            if pins and pack_pin(self._base_offset + start, self._extents.size_of(start)) in pins:
                 self._pinned.append(start)
             else:
                 self._extents.free(start)
 
-    def _give_back(self, start: int, size: int) -> None:
+    def _release_pages(self, start: int, size: int) -> None:
         """Return a range of pages to the OS with madvise."""
         self._map.madvise(mmap.MADV_DONTNEED if self._shared is None else MADV_REMOVE, start, size)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 
 import numpy as np
 
-from ....protocol.shared_memory import ALIGNMENT, rounded
+from ....protocol.shared_memory import ALIGNMENT, align_size
 
 # Fragmentation is measured in blocks of this many pages.
 BLOCK_PAGES = 16
@@ -21,7 +21,7 @@ BLOCK_PAGES = 16
 SPARSE_BLOCKS = 64
 
 
-class Extents:
+class ExtentAllocator:
     """A best-fit allocator over an address space several times larger than the resident memory limit.
 
     Address space is plentiful, so no size classes or global compaction are needed. Among equal holes, the most recent
@@ -35,7 +35,7 @@ class Extents:
     `release_pages` is called with the offset and size of each page range that is no longer needed.
     """
 
-    def __init__(self, space_bytes: int, give_back: Callable[[int, int], None], page_bytes: int) -> None:
+    def __init__(self, space_bytes: int, release_pages: Callable[[int, int], None], page_bytes: int) -> None:
         """Create an empty address space. `page_bytes` is the system page size: 4, 16 or 64 KiB."""
         pages = -(-space_bytes // page_bytes)
         self.page_bytes = page_bytes
@@ -46,11 +46,11 @@ class Extents:
         """The total size of all allocations, each rounded up to a multiple of 64."""
         self.resident_bytes = 0
         """The total size of the pages that have been used and not yet released."""
-        self._give_back = give_back
+        self._release_pages = release_pages
         self._is_resident = np.zeros(blocks * BLOCK_PAGES, np.bool_)
         self._live: dict[int, int] = {}  # start -> bytes
         self._live_in_block = np.zeros(blocks, np.int64)
-        self._freed: dict[int, list[int]] = {}  # bytes -> starts of freed allocations of that size
+        self._free_lists: dict[int, list[int]] = {}  # bytes -> starts of freed allocations of that size
         self._holes: dict[int, int] = {}  # start -> bytes
         self._hole_ends: dict[int, int] = {}  # end -> start
         self._starts: dict[int, dict[int, None]] = {}  # bytes -> starts of holes of that size, the latest last
@@ -76,16 +76,16 @@ class Extents:
 
         `from_largest` selects the largest hole, so that consecutive allocations are adjacent.
         """
-        size = rounded(size)
+        size = align_size(size)
         if self.resident_bytes > resident_max:
             self.trim(resident_max)
             if self.resident_bytes > resident_max:
                 return None
-        if not from_largest and (free_list := self._freed.get(size)):
+        if not from_largest and (free_list := self._free_lists.get(size)):
             start = free_list.pop()
-            self._count(start, size, 1)
+            self._update_usage(start, size, 1)
             return start
-        self._make_holes()
+        self._coalesce_free_lists()
         index = bisect_left(self._sizes, size)
         if index == len(self._sizes):
             return None
@@ -109,16 +109,16 @@ class Extents:
                 self._add_hole(start + size, hole - size, is_warm=False)
             pages[:] = True
             self.resident_bytes += extra_bytes
-        self._count(start, size, 1)
+        self._update_usage(start, size, 1)
         return start
 
     def free(self, start: int) -> None:
         """Free the allocation at `start`; its pages stay resident for the next one."""
         size = self._live[start]
-        self._count(start, size, -1)
-        self._freed.setdefault(size, []).append(start)
+        self._update_usage(start, size, -1)
+        self._free_lists.setdefault(size, []).append(start)
 
-    def _count(self, start: int, size: int, sign: int) -> None:
+    def _update_usage(self, start: int, size: int, sign: int) -> None:
         """Update the usage totals for a new allocation (`sign` is 1) or a freed one (`sign` is -1)."""
         if sign > 0:
             self._live[start] = size
@@ -159,14 +159,14 @@ class Extents:
                 offset += self._holes.get(offset, ALIGNMENT)
         return starts
 
-    def _make_holes(self) -> None:
+    def _coalesce_free_lists(self) -> None:
         """Empty the exact-size free lists, merging their ranges into holes."""
-        for size, starts in self._freed.items():
+        for size, starts in self._free_lists.items():
             for start in starts:
-                self._make_hole(start, size)
-        self._freed.clear()
+                self._coalesce(start, size)
+        self._free_lists.clear()
 
-    def _make_hole(self, start: int, size: int) -> None:
+    def _coalesce(self, start: int, size: int) -> None:
         """Turn a freed range into a hole, merging it with adjacent holes."""
         is_warm = True
         if (before := self._hole_ends.get(start)) is not None:
@@ -181,7 +181,7 @@ class Extents:
     def trim(self, resident_max: int) -> None:
         """Release unused pages, oldest holes first, until at most `resident_max` bytes are resident."""
         if self.resident_bytes > resident_max:
-            self._make_holes()
+            self._coalesce_free_lists()
         while self.resident_bytes > resident_max and self._maybe_warm:
             start = next(iter(self._maybe_warm))
             first, last = -(-start // self.page_bytes), (start + self._holes[start]) // self.page_bytes
@@ -193,18 +193,18 @@ class Extents:
             if len(resident):
                 self._warm.discard(start)
                 low, high = first + int(resident[0]), first + int(resident[-1]) + 1
-                self._give_back(low * self.page_bytes, (high - low) * self.page_bytes)
+                self._release_pages(low * self.page_bytes, (high - low) * self.page_bytes)
                 self._is_resident[low:high] = False
                 self.resident_bytes -= len(resident) * self.page_bytes
 
-    def cold(self) -> list[tuple[int, int]]:
+    def nonresident_ranges(self) -> list[tuple[int, int]]:
         """Return the offset and size of each range of nonresident pages."""
         edges = np.flatnonzero(np.diff(self._is_resident, prepend=True, append=True)) * self.page_bytes
         return [(int(start), int(min(end, self.space_bytes) - start)) for start, end in edges.reshape(-1, 2)]
 
     def check(self) -> None:
         """Assert that allocations and holes tile the space, holes do not touch, and the sums match."""
-        self._make_holes()
+        self._coalesce_free_lists()
         tiles = sorted([(s, n, True) for s, n in self._live.items()] + [(s, n, False) for s, n in self._holes.items()])
         at, was_live = 0, True
         for start, size, is_live in tiles:

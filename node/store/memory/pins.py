@@ -17,32 +17,32 @@ PINNED_SHARE = 1 / 4
 """The fraction of the capacity that all clients combined may pin."""
 
 
-class Pins:
+class PinTable:
     """Tracks the pins and pin budgets of shared-memory clients."""
 
     def __init__(self, capacity_bytes: int) -> None:
-        self._left = int(PINNED_SHARE * capacity_bytes)
-        self.programs: dict[object, tuple[memoryview, int]] = {}
+        self._available_bytes = int(PINNED_SHARE * capacity_bytes)
+        self.clients: dict[object, tuple[memoryview, int]] = {}
         """Each client's page and its pin budget in bytes."""
 
-    def allow(self, program: object, page: memoryview) -> None:
+    def register(self, client: object, page: memoryview) -> None:
         """Grant `client` half of the remaining pin budget. It writes its pins to `page` as u64 words."""
-        if program not in self.programs and native.is_built:  # Memory fences require the C extension.
-            budget = self._left // 2
-            self._left -= budget
-            self.programs[program] = page, budget
+        if client not in self.clients and native.is_built:  # Memory fences require the C extension.
+            budget = self._available_bytes // 2
+            self._available_bytes -= budget
+            self.clients[client] = page, budget
             page[BUDGET_WORD] = budget
 
-    def end(self, program: object) -> None:
+    def unregister(self, client: object) -> None:
         """Drop a client's pins and reclaim its budget."""
-        _, budget = self.programs.pop(program, (None, 0))
-        self._left += budget
+        _, budget = self.clients.pop(client, (None, 0))
+        self._available_bytes += budget
 
-    def held(self) -> set[int]:
+    def snapshot(self) -> set[int]:
         """Return all current pins, ignoring those that exceed a client's budget."""
         native.fence()
         pins = set()
-        for page, budget in self.programs.values():
+        for page, budget in self.clients.values():
             for pin in filter(None, page[PINS_WORD : PINS_WORD + PINS].tolist()):
                 budget -= pinned_bytes(pin)
                 if budget < 0:

@@ -12,10 +12,9 @@ import time
 from array import array
 from typing import TYPE_CHECKING
 
-from ....protocol import atomics as ordered
+from ....protocol import atomics
 from ....protocol.atomics import WORD_BYTES
 from ....protocol.shared_memory import (
-    BEAT_WORD,
     CHAIN_MAX,
     CHAINS_AT,
     CHAINS_WORD,
@@ -24,26 +23,27 @@ from ....protocol.shared_memory import (
     ENTRY_WORDS,
     FIELDS,
     FIELDS_AT,
+    GENERATION_WORD,
+    HEARTBEAT_WORD,
     KEY_AT,
     LAYOUT,
     LAYOUT_WORD,
-    MEANING_WORD,
     NEXT_WORD,
     SEQ_BITS,
     SEQ_MASK,
-    chain_of,
+    chain_index,
 )
-from .addresses import is_charged, shared_mapping
-from .pins import Pins
+from .address_space import is_overcommit_disabled, map_shared
+from .pins import PinTable
 
 if TYPE_CHECKING:
     from ....protocol.payload import Payload
 # With 151 KB features, one hash chain in 37 is occupied. The smallest entries, 2 KB including overhead, give chains of
 # length two. The chain heads use 0.2% of the capacity.
-_CHAIN_PER_BYTES = 4096
+_BYTES_PER_CHAIN = 4096
 _ENTRIES_PER_CHAIN = 4
 # A 32-bit process has too little address space.
-_MAY_BE = sys.platform == "linux" and hasattr(os, "memfd_create") and sys.maxsize > 2**32
+_IS_SUPPORTED = sys.platform == "linux" and hasattr(os, "memfd_create") and sys.maxsize > 2**32
 
 
 class SharedMemory:
@@ -51,28 +51,28 @@ class SharedMemory:
 
     def __init__(self, capacity_bytes: int, page_bytes: int = mmap.PAGESIZE) -> None:
         """Create shared memory for an arena of `capacity_bytes`. Raises `OSError` if the system lacks support."""
-        if not _MAY_BE or not ordered.can_be() or is_charged():
+        if not _IS_SUPPORTED or not atomics.is_supported() or is_overcommit_disabled():
             raise OSError("Shared memory is not supported on this system.")
-        chains = max(1023, capacity_bytes // _CHAIN_PER_BYTES) | 1
-        entries_at = _in_pages(CHAINS_AT + WORD_BYTES * chains)
+        chains = max(1023, capacity_bytes // _BYTES_PER_CHAIN) | 1
+        entries_at = _align_to_page(CHAINS_AT + WORD_BYTES * chains)
         self._entries_max = _ENTRIES_PER_CHAIN * chains
-        self.arena_at = _in_pages(entries_at + ENTRY_BYTES * self._entries_max)
+        self.arena_offset = _align_to_page(entries_at + ENTRY_BYTES * self._entries_max)
         self._descriptor = os.memfd_create("edgecache", os.MFD_CLOEXEC)
-        self.arena = shared_mapping(self._descriptor, self.arena_at, capacity_bytes, page_bytes)
+        self.arena = map_shared(self._descriptor, self.arena_offset, capacity_bytes, page_bytes)
         os.fchmod(self._descriptor, 0o400)  # Prevent clients from reopening it for writing.
         self.readable = os.open(f"/proc/self/fd/{self._descriptor}", os.O_RDONLY | os.O_CLOEXEC)
         """The read-only descriptor passed to clients."""
-        self._map = mmap.mmap(self._descriptor, self.arena_at)
-        self._load, self._store = ordered.loading(self._map), ordered.storing(self._map)
+        self._map = mmap.mmap(self._descriptor, self.arena_offset)
+        self._load, self._store = atomics.make_word_reader(self._map), atomics.make_word_writer(self._map)
         self._chains = chains
-        self._entries_at = entries_at
+        self._entries_offset = entries_at
         self._free = array("Q")  # Entry numbers available for reuse.
-        self._unused = 1  # The first entry number that has never been used.
-        self.pins = Pins(capacity_bytes)
+        self._next_entry = 1  # The first entry number that has never been used.
+        self.pins = PinTable(capacity_bytes)
         self._store(CHAINS_WORD, chains)
         self._store(ENTRIES_AT_WORD, entries_at)
-        self.beat()
-        self.meaning_changed()
+        self.heartbeat()
+        self.bump_generation()
         self._store(LAYOUT_WORD, LAYOUT)
 
     def __del__(self) -> None:
@@ -83,7 +83,7 @@ class SharedMemory:
     @property
     def index_bytes_max(self) -> int:
         """An upper bound on the memory currently used by the header and index."""
-        return self._entries_at + _in_pages((self._unused + 1) * ENTRY_BYTES)
+        return self._entries_offset + _align_to_page((self._next_entry + 1) * ENTRY_BYTES)
 
     @property
     def size(self) -> int:
@@ -92,13 +92,13 @@ class SharedMemory:
 
     # Signals to clients
 
-    def beat(self) -> None:
+    def heartbeat(self) -> None:
         """Update the timestamp that shows clients that this node is alive."""
-        self._store(BEAT_WORD, time.monotonic_ns())
+        self._store(HEARTBEAT_WORD, time.monotonic_ns())
 
-    def meaning_changed(self) -> None:
+    def bump_generation(self) -> None:
         """Increment the generation counter so that clients resolve their encoder names again."""
-        self._store(MEANING_WORD, self._load(MEANING_WORD) + 1)
+        self._store(GENERATION_WORD, self._load(GENERATION_WORD) + 1)
 
     # Index
 
@@ -107,7 +107,7 @@ class SharedMemory:
         packed = payload.key.packed
         link, number = self._find(packed)
         if is_new := not number:
-            number = self._take() if link else 0
+            number = self._allocate_entry() if link else 0
         if not number:
             return
         word = self._word_of(number)
@@ -115,7 +115,7 @@ class SharedMemory:
         self._store(word, seq)
         FIELDS.pack_into(
             self._map, word * WORD_BYTES + FIELDS_AT,
-            self.arena_at + start, payload.nbytes, payload.tokens, payload.dim, payload.body_at,
+            self.arena_offset + start, payload.nbytes, payload.tokens, payload.dim, payload.body_offset,
             payload.codec, payload.compression, payload.type, payload.fidelity, payload.note_bytes, packed,
         )  # fmt: skip
         self._store(word, seq + 1)
@@ -132,13 +132,13 @@ class SharedMemory:
             self._store(link, self._load(word + NEXT_WORD))  # A client on this entry can still follow the chain.
             self._free.append(number)
 
-    def key_of(self, use: int) -> bytes | None:
+    def key_of(self, access: int) -> bytes | None:
         """Return the packed key for a record in a client's access ring, or None if the entry has changed."""
-        number = use >> SEQ_BITS
-        if not 0 < number < self._unused:
+        number = access >> SEQ_BITS
+        if not 0 < number < self._next_entry:
             return None
         word = self._word_of(number)
-        if self._load(word) & SEQ_MASK != use & SEQ_MASK:
+        if self._load(word) & SEQ_MASK != access & SEQ_MASK:
             return None
         return self._map[word * WORD_BYTES + KEY_AT : (word + ENTRY_WORDS) * WORD_BYTES]
 
@@ -148,7 +148,7 @@ class SharedMemory:
         If the key is absent, the entry number is 0 and the link is the end of the chain. Both are 0 if that chain is
         full.
         """
-        link = CHAINS_AT // WORD_BYTES + chain_of(packed, self._chains)
+        link = CHAINS_AT // WORD_BYTES + chain_index(packed, self._chains)
         for _ in range(CHAIN_MAX):
             if not (number := self._load(link)):
                 return link, 0
@@ -158,18 +158,18 @@ class SharedMemory:
             link = word + NEXT_WORD
         return 0, 0
 
-    def _take(self) -> int:
+    def _allocate_entry(self) -> int:
         """Allocate an index entry and return its number, or 0 if the index is full."""
         if self._free:
             return self._free.pop()
-        if self._unused == self._entries_max:
+        if self._next_entry == self._entries_max:
             return 0
-        self._unused += 1
-        return self._unused - 1
+        self._next_entry += 1
+        return self._next_entry - 1
 
     def _word_of(self, number: int) -> int:
         """Return the index of the first word of entry `number`."""
-        return self._entries_at // WORD_BYTES + number * ENTRY_WORDS
+        return self._entries_offset // WORD_BYTES + number * ENTRY_WORDS
 
     def check(self, starts: dict[bytes, int]) -> None:
         """Assert that the index has exactly these packed keys, each with its start in the arena."""
@@ -180,13 +180,13 @@ class SharedMemory:
                 word = self._word_of(number)
                 assert not self._load(word) & 1
                 at, *_, packed = FIELDS.unpack_from(self._map, word * WORD_BYTES + FIELDS_AT)
-                assert chain_of(packed, self._chains) == chain
-                found[packed] = at - self.arena_at
+                assert chain_index(packed, self._chains) == chain
+                found[packed] = at - self.arena_offset
                 number = self._load(word + NEXT_WORD)
         assert found == starts
-        assert len(found) + len(self._free) == self._unused - 1
+        assert len(found) + len(self._free) == self._next_entry - 1
 
 
-def _in_pages(size: int) -> int:
+def _align_to_page(size: int) -> int:
     """Round `size` up to a multiple of the largest supported page size."""
     return -(-size // CHAINS_AT) * CHAINS_AT

@@ -14,29 +14,29 @@ from edgecache.client.cli import doctor
 from edgecache.client.cli.doctor import (
     REFUSED,
     Check,
-    ask_cluster,
+    check_compatibility,
+    check_components,
+    check_connection,
+    check_discovery,
+    check_interfaces,
+    check_key,
+    check_members,
+    check_multicast,
+    check_node,
+    check_transport,
+    check_unjoined_nodes,
     dial,
-    examine,
-    judge_agreement,
-    judge_dial,
-    judge_echo,
-    judge_hits,
-    judge_interfaces,
-    judge_key,
-    judge_members,
-    judge_node,
-    judge_others,
-    judge_parts,
-    judge_refused,
+    fetch_cluster,
+    run_checks,
 )
+from edgecache.common.discovery.candidates import ServiceRecord
 from edgecache.common.discovery.interfaces import InterfaceAddress
-from edgecache.common.discovery.sightings import Claim
 from edgecache.protocol.api import ClusterInfo, MemberInfo, NodeInfo, Readiness
 
 LO = InterfaceAddress("lo", 1, "127.0.0.1", 8)
 ETH = InterfaceAddress("eth0", 2, "192.168.1.20", 24)
-OWN = Claim("1" * 32, "a" * 32, "kitchen", "home", 1, ("192.168.1.20", 7441), 7440, ETH)
-OTHER = Claim("2" * 32, "b" * 32, "garage", "home", 1, ("192.168.1.30", 7441), 7440, ETH)
+OWN = ServiceRecord("1" * 32, "a" * 32, "kitchen", "home", 1, ("192.168.1.20", 7441), 7440, ETH)
+OTHER = ServiceRecord("2" * 32, "b" * 32, "garage", "home", 1, ("192.168.1.30", 7441), 7440, ETH)
 ALONE = ClusterInfo(
     NodeInfo(OWN.id, "kitchen", cluster="home"),
     [MemberInfo(OWN.id, "kitchen", peer="192.168.1.20:7441", state="alive", boot="a")],
@@ -47,23 +47,25 @@ BOTH = ClusterInfo(
 
 
 def test_node_checks_are_skipped_without_a_node() -> None:
-    assert judge_node("http://here", "no answer within 3 s").ok is False
-    assert judge_interfaces("no answer", [LO], []) == judge_agreement("", [OTHER]) == judge_members("") == []
+    assert check_node("http://here", "no answer within 3 s").ok is False
+    assert check_interfaces("no answer", [LO], []) == check_compatibility("", [OTHER]) == check_members("") == []
 
 
 def test_reports_the_responding_node() -> None:
-    check = judge_node("http://here", ALONE)
+    check = check_node("http://here", ALONE)
     assert check.ok
     assert "kitchen" in check.detail
 
 
 def test_reports_degraded_components() -> None:
     assert (
-        judge_parts("no answer") == judge_parts(Readiness(parts={"disk": "ok", "encoder": "none", "cloud": "ok"})) == []
+        check_components("no answer")
+        == check_components(Readiness(parts={"disk": "ok", "encoder": "none", "cloud": "ok"}))
+        == []
     )
     full, expired = "the disk store cannot grow: No space left on device", "ExpiredToken: the session token has expired"
     parts = {"node": "serving", "disk": f"degraded: {full}", "cloud": "degraded", "cloud_trouble": expired}
-    disk, cloud = judge_parts(Readiness(parts=parts))
+    disk, cloud = check_components(Readiness(parts=parts))
     assert (disk.name, disk.ok, disk.detail) == ("disk", False, full)
     assert (cloud.name, cloud.ok, cloud.detail) == ("cloud", False, expired)
     assert "has free space" in disk.hint
@@ -74,13 +76,13 @@ def test_reports_degraded_components() -> None:
     [("memory", True, "shared memory"), ("socket", None, "socket"), ("network", None, "network"), ("", None, "HTTP")],
 )
 def test_reports_the_client_transport(hits: str, ok: bool | None, said: str) -> None:
-    (check,) = judge_hits(ALONE, hits)
+    (check,) = check_transport(ALONE, hits)
     assert (check.ok, bool(check.hint)) == (ok, hits == "socket")
     assert said in check.detail
-    assert judge_hits("no answer", "") == []
+    assert check_transport("no answer", "") == []
 
 
-NEAR = replace(OWN, address=("127.0.0.1", 7441), heard_on=LO)
+NEAR = replace(OWN, address=("127.0.0.1", 7441), received_on=LO)
 
 
 def seen(listens: str, *, secured: bool = False, mdns: bool = True) -> ClusterInfo:
@@ -117,9 +119,9 @@ def seen(listens: str, *, secured: bool = False, mdns: bool = True) -> ClusterIn
     ],
 )
 def test_explains_missing_announcement(
-    node: ClusterInfo, places: list[InterfaceAddress], claims: list[Claim], ok: bool | None, advice: str
+    node: ClusterInfo, places: list[InterfaceAddress], claims: list[ServiceRecord], ok: bool | None, advice: str
 ) -> None:
-    (check,) = judge_interfaces(node, places, claims)
+    (check,) = check_interfaces(node, places, claims)
     assert check.ok is ok
     assert advice in check.hint
     assert bool(check.hint) is bool(advice)
@@ -127,7 +129,7 @@ def test_explains_missing_announcement(
 
 def test_reports_whether_a_cluster_key_is_in_use() -> None:
     def judged(peer: str, *, secured: bool) -> Check:
-        (check,) = judge_key(ClusterInfo(NodeInfo(OWN.id, "kitchen", cluster="home", peer=peer, secured=secured)))
+        (check,) = check_key(ClusterInfo(NodeInfo(OWN.id, "kitchen", cluster="home", peer=peer, secured=secured)))
         return check
 
     assert judged("192.168.1.20:7441", secured=True).ok
@@ -135,17 +137,17 @@ def test_reports_whether_a_cluster_key_is_in_use() -> None:
     assert (judged("127.0.0.1:7441", secured=False).ok, judged("127.0.0.1:7441", secured=False).hint) == (None, "")
     assert judged("192.168.1.20:7441", secured=False).ok is None
     assert "edgecache key new FILE" in judged("192.168.1.20:7441", secured=False).hint
-    assert judge_key("no answer") == []
+    assert check_key("no answer") == []
 
 
 def test_unjoined_node_suggests_key_mismatch() -> None:
-    (check,) = judge_refused(ALONE, [OTHER])
+    (check,) = check_unjoined_nodes(ALONE, [OTHER])
     assert check.ok is False
     assert "the same --cluster-key FILE" in check.hint
-    assert judge_refused(BOTH, [OTHER]) == judge_refused("no answer", [OTHER]) == []
-    assert judge_refused(ALONE, [replace(OTHER, cluster="office")]) == []
+    assert check_unjoined_nodes(BOTH, [OTHER]) == check_unjoined_nodes("no answer", [OTHER]) == []
+    assert check_unjoined_nodes(ALONE, [replace(OTHER, cluster="office")]) == []
     for state in ("left", "dead"):  # and is back with another key
-        assert judge_refused(with_other(state), [OTHER])[0].ok is False
+        assert check_unjoined_nodes(with_other(state), [OTHER])[0].ok is False
 
 
 def with_other(state: str) -> ClusterInfo:
@@ -156,51 +158,51 @@ def with_other(state: str) -> ClusterInfo:
 
 async def test_token_is_sent_to_a_remote_node() -> None:
     async with node_that_answers(b'{"node": {"id": "1", "secured": true}}', token="token") as url:
-        assert await ask_cluster(url, ["former", "token"]) == ClusterInfo(NodeInfo("1", secured=True))
-        refused = await ask_cluster(url)
+        assert await fetch_cluster(url, ["former", "token"]) == ClusterInfo(NodeInfo("1", secured=True))
+        refused = await fetch_cluster(url)
     assert isinstance(refused, str)
-    assert "--cluster-key FILE" in judge_node(url, refused).hint
+    assert "--cluster-key FILE" in check_node(url, refused).hint
 
 
 async def test_reports_refused_connection() -> None:
-    assert await ask_cluster("http://127.0.0.1:1") == "Connection refused"
+    assert await fetch_cluster("http://127.0.0.1:1") == "Connection refused"
 
 
 def test_multicast_failure_suggests_the_firewall() -> None:
-    assert judge_echo(ETH, None).ok
-    assert "5353" in judge_echo(ETH, "the question was sent and not heard").hint
+    assert check_multicast(ETH, None).ok
+    assert "5353" in check_multicast(ETH, "the question was sent and not heard").hint
 
 
 def test_empty_discovery_fails_only_without_members() -> None:
-    assert judge_others(ALONE, [OTHER]).ok
-    assert judge_others(ALONE, []).ok is False
-    kept_here = judge_others(seen("127.0.0.1:7441"), [])  # as everybody's first node
+    assert check_discovery(ALONE, [OTHER]).ok
+    assert check_discovery(ALONE, []).ok is False
+    kept_here = check_discovery(seen("127.0.0.1:7441"), [])  # as everybody's first node
     assert kept_here.ok is None
     assert "only nodes on this device" in kept_here.hint
-    assert judge_others(seen("0.0.0.0:7441", mdns=False), []).hint.startswith("mDNS is disabled; pass --seed")
-    found_by_a_seed = judge_others(BOTH, [])
+    assert check_discovery(seen("0.0.0.0:7441", mdns=False), []).hint.startswith("mDNS is disabled; pass --seed")
+    found_by_a_seed = check_discovery(BOTH, [])
     assert found_by_a_seed.ok is None
     assert found_by_a_seed.hint.startswith("the members are already known")
 
 
 @pytest.mark.parametrize(("seconds", "ok"), [(0.001, True), (0.4, None), (REFUSED, False), ("no answer", False)])
 def test_connection_is_rated_fast_slow_or_failed(seconds: float | str, ok: bool | None) -> None:
-    check = judge_dial(OTHER, seconds)
+    check = check_connection(OTHER, seconds)
     assert check.ok is ok
     assert bool(check.hint) is (ok is not True)
 
 
 def test_reports_cluster_and_version_mismatches() -> None:
-    cluster, version = judge_agreement(ALONE, [OWN, OTHER])
+    cluster, version = check_compatibility(ALONE, [OWN, OTHER])
     assert (cluster.ok, version.ok) == (True, True)
-    cluster, version = judge_agreement(ALONE, [OWN, replace(OTHER, cluster="office", protocol_version=2)])
+    cluster, version = check_compatibility(ALONE, [OWN, replace(OTHER, cluster="office", protocol_version=2)])
     assert (cluster.ok, version.ok) == (None, False)
     assert "garage in office" in cluster.detail
     assert "garage speaks 2" in version.detail
 
 
 def test_reports_members_that_are_not_alive() -> None:
-    alive, suspect = judge_members(BOTH)
+    alive, suspect = check_members(BOTH)
     assert (alive.ok, suspect.ok) == (True, False)
     assert "suspect" in suspect.detail
     assert "garage" in suspect.hint
@@ -208,7 +210,7 @@ def test_reports_members_that_are_not_alive() -> None:
 
 def test_node_response_is_escaped_for_the_terminal() -> None:
     rogue = ClusterInfo(NodeInfo("1", "\x1b[2J", cluster="a\nb"), [MemberInfo("2", "\r", peer="\x07", state="\x1b")])
-    checks = [judge_node("http://here", rogue), *judge_agreement(rogue, []), *judge_members(rogue)]
+    checks = [check_node("http://here", rogue), *check_compatibility(rogue, []), *check_members(rogue)]
     assert all((check.name + check.detail + check.hint).isprintable() for check in checks)
 
 
@@ -254,7 +256,7 @@ ANSWER = json.dumps(
 
 async def test_fetch_cluster_parses_the_response() -> None:
     async with node_that_answers(ANSWER) as url:
-        assert await ask_cluster(url) == ALONE
+        assert await fetch_cluster(url) == ALONE
 
 
 @pytest.mark.parametrize(
@@ -262,19 +264,19 @@ async def test_fetch_cluster_parses_the_response() -> None:
 )
 async def test_reports_invalid_response(body: bytes, status: int) -> None:
     async with node_that_answers(body, status) as url:
-        assert isinstance(await ask_cluster(url), str)
+        assert isinstance(await fetch_cluster(url), str)
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1:1", "nonsense", "http://[", "http://127.0.0.1:99999"])
 async def test_reports_unreachable_url(url: str) -> None:
-    assert isinstance(await ask_cluster(url), str)
+    assert isinstance(await fetch_cluster(url), str)
 
 
 async def test_without_a_node_all_networks_are_searched(monkeypatch: pytest.MonkeyPatch) -> None:
     searched = []
 
-    async def hear_nodes(seconds: float, *, present: Sequence[InterfaceAddress]) -> list[Claim]:
-        searched.extend(present)
+    async def hear_nodes(seconds: float, *, available: Sequence[InterfaceAddress]) -> list[ServiceRecord]:
+        searched.extend(available)
         return [OTHER]
 
     async def no_echo(place: InterfaceAddress) -> None:
@@ -283,11 +285,11 @@ async def test_without_a_node_all_networks_are_searched(monkeypatch: pytest.Monk
     async def dial(address: tuple[str, int]) -> float:
         return 0.002
 
-    monkeypatch.setattr(doctor, "present_addresses", lambda: [LO, ETH])
-    monkeypatch.setattr(doctor, "hear_nodes", hear_nodes)
-    monkeypatch.setattr(doctor, "echo", no_echo)
+    monkeypatch.setattr(doctor, "list_interface_addresses", lambda: [LO, ETH])
+    monkeypatch.setattr(doctor, "browse_nodes", hear_nodes)
+    monkeypatch.setattr(doctor, "probe_multicast", no_echo)
     monkeypatch.setattr(doctor, "dial", dial)
-    checks = {check.name: check for check in await examine("http://127.0.0.1:1")}
+    checks = {check.name: check for check in await run_checks("http://127.0.0.1:1")}
     assert searched == [LO, ETH]
     assert checks["node answers"].ok is False
     url = "http://192.168.1.30:7440"
@@ -296,9 +298,9 @@ async def test_without_a_node_all_networks_are_searched(monkeypatch: pytest.Monk
 
 async def test_checks_cover_node_and_network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "LISTEN_S", 0.1)
-    monkeypatch.setattr(doctor, "present_addresses", lambda: [LO])
+    monkeypatch.setattr(doctor, "list_interface_addresses", lambda: [LO])
     async with node_that_answers(ANSWER) as url:
-        checks = await examine(url)
+        checks = await run_checks(url)
     assert [check.ok for check in checks if check.name in ("node answers", "multicast on lo")] == [True, True]
     assert "announced by mDNS" in [check.name for check in checks]
     assert "it is full" in [check.detail for check in checks]

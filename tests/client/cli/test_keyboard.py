@@ -8,7 +8,7 @@ import sys
 import termios
 
 import pytest
-from edgecache.client.cli.keyboard import keys
+from edgecache.client.cli.keyboard import capture_keys
 
 
 @pytest.mark.parametrize("is_in_background", [False, True])
@@ -20,7 +20,7 @@ async def test_keys_are_captured_without_enter_only_in_the_foreground(
     monkeypatch.setattr(os, "tcgetpgrp", lambda _terminal: os.getpgrp() + is_in_background)
     with os.fdopen(there) as terminal:
         monkeypatch.setattr(sys, "stdin", terminal)
-        with keys() as pressed:
+        with capture_keys() as pressed:
             assert (termios.tcgetattr(there) == before) is is_in_background
             if not is_in_background:
                 os.write(here, b"q")

@@ -20,9 +20,9 @@ import numpy as np
 import pytest
 from aiohttp import web
 from edgecache.client.cli.doctor import Check
-from edgecache.client.cli.show import status_lines
+from edgecache.client.cli.formatting import format_status
 from edgecache.common.network.cluster_key import read_keys
-from edgecache.node.validity.version_table import Invalidated
+from edgecache.node.validity.version_table import InvalidationResult
 from edgecache.node.validity.versions import Versions
 from edgecache.protocol.keys import EncoderIdentity, digest_of, format_digest
 from safetensors.numpy import load_file
@@ -123,9 +123,9 @@ async def test_invalidate_explains_a_version_that_no_node_runs(
 ) -> None:
     asked = []
 
-    async def invalidate(name: str, version: str, *, at_once: bool, by: str) -> Invalidated:
-        asked.append((name, version, at_once, by))
-        return Invalidated(version, at_once, 0 if not at_once else 812, {"edgecache/tiny@1": 812})
+    async def invalidate(name: str, version: str, *, immediately: bool, by: str) -> InvalidationResult:
+        asked.append((name, version, immediately, by))
+        return InvalidationResult(version, immediately, 0 if not immediately else 812, {"edgecache/tiny@1": 812})
 
     monkeypatch.setattr(node, "invalidate", invalidate)
     command = ["invalidate", "--encoder", "edgecache/tiny", "--version", "11"]
@@ -144,7 +144,7 @@ async def test_invalidate_explains_a_version_that_no_node_runs(
 
 
 async def test_invalidate_rejects_a_mistyped_encoder_with_suggestions(run: Run, node: FakeNode) -> None:
-    node.versions.registry.learn(EncoderIdentity.declared("colours", "1"))
+    node.versions.registry.register(EncoderIdentity.declared("colours", "1"))
     for wrong, meant in (("edgecache/tinny", "edgecache/tiny"), ("tiny", "edgecache/tiny"), ("Colors", "colours")):
         command = ["invalidate", "--encoder", wrong, "--version", "2"]
         status, output, errors = await run(*command)
@@ -154,7 +154,7 @@ async def test_invalidate_rejects_a_mistyped_encoder_with_suggestions(run: Run, 
         assert (await run(*command, "--new"))[0] == 0
         assert (await run(*command))[0] == 0  # the name has a current version since
         node.versions = Versions(OWN)
-        node.versions.registry.learn(EncoderIdentity.declared("colours", "1"))
+        node.versions.registry.register(EncoderIdentity.declared("colours", "1"))
 
 
 @pytest.mark.parametrize("is_in_cloud", [True, None])
@@ -163,10 +163,10 @@ async def test_invalidate_accepts_an_encoder_known_only_to_the_cloud(
 ) -> None:
     async def ask_cloud_for(name: str | None, version: str | None) -> bool | None:
         if is_in_cloud:
-            node.versions.registry.learn(EncoderIdentity.declared("edgecache/tinny", "1"))
+            node.versions.registry.register(EncoderIdentity.declared("edgecache/tinny", "1"))
         return is_in_cloud
 
-    monkeypatch.setattr(node, "ask_cloud_for", ask_cloud_for)
+    monkeypatch.setattr(node, "fetch_cloud_encoders", ask_cloud_for)
     assert (await run("invalidate", "--encoder", "edgecache/tinny", "--version", "2"))[0] == 0
     assert node.versions.table.current()["edgecache/tinny"].version == "2"
 
@@ -221,7 +221,7 @@ async def test_status_reports_disk_and_cloud(node: FakeNode) -> None:
     cloud = {"hits": 1, "uploads": 3, "queued": 0, "degraded": 0, "trouble": ""}
 
     def lines(**tiers: dict[str, object]) -> list[str]:
-        return status_lines(node.cluster(), {**node.counters(), "tiers": tiers})[4:]
+        return format_status(node.cluster(), {**node.counters(), "tiers": tiers})[4:]
 
     assert lines() == []
     assert lines(disk=disk, cloud=cloud) == [
@@ -287,7 +287,7 @@ async def test_doctor_prints_failures_with_hints(
     async def examine(url: str, token: str | None) -> list[Check]:
         return [Check("first", True, "fine"), Check("second", ok, "so \x1b[31mso", "do this")]
 
-    monkeypatch.setattr("edgecache.client.cli.doctor.examine", examine)
+    monkeypatch.setattr("edgecache.client.cli.doctor.run_checks", examine)
     status, output, _ = await run("doctor", "--url", url or node.http)
     assert status == expected
     mark = {True: "ok   ", None: "--   ", False: "FAIL "}[ok]

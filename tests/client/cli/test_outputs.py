@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 from edgecache.client.cli import outputs as client_outputs
-from edgecache.client.cli.outputs import FeatureFiles, safetensors_file, write_npy, write_safetensors
+from edgecache.client.cli.outputs import DirectoryWriter, open_safetensors, write_npy, write_safetensors
 from edgecache.client.images.files import Unreadable
 from edgecache.protocol.features import Features, Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
-from edgecache.protocol.notes import entry
+from edgecache.protocol.notes import to_note_entry
 from safetensors import safe_open
 from safetensors.numpy import load_file
 
@@ -25,7 +25,7 @@ def features(image: bytes) -> Features:
 
 
 def test_images_with_the_same_name_get_separate_files(tmp_path: Path) -> None:
-    files = FeatureFiles(str(tmp_path / "made"))
+    files = DirectoryWriter(str(tmp_path / "made"))
     written = [files.write(name, features(image)) for name, image in
                (("a/x.jpg", b"1"), ("b/x.png", b"2"), ("c/x.jpg", b"1"), ("y.jpg", b"3"), ("-", b"4"))]  # fmt: skip
     other = f"x-{digest_of(b'2').hex()[:16]}.npy"
@@ -43,13 +43,13 @@ def test_images_with_the_same_name_get_separate_files(tmp_path: Path) -> None:
 
 def test_names_collide_on_a_case_insensitive_file_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Path, "exists", lambda _: True)  # as the probe's name in other letters is there
-    files = FeatureFiles(str(tmp_path))
+    files = DirectoryWriter(str(tmp_path))
     assert files.write("IMG_1.JPG", features(b"1"))[1]
     assert not files.write("img_1.jpg", features(b"2"))[1]
 
 
 def test_invalid_file_name_does_not_affect_the_others(tmp_path: Path) -> None:
-    files = FeatureFiles(str(tmp_path))
+    files = DirectoryWriter(str(tmp_path))
     with pytest.raises(Unreadable, match="File name too long"):
         files.write("x" * 255, features(b"1"))
     assert files.write("x.jpg", features(b"1"))[1]
@@ -57,7 +57,7 @@ def test_invalid_file_name_does_not_affect_the_others(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("write", [
     lambda path: write_npy(path, features(b"1")),
-    lambda path: FeatureFiles(str(Path(path).parent)).write(path, features(b"1")),
+    lambda path: DirectoryWriter(str(Path(path).parent)).write(path, features(b"1")),
 ])  # fmt: skip
 def test_full_disk_leaves_no_partial_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, write: Callable[[str], object]
@@ -65,7 +65,7 @@ def test_full_disk_leaves_no_partial_file(
     def values(_: Features) -> bytes:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(client_outputs, "_values", values)
+    monkeypatch.setattr(client_outputs, "_to_bytes", values)
     with pytest.raises(OSError, match="No space left") as full:
         write(str(tmp_path / "x.npy"))
     assert full.value.filename == str(tmp_path / "x.npy")
@@ -75,7 +75,7 @@ def test_full_disk_leaves_no_partial_file(
 def test_features_are_streamed_into_one_file(tmp_path: Path) -> None:
     path = tmp_path / "many"
     made = {f"sha256:{digest_of(bytes([number])).hex()}": features(bytes([number])) for number in range(40)}
-    with safetensors_file(str(path), 100) as add:
+    with open_safetensors(str(path), 100) as add:
         for name, one in made.items():
             add(name, one)
     loaded = load_file(path)
@@ -92,7 +92,7 @@ def test_existing_file_survives_a_failed_open(tmp_path: Path) -> None:
 
 def test_single_image_file_includes_metadata(tmp_path: Path) -> None:
     plain, path = features(b"1"), str(tmp_path / "one.safetensors")
-    note = {"grid_thw": entry("grid_thw", [[1, 2, 2]]), "prompt": "wie groß?"}
+    note = {"grid_thw": to_note_entry("grid_thw", [[1, 2, 2]]), "prompt": "wie groß?"}
     write_safetensors(
         path, "ab", Features(plain.array, plain.key, 1.0, "float32", Source.MEMORY, "camera-1", note=note)
     )

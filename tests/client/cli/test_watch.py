@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from edgecache.client.cli.json_lines import JsonLines
+from edgecache.client.cli.json_lines import JsonLinesWriter
 
 from tests.client.video.films import CORRIDOR, film
 
@@ -89,14 +89,14 @@ def test_output_is_appended_to_earlier_runs(tmp_path: Path) -> None:
     path = tmp_path / "frames.jsonl"
     path.write_text('{"time": 1}\n{"ti')  # a power cut
     for number in (2, 3):
-        lines = JsonLines(str(path))
+        lines = JsonLinesWriter(str(path))
         lines.write({"time": number})
         lines.close()
     assert path.read_text() == '{"time": 1}\n{"ti\n{"time": 2}\n{"time": 3}\n'
 
 
 def test_full_disk_leaves_no_partial_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    lines = JsonLines(str(tmp_path / "frames.jsonl"))
+    lines = JsonLinesWriter(str(tmp_path / "frames.jsonl"))
     lines.write({"time": 1})
 
     class Full:

@@ -6,14 +6,14 @@ import os
 from pathlib import Path
 
 import pytest
-from edgecache.client.images.files import Unreadable, are_missing, pictures
+from edgecache.client.images.files import Unreadable, are_all_missing, find_images
 
 JPEG = b"\xff\xd8\xff and so on"
 
 
 def found(*named: Path | str) -> list[str]:
     """Their pictures; of what cannot be used, why."""
-    return [one if isinstance(one, str) else f"{one.path}: {one}" for one in pictures(map(str, named))]
+    return [one if isinstance(one, str) else f"{one.path}: {one}" for one in find_images(map(str, named))]
 
 
 @pytest.fixture(autouse=True)
@@ -81,7 +81,7 @@ def test_broken_symlink_is_reported(folder: Path) -> None:
     assert found(".") == ["./gone.jpg"]
     with pytest.raises(FileNotFoundError) as missing:
         (folder / "gone.jpg").read_bytes()
-    assert str(Unreadable.of("gone.jpg", missing.value)) == "broken symlink to /nowhere/photo.jpg"
+    assert str(Unreadable.from_os_error("gone.jpg", missing.value)) == "broken symlink to /nowhere/photo.jpg"
 
 
 def test_unreadable_folder_does_not_stop_the_walk(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -99,6 +99,6 @@ def test_unreadable_folder_does_not_stop_the_walk(folder: Path, monkeypatch: pyt
 
 def test_paths_count_as_missing_only_if_none_exists(folder: Path) -> None:
     (folder / "gone.jpg").symlink_to("/nowhere")
-    assert are_missing(["photos/*.jpg", "typo.jpg"])
-    assert not are_missing(["typo.jpg", "gone.jpg"])
-    assert not are_missing(["-"])
+    assert are_all_missing(["photos/*.jpg", "typo.jpg"])
+    assert not are_all_missing(["typo.jpg", "gone.jpg"])
+    assert not are_all_missing(["-"])

@@ -11,9 +11,14 @@ import pytest
 
 Image = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
 
-from edgecache.client.images.pillow import copied, seen, sent, sent_to_older  # noqa: E402
-from edgecache.client.images.pixel_files import bmp  # noqa: E402
-from edgecache.encoder.images.images import decoded  # noqa: E402
+from edgecache.client.images.pillow import (  # noqa: E402
+    copy_image,
+    serialize_for_key,
+    serialize_for_legacy_upload,
+    serialize_for_upload,
+)
+from edgecache.client.images.pixel_files import encode_bmp  # noqa: E402
+from edgecache.encoder.images.decoding import decode_image  # noqa: E402
 from edgecache.protocol.errors import EdgeCacheError, InvalidValue, UndecodableImage  # noqa: E402
 from PIL import ImageOps, ImageSequence  # noqa: E402
 from PIL.Image import Transpose  # noqa: E402
@@ -61,12 +66,12 @@ def turned(orientation: int = 6, size: tuple[int, int] | None = None, picture: A
 
 
 def whole(picture: Any) -> bytes:
-    return seen(copied(picture)).whole()
+    return serialize_for_key(copy_image(picture)).to_bytes()
 
 
 def shown(picture: Any) -> Any:
     """What a node is sent, as Pillow opens it."""
-    return Image.open(io.BytesIO(sent(copied(picture)).whole()))
+    return Image.open(io.BytesIO(serialize_for_upload(copy_image(picture)).to_bytes()))
 
 
 # -- the key of what an `encode=` function sees -----------------------------------------------------------------------
@@ -97,8 +102,8 @@ def test_different_images_have_different_digests() -> None:
 
 
 def test_only_upright_images_are_hashed_as_bmp() -> None:
-    assert whole(RGB) == whole(turned(1)) == bmp(PIXELS[:, :, :3])
-    assert whole(turned(6)) != bmp(np.rot90(PIXELS[:, :, :3]))
+    assert whole(RGB) == whole(turned(1)) == encode_bmp(PIXELS[:, :, :3])
+    assert whole(turned(6)) != encode_bmp(np.rot90(PIXELS[:, :, :3]))
 
 
 def test_byte_order_does_not_affect_the_digest() -> None:
@@ -111,7 +116,7 @@ def test_byte_order_does_not_affect_the_digest() -> None:
 @pytest.mark.parametrize("mode", MODES)
 def test_encoder_receives_an_equal_copy(mode: str) -> None:
     picture = with_info(of_mode(mode), transparency=3, exif=turned().info["exif"], dpi=(300, 300))
-    copy = copied(picture).picture
+    copy = copy_image(picture).image
     assert copy == picture
     assert copy.getexif() == picture.getexif()
     before = picture.tobytes()
@@ -125,7 +130,7 @@ def test_copy_preserves_user_modifications() -> None:
     vars(frame).update(vars(RGB.copy()))
     frame.seconds = 1.5
     frame.getexif()[ORIENTATION] = 6
-    copy: Any = copied(frame).picture
+    copy: Any = copy_image(frame).image
     assert (type(copy), copy.seconds, copy.getexif()[ORIENTATION], copy.tobytes()) == (kind, 1.5, 6, RGB.tobytes())
     assert copy.im is not frame.im
     assert whole(frame) != whole(RGB)
@@ -139,11 +144,11 @@ def test_encoder_sees_only_the_current_animation_frame() -> None:
         digests = []
         for number in range(3):
             picture.seek(number)
-            of_one = copied(picture)
-            digests.append((seen(of_one).digest(), sent(of_one).digest()))
-            assert len(list(ImageSequence.Iterator(of_one.picture))) == 1
-            assert of_one.picture.convert("RGB").getpixel((0, 0)) == frames[number].getpixel((0, 0))
-            assert (of_one.picture.format, vars(of_one.picture)["filename"]) == ("GIF", "")
+            of_one = copy_image(picture)
+            digests.append((serialize_for_key(of_one).digest(), serialize_for_upload(of_one).digest()))
+            assert len(list(ImageSequence.Iterator(of_one.image))) == 1
+            assert of_one.image.convert("RGB").getpixel((0, 0)) == frames[number].getpixel((0, 0))
+            assert (of_one.image.format, vars(of_one.image)["filename"]) == ("GIF", "")
     assert len(set(digests)) == 3
 
 
@@ -170,29 +175,33 @@ def test_upload_preserves_every_kind_of_transparency(picture: Any) -> None:
     assert shown(picture).convert("RGBA").tobytes() == picture.convert("RGBA").tobytes()
     page = Image.new("RGBA", picture.size, "white")
     page.alpha_composite(picture.convert("RGBA"))
-    older = sent_to_older(copied(picture))
+    older = serialize_for_legacy_upload(copy_image(picture))
     assert older is not None
-    for_all = Image.open(io.BytesIO(older.whole()))
+    for_all = Image.open(io.BytesIO(older.to_bytes()))
     assert np.abs(np.asarray(for_all, int) - np.asarray(page.convert("RGB"), int)).max() <= 1
 
 
 def test_older_nodes_receive_a_supported_format() -> None:
     for picture in (RGB, turned(6), of_mode("I"), of_mode("F")):
-        assert sent_to_older(copied(picture)) is None
-    grey, deep = (sent_to_older(copied(picture)) for picture in (Image.new("L", (2, 1), 7), of_mode("I;16")))
+        assert serialize_for_legacy_upload(copy_image(picture)) is None
+    grey, deep = (
+        serialize_for_legacy_upload(copy_image(picture)) for picture in (Image.new("L", (2, 1), 7), of_mode("I;16"))
+    )
     assert grey is not None
-    assert grey.whole() == bmp(np.full((1, 2, 3), 7, np.uint8))
+    assert grey.to_bytes() == encode_bmp(np.full((1, 2, 3), 7, np.uint8))
     assert deep is not None
-    assert np.array_equal(Image.open(io.BytesIO(deep.whole())), of_mode("I;16"))
+    assert np.array_equal(Image.open(io.BytesIO(deep.to_bytes())), of_mode("I;16"))
 
 
-UPRIGHT = bmp(PIXELS[:, :, :3])
+UPRIGHT = encode_bmp(PIXELS[:, :, :3])
 
 
 @pytest.mark.parametrize("orientation", [1, 3, 6, 8])
 def test_opened_file_is_rotated_upright(orientation: int) -> None:
-    assert sent(copied(turned(orientation))).whole() == UPRIGHT
-    assert sent(copied(turned(orientation, size=(1, 2)))).whole() == UPRIGHT  # whatever its EXIF says of its size
+    assert serialize_for_upload(copy_image(turned(orientation))).to_bytes() == UPRIGHT
+    assert (
+        serialize_for_upload(copy_image(turned(orientation, size=(1, 2)))).to_bytes() == UPRIGHT
+    )  # whatever its EXIF says of its size
 
 
 def test_already_rotated_image_is_not_rotated_again() -> None:
@@ -203,20 +212,22 @@ def test_already_rotated_image_is_not_rotated_again() -> None:
         ImageOps.exif_transpose(turned(6)),
         turned(6).rotate(-90, expand=True).convert("RGBA").convert("RGB"),
     ):
-        assert sent(copied(by_hand)).whole() == UPRIGHT
+        assert serialize_for_upload(copy_image(by_hand)).to_bytes() == UPRIGHT
 
 
 def test_derived_image_is_rotated_if_exif_size_shows_it_is_unrotated() -> None:
-    assert sent(copied(turned(6).convert("RGB"))).whole() == UPRIGHT
-    assert sent(copied(turned(8).copy())).whole() == UPRIGHT
-    lying = bmp(np.rot90(PIXELS[:, :, :3]))
-    assert sent(copied(turned(6, size=(1, 2)).convert("RGB"))).whole() == lying  # nothing shows it
+    assert serialize_for_upload(copy_image(turned(6).convert("RGB"))).to_bytes() == UPRIGHT
+    assert serialize_for_upload(copy_image(turned(8).copy())).to_bytes() == UPRIGHT
+    lying = encode_bmp(np.rot90(PIXELS[:, :, :3]))
+    assert (
+        serialize_for_upload(copy_image(turned(6, size=(1, 2)).convert("RGB"))).to_bytes() == lying
+    )  # nothing shows it
 
 
 def test_ambiguous_square_image_is_not_rotated() -> None:
     square = RGB.crop((0, 0, 6, 6))
     lying = np.rot90(np.asarray(square))
-    assert sent(copied(turned(6, picture=square).convert("RGB"))).whole() == bmp(lying)
+    assert serialize_for_upload(copy_image(turned(6, picture=square).convert("RGB"))).to_bytes() == encode_bmp(lying)
 
 
 # -- what is broken ---------------------------------------------------------------------------------------------------
@@ -237,11 +248,15 @@ def test_malformed_exif_is_handled_deterministically() -> None:
                 picture = Image.open(io.BytesIO(data))
             except Exception:
                 continue  # no picture that anybody could give
-            assert sent(copied(picture)).digest() == sent(copied(picture)).digest()
+            assert (
+                serialize_for_upload(copy_image(picture)).digest() == serialize_for_upload(copy_image(picture)).digest()
+            )
             with suppress(UndecodableImage):  # a node reads the file, and turns it the same way
-                assert copied(picture).picture.size == RGB.size
-                assert sent(copied(picture)).whole() == bmp(np.asarray(decoded(data)))
-            assert seen(copied(picture)).digest() == seen(copied(picture)).digest()
+                assert copy_image(picture).image.size == RGB.size
+                assert serialize_for_upload(copy_image(picture)).to_bytes() == encode_bmp(
+                    np.asarray(decode_image(data))
+                )
+            assert serialize_for_key(copy_image(picture)).digest() == serialize_for_key(copy_image(picture)).digest()
 
 
 @pytest.mark.parametrize("kind", ["PNG", "JPEG", "TIFF", "GIF"])
@@ -250,7 +265,7 @@ def test_truncated_file_raises_undecodable_image(kind: str) -> None:
     Image.effect_noise((200, 200), 90).convert("RGB").save(file, kind)
     cut = Image.open(io.BytesIO(file.getvalue()[: len(file.getvalue()) // 2]))
     with pytest.raises(UndecodableImage, match="cannot be read"):
-        copied(cut)
+        copy_image(cut)
 
 
 def test_closed_image_raises_undecodable_image() -> None:
@@ -261,7 +276,7 @@ def test_closed_image_raises_undecodable_image() -> None:
         pass
     for picture in (decoded, left):
         with pytest.raises(UndecodableImage, match="closed"):
-            copied(picture)
+            copy_image(picture)
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -269,9 +284,9 @@ def test_closed_image_raises_undecodable_image() -> None:
 def test_arbitrary_metadata_raises_only_edgecache_errors(mode: str, transparency: Any) -> None:
     picture = with_info(of_mode(mode), transparency=transparency)
     assert whole(picture)
-    for send in (sent, sent_to_older):
+    for send in (serialize_for_upload, serialize_for_legacy_upload):
         with suppress(EdgeCacheError):
-            assert (file := send(copied(picture))) is None or file.whole()
+            assert (file := send(copy_image(picture))) is None or file.to_bytes()
 
 
 def test_empty_image_is_rejected() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 from edgecache.client.images import pixel_files
-from edgecache.client.images.pixel_files import TIFF_FORMS, TiffForm, bmp, npy_parts, tiff_parts
+from edgecache.client.images.pixel_files import TIFF_FORMATS, TiffFormat, encode_bmp, iter_npy_chunks, iter_tiff_chunks
 from edgecache.protocol.errors import InvalidValue
 from numpy.typing import NDArray
 
@@ -30,32 +30,34 @@ def opened(data: bytes) -> Any:
 @pytest.mark.parametrize(("height", "width"), SIZES)
 def test_bmp_round_trip(height: int, width: int) -> None:
     array = pixels(height, width)
-    assert np.array_equal(np.asarray(opened(bmp(array))), array)
+    assert np.array_equal(np.asarray(opened(encode_bmp(array))), array)
 
 
 def test_pixel_digest_is_stable() -> None:
     array = np.arange(2 * 3 * 3, dtype=np.uint8).reshape(2, 3, 3)
     expected = "f0bd6fa7081ae0c64f15f8c02eb31a24733a5a5b6cd93d3c2ca0b5f96e485cce"
-    assert sha256(bmp(array)).hexdigest() == expected
-    assert bmp(np.asfortranarray(array)) == bmp(array[::-1][::-1]) == bmp(array)
+    assert sha256(encode_bmp(array)).hexdigest() == expected
+    assert encode_bmp(np.asfortranarray(array)) == encode_bmp(array[::-1][::-1]) == encode_bmp(array)
 
 
-def tiff(data: NDArray[np.uint8], form: TiffForm, **beside: Any) -> bytes:
+def tiff(data: NDArray[np.uint8], form: TiffFormat, **description: Any) -> bytes:
     """A file of rows of bytes, (H, bytes of a row)."""
     width = data.shape[1] * 8 // sum(form.bits)
-    return b"".join(tiff_parts(width, len(data), form, lambda start, end: data[start:end].tobytes(), **beside))
+    return b"".join(
+        iter_tiff_chunks(width, len(data), form, lambda start, end: data[start:end].tobytes(), **description)
+    )
 
 
 def test_tiff_bytes_are_stable() -> None:
     data = np.arange(6, dtype=np.uint8).reshape(2, 3)
     expected = "a55200f4369fbf9caf898589aa0a977bc8f0ee606c3fe34641e240ed1db68060"
-    assert sha256(tiff(data, TIFF_FORMS["L"])).hexdigest() == expected
+    assert sha256(tiff(data, TIFF_FORMATS["L"])).hexdigest() == expected
 
 
-@pytest.mark.parametrize("mode", TIFF_FORMS)
+@pytest.mark.parametrize("mode", TIFF_FORMATS)
 @pytest.mark.parametrize(("height", "width"), SIZES)
 def test_tiff_round_trip_in_every_mode(mode: str, height: int, width: int) -> None:
-    form = TIFF_FORMS[mode]
+    form = TIFF_FORMATS[mode]
     data = pixels(height, -(-width * sum(form.bits) // 8), 1)[:, :, 0]
     if mode == "F":
         data = np.linspace(-9, 9, height * width, dtype="<f4").reshape(height, width).view(np.uint8)
@@ -71,13 +73,15 @@ def test_tiff_round_trip_in_every_mode(mode: str, height: int, width: int) -> No
 
 def test_tiff_records_orientation() -> None:
     data = pixels(2, 3)
-    picture = opened(tiff(data.reshape(2, 9), TIFF_FORMS["RGB"], orientation=6))
+    picture = opened(tiff(data.reshape(2, 9), TIFF_FORMATS["RGB"], orientation=6))
     assert np.array_equal(np.asarray(picture), np.rot90(data, -1))
 
 
 def test_tiff_records_extra_properties_in_its_description() -> None:
-    data, form = pixels(2, 3, 1)[:, :, 0], TIFF_FORMS["L"]
-    plain, noted, another = (tiff(data, form, beside=beside) for beside in ("", "transparency 7", "transparency 77"))
+    data, form = pixels(2, 3, 1)[:, :, 0], TIFF_FORMATS["L"]
+    plain, noted, another = (
+        tiff(data, form, description=description) for description in ("", "transparency 7", "transparency 77")
+    )
     assert len({plain, noted, another}) == 3
     assert opened(noted).tobytes() == opened(plain).tobytes()
 
@@ -88,23 +92,23 @@ def test_npy_matches_numpy_save(kind: str, shape: tuple[int, ...]) -> None:
     array = (np.arange(np.prod(shape)) % 251).reshape(shape).astype(kind)
     file = io.BytesIO()
     np.save(file, array.astype(array.dtype.newbyteorder("<")))
-    assert b"".join(npy_parts(array)) == file.getvalue()
-    assert b"".join(npy_parts(np.asfortranarray(array))) == file.getvalue()
+    assert b"".join(iter_npy_chunks(array)) == file.getvalue()
+    assert b"".join(iter_npy_chunks(np.asfortranarray(array))) == file.getvalue()
 
 
 def test_chunk_size_does_not_affect_the_file(monkeypatch: pytest.MonkeyPatch) -> None:
     array = pixels(33, 17)
 
     def files() -> list[bytes]:
-        return [bmp(array), tiff(array[:, :, 0], TIFF_FORMS["L"]), b"".join(npy_parts(array))]
+        return [encode_bmp(array), tiff(array[:, :, 0], TIFF_FORMATS["L"]), b"".join(iter_npy_chunks(array))]
 
     whole = files()
     for part_bytes in (1, 100, 1000):
-        monkeypatch.setattr(pixel_files, "PART_BYTES", part_bytes)
+        monkeypatch.setattr(pixel_files, "CHUNK_BYTES", part_bytes)
         assert files() == whole
 
 
 @pytest.mark.parametrize(("height", "width"), [(0, 2), (2, 0), (1, 70_000), (70_000, 1), (65_535, 65_535)])
 def test_unsupported_pixels_are_rejected(height: int, width: int) -> None:
     with pytest.raises(InvalidValue, match=f"{width} × {height} pixels"):
-        next(iter(tiff_parts(width, height, TIFF_FORMS["RGB"], lambda start, end: b"")))
+        next(iter(iter_tiff_chunks(width, height, TIFF_FORMATS["RGB"], lambda start, end: b"")))

@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from edgecache.client.images.pixel_files import bmp
-from edgecache.client.images.snapshot import Held, held
+from edgecache.client.images.pixel_files import encode_bmp
+from edgecache.client.images.snapshot import ImageSnapshot, take_snapshot
 from edgecache.protocol.errors import InvalidValue
 from numpy.typing import NDArray
 
@@ -25,21 +25,21 @@ def pixels(*shape: int, kind: Any = np.uint8) -> NDArray[Any]:
 
 
 async def digest(image: Any, *, for_node: bool = False) -> bytes:
-    return (await held(image, for_node=for_node)).digest
+    return (await take_snapshot(image, for_node=for_node)).digest
 
 
-async def seen(image: Held) -> Any:
+async def seen(image: ImageSnapshot) -> Any:
     """What a function gets to see."""
     return await shown(image, lambda given: given)
 
 
-async def shown(image: Held, look: Callable[[Any], Any]) -> Any:
+async def shown(image: ImageSnapshot, look: Callable[[Any], Any]) -> Any:
     """What `look` makes of it, on a thread."""
 
     async def aside(given: Any) -> Any:
         return await asyncio.to_thread(look, given)
 
-    return await image.seen_by(aside)
+    return await image.encode_with(aside)
 
 
 # -- files ------------------------------------------------------------------------------------------------------------
@@ -50,8 +50,8 @@ async def test_file_bytes_are_unchanged(tmp_path: Path) -> None:
     path.write_bytes(b"any bytes")
     for image in (b"any bytes", bytearray(b"any bytes"), memoryview(b"any bytes"), path, str(path)):
         for for_node in (True, False):
-            given = await held(image, for_node=for_node)
-            assert (given.digest, given.file.whole()) == (sha256(b"any bytes").digest(), b"any bytes")
+            given = await take_snapshot(image, for_node=for_node)
+            assert (given.digest, given.file.to_bytes()) == (sha256(b"any bytes").digest(), b"any bytes")
             assert type(await seen(given)) is type(image)
             assert await seen(given) == image
 
@@ -73,7 +73,7 @@ async def test_modified_file_is_encoded_as_it_was_hashed(
 ) -> None:
     path = tmp_path / "latest.jpg"
     path.write_bytes(b"frame 1")
-    given = await held(kind(path), for_node=False)
+    given = await take_snapshot(kind(path), for_node=False)
     seen: list[Any] = []
 
     def encode(image: Any) -> bytes:
@@ -93,7 +93,7 @@ async def test_modified_file_is_encoded_as_it_was_hashed(
 async def test_briefly_replaced_file_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "latest.jpg"
     path.write_bytes(b"frame 1")
-    given = await held(path, for_node=False)
+    given = await take_snapshot(path, for_node=False)
     clock = tmp_path / "clock"
     while clock.write_bytes(b"") or clock.stat().st_ctime_ns == path.stat().st_ctime_ns:
         pass  # 4 ms at most: what is written within one tick of the file system's clock has one time
@@ -110,21 +110,21 @@ async def test_briefly_replaced_file_is_detected(tmp_path: Path) -> None:
 async def test_unchanged_file_is_encoded_once_in_place(tmp_path: Path) -> None:
     path = tmp_path / "photo.jpg"
     path.write_bytes(b"any bytes")
-    given, calls = await held(path, for_node=False), []
+    given, calls = await take_snapshot(path, for_node=False), []
 
     async def fail(image: Any) -> None:
         calls.append(image)
         raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
-        await given.seen_by(fail)
+        await given.encode_with(fail)
     assert calls == [path]
 
 
 async def test_pipe_is_encoded_from_a_copy(tmp_path: Path) -> None:
     os.mkfifo(path := tmp_path / "frames")
     writing = asyncio.create_task(asyncio.to_thread(path.write_bytes, b"a frame"))
-    given = await held(path, for_node=False)
+    given = await take_snapshot(path, for_node=False)
     await writing
 
     assert await shown(given, Path.read_bytes) == b"a frame"
@@ -133,9 +133,9 @@ async def test_pipe_is_encoded_from_a_copy(tmp_path: Path) -> None:
 async def test_unreadable_file_raises_os_error(tmp_path: Path) -> None:
     for path in (tmp_path / "missing.jpg", tmp_path):
         with pytest.raises(OSError, match=str(path)):
-            await held(path, for_node=False)
+            await take_snapshot(path, for_node=False)
     with pytest.raises(InvalidValue, match="null byte"):
-        await held("a\0b", for_node=False)
+        await take_snapshot("a\0b", for_node=False)
 
 
 # -- pixels -----------------------------------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ async def test_pillow_image_and_its_array_share_a_digest() -> None:
     ):
         for for_node in (True, False):
             assert await digest(array, for_node=for_node) == await digest(image.fromarray(array), for_node=for_node)
-    assert await digest(pixels(6, 5, 3)) == sha256(bmp(pixels(6, 5, 3))).digest()
+    assert await digest(pixels(6, 5, 3)) == sha256(encode_bmp(pixels(6, 5, 3))).digest()
 
 
 @pytest.mark.parametrize(
@@ -169,7 +169,7 @@ async def test_memory_layout_does_not_affect_the_digest(shape: tuple[int, ...], 
         array.astype(f">{kind}"), np.asfortranarray(array), array[::-1].copy()[::-1], wide[::2], fixed,
         np.ma.masked_array(array), np.ma.masked_array(array, np.zeros(shape, bool)), array.data,
     ):  # fmt: skip
-        given = await held(same, for_node=False)
+        given = await take_snapshot(same, for_node=False)
         assert given.digest == expected
         assert type(await seen(given)) is type(same)
         assert np.array_equal(np.asarray(await seen(given)), array)
@@ -203,7 +203,7 @@ async def test_point_array_may_exceed_the_image_height_limit() -> None:
 async def test_buffer_reuse_during_hashing_does_not_affect_the_snapshot(make: Callable[[], Any]) -> None:
     frame = make()
     before, expected = bytes(frame), await digest(frame)
-    under_way = asyncio.create_task(held(frame, for_node=False))
+    under_way = asyncio.create_task(take_snapshot(frame, for_node=False))
     await asyncio.sleep(0)
     np.asarray(frame)[:] = 255
     given = await under_way
@@ -223,10 +223,10 @@ async def test_file_object_is_treated_as_its_bytes(tmp_path: Path) -> None:
     with open(tmp_path / "photo.jpg", "rb") as file:  # noqa: ASYNC230
         file.read(3)  # as a program does that has looked what it is
         for image in (file, io.BytesIO(b"a photo"), Upload()):
-            given = await held(image, for_node=True)
+            given = await take_snapshot(image, for_node=True)
             assert (given.digest, given.is_pixels) == (sha256(b"a photo").digest(), False)
     with pytest.raises(InvalidValue, match="an open file"):
-        await held(io.StringIO("a photo"), for_node=True)  # type: ignore[arg-type]
+        await take_snapshot(io.StringIO("a photo"), for_node=True)  # type: ignore[arg-type]
 
 
 async def test_pillow_image_reuse_does_not_affect_the_snapshot() -> None:
@@ -234,7 +234,7 @@ async def test_pillow_image_reuse_does_not_affect_the_snapshot() -> None:
     buffer = pixels(*LARGE, 4)
     for frame in (image.fromarray(buffer), image.frombuffer("RGBA", LARGE, buffer, "raw", "RGBA", 0, 1)):
         before, expected = frame.tobytes(), await digest(frame)
-        under_way = asyncio.create_task(held(frame, for_node=False))
+        under_way = asyncio.create_task(take_snapshot(frame, for_node=False))
         await asyncio.sleep(0)
         buffer[:] = 255
         if not frame.readonly:
@@ -258,7 +258,7 @@ async def test_lazy_image_is_decoded_off_the_event_loop(monkeypatch: pytest.Monk
             turns += 1
 
     working = asyncio.create_task(others())
-    await held(image.open(file), for_node=True)
+    await take_snapshot(image.open(file), for_node=True)
     working.cancel()
     assert turns > 10
 
@@ -285,7 +285,7 @@ class Tensor:
 @pytest.mark.parametrize("for_node", [True, False])
 async def test_non_image_is_rejected(image: Any, for_node: bool) -> None:
     with pytest.raises(InvalidValue, match="expected"):
-        await held(image, for_node=for_node)
+        await take_snapshot(image, for_node=for_node)
 
 
 @pytest.mark.parametrize(
@@ -296,7 +296,7 @@ async def test_non_image_is_rejected(image: Any, for_node: bool) -> None:
 )  # fmt: skip
 async def test_array_that_needs_a_local_encoder_is_not_uploaded(array: NDArray[Any]) -> None:
     with pytest.raises(InvalidValue, match="expected"):
-        await held(array, for_node=True)
+        await take_snapshot(array, for_node=True)
     assert await digest(array)
 
 
@@ -305,7 +305,7 @@ async def test_masked_values_are_rejected(for_node: bool) -> None:
     array = np.ma.masked_equal(pixels(6, 5, 3), 7)
     array[0, 0, 0] = np.ma.masked
     with pytest.raises(InvalidValue, match="masked"):
-        await held(array, for_node=for_node)
+        await take_snapshot(array, for_node=for_node)
 
 
 # -- what is documented -----------------------------------------------------------------------------------------------

@@ -45,7 +45,7 @@ class Shelf:
         self._answer()
         key = FeatureKey(digest, EncoderIdentity.declared(encoder, version))
         self.held[digest, encoder, version] = Features(
-            tensors.given(array), key, 1.0, "bfloat16", Source.MEMORY, "", note=tensors.note(note)
+            tensors.convert_features(array), key, 1.0, "bfloat16", Source.MEMORY, "", note=tensors.convert_note(note)
         )
         return 1
 

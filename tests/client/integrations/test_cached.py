@@ -10,7 +10,7 @@ import time
 import edgecache
 import pytest
 import torch
-from edgecache.client.integrations import sharing
+from edgecache.client.integrations import model_cache
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 
@@ -181,7 +181,7 @@ def test_without_a_node_the_model_works_as_before(caplog) -> None:
 
 
 def test_slow_node_times_out_relative_to_encoding_time(monkeypatch) -> None:
-    monkeypatch.setattr(sharing, "PATIENCE_MIN_S", 0.01)
+    monkeypatch.setattr(model_cache, "FETCH_TIMEOUT_MIN_S", 0.01)
     shelf = Shelf()
     model = Watched(edgecache.cached(tiny("llava"), client=shelf))
     model.answer(asked(model.model, [CAT]))

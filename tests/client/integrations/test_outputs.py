@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from edgecache.client.integrations.outputs import Form, ImageFeatures, apart, together
+from edgecache.client.integrations.outputs import ImageFeatures, OutputLayout, assemble_output, split_output
 
 
 def tokens(count: int, start: int = 0) -> torch.Tensor:
@@ -27,9 +27,9 @@ DEEP = [tokens(3, 40), tokens(3, 60)]
     ],
 )
 def test_output_round_trips(output, form) -> None:
-    pictures, found = apart(output)
+    pictures, found = split_output(output)
     assert (str(found), len(pictures)) == (form, 2)
-    again = together(pictures, [1, 1], Form.read(form))
+    again = assemble_output(pictures, [1, 1], OutputLayout.parse(form))
     assert str(again) == str(output)
     # As accelerate copies it to another device.
     assert str(ImageFeatures(dict(again))) == str(output)
@@ -37,10 +37,10 @@ def test_output_round_trips(output, form) -> None:
 
 def test_crops_of_one_prompt_form_one_entry() -> None:
     crops = [tokens(1), tokens(1, 4), tokens(1, 8)]
-    entries = together(crops, [2, 0, 1], Form("list")).pooler_output
+    entries = assemble_output(crops, [2, 0, 1], OutputLayout("list")).pooler_output
     assert [entry.shape for entry in entries] == [(2, 4), (0, 4), (1, 4)]
 
 
 @pytest.mark.parametrize("text", [None, "", "list", "list many list", "dict 0 list", "list 0 list 0"])
 def test_malformed_layout_parses_as_none(text) -> None:
-    assert Form.read(text) is None
+    assert OutputLayout.parse(text) is None

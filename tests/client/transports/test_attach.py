@@ -8,7 +8,7 @@ import socket
 from typing import Any
 
 import pytest
-from edgecache.client.transports.shared_memory import attached
+from edgecache.client.transports.shared_memory import attach_memory
 
 
 async def test_client_can_close_just_as_the_response_arrives() -> None:
@@ -18,7 +18,7 @@ async def test_client_can_close_just_as_the_response_arrives() -> None:
     with socket.socket(socket.AF_UNIX) as node:
         node.bind(address)
         node.listen()
-        asking = asyncio.create_task(attached(address, "n1"))
+        asking = asyncio.create_task(attach_memory(address, "n1"))
         await asyncio.sleep(0)
         answering, _ = node.accept()
         with answering:

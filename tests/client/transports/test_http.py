@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 from edgecache import Client, InvalidValue, NoNodeAnswers, Refused
-from edgecache.client.read_through import ASK_FIRST_BYTES
+from edgecache.client.read_through import EAGER_UPLOAD_BYTES_MAX
 from edgecache.client.transports import http as client_nodes
 from edgecache.protocol.errors import EdgeCacheError
 from edgecache.protocol.keys import digest_of
@@ -151,8 +151,8 @@ async def test_two_tokens_share_one_deadline() -> None:
         return NO_FEATURES.replace(b"404 Not Found", b"401 Unauthorized")
 
     async with server(refuse) as url:
-        nodes = client_nodes.Nodes(url, 0.4, ["former", "new"])
-        assert type(await within(0.4, nodes.ask("GET", "/", lambda answer: answer))) is NoNodeAnswers
+        nodes = client_nodes.HttpTransport(url, 0.4, ["former", "new"])
+        assert type(await within(0.4, nodes.request("GET", "/", lambda answer: answer))) is NoNodeAnswers
         await nodes.close()
 
 
@@ -173,8 +173,8 @@ def test_use_from_another_event_loop_raises() -> None:
 
 
 async def test_queued_calls_do_not_mark_the_node_as_hung(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_nodes, "ENCODES_MAX", 2)
-    monkeypatch.setattr(client_nodes, "LOOK_AFTER_S", 0.05)
+    monkeypatch.setattr(client_nodes, "SLOW_REQUESTS_MAX", 2)
+    monkeypatch.setattr(client_nodes, "HEALTH_CHECK_INTERVAL_S", 0.05)
     under_way, most = 0, 0
 
     async def respond(head: bytes) -> bytes:
@@ -189,7 +189,7 @@ async def test_queued_calls_do_not_mark_the_node_as_hung(monkeypatch: pytest.Mon
         under_way -= 1
         return NO_FEATURES
 
-    photos = [PHOTO + bytes([number]) + bytes(ASK_FIRST_BYTES) for number in range(20)]
+    photos = [PHOTO + bytes([number]) + bytes(EAGER_UPLOAD_BYTES_MAX) for number in range(20)]
     async with server(respond) as url, Client(url) as cache:
         encodes = [asyncio.ensure_future(cache.encode(photo)) for photo in photos]
         await asyncio.sleep(0.1)
@@ -200,7 +200,7 @@ async def test_queued_calls_do_not_mark_the_node_as_hung(monkeypatch: pytest.Mon
 
 
 async def test_stalled_client_does_not_mark_the_node_as_hung(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_nodes, "LOOK_AFTER_S", 0.05)
+    monkeypatch.setattr(client_nodes, "HEALTH_CHECK_INTERVAL_S", 0.05)
     monkeypatch.setattr(client_nodes, "CONNECT_TIMEOUT_S", 0.2)
     looked = 0
 
@@ -232,7 +232,7 @@ async def test_timeout_error_reports_time_spent_queued(
             (1, "did not respond within 0.1 s"),
             (0, "^timed out after 0.1 s queued behind this client's other calls$"),  # as if others took all turns
         ):
-            monkeypatch.setattr(client_nodes, "ENCODES_MAX", encodes_max)
+            monkeypatch.setattr(client_nodes, "SLOW_REQUESTS_MAX", encodes_max)
             async with Client(url, timeout_s=0.1) as cache:
                 with pytest.raises(NoNodeAnswers, match=reason):
                     await cache.encode(PHOTO)
@@ -244,7 +244,7 @@ async def test_timeout_error_reports_time_spent_queued(
 async def test_client_waits_for_a_slow_but_healthy_node(
     method: str, looks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_nodes, "LOOK_AFTER_S", 0.05)
+    monkeypatch.setattr(client_nodes, "HEALTH_CHECK_INTERVAL_S", 0.05)
     monkeypatch.setattr(client_nodes, "CONNECT_TIMEOUT_S", 0.3)
     looked = 0
 
@@ -294,5 +294,5 @@ def test_password_in_url_is_rejected_without_echoing_it() -> None:
 @pytest.mark.parametrize(("header", "seconds"), [("2", 2.0), ("", None), ("Fri, 31 Dec 2027 23:59:59 GMT", None)])
 def test_refused_carries_retry_after(header: str, seconds: float | None) -> None:
     headers = {"Content-Type": "application/problem+json", "Retry-After": header}
-    refusal = client_nodes.Answer(503, headers, b'{"detail": "its process ended"}').refusal()
+    refusal = client_nodes.HttpResponse(503, headers, b'{"detail": "its process ended"}').to_error()
     assert (str(refusal), refusal.retry_after_s) == ("its process ended (503)", seconds)

@@ -7,26 +7,26 @@ import random
 
 import numpy as np
 import pytest
-from edgecache.client.answers import Wanted
-from edgecache.client.transports.payload_decoder import Looked
+from edgecache.client.models import RequestOptions
+from edgecache.client.transports.payload_decoder import PayloadDecoder
 from edgecache.protocol import messages, native, payload
 from edgecache.protocol.codecs import Codec
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
-from edgecache.protocol.namespaces import Namespace, kept_as
+from edgecache.protocol.namespaces import Namespace, storage_digest
 
 MINE, OTHER = EncoderIdentity.declared("mine", "1"), EncoderIdentity.declared("other", "1")
 A, B = bytes(32), b"\1" * 32
-ASK = Wanted("mine", None, None)
+ASK = RequestOptions("mine", None, None)
 
 
 @pytest.fixture(params=[True, False], ids=["in C", "in Python"])
-def looked(request, monkeypatch) -> Looked:
+def looked(request, monkeypatch) -> PayloadDecoder:
     """One that has read features of the encoder before, so it knows what they are like."""
     if request.param and not native.is_built:
         pytest.skip("the C extension was not built here, or is left out")
     monkeypatch.setattr(native, "is_built", request.param)
-    looked = Looked("n", lambda call: None)
-    assert looked.one(found(stored(B)), B, ASK) is not None
+    looked = PayloadDecoder("n", lambda call: None)
+    assert looked.decode(found(stored(B)), B, ASK) is not None
     return looked
 
 
@@ -41,18 +41,18 @@ def found(data: bytes):
 
 def batch(payloads):
     """An answer with these payloads; b"" for what is missing."""
-    sizes = [len(data) or messages.NOT_HERE for data in payloads]
+    sizes = [len(data) or messages.NOT_STORED for data in payloads]
     return messages.Batch(sizes), memoryview(b"".join(payloads))
 
 
 def test_valid_payload_is_decoded(looked) -> None:
-    features, expected = looked.one(found(stored(A)), A, ASK), payload.parse(stored(A))
+    features, expected = looked.decode(found(stored(A)), A, ASK), payload.parse(stored(A))
     assert features.array.tobytes() == expected.array().tobytes()
     assert not features.array.flags.writeable
     assert (features.key, features.fidelity, features.codec) == (expected.key, expected.fidelity, "int8")
     assert (features.source, features.node, features.shape, features.note) == ("memory", "n", (1, 99), {})
     assert features.kept.codes.nbytes == 99
-    sent = pickle.dumps(looked.one(found(stored(A)), A, ASK))  # to another process
+    sent = pickle.dumps(looked.decode(found(stored(A)), A, ASK))  # to another process
     assert pickle.loads(sent).key == features.key  # noqa: S301
 
 
@@ -70,28 +70,28 @@ def test_valid_payload_is_decoded(looked) -> None:
     ids=["silence", "a miss", "nothing", "cut off", "damaged", "another image's", "another encoder's"],
 )
 def test_invalid_response_is_a_miss(looked, answer) -> None:
-    assert looked.one(answer, A, ASK) is None
+    assert looked.decode(answer, A, ASK) is None
 
 
 def test_insufficient_fidelity_is_a_miss(looked) -> None:
-    assert looked.one(found(stored(A)), A, Wanted("mine", None, 0.99)) is not None
-    assert looked.one(found(stored(A)), A, Wanted("mine", None, 1.0)) is None
+    assert looked.decode(found(stored(A)), A, RequestOptions("mine", None, 0.99)) is not None
+    assert looked.decode(found(stored(A)), A, RequestOptions("mine", None, 1.0)) is None
 
 
 def test_namespaced_payload_uses_a_derived_digest(looked) -> None:
-    ask = Wanted("mine", None, None, Namespace("a secret of the program".replace(" ", "-")))
-    assert looked.one(found(stored(A)), A, ask) is None
+    ask = RequestOptions("mine", None, None, Namespace("a secret of the program".replace(" ", "-")))
+    assert looked.decode(found(stored(A)), A, ask) is None
     for _ in range(2):
-        assert looked.one(found(stored(kept_as(A, ask.namespace))), A, ask).key.digest == A
+        assert looked.decode(found(stored(storage_digest(A, ask.namespace))), A, ask).key.digest == A
 
 
 def test_each_payload_of_a_batch_is_verified(looked) -> None:
     first, second = stored(A), stored(A)  # the second was asked for by another digest
     answer = batch([first, b"", second])
-    assert list(looked.many(answer, [A, b"\2" * 32, B], ASK)) == [A]
-    assert looked.many(answer, [A], ASK) == {}, "an answer to other digests"
-    assert looked.many((messages.Batch([len(first) + 99]), memoryview(first)), [A], ASK).keys() <= {A}
-    assert looked.many(None, [A], ASK) == looked.many(batch([]), [], ASK) == {}
+    assert list(looked.decode_batch(answer, [A, b"\2" * 32, B], ASK)) == [A]
+    assert looked.decode_batch(answer, [A], ASK) == {}, "an answer to other digests"
+    assert looked.decode_batch((messages.Batch([len(first) + 99]), memoryview(first)), [A], ASK).keys() <= {A}
+    assert looked.decode_batch(None, [A], ASK) == looked.decode_batch(batch([]), [], ASK) == {}
 
 
 def test_c_and_python_agree_on_mixed_batches(looked) -> None:
@@ -109,6 +109,6 @@ def test_c_and_python_agree_on_mixed_batches(looked) -> None:
                 expected[digest] = payload.parse(data, FeatureKey(digest, MINE).packed).array().tobytes()
             except payload.CorruptPayload:
                 continue
-        taken = looked.many(batch(payloads), digests, ASK)
+        taken = looked.decode_batch(batch(payloads), digests, ASK)
         assert {digest: features.array.tobytes() for digest, features in taken.items()} == expected
         assert all(features.key.digest == digest for digest, features in taken.items())

@@ -12,30 +12,30 @@ from collections.abc import AsyncIterator, Callable
 
 import numpy as np
 import pytest
-from edgecache.client.answers import Wanted
-from edgecache.client.transports.pins import Pins
-from edgecache.client.transports.shared_memory import SharedMemory, attached
+from edgecache.client.models import RequestOptions
+from edgecache.client.transports.pins import PinTable
+from edgecache.client.transports.shared_memory import SharedMemoryTransport, attach_memory
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.serving import sharing as module
-from edgecache.node.serving.sharing import Sharing
+from edgecache.node.serving import shared_memory_server as module
+from edgecache.node.serving.shared_memory_server import SharedMemoryServer
 from edgecache.node.store.memory import pins, shared
 from edgecache.node.store.memory.arena import Arena
-from edgecache.node.store.memory.memory import MemoryStore
+from edgecache.node.store.memory.memory_store import MemoryStore
 from edgecache.protocol import native, payload
 from edgecache.protocol import shared_memory as layout
 from edgecache.protocol.features import Features
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
-from edgecache.protocol.shared_memory import rounded
+from edgecache.protocol.shared_memory import align_size
 
 from tests.client.forked import in_a_process
 
 pytestmark = [
-    pytest.mark.skipif(not shared._MAY_BE, reason="this system has no such memory"),
+    pytest.mark.skipif(not shared._IS_SUPPORTED, reason="this system has no such memory"),
     pytest.mark.skipif(not native.is_built, reason="the C extension was not built"),
 ]
 
 ADDRESS = f"\0edgecache-test-{os.getpid()}"
-MINE, ASK = EncoderIdentity.declared("mine", "1"), Wanted("mine", None, None)
+MINE, ASK = EncoderIdentity.declared("mine", "1"), RequestOptions("mine", None, None)
 CAPACITY = 2 << 20  # for some 60 features of 32 KB
 IMAGES = 200
 
@@ -59,13 +59,13 @@ def is_right(features: Features, image: int) -> bool:
     return np.array_equal(kept.codes, body.values) and np.array_equal(kept.scales, body.scales)
 
 
-class Node(Sharing):
+class Node(SharedMemoryServer):
     """A node's memory, handed out to programs."""
 
     def __init__(self) -> None:
         memory = shared.SharedMemory(CAPACITY)
         self.store = MemoryStore(CAPACITY, LRU(), Arena(CAPACITY, shared=memory))
-        super().__init__(memory, group=None, on_uses=lambda *_: None, tidy=self.store.take_back)
+        super().__init__(memory, group=None, on_accesses=lambda *_: None, reclaim=self.store.reclaim_client_pages)
         listening = socket.socket(socket.AF_UNIX)
         listening.bind(ADDRESS)
         listening.listen()
@@ -81,7 +81,7 @@ class Node(Sharing):
         self.store.check()
 
     def pinned_bytes(self) -> int:
-        self.store.take_back()
+        self.store.reclaim_client_pages()
         return self.store.pinned_bytes
 
 
@@ -99,13 +99,13 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
         ended(child)
 
 
-async def program(node: Node) -> tuple[SharedMemory, socket.socket]:
+async def program(node: Node) -> tuple[SharedMemoryTransport, socket.socket]:
     """One that may pin."""
-    memory, connection = await attached(ADDRESS, "n1")
-    memory.learn(ASK, MINE, memory.meaning)
-    before = len(node.memory.pins.programs)
+    memory, connection = await attach_memory(ADDRESS, "n1")
+    memory.record_encoder(ASK, MINE, memory.generation)
+    before = len(node.memory.pins.clients)
     assert is_right(memory.view(key(0).digest, ASK), 0)  # a copy: the node has not heard of its wish
-    await until(lambda: len(node.memory.pins.programs) > before)
+    await until(lambda: len(node.memory.pins.clients) > before)
     return memory, connection
 
 
@@ -168,14 +168,14 @@ async def test_concurrent_threads_leak_no_pins(node: Node) -> None:
     assert not any(memory._page_words[layout.PINS_WORD : layout.PINS_WORD + layout.PINS])
     last = memory.view(key(0).digest, ASK)
     assert len(memory._pins._free) == layout.PINS - 1
-    assert memory._pins._bytes == rounded(PAYLOADS[0].nbytes)
+    assert memory._pins._pinned_bytes == align_size(PAYLOADS[0].nbytes)
     del last
     connection.close()
 
 
 async def test_entry_removed_during_pinning_is_not_returned(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     memory, connection = await program(node)
-    pinned, tries = Pins.pinned, []
+    pinned, tries = PinTable.pin, []
 
     def late(*args):
         tries.append(1)
@@ -185,7 +185,7 @@ async def test_entry_removed_during_pinning_is_not_returned(node: Node, monkeypa
             node.store.remove(key(3).packed)
         return pinned(*args)
 
-    monkeypatch.setattr(Pins, "pinned", late)
+    monkeypatch.setattr(PinTable, "pin", late)
     assert is_right(memory.view(key(3).digest, ASK), 3)
     assert len(tries) == 2
     assert memory.view(key(3).digest, ASK) is None
@@ -211,10 +211,10 @@ async def test_views_beyond_the_pin_budget_are_copied(node: Node) -> None:
 async def test_corrupt_client_page_cannot_exceed_the_pin_budget(node: Node) -> None:
     memory, connection = await program(node)
     at = memory._map.find(bytes(PAYLOADS[0].data))
-    entries = [memory._entry(key(image).packed)[2] for image in range(20)]
+    entries = [memory._find_entry(key(image).packed)[2] for image in range(20)]
     assert at == entries[0][0]
     for number, (start, size, *_) in enumerate(entries):
-        memory._page_words[layout.PINS_WORD + number] = layout.pin_of(start, size)
+        memory._page_words[layout.PINS_WORD + number] = layout.pack_pin(start, size)
     memory._page_words[layout.PINS_WORD + 20] = 2**64 - 1
     memory._page_words[layout.BUDGET_WORD] = 2**64 - 1
     for image in range(20):
@@ -230,8 +230,8 @@ async def test_pins_of_a_killed_client_are_released(node: Node) -> None:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.connect(ADDRESS)
             _, (memory, page), _, _ = socket.recv_fds(connection, 1, 2)
-            program = SharedMemory(memory, page, "n1", connection=connection)
-            program.learn(ASK, MINE, program.meaning)
+            program = SharedMemoryTransport(memory, page, "n1", connection=connection)
+            program.record_encoder(ASK, MINE, program.generation)
             program.view(key(1).digest, ASK)
             while not program._page_words[layout.BUDGET_WORD]:
                 signal.sigtimedwait([], 0.001)
@@ -292,7 +292,7 @@ async def test_a_forked_process_keeps_its_views(node: Node) -> None:
     new = memory.view(key(5).digest, ASK)
     for image in (4, 5):
         node.store.remove(key(image).packed)
-    node.memory.beat()
+    node.memory.heartbeat()
     node.churn(200)
     node.store.put(PAYLOADS[0])
     os.write(tell, b"\0")
@@ -310,8 +310,8 @@ async def test_a_forked_process_keeps_its_views(node: Node) -> None:
 
 async def test_view_is_copied_without_the_c_extension(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(native, "is_built", False)
-    memory, connection = await attached(ADDRESS, "n1")
-    memory.learn(ASK, MINE, memory.meaning)
+    memory, connection = await attach_memory(ADDRESS, "n1")
+    memory.record_encoder(ASK, MINE, memory.generation)
     views = [memory.view(key(image).digest, ASK) for image in range(5)]
     for image in range(5):
         node.store.remove(key(image).packed)
@@ -332,11 +332,11 @@ async def test_views_stay_valid_under_concurrent_eviction(node: Node) -> None:
     pages = [page() for _ in range(2)]
     for descriptor in pages:
         words = memoryview(module.mmap.mmap(descriptor, layout.PAGE_BYTES)).cast("Q")
-        node.memory.pins.allow(descriptor, words)
+        node.memory.pins.register(descriptor, words)
 
     def look(descriptor: int) -> None:
-        program = SharedMemory(node.memory.readable, descriptor, "n1")
-        program.learn(ASK, MINE, program.meaning)
+        program = SharedMemoryTransport(node.memory.readable, descriptor, "n1")
+        program.record_encoder(ASK, MINE, program.generation)
         rng, held, seen = random.Random(descriptor), [], 0
         while seen < 1500:
             image = rng.randrange(IMAGES)
@@ -352,7 +352,7 @@ async def test_views_stay_valid_under_concurrent_eviction(node: Node) -> None:
     while running:
         for _ in range(50):
             node.store.put(PAYLOADS[rng.randrange(IMAGES)])
-        node.memory.beat()
+        node.memory.heartbeat()
         for child in tuple(running):
             if (status := ended(child, os.WNOHANG)) is not None:
                 running.discard(child)
@@ -360,6 +360,6 @@ async def test_views_stay_valid_under_concurrent_eviction(node: Node) -> None:
     assert ends == [0, 0]
     node.store.check()
     for descriptor in pages:
-        node.memory.pins.end(descriptor)
+        node.memory.pins.unregister(descriptor)
         os.close(descriptor)
     assert node.pinned_bytes() == 0

@@ -10,15 +10,14 @@ from functools import partial
 
 import numpy as np
 import pytest
-from edgecache.client.answers import Wanted
-from edgecache.client.transports.buffer_pool import Results
-from edgecache.client.transports.shared_memory import ALIVE_NS, SharedMemory
+from edgecache.client.models import RequestOptions
+from edgecache.client.transports.buffer_pool import BufferPool
+from edgecache.client.transports.shared_memory import HEARTBEAT_TIMEOUT_NS, SharedMemoryTransport
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.store.memory import shared as node_memory
 from edgecache.node.store.memory.arena import Arena
-from edgecache.node.store.memory.memory import MemoryStore
-from edgecache.protocol import atomics as ordered
-from edgecache.protocol import native, payload
+from edgecache.node.store.memory.memory_store import MemoryStore
+from edgecache.protocol import atomics, native, payload
 from edgecache.protocol import shared_memory as layout
 from edgecache.protocol.codecs import Codec
 from edgecache.protocol.features import Source
@@ -28,9 +27,9 @@ from xxhash import xxh3_64_intdigest
 
 from tests.client.forked import in_a_process
 
-pytestmark = pytest.mark.skipif(not node_memory._MAY_BE, reason="this system has no such memory")
+pytestmark = pytest.mark.skipif(not node_memory._IS_SUPPORTED, reason="this system has no such memory")
 
-MINE, ASK = EncoderIdentity.declared("mine", "1"), Wanted("mine", None, None)
+MINE, ASK = EncoderIdentity.declared("mine", "1"), RequestOptions("mine", None, None)
 
 
 @pytest.fixture(params=["C", "Python", "another processor"], autouse=True)
@@ -41,8 +40,8 @@ def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     if request.param == "Python":
         monkeypatch.setattr(native, "is_built", False)
     if request.param == "another processor":
-        monkeypatch.setattr(ordered, "IS_ORDERED", False)
-    if not ordered.can_be():
+        monkeypatch.setattr(atomics, "IS_ORDERED", False)
+    if not atomics.is_supported():
         pytest.skip("this processor needs the C extension")
     return str(request.param)
 
@@ -55,8 +54,8 @@ class Node:
         self.store = MemoryStore(capacity_bytes, LRU(), Arena(capacity_bytes, shared=self.shared))
         self.page = os.memfd_create("page")
         os.ftruncate(self.page, layout.PAGE_BYTES)
-        self.program = SharedMemory(self.shared.readable, self.page, "n1")
-        self.program.learn(ASK, MINE, self.program.meaning)
+        self.program = SharedMemoryTransport(self.shared.readable, self.page, "n1")
+        self.program.record_encoder(ASK, MINE, self.program.generation)
 
     def put(self, image: int, shape: tuple[int, int] = (4, 64), **more) -> payload.Payload:
         made = np.random.default_rng(image).standard_normal(shape, np.float32)
@@ -64,11 +63,11 @@ class Node:
         self.store.put(kept)
         return kept
 
-    def get(self, image: int, ask: Wanted = ASK):
-        self.shared.beat()
+    def get(self, image: int, ask: RequestOptions = ASK):
+        self.shared.heartbeat()
         return self.program.get(digest(image), ask)
 
-    def uses(self) -> int:
+    def recent_accesses(self) -> int:
         return int.from_bytes(os.pread(self.page, 8, 0), "little")
 
 
@@ -93,7 +92,7 @@ def test_read_returns_the_stored_features(node: Node) -> None:
             assert (found.source, found.node, found.dtype, found.note) == (Source.MEMORY, "n1", "float32", {})
             assert repr(found) == repr(copy.copy(found))
     assert node.get(99) is None
-    assert node.uses() == 2 * len(shapes)
+    assert node.recent_accesses() == 2 * len(shapes)
 
 
 @pytest.mark.parametrize("codec", list(Codec))
@@ -122,8 +121,8 @@ def test_batch_read(node: Node, way: str) -> None:
         np.array_equal(found.array, one.array()) and found.key == one.key
         for found, one in zip(node.program.get_many(images, ASK).values(), kept, strict=True)
     )
-    node.shared.beat()
-    together = node.program.get_together(images, ASK)
+    node.shared.heartbeat()
+    together = node.program.get_many_native(images, ASK)
     if way == "Python":
         assert together == {}
         return
@@ -134,42 +133,46 @@ def test_batch_read(node: Node, way: str) -> None:
         together[images[3]].colour  # noqa: B018
     node.store.remove(kept[3].key.packed)
     node.put(4, (5, 64))  # of another shape than the others
-    uses = node.uses()
-    some = node.program.get_together(images, ASK)
+    uses = node.recent_accesses()
+    some = node.program.get_many_native(images, ASK)
     assert list(some) == images[:3] + images[5:]
     assert all(np.array_equal(found.array, kept[images.index(name)].array()) for name, found in some.items())
     assert some[images[7]].key == kept[7].key
-    assert node.uses() == uses + 18
+    assert node.recent_accesses() == uses + 18
     assert node.program.get_many(images, ASK).keys() == {*images} - {images[3]}
     for wrong in ([images[0][:-1]], []):
-        assert node.program.get_together(wrong, ASK) == {}
+        assert node.program.get_many_native(wrong, ASK) == {}
 
 
 def test_entry_must_match_the_request_options(node: Node) -> None:
     kept = node.put(1)
-    assert node.get(1, Wanted("mine", None, kept.fidelity)) is not None
-    assert node.get(1, Wanted("mine", None, 1.0)) is None
-    assert node.get(1, Wanted("mine", "2", None)) is None
-    assert node.get(1, Wanted(None, None, None)) is None
-    assert node.get(1, Wanted("mine", None, None, Namespace("a-secret-of-its-own"))) is None
+    assert node.get(1, RequestOptions("mine", None, kept.fidelity)) is not None
+    assert node.get(1, RequestOptions("mine", None, 1.0)) is None
+    assert node.get(1, RequestOptions("mine", "2", None)) is None
+    assert node.get(1, RequestOptions(None, None, None)) is None
+    assert node.get(1, RequestOptions("mine", None, None, Namespace("a-secret-of-its-own"))) is None
 
 
 def test_new_generation_invalidates_the_resolved_encoder(node: Node) -> None:
     node.put(1)
-    before = node.program.meaning
+    before = node.program.generation
     assert node.get(1) is not None
-    node.shared.meaning_changed()
+    node.shared.bump_generation()
     assert node.get(1) is None
-    node.program.learn(ASK, MINE, before)  # the answer to a question from before the change
+    node.program.record_encoder(ASK, MINE, before)  # the answer to a question from before the change
     assert node.get(1) is None
-    node.program.learn(ASK, MINE, node.program.meaning)
+    node.program.record_encoder(ASK, MINE, node.program.generation)
     assert node.get(1) is not None
 
 
 def test_stale_heartbeat_disables_reads(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.put(1)
     now = node_memory.time.monotonic_ns()
-    for later, is_believed in ((ALIVE_NS // 2, True), (2 * ALIVE_NS, False), (-ALIVE_NS, False)):
+    for later, is_believed in (
+        (HEARTBEAT_TIMEOUT_NS // 2, True),
+        (2 * HEARTBEAT_TIMEOUT_NS, False),
+        (-HEARTBEAT_TIMEOUT_NS, False),
+    ):
         monkeypatch.setattr(node_memory.time, "monotonic_ns", lambda later=later: now + later)
         assert (node.program.get(digest(1), ASK) is not None) == is_believed
 
@@ -193,21 +196,21 @@ def test_buffer_is_not_reused_while_referenced(node: Node) -> None:
 
 def test_idle_buffer_pool_is_emptied() -> None:
     calls = []
-    results = Results(calls.append)
+    results = BufferPool(calls.append)
     for _ in range(3):
-        results.array(100, 300)
-    assert (len(calls), results._kept_bytes) == (1, 120_000)
+        results.allocate_array(100, 300)
+    assert (len(calls), results._free_bytes) == (1, 120_000)
     calls.pop()()  # some came
-    assert (len(calls), results._kept_bytes) == (1, 120_000)
+    assert (len(calls), results._free_bytes) == (1, 120_000)
     calls.pop()()
-    assert (len(calls), results._kept_bytes) == (0, 0)
+    assert (len(calls), results._free_bytes) == (0, 0)
 
     def closed(_call: object) -> None:
         raise RuntimeError
 
-    results = Results(closed)
-    results.array(100, 300)
-    assert results._kept_bytes == 0
+    results = BufferPool(closed)
+    results.allocate_array(100, 300)
+    assert results._free_bytes == 0
 
 
 def read_while_it_changes(reads: int, capacity: int = 12, images: int = 40) -> None:
@@ -233,7 +236,7 @@ def read_while_it_changes(reads: int, capacity: int = 12, images: int = 40) -> N
     while running:
         for _ in range(100):
             node.store.put(made[rng.randrange(images)])
-        node.shared.beat()
+        node.shared.heartbeat()
         for child in tuple(running):
             ended, status = os.waitpid(child, os.WNOHANG)
             if ended:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from edgecache.client.images.pixel_files import bmp_parts, bmp_rows
+from edgecache.client.images.pixel_files import iter_bmp_chunks, pack_bmp_rows
 
 RNG = np.random.default_rng(5)
 CORRIDOR, STREET = (np.kron(RNG.integers(0, 255, (6, 8, 3)), np.ones((20, 20, 1))).astype(np.uint8) for _ in range(2))
@@ -17,7 +17,7 @@ CORRIDOR, STREET = (np.kron(RNG.integers(0, 255, (6, 8, 3)), np.ones((20, 20, 1)
 def bmp(pixels: Any) -> bytes:
     """A picture's file, as a client sends it."""
     height, width = pixels.shape[:2]
-    return b"".join(bmp_parts(width, height, lambda start, end: bmp_rows(pixels[start:end])))
+    return b"".join(iter_bmp_chunks(width, height, lambda start, end: pack_bmp_rows(pixels[start:end])))
 
 
 def film(

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from edgecache import Client, SyncClient
-from edgecache.client.video.regions import overlap, tiles
+from edgecache.client.video.regions import intersection_over_union, split_into_tiles
 from edgecache.protocol.errors import InvalidValue
 from PIL import Image
 
@@ -60,9 +60,9 @@ async def test_only_changed_tiles_are_encoded() -> None:
 
 
 def test_tiles_cover_the_image() -> None:
-    assert tiles(np.zeros((5, 7, 3)), 2) == [(0, 0, 3, 2), (3, 0, 7, 2), (0, 2, 3, 5), (3, 2, 7, 5)]
-    assert overlap((0, 0, 4, 4), (2, 0, 6, 4)) == pytest.approx(1 / 3)
-    assert overlap((0, 0, 1, 1), (5, 5, 6, 6)) == 0
+    assert split_into_tiles(np.zeros((5, 7, 3)), 2) == [(0, 0, 3, 2), (3, 0, 7, 2), (0, 2, 3, 5), (3, 2, 7, 5)]
+    assert intersection_over_union((0, 0, 4, 4), (2, 0, 6, 4)) == pytest.approx(1 / 3)
+    assert intersection_over_union((0, 0, 1, 1), (5, 5, 6, 6)) == 0
 
 
 async def test_invalid_regions_are_rejected() -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from edgecache.client.video.likeness import SIDE, Thumbnail
-from edgecache.client.video.reuse import CHECK_EVERY, KEY_FRAMES, Look, Reuse
+from edgecache.client.video.distance import SIDE, Thumbnail
+from edgecache.client.video.reuse import CHECK_INTERVAL_MAX, KEY_FRAMES, ReuseDecision, ReusePolicy
 from edgecache.protocol.errors import InvalidValue
 
 SCENE = np.random.default_rng(1).random((SIDE, SIDE, 3), dtype=np.float32)
@@ -20,24 +20,26 @@ def frame(changed: float = 0.0, kind: object = "720p", scene: np.ndarray = SCENE
     return Thumbnail(pixels, kind)
 
 
-def shown(rule: Reuse[int], thumbnail: Thumbnail, number: int = 0, features: np.ndarray = FEATURES) -> Look[int]:
+def shown(
+    rule: ReusePolicy[int], thumbnail: Thumbnail, number: int = 0, features: np.ndarray = FEATURES
+) -> ReuseDecision[int]:
     """Show a frame, and have it encoded if the rule says so."""
-    look = rule.look(thumbnail)
+    look = rule.decide(thumbnail)
     if look.reused is None:
         rule.learn(look, features, number)
     return look
 
 
-def settled(promise: float = 0.99) -> Reuse[int]:
+def settled(promise: float = 0.99) -> ReusePolicy[int]:
     """A rule that has seen the scene for a while."""
-    rule: Reuse[int] = Reuse(promise)
-    for _ in range(4 * CHECK_EVERY):
+    rule: ReusePolicy[int] = ReusePolicy(promise)
+    for _ in range(4 * CHECK_INTERVAL_MAX):
         shown(rule, frame())
     return rule
 
 
 def test_the_first_frame_is_encoded_and_a_still_scene_reuses_it() -> None:
-    rule: Reuse[int] = Reuse()
+    rule: ReusePolicy[int] = ReusePolicy()
     assert shown(rule, frame()).reused is None
     looks = [shown(rule, frame(), number) for number in range(1, 200)]
     assert sum(look.reused is None for look in looks) < 20
@@ -73,7 +75,7 @@ def test_frame_of_a_different_size_is_encoded() -> None:
 
 def test_first_check_detects_a_sensitive_encoder() -> None:
     """Its features of one still scene differ each time, so nothing is reused."""
-    rule: Reuse[int] = Reuse()
+    rule: ReusePolicy[int] = ReusePolicy()
     rng = np.random.default_rng(4)
     reused = 0
     for _ in range(100):
@@ -90,12 +92,12 @@ def test_a_promise_of_one_reuses_nothing() -> None:
 @pytest.mark.parametrize("promise", [0, -1, 1.01, float("nan"), float("inf")])
 def test_invalid_promise_is_rejected(promise: float) -> None:
     with pytest.raises(InvalidValue, match="expected a cosine above 0, at most 1"):
-        Reuse(promise)
+        ReusePolicy(promise)
 
 
 def test_encoder_change_resets_the_policy() -> None:
     rule = settled()
-    rule.forget()
+    rule.reset()
     assert shown(rule, frame()).reused is None
 
 
@@ -113,7 +115,7 @@ def test_key_frames_are_bounded() -> None:
 
 
 def test_violation_bound_falls_with_each_check() -> None:
-    rule: Reuse[int] = Reuse()
+    rule: ReusePolicy[int] = ReusePolicy()
     assert rule.stats.broken_share_max == 1
     shares = []
     for _ in range(500):

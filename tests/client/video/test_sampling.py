@@ -12,7 +12,7 @@ from edgecache.protocol.errors import InvalidValue
 def taken(rate: float, fps: float, seconds: float = 10) -> list[float]:
     sampler = Sampler(fps, 1 / rate)
     times = [number / rate for number in range(round(seconds * rate))]
-    return [time for time in times if sampler.takes(time)]
+    return [time for time in times if sampler.sample(time)]
 
 
 @pytest.mark.parametrize("rate", [5, 12.5, 24, 25, 29.97, 30, 60])
@@ -28,19 +28,19 @@ def test_rate_above_source_rate_selects_every_frame() -> None:
 
 def test_jitter_loses_no_frames() -> None:
     sampler = Sampler(5, 0.2)
-    assert all(sampler.takes(number / 5 + 0.03 * (-1) ** number) for number in range(100))
+    assert all(sampler.sample(number / 5 + 0.03 * (-1) ** number) for number in range(100))
 
 
 def test_after_a_gap_there_is_no_burst() -> None:
     sampler = Sampler(5, 1 / 30)
-    assert sampler.takes(0)
-    assert [sampler.takes(60 + number / 30) for number in range(4)] == [True, False, False, False]
+    assert sampler.sample(0)
+    assert [sampler.sample(60 + number / 30) for number in range(4)] == [True, False, False, False]
 
 
 def test_timeline_is_monotonic() -> None:
     timeline = Timeline(0.1)
     times = [100.0, 100.1, None, 100.3, 0.0, 0.1, math.nan, 5.0]
-    assert [timeline.at(time) for time in times] == pytest.approx([0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 5.4])
+    assert [timeline.advance(time) for time in times] == pytest.approx([0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 5.4])
 
 
 @pytest.mark.parametrize("fps", [0, -1, math.nan, math.inf, 1001])

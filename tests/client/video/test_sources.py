@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from edgecache.client.images.files import Unreadable
-from edgecache.client.video.sources import Kind, source_of
+from edgecache.client.video.sources import SourceKind, parse_source
 from edgecache.protocol.errors import InvalidValue
 
 
@@ -28,7 +28,7 @@ from edgecache.protocol.errors import InvalidValue
     ],
 )
 def test_name_contains_only_scheme_host_and_port(address: str, name: str) -> None:
-    source = source_of(address)
+    source = parse_source(address)
     assert source.name == name
     assert source.address.partition("://")[2] == address.partition("://")[2]
 
@@ -36,18 +36,18 @@ def test_name_contains_only_scheme_host_and_port(address: str, name: str) -> Non
 def test_source_kind_is_detected(tmp_path: Path) -> None:
     film = tmp_path / "a:b.mp4"
     film.touch()
-    assert source_of(film).kind is Kind.FILM
-    assert source_of(film).address == f"file:{film}"
-    assert source_of(tmp_path).kind is Kind.FOLDER
-    assert source_of("/dev/null").kind is Kind.DEVICE
-    assert source_of("rtmp://server/live").kind is Kind.CAMERA
-    assert source_of("https://server/film.mp4").kind is Kind.WEB
+    assert parse_source(film).kind is SourceKind.FILM
+    assert parse_source(film).address == f"file:{film}"
+    assert parse_source(tmp_path).kind is SourceKind.FOLDER
+    assert parse_source("/dev/null").kind is SourceKind.DEVICE
+    assert parse_source("rtmp://server/live").kind is SourceKind.CAMERA
+    assert parse_source("https://server/film.mp4").kind is SourceKind.WEB
 
 
 def test_invalid_source_is_rejected() -> None:
     with pytest.raises(Unreadable, match="No such file"):
-        source_of("missing.mp4")
+        parse_source("missing.mp4")
     for address in ("ftp://admin:hunter2@camera/", "concat://a|b", "rtsp://", "rtmp:///live", "a\0b"):
         with pytest.raises(InvalidValue, match="expected a video file") as refusal:
-            source_of(address)
+            parse_source(address)
         assert "hunter2" not in str(refusal.value)

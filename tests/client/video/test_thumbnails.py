@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from edgecache.client.video.thumbnails import thumbnail_of
+from edgecache.client.video.thumbnails import make_thumbnail
 from PIL import Image
 
 # A scene without fine detail, as wide as a camera's.
@@ -32,20 +32,20 @@ async def test_all_image_types_give_nearly_the_same_thumbnail(tmp_path: Path) ->
         tmp_path / "frame.jpg",
         str(tmp_path / "frame.jpg"),
     ]
-    expected = await thumbnail_of(PIXELS)
+    expected = await make_thumbnail(PIXELS)
     assert expected is not None
     assert expected.pixels.shape == (32, 32, 3)
     assert expected.pixels.min() >= 0
     assert expected.pixels.max() <= 1
     for form in forms:
-        made = await thumbnail_of(form)
+        made = await make_thumbnail(form)
         assert made is not None, form
         assert np.abs(made.pixels - expected.pixels).max() < 0.02, form
 
 
 @pytest.mark.parametrize("mode", ["1", "L", "P", "LA", "RGBA", "CMYK", "YCbCr"])
 async def test_every_8_bit_mode_has_a_thumbnail(mode: str) -> None:
-    assert await thumbnail_of(PICTURE.convert(mode)) is not None
+    assert await make_thumbnail(PICTURE.convert(mode)) is not None
 
 
 async def test_unsupported_input_has_no_thumbnail(tmp_path: Path) -> None:
@@ -54,10 +54,10 @@ async def test_unsupported_input_has_no_thumbnail(tmp_path: Path) -> None:
         np.zeros((0, 4, 3), np.uint8), np.zeros(4, np.uint8), PICTURE.convert("I"), PICTURE.convert("F"),
         b"", b"no picture", tmp_path / "missing.jpg", "\0", 7, None,
     ):  # fmt: skip
-        assert await thumbnail_of(image) is None, image
+        assert await make_thumbnail(image) is None, image
 
 
 async def test_smallest_image_has_a_thumbnail() -> None:
-    made = await thumbnail_of(np.full((1, 1, 3), 255, np.uint8))
+    made = await make_thumbnail(np.full((1, 1, 3), 255, np.uint8))
     assert made is not None
     assert made.pixels.min() == pytest.approx(1)

@@ -183,7 +183,7 @@ async def test_first_frame_raises_without_a_node(corridor: Path) -> None:
 
 
 async def test_new_files_in_a_directory_are_delivered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(folder, "LOOK_S", 0.02)
+    monkeypatch.setattr(folder, "POLL_INTERVAL_S", 0.02)
     shots = tmp_path / "shots"
     shots.mkdir()
     for name in ("1.png", "2.png"):
@@ -253,7 +253,7 @@ async def camera() -> Any:
 async def test_reconnects_after_a_camera_disconnects(
     camera: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(decoding, "_PAUSE_FIRST_S", 0.05)
+    monkeypatch.setattr(decoding, "_BACKOFF_INITIAL_S", 0.05)
     async with Client(NOWHERE, **MINE) as cache:
         watched = cache.watch(camera.url, fps=50)
         before = [await anext(watched) for _ in range(5)]
@@ -269,8 +269,8 @@ async def test_reconnects_after_a_camera_disconnects(
 async def test_reconnects_after_a_camera_times_out(
     camera: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(decoding, "_PAUSE_FIRST_S", 0.05)
-    monkeypatch.setattr(decoding, "SILENCE_S", 0.5)
+    monkeypatch.setattr(decoding, "_BACKOFF_INITIAL_S", 0.05)
+    monkeypatch.setattr(decoding, "READ_TIMEOUT_S", 0.5)
     async with Client(NOWHERE, **MINE) as cache:
         watched = cache.watch(camera.url, fps=50)
         await anext(watched)
@@ -309,7 +309,7 @@ async def test_a_slow_encoder_drops_frames_and_never_lags(camera: Any) -> None:
 async def test_waits_for_an_unreachable_node(
     corridor: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(watch, "_PAUSE_FIRST_S", 0.01)
+    monkeypatch.setattr(watch, "_BACKOFF_INITIAL_S", 0.01)
     caplog.set_level(logging.WARNING)
     async with Client(NOWHERE, **MINE) as cache:
         stream, calls = cache.stream("door"), 0
@@ -330,7 +330,7 @@ async def test_waits_for_an_unreachable_node(
 async def test_watch_survives_an_interruption_of_rtsp(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(decoding, "_PAUSE_FIRST_S", 0.05)
+    monkeypatch.setattr(decoding, "_BACKOFF_INITIAL_S", 0.05)
     camera = RtspCamera(film(tmp_path / "corridor.ts", [CORRIDOR] * 50, 25, codec="mpeg2video"), "hunter2")
     port = await camera.start()
     async with Client(NOWHERE, **MINE) as cache:
@@ -361,7 +361,7 @@ for _ in range(10):  # A busy reader may consume a whole session before it sees 
 async def test_an_rtmp_stream_is_watched_through_an_interruption(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(decoding, "_PAUSE_FIRST_S", 0.05)
+    monkeypatch.setattr(decoding, "_BACKOFF_INITIAL_S", 0.05)
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         url = f"rtmp://127.0.0.1:{free.getsockname()[1]}/live/hunter2"

@@ -9,32 +9,32 @@ from pathlib import Path
 import pytest
 from edgecache.common import files
 from edgecache.common.discovery import address_book
-from edgecache.common.discovery.address_book import PEERS_MAX, AddressBook, RememberedPeer
+from edgecache.common.discovery.address_book import PEERS_MAX, AddressBook, SavedPeer
 
 
-def peer(number: int, host: str = "10.0.0.1") -> RememberedPeer:
-    return RememberedPeer(f"{number:032x}", f"camera-{number}", (host, 7441), f"{number:032x}")
+def peer(number: int, host: str = "10.0.0.1") -> SavedPeer:
+    return SavedPeer(f"{number:032x}", f"camera-{number}", (host, 7441), f"{number:032x}")
 
 
 async def test_peers_survive_restart_most_recent_first(tmp_path: Path) -> None:
     book = AddressBook(tmp_path / "peers.json")
     for number in (1, 2, 1):
-        book.remember(peer(number))
+        book.add(peer(number))
     assert await book.save()
     assert AddressBook(tmp_path / "peers.json").peers() == [peer(1), peer(2)]
 
 
 def test_moved_peer_is_saved_with_new_address(tmp_path: Path) -> None:
     book = AddressBook(None)
-    book.remember(peer(1))
-    book.remember(peer(1, "10.0.0.2"))
+    book.add(peer(1))
+    book.add(peer(1, "10.0.0.2"))
     assert book.peers() == [peer(1, "10.0.0.2")]
 
 
 def test_saved_peers_are_bounded() -> None:
     book = AddressBook(None)
     for number in range(PEERS_MAX + 5):
-        book.remember(peer(number))
+        book.add(peer(number))
     assert len(book.peers()) == PEERS_MAX
     assert book.peers()[-1] == peer(5)
 
@@ -42,10 +42,10 @@ def test_saved_peers_are_bounded() -> None:
 async def test_nothing_is_written_when_nothing_changed(tmp_path: Path) -> None:
     path = tmp_path / "peers.json"
     book = AddressBook(path)
-    book.remember(peer(1))
+    book.add(peer(1))
     assert await book.save()
     before = path.stat().st_ino
-    book.remember(peer(1))
+    book.add(peer(1))
     assert await book.save()
     assert path.stat().st_ino == before
 
@@ -54,7 +54,7 @@ async def test_concurrent_saves_do_not_conflict(tmp_path: Path) -> None:
     book = AddressBook(tmp_path / "peers.json")
     saves = []
     for number in range(5):
-        book.remember(peer(number))
+        book.add(peer(number))
         saves.append(asyncio.create_task(book.save()))
     assert all(await asyncio.gather(*saves))
     assert len(AddressBook(tmp_path / "peers.json").peers()) == 5
@@ -80,7 +80,7 @@ async def test_invalid_file_is_moved_aside(tmp_path: Path, content: bytes) -> No
     book = AddressBook(path)
     assert book.peers() == []
     assert path.with_name("peers.json.corrupt").read_bytes() == content
-    book.remember(peer(1))
+    book.add(peer(1))
     assert await book.save()
     assert AddressBook(path).peers() == [peer(1)]
 
@@ -91,7 +91,7 @@ async def test_a_symlink_is_not_followed(tmp_path: Path) -> None:
     path = tmp_path / "peers.json"
     path.symlink_to(elsewhere)
     book = AddressBook(path)
-    book.remember(peer(1))
+    book.add(peer(1))
     assert await book.save()
     assert elsewhere.read_text() == '{"peers": []}'
     assert AddressBook(path).peers() == [peer(1)]
@@ -102,7 +102,7 @@ async def test_write_failure_is_logged_once_and_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, code: int
 ) -> None:
     book = AddressBook(tmp_path / "peers.json")
-    book.remember(peer(1))
+    book.add(peer(1))
     with monkeypatch.context() as broken:
 
         def refuse(path: Path, content: bytes) -> None:
@@ -119,15 +119,15 @@ async def test_writes_back_off_when_disk_is_full(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(files, "RETRY_S", 0.02)
     (tmp_path / "peers.json.tmp").mkdir()  # no file can be written there
     book = AddressBook(tmp_path / "peers.json")
-    book.remember(peer(1))
-    assert book.has_news
+    book.add(peer(1))
+    assert book.needs_save
     assert not await book.save()
-    assert not book.has_news
+    assert not book.needs_save
     await asyncio.sleep(0.03)
-    assert book.has_news
+    assert book.needs_save
 
 
 async def test_a_book_without_a_file_is_never_saved() -> None:
     book = AddressBook(None)
-    book.remember(peer(1))
+    book.add(peer(1))
     assert not await book.save()

@@ -9,13 +9,13 @@ import pytest
 from edgecache.common.discovery import interfaces
 from edgecache.common.discovery.interfaces import (
     InterfaceAddress,
-    OwnAddresses,
-    announced,
-    is_only_here,
+    LocalAddresses,
+    addresses_to_announce,
+    get_local_addresses,
+    is_host_local,
     is_tunnel,
     is_virtual,
-    own_addresses,
-    present_addresses,
+    list_interface_addresses,
 )
 
 LO = InterfaceAddress("lo", 1, "127.0.0.1", 8)
@@ -27,40 +27,40 @@ VPN = InterfaceAddress("home-vpn", 5, "10.8.0.2", 24, is_tunnel=True)
 
 
 def test_a_loopback_node_is_announced_only_on_loopback() -> None:
-    assert announced("127.0.0.1", HOST) == [LO]
-    assert announced("localhost", HOST) == [LO]
+    assert addresses_to_announce("127.0.0.1", HOST) == [LO]
+    assert addresses_to_announce("localhost", HOST) == [LO]
 
 
 def test_all_of_127_is_loopback() -> None:
-    assert announced("127.0.0.9", HOST) == [InterfaceAddress("lo", 1, "127.0.0.9", 8)]
+    assert addresses_to_announce("127.0.0.9", HOST) == [InterfaceAddress("lo", 1, "127.0.0.9", 8)]
 
 
 def test_an_address_is_announced_on_the_interface_that_has_it() -> None:
-    assert announced("192.168.1.21", HOST) == [WIFI]
+    assert addresses_to_announce("192.168.1.21", HOST) == [WIFI]
 
 
 def test_an_address_that_no_interface_has_is_announced_nowhere() -> None:
-    assert announced("192.168.1.99", HOST) == []
+    assert addresses_to_announce("192.168.1.99", HOST) == []
 
 
 @pytest.mark.parametrize("host", ["::1", "fe80::1", "camera.example", "not an address"])
 def test_only_ipv4_addresses_are_announced(host: str) -> None:
-    assert announced(host, HOST) == []
+    assert addresses_to_announce(host, HOST) == []
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", ""])
 def test_wildcard_host_is_announced_on_physical_interfaces(host: str) -> None:
-    assert announced(host, HOST) == [LO, ETH, WIFI]
+    assert addresses_to_announce(host, HOST) == [LO, ETH, WIFI]
 
 
 def test_a_device_with_only_a_virtual_interface_uses_it() -> None:
-    assert announced("0.0.0.0", [LO, DOCKER]) == [LO, DOCKER]
+    assert addresses_to_announce("0.0.0.0", [LO, DOCKER]) == [LO, DOCKER]
 
 
 def test_tunnel_is_skipped_unless_listened_on_explicitly() -> None:
-    assert announced("0.0.0.0", [LO, VPN, ETH]) == [LO, ETH]
-    assert announced("0.0.0.0", [LO, VPN]) == [LO]
-    assert announced("10.8.0.2", [LO, VPN, ETH]) == [VPN]
+    assert addresses_to_announce("0.0.0.0", [LO, VPN, ETH]) == [LO, ETH]
+    assert addresses_to_announce("0.0.0.0", [LO, VPN]) == [LO]
+    assert addresses_to_announce("10.8.0.2", [LO, VPN, ETH]) == [VPN]
 
 
 @pytest.mark.parametrize("name", ["tun0", "wg0", "wg-home", "tailscale0", "ztabcdefgh", "utun3", "tap0", "ppp0"])
@@ -99,19 +99,19 @@ def test_local_addresses_are_ordered_by_reachability(
     monkeypatch: pytest.MonkeyPatch, found: Sequence[tuple[str, str]], lan: Sequence[str]
 ) -> None:
     device(monkeypatch, *found)
-    own = own_addresses("::")
-    assert own == OwnAddresses(tuple(lan), frozenset(host for _, host in found))
-    assert own.first == (lan[0] if lan else "")
+    own = get_local_addresses("::")
+    assert own == LocalAddresses(tuple(lan), frozenset(host for _, host in found))
+    assert own.preferred == (lan[0] if lan else "")
 
 
 def test_host_local_addresses_are_recognized() -> None:
-    assert is_only_here("127.0.0.1")
-    assert is_only_here("fe80::2%3")
-    assert not is_only_here("10.0.0.2")
+    assert is_host_local("127.0.0.1")
+    assert is_host_local("fe80::2%3")
+    assert not is_host_local("10.0.0.2")
 
 
 def test_without_a_network_a_node_is_announced_on_loopback() -> None:
-    assert announced("0.0.0.0", [LO]) == [LO]
+    assert addresses_to_announce("0.0.0.0", [LO]) == [LO]
 
 
 @pytest.mark.parametrize(
@@ -127,4 +127,4 @@ def test_interfaces_that_lead_to_other_devices_are_not_virtual(name: str) -> Non
 
 
 def test_this_machine_has_loopback() -> None:
-    assert "127.0.0.1" in [a.address for a in present_addresses() if a.is_loopback]
+    assert "127.0.0.1" in [a.address for a in list_interface_addresses() if a.is_loopback]

@@ -11,13 +11,13 @@ from dataclasses import replace
 
 import pytest
 from edgecache.common.discovery import mdns as discovery
+from edgecache.common.discovery.candidates import Announcement, IgnoreReason, PeerCandidate
 from edgecache.common.discovery.interfaces import InterfaceAddress
-from edgecache.common.discovery.mdns import SERVICE_TYPE, MdnsDiscovery, find_nodes, hear_nodes
-from edgecache.common.discovery.sightings import Announcement, Ignored, Sighting
+from edgecache.common.discovery.mdns import SERVICE_TYPE, MdnsDiscovery, browse_nodes, find_nodes
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
-from tests.common.discovery.test_sightings import txt
+from tests.common.discovery.test_candidates import txt
 
 LO = InterfaceAddress("lo", 1, "127.0.0.1", 8)
 ETH = InterfaceAddress("eth0", 2, "192.0.2.20", 24)
@@ -32,21 +32,21 @@ def me(cluster: str = "home", name: str = "camera", **changed: int) -> Announcem
     )
 
 
-class Seen:
+class CandidateRecorder:
     """Records the candidates that one node discovers."""
 
     def __init__(self) -> None:
-        self.seen: list[Sighting] = []
+        self.seen: list[PeerCandidate] = []
         self._more = asyncio.Event()
 
-    def __call__(self, sighting: Sighting) -> None:
+    def __call__(self, sighting: PeerCandidate) -> None:
         self.seen.append(sighting)
         self._more.set()
 
     async def until_ids(self, ids: set[str]) -> None:
         await self.until(lambda seen: {sighting.id for sighting in seen} == ids)
 
-    async def until(self, enough: Callable[[list[Sighting]], bool]) -> None:
+    async def until(self, enough: Callable[[list[PeerCandidate]], bool]) -> None:
         async with asyncio.timeout(DEADLINE_S):
             while not enough(self.seen):
                 self._more.clear()
@@ -65,9 +65,11 @@ async def node(
     present: Callable[[], list[InterfaceAddress]] = lambda: [LO],
     *,
     round_s: float = 60.0,
-) -> AsyncIterator[tuple[MdnsDiscovery, Seen]]:
-    seen = Seen()
-    mdns = MdnsDiscovery("127.0.0.1", random.Random(1), present=present, poll_s=0.02, round_s=(round_s, round_s))
+) -> AsyncIterator[tuple[MdnsDiscovery, CandidateRecorder]]:
+    seen = CandidateRecorder()
+    mdns = MdnsDiscovery(
+        "127.0.0.1", random.Random(1), list_addresses=present, poll_s=0.02, initial_interval_s=(round_s, round_s)
+    )
     await mdns.start(announcement, seen)
     try:
         yield mdns, seen
@@ -83,7 +85,7 @@ async def test_three_nodes_discover_each_other() -> None:
     async with node(a) as (_, at_a), node(b) as (_, at_b), node(c) as (_, at_c):
         for seen, others in ((at_a, {b.id, c.id}), (at_b, {a.id, c.id}), (at_c, {a.id, b.id})):
             await seen.until_ids(others)
-        assert Sighting(b.id, b.boot, "b", ("127.0.0.1", 7441)) in at_a.seen
+        assert PeerCandidate(b.id, b.boot, "b", ("127.0.0.1", 7441)) in at_a.seen
 
 
 async def test_live_node_is_reported_every_round() -> None:
@@ -146,7 +148,7 @@ async def test_mdns_failure_is_logged_once_and_retried(
 async def test_stop_is_idempotent_and_safe_early() -> None:
     mdns = MdnsDiscovery("127.0.0.1", random.Random(1))
     await mdns.stop()
-    await mdns.start(me(secrets.token_hex(4)), Seen())
+    await mdns.start(me(secrets.token_hex(4)), CandidateRecorder())
     await mdns.stop()
     await mdns.stop()
 
@@ -174,7 +176,7 @@ async def test_rogue_announcements_are_ignored_and_counted() -> None:
                     parsed_addresses=[address],
                 )
                 await rogue.async_register_service(info, cooperating_responders=True)
-            expected = {Ignored.MALFORMED: 3, Ignored.BAD_ADDRESS: 1, Ignored.OTHER_CLUSTER: 1}
+            expected = {IgnoreReason.MALFORMED: 3, IgnoreReason.BAD_ADDRESS: 1, IgnoreReason.OTHER_CLUSTER: 1}
             await eventually(lambda: all(mdns.ignored[why] >= count for why, count in expected.items()))
             async with node(me(cluster)) as (_, _):
                 await seen.until(lambda seen: len(seen) == 1)
@@ -183,7 +185,7 @@ async def test_rogue_announcements_are_ignored_and_counted() -> None:
 
 
 async def test_a_client_finds_the_nodes_that_serve_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(discovery, "present_addresses", lambda: [LO])
+    monkeypatch.setattr(discovery, "list_interface_addresses", lambda: [LO])
     cluster = secrets.token_hex(4)
     a, b = me(cluster, f"a-{cluster}"), me(cluster, f"b-{cluster}", http_port=0)
     async with node(a) as (_, at_a), node(b):
@@ -196,10 +198,10 @@ async def test_a_client_finds_the_nodes_that_serve_it(monkeypatch: pytest.Monkey
         ids: set[str] = set()
         async with asyncio.timeout(DEADLINE_S):
             while not {a.id, b.id} <= ids:
-                ids |= {claim.id for claim in await hear_nodes(DEADLINE_S, settle_s=0.3, present=[LO])}
+                ids |= {claim.id for claim in await browse_nodes(DEADLINE_S, settle_s=0.3, available=[LO])}
 
 
-class QuietPresence:
+class FakeEndpoint:
     """Records what would be sent, and when."""
 
     def __init__(self, where: InterfaceAddress, hear: object) -> None:
@@ -216,14 +218,14 @@ class QuietPresence:
     async def renew(self) -> None:
         self._send("announcement")
 
-    def ask(self, forget: bool) -> None:
+    def query(self, flush_cache: bool) -> None:
         self._send("question")
 
     async def close(self) -> None:
         pass
 
 
-PRESENCES: list[QuietPresence] = []
+PRESENCES: list[FakeEndpoint] = []
 
 
 @in_virtual_time
@@ -232,19 +234,19 @@ async def test_a_node_is_quiet_while_nothing_changes(monkeypatch: pytest.MonkeyP
         return None
 
     PRESENCES.clear()
-    monkeypatch.setattr(discovery, "_Presence", QuietPresence)
-    monkeypatch.setattr(discovery, "echo", heard)
-    mdns = MdnsDiscovery("0.0.0.0", random.Random(1), present=lambda: [ETH])
-    monkeypatch.setattr(mdns._links, "since", lambda interface: False)
-    await mdns.start(me(), Seen())
+    monkeypatch.setattr(discovery, "_MdnsEndpoint", FakeEndpoint)
+    monkeypatch.setattr(discovery, "probe_multicast", heard)
+    mdns = MdnsDiscovery("0.0.0.0", random.Random(1), list_addresses=lambda: [ETH])
+    monkeypatch.setattr(mdns._links, "poll_reconnected", lambda interface: False)
+    await mdns.start(me(), CandidateRecorder())
     await asyncio.sleep(86_400)
     (eth,) = PRESENCES
     seen = [what for what, _ in eth.sent]
     assert (seen.count("announcement"), seen.count("question") < 32) == (1, True)
-    monkeypatch.setattr(mdns._links, "since", lambda interface: not eth.sent[-1][0].startswith("a"))
+    monkeypatch.setattr(mdns._links, "poll_reconnected", lambda interface: not eth.sent[-1][0].startswith("a"))
     await asyncio.sleep(10)
     assert eth.sent[-1][0] == "announcement"
-    monkeypatch.setattr(mdns._links, "since", lambda interface: False)
+    monkeypatch.setattr(mdns._links, "poll_reconnected", lambda interface: False)
     changed_at = eth.sent[-1][1]
     await asyncio.sleep(100)
     assert 30 <= eth.sent[-1][1] - changed_at <= 66
@@ -253,4 +255,4 @@ async def test_a_node_is_quiet_while_nothing_changes(monkeypatch: pytest.MonkeyP
 
 
 async def test_browse_without_interfaces_finds_nothing() -> None:
-    assert await hear_nodes(0.01, present=[]) == []
+    assert await browse_nodes(0.01, available=[]) == []

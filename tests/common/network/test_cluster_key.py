@@ -14,7 +14,7 @@ from edgecache.common.network.cluster_key import (
     FILE_BYTES_MAX,
     ClusterKey,
     KeyExists,
-    new_key,
+    create_key_file,
     read_keys,
     retire,
     rotate,
@@ -34,12 +34,12 @@ def _hkdf_sha256(secret: bytes, info: bytes) -> bytes:
 
 def test_a_new_key_is_one_line_that_only_its_owner_can_read(tmp_path: Path) -> None:
     path = tmp_path / "key"
-    new_key(path)
+    create_key_file(path)
     assert path.stat().st_mode & 0o777 == 0o600
     (line,) = path.read_text().splitlines()
     assert line.startswith("edgecache-key-1:")
     assert line.isprintable()
-    new_key(tmp_path / "other")
+    create_key_file(tmp_path / "other")
     assert read_keys(path) != read_keys(tmp_path / "other")
 
 
@@ -49,7 +49,7 @@ def test_new_key_never_overwrites_file_or_follows_symlink(tmp_path: Path) -> Non
     link.symlink_to(tmp_path / "elsewhere")
     for target in (path, link):
         with pytest.raises(KeyExists, match="never overwritten"):
-            new_key(target)
+            create_key_file(target)
     assert path.read_text() == LINE
     assert not (tmp_path / "elsewhere").exists()
 
@@ -62,7 +62,7 @@ def test_rotation_keeps_previous_key_until_retired(tmp_path: Path) -> None:
         retire(path)
     rotate(link)
     new, former = read_keys(path)
-    assert former == ClusterKey.derived(SECRET) != new
+    assert former == ClusterKey.from_secret(SECRET) != new
     with pytest.raises(KeyExists, match="run edgecache key retire first"):
         rotate(path)
     assert read_keys(path) == (new, former)
@@ -88,7 +88,7 @@ def test_failed_write_leaves_key_file_unchanged(tmp_path: Path, monkeypatch: pyt
 
 
 def test_derived_secrets_follow_hkdf_sha256_and_never_change() -> None:
-    key = ClusterKey.derived(SECRET)
+    key = ClusterKey.from_secret(SECRET)
     assert key.ca_seed == _hkdf_sha256(SECRET, b"edgecache 1 certificate authority")
     token = base64.urlsafe_b64decode(key.token + "=")
     assert token == _hkdf_sha256(SECRET, b"edgecache 1 http bearer token")
@@ -102,7 +102,7 @@ def test_reads_key_without_newline_and_through_symlink(tmp_path: Path) -> None:
     for name, content in {"unix": LINE, "dos": LINE.replace("\n", "\r\n"), "bare": LINE.strip()}.items():
         (tmp_path / name).write_bytes(content.encode())
         (tmp_path / f"link-{name}").symlink_to(tmp_path / name)
-        assert read_keys(tmp_path / f"link-{name}") == (ClusterKey.derived(SECRET),)
+        assert read_keys(tmp_path / f"link-{name}") == (ClusterKey.from_secret(SECRET),)
 
 
 @pytest.mark.parametrize(
@@ -156,6 +156,6 @@ def test_warns_if_other_users_can_read_key(
 
 
 def test_the_repr_of_a_key_hides_its_secrets() -> None:
-    key = ClusterKey.derived(SECRET)
+    key = ClusterKey.from_secret(SECRET)
     for shown in (repr(key), str(key)):
         assert shown == "ClusterKey()"

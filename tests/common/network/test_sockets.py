@@ -9,7 +9,7 @@ import socket
 import pytest
 from edgecache.common.network import sockets
 from edgecache.common.network.base import Address
-from edgecache.common.network.sockets import host_in, opened
+from edgecache.common.network.sockets import bind_sockets, sockaddr_host
 from edgecache.common.network.tcp import TcpNetwork, UdpSockets
 
 from .test_peer_protocol import LOOPS, NewLoop
@@ -33,7 +33,7 @@ def test_wildcard_host_uses_one_port_for_ipv4_and_ipv6(new_loop: NewLoop) -> Non
         heard: asyncio.Queue[tuple[bytes, Address]] = asyncio.Queue()
         network = TcpNetwork()
         server = await network.listen(asyncio.Protocol, ("::", 0))
-        ears = await network.datagrams(lambda *heard_: heard.put_nowait(heard_), server.address)
+        ears = await network.bind_datagrams(lambda *heard_: heard.put_nowait(heard_), server.address)
         port = server.address[1]
         for host in ("127.0.0.1", "::1"):
             await network.connect(asyncio.Protocol, (host, port))
@@ -50,7 +50,7 @@ def test_wildcard_host_uses_one_port_for_ipv4_and_ipv6(new_loop: NewLoop) -> Non
 def test_a_datagram_that_cannot_be_sent_raises_nothing(new_loop: NewLoop) -> None:
     async def run() -> None:
         heard: asyncio.Queue[bytes] = asyncio.Queue()
-        ears = await UdpSockets.opened(lambda data, _: heard.put_nowait(data), ("127.0.0.1", 0))
+        ears = await UdpSockets.bind(lambda data, _: heard.put_nowait(data), ("127.0.0.1", 0))
         port = ears._transports[4].get_extra_info("sockname")[1]
         for host in ("::1", "fe80::1%nowhere", "a.name", "127.0.0.1"):
             ears.send(host.encode(), (host, port))
@@ -69,22 +69,22 @@ async def test_wildcard_host_falls_back_to_ipv4(monkeypatch: pytest.MonkeyPatch)
             super().__init__(family, *more)
 
     monkeypatch.setattr(sockets.socket, "socket", NoIpv6)
-    (only,) = await opened(("::", 0), socket.SOCK_DGRAM)
+    (only,) = await bind_sockets(("::", 0), socket.SOCK_DGRAM)
     assert only.family == socket.AF_INET
     only.close()
     with pytest.raises(OSError, match="no IPv6 here"):
-        await opened(("::1", 0), socket.SOCK_DGRAM)
+        await bind_sockets(("::1", 0), socket.SOCK_DGRAM)
 
 
 async def test_a_port_in_use_is_an_error_and_leaves_no_socket_open() -> None:
-    (held,) = await opened(("127.0.0.1", 0), socket.SOCK_STREAM, 1)
+    (held,) = await bind_sockets(("127.0.0.1", 0), socket.SOCK_STREAM, 1)
     with pytest.raises(OSError, match="in use") as refused:
-        await opened(("127.0.0.1", held.getsockname()[1]), socket.SOCK_STREAM, 1)
+        await bind_sockets(("127.0.0.1", held.getsockname()[1]), socket.SOCK_STREAM, 1)
     assert refused.value.errno == errno.EADDRINUSE
     held.close()
 
 
 def test_scoped_address_includes_scope_id() -> None:
-    assert host_in(("10.0.0.2", 1)) == "10.0.0.2"
-    assert host_in(("fd00::2", 1, 0, 0)) == "fd00::2"
-    assert host_in(("fe80::2", 1, 0, 3)) == "fe80::2%3"
+    assert sockaddr_host(("10.0.0.2", 1)) == "10.0.0.2"
+    assert sockaddr_host(("fd00::2", 1, 0, 0)) == "fd00::2"
+    assert sockaddr_host(("fe80::2", 1, 0, 3)) == "fe80::2%3"

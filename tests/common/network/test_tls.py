@@ -11,11 +11,11 @@ from collections.abc import Awaitable, Callable, Sequence
 import numpy as np
 import pytest
 from cryptography import x509
-from edgecache.common.network import doubts, peer_protocol, tls
+from edgecache.common.network import auth_failure_filter, peer_protocol, tls
 from edgecache.common.network.base import Address, Network
-from edgecache.common.network.certificates import contexts
+from edgecache.common.network.certificates import create_tls_contexts
 from edgecache.common.network.cluster_key import ClusterKey
-from edgecache.common.network.peer_protocol import WRITE_BYTES
+from edgecache.common.network.peer_protocol import WRITE_BUFFER_BYTES
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.common.network.tls import TlsNetwork
 from edgecache.common.stats import Stats
@@ -24,23 +24,23 @@ from edgecache.node.machine import Machine
 from edgecache.node.node import Node
 from edgecache.node.settings import Settings
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.datagrams import Alive, News, encode_datagram, encode_rumor
+from edgecache.protocol.datagrams import Alive, GossipMessage, encode_datagram, encode_rumor
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.messages import Get, Put
 from edgecache.protocol.payload import Payload
 
-from tests.common.network.test_peer_protocol import LOOPS, MB, Answering, NewLoop, _dial
+from tests.common.network.test_peer_protocol import LOOPS, MB, NewLoop, StubServer, _dial
 from tests.node.victim import PATIENCE_S, until
 
-KEY = ClusterKey.derived(b"the key of this cluster".ljust(32))
-OTHER_KEY = ClusterKey.derived(b"the key of another cluster".ljust(32))
+KEY = ClusterKey.from_secret(b"the key of this cluster".ljust(32))
+OTHER_KEY = ClusterKey.from_secret(b"the key of another cluster".ljust(32))
 
-Story = Callable[[Node], Awaitable[None]]
+Scenario = Callable[[Node], Awaitable[None]]
 
 
 def _tls(node: str, *keys: ClusterKey, stats: Stats | None = None) -> TlsNetwork:
     keys = keys or (KEY,)
-    return TlsNetwork(contexts(keys, node), [key.datagrams for key in keys], stats or Stats())
+    return TlsNetwork(create_tls_contexts(keys, node), [key.datagrams for key in keys], stats or Stats())
 
 
 async def _started(name: str, network: Network, stats: Stats, *seeds: Address) -> Node:
@@ -62,7 +62,7 @@ async def _with_key(
     return await _started(name, _tls(certified or name, *keys, stats=stats), stats, *seeds)
 
 
-def _run(new_loop: NewLoop, scenario: Story) -> None:
+def _run(new_loop: NewLoop, scenario: Scenario) -> None:
     """Run `scenario` against a node, then check that a legitimate peer can still join it."""
 
     async def whole() -> None:
@@ -82,12 +82,12 @@ def _run(new_loop: NewLoop, scenario: Story) -> None:
         runner.run(whole())
 
 
-async def _raw(address: Address, said: bytes = b"", context: ssl.SSLContext | None = None) -> bytes:
+async def _send_raw(address: Address, data: bytes = b"", context: ssl.SSLContext | None = None) -> bytes:
     """Send `data` as an unauthenticated client and return everything received until the node disconnects."""
     writer = None
     try:
         reader, writer = await asyncio.open_connection(*address, ssl=context)
-        writer.write(said)
+        writer.write(data)
         return await asyncio.wait_for(reader.read(), PATIENCE_S)
     except OSError:
         return b""
@@ -98,7 +98,7 @@ async def _raw(address: Address, said: bytes = b"", context: ssl.SSLContext | No
                 await writer.wait_closed()
 
 
-def _stranger(version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3) -> ssl.SSLContext:
+def _anonymous_context(version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3) -> ssl.SSLContext:
     """Return a client context that has no certificate and accepts any server."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -120,13 +120,13 @@ def test_nodes_with_the_same_key_connect(new_loop: NewLoop) -> None:
 @LOOPS
 def test_large_bidirectional_transfers_arrive_intact(new_loop: NewLoop) -> None:
     async def scenario() -> None:
-        answering = Answering()
+        answering = StubServer()
         address = await answering.start(_tls("b"), ("127.0.0.1", 0))
         link = await _dial(_tls("a"), address)
         given = bytes(3 * MB)
-        large = [asyncio.ensure_future(link.ask(Get(b"big"), 30)) for _ in range(4)]
-        large += [asyncio.ensure_future(link.ask(Put(0), 30, (given,), len(given))) for _ in range(4)]
-        small = [await link.ask(Get(b"key"), 30) for _ in range(20)]
+        large = [asyncio.ensure_future(link.request(Get(b"big"), 30)) for _ in range(4)]
+        large += [asyncio.ensure_future(link.request(Put(0), 30, (given,), len(given))) for _ in range(4)]
+        small = [await link.request(Get(b"key"), 30) for _ in range(20)]
         assert all(answered is not None and len(answered.blob) == 100 for answered in small)
         assert sorted(len(a.blob) for a in await asyncio.gather(*large) if a is not None) == 4 * [100] + 4 * [10 * MB]
         link.protocol.close()
@@ -143,17 +143,17 @@ def test_a_peer_that_reads_nothing_costs_bounded_memory_over_tls(
     monkeypatch.setattr(peer_protocol, "CLOSE_TIMEOUT_S", 0.05)
 
     async def scenario() -> None:
-        answering = Answering(bytes_each=1 * MB)
+        answering = StubServer(bytes_each=1 * MB)
         address = await answering.start(_tls("b"), ("127.0.0.1", 0))
         deaf, honest = await _dial(_tls("a"), address), await _dial(_tls("a"), address)
         assert deaf.protocol._transport is not None
         deaf.protocol._transport.pause_reading()
-        asking = [asyncio.ensure_future(deaf.ask(Get(b"key"), 60)) for _ in range(100)]
+        asking = [asyncio.ensure_future(deaf.request(Get(b"key"), 60)) for _ in range(100)]
         await until(lambda: len(answering.asked) == 100)
-        assert await honest.ask(Get(b"key"), PATIENCE_S) is not None
+        assert await honest.request(Get(b"key"), PATIENCE_S) is not None
         end = answering.protocols[0]
         assert end._transport is not None
-        assert end._transport.get_write_buffer_size() < 2 * WRITE_BYTES + MB
+        assert end._transport.get_write_buffer_size() < 2 * WRITE_BUFFER_BYTES + MB
         end.close("enough")
         await until(lambda: answering.lost == ["enough"])
         deaf.protocol.abort("the test is over")
@@ -172,10 +172,10 @@ def test_nodes_sharing_one_key_connect_during_rotation(
 ) -> None:
     async def scenario() -> None:
         stats = Stats()
-        address = await Answering().start(_tls("b", *answerer), ("127.0.0.1", 0))
+        address = await StubServer().start(_tls("b", *answerer), ("127.0.0.1", 0))
         if any(key in answerer for key in dialer):
             link = await _dial(_tls("a", *dialer, stats=stats), address)
-            assert await link.ask(Get(b"key"), PATIENCE_S) is not None
+            assert await link.request(Get(b"key"), PATIENCE_S) is not None
             link.protocol.abort("the test is over")
             assert stats.refused_handshakes == 0
         else:
@@ -196,8 +196,8 @@ def test_nodes_sharing_one_key_connect_during_rotation(
     [
         (b"\x10\x00\x00\x00\x01\x00plain TCP", None, "it does not speak TLS"),
         (b"GET / HTTP/1.1\r\n\r\n", None, "it speaks HTTP"),
-        (b"", _stranger(), "it has no certificate"),
-        (b"", _stranger(ssl.TLSVersion.TLSv1_2), "it speaks TLS, but not 1.3"),
+        (b"", _anonymous_context(), "it has no certificate"),
+        (b"", _anonymous_context(ssl.TLSVersion.TLSv1_2), "it speaks TLS, but not 1.3"),
     ],
 )
 def test_client_without_certificate_is_logged_and_refused(
@@ -205,7 +205,7 @@ def test_client_without_certificate_is_logged_and_refused(
 ) -> None:
     async def scenario(node: Node) -> None:
         for attempt in range(1, 6):
-            assert await _raw(node.peer_address, said, context) == b""
+            assert await _send_raw(node.peer_address, said, context) == b""
             await until(lambda attempt=attempt: node.stats.refused_handshakes == attempt)  # type: ignore[misc]
         assert not node.inbound.protocols
 
@@ -219,8 +219,8 @@ def test_client_without_certificate_is_logged_and_refused(
 @pytest.fixture
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the grace period so that authentication failures are logged promptly."""
-    monkeypatch.setattr(tls, "DOUBT_S", 0.01)
-    monkeypatch.setattr(doubts, "DOUBT_S", 0.01)
+    monkeypatch.setattr(tls, "GRACE_PERIOD_S", 0.01)
+    monkeypatch.setattr(auth_failure_filter, "GRACE_PERIOD_S", 0.01)
 
 
 @LOOPS
@@ -232,10 +232,10 @@ def test_a_certificate_of_another_key_is_refused_by_both_sides(
         other = await _with_key("other", node.peer_address, keys=[OTHER_KEY])
         await until(lambda: bool(node.stats.refused_handshakes and other.stats.refused_handshakes))
         # This dialer accepts the node's certificate and presents its own.
-        credulous = contexts([OTHER_KEY], "other").clients[0][1]
+        credulous = create_tls_contexts([OTHER_KEY], "other").clients[0][1]
         credulous.verify_mode = ssl.CERT_NONE
         before = node.stats.refused_handshakes
-        assert await _raw(node.peer_address, b"hello", credulous) == b""
+        assert await _send_raw(node.peer_address, b"hello", credulous) == b""
         await until(lambda: node.stats.refused_handshakes > before)
         await until(lambda: "it ended the TLS handshake: another cluster key" in caplog.text)
         await other.stop()
@@ -266,10 +266,10 @@ def test_a_node_cannot_use_another_nodes_certificate(new_loop: NewLoop, caplog: 
     async def scenario(node: Node) -> None:
         liar = await _with_key("victim", node.peer_address, certified="liar")
         await until(lambda: node.stats.refused_handshakes > 0)
-        assert (node.roster.links.open, node.stats.protocol_errors) == (0, 0)
+        assert (node.roster.links.open_count, node.stats.protocol_errors) == (0, 0)
         await liar.stop()
         with pytest.raises(ConnectionError, match="node 'b': its certificate belongs to another node"):
-            await _dial(_tls("a"), await Answering().start(_tls("liar"), ("127.0.0.1", 0)))
+            await _dial(_tls("a"), await StubServer().start(_tls("liar"), ("127.0.0.1", 0)))
 
     with caplog.at_level(logging.INFO):
         _run(new_loop, scenario)
@@ -284,7 +284,7 @@ def test_stalled_handshake_times_out_without_blocking_members(
     monkeypatch.setattr(tls, "HANDSHAKES_MAX", 4)
 
     async def scenario(node: Node) -> None:
-        silent = [asyncio.ensure_future(_raw(node.peer_address)) for _ in range(20)]
+        silent = [asyncio.ensure_future(_send_raw(node.peer_address)) for _ in range(20)]
         async with asyncio.timeout(PATIENCE_S / 2):
             assert await asyncio.gather(*silent) == 20 * [b""]
         assert node.stats.refused_handshakes == 20
@@ -296,15 +296,17 @@ def test_stalled_handshake_times_out_without_blocking_members(
 
 
 def test_certificates_are_valid_regardless_of_clock() -> None:
-    (ca,) = contexts([KEY], "node").clients[0][1].get_ca_certs()
+    (ca,) = create_tls_contexts([KEY], "node").clients[0][1].get_ca_certs()
     assert (ca["notBefore"], ca["notAfter"]) == ("Jan  1 00:00:00 1950 GMT", "Dec 31 23:59:59 9999 GMT")
 
 
 @LOOPS
 def test_a_members_certificate_cannot_sign_others(new_loop: NewLoop) -> None:
     async def scenario() -> None:
-        address = await Answering().start(_tls("b"), ("127.0.0.1", 0))
-        _, writer = await asyncio.open_connection(*address, ssl=contexts([KEY], "a").clients[0][1], server_hostname="")
+        address = await StubServer().start(_tls("b"), ("127.0.0.1", 0))
+        _, writer = await asyncio.open_connection(
+            *address, ssl=create_tls_contexts([KEY], "a").clients[0][1], server_hostname=""
+        )
         peer = x509.load_der_x509_certificate(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
         assert peer.extensions.get_extension_for_class(x509.BasicConstraints).value.ca is False
         assert peer.not_valid_before_utc.year == 1950
@@ -325,8 +327,8 @@ def test_unauthenticated_datagrams_are_counted_and_dropped(new_loop: NewLoop, ca
         rumor = encode_rumor(Alive("ghost", 0, "1", "ghost", "127.0.0.1", 1, "", 0, 1))
         for network in (TcpNetwork(), _tls("other", OTHER_KEY)):
             before = node.stats.refused_datagrams
-            datagrams = await network.datagrams(lambda data, address: None, ("127.0.0.1", 0))
-            for said in (b"x", encode_datagram(News(), [rumor]), bytes(1400)):
+            datagrams = await network.bind_datagrams(lambda data, address: None, ("127.0.0.1", 0))
+            for said in (b"x", encode_datagram(GossipMessage(), [rumor]), bytes(1400)):
                 datagrams.send(said, node.peer_address)
             await until(lambda: node.stats.refused_datagrams == before + 3)  # noqa: B023
             datagrams.close()
@@ -343,7 +345,7 @@ def test_members_with_one_key_probe_each_other_by_datagrams(new_loop: NewLoop) -
         node = await _with_key("node")
         other = await _with_key("other", node.peer_address)
         await until(lambda: node.membership.is_alive("other") and other.membership.is_alive("node"))
-        other.store.put(made(b"something"))
+        other.store.put(make_payload(b"something"))
         await until(lambda: node.membership.in_ring()[0].used_bytes == other.store.used_bytes)
         assert node.stats.refused_datagrams == other.stats.refused_datagrams == 0
         await other.stop()
@@ -353,6 +355,6 @@ def test_members_with_one_key_probe_each_other_by_datagrams(new_loop: NewLoop) -
         runner.run(whole())
 
 
-def made(image: bytes) -> Payload:
+def make_payload(image: bytes) -> Payload:
     key = FeatureKey(digest_of(image), EncoderIdentity.declared("mine", "1"))
     return payloads.encode(np.ones((4, 8), np.float32), key)

@@ -5,8 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 
-from edgecache.common.objectstore.objects import AccessDenied, ObjectChanged, ObjectStoreError, Part, Refused
-from edgecache.common.objectstore.objects import Buffer as Buffer
+from edgecache.common.objectstore.base import (
+    AccessDenied,
+    ObjectChanged,
+    ObjectStoreError,
+    ObjectStream,
+    RequestRejected,
+)
+from edgecache.common.objectstore.base import Buffer as Buffer
 
 CHUNK_BYTES = 1000
 
@@ -55,14 +61,16 @@ class FaultyObjects:
         if self.is_out or kind in self.failing or (kind == "put" and name == self.poison):
             raise ObjectStoreError(f"{kind} {name}: out of service")
         if self.refusal:
-            raise Refused(self.refusal)
+            raise RequestRejected(self.refusal)
         if kind in self.denied:
             raise AccessDenied(f"no right to {kind}")
         if self.failures_left > 0:
             self.failures_left -= 1
             raise ObjectStoreError(f"{kind} {name}: failed")
 
-    async def open(self, name: str, start: int = 0, end: int | None = None, etag: str | None = None) -> Part | None:
+    async def open(
+        self, name: str, start: int = 0, end: int | None = None, etag: str | None = None
+    ) -> ObjectStream | None:
         await self._call("open", name)
         data = self.held.get(name)
         if data is None:
@@ -71,7 +79,7 @@ class FaultyObjects:
         if etag is not None and etag != state:
             raise ObjectChanged(name)
         breaks_after = self.breaks_after.pop(0) if self.breaks_after else None
-        return Part(state, len(data), self._chunks(data[start:end], breaks_after))
+        return ObjectStream(state, len(data), self._chunks(data[start:end], breaks_after))
 
     async def _chunks(self, data: bytes, breaks_after: int | None) -> AsyncIterator[Buffer]:
         for at in range(0, len(data), CHUNK_BYTES):

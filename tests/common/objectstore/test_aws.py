@@ -8,9 +8,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from edgecache.common.objectstore.aws import s3_options
-from edgecache.common.objectstore.objects import Objects, ObjectStoreError, Refused
-from edgecache.common.objectstore.opening import open_objects
+from edgecache.common.objectstore.aws import load_s3_options
+from edgecache.common.objectstore.base import ObjectStore, ObjectStoreError, RequestRejected
+from edgecache.common.objectstore.factory import open_object_store
 from edgecache.protocol.errors import InvalidValue
 
 from tests.common.objectstore.s3 import S3
@@ -26,8 +26,8 @@ def without_keys(s3: S3, monkeypatch: pytest.MonkeyPatch) -> S3:
     return s3
 
 
-def opened() -> Objects:
-    return open_objects("s3://bucket/prefix")
+def opened() -> ObjectStore:
+    return open_object_store("s3://bucket/prefix")
 
 
 def credentials(directory: Path, profile: str, key_id: str, *more: str) -> None:
@@ -71,7 +71,7 @@ async def test_empty_variable_counts_as_unset(
 
 def test_a_token_that_is_renewed_in_the_file_is_used(without_keys: S3, tmp_path: Path) -> None:
     credentials(tmp_path, "default", "AKFIRST", "aws_session_token = first")
-    _, provider = s3_options(os.environ)
+    _, provider = load_s3_options(os.environ)
     assert provider is not None
     assert provider()["token"] == "first"
     credentials(tmp_path, "default", "AKSECOND", "aws_session_token = second")
@@ -97,7 +97,7 @@ async def test_sign_in_failure_is_reported_on_one_line(
     pytest.importorskip("boto3")
     monkeypatch.setenv("AWS_PROFILE", "signed-in")
     (tmp_path / "config").write_text("[profile signed-in]\ncredential_process = false\n")
-    with pytest.raises(Refused, match="no credentials: ") as raised:
+    with pytest.raises(RequestRejected, match="no credentials: ") as raised:
         await opened().put("a", b"features")
     assert "\n" not in str(raised.value)
 
@@ -108,7 +108,7 @@ def test_missing_boto3_is_reported(
     monkeypatch.setitem(sys.modules, "boto3", None)
     (tmp_path / "config").write_text("[default]\nsso_session = home\n[profile other]\nrole_arn = arn\n")
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "false")
-    assert s3_options(os.environ) == ({}, None)  # the machine may have a role of its own
+    assert load_s3_options(os.environ) == ({}, None)  # the machine may have a role of its own
     assert "pip install 'edgecache[aws]'" in caplog.text
     monkeypatch.setenv("AWS_PROFILE", "other")
     with pytest.raises(InvalidValue, match=r"pip install 'edgecache\[aws\]'"):

@@ -6,8 +6,8 @@ import random
 
 import pytest
 from edgecache.common.objectstore import download as module
+from edgecache.common.objectstore.base import ObjectStoreError
 from edgecache.common.objectstore.download import download
-from edgecache.common.objectstore.objects import ObjectStoreError
 
 from tests.common.objectstore.faulty import FaultyObjects
 
@@ -17,7 +17,7 @@ DATA = random.Random(1).randbytes(10_500)
 
 @pytest.fixture(autouse=True)
 def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "PAUSE_S", 0.0)
+    monkeypatch.setattr(module, "INITIAL_BACKOFF_S", 0.0)
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ async def test_download_fails_without_progress(objects: FaultyObjects) -> None:
 
 
 async def test_stalled_download_times_out(objects: FaultyObjects, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "STALL_S", 0.01)
+    monkeypatch.setattr(module, "STALL_TIMEOUT_S", 0.01)
     objects.hangs = True
     with pytest.raises(ObjectStoreError, match=r"no data received for 0\.01 s"):
         await download(objects, NAME, bytes_max=1 << 20)

@@ -25,7 +25,7 @@ def packed(payloads: dict[bytes, bytes]) -> bytes:
 
 def index_of(data: bytes) -> PackIndex:
     footer = Footer.parse(data[-FOOTER_BYTES:], len(data), ENCODER)
-    return PackIndex(footer, data[footer.index_at : footer.index_at + footer.index_bytes])
+    return PackIndex(footer, data[footer.index_offset : footer.index_offset + footer.index_bytes])
 
 
 @given(st.dictionaries(DIGESTS, st.binary(max_size=200), max_size=20), DIGESTS)
@@ -58,7 +58,7 @@ def test_first_payload_for_an_image_wins() -> None:
 
 
 def test_a_pack_is_full_by_bytes_or_by_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pack, "PACK_BYTES_USUAL", 1000)
+    monkeypatch.setattr(pack, "PACK_BYTES_TARGET", 1000)
     monkeypatch.setattr(pack, "ENTRIES_MAX", 3)
     by_bytes, by_entries = PackWriter(ENCODER), PackWriter(ENCODER)
     by_bytes.add(b"a" * 32, bytes(500))
@@ -107,7 +107,7 @@ def test_out_of_bounds_index_is_rejected(start: int, length: int) -> None:
     import xxhash
 
     entry = struct.pack("<32sQI4x", b"a" * 32, start, length & 0xFFFFFFFF)
-    footer = Footer(index_at=200, entries=1, checksum=xxhash.xxh3_64_intdigest(entry))
+    footer = Footer(index_offset=200, entries=1, checksum=xxhash.xxh3_64_intdigest(entry))
     with pytest.raises(CorruptPayload, match=f"at {start}"):
         PackIndex(footer, entry)
 
@@ -116,6 +116,6 @@ def test_unsorted_index_is_rejected() -> None:
     import xxhash
 
     entries = b"".join(struct.pack("<32sQI4x", name * 32, 64, 10) for name in (b"b", b"a"))
-    footer = Footer(index_at=200, entries=2, checksum=xxhash.xxh3_64_intdigest(entries))
+    footer = Footer(index_offset=200, entries=2, checksum=xxhash.xxh3_64_intdigest(entries))
     with pytest.raises(CorruptPayload):
         PackIndex(footer, entries)

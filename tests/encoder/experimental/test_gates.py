@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 import torch.nn.functional as F
-from edgecache.encoder.experimental.gates import GatedVit, agreeing_blocks, train_gates
+from edgecache.encoder.experimental.gates import GatedVit, find_redundant_blocks, train_gates
 from edgecache.encoder.models.vit import VisionTransformer
 from edgecache.encoder.runtimes import Array
 from edgecache.encoder.shortcuts.reduced import ReducedVit
@@ -20,9 +20,9 @@ def test_untrained_gates_preserve_output(tiny_model: VisionTransformer, pictures
     gated, pixels = GatedVit(tiny_model).eval(), torch.from_numpy(pictures[:3])
     with torch.inference_mode():
         assert torch.equal(gated(pixels), tiny_model(pixels))
-        assert torch.allclose(gated.gated(pixels)[0], tiny_model(pixels), atol=1e-5)
+        assert torch.allclose(gated.forward_with_gates(pixels)[0], tiny_model(pixels), atol=1e-5)
     assert gated.activation_rate == 1.0
-    assert gated.static_skips() == ()
+    assert gated.find_static_skips() == ()
 
 
 def test_closed_gate_skips_block(tiny_model: VisionTransformer, pictures: Array) -> None:
@@ -31,9 +31,9 @@ def test_closed_gate_skips_block(tiny_model: VisionTransformer, pictures: Array)
     with torch.inference_mode():
         expected = ReducedVit(tiny_model, Shortcuts(skip=(2,)))(pixels)
         assert torch.allclose(gated(pixels), expected, atol=1e-6)
-        assert torch.allclose(gated.gated(pixels)[0], expected, atol=1e-5)
+        assert torch.allclose(gated.forward_with_gates(pixels)[0], expected, atol=1e-5)
     assert gated.activation_rate == 0.75
-    assert gated.static_skips() == (2,)
+    assert gated.find_static_skips() == (2,)
 
 
 def test_gates_are_evaluated_per_image(tiny_model: VisionTransformer, pictures: Array) -> None:
@@ -44,7 +44,7 @@ def test_gates_are_evaluated_per_image(tiny_model: VisionTransformer, pictures: 
         nn.init.zeros_(gate.bias)
     with torch.inference_mode():
         together = gated(pixels)
-        assert 0 < sum(gated.ran[1:]) < 3 * len(pixels)
+        assert 0 < sum(gated.run_counts[1:]) < 3 * len(pixels)
         alone = torch.cat([gated(pixels[index : index + 1]) for index in range(len(pixels))])
     assert torch.allclose(together, alone, atol=1e-4)
 
@@ -57,7 +57,7 @@ def test_penalty_closes_gates_without_changing_model_weights(tiny_model: VisionT
     rates, cosines = [], []
     for price in (0.0, 10.0):
         gated = GatedVit(tiny_model)
-        losses = train_gates(gated, pixels, wanted, price=price, steps=20, generator=torch.Generator().manual_seed(0))
+        losses = train_gates(gated, pixels, wanted, penalty=price, steps=20, generator=torch.Generator().manual_seed(0))
         with torch.no_grad():
             made = gated(pixels)
         rates.append(gated.activation_rate)
@@ -69,4 +69,4 @@ def test_penalty_closes_gates_without_changing_model_weights(tiny_model: VisionT
 
 
 def test_redundant_blocks_exclude_first_block() -> None:
-    assert agreeing_blocks([0.99, 0.97, 0.985, 0.98]) == (2,)
+    assert find_redundant_blocks([0.99, 0.97, 0.985, 0.98]) == (2,)

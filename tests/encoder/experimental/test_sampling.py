@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from edgecache.encoder.experimental.sampling import SCORES, Array, Patch, Sampled, quadtree
+from edgecache.encoder.experimental.sampling import SCORES, Array, MixedResolutionVit, Patch, split_quadtree
 from edgecache.encoder.models.vit import VisionTransformer, VitShape
 from edgecache.protocol.errors import InvalidValue
 
@@ -25,7 +25,7 @@ def busy_corner(side: int = 32) -> Array:
 @pytest.mark.parametrize(("count", "made"), [(4, 4), (6, 4), (7, 7), (16, 16), (40, 40), (64, 64)])
 def test_patches_tile_image_within_budget(score: str, count: int, made: int) -> None:
     chance = np.random.default_rng(0).normal(size=(32, 32)).astype(np.float32)
-    patches = quadtree(chance, 8, count, 4, SCORES[score])
+    patches = split_quadtree(chance, 8, count, 4, SCORES[score])
     covered = np.zeros((8, 8), int)
     for row, column, side in patches:
         assert row % side == column % side == 0
@@ -36,7 +36,7 @@ def test_patches_tile_image_within_budget(score: str, count: int, made: int) -> 
 
 @pytest.mark.parametrize("score", SCORES)
 def test_detailed_regions_get_small_patches(score: str) -> None:
-    patches = quadtree(busy_corner(), 8, 10, 4, SCORES[score])
+    patches = split_quadtree(busy_corner(), 8, 10, 4, SCORES[score])
     assert [patch for patch in patches if patch.side == 1] == [
         Patch(row, column, 1) for row in (0, 1) for column in (0, 1)
     ]
@@ -47,7 +47,7 @@ def test_detailed_regions_get_small_patches(score: str) -> None:
 def test_native_patch_size_matches_baseline(shape: VitShape) -> None:
     model, pixels = VisionTransformer(shape).eval(), torch.randn(2, 3, 32, 32)
     with torch.inference_mode():
-        made = Sampled(model, 64, coarser=3)(pixels)
+        made = MixedResolutionVit(model, 64, coarser=3)(pixels)
         assert torch.allclose(made, model(pixels), atol=1e-5)
 
 
@@ -56,7 +56,7 @@ def test_features_keep_their_shape_and_cells_under_one_patch_are_equal(shape: Vi
     model = VisionTransformer(shape).eval()
     pixels = torch.from_numpy(np.stack([np.stack([busy_corner()] * 3)] * 2))
     with torch.inference_mode():
-        made = Sampled(model, 25, coarser=2)(pixels)
+        made = MixedResolutionVit(model, 25, coarser=2)(pixels)
     assert made.shape == (2, shape.extra_tokens + 64, 24)
     grid = made[0, shape.extra_tokens :].view(8, 8, 24)
     assert torch.equal(grid[4, 4], grid[7, 7])
@@ -66,7 +66,7 @@ def test_features_keep_their_shape_and_cells_under_one_patch_are_equal(shape: Vi
 
 def test_subcell_patches_are_averaged() -> None:
     model, pixels = VisionTransformer(PLAIN).eval(), torch.randn(1, 3, 32, 32)
-    sampled = Sampled(model, 256, coarser=0, finer=1)
+    sampled = MixedResolutionVit(model, 256, coarser=0, finer=1)
     with torch.inference_mode():
         made = sampled(pixels)
         large = torch.nn.functional.interpolate(pixels, (64, 64), mode="bilinear", antialias=True)
@@ -77,4 +77,4 @@ def test_subcell_patches_are_averaged() -> None:
 @pytest.mark.parametrize(("count", "coarser", "finer"), [(3, 2, 0), (65, 1, 0), (64, 4, 0), (64, -1, 0), (64, 0, 3)])
 def test_patches_that_do_not_tile_are_refused(count: int, coarser: int, finer: int) -> None:
     with pytest.raises(InvalidValue, match="patches"):
-        Sampled(VisionTransformer(PLAIN), count, coarser=coarser, finer=finer)
+        MixedResolutionVit(VisionTransformer(PLAIN), count, coarser=coarser, finer=finer)

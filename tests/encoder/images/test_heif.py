@@ -6,11 +6,11 @@ import sys
 
 import numpy as np
 import pytest
-from edgecache.encoder.images.images import decoded
+from edgecache.encoder.images.decoding import decode_image
 from edgecache.protocol.errors import ImageTooLarge, UndecodableImage, UnsupportedImage
 from PIL import Image, features
 
-from .test_images import saved
+from .test_decoding import saved
 
 KINDS = ["HEIF", "AVIF"]
 BRANDS = (b"heic", b"heix", b"heim", b"heis", b"hevc", b"mif1", b"msf1", b"miaf", b"avif", b"avis", b"MiHB")
@@ -53,18 +53,18 @@ def shows_corners(picture: Image.Image) -> bool:
 def test_decodes_regardless_of_brand(kind: str) -> None:
     file = file_of(kind)
     names_end = int.from_bytes(file[:4], "big")
-    assert shows_corners(decoded(file))
+    assert shows_corners(decode_image(file))
     for brand in BRANDS:
         others = brand * ((names_end - 16) // 4)
-        assert shows_corners(decoded(file[:8] + brand + file[12:])), brand
-        assert shows_corners(decoded(file[:8] + brand + file[12:16] + others + file[names_end:])), brand
+        assert shows_corners(decode_image(file[:8] + brand + file[12:])), brand
+        assert shows_corners(decode_image(file[:8] + brand + file[12:16] + others + file[names_end:])), brand
 
 
 @pytest.mark.parametrize("orientation", TURNED)
 @pytest.mark.parametrize("kind", KINDS)
 def test_orientation_is_applied_once(kind: str, orientation: int) -> None:
     turn = TURNED[orientation]
-    assert shows_corners(decoded(file_of(kind, CORNERS if turn is None else CORNERS.transpose(turn), orientation)))
+    assert shows_corners(decode_image(file_of(kind, CORNERS if turn is None else CORNERS.transpose(turn), orientation)))
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -72,7 +72,7 @@ def test_truncated_file_is_undecodable(kind: str) -> None:
     file = file_of(kind)
     for end in range(40, len(file), 97):
         with pytest.raises(UndecodableImage):
-            decoded(file[:end])
+            decode_image(file[:end])
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # Pillow's, of each broken tag
@@ -81,14 +81,14 @@ def test_corrupt_metadata_is_ignored(kind: str) -> None:
     file = file_of(kind)
     notes = file.rindex(b"MM\0*")
     for place in range(notes, notes + 30):
-        assert shows_corners(decoded(file[:place] + b"\x07" + file[place + 1 :])), place - notes
+        assert shows_corners(decode_image(file[:place] + b"\x07" + file[place + 1 :])), place - notes
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_size_is_checked_before_decoding(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("edgecache.encoder.images.draft.PIXELS_MAX", 128 * 96 - 1)
     with pytest.raises(ImageTooLarge, match="image of 128 × 96 = 12288 pixels, at most 12287"):
-        decoded(file_of(kind))
+        decode_image(file_of(kind))
 
 
 def test_missing_decoder_error_names_package(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,7 +97,7 @@ def test_missing_decoder_error_names_package(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(features, "check", lambda _: False)
     for file, name in ((heic, "HEIC.* lacks pillow-heif"), (avif, "AVIF.* lacks Pillow 11.3")):
         with pytest.raises(UnsupportedImage, match=name + ".*pip install 'edgecache\\[pictures\\]'"):
-            decoded(file)
+            decode_image(file)
 
 
 @pytest.mark.parametrize(
@@ -106,4 +106,4 @@ def test_missing_decoder_error_names_package(monkeypatch: pytest.MonkeyPatch) ->
 )
 def test_other_iso_media_formats_are_rejected_by_name(start: bytes, name: str) -> None:
     with pytest.raises(UnsupportedImage, match=f"looks like .*{name}"):
-        decoded(b"\0\0\0\x10" + start + bytes(40))
+        decode_image(b"\0\0\0\x10" + start + bytes(40))

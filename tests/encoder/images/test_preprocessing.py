@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from edgecache.encoder.images.preprocessing import Preprocessing, prepared
+from edgecache.encoder.images.preprocessing import Preprocessing, preprocess_image
 from PIL import Image
 
 PLAIN = Preprocessing(height=8, width=8, mean=(0.0, 0.0, 0.0), std=(1.0, 1.0, 1.0), shorter_side=8)
@@ -19,7 +19,7 @@ def picture(width: int, height: int) -> Image.Image:
 
 def test_image_at_input_size_is_only_normalized() -> None:
     original = picture(8, 8)
-    made = prepared(original, replace(PLAIN, mean=(0.5, 0.25, 0.0), std=(0.5, 1.0, 2.0)))
+    made = preprocess_image(original, replace(PLAIN, mean=(0.5, 0.25, 0.0), std=(0.5, 1.0, 2.0)))
     assert made.dtype == np.float32
     assert made.flags.c_contiguous
     expected = (np.asarray(original) / 255 - [0.5, 0.25, 0.0]) / [0.5, 1.0, 2.0]
@@ -32,26 +32,26 @@ def test_scaling_and_cropping_in_one_step_equals_two_steps(width: int, height: i
     scaled = original.resize((10 * width // shorter, 10 * height // shorter), Image.Resampling.BICUBIC)
     left, top = (scaled.width - 8) // 2, (scaled.height - 8) // 2
     cropped = np.asarray(scaled.crop((left, top, left + 8, top + 8))).transpose(2, 0, 1) / 255
-    assert np.abs(prepared(original, replace(PLAIN, shorter_side=10)) - cropped).max() <= 1.01 / 255
+    assert np.abs(preprocess_image(original, replace(PLAIN, shorter_side=10)) - cropped).max() <= 1.01 / 255
 
 
 def test_resize_to_fixed_size_then_crop() -> None:
     original = picture(30, 20)
     squeezed = original.resize((12, 10), Image.Resampling.BICUBIC).crop((2, 1, 10, 9))
-    made = prepared(original, replace(PLAIN, shorter_side=(10, 12)))
+    made = preprocess_image(original, replace(PLAIN, shorter_side=(10, 12)))
     assert np.abs(made - np.asarray(squeezed).transpose(2, 0, 1) / 255).max() <= 1.01 / 255
 
 
 def test_no_crop_without_shorter_side() -> None:
     original = picture(30, 10)
     squeezed = np.asarray(original.resize((8, 8), Image.Resampling.BICUBIC)).transpose(2, 0, 1) / 255
-    assert np.allclose(prepared(original, replace(PLAIN, shorter_side=None)), squeezed, atol=1e-6)
+    assert np.allclose(preprocess_image(original, replace(PLAIN, shorter_side=None)), squeezed, atol=1e-6)
 
 
 def test_extreme_aspect_ratio_has_bounded_cost() -> None:
     # Scaled whole until its shorter side is 8 pixels, it would have 64 million.
-    assert prepared(Image.new("RGB", (1_000_000, 1)), PLAIN).shape == (3, 8, 8)
-    assert prepared(Image.new("RGB", (1, 1)), PLAIN).shape == (3, 8, 8)
+    assert preprocess_image(Image.new("RGB", (1_000_000, 1)), PLAIN).shape == (3, 8, 8)
+    assert preprocess_image(Image.new("RGB", (1, 1)), PLAIN).shape == (3, 8, 8)
 
 
 @pytest.mark.parametrize(

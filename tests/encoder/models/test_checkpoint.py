@@ -97,26 +97,26 @@ def test_config_defaults_match_transformers() -> None:
 def test_minimal_config_loads(kind: str, tmp_path: Path) -> None:
     saved(kind, tmp_path)
     config = json.loads((tmp_path / "config.json").read_text())
-    expected = checkpoint.shape_of(config)
+    expected = checkpoint.parse_shape(config)
     vision = config.get("vision_config", config)
     usual = CONFIGS[config["model_type"]]().to_dict()
     for name in [name for name, value in vision.items() if name != "model_type" and usual.get(name) == value]:
         del vision[name]
     assert "initializer_range" not in vision
-    assert checkpoint.shape_of(config) == expected
+    assert checkpoint.parse_shape(config) == expected
     if "vision_config" in config:  # as CLIP's were written in 2022
         older = {"model_type": config["model_type"], "vision_config": None, "vision_config_dict": vision}
-        assert checkpoint.shape_of(older) == expected
+        assert checkpoint.parse_shape(older) == expected
         with pytest.raises(InvalidValue, match="differ in patch_size: remove"):
-            checkpoint.shape_of(older | {"vision_config": vision | {"patch_size": 4}})
+            checkpoint.parse_shape(older | {"vision_config": vision | {"patch_size": 4}})
 
 
 def test_weights_under_another_librarys_names_are_ignored(tmp_path: Path) -> None:
     saved("clip", tmp_path)
-    own = checkpoint.weight_files(tmp_path)
+    own = checkpoint.find_weight_files(tmp_path)
     others = tmp_path / "open_clip_model.safetensors"
     safetensors.torch.save_file({"visual.conv1.weight": torch.ones(1)}, others)
-    assert checkpoint.weight_files(tmp_path) == own == [tmp_path / "model.safetensors"]
+    assert checkpoint.find_weight_files(tmp_path) == own == [tmp_path / "model.safetensors"]
     checkpoint.load(tmp_path)
     others.rename(tmp_path / "adapter_model.safetensors")  # that would change the features
     with pytest.raises(InvalidValue, match=r"unexpected tensors for clip: visual\.conv1\.weight"):

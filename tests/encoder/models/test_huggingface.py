@@ -18,7 +18,7 @@ from PIL import Image
 transformers = pytest.importorskip("transformers")
 
 import safetensors.torch  # noqa: E402
-from edgecache.encoder.images.preprocessing import prepared, preprocessing_of  # noqa: E402
+from edgecache.encoder.images.preprocessing import parse_preprocessing, preprocess_image  # noqa: E402
 from edgecache.encoder.models import huggingface  # noqa: E402
 from edgecache.protocol.errors import EncoderUnavailable, InvalidValue, UndecodableImage  # noqa: E402
 from huggingface_hub.errors import LocalEntryNotFoundError  # noqa: E402
@@ -302,7 +302,7 @@ def test_preprocessing_matches_transformers(processor: str, options: dict[str, A
     own = getattr(transformers, processor)(**options)
     picture, _ = photograph()
     expected = own(images=picture, return_tensors="np")["pixel_values"][0]
-    made = prepared(picture, preprocessing_of(own.to_dict()))
+    made = preprocess_image(picture, parse_preprocessing(own.to_dict()))
     assert made.shape == expected.shape
     levels = np.abs(made - expected) * 255 * min(own.image_std)
     assert levels.max() < 2.5  # of 255, where a value half-way between two rounds another way
@@ -312,7 +312,7 @@ def test_preprocessing_matches_transformers(processor: str, options: dict[str, A
 @pytest.mark.parametrize("kind", ["LevitImageProcessor", "PerceiverImageProcessor", "PoolFormerImageProcessor"])
 def test_processor_with_custom_cropping_is_rejected(kind: str) -> None:
     with pytest.raises(InvalidValue, match=f"it has a {kind}"):
-        preprocessing_of(getattr(transformers, kind)().to_dict())
+        parse_preprocessing(getattr(transformers, kind)().to_dict())
 
 
 @pytest.mark.parametrize(
@@ -327,6 +327,6 @@ def test_processor_with_custom_cropping_is_rejected(kind: str) -> None:
 )
 def test_processor_without_fixed_size_is_rejected(config: dict[str, Any]) -> None:
     with pytest.raises(InvalidValue, match="expected a height and width"):
-        preprocessing_of(
+        parse_preprocessing(
             {"image_mean": [0, 0, 0], "image_std": [1, 1, 1], "resample": 3, "rescale_factor": 1.0, **config}
         )

@@ -12,12 +12,12 @@ import msgspec
 import numpy as np
 import pytest
 import torch
-from edgecache.encoder.images.images import decoded
-from edgecache.encoder.images.preprocessing import prepared
+from edgecache.encoder.images.decoding import decode_image
+from edgecache.encoder.images.preprocessing import preprocess_image
 from edgecache.encoder.load import load
 from edgecache.encoder.models import onnx_file, tiny
 from edgecache.encoder.models.onnx_file import METADATA_KEY, FileMetadata
-from edgecache.encoder.shortcuts.export import exported
+from edgecache.encoder.shortcuts.export import export_onnx
 from edgecache.encoder.spec import TINY_PREPROCESSING
 from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.protocol.errors import InvalidValue, UndecodableImage
@@ -36,7 +36,7 @@ CONFIG = {
 @pytest.fixture(scope="module")
 def tiny_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("onnx") / "tiny.onnx"
-    path.write_bytes(exported(tiny.load().model, [torch.zeros(1, 3, 32, 32)], ["features"], METADATA))  # type: ignore[arg-type]
+    path.write_bytes(export_onnx(tiny.load().model, [torch.zeros(1, 3, 32, 32)], ["features"], METADATA))  # type: ignore[arg-type]
     return path
 
 
@@ -95,7 +95,7 @@ def test_inference_imports_neither_torch_nor_onnx(tiny_file: Path) -> None:
 def test_file_without_metadata_uses_adjacent_config(tmp_path: Path) -> None:
     (tmp_path / "onnx").mkdir()
     path = tmp_path / "onnx" / "their model.onnx"
-    path.write_bytes(exported(Pooled(), [torch.zeros(1, 3, 16, 16)], ["pooled"]))
+    path.write_bytes(export_onnx(Pooled(), [torch.zeros(1, 3, 16, 16)], ["pooled"]))
     with pytest.raises(InvalidValue, match=r"their model\.onnx does not specify its preprocessing"):
         onnx_file.load(str(path), 1)
     (tmp_path / "preprocessor_config.json").write_text(json.dumps(CONFIG))
@@ -108,12 +108,12 @@ def test_file_without_metadata_uses_adjacent_config(tmp_path: Path) -> None:
 def test_convolutional_feature_map_becomes_tokens(tmp_path: Path) -> None:
     torch.manual_seed(0)
     model = nn.Conv2d(3, 5, kernel_size=4, stride=8)
-    (tmp_path / "m.onnx").write_bytes(exported(model, [torch.zeros(1, 3, 16, 32)], ["last_hidden_state"]))
+    (tmp_path / "m.onnx").write_bytes(export_onnx(model, [torch.zeros(1, 3, 16, 32)], ["last_hidden_state"]))
     (tmp_path / "preprocessor_config.json").write_text(json.dumps(CONFIG | {"size": {"height": 16, "width": 32}}))
     encoder = onnx_file.load(str(tmp_path / "m.onnx"), 1)
     assert encoder.shape == (2 * 4, 5)
     [features] = encoder.encode_batch([picture()])
-    pixels = prepared(decoded(picture()), encoder.preprocessing)
+    pixels = preprocess_image(decode_image(picture()), encoder.preprocessing)
     with torch.inference_mode():
         grid = model(torch.from_numpy(pixels)).numpy()  # (5, 2, 4)
     assert np.abs(features[5] - grid[:, 1, 1]).max() < 1e-5
@@ -122,7 +122,7 @@ def test_convolutional_feature_map_becomes_tokens(tmp_path: Path) -> None:
 def test_weights_and_preprocessing_change_identity(tmp_path: Path) -> None:
     made = []
     for factor, mean in ((1.0, 0.5), (2.0, 0.5), (1.0, 0.4)):
-        (tmp_path / "m.onnx").write_bytes(exported(Pooled(factor), [torch.zeros(1, 3, 16, 16)], ["features"]))
+        (tmp_path / "m.onnx").write_bytes(export_onnx(Pooled(factor), [torch.zeros(1, 3, 16, 16)], ["features"]))
         (tmp_path / "preprocessor_config.json").write_text(json.dumps(CONFIG | {"image_mean": [mean] * 3}))
         made.append(onnx_file.load(str(tmp_path / "m.onnx"), 1).identity.digest)
     assert len(set(made)) == 3
@@ -139,7 +139,7 @@ def test_weights_and_preprocessing_change_identity(tmp_path: Path) -> None:
     ],
 )
 def test_incompatible_config_is_rejected(config: dict[str, object], says: str, tmp_path: Path) -> None:
-    (tmp_path / "m.onnx").write_bytes(exported(Pooled(), [torch.zeros(1, 3, 16, 16)], ["features"]))
+    (tmp_path / "m.onnx").write_bytes(export_onnx(Pooled(), [torch.zeros(1, 3, 16, 16)], ["features"]))
     (tmp_path / "preprocessor_config.json").write_text(json.dumps(CONFIG | config))
     if says:
         with pytest.raises(InvalidValue, match=says):
@@ -156,6 +156,6 @@ def test_non_encoder_files_are_rejected(tmp_path: Path) -> None:
         onnx_file.load(str(tmp_path / "m.onnx"), 1)
     (tmp_path / "preprocessor_config.json").write_text(json.dumps(CONFIG))
     for weight in (float("nan"), float("inf")):
-        (tmp_path / "m.onnx").write_bytes(exported(Pooled(weight), [torch.zeros(1, 3, 16, 16)], ["features"]))
+        (tmp_path / "m.onnx").write_bytes(export_onnx(Pooled(weight), [torch.zeros(1, 3, 16, 16)], ["features"]))
         with pytest.raises(InvalidValue, match=r"shape \(1, 1, 3\), not all of them finite"):
             onnx_file.load(str(tmp_path / "m.onnx"), 1)

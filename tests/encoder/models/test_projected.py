@@ -14,10 +14,10 @@ from numpy.typing import NDArray
 
 transformers = pytest.importorskip("transformers")
 
-from edgecache.encoder.images.preprocessing import prepared, preprocessing_of  # noqa: E402
+from edgecache.encoder.images.preprocessing import parse_preprocessing, preprocess_image  # noqa: E402
 from edgecache.encoder.load import load  # noqa: E402
 from edgecache.protocol.errors import ImageError, ImageTooLarge, InvalidValue  # noqa: E402
-from edgecache.protocol.texts import file_of  # noqa: E402
+from edgecache.protocol.texts import wrap_text  # noqa: E402
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors  # noqa: E402
 
 from .test_huggingface import SMALL, VISION, photograph, saved  # noqa: E402
@@ -59,16 +59,16 @@ def unit(vector: NDArray[np.float32]) -> NDArray[np.float32]:
 def test_image_and_text_embeddings_match_transformers(model: Path) -> None:
     picture, file = photograph()
     encoder = load(f"hf:{model}?output=projected")
-    made = encoder.encode_batch([file_of("A photo of a cat"), file, file_of("a dog")])
+    made = encoder.encode_batch([wrap_text("A photo of a cat"), file, wrap_text("a dog")])
     assert [one.shape for one in made if isinstance(one, np.ndarray)] == [encoder.shape] * 3
     whole = transformers.AutoModel.from_pretrained(model)
-    how = preprocessing_of(transformers.AutoImageProcessor.from_pretrained(model).to_dict())
+    how = parse_preprocessing(transformers.AutoImageProcessor.from_pretrained(model).to_dict())
     ids = [[3, 4, 5, 3, 6, 1], [3, 7, 1]]
     for index, tokens in zip((0, 2), ids, strict=True):
         padded = tokens + [0] * (8 - len(tokens)) if model.name == "siglip" else tokens
         with torch.inference_mode():
             expected = whole(
-                input_ids=torch.tensor([padded]), pixel_values=torch.from_numpy(prepared(picture, how)[None])
+                input_ids=torch.tensor([padded]), pixel_values=torch.from_numpy(preprocess_image(picture, how)[None])
             )
         assert np.allclose(unit(made[index])[0], unit(expected.text_embeds.numpy())[0], atol=1e-5)
         assert np.allclose(unit(made[1])[0], unit(expected.image_embeds.numpy())[0], atol=1e-5)
@@ -87,7 +87,7 @@ def test_the_output_is_part_of_the_identity(model: Path, tmp_path: Path) -> None
 
 def test_invalid_input_does_not_fail_batch(model: Path) -> None:
     encoder = load(f"hf:{model}?output=projected")
-    long, garbage, short = encoder.encode_batch([file_of("a cat " * 4), b"garbage", file_of("cat")])
+    long, garbage, short = encoder.encode_batch([wrap_text("a cat " * 4), b"garbage", wrap_text("cat")])
     assert isinstance(long, ImageTooLarge)
     assert "text has 9 tokens; the limit is 8" in str(long)
     assert isinstance(garbage, ImageError)
@@ -95,7 +95,7 @@ def test_invalid_input_does_not_fail_batch(model: Path) -> None:
 
 
 def test_image_only_encoder_rejects_text(model: Path) -> None:
-    (refused,) = load(f"hf:{model}").encode_batch([file_of("a cat")])
+    (refused,) = load(f"hf:{model}").encode_batch([wrap_text("a cat")])
     assert isinstance(refused, ImageError)
     assert "run CLIP or SigLIP as hf:ID?output=projected" in str(refused)
 

@@ -11,7 +11,7 @@ import pytest
 import safetensors.torch
 import torch
 from edgecache.encoder import spec
-from edgecache.encoder.describe import identity_of
+from edgecache.encoder.describe import describe_encoder
 from edgecache.encoder.models import tiny, vit_file
 from edgecache.encoder.models.torch_encoder import TorchEncoder
 from edgecache.encoder.models.vit import VisionTransformer, VitShape
@@ -40,7 +40,7 @@ def features_of(encoder: TorchEncoder, images: list[bytes]) -> list[NDArray[np.f
 
 
 def test_encoder_matches_description(encoder: TorchEncoder) -> None:
-    known = identity_of("edgecache/tiny")
+    known = describe_encoder("edgecache/tiny")
     assert known is not None
     assert (encoder.identity, encoder.shape) == (known.identity, known.shape)
     (features,) = features_of(encoder, [image(0)])
@@ -81,7 +81,7 @@ def test_saved_weights_can_be_loaded(tmp_path: Path) -> None:
     torch.manual_seed(0)
     model = VisionTransformer(VitShape(stem=(4, 6, 8), dim=24, depth=1)).eval()
     vit_file.save(model, tmp_path / "w.safetensors")
-    again = vit_file.model_of((tmp_path / "w.safetensors").read_bytes())
+    again = vit_file.deserialize_model((tmp_path / "w.safetensors").read_bytes())
     assert again.shape == model.shape
     pixels = torch.rand(1, 3, 32, 32)
     with torch.inference_mode():
@@ -105,7 +105,7 @@ def test_pickled_weights_are_refused_and_never_run(tmp_path: Path) -> None:
     torch.save({"position": torch.zeros(1)}, file)
     for weights in (pickle.dumps(Trap()), file.getvalue()):
         with pytest.raises(InvalidValue, match="are not valid vision transformer weights"):
-            vit_file.model_of(weights)
+            vit_file.deserialize_model(weights)
     assert not trap.exists()
 
 
@@ -117,16 +117,16 @@ def test_weights_that_are_not_finite_are_refused_by_name(tmp_path: Path, broken:
         model.head.bias[3] = broken
     vit_file.save(model, tmp_path / "w.safetensors")
     with pytest.raises(InvalidValue, match=r"1 of 10 weights in head\.bias are not finite"):
-        vit_file.model_of((tmp_path / "w.safetensors").read_bytes())
+        vit_file.deserialize_model((tmp_path / "w.safetensors").read_bytes())
 
 
 @pytest.mark.parametrize("cut", [0, 4, 8, 100, 5000])
 def test_truncated_weights_are_refused(cut: int) -> None:
     with pytest.raises(InvalidValue, match=f"{cut} bytes are not valid vision transformer weights"):
-        vit_file.model_of(spec.TINY_WEIGHTS.read_bytes()[:cut])
+        vit_file.deserialize_model(spec.TINY_WEIGHTS.read_bytes()[:cut])
 
 
 def test_weights_of_another_model_are_refused(tmp_path: Path) -> None:
     safetensors.torch.save_file({"other": torch.zeros(2)}, tmp_path / "w.safetensors")
     with pytest.raises(InvalidValue, match="are not valid vision transformer weights"):
-        vit_file.model_of((tmp_path / "w.safetensors").read_bytes())
+        vit_file.deserialize_model((tmp_path / "w.safetensors").read_bytes())

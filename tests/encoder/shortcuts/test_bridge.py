@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import torch
-from edgecache.encoder.shortcuts.bridge import Bridge, BridgeFit, fit_bridge
+from edgecache.encoder.shortcuts.bridge import Bridge, BridgeFitter, fit_bridge
 from torch import Tensor
 
 
@@ -36,9 +36,9 @@ def test_uses_image_mean_as_context() -> None:
 def test_uses_image_deviation_as_context() -> None:
     made = tokens(200) * (0.5 + torch.rand(200, 1, 8, generator=torch.Generator().manual_seed(2)))
     wanted = made + 2 * made.std(dim=1, keepdim=True)
-    fit = BridgeFit(made[:160], wanted[:160])
+    fit = BridgeFitter(made[:160], wanted[:160])
     with torch.inference_mode():
-        assert off(fit.bridge()(made[160:]), wanted[160:]) < 0.1
+        assert off(fit.solve()(made[160:]), wanted[160:]) < 0.1
     assert off(made, wanted) > 1
 
 
@@ -65,17 +65,17 @@ def test_small_error_gets_small_correction() -> None:
 
 def test_held_out_error_matches_unseen_images() -> None:
     made, wanted = tokens(200, 4, 16), torch.tanh(2 * tokens(200, 4, 16)) + 0.5 * tokens(201, 4, 16)[:200]
-    fit = BridgeFit(made[:24], wanted[:24])
+    fit = BridgeFitter(made[:24], wanted[:24])
     with torch.inference_mode():
-        unseen = off(fit.bridge()(made[24:]), wanted[24:])
-        seen = off(fit.bridge()(made[:24]), wanted[:24])
-    assert off(fit.held_out(), wanted[:24]) > seen
-    assert abs(off(fit.held_out(), wanted[:24]) - unseen) < abs(seen - unseen)
+        unseen = off(fit.solve()(made[24:]), wanted[24:])
+        seen = off(fit.solve()(made[:24]), wanted[:24])
+    assert off(fit.predict_held_out(), wanted[:24]) > seen
+    assert abs(off(fit.predict_held_out(), wanted[:24]) - unseen) < abs(seen - unseen)
 
 
 def test_held_out_leaves_single_image_unchanged() -> None:
     made, wanted = tokens(1), tokens(1) + 1
-    fit = BridgeFit(made, wanted)
-    assert torch.equal(fit.held_out(), made)
+    fit = BridgeFitter(made, wanted)
+    assert torch.equal(fit.predict_held_out(), made)
     with torch.inference_mode():
-        assert off(fit.bridge()(made), wanted) < 0.5
+        assert off(fit.solve()(made), wanted) < 0.5

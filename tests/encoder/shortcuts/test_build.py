@@ -9,18 +9,18 @@ import pytest
 import torch
 from edgecache.encoder.models.vit import VisionTransformer
 from edgecache.encoder.runtimes import Array, Runtime
-from edgecache.encoder.shortcuts.build import build, through
-from edgecache.encoder.shortcuts.exits import Asked, cosine_of
+from edgecache.encoder.shortcuts.build import build, run_batched
+from edgecache.encoder.shortcuts.exits import FidelityTarget, compute_cosines
 from edgecache.encoder.shortcuts.options import Options, Precision
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
-from edgecache.encoder.shortcuts.towers import Cascade, Exiting, Routed
+from edgecache.encoder.shortcuts.towers import CascadeTower, DetailRoutingTower, EarlyExitTower
 from edgecache.protocol.errors import InvalidValue
 
 
 def cosines(model: VisionTransformer, options: Options, pictures: Array) -> Array:
     tower = build(model, options, pictures).tower
     made = np.concatenate([tower(picture[None]) for picture in pictures])
-    return cosine_of(torch.from_numpy(made), through(model, torch.from_numpy(pictures)))
+    return compute_cosines(torch.from_numpy(made), run_batched(model, torch.from_numpy(pictures)))
 
 
 @pytest.mark.parametrize(
@@ -41,9 +41,11 @@ def test_every_precision_approximates_baseline(
 
 def test_bridge_recovers_fidelity(tiny_model: VisionTransformer, pictures: Array) -> None:
     fitted, held_out = pictures[::2], pictures[1::2]
-    wanted = through(tiny_model, torch.from_numpy(held_out))
+    wanted = run_batched(tiny_model, torch.from_numpy(held_out))
     made = [
-        cosine_of(torch.from_numpy(build(tiny_model, Options(shortcuts=cuts), fitted).tower(held_out)), wanted).mean()
+        compute_cosines(
+            torch.from_numpy(build(tiny_model, Options(shortcuts=cuts), fitted).tower(held_out)), wanted
+        ).mean()
         for cuts in (Shortcuts(side=24, depth=3), Shortcuts(side=24, depth=3, is_bridged=True))
     ]
     assert made[1] > made[0] + 0.01
@@ -52,25 +54,25 @@ def test_bridge_recovers_fidelity(tiny_model: VisionTransformer, pictures: Array
 def test_only_low_detail_images_use_low_resolution(tiny_model: VisionTransformer, pictures: Array) -> None:
     options = Options(small_side=24, small_bits=2.5)
     tower = build(tiny_model, options, pictures).tower
-    assert isinstance(tower, Routed)
+    assert isinstance(tower, DetailRoutingTower)
     wall, noise = np.zeros((1, 3, 32, 32), np.float32), np.random.default_rng(0).normal(size=(1, 3, 32, 32))
     both = np.concatenate([wall, noise.astype(np.float32)])
     features = tower(both)
-    assert tower.went_small == 1
-    plain = through(tiny_model, torch.from_numpy(both)).numpy()
+    assert tower.low_resolution_count == 1
+    plain = run_batched(tiny_model, torch.from_numpy(both)).numpy()
     assert np.abs(features[1] - plain[1]).max() < 1e-4
     assert np.abs(features[0] - plain[0]).max() > 1e-3
 
 
 def test_cascade_reruns_only_low_confidence_images(tiny_model: VisionTransformer, pictures: Array) -> None:
     cascade = Options(Runtime.ONNX, shortcuts=Shortcuts(is_bridged=True), small_side=24, is_cascade=True)
-    built = build(tiny_model, cascade, pictures, asked=Asked(0.85))
-    assert isinstance(built.tower, Cascade)
+    built = build(tiny_model, cascade, pictures, required=FidelityTarget(0.85))
+    assert isinstance(built.tower, CascadeTower)
     made = np.concatenate([built.tower(picture[None]) for picture in pictures])
-    assert 0 < built.tower.went_small < len(pictures)
-    wanted = through(tiny_model, torch.from_numpy(pictures))
-    near = cosine_of(torch.from_numpy(made), wanted)
-    assert (near > 0.999).sum() == len(pictures) - built.tower.went_small
+    assert 0 < built.tower.low_resolution_count < len(pictures)
+    wanted = run_batched(tiny_model, torch.from_numpy(pictures))
+    near = compute_cosines(torch.from_numpy(made), wanted)
+    assert (near > 0.999).sum() == len(pictures) - built.tower.low_resolution_count
     assert near[near <= 0.999].mean() > 0.85
     everybody = build(tiny_model, replace(cascade, shortcuts=Shortcuts(), small_sureness=-1.0), pictures)
     assert everybody.tower(pictures[:1]).shape == (1, 64, 192)
@@ -82,7 +84,10 @@ def test_lower_fidelity_target_routes_more_images_to_low_resolution(
     tiny_model: VisionTransformer, pictures: Array
 ) -> None:
     options = Options(small_side=24)
-    bits = [build(tiny_model, options, pictures, asked=Asked(wanted)).options.small_bits for wanted in (0.5, 0.97, 1.1)]
+    bits = [
+        build(tiny_model, options, pictures, required=FidelityTarget(wanted)).options.small_bits
+        for wanted in (0.5, 0.97, 1.1)
+    ]
     assert bits[0] >= bits[1] >= bits[2]
     assert bits[0] > bits[2]
 
@@ -118,9 +123,9 @@ def test_full_resolution_images_can_exit_early(tiny_model: VisionTransformer, pi
     cuts = Shortcuts(merge=4)
     options = Options(Runtime.ONNX, shortcuts=cuts, exits=(2,), exit_sureness=(-2.0,), small_side=24, small_bits=2.5)
     tower = build(tiny_model, options, pictures).tower
-    assert isinstance(tower, Routed)
-    assert isinstance(tower.main, Exiting)
+    assert isinstance(tower, DetailRoutingTower)
+    assert isinstance(tower.main, EarlyExitTower)
     wall, noise = np.zeros((1, 3, 32, 32), np.float32), np.random.default_rng(0).normal(size=(1, 3, 32, 32))
     made = [tower(picture) for picture in (wall, noise.astype(np.float32))]
     assert [features.shape for features in made] == [(1, 64, 192)] * 2
-    assert (tower.went_small, tower.main.left_at) == (1, [1, 0])
+    assert (tower.low_resolution_count, tower.main.exit_counts) == (1, [1, 0])

@@ -10,26 +10,32 @@ import torch
 import torch.nn.functional as F
 from edgecache.encoder.models.vit import VisionTransformer, VitShape
 from edgecache.encoder.runtimes import Array, Runtime
-from edgecache.encoder.shortcuts.build import Built, build, through
-from edgecache.encoder.shortcuts.exits import Asked, Worth, cosine_of, layer_agreement, thresholds_for
+from edgecache.encoder.shortcuts.build import BuildResult, build, run_batched
+from edgecache.encoder.shortcuts.exits import (
+    FidelityScores,
+    FidelityTarget,
+    calibrate_thresholds,
+    compute_cosines,
+    measure_block_similarity,
+)
 from edgecache.encoder.shortcuts.options import Options
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
-from edgecache.encoder.shortcuts.towers import Exiting
+from edgecache.encoder.shortcuts.towers import EarlyExitTower
 from edgecache.protocol.errors import InvalidValue
 
 EXITS = Options(exits=(1, 2), shortcuts=Shortcuts(merge=4, is_bridged=True))
 
 
 @pytest.fixture(scope="module")
-def fitted(tiny_model: VisionTransformer, pictures: Array) -> Built:
+def fitted(tiny_model: VisionTransformer, pictures: Array) -> BuildResult:
     """Its bridges take seconds to fit."""
-    return build(tiny_model, EXITS, pictures, asked=Asked(0.9))
+    return build(tiny_model, EXITS, pictures, required=FidelityTarget(0.9))
 
 
-def exiting(built: object) -> Exiting:
+def exiting(built: object) -> EarlyExitTower:
     """The tower, which counts from 0."""
-    assert isinstance(built, Exiting)
-    built.left_at = [0] * len(built.left_at)
+    assert isinstance(built, EarlyExitTower)
+    built.exit_counts = [0] * len(built.exit_counts)
     return built
 
 
@@ -42,35 +48,35 @@ def test_image_takes_first_confident_exit(
     features = tower(pictures)
     assert features.shape == (24, 64, 192)
     first = sureness.index(0.0) if 0.0 in sureness else 2
-    assert tower.left_at == [24 if stage == first else 0 for stage in range(3)]
+    assert tower.exit_counts == [24 if stage == first else 0 for stage in range(3)]
 
 
 def test_last_stage_matches_baseline_without_shortcuts(tiny_model: VisionTransformer, pictures: Array) -> None:
     options = Options(exits=(1, 3), exit_sureness=(2.0, 2.0), shortcuts=Shortcuts(is_bridged=True))
     made = build(tiny_model, options, pictures).tower(pictures[:5])
-    assert np.abs(made - through(tiny_model, torch.from_numpy(pictures[:5])).numpy()).max() < 1e-5
+    assert np.abs(made - run_batched(tiny_model, torch.from_numpy(pictures[:5])).numpy()).max() < 1e-5
 
 
-def test_features_are_independent_of_batch(fitted: Built, pictures: Array) -> None:
+def test_features_are_independent_of_batch(fitted: BuildResult, pictures: Array) -> None:
     tower = exiting(fitted.tower)
     together = tower(pictures)
-    assert sum(left > 0 for left in tower.left_at) > 1  # some leave early and some late
+    assert sum(left > 0 for left in tower.exit_counts) > 1  # some leave early and some late
     alone = np.concatenate([tower(picture[None]) for picture in pictures])
     assert np.abs(together - alone).max() < 1e-4
 
 
 def test_thresholds_recalibrate_without_refitting(
-    fitted: Built, tiny_model: VisionTransformer, pictures: Array
+    fitted: BuildResult, tiny_model: VisionTransformer, pictures: Array
 ) -> None:
-    other = build(tiny_model, EXITS, pictures, asked=Asked(0.5))
+    other = build(tiny_model, EXITS, pictures, required=FidelityTarget(0.5))
     assert fitted.options.exit_sureness != other.options.exit_sureness
-    assert fitted.tried is not None
-    assert fitted.tried.thresholds(Asked(0.5)) == pytest.approx(other.options.exit_sureness)
+    assert fitted.exit_calibration is not None
+    assert fitted.exit_calibration.compute_thresholds(FidelityTarget(0.5)) == pytest.approx(other.options.exit_sureness)
 
 
 @pytest.mark.parametrize("runtime", [Runtime.ONNX, Runtime.OPENVINO])
 def test_exit_choice_matches_across_runtimes(
-    runtime: Runtime, fitted: Built, tiny_model: VisionTransformer, pictures: Array
+    runtime: Runtime, fitted: BuildResult, tiny_model: VisionTransformer, pictures: Array
 ) -> None:
     built = build(tiny_model, replace(fitted.options, runtime=runtime), pictures)
     assert set(built.files) == {"stage0", "leave0", "stage1", "leave1", "stage2"}
@@ -82,9 +88,11 @@ def test_headless_model_uses_block_similarity_as_confidence() -> None:
     torch.manual_seed(0)
     model = VisionTransformer(VitShape(stem=(), dim=24, depth=3, classes=0, class_tokens=1)).eval()
     images = torch.randn(16, 3, 32, 32).numpy()
-    built = build(model, Options(exits=(2,), shortcuts=Shortcuts(is_bridged=True)), images, asked=Asked(0.5))
+    built = build(
+        model, Options(exits=(2,), shortcuts=Shortcuts(is_bridged=True)), images, required=FidelityTarget(0.5)
+    )
     assert built.tower(images).shape == (16, 65, 24)
-    agreement = layer_agreement(model, torch.from_numpy(images))
+    agreement = measure_block_similarity(model, torch.from_numpy(images))
     assert len(agreement) == 3
     assert all(0 < cosine <= 1 for cosine in agreement)
 
@@ -93,15 +101,15 @@ def test_threshold_maximizes_exits_within_fidelity_target() -> None:
     sure = [np.array([0.9, 0.8, 0.7, 0.6], np.float32), np.array([0.5, 0.9, 0.8, 0.7], np.float32)]
     cosines = [np.array([1.0, 0.9, 0.5, 0.5], np.float32), np.array([1.0, 0.0, 0.99, 0.99], np.float32)]
     same = [np.array([1, 0, 1, 1], np.float32), np.array([1, 1, 1, 0], np.float32)]
-    worths = [Worth(*values) for values in zip(cosines, same, strict=True)]
-    first, second = thresholds_for(sure, worths, Asked(0.949))
+    worths = [FidelityScores(*values) for values in zip(cosines, same, strict=True)]
+    first, second = calibrate_thresholds(sure, worths, FidelityTarget(0.949))
     assert first == pytest.approx(0.8)  # two leave with 0.95; the other two are all that the second exit sees
     assert second == pytest.approx(0.7)
-    first, second = thresholds_for(sure, worths, Asked(0.0, agreement=0.75))
+    first, second = calibrate_thresholds(sure, worths, FidelityTarget(0.0, agreement=0.75))
     assert first == pytest.approx(0.6)  # three of the four have the plain model's class
     assert second == 2.0  # nobody is there any more
-    assert thresholds_for(sure[:1], worths[:1], Asked(0.949, agreement=0.75)) == [pytest.approx(0.9)]
-    assert thresholds_for(sure[:1], worths[:1], Asked(1.01)) == [2.0]
+    assert calibrate_thresholds(sure[:1], worths[:1], FidelityTarget(0.949, agreement=0.75)) == [pytest.approx(0.9)]
+    assert calibrate_thresholds(sure[:1], worths[:1], FidelityTarget(1.01)) == [2.0]
 
 
 def test_threshold_generalizes_to_unseen_images(tiny_model: VisionTransformer) -> None:
@@ -111,12 +119,12 @@ def test_threshold_generalizes_to_unseen_images(tiny_model: VisionTransformer) -
     coarse = [torch.from_numpy(chance.normal(size=(1, 3, side, side)).astype(np.float32)) for side in sides]
     pictures = torch.cat([F.interpolate(picture, (32, 32), mode="bicubic") for picture in coarse]).numpy()
     options = Options(exits=(2,), shortcuts=Shortcuts(is_bridged=True))
-    built = build(tiny_model, options, pictures[:40], asked=Asked(0.9))
+    built = build(tiny_model, options, pictures[:40], required=FidelityTarget(0.9))
     tower = exiting(built.tower)
-    made, plain = (torch.from_numpy(tower(pictures[40:])), through(tiny_model, torch.from_numpy(pictures[40:])))
-    near = cosine_of(made, plain)
+    made, plain = (torch.from_numpy(tower(pictures[40:])), run_batched(tiny_model, torch.from_numpy(pictures[40:])))
+    near = compute_cosines(made, plain)
     left = near[near < 0.9999]
-    assert len(left) == tower.left_at[0] > 20
+    assert len(left) == tower.exit_counts[0] > 20
     assert left.mean() > 0.89
 
 
@@ -129,4 +137,4 @@ def test_invalid_exits_are_rejected(tiny_model: VisionTransformer, pictures: Arr
         build(tiny_model, Options(exits=(1,)))
     headless = VisionTransformer(VitShape(stem=(), dim=24, depth=3, classes=0)).eval()
     with pytest.raises(InvalidValue, match=r"an agreement of 0\.98: the model has no head"):
-        build(headless, Options(exits=(1,)), pictures, asked=Asked(agreement=0.98))
+        build(headless, Options(exits=(1,)), pictures, required=FidelityTarget(agreement=0.98))

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
-from edgecache.encoder.describe import identity_of
+from edgecache.encoder.describe import describe_encoder
 from edgecache.encoder.load import load
 from edgecache.encoder.models import tiny
 from edgecache.encoder.models.vit import VisionTransformer
@@ -54,7 +54,7 @@ def test_profile_round_trip(exiting: Path) -> None:
     assert profile.options == EXITING
     assert profile.preprocessing == TINY_PREPROCESSING
     assert profile.measured == {"ms": 1.5}
-    assert set(profiles.graphs_of(profile, exiting)) == {"stage0", "leave0", "stage1"}
+    assert set(profiles.read_graphs(profile, exiting)) == {"stage0", "leave0", "stage1"}
 
 
 async def test_worker_runs_profile_with_distinct_identity(exiting: Path) -> None:
@@ -66,7 +66,7 @@ async def test_worker_runs_profile_with_distinct_identity(exiting: Path) -> None
         await worker.close()
     assert features.shape == (64, 192)
     assert known is not None
-    assert known == identity_of(str(exiting))
+    assert known == describe_encoder(str(exiting))
     assert known.identity.name == "edgecache/tiny"
     assert known.identity.version.startswith("1+")
     assert known.identity.digest != PLAIN.identity.digest
@@ -151,6 +151,6 @@ def test_non_profile_file_is_rejected(tmp_path: Path) -> None:
     for content in (b"garbage", b"\xff\xfe", b"format = 1", b"\0" * 2_000_000):
         (tmp_path / "p.toml").write_bytes(content)
         with pytest.raises(InvalidValue, match=r"profile .*p\.toml"):
-            identity_of(str(tmp_path / "p.toml"))
+            describe_encoder(str(tmp_path / "p.toml"))
     with pytest.raises(InvalidValue, match=r"gone\.toml"):
-        identity_of(str(tmp_path / "gone.toml"))
+        describe_encoder(str(tmp_path / "gone.toml"))

@@ -8,7 +8,7 @@ import pytest
 import torch
 from edgecache.encoder.models.vit import VisionTransformer, VitShape
 from edgecache.encoder.runtimes import Runtime, open_graph
-from edgecache.encoder.shortcuts.export import check, exported
+from edgecache.encoder.shortcuts.export import export_onnx, verify_export
 from edgecache.encoder.shortcuts.reduced import ReducedVit
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
 from edgecache.protocol.errors import InvalidValue
@@ -55,8 +55,8 @@ def test_features_keep_their_shape_and_export(shape: VitShape, shortcuts: Shortc
         both, one = reduced(pixels), reduced(pixels[1:])
     assert both.shape == (2, 64 + shape.extra_tokens, 24)
     assert torch.allclose(both[1:], one, atol=1e-5)  # what one image leaves out does not depend on its neighbour
-    graph = open_graph(Runtime.ONNX, exported(reduced, [pixels[:1]], ["features"]), 1)
-    check(reduced, graph, [pixels[1:].numpy()])
+    graph = open_graph(Runtime.ONNX, export_onnx(reduced, [pixels[:1]], ["features"]), 1)
+    verify_export(reduced, graph, [pixels[1:].numpy()])
 
 
 def test_equal_tokens_are_merged_without_loss() -> None:

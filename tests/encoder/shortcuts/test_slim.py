@@ -9,11 +9,11 @@ import pytest
 import torch
 from edgecache.encoder.models.vit import SWIGLU, VisionTransformer, VitShape
 from edgecache.encoder.runtimes import Array, Runtime
-from edgecache.encoder.shortcuts.build import build, through
-from edgecache.encoder.shortcuts.exits import cosine_of
+from edgecache.encoder.shortcuts.build import build, run_batched
+from edgecache.encoder.shortcuts.exits import compute_cosines
 from edgecache.encoder.shortcuts.options import Options
-from edgecache.encoder.shortcuts.shortcuts import Shortcuts, Slim
-from edgecache.encoder.shortcuts.slim import slim
+from edgecache.encoder.shortcuts.shortcuts import Shortcuts, SlimOptions
+from edgecache.encoder.shortcuts.slim import slim_model
 from edgecache.encoder.workbench import candidates
 from edgecache.protocol.errors import InvalidValue
 
@@ -22,33 +22,38 @@ ON_ONNX = Options(Runtime.ONNX, shortcuts=Shortcuts(is_bridged=True))
 
 @pytest.mark.parametrize(
     ("what", "nearest"),
-    [(Slim(channels=0.75), 0.95), (Slim(rank=0.75), 0.7), (Slim(heads=2 / 3), 0.6), (Slim(kernels=(1,)), 0.8)],
+    [
+        (SlimOptions(channels=0.75), 0.95),
+        (SlimOptions(rank=0.75), 0.7),
+        (SlimOptions(heads=2 / 3), 0.6),
+        (SlimOptions(kernels=(1,)), 0.8),
+    ],
 )
 def test_exported_slim_model_approximates_baseline(
-    what: Slim, nearest: float, tiny_model: VisionTransformer, pictures: Array
+    what: SlimOptions, nearest: float, tiny_model: VisionTransformer, pictures: Array
 ) -> None:
     built = build(tiny_model, replace(ON_ONNX, slim=what), pictures)
     made = np.concatenate([built.tower(picture[None]) for picture in pictures[:8]])
-    wanted = through(tiny_model, torch.from_numpy(pictures[:8]))
-    assert nearest < float(cosine_of(torch.from_numpy(made), wanted).mean()) < 0.99999
+    wanted = run_batched(tiny_model, torch.from_numpy(pictures[:8]))
+    assert nearest < float(compute_cosines(torch.from_numpy(made), wanted).mean()) < 0.99999
 
 
 def test_a_slim_model_has_fewer_weights(tiny_model: VisionTransformer, pictures: Array) -> None:
     pixels = torch.from_numpy(pictures)
-    cut = slim(tiny_model, Slim(heads=2 / 3, channels=0.5, rank=0.5), pixels)
+    cut = slim_model(tiny_model, SlimOptions(heads=2 / 3, channels=0.5, rank=0.5), pixels)
     weights = [sum(weight.numel() for weight in model.blocks.parameters()) for model in (cut, tiny_model)]
     assert weights[0] < 0.45 * weights[1]
-    assert slim(tiny_model, Slim(), pixels) is tiny_model
+    assert slim_model(tiny_model, SlimOptions(), pixels) is tiny_model
 
 
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        (Options(slim=Slim(channels=0.0)), "channels 0: expected a fraction above 0 and at most 1"),
-        (Options(slim=Slim(rank=1.5)), "rank 1.5: expected a fraction above 0 and at most 1"),
-        (Options(slim=Slim(kernels=(7,))), r"kernels \(7,\): blocks are 0 to 3"),
-        (Options(slim=Slim(kernels=(1,), heads=0.5)), "kernels .* and heads 0.5: choose one"),
-        (Options(slim=Slim(kernels=(1,)), shortcuts=Shortcuts(merge=4)), "kernels .* and fewer tokens"),
+        (Options(slim=SlimOptions(channels=0.0)), "channels 0: expected a fraction above 0 and at most 1"),
+        (Options(slim=SlimOptions(rank=1.5)), "rank 1.5: expected a fraction above 0 and at most 1"),
+        (Options(slim=SlimOptions(kernels=(7,))), r"kernels \(7,\): blocks are 0 to 3"),
+        (Options(slim=SlimOptions(kernels=(1,), heads=0.5)), "kernels .* and heads 0.5: choose one"),
+        (Options(slim=SlimOptions(kernels=(1,)), shortcuts=Shortcuts(merge=4)), "kernels .* and fewer tokens"),
     ],
 )
 def test_invalid_slim_options_are_rejected(
@@ -57,27 +62,27 @@ def test_invalid_slim_options_are_rejected(
     with pytest.raises(InvalidValue, match=says):
         build(tiny_model, options, pictures)
     with pytest.raises(InvalidValue, match=r"small_side 24 and kernels"):
-        Options(slim=Slim(kernels=(1,)), small_side=24)
+        Options(slim=SlimOptions(kernels=(1,)), small_side=24)
 
 
 def test_gated_mlp_rejects_channel_pruning(pictures: Array) -> None:
     gated = VisionTransformer(VitShape(activation=SWIGLU))
     with pytest.raises(InvalidValue, match="this model's are gated"):
-        slim(gated, Slim(channels=0.5), torch.from_numpy(pictures))
-    offered = candidates.slims(gated.shape, [0, 1, 2, 3])
+        slim_model(gated, SlimOptions(channels=0.5), torch.from_numpy(pictures))
+    offered = candidates.list_slim_options(gated.shape, [0, 1, 2, 3])
     assert all(what.channels == what.rank == 1 for what in offered)
 
 
 def test_default_slim_options_preserve_fingerprint() -> None:
-    assert b"slim" not in Options().canonical()
-    assert Options(slim=Slim(heads=0.5)).canonical() != Options(slim=Slim(channels=0.5)).canonical()
-    assert not Options(slim=Slim(heads=0.5)).is_whole
+    assert b"slim" not in Options().serialize()
+    assert Options(slim=SlimOptions(heads=0.5)).serialize() != Options(slim=SlimOptions(channels=0.5)).serialize()
+    assert not Options(slim=SlimOptions(heads=0.5)).is_full_model
 
 
 def test_a_tuner_tries_slim_models_of_every_kind() -> None:
-    tried = [options.slim for options in candidates.shortcuts_alone(VitShape(), [3, 2, 1, 0])]
+    tried = [options.slim for options in candidates.list_single_shortcuts(VitShape(), [3, 2, 1, 0])]
     for field in ("heads", "channels", "rank", "kernels"):
-        assert any(getattr(what, field) != getattr(Slim(), field) for what in tried)
-    together = candidates.combinations(VitShape())
-    assert any(options.shortcuts.merge and options.slim != Slim() for options in together)
+        assert any(getattr(what, field) != getattr(SlimOptions(), field) for what in tried)
+    together = candidates.list_combinations(VitShape())
+    assert any(options.shortcuts.merge and options.slim != SlimOptions() for options in together)
     assert any(options.exits and options.small_side for options in together)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from edgecache.common.command_line import WRONG_USAGE
+from edgecache.common.command_line import USAGE_ERROR
 from edgecache.encoder.workbench import cli
 
 
@@ -26,7 +26,7 @@ from edgecache.encoder.workbench import cli
 def test_usage_error_prints_one_line(arguments: list[str], says: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         cli.main(arguments)
-    assert ended.value.code == WRONG_USAGE
+    assert ended.value.code == USAGE_ERROR
     (line,) = capsys.readouterr().err.splitlines()
     assert says in line
 

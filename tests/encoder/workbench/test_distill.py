@@ -14,16 +14,16 @@ from edgecache.encoder.models import vit_file
 from edgecache.encoder.models.torch_encoder import TorchEncoder
 from edgecache.encoder.models.vit import Block, VisionTransformer, VitShape
 from edgecache.encoder.runtimes import Array
-from edgecache.encoder.shortcuts.numbers import zeros_share
+from edgecache.encoder.shortcuts.weight_compression import measure_sparsity
 from edgecache.encoder.workbench import cli
 from edgecache.encoder.workbench.distill import (
-    Distillation,
+    Distiller,
     Recipe,
-    outputs_of,
-    round_linears,
-    softened,
-    sparsity_at,
-    student_of,
+    compute_outputs,
+    compute_soft_target_loss,
+    create_student,
+    enable_fake_quantization,
+    schedule_sparsity,
 )
 from edgecache.protocol.errors import InvalidValue
 from PIL import Image
@@ -43,7 +43,7 @@ def teacher() -> VisionTransformer:
 
 
 def taught(recipe: Recipe, student: VisionTransformer, steps: int = 40) -> tuple[VisionTransformer, list[float]]:
-    lessons = Distillation(teacher(), student, recipe)
+    lessons = Distiller(teacher(), student, recipe)
     pixels = torch.randn(64, 3, 32, 32, generator=torch.Generator().manual_seed(0))
     sums = [
         sum(lessons.step(pixels[torch.arange(step * 8, step * 8 + 8) % 64], step / steps).values())
@@ -54,23 +54,23 @@ def taught(recipe: Recipe, student: VisionTransformer, steps: int = 40) -> tuple
 
 def test_a_student_equal_to_its_teacher_has_no_loss() -> None:
     model, pixels = teacher(), torch.randn(2, 3, 32, 32)
-    lessons = Distillation(model, student_of(model, 4), Recipe())
+    lessons = Distiller(model, create_student(model, 4), Recipe())
     with torch.no_grad():
-        losses = lessons.losses(outputs_of(lessons.student, pixels), outputs_of(model, pixels))
-        assert torch.allclose(outputs_of(model, pixels).tokens, model(pixels), atol=1e-6)
+        losses = lessons.compute_losses(compute_outputs(lessons.student, pixels), compute_outputs(model, pixels))
+        assert torch.allclose(compute_outputs(model, pixels).tokens, model(pixels), atol=1e-6)
     assert sorted(losses) == ["attention", "features", "logits"]
     assert all(abs(float(loss)) < 1e-5 for loss in losses.values())
 
 
 @pytest.mark.parametrize("size", [{"depth": 2}, {"depth": 3, "dim": 16, "heads": 2}])
 def test_training_improves_student(size: dict[str, int]) -> None:
-    _, sums = taught(Recipe(learning_rate=2e-3), student_of(teacher(), **size))
+    _, sums = taught(Recipe(learning_rate=2e-3), create_student(teacher(), **size))
     assert np.mean(sums[-8:]) < 0.8 * np.mean(sums[:8])
 
 
 def test_same_width_student_inherits_evenly_spaced_blocks() -> None:
     model = teacher()
-    student = student_of(model, 2)
+    student = create_student(model, 2)
     for made, index in zip(student.blocks, (0, 2), strict=True):
         mine, theirs = made.state_dict(), model.blocks[index].state_dict()
         assert all(torch.equal(weight, theirs[name]) for name, weight in mine.items())
@@ -78,22 +78,22 @@ def test_same_width_student_inherits_evenly_spaced_blocks() -> None:
 
 
 def test_pruned_weights_stay_zero() -> None:
-    student, sums = taught(Recipe(sparsity=0.5, learning_rate=2e-3), student_of(teacher(), 2))
-    assert zeros_share(student) == pytest.approx(0.5, abs=0.02)
+    student, sums = taught(Recipe(sparsity=0.5, learning_rate=2e-3), create_student(teacher(), 2))
+    assert measure_sparsity(student) == pytest.approx(0.5, abs=0.02)
     assert sums[-1] < max(sums)
 
 
 @pytest.mark.parametrize(("progress", "share"), [(0.0, 0.0), (0.1, 0.0), (0.35, 0.7), (0.6, 0.8), (1.0, 0.8)])
 def test_pruning_is_fast_at_first_and_done_before_the_end(progress: float, share: float) -> None:
-    assert sparsity_at(progress, 0.8) == pytest.approx(share)
+    assert schedule_sparsity(progress, 0.8) == pytest.approx(share)
 
 
 def test_student_learns_with_fake_quantization_in_last_third() -> None:
-    student = student_of(teacher(), 2)
+    student = create_student(teacher(), 2)
     pixels = torch.randn(2, 3, 32, 32)
     with torch.no_grad():
         before = student(pixels)
-        round_linears(student)
+        enable_fake_quantization(student)
         rounded = student(pixels)
     first = student.blocks[0]
     assert isinstance(first, Block)
@@ -101,7 +101,7 @@ def test_student_learns_with_fake_quantization_in_last_third() -> None:
     levels = weight / (weight.abs().amax(dim=1, keepdim=True) / 127)
     assert torch.allclose(levels, levels.round(), atol=1e-3)
     assert 1e-5 < float((rounded - before).abs().max()) < 0.5
-    kept, sums = taught(Recipe(is_rounded=True, learning_rate=2e-3), student_of(teacher(), 2))
+    kept, sums = taught(Recipe(is_quantization_aware=True, learning_rate=2e-3), create_student(teacher(), 2))
     assert np.mean(sums[-5:]) < np.mean(sums[:5])
     assert "parametrizations" not in " ".join(kept.state_dict())
 
@@ -110,10 +110,10 @@ def test_temperature_preserves_gradient_scale() -> None:
     logits, wanted = torch.tensor([[1.0, 0.0]], requires_grad=True), torch.tensor([[0.0, 1.0]])
     sizes = []
     for temperature in (4.0, 8.0):
-        (gradient,) = torch.autograd.grad(softened(logits, wanted, temperature), logits)
+        (gradient,) = torch.autograd.grad(compute_soft_target_loss(logits, wanted, temperature), logits)
         sizes.append(float(gradient.abs().sum()))
     assert sizes[0] == pytest.approx(sizes[1], rel=0.05)
-    assert float(softened(wanted, wanted, 3.0)) == pytest.approx(0.0, abs=1e-6)
+    assert float(compute_soft_target_loss(wanted, wanted, 3.0)) == pytest.approx(0.0, abs=1e-6)
 
 
 @pytest.mark.parametrize(
@@ -127,12 +127,12 @@ def test_invalid_recipe_is_rejected(wrong: dict[str, float]) -> None:
 @pytest.mark.parametrize("size", [{"depth": 0}, {"depth": 5}, {"depth": 2, "dim": 16, "heads": 3}])
 def test_invalid_student_size_is_rejected(size: dict[str, int]) -> None:
     with pytest.raises(InvalidValue, match="a student of"):
-        student_of(teacher(), **size)
+        create_student(teacher(), **size)
 
 
 def test_logit_only_loss_requires_head() -> None:
     model = VisionTransformer(replace(TEACHER, classes=0)).eval()
-    lessons = Distillation(model, student_of(model, 2), Recipe(features=0, attention=0))
+    lessons = Distiller(model, create_student(model, 2), Recipe(features=0, attention=0))
     with pytest.raises(InvalidValue, match="the teacher has no head"):
         lessons.step(torch.zeros(1, 3, 32, 32), 0.0)
 

@@ -19,12 +19,12 @@ from typing import Any
 import numpy as np
 import pytest
 from edgecache.common.objectstore import names, pack
-from edgecache.common.objectstore.objects import ObjectStoreError
+from edgecache.common.objectstore.base import ObjectStoreError
 from edgecache.common.objectstore.pack import FOOTER_BYTES, Footer
-from edgecache.common.objectstore.pack_reading import read_index
+from edgecache.common.objectstore.pack_reader import read_index
 from edgecache.common.progress import ProgressBar
 from edgecache.encoder.workbench import cli, library
-from edgecache.encoder.workbench.library import Built, Library, Workers, images_in
+from edgecache.encoder.workbench.library import BuildStats, LibraryBuilder, WorkerPool, find_images
 from edgecache.encoder.workbench.library_command import show_progress
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import EdgeCacheError, ImageError, InvalidValue, UndecodableImage
@@ -58,7 +58,7 @@ class FakeEncoder:
 @pytest.fixture(autouse=True)
 def _fresh(monkeypatch: pytest.MonkeyPatch) -> None:
     FakeEncoder.encoded.clear()
-    library._encoder.cache_clear()
+    library._load_cached_encoder.cache_clear()
     monkeypatch.setattr(library, "load", lambda spec: FakeEncoder())
     monkeypatch.setattr(library, "UPLOAD_PAUSE_S", 0.0)
 
@@ -81,8 +81,8 @@ def images(directory: Path, *contents: str) -> list[Path]:
     return paths
 
 
-async def build(objects: FaultyObjects, executor: Executor, paths: Sequence[Path]) -> Built:
-    return await Library(SPEC, objects, Workers(executor, 3), lambda built: None).build(paths)
+async def build(objects: FaultyObjects, executor: Executor, paths: Sequence[Path]) -> BuildStats:
+    return await LibraryBuilder(SPEC, objects, WorkerPool(executor, 3), lambda built: None).build(paths)
 
 
 def packs(objects: FaultyObjects) -> list[str]:
@@ -108,7 +108,7 @@ async def test_every_image_is_found_in_the_packs_with_its_features(
     built = await build(objects, executor, images(tmp_path, *contents))
     assert (built.encoded, built.there, built.failed, built.packs) == (100, 0, 0, 1)
     assert (await features_in(objects)).keys() == {digest_of(content.encode()) for content in contents}
-    assert objects.held[names.encoder(IDENTITY.digest)] == names.described(IDENTITY)
+    assert objects.held[names.descriptor_name(IDENTITY.digest)] == names.serialize_identity(IDENTITY)
 
 
 async def test_second_run_encodes_only_missing_images(
@@ -149,13 +149,13 @@ async def test_interrupted_run_keeps_finished_work(
     objects: FaultyObjects, executor: Executor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paths = images(tmp_path, *(f"image {number}" for number in range(80)))
-    run: asyncio.Task[Built]
+    run: asyncio.Task[BuildStats]
 
-    def progress(built: Built) -> None:
+    def progress(built: BuildStats) -> None:
         if built.encoded >= 24:
             run.cancel()
 
-    run = asyncio.ensure_future(Library(SPEC, objects, Workers(executor, 3), progress).build(paths))
+    run = asyncio.ensure_future(LibraryBuilder(SPEC, objects, WorkerPool(executor, 3), progress).build(paths))
     with pytest.raises(asyncio.CancelledError):
         await run
     made = len(await features_in(objects))
@@ -202,19 +202,19 @@ def test_directories_are_expanded_and_files_kept(tmp_path: Path) -> None:
     (tmp_path / "deep").mkdir()
     for name in ("b.jpg", "a.PNG", "deep/c.webp", "notes.txt"):
         (tmp_path / name).write_text(name)
-    found = images_in([tmp_path, tmp_path / "notes.txt", tmp_path / "b.jpg"])
+    found = find_images([tmp_path, tmp_path / "notes.txt", tmp_path / "b.jpg"])
     assert [path.name for path in found] == ["a.PNG", "b.jpg", "c.webp", "notes.txt"]
     with pytest.raises(InvalidValue, match="no such file"):
-        images_in([tmp_path / "nowhere"])
+        find_images([tmp_path / "nowhere"])
     (tmp_path / "empty").mkdir()
     with pytest.raises(InvalidValue, match=r"no image files \(\.jpg"):
-        images_in([tmp_path / "empty"])
+        find_images([tmp_path / "empty"])
 
 
 def test_progress_shows_fraction_done_and_time_left(capsys: pytest.CaptureFixture[str]) -> None:
     with ProgressBar(total=1000, unit="image", log_interval_s=0) as bar:
-        show_progress(bar, Built())
-        show_progress(bar, Built(encoded=100, there=90, failed=10))
+        show_progress(bar, BuildStats())
+        show_progress(bar, BuildStats(encoded=100, there=90, failed=10))
     first, second = capsys.readouterr().err.splitlines()
     assert " 0/1,000 [? left" in first
     assert re.search(r"20%.* 200/1,000 \[\d\d:\d\d left, .*image/s, 100 encoded\]", second)

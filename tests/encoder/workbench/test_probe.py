@@ -6,13 +6,13 @@ from collections.abc import Callable
 
 import pytest
 import torch
-from edgecache.encoder.workbench.probe import neighbour_accuracy, ridge_accuracy
+from edgecache.encoder.workbench.probe import evaluate_knn, evaluate_linear_probe
 from torch import Tensor
 
 Probe = Callable[[Tensor, Tensor, Tensor, Tensor], float]
 
 
-@pytest.mark.parametrize("probe", [ridge_accuracy, neighbour_accuracy])
+@pytest.mark.parametrize("probe", [evaluate_linear_probe, evaluate_knn])
 def test_separable_classes_are_recognized(probe: Probe) -> None:
     torch.manual_seed(0)
     labels = torch.arange(400) % 4
@@ -20,7 +20,7 @@ def test_separable_classes_are_recognized(probe: Probe) -> None:
     assert probe(features[:300], labels[:300], features[300:], labels[300:]) > 0.95
 
 
-@pytest.mark.parametrize("probe", [ridge_accuracy, neighbour_accuracy])
+@pytest.mark.parametrize("probe", [evaluate_linear_probe, evaluate_knn])
 def test_random_labels_are_not_learned(probe: Probe) -> None:
     torch.manual_seed(0)
     labels, features = torch.randint(4, (800,)), torch.randn(800, 8)

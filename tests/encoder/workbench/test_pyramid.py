@@ -9,9 +9,9 @@ import torch
 from edgecache.encoder.load import load
 from edgecache.encoder.models.vit import VisionTransformer, VitShape
 from edgecache.encoder.runtimes import Array, Runtime, open_graph
-from edgecache.encoder.shortcuts.export import check, exported
+from edgecache.encoder.shortcuts.export import export_onnx, verify_export
 from edgecache.encoder.workbench.export_command import export
-from edgecache.encoder.workbench.pyramid import FeaturePyramid, scales_of, split
+from edgecache.encoder.workbench.pyramid import FeaturePyramid, parse_scales, split
 from edgecache.protocol.errors import InvalidValue
 
 SHAPE = VitShape(stem=(), dim=24, depth=4, heads=3, class_tokens=1, registers=2, classes=0)
@@ -21,7 +21,7 @@ def test_levels_are_resampled_block_outputs() -> None:
     model, pixels = VisionTransformer(SHAPE).eval(), torch.randn(2, 3, 32, 32)
     pyramid = FeaturePyramid(model, (2, 1, 0.5, 0.25)).eval()
     with torch.inference_mode():
-        levels = pyramid.levels(pixels)
+        levels = pyramid.compute_levels(pixels)
         assert [tuple(level.shape) for level in levels] == [(2, 24, side, side) for side in (16, 8, 4, 2)]
         tokens = model.embed(pixels)
         for number in (1, 2, 3, 4):
@@ -46,8 +46,8 @@ def test_one_level_at_full_scale_is_the_models_own_grid() -> None:
 
 def test_export_matches_torch(tiny_model: VisionTransformer, pictures: Array) -> None:
     pyramid = FeaturePyramid(tiny_model, (2, 1, 0.5)).eval()
-    graph = open_graph(Runtime.ONNX, exported(pyramid, [torch.from_numpy(pictures[:1])], ["features"]), 1)
-    check(pyramid, graph, [pictures[1:2]])
+    graph = open_graph(Runtime.ONNX, export_onnx(pyramid, [torch.from_numpy(pictures[:1])], ["features"]), 1)
+    verify_export(pyramid, graph, [pictures[1:2]])
 
 
 def test_a_file_with_a_pyramid_has_its_own_identity(tmp_path: Path) -> None:
@@ -67,6 +67,6 @@ def test_invalid_scales_are_rejected(scales: tuple[float, ...]) -> None:
 
 
 def test_scales_are_parsed() -> None:
-    assert scales_of("2,1,0.5") == (2.0, 1.0, 0.5)
+    assert parse_scales("2,1,0.5") == (2.0, 1.0, 0.5)
     with pytest.raises(InvalidValue, match="pyramid 'x'"):
-        scales_of("x")
+        parse_scales("x")

@@ -14,7 +14,7 @@ from edgecache.encoder import spec
 from edgecache.encoder.models import vit_file
 from edgecache.encoder.models.vit import VisionTransformer, VitShape
 from edgecache.encoder.workbench import train_tiny
-from edgecache.encoder.workbench.train_tiny import Labelled, Training
+from edgecache.encoder.workbench.train_tiny import LabeledImages, Trainer
 from PIL import Image
 
 SMALL = VitShape(stem=(4, 6, 8), dim=24, depth=1)
@@ -40,7 +40,7 @@ def data(tmp_path: Path) -> Path:
 
 
 def test_training_preprocessing_matches_node(data: Path) -> None:
-    train = Labelled.read(data, "train")
+    train = LabeledImages.read(data, "train")
     assert train.pixels.shape == (64, 3, spec.TINY_PREPROCESSING.height, spec.TINY_PREPROCESSING.width)
     assert train.labels.shape == (64,)
     assert float(train.pixels.float().abs().max()) < 4
@@ -48,7 +48,7 @@ def test_training_preprocessing_matches_node(data: Path) -> None:
 
 def test_augmentation_only_shifts_and_flips() -> None:
     columns = torch.arange(32.0).expand(200, 3, 32, 32).contiguous()
-    varied = train_tiny._varied(columns, torch.Generator().manual_seed(0))
+    varied = train_tiny._augment(columns, torch.Generator().manual_seed(0))
     steps = varied[:, 0, 16, 16] - varied[:, 0, 16, 15]
     assert set(steps.tolist()) == {-1.0, 1.0}
     assert len(set(varied[:, 0, 16, 16].tolist())) > 6
@@ -62,7 +62,7 @@ def test_a_short_run_lowers_the_loss_and_leaves_weights_that_load(
     command = ["train_tiny", "--data", str(data), "--out", str(out), "--minutes", "0.02", "--threads", "1"]
     monkeypatch.setattr(sys, "argv", command)
     train_tiny.main()
-    assert vit_file.model_of(out.read_bytes()).shape == SMALL
+    assert vit_file.deserialize_model(out.read_bytes()).shape == SMALL
     printed = capsys.readouterr().out
     for line in ("32 held-out images, top-1 of the head", "ridge probe on mean tokens", "k-NN on mean tokens"):
         assert line in printed
@@ -70,10 +70,10 @@ def test_a_short_run_lowers_the_loss_and_leaves_weights_that_load(
 
 def test_interrupted_run_resumes_from_checkpoint(data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(train_tiny, "CHECKPOINT_EVERY_S", 0.0)
-    train = Labelled.read(data, "train")
-    first = Training(VisionTransformer(SMALL), 0.01, tmp_path / "run.checkpoint")
+    train = LabeledImages.read(data, "train")
+    first = Trainer(VisionTransformer(SMALL), 0.01, tmp_path / "run.checkpoint")
     first.run(train)
-    again = Training(VisionTransformer(SMALL), 0.01, tmp_path / "run.checkpoint")
+    again = Trainer(VisionTransformer(SMALL), 0.01, tmp_path / "run.checkpoint")
     again.resume()
     assert again.steps == first.steps
     for name, weight in first.model.state_dict().items():

@@ -9,10 +9,10 @@ import pytest
 from edgecache.encoder.models.vit import VitShape
 from edgecache.encoder.runtimes import Runtime
 from edgecache.encoder.shortcuts import profile
-from edgecache.encoder.shortcuts.build import Built
+from edgecache.encoder.shortcuts.build import BuildResult
 from edgecache.encoder.shortcuts.options import Options
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
-from edgecache.encoder.workbench import candidates, cli, subject, trials
+from edgecache.encoder.workbench import candidates, cli, trials, workload
 from edgecache.encoder.worker.worker import EncoderWorker
 
 from ..conftest import PHOTOS
@@ -71,17 +71,17 @@ def test_a_bench_prints_every_column_of_every_row(capsys: pytest.CaptureFixture[
 def test_ctrl_c_keeps_the_rows_that_were_measured(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    whole = subject.Bench.build
+    whole = workload.Workload.build
 
-    def interrupted(self: subject.Bench, options: Options, cosine_min: float) -> Built:
-        if not options.is_whole:
+    def interrupted(self: workload.Workload, options: Options, cosine_min: float) -> BuildResult:
+        if not options.is_full_model:
             raise KeyboardInterrupt
         return whole(self, options, cosine_min)
 
-    monkeypatch.setattr(subject.Bench, "build", interrupted)
+    monkeypatch.setattr(workload.Workload, "build", interrupted)
     out, rows = tmp_path / "fast.toml", tmp_path / "rows.json"
     assert cli.main(["tune", "--images", str(PHOTOS), "--out", str(out), "--json", str(rows)]) == cli.INTERRUPTED
-    assert profile.read(out).options.is_whole
+    assert profile.read(out).options.is_full_model
     assert len(json.loads(rows.read_text())["results"]) == 2
     assert cli.main(["bench", "--no-memory", "--images", str(PHOTOS)]) == cli.INTERRUPTED
     assert "onnx float32" in capsys.readouterr().out
@@ -96,19 +96,22 @@ def test_time_limit_writes_fastest_so_far(tmp_path: Path, capsys: pytest.Capture
 
 def test_promising_shortcuts_come_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
-    made = candidates.shortcuts(VitShape(), [0, 1, 2, 3])
-    assert made[0].shortcuts.merge == candidates.merges(VitShape())[0]
+    made = candidates.list_shortcuts(VitShape(), [0, 1, 2, 3])
+    assert made[0].shortcuts.merge == candidates.list_merge_counts(VitShape())[0]
     assert made[0].shortcuts.is_bridged
     assert made[-1].shortcuts.attention or made[-1].slim.kernels or made[-1].slim.rank != 1 or made[-1].slim.heads != 1
     assert sorted(map(str, made)) == sorted(
         str(options)
-        for options in [*candidates.shortcuts_alone(VitShape(), [0, 1, 2, 3]), *candidates.combinations(VitShape())]
+        for options in [
+            *candidates.list_single_shortcuts(VitShape(), [0, 1, 2, 3]),
+            *candidates.list_combinations(VitShape()),
+        ]
     )
 
 
 def test_the_bundled_model_has_candidates_of_every_kind(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
-    made = candidates.shortcuts_alone(VitShape(), [0, 1, 2, 3])
+    made = candidates.list_single_shortcuts(VitShape(), [0, 1, 2, 3])
     assert any(options.exits for options in made)
     assert any(options.small_side for options in made)
     assert {bool(o.shortcuts.merge) + 2 * bool(o.shortcuts.prune) + 4 * bool(o.shortcuts.skip) for o in made} >= {

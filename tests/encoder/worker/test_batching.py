@@ -16,13 +16,13 @@ def batcher(images_max: int = 8, bytes_max: int = 1 << 30) -> Batcher[str]:
 
 
 def called(batches: Batcher[str], each_s: float, calls: int = 1) -> list[int]:
-    """The sizes of full calls in which an image takes `each_s`."""
+    """The sizes of full calls in which an image takes `per_image_s`."""
     sizes = []
     for call in range(calls):
         for number in range(100):
             batches.add(0.0, f"{call} {number}", SMALL)
         taken = batches.take(1.0)
-        batches.took(each_s * len(taken), len(taken))
+        batches.record_latency(each_s * len(taken), len(taken))
         sizes.append(len(taken))
         batches.clear()
     return sizes
@@ -57,7 +57,7 @@ def test_small_images_have_priority_without_starving_large_ones() -> None:
         for _ in range(30):
             batches.add(0.0, "seen", nbytes)
             batches.take(0.0)
-            batches.took(each_s, 1)
+            batches.record_latency(each_s, 1)
     batches.add(0.0, "large", LARGE)
     batches.add(0.1, "small", SMALL)
     assert batches.take(0.2) == ["small"]
@@ -97,7 +97,7 @@ def test_removal_keeps_counts_consistent() -> None:
             for item in taken:
                 del waiting[item]
             if taken:
-                batches.took(chance.random(), len(taken))
+                batches.record_latency(chance.random(), len(taken))
         assert len(batches) == len(waiting)
         assert batches.waiting_bytes == sum(waiting.values())
     assert batches.clear() == sorted(waiting, key=int)

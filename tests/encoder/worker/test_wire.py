@@ -39,10 +39,10 @@ def test_truncated_frame_is_end_of_stream(cut: int) -> None:
 )
 def test_lengths_past_the_limits_are_refused(lengths: tuple[int, int]) -> None:
     with pytest.raises(ValueError, match=f"at most {wire.HEAD_BYTES_MAX}"):
-        wire.lengths_of(wire.LENGTHS.pack(*lengths))
+        wire.decode_lengths(wire.LENGTHS.pack(*lengths))
 
 
 @pytest.mark.parametrize("head", [b"", b"\xc1", b"\x80", b"\x81\xa4type\xa5other", b"junk"])
 def test_invalid_header_is_rejected(head: bytes) -> None:
     with pytest.raises(ValueError, match=r".+"):
-        wire.message_of(head)
+        wire.decode_message(head)

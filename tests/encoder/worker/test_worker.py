@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import pytest_asyncio
-from edgecache.encoder.worker import process, restarts, worker
+from edgecache.encoder.worker import process, restart_limiter, worker
 from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.protocol.errors import DeadlyImage, EncoderUnavailable, ImageTooLarge, InvalidValue, UndecodableImage
 from PIL import Image
@@ -125,7 +125,7 @@ async def test_bundled_encoder_encodes_photograph() -> None:
 
 async def test_custom_encoder_is_described_after_loading(obedient: EncoderWorker) -> None:
     assert obedient.known is None
-    described = await obedient.described()
+    described = await obedient.describe()
     assert (str(described.identity), described.shape) == ("obedient@1", (2, 3))
     assert obedient.known == described
     assert (await obedient.encode(b"image")).tolist() == [[5.0] * 3] * 2
@@ -188,7 +188,7 @@ async def test_unrelated_crash_rejects_no_image(obedient: EncoderWorker) -> None
 
 
 async def test_always_crashing_encoder_is_unavailable(obedient: EncoderWorker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(restarts, "LOAD_BURST", 100)
+    monkeypatch.setattr(restart_limiter, "LOAD_BURST", 100)
     monkeypatch.setattr(worker, "BACKOFF_FIRST_S", 0.1)
     errors: list[type] = []
     for number in range(4):
@@ -241,7 +241,7 @@ async def test_repeated_failures_back_off(monkeypatch: pytest.MonkeyPatch) -> No
         with pytest.raises(EncoderUnavailable, match="cannot be made"):
             await encoder.encode(b"image")
         with pytest.raises(EncoderUnavailable, match="cannot be made"):
-            await encoder.described()
+            await encoder.describe()
         before = time.perf_counter()
         with pytest.raises(EncoderUnavailable, match="cannot be made") as failed:
             await encoder.encode(b"image")
@@ -257,7 +257,7 @@ async def test_permanent_failure_is_not_retried() -> None:
     try:
         for _ in range(2):
             with pytest.raises(EncoderUnavailable, match="No module named 'no_such_module'"):
-                await encoder.described()
+                await encoder.describe()
     finally:
         await encoder.close()
 

@@ -11,16 +11,16 @@ from edgecache.node.eviction import importance
 from edgecache.node.eviction.adaptive_lru_k import AdaptiveLRUK
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.eviction.lru_k import LRUK
-from edgecache.node.eviction.policy import EvictionPolicy, Facts
-from edgecache.node.eviction.shadow import Shadow
+from edgecache.node.eviction.policy import EvictionHints, EvictionPolicy
+from edgecache.node.eviction.shadow import ShadowCache
 
 CAPACITY = 100
 
 
 def hits(policy: EvictionPolicy[int], uses: list[int]) -> float:
-    store = Shadow(policy, CAPACITY)
+    store = ShadowCache(policy, CAPACITY)
     for key in uses:
-        store.use(key, 1)
+        store.access(key, 1)
     return store.hits
 
 
@@ -38,12 +38,12 @@ def scanned(seed: int) -> list[int]:
 
 def test_k_falls_if_only_recency_counts_and_rises_with_scans() -> None:
     policy: AdaptiveLRUK[int] = AdaptiveLRUK(CAPACITY)
-    store = Shadow(policy, CAPACITY)
+    store = ShadowCache(policy, CAPACITY)
     for key in drifting(1):
-        store.use(key, 1)
+        store.access(key, 1)
     assert policy.k == 1
     for key in scanned(1):
-        store.use(key, 1)
+        store.access(key, 1)
     assert policy.k > 1
 
 
@@ -63,7 +63,7 @@ def test_shadow_sample_size_is_bounded() -> None:
     assert all(200 < len(shadow) < 600 for shadow in policy._shadows.shadows)
 
 
-def told_of(facts: Callable[[int], Facts], uses: list[int]) -> tuple[AdaptiveLRUK[int], dict[int, int]]:
+def told_of(facts: Callable[[int], EvictionHints], uses: list[int]) -> tuple[AdaptiveLRUK[int], dict[int, int]]:
     """Replay a trace and return the policy and each key's eviction count."""
     policy: AdaptiveLRUK[int] = AdaptiveLRUK(CAPACITY)
     gone: dict[int, int] = {}
@@ -82,7 +82,7 @@ def told_of(facts: Callable[[int], Facts], uses: list[int]) -> tuple[AdaptiveLRU
 def test_expensive_entries_stay_longer() -> None:
     rng = random.Random(3)
     uses = [rng.randrange(300) for _ in range(6000)]
-    policy, gone = told_of(lambda key: Facts(cost_ms=100.0 if key % 2 else 5.0), uses)
+    policy, gone = told_of(lambda key: EvictionHints(cost_ms=100.0 if key % 2 else 5.0), uses)
     dear = sum(count for key, count in gone.items() if key % 2)
     cheap = sum(gone.values()) - dear
     assert dear < 0.8 * cheap
@@ -94,21 +94,21 @@ def test_unusual_entries_stay_longer_than_similar_ones(monkeypatch: pytest.Monke
     rng = random.Random(4)
     sketches = [rng.getrandbits(64) for _ in range(300)]
     uses = [rng.randrange(300) for _ in range(6000)]
-    _, gone = told_of(lambda key: Facts(sketch=sketches[key] if key % 2 else sketches[0]), uses)
+    _, gone = told_of(lambda key: EvictionHints(sketch=sketches[key] if key % 2 else sketches[0]), uses)
     unique = sum(count for key, count in gone.items() if key % 2)
     assert unique < 0.9 * (sum(gone.values()) - unique)
 
 
 def test_importance_is_not_computed_without_hints() -> None:
-    policy, _ = told_of(lambda key: Facts(stream=1, hour=2), list(range(300)))
+    policy, _ = told_of(lambda key: EvictionHints(stream=1, hour=2), list(range(300)))
     assert policy.counters().keys() == {"k", "regret"}
 
 
 def test_uniform_hints_barely_affect_hit_ratio() -> None:
     uses = scanned(5)
-    alike = Facts(cost_ms=10.0)
+    alike = EvictionHints(cost_ms=10.0)
     policy: AdaptiveLRUK[int] = AdaptiveLRUK(CAPACITY)
-    store = Shadow(policy, CAPACITY)
+    store = ShadowCache(policy, CAPACITY)
     for key in uses:
-        store.use(key, 1, alike)
+        store.access(key, 1, alike)
     assert store.hits > 0.97 * hits(AdaptiveLRUK(CAPACITY), uses)

@@ -6,7 +6,7 @@ import random
 
 import pytest
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.eviction.lru_k import LOOK_MIN, LRUK
+from edgecache.node.eviction.lru_k import LRUK, SCAN_INTERVAL_MIN
 from edgecache.node.eviction.policy import EvictionPolicy
 from edgecache.node.eviction.published.arc import ARC
 from edgecache.node.eviction.published.belady import Belady
@@ -116,7 +116,7 @@ def plain_lru_k(k: int, share: float, uses: list[int], capacity: int) -> list[in
         if len(held) == capacity:
             if now - 1 >= look_at:
                 looked = now - 1 - int(share * len(held))
-                look_at = now - 1 + LOOK_MIN
+                look_at = now - 1 + SCAN_INTERVAL_MIN
             ripe = [other for other in held if last[other] <= looked]
             victim = min(ripe, key=lambda other: (history[other][k - 1], last[other]), default=None)
             if victim is None:

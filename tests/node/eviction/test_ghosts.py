@@ -5,15 +5,15 @@ from __future__ import annotations
 from array import array
 
 from edgecache.node.eviction.frequency_sketch import key_digest
-from edgecache.node.eviction.ghosts import Ghosts
+from edgecache.node.eviction.ghosts import GhostTable
 
 ROOM = 1000
 
 
-def filled(count: int) -> tuple[Ghosts, array[int]]:
+def filled(count: int) -> tuple[GhostTable, array[int]]:
     left_at = array("I")
-    ghosts = Ghosts(left_at)
-    ghosts.ensure_room(ROOM)
+    ghosts = GhostTable(left_at)
+    ghosts.reserve(ROOM)
     for key in range(count):
         left_at[ghosts.put(key_digest(key))] = key
     return ghosts, left_at
@@ -32,7 +32,7 @@ def test_removed_or_unknown_ghost_is_not_found() -> None:
     ghosts, _ = filled(100)
     place = ghosts.find(key_digest(7))
     assert place >= 0
-    ghosts.take(place)
+    ghosts.remove(place)
     assert ghosts.find(key_digest(7)) < 0
     assert ghosts.find(key_digest(100_000)) < 0
 
@@ -40,7 +40,7 @@ def test_removed_or_unknown_ghost_is_not_found() -> None:
 def test_growing_loses_no_ghosts() -> None:
     ghosts, left_at = filled(5000)
     known = {key for key in range(5000) if ghosts.find(key_digest(key)) >= 0}
-    ghosts.ensure_room(5 * ROOM)
+    ghosts.reserve(5 * ROOM)
     ghosts.check()
     assert len(ghosts) >= 3 * ROOM
     assert {key for key in range(5000) if ghosts.find(key_digest(key)) >= 0} == known
@@ -50,5 +50,5 @@ def test_growing_loses_no_ghosts() -> None:
 def test_table_size_matches_reservation() -> None:
     ghosts, _ = filled(1)
     assert abs(len(ghosts) - ROOM) <= 4
-    ghosts.ensure_room(1.4 * ROOM)
+    ghosts.reserve(1.4 * ROOM)
     assert abs(len(ghosts) - ROOM) <= 4

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 from edgecache.node.eviction.policies import POLICIES
-from edgecache.node.eviction.policy import Counting, EvictionPolicy
+from edgecache.node.eviction.policy import EvictionPolicy, SupportsCounters
 from edgecache.node.eviction.published.belady import Belady
 from hypothesis import given
 from hypothesis import strategies as st
@@ -46,7 +46,7 @@ class Store:
         self.victims: list[int] = []
         self.hits = 0
 
-    def use(self, key: int, size: int = 1) -> None:
+    def access(self, key: int, size: int = 1) -> None:
         if key in self.sizes:
             self.hits += 1
             self.policy.hit(key)
@@ -80,7 +80,7 @@ def uses_of(operations: list[tuple[str, int, int]]) -> list[int]:
 def play(policy: Policy, keys: list[int], capacity: int = CAPACITY) -> Store:
     store = Store(policy, capacity)
     for key in keys:
-        store.use(key)
+        store.access(key)
     return store
 
 
@@ -95,7 +95,7 @@ def test_invariants_hold_after_random_operations(make: Make, operations: list[tu
     store = Store(make(CAPACITY, uses_of(operations)), CAPACITY)
     for operation, key, size in operations:
         if operation == "use":
-            store.use(key, size)
+            store.access(key, size)
         elif operation == "remove" and key in store.sizes:
             store.remove(key)
         elif operation == "evict" and store.sizes:
@@ -116,7 +116,7 @@ def test_a_store_may_be_emptied_and_filled_again(make: Make) -> None:
     assert sorted(store.victims) == list(range(CAPACITY))
     assert len(store.policy) == 0
     for key in range(CAPACITY):
-        store.use(key)
+        store.access(key)
     store.policy.check()
     assert store.hits == 0
     assert len(store.policy) == CAPACITY
@@ -158,7 +158,7 @@ def test_resized_policy_converges_to_new_policy_of_same_size(name: str, before: 
         store.resize(CAPACITY)
         store.hits = 0
         for key in rest:
-            store.use(key)
+            store.access(key)
         store.policy.check()
         hits.append(store.hits)
     assert abs(hits[0] - hits[1]) < 0.02 * len(rest)
@@ -204,8 +204,8 @@ def test_learning_policies_have_counters() -> None:
             while len(policy) >= 64:
                 policy.evict()
             policy.admit(key)
-    assert isinstance(adaptive, Counting)
-    assert isinstance(predictive, Counting)
+    assert isinstance(adaptive, SupportsCounters)
+    assert isinstance(predictive, SupportsCounters)
     assert adaptive.counters()["k"] in range(1, 6)
     counters = predictive.counters()
     assert counters["leader"] in ("forecast", "lru", "s3-fifo")

@@ -7,23 +7,30 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
-from edgecache.node.eviction.forecast_lru_k import TOGETHER_MIN, ForecastLRUK
+from edgecache.node.eviction.forecast_lru_k import VECTORIZE_MIN, ForecastLRUK
 from edgecache.node.eviction.frequency_sketch import key_digest
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.eviction.policy import EvictionPolicy, Facts
-from edgecache.node.eviction.predictive_lru_k import FORECAST, QUEUES, RECENCY, WINDOW, PredictiveLRUK, SceneChange
+from edgecache.node.eviction.policy import EvictionHints, EvictionPolicy
+from edgecache.node.eviction.predictive_lru_k import (
+    FORECAST,
+    QUEUES,
+    RECENCY,
+    WINDOW,
+    PredictiveLRUK,
+    SceneChangeDetector,
+)
+from edgecache.node.eviction.reuse_predictor import ReusePredictor, quarter_octave, quarter_octaves
 from edgecache.node.eviction.s3_fifo import S3FIFO
-from edgecache.node.eviction.shadow import Shadow
+from edgecache.node.eviction.shadow import ShadowCache
 from edgecache.node.eviction.slots import TIME_MAX
-from edgecache.node.eviction.use_forecast import UseForecast, quarter_octave, quarter_octaves
 
 CAPACITY = 200
 
 
 def hits(policy: EvictionPolicy[int], uses: list[int]) -> float:
-    store = Shadow(policy, CAPACITY)
+    store = ShadowCache(policy, CAPACITY)
     for key in uses:
-        store.use(key, 1)
+        store.access(key, 1)
     return store.hits
 
 
@@ -81,7 +88,7 @@ def test_learns_from_accesses_to_evicted_entries() -> None:
         policy.admit(key)
         if len(policy) > CAPACITY:
             policy.evict()
-    never_again = policy._forecast.score(policy._bins(policy._some())).mean()
+    never_again = policy._forecast.score(policy._bins(policy._next_partition())).mean()
     for key in range(3000, 9000):
         for use in (key, key - 300):
             if use in policy:
@@ -90,7 +97,7 @@ def test_learns_from_accesses_to_evicted_entries() -> None:
             policy.admit(use)
             if len(policy) > CAPACITY:
                 policy.evict()
-    assert policy._forecast.score(policy._bins(policy._some())).mean() > never_again
+    assert policy._forecast.score(policy._bins(policy._next_partition())).mean() > never_again
 
 
 def test_survives_clock_overflow() -> None:
@@ -108,11 +115,11 @@ def test_survives_clock_overflow() -> None:
 def test_any_leader_may_take_over_at_any_time(leader: int) -> None:
     policy: PredictiveLRUK[int] = PredictiveLRUK(CAPACITY)
     rng = random.Random(leader)
-    store = Shadow(policy, CAPACITY)
+    store = ShadowCache(policy, CAPACITY)
     for now in range(10_000):
         if now % 500 == 0:
             policy._leader = (leader + now // 500) % 3
-        store.use(min(int(rng.paretovariate(0.5)), 2000), 1)
+        store.access(min(int(rng.paretovariate(0.5)), 2000), 1)
         if now % 1000 == 0:
             policy.check()
     assert store.hits > 3000
@@ -124,7 +131,7 @@ def test_ranked_keys_orders_by_recency_with_victims_last() -> None:
         policy.admit(key)
     policy.evict()
     policy.hit(50)
-    order = policy.by_worth()
+    order = policy.ranked_keys()
     assert sorted(order) == [key for key in range(CAPACITY) if key in policy]
     assert order[0] == 50
     assert policy.evict() == order[-1]
@@ -168,41 +175,41 @@ def test_shadow_sample_size_is_bounded() -> None:
 
 
 def test_a_forecast_separates_entries_with_different_outcomes() -> None:
-    forecast = UseForecast()
+    forecast = ReusePredictor()
     count = 64
     gaps = np.array([10, 5000] * (count // 2))
     none = np.zeros(count, np.uint8)
     rates = np.ones(count)
     codes = np.array([quarter_octave(gap) for gap in gaps.tolist()], np.uint8)
-    bins = forecast.bins(np.full(count, 20), (codes, none, none), np.full(count, 2, np.uint8), rates, turnover=1000)
+    bins = forecast.quantize(np.full(count, 20), (codes, none, none), np.full(count, 2, np.uint8), rates, turnover=1000)
     for _ in range(100):
-        forecast.learn(bins, gaps == 10)
+        forecast.train(bins, gaps == 10)
     scores = forecast.score(bins)
     assert scores[gaps == 10].min() > 1
     assert scores[gaps == 5000].max() < -1
 
 
-def stream_of(kind: int) -> Facts:
-    return Facts(stream=kind)
+def stream_of(kind: int) -> EvictionHints:
+    return EvictionHints(stream=kind)
 
 
-def cost_of(kind: int) -> Facts:
-    return Facts(cost_ms=100.0 if kind else 3.0)
+def cost_of(kind: int) -> EvictionHints:
+    return EvictionHints(cost_ms=100.0 if kind else 3.0)
 
 
 @pytest.mark.parametrize("facts_of", [stream_of, cost_of])
-def test_learns_reuse_from_hints(facts_of: Callable[[int], Facts]) -> None:
+def test_learns_reuse_from_hints(facts_of: Callable[[int], EvictionHints]) -> None:
     """Every third entry returns once, after more than a turnover, and only its hints identify it."""
     lag = 189
     uses = [key for now in range(6000) for key in ((now, now - lag) if now % 3 == 0 and now > lag else (now,))]
 
-    def hits_where(facts: Callable[[int], Facts]) -> float:
-        store = Shadow(PredictiveLRUK[int](CAPACITY), CAPACITY)
+    def hits_where(facts: Callable[[int], EvictionHints]) -> float:
+        store = ShadowCache(PredictiveLRUK[int](CAPACITY), CAPACITY)
         for key in uses:
-            store.use(key, 1, facts(int(key % 3 == 0)))
+            store.access(key, 1, facts(int(key % 3 == 0)))
         return store.hits
 
-    assert hits_where(facts_of) > 1.2 * hits_where(lambda kind: Facts())
+    assert hits_where(facts_of) > 1.2 * hits_where(lambda kind: EvictionHints())
 
 
 def test_batched_accesses_match_individual_accesses() -> None:
@@ -213,12 +220,12 @@ def test_batched_accesses_match_individual_accesses() -> None:
         together.admit(key)
         singly.admit(key)
     for _ in range(20):
-        uses = [min(int(rng.paretovariate(0.5)), CAPACITY - 1) for _ in range(rng.randrange(TOGETHER_MIN, 200))]
-        together.hits(uses)
-        together._count_noted()
+        uses = [min(int(rng.paretovariate(0.5)), CAPACITY - 1) for _ in range(rng.randrange(VECTORIZE_MIN, 200))]
+        together.hit_many(uses)
+        together._flush_accesses()
         for use in uses:
             singly.hit(use)
-            singly._count_noted()
+            singly._flush_accesses()
     assert (together._gaps, together._counts, together._flags) == (singly._gaps, singly._counts, singly._flags)
     assert together._last == singly._last
     assert np.allclose(together._rates, singly._rates, atol=256)  # One access is 256, and each step rounds down.
@@ -232,9 +239,9 @@ def test_vectorized_quarter_octaves_match_scalar() -> None:
 
 def test_detector_reports_only_scene_changes() -> None:
     rng = random.Random(8)
-    scenes = SceneChange()
+    scenes = SceneChangeDetector()
     steady = [key_digest(min(int(rng.paretovariate(0.8)), 500)) for _ in range(30 * WINDOW)]
-    assert not any(scenes.used([digest & 0xFF]) for digest in steady)
+    assert not any(scenes.observe([digest & 0xFF]) for digest in steady)
     others = [key_digest(1000 + min(int(rng.paretovariate(0.8)), 500)) for _ in range(3 * WINDOW)]
-    assert [scenes.used([digest & 0xFF]) for digest in others].count(True) == 1
+    assert [scenes.observe([digest & 0xFF]) for digest in others].count(True) == 1
     assert scenes.changes == 1

@@ -6,12 +6,12 @@ import random
 from array import array
 
 import numpy as np
-from edgecache.node.eviction.slots import SLOT_BITS, Slots, StampedQueue, move_back
+from edgecache.node.eviction.slots import SLOT_BITS, SlotMap, StampedQueue, rebase_timestamps
 
 
 def test_released_slot_is_reused() -> None:
     column = array("I")
-    slots: Slots[str] = Slots(column)
+    slots: SlotMap[str] = SlotMap(column)
     first, second = slots.add("a"), slots.add("b")
     slots.release("a")
     slots.check()
@@ -21,7 +21,7 @@ def test_released_slot_is_reused() -> None:
 
 
 def test_the_dictionary_stays_in_proportion_to_its_entries() -> None:
-    slots: Slots[int] = Slots()
+    slots: SlotMap[int] = SlotMap()
     for key in range(1000):
         slots.add(key)
     fresh = slots.numbers.copy().__sizeof__()
@@ -43,30 +43,30 @@ def queue_of(stamps: array[int], pushes: list[tuple[int, int]]) -> StampedQueue:
 def test_the_first_slot_has_the_oldest_stamp() -> None:
     stamps = array("I", [0, 0, 0])
     queue = queue_of(stamps, [(1, 0), (2, 1), (3, 2), (4, 0)])
-    assert queue.first() == 1
+    assert queue.peek() == 1
     stamps[1] = 0  # a free slot
-    assert queue.first() == 2
-    assert queue.live() == [2, 0]
+    assert queue.peek() == 2
+    assert queue.live_slots() == [2, 0]
 
 
 def test_compacting_and_filling_keep_the_order() -> None:
     rng = random.Random(1)
     stamps = array("I", bytes(400))
     queue = queue_of(stamps, [(stamp, rng.randrange(100)) for stamp in range(1, 1000)])
-    order = queue.live()
-    queue.bound(100)
-    assert queue.live() == order
+    order = queue.live_slots()
+    queue.compact_if_needed(100)
+    assert queue.live_slots() == order
     assert len(queue.items) == len(order)
     queue.fill(np.array(sorted(order)))
-    assert queue.live() == order
+    assert queue.live_slots() == order
 
 
 def test_peek_on_empty_queue_finds_no_slot() -> None:
-    assert StampedQueue(array("I")).first() == -1
+    assert StampedQueue(array("I")).peek() == -1
     assert SLOT_BITS == 32
 
 
 def test_rebasing_timestamps_preserves_zero() -> None:
     times = array("I", [0, 1, 50, 100, 150])
-    move_back(times, 100)
+    rebase_timestamps(times, 100)
     assert times.tolist() == [0, 1, 1, 1, 50]

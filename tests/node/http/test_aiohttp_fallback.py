@@ -8,7 +8,7 @@ import pytest
 from aiohttp import ClientSession, TCPConnector, web
 from edgecache.node.http import server
 from edgecache.node.http.app import http_app
-from edgecache.node.http.hits import HITS, Hits
+from edgecache.node.http.fast_path import FAST_PATH, HttpFastPath
 from edgecache.protocol.keys import digest_of
 
 from tests.fakes import FakeNode
@@ -40,7 +40,7 @@ async def start_without(app: web.Application, member: str | None) -> web.AppRunn
 @pytest.mark.parametrize("member", [None, "_make_server", *server.FAST_PATH_MEMBERS])
 async def test_missing_member_disables_fast_path_with_one_warning(node: FakeNode, caplog, member) -> None:
     app = http_app(node)
-    app[HITS] = fast_path = Mock(wraps=app[HITS])
+    app[FAST_PATH] = fast_path = Mock(wraps=app[FAST_PATH])
     runner = await start_without(app, member)
     url = f"http://127.0.0.1:{runner.addresses[0][1]}/v1/features"
     try:
@@ -56,7 +56,7 @@ async def test_missing_member_disables_fast_path_with_one_warning(node: FakeNode
 
 
 async def test_startup_check_covers_every_private_member_in_use() -> None:
-    source = inspect.getsource(server) + inspect.getsource(inspect.getmodule(Hits))
+    source = inspect.getsource(server) + inspect.getsource(inspect.getmodule(HttpFastPath))
     used = {node.attr for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Attribute)}
     members = {*dir(web.RequestHandler), *dir(web.Server(Mock()))}
     private = {name for name in members if name.startswith("_") and not name.startswith("__")}

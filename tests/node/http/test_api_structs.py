@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from edgecache.node import status
 from edgecache.node.eviction.policies import POLICIES
-from edgecache.node.lookup.prefetching import Prefetching
+from edgecache.node.lookup.prefetching import PrefetchRunner
 from edgecache.protocol import api
 
 from tests.fakes import FakeNode, FakeTier
@@ -12,8 +12,8 @@ from tests.fakes import FakeNode, FakeTier
 
 async def test_cluster_struct_has_exactly_the_fields_that_the_node_sends(node: FakeNode) -> None:
     address = ("127.0.0.1", 1)
-    member = status.member(node.id, node.name, address, address, "alive", 2, 1, "boot")
-    body = status.cluster(
+    member = status.describe_member(node.id, node.name, address, address, "alive", 2, 1, "boot")
+    body = status.describe_cluster(
         member, [], node.rings.ring(), node.versions, name="shop", is_secured=True, listens=address, has_mdns=False
     )
     assert msgspec.to_builtins(api.parse_cluster(body)) == body
@@ -22,8 +22,8 @@ async def test_cluster_struct_has_exactly_the_fields_that_the_node_sends(node: F
 @pytest.mark.parametrize("policy", POLICIES)
 async def test_stats_match_their_struct(policy: str) -> None:
     node = FakeNode(policy=POLICIES[policy](1 << 20), disk=FakeTier(), cloud=FakeTier())
-    prefetcher = Prefetching(node.store, node.neighbourhood, node.keeping, now=float, hour=int)
-    body = status.counters(node.stats, node.store, peer_connections=0, prefetch=prefetcher.counters())
+    prefetcher = PrefetchRunner(node.store, node.selector, node.writer, now=float, hour=int)
+    body = status.collect_stats(node.stats, node.store, peer_connections=0, prefetch=prefetcher.counters())
     assert msgspec.to_builtins(msgspec.convert(body, api.Stats).prefetch) == body["prefetch"]
 
 

@@ -84,7 +84,7 @@ async def test_json_bodies_have_a_separate_size_limit(client: Client, path: str)
 
 
 async def test_oversized_batch_error_states_the_limit(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("edgecache.node.http.answers.BATCH_BYTES_MAX", 127)
+    monkeypatch.setattr("edgecache.node.http.responses.BATCH_BYTES_MAX", 127)
     await client.post("/v1/features", data=PHOTO)  # 4 × 8 float32 are 128 bytes
     answer = await client.post("/v1/features:batchGet", json={"digests": [DIGEST.hex()]})
     assert "the limit is 127" in await problem(answer, 413)
@@ -93,7 +93,7 @@ async def test_oversized_batch_error_states_the_limit(client: Client, monkeypatc
 async def test_exhausted_body_budget_returns_429_with_retry_after(
     node: FakeNode, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edgecache.node.http.bodies.ROOM_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("edgecache.node.http.bodies.RESERVE_TIMEOUT_S", 0.01)
     client = await serve(node, body_bytes_max=len(PHOTO), bodies_bytes_max=len(PHOTO))
     node.encoder.gate.clear()
     first = asyncio.create_task(client.post("/v1/features", data=PHOTO))
@@ -261,7 +261,7 @@ def stored(digest: bytes, encoder: EncoderIdentity) -> bytearray:
     ids=["another name", "other weights"],
 )
 async def test_a_payload_of_another_encoder_is_422(client: Client, node: FakeNode, encoder: EncoderIdentity) -> None:
-    node.versions.registry.learn(EncoderIdentity.declared("mine", "1"))
+    node.versions.registry.register(EncoderIdentity.declared("mine", "1"))
     answer = await client.put(URL, data=bytes(stored(DIGEST, encoder)), params=MINE)
     await problem(answer, 422)
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from edgecache.protocol.errors import UnsupportedImage
 from edgecache.protocol.keys import digest_of
-from edgecache.protocol.texts import file_of
+from edgecache.protocol.texts import wrap_text
 
 from tests.fakes import FakeNode, features_of
 
@@ -87,10 +87,10 @@ async def test_namespace_has_separate_entries(client: Client, node: FakeNode) ->
 
 async def test_texts_are_embedded_but_excluded_from_similarity_search(client: Client, node: FakeNode) -> None:
     (vector,) = await vectors(client, input="a photo of a cat")
-    assert node.encoder.images == [file_of("a photo of a cat")]
-    assert np.allclose(vector, vector_of(file_of("a photo of a cat")), atol=0.01)
+    assert node.encoder.images == [wrap_text("a photo of a cat")]
+    assert np.allclose(vector, vector_of(wrap_text("a photo of a cat")), atol=0.01)
     await vectors(client, input=URL)
-    similar = await client.get(f"/v1/features/{digest_of(file_of('a photo of a cat')).hex()}/similar")
+    similar = await client.get(f"/v1/features/{digest_of(wrap_text('a photo of a cat')).hex()}/similar")
     assert (await similar.json())["compared"] == 1
 
 

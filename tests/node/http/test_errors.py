@@ -265,7 +265,7 @@ async def test_the_encoder_is_known_once_its_model_is_loaded(bare_node: FakeNode
 async def test_hits_are_served_while_the_encoder_fails_to_load(client: Client, node: FakeNode) -> None:
     node.own_error, node.versions.registry.own = EncoderUnavailable("the model cannot be read"), None
     assert node.own is not None
-    node.versions.registry.forget(node.own.digest)
+    node.versions.registry.unregister(node.own.digest)
     await problem(await client.get(URL), 503)
     assert (await client.put(URL, data=npy(ARRAY), params=MINE)).status == 201
     assert (await client.get(URL, params=MINE)).status == 200
@@ -311,6 +311,6 @@ async def test_nan_encoder_output_is_an_internal_error(
 
 async def test_names_cannot_inject_headers(client: Client, node: FakeNode) -> None:
     key = FeatureKey(DIGEST, node.versions.resolver.resolve(None, None))
-    node.peers.held["kitchen\r\nX-Evil: ü"] = {key.packed: payloads.encode(ARRAY, key)}
+    node.peers.entries["kitchen\r\nX-Evil: ü"] = {key.packed: payloads.encode(ARRAY, key)}
     answer = await client.get(URL)
     assert answer.headers["EdgeCache-Node"] == "the kitchen%0D%0AX-Evil: %C3%BC"

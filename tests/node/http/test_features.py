@@ -126,14 +126,14 @@ async def test_matching_etag_returns_304(client: Client) -> None:
 
 async def test_features_from_a_peer_name_that_peer(client: Client, node: FakeNode) -> None:
     payload = stored(encoder=node.versions.resolver.resolve(None, None))
-    node.peers.held["kitchen"] = {payload.key.packed: payload}
+    node.peers.entries["kitchen"] = {payload.key.packed: payload}
     answer = await client.get(URL)
     assert (answer.headers["EdgeCache-Source"], answer.headers["EdgeCache-Node"]) == ("peer", "the kitchen")
 
 
 async def test_source_local_skips_peers(client: Client, node: FakeNode) -> None:
     payload = stored(encoder=node.versions.resolver.resolve(None, None))
-    node.peers.held["kitchen"] = {payload.key.packed: payload}
+    node.peers.entries["kitchen"] = {payload.key.packed: payload}
     assert (await client.get(URL, params={"source": "local"})).status == 404
     assert (await client.get(URL, params={"source": "cluster"})).status == 200
 
@@ -160,8 +160,8 @@ async def test_head_finds_features_without_fetching_them(client: Client, node: F
     assert _lasting(head) == _lasting(got)
     assert (await client.head(URL, headers={"If-None-Match": got.headers["ETag"]})).status == 304
     payload = stored(encoder=node.versions.resolver.resolve(None, None))
-    node.keeping.forget([DIGEST])
-    node.peers.held["kitchen"] = {payload.key.packed: payload}
+    node.writer.delete_unstamped([DIGEST])
+    node.peers.entries["kitchen"] = {payload.key.packed: payload}
     head = await client.head(URL)
     assert len(node.store.memory) == 0
     got = await client.get(URL)
@@ -249,10 +249,10 @@ async def test_durable_waits_for_the_disk_or_gets_507(serve: Serve) -> None:
     query = "?encoder=mine&version=1&durable=true"
     assert (await client.put(URL + query, data=npy(ARRAY))).status == 201
     assert (await client.post("/v1/features?durable=true", data=PHOTO)).status == 200
-    assert len(disk.held) == 2
-    disk.held.clear()  # evicted there, and still in memory
+    assert len(disk.entries) == 2
+    disk.entries.clear()  # evicted there, and still in memory
     assert (await client.post("/v1/features?durable=true", data=PHOTO)).status == 200
-    assert len(disk.held) == 1
+    assert len(disk.entries) == 1
     disk.is_durable = False
     for answer in (
         await client.put(URL + query, data=npy(ARRAY)),
@@ -361,7 +361,7 @@ async def test_converted_features_name_their_original_encoder(serve: Serve) -> N
     old, width = EncoderIdentity(OWN.name, "0", bytes(32)), ARRAY.shape[1]
     weight, bias = 2 * np.eye(width, dtype=np.float32), np.zeros(width, np.float32)
     node = FakeNode(conversions=[Conversion(old, OWN, weight, bias, 0.97, 0.99, 20)])
-    node.versions.registry.use(OWN, ARRAY.shape)
+    node.versions.registry.set_local(OWN, ARRAY.shape)
     node.store.put(stored(ARRAY, old))
     client = await serve(node)
     answer = await client.get(URL)

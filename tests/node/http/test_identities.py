@@ -51,7 +51,7 @@ async def detail(answer: Answer, status: int) -> str:
 
 
 async def test_unnamed_features_never_count_as_the_nodes_own(client: Client, node: FakeNode) -> None:
-    node.versions.registry.use(OWN, (4, 8))
+    node.versions.registry.set_local(OWN, (4, 8))
     for shape in ((4, 8), (1, 768)):  # the own encoder's, and another
         assert whose(await client.put(URL, data=npy(np.ones(shape, np.float32)))) == (201, "unnamed@1")
         for method in ("GET", "HEAD"):
@@ -88,7 +88,7 @@ async def test_a_node_without_an_encoder_returns_unnamed_features(bare_node: Fak
 
 async def test_users_encoders_do_not_change_requests_without_a_name(bare_node: FakeNode, serve: Serve) -> None:
     client = await serve(bare_node)
-    bare_node.versions.registry.learn(OWN)  # another node runs it
+    bare_node.versions.registry.register(OWN)  # another node runs it
     bare_node.store.put(stored(OWN))
     for name in ("mine", "yours"):
         await client.put(URL, data=npy(ARRAY), params={"encoder": name})
@@ -149,7 +149,7 @@ async def test_a_name_without_a_version_is_enough(client: Client) -> None:
 
 async def test_unknown_declared_encoder_is_found_by_name_and_version(client: Client, node: FakeNode) -> None:
     payload = stored(EncoderIdentity.declared("mine", "7"))
-    node.peers.held["kitchen"] = {payload.key.packed: payload}
+    node.peers.entries["kitchen"] = {payload.key.packed: payload}
     assert whose(await client.get(URL, params={"encoder": "mine", "version": "7"})) == (200, "mine@7")
     words = await detail(await client.get(URL, params={"encoder": "mine", "version": "8"}), 404)
     assert "mine@8" in words
@@ -174,7 +174,7 @@ async def test_dimension_mismatch_is_rejected_with_a_hint(client: Client) -> Non
 async def test_two_fine_tunes_of_one_name_are_shown_with_their_fingerprints(bare_node: FakeNode, serve: Serve) -> None:
     client = await serve(bare_node)
     for scale, encoder in enumerate((TUNED, AGAIN), start=1):
-        bare_node.versions.registry.learn(encoder)
+        bare_node.versions.registry.register(encoder)
         bare_node.store.put(stored(encoder, scale))
     words = await detail(await client.get(URL, params={"encoder": "vit"}), 400)
     for scale, version in enumerate(("local~61616161", "local~62626262"), start=1):
@@ -193,7 +193,7 @@ async def test_two_fine_tunes_of_one_name_are_shown_with_their_fingerprints(bare
 
 async def test_the_python_client_names_a_fine_tune_as_the_node_does(bare_node: FakeNode, connect: Connect) -> None:
     for scale, encoder in enumerate((TUNED, AGAIN), start=1):
-        bare_node.versions.registry.learn(encoder)
+        bare_node.versions.registry.register(encoder)
         bare_node.store.put(stored(encoder, scale))
     cache = await connect(bare_node, encoder="vit")
     found = await cache.get(DIGEST, version="local~62626262")
@@ -204,7 +204,7 @@ async def test_the_python_client_names_a_fine_tune_as_the_node_does(bare_node: F
 
 
 async def test_payload_with_different_weights_requires_its_fingerprint(client: Client, node: FakeNode) -> None:
-    node.versions.registry.learn(TUNED)
+    node.versions.registry.register(TUNED)
     body = bytes(stored(AGAIN).data)
     words = await detail(await client.put(URL, data=body, params={"encoder": "vit", "version": "local"}), 422)
     assert "version=local~62626262" in words
@@ -216,6 +216,6 @@ async def test_payload_with_different_weights_requires_its_fingerprint(client: C
 
 @pytest.mark.parametrize("digits", ["6161616", "61616161" * 9, "g" * 8])
 async def test_non_fingerprint_suffix_is_part_of_the_version(client: Client, node: FakeNode, digits: str) -> None:
-    node.versions.registry.learn(TUNED)
+    node.versions.registry.register(TUNED)
     answer = await client.get(URL, params={"encoder": "vit", "version": f"local~{digits}"})
     assert answer.status == (404 if len(digits) < 64 else 400)

@@ -10,7 +10,7 @@ from edgecache import Refused
 from edgecache.node.validity.versions import Versions
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import EncoderIdentity, digest_of, format_digest
-from edgecache.protocol.links import linker
+from edgecache.protocol.links import link_encoder
 
 if TYPE_CHECKING:
     from tests.fakes import FakeNode
@@ -70,8 +70,8 @@ async def test_client_stores_and_follows_links(connect: Connect, node: FakeNode)
 
 def test_links_do_not_affect_encoder_resolution() -> None:
     mine, versions = EncoderIdentity.declared("mine", "1"), Versions()
-    for encoder in (mine, linker(mine)):
-        versions.registry.learn(encoder)
+    for encoder in (mine, link_encoder(mine)):
+        versions.registry.register(encoder)
     assert versions.resolver.resolve(None, None) == mine
 
 

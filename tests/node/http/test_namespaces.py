@@ -85,7 +85,7 @@ async def test_stored_keys_do_not_reveal_the_image(client: Client, node: FakeNod
     assert (await put.json())["digest"] == put.headers["EdgeCache-Digest"] == format_digest(DIGEST)
     headers = OURS | {"Accept": "application/vnd.edgecache.payload"}
     payload = await (await client.get(URL, params=MINE, headers=headers)).read()
-    assert Namespace(SECRET).salted(DIGEST) in payload
+    assert Namespace(SECRET).salt(DIGEST) in payload
     assert DIGEST not in payload
     # As it came it can be put again, into its namespace and into no other.
     as_payload = {"Content-Type": "application/vnd.edgecache.payload"}

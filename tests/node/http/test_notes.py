@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 import safetensors.numpy
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.given import narrowed
-from edgecache.protocol.tensor_files import Tensor, safetensors_head
+from edgecache.protocol.input_tensor import to_bfloat16
+from edgecache.protocol.tensor_files import TensorInfo, safetensors_header
 from numpy.typing import NDArray
 
 from .test_features import URL, npy
@@ -30,9 +30,9 @@ UNEQUAL = np.random.default_rng(1).standard_normal((30, 64), np.float32) * np.ge
 
 def bfloat16_file(array: NDArray[np.float32], metadata: dict[str, str]) -> bytes:
     """What torch writes of a bfloat16 tensor, with a grid beside it."""
-    bits, grid = narrowed(array), np.array([[1, 5, 6]], "<i8")
-    tensors = {"features": Tensor("BF16", array.shape, bits.nbytes), "grid_thw": Tensor("I64", (1, 3), 24)}
-    return safetensors_head(tensors, metadata) + bits.tobytes() + grid.tobytes()
+    bits, grid = to_bfloat16(array), np.array([[1, 5, 6]], "<i8")
+    tensors = {"features": TensorInfo("BF16", array.shape, bits.nbytes), "grid_thw": TensorInfo("I64", (1, 3), 24)}
+    return safetensors_header(tensors, metadata) + bits.tobytes() + grid.tobytes()
 
 
 async def test_safetensors_file_round_trips(client: Client) -> None:

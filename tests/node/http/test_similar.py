@@ -14,13 +14,13 @@ import numpy as np
 import pytest
 from edgecache import Refused
 from edgecache.client import responses
-from edgecache.client.transports.http import Answer
-from edgecache.node.lookup import similar as module
+from edgecache.client.transports.http import HttpResponse
+from edgecache.node.lookup import similarity_index as module
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import FeatureKey, OpenKey, digest_of, format_digest
-from edgecache.protocol.messages import Alike
-from edgecache.protocol.texts import file_of
+from edgecache.protocol.messages import SimilarResult
+from edgecache.protocol.texts import wrap_text
 
 from tests.fakes import OWN, FakeNode, FakeTier
 
@@ -89,7 +89,7 @@ async def test_images_on_disk_are_searched(serve: Serve) -> None:
     disk = FakeTier()
     node = FakeNode(disk=disk)
     for name in NAMES:
-        disk.held[payload(name).key.packed] = bytes(payload(name).data)
+        disk.entries[payload(name).key.packed] = bytes(payload(name).data)
     told = await ask(await serve(node))
     assert (told["names"], told["compared"]) == (["kitten", "dog", "car"], 4)
     assert node.store.peek(payload("dog").key.packed) is None  # the question moved only its own picture up
@@ -125,12 +125,14 @@ async def ask_all(client: Client) -> set[str]:
 
 
 async def test_response_counts_participating_members(run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def alike(node: str, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float) -> Alike | None:
+    async def alike(
+        node: str, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float
+    ) -> SimilarResult | None:
         assert np.allclose(mean, features("cat").mean(axis=0))
-        return Alike(b"9" * 32 + digest("kitten"), [0.999, 0.95], 7, 1) if node == "b" else None
+        return SimilarResult(b"9" * 32 + digest("kitten"), [0.999, 0.95], 7, 1) if node == "b" else None
 
-    node.peers.held = {"b": {}, "c": {}}
-    monkeypatch.setattr(node.peers, "alike", alike)
+    node.peers.entries = {"b": {}, "c": {}}
+    monkeypatch.setattr(node.peers, "find_similar", alike)
     status, output, errors = await run("similar", digest("cat").hex(), "-k", "2", "--json")
     told = json.loads(output)
     assert (status, [one["digest"] for one in told["similar"]]) == (
@@ -165,7 +167,7 @@ async def test_client_searches_by_digest_or_image(node: FakeNode, connect: Conne
     assert nearest.digest == digest_of(b"a photograph").hex()
     assert node.encoder.images[-1] == b"a photograph 2"
     described = await cache.similar(text="a cat")
-    assert (len(described), node.encoder.images[-1]) == (6, file_of("a cat"))
+    assert (len(described), node.encoder.images[-1]) == (6, wrap_text("a cat"))
     with pytest.raises(InvalidValue, match="but not both"):
         await cache.similar()
 
@@ -205,7 +207,7 @@ async def test_namespaced_client_searches_among_given_candidates(
 @pytest.mark.parametrize("words", [["a cup of tea"], ["a", "cup", "of", "tea"]])
 async def test_cli_accepts_quoted_and_unquoted_text(run: Run, node: FakeNode, words: list[str]) -> None:
     assert (await run("similar", "--text", *words, "-k", "1"))[0] == 0
-    assert node.encoder.images[-1] == file_of("a cup of tea")
+    assert node.encoder.images[-1] == wrap_text("a cup of tea")
 
 
 async def test_cli_labels_results_with_file_names(run: Run, tmp_path: Path) -> None:
@@ -235,7 +237,7 @@ async def test_terminal_output_names_images_in_the_same_folder(node: FakeNode, r
 
 
 def test_older_node_without_similarity_search_is_reported() -> None:
-    answer = Answer(
+    answer = HttpResponse(
         400, {"Content-Type": "application/problem+json"}, b'{"detail": "digest \'00/similar\': expected 64"}'
     )
     with pytest.raises(Refused, match="runs an older release"):

@@ -6,7 +6,7 @@ import random
 import tracemalloc
 
 from edgecache.node.lookup import forecasts as prefetch
-from edgecache.node.lookup.forecasts import Forecast, Hours, Prefetcher, Successors
+from edgecache.node.lookup.forecasts import Forecast, HourlyPredictor, PrefetchPlanner, SequencePredictor
 
 MEMORY = 1_000_000_000
 
@@ -19,7 +19,7 @@ class Device:
     """A memory that forgets nothing but what a test drops, and fetches at once what it is told to."""
 
     def __init__(self, absent: bool = False) -> None:
-        self.prefetcher: Prefetcher[str] = Prefetcher(MEMORY)
+        self.prefetcher: PrefetchPlanner[str] = PrefetchPlanner(MEMORY)
         self.held: set[str] = set()
         self.fetched: list[str] = []
         self.now = 0.0
@@ -29,9 +29,9 @@ class Device:
         """One request; whether memory had it."""
         self.now += after_s
         had = key in self.held
-        for named, forecast in self.prefetcher.seen(stream, key, self.now, hour, self.held.__contains__):
-            self.prefetcher.begun(named, forecast)
-            self.prefetcher.came(named, self._nbytes, self.now)
+        for named, forecast in self.prefetcher.observe(stream, key, self.now, hour, self.held.__contains__):
+            self.prefetcher.start_fetch(named, forecast)
+            self.prefetcher.finish_fetch(named, self._nbytes, self.now)
             self.fetched.append(named)
             if self._nbytes:
                 self.held.add(named)
@@ -42,65 +42,65 @@ class Device:
 # -- by sequence ------------------------------------------------------------------------------------------------
 
 
-def seen(successors: Successors[str], keys: str, stream: str = "a") -> None:
+def seen(successors: SequencePredictor[str], keys: str, stream: str = "a") -> None:
     for key in keys.split():
-        successors.seen(stream, key)
+        successors.observe(stream, key)
 
 
 def test_a_key_that_followed_twice_is_expected_next() -> None:
-    successors: Successors[str] = Successors()
+    successors: SequencePredictor[str] = SequencePredictor()
     seen(successors, "1 2 3 9 8 7 1 2 3 6 5 4 1")
-    assert successors.after("1") == ["2", "3"]
+    assert successors.predict("1") == ["2", "3"]
     seen(successors, "x y")
-    assert successors.after("x") == [], "seen once"
+    assert successors.predict("x") == [], "seen once"
 
 
 def test_a_successor_is_found_across_other_views() -> None:
-    successors: Successors[str] = Successors()
+    successors: SequencePredictor[str] = SequencePredictor()
     for noise in "pqrs":
         seen(successors, f"1 {noise} 2 {noise}{noise} 3 {noise}x {noise}y {noise}z")
-    successors.seen("a", "1")
-    assert successors.after("1") == ["2"]
+    successors.observe("a", "1")
+    assert successors.predict("1") == ["2"]
 
 
 def test_streams_are_kept_apart_but_share_what_they_learn() -> None:
-    successors: Successors[str] = Successors()
+    successors: SequencePredictor[str] = SequencePredictor()
     for key_a, key_b in zip("123451234512345", "abcdeabcdeabcde", strict=True):
-        successors.seen("a", key_a)
-        successors.seen("b", key_b)
-    successors.seen("a", "1")
-    assert set(successors.after("1")) == {"2", "3", "4"}
-    successors.seen("new here", "a")
-    assert "b" in successors.after("a")
+        successors.observe("a", key_a)
+        successors.observe("b", key_b)
+    successors.observe("a", "1")
+    assert set(successors.predict("1")) == {"2", "3", "4"}
+    successors.observe("new here", "a")
+    assert "b" in successors.predict("a")
 
 
 def test_a_burst_of_one_key_counts_once() -> None:
-    successors: Successors[str] = Successors()
+    successors: SequencePredictor[str] = SequencePredictor()
     for _ in range(3):
         seen(successors, "1 1 1 1 1 1 2 2 2 x y z")
-    successors.seen("a", "1")
-    assert successors.after("1")[0] == "2"
+    successors.observe("a", "1")
+    assert successors.predict("1")[0] == "2"
 
 
 def test_successor_table_evicts_least_recently_seen_keys() -> None:
-    successors: Successors[str] = Successors()
+    successors: SequencePredictor[str] = SequencePredictor()
     for _ in range(3):
         seen(successors, "1 2")
     for number in range(prefetch.SUCCESSOR_KEYS_MAX):
-        successors.seen(f"stream {number % 1000}", f"key {number}")
+        successors.observe(f"stream {number % 1000}", f"key {number}")
     assert len(successors) == prefetch.SUCCESSOR_KEYS_MAX
-    assert successors.after("1") == []
+    assert successors.predict("1") == []
 
 
 def test_the_tables_take_a_fixed_share_of_memory() -> None:
     memory_bytes = 16 * 1024 * 1024
-    small: Prefetcher[bytes] = Prefetcher(memory_bytes)
+    small: PrefetchPlanner[bytes] = PrefetchPlanner(memory_bytes)
     tracemalloc.start()
     before = tracemalloc.get_traced_memory()[0]
     for hour in range(24):
         for number in range(600):
             key = b"%064d" % (600 * (hour // 2) + number)
-            small.seen("a", key, 3600.0 * hour + number, hour, lambda key: True)
+            small.observe("a", key, 3600.0 * hour + number, hour, lambda key: True)
     grew = tracemalloc.get_traced_memory()[0] - before
     tracemalloc.stop()
     assert 0.05 * memory_bytes < grew < 2 * prefetch.TABLE_SHARE * memory_bytes
@@ -108,61 +108,61 @@ def test_the_tables_take_a_fixed_share_of_memory() -> None:
 
 def test_a_small_memory_remembers_fewer_successors() -> None:
     for memory_bytes, remembered in ((MEMORY, ["y"]), (1024 * 1024, [])):
-        prefetcher: Prefetcher[str] = Prefetcher(memory_bytes)
+        prefetcher: PrefetchPlanner[str] = PrefetchPlanner(memory_bytes)
         for number, key in enumerate(["x", "y", "a", "b", "c", "x", "y", "d", "e", "f", *map(str, range(1000)), "x"]):
-            named = prefetcher.seen("a", key, float(number), 9, lambda key: False)
+            named = prefetcher.observe("a", key, float(number), 9, lambda key: False)
         assert [key for key, forecast in named if forecast is Forecast.SEQUENCE] == remembered
 
 
 def test_predictor_adapts_to_a_changed_sequence() -> None:
-    successors: Successors[str] = Successors()
+    successors: SequencePredictor[str] = SequencePredictor()
     for _ in range(100):
         seen(successors, "1 2 a b c")
     for _ in range(100):
         seen(successors, "1 3 d e f")
-    successors.seen("a", "1")
-    assert set(successors.after("1")) == {"3", "d", "e"}
+    successors.observe("a", "1")
+    assert set(successors.predict("1")) == {"3", "d", "e"}
 
 
 # -- by time of day ---------------------------------------------------------------------------------------------
 
 
-def an_hour(hours: Hours[str], hour: int, keys: range, times: int = 2) -> None:
+def an_hour(hours: HourlyPredictor[str], hour: int, keys: range, times: int = 2) -> None:
     for _ in range(times):
         for number in keys:
-            hours.seen(hour, f"key {number}")
+            hours.observe(hour, f"key {number}")
 
 
-def coming(hours: Hours[str]) -> list[str]:
+def coming(hours: HourlyPredictor[str]) -> list[str]:
     named: list[str] = []
-    while more := hours.coming(nothing):
+    while more := hours.predict(nothing):
         named += more
     return named
 
 
 def test_an_hour_expects_yesterdays_keys_the_most_frequent_first() -> None:
-    hours: Hours[str] = Hours()
+    hours: HourlyPredictor[str] = HourlyPredictor()
     an_hour(hours, 9, range(100))
     an_hour(hours, 9, range(60, 100), times=3)
     an_hour(hours, 10, range(200, 300))
-    hours.seen(9, "something new")
+    hours.observe(9, "something new")
     named = coming(hours)
     assert set(named) == {f"key {number}" for number in range(100)}
     assert set(named[:40]) == {f"key {number}" for number in range(60, 100)}
 
 
 def test_an_hour_that_resembles_another_expects_its_keys() -> None:
-    hours: Hours[str] = Hours()
+    hours: HourlyPredictor[str] = HourlyPredictor()
     an_hour(hours, 9, range(100))
     an_hour(hours, 10, range(200, 300))
     for number in range(0, 100, 4):
-        hours.seen(14, f"key {number}")
+        hours.observe(14, f"key {number}")
     named = coming(hours)
     assert set(named) == {f"key {number}" for number in range(100)} - {f"key {number}" for number in range(0, 100, 4)}
 
 
 def test_an_hour_that_resembles_no_other_expects_nothing() -> None:
-    hours: Hours[str] = Hours()
+    hours: HourlyPredictor[str] = HourlyPredictor()
     an_hour(hours, 9, range(100))
     an_hour(hours, 10, range(200, 300))
     an_hour(hours, 9, range(500, 540), times=1)
@@ -170,10 +170,10 @@ def test_an_hour_that_resembles_no_other_expects_nothing() -> None:
 
 
 def test_the_keys_of_an_hour_are_bounded() -> None:
-    hours: Hours[str] = Hours()
+    hours: HourlyPredictor[str] = HourlyPredictor()
     an_hour(hours, 9, range(3 * prefetch.HOUR_KEYS_MAX), times=1)
-    hours.seen(10, "turn")
-    hours.seen(9, "and back")
+    hours.observe(10, "turn")
+    hours.observe(9, "and back")
     assert len(coming(hours)) <= prefetch.HOUR_KEYS_MAX
 
 
@@ -197,11 +197,11 @@ def test_cached_and_in_flight_keys_are_not_proposed() -> None:
         for view in range(10):
             device.ask(f"view {view}")
     assert device.fetched == []
-    named = device.prefetcher.seen("camera", "view 0", 100.0, 9, nothing)
+    named = device.prefetcher.observe("camera", "view 0", 100.0, 9, nothing)
     assert named
     for key, forecast in named:
-        device.prefetcher.begun(key, forecast)
-    assert device.prefetcher.seen("camera", "view 0", 101.0, 9, nothing) == []
+        device.prefetcher.start_fetch(key, forecast)
+    assert device.prefetcher.observe("camera", "view 0", 101.0, 9, nothing) == []
 
 
 def test_key_from_both_predictors_is_proposed_once() -> None:
@@ -210,7 +210,7 @@ def test_key_from_both_predictors_is_proposed_once() -> None:
         device.held.clear()
         for _ in range(3):
             for view in range(10):
-                named = device.prefetcher.seen("camera", f"view {view}", device.now, hour, nothing)
+                named = device.prefetcher.observe("camera", f"view {view}", device.now, hour, nothing)
                 assert len({key for key, _ in named}) == len(named)
                 device.now += 60.0
 
@@ -230,10 +230,10 @@ def test_imprecise_predictor_is_disabled_and_probed() -> None:
     device = Device()
     misled(device, 3000)
     record = device.prefetcher.records[Forecast.SEQUENCE]
-    assert not record.pays
+    assert not record.is_enabled
     issued, skipped = record.issued, record.skipped
     misled(device, 1000)
-    assert 0 < record.issued - issued <= (record.skipped - skipped) / prefetch.TRICKLE + 1
+    assert 0 < record.issued - issued <= (record.skipped - skipped) / prefetch.PROBE_INTERVAL + 1
 
 
 def test_recovered_predictor_is_enabled_again() -> None:
@@ -244,9 +244,9 @@ def test_recovered_predictor_is_enabled_again() -> None:
             device.held.discard(f"view {view}")
         for view in range(20):
             device.ask(f"view {view}")
-        if device.prefetcher.records[Forecast.SEQUENCE].pays:
+        if device.prefetcher.records[Forecast.SEQUENCE].is_enabled:
             break
-    assert device.prefetcher.records[Forecast.SEQUENCE].pays
+    assert device.prefetcher.records[Forecast.SEQUENCE].is_enabled
 
 
 def test_fetches_that_find_nothing_count_against_a_forecast() -> None:
@@ -257,30 +257,30 @@ def test_fetches_that_find_nothing_count_against_a_forecast() -> None:
             device.ask(f"view {view}")
     record = device.prefetcher.records[Forecast.SEQUENCE]
     assert record.issued == 0
-    assert not record.pays
+    assert not record.is_enabled
 
 
 def test_bandwidth_and_memory_limit_prefetching() -> None:
-    prefetcher: Prefetcher[str] = Prefetcher(memory_bytes=100_000_000)
+    prefetcher: PrefetchPlanner[str] = PrefetchPlanner(memory_bytes=100_000_000)
     for _ in range(4):
         for view in range(30):
-            prefetcher.seen("camera", f"view {view}", 0.0, 9, lambda key: True)
+            prefetcher.observe("camera", f"view {view}", 0.0, 9, lambda key: True)
     fetched = 0
     for second in range(60):
         for view in range(30):
-            for key, forecast in prefetcher.seen("camera", f"view {view}", second, 9, nothing):
-                prefetcher.begun(key, forecast)
-                prefetcher.came(key, 1_000_000, second)
+            for key, forecast in prefetcher.observe("camera", f"view {view}", second, 9, nothing):
+                prefetcher.start_fetch(key, forecast)
+                prefetcher.finish_fetch(key, 1_000_000, second)
                 fetched += 1_000_000
     assert fetched <= prefetch.BURST_BYTES + 60 * prefetch.LINK_BYTES_PER_S + 30 * 4 * 1_000_000
-    small: Prefetcher[str] = Prefetcher(memory_bytes=1_000_000)
+    small: PrefetchPlanner[str] = PrefetchPlanner(memory_bytes=1_000_000)
     for _ in range(4):
         for view in range(30):
-            small.seen("camera", f"view {view}", 0.0, 9, lambda key: True)
+            small.observe("camera", f"view {view}", 0.0, 9, lambda key: True)
     waiting = 0
     for view in range(0, 30, 5):
-        for key, forecast in small.seen("camera", f"view {view}", 1.0, 9, nothing):
-            small.begun(key, forecast)
-            small.came(key, 300_000, 1.0)
+        for key, forecast in small.observe("camera", f"view {view}", 1.0, 9, nothing):
+            small.start_fetch(key, forecast)
+            small.finish_fetch(key, 300_000, 1.0)
             waiting += 300_000
-    assert 0 < waiting <= 500_000 + prefetch.TOGETHER * 2 * 300_000
+    assert 0 < waiting <= 500_000 + prefetch.PREDICTIONS_PER_REQUEST * 2 * 300_000

@@ -8,7 +8,7 @@ import time
 import numpy as np
 import pytest
 from edgecache.node.lookup.prefetch_feed import PENDING_MAX
-from edgecache.node.lookup.prefetching import Prefetching
+from edgecache.node.lookup.prefetching import PrefetchRunner
 from edgecache.node.peers.peers import Reply
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import FeatureKey, digest_of
@@ -23,14 +23,14 @@ TOUR = [
 NEXT = TOUR[1]
 
 
-def _walk(node: FakeNode) -> Prefetching:
+def _walk(node: FakeNode) -> PrefetchRunner:
     """A camera on its tour for the fourth time, of which `NEXT` is not in memory any more."""
-    prefetching = Prefetching(node.store, node.neighbourhood, node.keeping, now=time.monotonic, hour=lambda: 9)
+    prefetching = PrefetchRunner(node.store, node.selector, node.writer, now=time.monotonic, hour=lambda: 9)
     for view in TOUR:
         node.store.put(view)
     for _ in range(3):
         for view in TOUR:
-            prefetching.asked("camera", view.key.packed)
+            prefetching.on_request("camera", view.key.packed)
     node.store.remove(NEXT.key.packed)
     return prefetching
 
@@ -45,7 +45,7 @@ async def _comes(node: FakeNode, key: bytes) -> bool:
 
 def _put(node: FakeNode, place: str, payload: Payload) -> None:
     if place == "peer":
-        node.peers.held = {"neighbour": {payload.key.packed: payload}}
+        node.peers.entries = {"neighbour": {payload.key.packed: payload}}
     else:
         tier = node.store.disk if place == "disk" else node.store.cloud
         assert tier is not None
@@ -57,7 +57,7 @@ async def test_prefetch_searches_all_tiers_without_counting_a_request(place: str
     node = FakeNode(disk=FakeTier(), cloud=FakeTier())
     prefetching = _walk(node)
     _put(node, place, NEXT)
-    prefetching.asked("camera", TOUR[0].key.packed)
+    prefetching.on_request("camera", TOUR[0].key.packed)
     assert node.store.peek(NEXT.key.packed) is None
     assert await _comes(node, NEXT.key.packed)
     assert (node.stats.requests, sum(node.stats.hits.values())) == (0, 0)
@@ -75,9 +75,9 @@ async def test_prefetch_does_not_resurrect_deleted_features(node: FakeNode) -> N
         return await answer(node, key, timeout_s)
 
     node.peers.get = get  # type: ignore[method-assign]
-    prefetching.asked("camera", TOUR[0].key.packed)
+    prefetching.on_request("camera", TOUR[0].key.packed)
     await asked.wait()
-    node.keeping.forget([NEXT.key.digest])
+    node.writer.delete_unstamped([NEXT.key.digest])
     may_answer.set()
     assert not await _comes(node, NEXT.key.packed)
     await prefetching.close()

@@ -6,10 +6,10 @@ from array import array
 
 import pytest
 from edgecache.node.members import directory as limits
-from edgecache.node.members.directory import FOLLOWED_MAX, Directory
-from edgecache.node.members.journal import SENT_MAX, Journal, boot_of
+from edgecache.node.members.directory import TRACKED_MAX, Directory
+from edgecache.node.members.journal import DATAGRAM_CHANGES_MAX, Journal, boot_of
 from edgecache.protocol import datagrams, fingerprints, messages
-from edgecache.protocol.datagrams import Changes, ListNews
+from edgecache.protocol.datagrams import Changes, DirectoryUpdate
 from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.messages import Keys
 from hypothesis import given, settings
@@ -30,19 +30,21 @@ class Node:
     def put(self, *numbers: int) -> None:
         for number in numbers:
             self.held.add(key(number))
-            self.directory.journal.touch(key(number))
+            self.directory.journal.mark_dirty(key(number))
 
     def remove(self, *numbers: int) -> None:
         for number in numbers:
             self.held.discard(key(number))
-            self.directory.journal.touch(key(number))
+            self.directory.journal.mark_dirty(key(number))
 
     def probes(self, other: Node, *, is_answer_lost: bool = False, members: int = len(NAMES)) -> None:
         """Simulate a probe of `other`, its ack and any resulting fetch."""
-        other.directory.heard(self.name, self.directory.news_for(other.name, members), members)
-        answer = other.directory.news_for(self.name, members)
-        if not is_answer_lost and self.directory.heard(other.name, answer, members):
-            self.directory.take(other.name, *other.directory.journal.answer(self.directory.has(other.name)))
+        other.directory.apply_update(self.name, self.directory.build_update(other.name, members), members)
+        answer = other.directory.build_update(self.name, members)
+        if not is_answer_lost and self.directory.apply_update(other.name, answer, members):
+            self.directory.apply_response(
+                other.name, *other.directory.journal.build_response(self.directory.version_of(other.name))
+            )
 
     def finds(self, number: int) -> list[str]:
         return self.directory.holders(key(number))
@@ -69,7 +71,7 @@ def test_update_in_lost_datagram_is_resent() -> None:
     one, other = Node("a"), Node("b")
     one.probes(other)
     one.put(1)
-    one.directory.news_for("b", 2)  # This datagram is lost.
+    one.directory.build_update("b", 2)  # This datagram is lost.
     one.probes(other)
     other.probes(one)
     assert other.finds(1) == ["a"]
@@ -77,14 +79,14 @@ def test_update_in_lost_datagram_is_resent() -> None:
 
 def test_update_too_large_for_datagram_is_fetched() -> None:
     one, other = Node("a"), Node("b")
-    other.put(*range(SENT_MAX + 1))
-    other.directory.heard("a", one.directory.news_for("b", 2), 2)
-    assert one.directory.heard("b", other.directory.news_for("a", 2), 2)
-    keys, blob = other.directory.journal.answer(one.directory.has("b"))
+    other.put(*range(DATAGRAM_CHANGES_MAX + 1))
+    other.directory.apply_update("a", one.directory.build_update("b", 2), 2)
+    assert one.directory.apply_update("b", other.directory.build_update("a", 2), 2)
+    keys, blob = other.directory.journal.build_response(one.directory.version_of("b"))
     assert keys.since == 0
-    one.directory.take("b", keys, blob)
-    assert one.finds(SENT_MAX) == ["b"]
-    other.put(*range(1000, 1000 + SENT_MAX + 1))
+    one.directory.apply_response("b", keys, blob)
+    assert one.finds(DATAGRAM_CHANGES_MAX) == ["b"]
+    other.put(*range(1000, 1000 + DATAGRAM_CHANGES_MAX + 1))
     one.probes(other)
     assert one.finds(1000) == ["b"]
 
@@ -105,8 +107,8 @@ def test_miss_removes_key_from_directory() -> None:
     other.put(1)
     one.probes(other)
     assert one.finds(1) == ["b"]
-    one.directory.correct("b", key(1))
-    one.directory.correct("b", key(1))
+    one.directory.record_miss("b", key(1))
+    one.directory.record_miss("b", key(1))
     assert one.finds(1) == []
     other.remove(1)
     one.probes(other)
@@ -119,24 +121,24 @@ def test_departed_node_is_not_a_holder() -> None:
     one, other = Node("a"), Node("b")
     other.put(1)
     one.probes(other)
-    one.directory.forget("b")
-    assert (one.finds(1), one.directory.has("b"), one.directory.entries) == ([], 0, 0)
+    one.directory.remove_peer("b")
+    assert (one.finds(1), one.directory.version_of("b"), one.directory.entries) == ([], 0, 0)
     one.probes(other)
     assert one.finds(1) == ["b"]
 
 
 def test_large_cluster_tracks_a_sample_of_peers() -> None:
     members = [f"{number:032x}" for number in range(1000)]
-    followed = [sum(Directory(me, _journal()).is_followed(other, 1000) for other in members) for me in members[:50]]
-    assert FOLLOWED_MAX / 2 < min(followed) <= max(followed) < FOLLOWED_MAX * 2
-    followers = [sum(Directory(me, _journal()).is_followed(other, 1000) for me in members) for other in members[:20]]
-    assert min(followers) > FOLLOWED_MAX / 2
+    followed = [sum(Directory(me, _journal()).is_tracked(other, 1000) for other in members) for me in members[:50]]
+    assert TRACKED_MAX / 2 < min(followed) <= max(followed) < TRACKED_MAX * 2
+    followers = [sum(Directory(me, _journal()).is_tracked(other, 1000) for me in members) for other in members[:20]]
+    assert min(followers) > TRACKED_MAX / 2
     one, other = Node(members[0]), Node(members[1])
-    assert one.directory.is_followed(other.name, FOLLOWED_MAX + 1)
+    assert one.directory.is_tracked(other.name, TRACKED_MAX + 1)
     other.put(1)
     one.probes(other)
     assert one.finds(1)
-    is_followed = one.directory.is_followed(other.name, 100_000)
+    is_followed = one.directory.is_tracked(other.name, 100_000)
     one.probes(other, members=100_000)
     assert (one.finds(1), one.directory.entries) == (([other.name], 1) if is_followed else ([], 0))
 
@@ -148,9 +150,9 @@ def test_the_directory_never_exceeds_its_limits(monkeypatch: pytest.MonkeyPatch)
     third.put(*range(20))
     one.probes(other)
     one.probes(third)
-    assert (one.directory.entries, one.directory.has("c")) == (90, 0)
-    assert one.directory.news_for("c", 3).has is None  # The list is not sent repeatedly.
-    one.directory.forget("b")
+    assert (one.directory.entries, one.directory.version_of("c")) == (90, 0)
+    assert one.directory.build_update("c", 3).has is None  # The list is not sent repeatedly.
+    one.directory.remove_peer("b")
     one.probes(third)
     one.probes(third)
     assert one.directory.entries == 20
@@ -168,14 +170,14 @@ VERSION = 5 << 40
 @pytest.mark.parametrize(
     "news",
     [
-        ListNews(VERSION + 9, 0, Changes(VERSION + 1, bytes(3), b"")),
-        ListNews(VERSION + 9, 0, Changes(VERSION + 1, b"", bytes(5))),
-        ListNews(2 * VERSION, 0, Changes(VERSION + 1, bytes(4), b"")),
+        DirectoryUpdate(VERSION + 9, 0, Changes(VERSION + 1, bytes(3), b"")),
+        DirectoryUpdate(VERSION + 9, 0, Changes(VERSION + 1, b"", bytes(5))),
+        DirectoryUpdate(2 * VERSION, 0, Changes(VERSION + 1, bytes(4), b"")),
     ],
 )
-def test_malformed_datagram_update_is_rejected(news: ListNews) -> None:
+def test_malformed_datagram_update_is_rejected(news: DirectoryUpdate) -> None:
     with pytest.raises(RemoteProtocolError):
-        Directory("a", _journal()).heard("b", news, 2)
+        Directory("a", _journal()).apply_update("b", news, 2)
 
 
 @pytest.mark.parametrize(
@@ -191,23 +193,23 @@ def test_malformed_datagram_update_is_rejected(news: ListNews) -> None:
 )
 def test_malformed_tcp_update_is_rejected_without_effect(keys: Keys, blob: bytes) -> None:
     directory = Directory("a", _journal())
-    directory.heard("b", ListNews(VERSION + 1, 0, Changes(0, fingerprints.listed([7]), b"")), 2)
+    directory.apply_update("b", DirectoryUpdate(VERSION + 1, 0, Changes(0, fingerprints.encode_list([7]), b"")), 2)
     with pytest.raises(RemoteProtocolError):
-        directory.take("b", keys, blob)
-    assert (directory.entries, directory.has("b")) == (1, VERSION + 1)
+        directory.apply_response("b", keys, blob)
+    assert (directory.entries, directory.version_of("b")) == (1, VERSION + 1)
     directory.check()
 
 
 def test_changes_from_an_unknown_version_are_ignored() -> None:
     directory = Directory("a", _journal())
-    directory.heard("b", ListNews(VERSION + 5, 0, Changes(0, fingerprints.listed([7]), b"")), 2)
-    more = fingerprints.listed([8])
-    assert directory.heard("b", ListNews(VERSION + 9, 0, Changes(VERSION + 7, more, b"")), 2)  # a gap
-    assert directory.heard("b", ListNews(VERSION + 4, 0, Changes(VERSION + 2, more, b"")), 2)  # late
-    directory.take("c", Keys(0, VERSION, 0, 0), b"")  # The peer has since left.
+    directory.apply_update("b", DirectoryUpdate(VERSION + 5, 0, Changes(0, fingerprints.encode_list([7]), b"")), 2)
+    more = fingerprints.encode_list([8])
+    assert directory.apply_update("b", DirectoryUpdate(VERSION + 9, 0, Changes(VERSION + 7, more, b"")), 2)  # a gap
+    assert directory.apply_update("b", DirectoryUpdate(VERSION + 4, 0, Changes(VERSION + 2, more, b"")), 2)  # late
+    directory.apply_response("c", Keys(0, VERSION, 0, 0), b"")  # The peer has since left.
     assert directory.entries == 1
-    assert not directory.heard(
-        "b", ListNews(VERSION + 6, 0, Changes(VERSION + 3, more, b"")), 2
+    assert not directory.apply_update(
+        "b", DirectoryUpdate(VERSION + 6, 0, Changes(VERSION + 3, more, b"")), 2
     )  # The delta spans the known version.
     assert directory.entries == 2
 
@@ -218,23 +220,23 @@ def test_random_update_bytes_are_rejected_or_decoded(data: bytes) -> None:
     try:
         _, _, news = datagrams.decode_datagram(data)
         if news is not None:
-            directory.heard("b", news, 2)
+            directory.apply_update("b", news, 2)
     except RemoteProtocolError:
         pass
     directory.check()
 
 
 def test_datagram_with_update_fits_size_limit() -> None:
-    news = ListNews(2**62, 2**62, Changes(2**62, bytes(messages.CHANGES_BYTES_MAX), b""))
+    news = DirectoryUpdate(2**62, 2**62, Changes(2**62, bytes(messages.CHANGES_BYTES_MAX), b""))
     probe = datagrams.Probe(2**32 - 1, "x" * 64, "y" * 64, bytes(16))
-    room = datagrams.rumors_room(probe, news)
+    room = datagrams.rumor_budget_bytes(probe, news)
     assert room > 400
     said = datagrams.encode_datagram(probe, [datagrams.encode_rumor(datagrams.Suspected("z", 0, "y"))], news)
     what, rumors, beside = datagrams.decode_datagram(said)
     assert (what, beside) == (probe, news)
     assert [datagrams.decode_rumor(rumor) for rumor in rumors] == [datagrams.Suspected("z", 0, "y")]
     assert datagrams.decode_datagram(datagrams.encode_datagram(probe, [])) == (probe, [], None)
-    too_long = ListNews(2**62, 0, Changes(2**62, bytes(messages.CHANGES_BYTES_MAX + 4), b""))
+    too_long = DirectoryUpdate(2**62, 0, Changes(2**62, bytes(messages.CHANGES_BYTES_MAX + 4), b""))
     with pytest.raises(RemoteProtocolError):
         datagrams.decode_datagram(datagrams.encode_datagram(probe, [], too_long))
 
@@ -268,7 +270,7 @@ class AnyOrder(RuleBasedStateMachine):
     def ask(self, pair: list[str], number: int) -> None:
         one, other = self.nodes[pair[0]], self.nodes[pair[1]]
         if other.name in one.finds(number) and key(number) not in other.held:
-            one.directory.correct(other.name, key(number))
+            one.directory.record_miss(other.name, key(number))
 
     @invariant()
     def bookkeeping_agrees(self) -> None:

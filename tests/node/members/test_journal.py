@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 from edgecache.node.members import journal as limits
-from edgecache.node.members.journal import LOG_MAX, SENT_MAX, TOUCHED_MAX, Journal, boot_of
+from edgecache.node.members.journal import DATAGRAM_CHANGES_MAX, DIRTY_MAX, LOG_MAX, Journal, boot_of
 from edgecache.protocol import datagrams, fingerprints, messages
 
 
-class Shelf:
+class JournalHarness:
     """A journal together with the keys that are actually stored."""
 
     def __init__(self, boot: str = "boot") -> None:
@@ -18,14 +18,14 @@ class Shelf:
     def put(self, *numbers: int) -> int:
         for number in numbers:
             self.held.add(key(number))
-            self.journal.touch(key(number))
-        return self.journal.settle()
+            self.journal.mark_dirty(key(number))
+        return self.journal.flush()
 
     def remove(self, *numbers: int) -> int:
         for number in numbers:
             self.held.discard(key(number))
-            self.journal.touch(key(number))
-        return self.journal.settle()
+            self.journal.mark_dirty(key(number))
+        return self.journal.flush()
 
 
 def key(number: int) -> bytes:
@@ -33,22 +33,22 @@ def key(number: int) -> bytes:
 
 
 def listed(*numbers: int) -> bytes:
-    return fingerprints.listed([fingerprints.fingerprint(key(number)) for number in numbers])
+    return fingerprints.encode_list([fingerprints.fingerprint(key(number)) for number in numbers])
 
 
 def test_known_version_gets_delta() -> None:
-    harness = Shelf()
+    harness = JournalHarness()
     before = harness.put(1, 2)
     after = harness.remove(1)
     harness.put(3)
     assert after == before + 1
     assert harness.journal.changes(before) == datagrams.Changes(before, listed(3), listed(1))
-    assert harness.journal.changes(harness.journal.settle()) is None
+    assert harness.journal.changes(harness.journal.flush()) is None
     harness.journal.check()
 
 
 def test_added_then_removed_key_is_sent_as_removed() -> None:
-    harness = Shelf()
+    harness = JournalHarness()
     before = harness.put(1)
     harness.put(2)
     harness.remove(2)
@@ -56,85 +56,85 @@ def test_added_then_removed_key_is_sent_as_removed() -> None:
 
 
 def test_unchanged_dirty_key_is_not_logged() -> None:
-    harness = Shelf()
+    harness = JournalHarness()
     before = harness.put(1)
     assert harness.put(1) == harness.remove(7) == before
     harness.held.discard(key(1))  # The journal is not notified.
-    harness.journal.missed(key(7))
-    assert harness.journal.settle() == before
-    harness.journal.missed(key(1))  # A miss reveals the removal.
+    harness.journal.record_miss(key(7))
+    assert harness.journal.flush() == before
+    harness.journal.record_miss(key(1))  # A miss reveals the removal.
     harness.put(1)
     harness.remove(1)
-    assert harness.journal.settle() == before + 3
+    assert harness.journal.flush() == before + 3
 
 
 def test_small_snapshot_is_sent_in_datagram() -> None:
-    harness = Shelf()
-    harness.put(*range(SENT_MAX))
+    harness = JournalHarness()
+    harness.put(*range(DATAGRAM_CHANGES_MAX))
     news = harness.journal.changes(0)
     assert news is not None
     assert (news.since, len(news.added), news.removed) == (0, messages.CHANGES_BYTES_MAX, b"")
-    other_boot = Shelf("another").put(*range(5))
+    other_boot = JournalHarness("another").put(*range(5))
     assert harness.journal.changes(other_boot) == news
-    harness.put(SENT_MAX)
+    harness.put(DATAGRAM_CHANGES_MAX)
     assert harness.journal.changes(0) is None
 
 
 def test_tcp_response_is_smaller_of_delta_and_snapshot() -> None:
-    harness = Shelf()
+    harness = JournalHarness()
     before = harness.put(*range(1000))
     after = harness.put(*range(1000, 1200))
-    keys, blob = harness.journal.answer(before)
+    keys, blob = harness.journal.build_response(before)
     assert (keys, len(blob)) == (messages.Keys(before, after, 200, 0), 800)
     harness.put(*range(1200, 3500))
-    keys, blob = harness.journal.answer(before)
+    keys, blob = harness.journal.build_response(before)
     assert (keys.since, keys.added, keys.removed) == (0, 3500, 0)
     assert list(fingerprints.unpack(3500, blob)) == sorted(fingerprints.fingerprint(key(n)) for n in range(3500))
-    assert harness.journal.answer(0) == (keys, blob) == harness.journal.answer(2**62)
+    assert harness.journal.build_response(0) == (keys, blob) == harness.journal.build_response(2**62)
 
 
 def test_snapshot_is_reused_until_one_sixteenth_changes() -> None:
-    harness = Shelf()
+    harness = JournalHarness()
     version = harness.put(*range(3200))
-    assert harness.journal.answer(0)[0].until == version
+    assert harness.journal.build_response(0)[0].until == version
     harness.put(*range(3200, 3300))
-    assert harness.journal.answer(0)[0].until == version  # The remainder is sent as a delta.
-    assert harness.journal.answer(version)[0].added == 100
-    assert harness.put(*range(3300, 3500)) == harness.journal.answer(0)[0].until
+    assert harness.journal.build_response(0)[0].until == version  # The remainder is sent as a delta.
+    assert harness.journal.build_response(version)[0].added == 100
+    assert harness.put(*range(3300, 3500)) == harness.journal.build_response(0)[0].until
 
 
 def test_peer_behind_log_gets_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LOG_MAX", 64)
-    harness = Shelf()
+    harness = JournalHarness()
     before = harness.put(*range(100))
     harness.remove(*range(40))
-    assert harness.journal.answer(before)[0].removed == 40
+    assert harness.journal.build_response(before)[0].removed == 40
     harness.put(*range(100, 150))
-    assert harness.journal.answer(before)[0].since == 0
+    assert harness.journal.build_response(before)[0].since == 0
     harness.journal.check()
 
 
 def test_the_log_of_changes_is_bounded() -> None:
-    harness = Shelf()
+    harness = JournalHarness()
     for round_ in range(2 * LOG_MAX // 1000):
         (harness.put if round_ % 2 == 0 else harness.remove)(*range(1000))
     harness.journal.check()
-    for number in range(TOUCHED_MAX + 1):
-        harness.journal.touch(key(number))
-    assert len(harness.journal._touched) < TOUCHED_MAX
+    for number in range(DIRTY_MAX + 1):
+        harness.journal.mark_dirty(key(number))
+    assert len(harness.journal._dirty) < DIRTY_MAX
 
 
 def test_key_list_is_capped_at_protocol_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(messages, "HOLDINGS_MAX", 10)
-    harness = Shelf()
+    harness = JournalHarness()
     harness.put(*range(20))
     assert len(harness.journal) == 10
 
 
 def test_version_from_other_boot_gets_snapshot() -> None:
-    one, other = Shelf("one"), Shelf("other")
+    one, other = JournalHarness("one"), JournalHarness("other")
     one.put(*range(300))
     version = other.put(*range(200))
-    assert boot_of(version) != boot_of(one.journal.settle())
-    assert one.journal.answer(version)[0].since == 0
+    assert boot_of(version) != boot_of(one.journal.flush())
+    assert one.journal.build_response(version)[0].since == 0
     assert version < 2**63

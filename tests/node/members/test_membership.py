@@ -7,18 +7,18 @@ import math
 import random
 
 import pytest
-from edgecache.node.members.introduction import Whereabouts
+from edgecache.node.members.advertiser import AdvertisedAddresses
 from edgecache.node.members.membership import (
     CONFIRMATIONS_MAX,
-    GONE_REMEMBERED_S,
     MEMBERS_MAX,
+    REAP_AFTER_S,
     SUSPICION_MAX_S,
     SUSPICION_MIN_S,
     Member,
     Membership,
-    State,
+    MemberState,
 )
-from edgecache.node.members.rumors import Rumors
+from edgecache.node.members.rumor_queue import RumorQueue
 from edgecache.protocol import datagrams
 from edgecache.protocol.datagrams import Alive, Gone, Suspected
 from edgecache.protocol.messages import INCARNATION_MAX, Hello
@@ -35,11 +35,11 @@ def alive(node: str = "b", incarnation: int = 0, boot: str = "1") -> Alive:
     return Alive(node, incarnation, boot, f"name of {node}", *PEER, *HTTP, 1024)
 
 
-def knowing(*nodes: str, me: str = "a") -> Membership:
-    membership = Membership(me, "boot-of-a", Rumors())
-    membership.introduce(hello(me, "boot-of-a"))
+def membership_with(*nodes: str, me: str = "a") -> Membership:
+    membership = Membership(me, "boot-of-a", RumorQueue())
+    membership.announce(hello(me, "boot-of-a"))
     for node in nodes:
-        membership.heard_alive(0.0, alive(node))
+        membership.handle_alive(0.0, alive(node))
     return membership
 
 
@@ -51,7 +51,7 @@ def the(membership: Membership, node: str = "b") -> Member:
 
 def rumors_of(membership: Membership) -> list[datagrams.Rumor]:
     rumors = membership._rumors.take(100_000, 200)
-    encoded = datagrams.decode_datagram(datagrams.encode_datagram(datagrams.News(), rumors))[1]
+    encoded = datagrams.decode_datagram(datagrams.encode_datagram(datagrams.GossipMessage(), rumors))[1]
     return [datagrams.decode_rumor(rumor) for rumor in encoded]
 
 
@@ -63,69 +63,69 @@ CLAIMS: list[datagrams.Rumor] = [
 ]  # fmt: skip
 
 
-def hear(membership: Membership, claim: datagrams.Rumor, now: float = 1.0) -> list[Member]:
+def apply_rumor(membership: Membership, claim: datagrams.Rumor, now: float = 1.0) -> list[Member]:
     match claim:
         case Alive():
-            return membership.heard_alive(now, claim)
+            return membership.handle_alive(now, claim)
         case Suspected():
-            return membership.heard_suspected(now, claim)
+            return membership.handle_suspect(now, claim)
         case Gone():
-            return membership.heard_gone(now, claim)
+            return membership.handle_dead(now, claim)
     raise AssertionError(claim)
 
 
 def test_update_order_does_not_matter() -> None:
     for first, second, third in itertools.permutations(CLAIMS, 3):
-        membership = knowing("b")
+        membership = membership_with("b")
         for claim in (first, second, third):
-            hear(membership, claim)
+            apply_rumor(membership, claim)
             membership.check()
         strongest = max((first, second, third), key=CLAIMS.index)
-        expected = knowing("b")
-        hear(expected, strongest)
+        expected = membership_with("b")
+        apply_rumor(expected, strongest)
         assert (the(membership).incarnation, the(membership).state) == (the(expected).incarnation, the(expected).state)
 
 
 def test_a_suspect_stays_in_the_ring_and_a_dead_member_does_not() -> None:
-    membership = knowing("b")
-    assert membership.heard_suspected(1.0, Suspected("b", 0, "c")) == [the(membership)]
+    membership = membership_with("b")
+    assert membership.handle_suspect(1.0, Suspected("b", 0, "c")) == [the(membership)]
     assert [member.id for member in membership.in_ring()] == ["b"]
     assert not membership.is_alive("b")
-    membership.heard_gone(2.0, Gone("b", 0, False))
+    membership.handle_dead(2.0, Gone("b", 0, False))
     assert membership.in_ring() == []
     assert membership.size == 1
 
 
 def test_a_dead_member_returns_only_by_its_own_announcement() -> None:
-    membership = knowing("b")
-    membership.heard_gone(1.0, Gone("b", 0, False))
-    assert membership.heard_alive(2.0, alive("b", 0)) == []
-    assert membership.heard_alive(2.0, alive("b", 1)) == [the(membership)]
+    membership = membership_with("b")
+    membership.handle_dead(1.0, Gone("b", 0, False))
+    assert membership.handle_alive(2.0, alive("b", 0)) == []
+    assert membership.handle_alive(2.0, alive("b", 1)) == [the(membership)]
     assert membership.is_alive("b")
 
 
 def test_a_later_boot_replaces_the_earlier_one() -> None:
-    membership = knowing("b")
+    membership = membership_with("b")
     the(membership).used_bytes = 17
     version = membership.version
-    membership.met(1.0, hello(boot="2"), PEER, HTTP)
+    membership.handle_handshake(1.0, hello(boot="2"), PEER, HTTP)
     assert (the(membership).boot, the(membership).used_bytes) == ("2", 0)
     assert membership.version > version
-    assert membership.heard_alive(2.0, alive(boot="1")) == []
+    assert membership.handle_alive(2.0, alive(boot="1")) == []
 
 
 def test_a_node_that_left_returns_only_with_a_later_boot() -> None:
-    membership = knowing("b")
-    membership.left(1.0, "b", "another boot")
+    membership = membership_with("b")
+    membership.handle_leave(1.0, "b", "another boot")
     assert membership.is_alive("b")
-    membership.left(1.0, "b", "1")
-    assert the(membership).state is State.LEFT
-    assert membership.met(2.0, hello(), PEER, HTTP) == []
-    restarted = Membership("b", "2", Rumors())
-    restarted.introduce(hello("b", "2"))
-    restarted.heard_all(2.0, membership.described())
+    membership.handle_leave(1.0, "b", "1")
+    assert the(membership).state is MemberState.LEFT
+    assert membership.handle_handshake(2.0, hello(), PEER, HTTP) == []
+    restarted = Membership("b", "2", RumorQueue())
+    restarted.announce(hello("b", "2"))
+    restarted.merge(2.0, membership.snapshot())
     (said,) = [rumor for rumor in rumors_of(restarted) if isinstance(rumor, Alive) and rumor.id == "b"]
-    assert membership.heard_alive(2.1, Alive("b", said.incarnation, "2", "b", *PEER, *HTTP, 1)) == [the(membership)]
+    assert membership.handle_alive(2.1, Alive("b", said.incarnation, "2", "b", *PEER, *HTTP, 1)) == [the(membership)]
 
 
 # Rumors about this node
@@ -135,50 +135,50 @@ def test_a_node_that_left_returns_only_with_a_later_boot() -> None:
     "claim", [Suspected("a", 0, "b"), Gone("a", 0, False), Gone("a", 0, True), alive("a", 0, "old")]
 )
 def test_refutes_own_suspicion_or_death(claim: datagrams.Rumor) -> None:
-    membership = knowing("b")
+    membership = membership_with("b")
     rumors_of(membership)
-    assert hear(membership, claim) == []
+    assert apply_rumor(membership, claim) == []
     (denial,) = [rumor for rumor in rumors_of(membership) if isinstance(rumor, Alive) and rumor.id == "a"]
     assert (denial.incarnation, denial.boot) == (1, "boot-of-a")
     assert membership.refutations == 1
 
 
 def test_outdated_accusation_is_not_refuted() -> None:
-    membership = knowing("b")
-    hear(membership, Suspected("a", 5, "b"))
+    membership = membership_with("b")
+    apply_rumor(membership, Suspected("a", 5, "b"))
     assert membership.incarnation == 6
-    hear(membership, Suspected("a", 5, "b"))
+    apply_rumor(membership, Suspected("a", 5, "b"))
     assert (membership.incarnation, membership.refutations) == (6, 1)
 
 
 def test_maximum_incarnation_does_not_overflow() -> None:
-    membership = knowing("b")
-    hear(membership, Gone("a", INCARNATION_MAX, False))
+    membership = membership_with("b")
+    apply_rumor(membership, Gone("a", INCARNATION_MAX, False))
     assert membership.incarnation == INCARNATION_MAX
-    hear(membership, Gone("a", INCARNATION_MAX, False))
-    datagrams.decode_datagram(datagrams.encode_datagram(datagrams.News(), membership._rumors.take(10_000, 5)))
+    apply_rumor(membership, Gone("a", INCARNATION_MAX, False))
+    datagrams.decode_datagram(datagrams.encode_datagram(datagrams.GossipMessage(), membership._rumors.take(10_000, 5)))
 
 
 def test_a_leaving_node_refutes_nothing() -> None:
-    membership = knowing("b")
+    membership = membership_with("b")
     membership.leave()
-    hear(membership, Gone("a", 0, True))
+    apply_rumor(membership, Gone("a", 0, True))
     assert membership.incarnation == 0
-    assert membership.described()[0].state == 3
+    assert membership.snapshot()[0].state == 3
 
 
 # Suspicion
 
 
 def time_to_death(others: int, confirmations: int) -> float:
-    membership = knowing("b", *(f"c{number}" for number in range(others)))
+    membership = membership_with("b", *(f"c{number}" for number in range(others)))
     for number in range(confirmations + 1):
-        membership.heard_suspected(0.0, Suspected("b", 0, f"c{number}"))
-        membership.heard_suspected(0.0, Suspected("b", 0, f"c{number}"))  # the same accuser again confirms nothing
+        membership.handle_suspect(0.0, Suspected("b", 0, f"c{number}"))
+        membership.handle_suspect(0.0, Suspected("b", 0, f"c{number}"))  # the same accuser again confirms nothing
     ends_at = membership.deadline()
     assert membership.tick(ends_at - 0.001) == []
     assert membership.tick(ends_at) == [the(membership)]
-    assert the(membership).state is State.DEAD
+    assert the(membership).state is MemberState.DEAD
     membership.check()
     return ends_at
 
@@ -197,64 +197,64 @@ def test_without_possible_confirmations_a_suspicion_is_short() -> None:
 
 
 def test_a_refutation_ends_a_suspicion() -> None:
-    membership = knowing("b", "c")
-    membership.heard_suspected(1.0, Suspected("b", 0, "c"))
-    membership.heard_alive(2.0, alive("b", 1))
+    membership = membership_with("b", "c")
+    membership.handle_suspect(1.0, Suspected("b", 0, "c"))
+    membership.handle_alive(2.0, alive("b", 1))
     assert membership.tick(100.0) == []
     assert membership.is_alive("b")
 
 
 def test_only_effective_confirmations_are_forwarded() -> None:
-    membership = knowing("b")
+    membership = membership_with("b")
     rumors_of(membership)
     for number in range(20):
-        membership.heard_suspected(1.0, Suspected("b", 0, f"c{number}"))
+        membership.handle_suspect(1.0, Suspected("b", 0, f"c{number}"))
     assert len([rumor for rumor in rumors_of(membership) if isinstance(rumor, Suspected)]) == CONFIRMATIONS_MAX + 1
 
 
 def test_local_stall_extends_suspicion_timeouts() -> None:
-    membership = knowing("b")
-    membership.heard_suspected(0.0, Suspected("b", 0, "a"))
-    membership.stalled(20.0)
+    membership = membership_with("b")
+    membership.handle_suspect(0.0, Suspected("b", 0, "a"))
+    membership.extend_suspicions(20.0)
     assert membership.tick(20.0) == []
     assert membership.tick(20.0 + SUSPICION_MIN_S) == [the(membership)]
 
 
 def test_a_member_can_be_informed_of_its_suspicion() -> None:
-    membership = knowing("b")
-    assert membership.doubts("b") is None
-    assert membership.doubts("nobody") is None
-    membership.heard_suspected(1.0, Suspected("b", 0, "c"))
-    assert membership.doubts("b") == datagrams.encode_rumor(Suspected("b", 0, "c"))
-    membership.heard_gone(1.0, Gone("b", 0, False))
-    assert membership.doubts("b") == datagrams.encode_rumor(Gone("b", 0, False))
+    membership = membership_with("b")
+    assert membership.accusation_against("b") is None
+    assert membership.accusation_against("nobody") is None
+    membership.handle_suspect(1.0, Suspected("b", 0, "c"))
+    assert membership.accusation_against("b") == datagrams.encode_rumor(Suspected("b", 0, "c"))
+    membership.handle_dead(1.0, Gone("b", 0, False))
+    assert membership.accusation_against("b") == datagrams.encode_rumor(Gone("b", 0, False))
 
 
 # Push/pull
 
 
 def test_member_dead_in_remote_state_becomes_suspect() -> None:
-    ours, theirs = knowing("b", "c"), knowing("b", "c", me="d")
-    theirs.heard_gone(1.0, Gone("b", 0, False))
-    theirs.heard_gone(1.0, Gone("c", 0, True))
-    ours.heard_all(2.0, theirs.described())
+    ours, theirs = membership_with("b", "c"), membership_with("b", "c", me="d")
+    theirs.handle_dead(1.0, Gone("b", 0, False))
+    theirs.handle_dead(1.0, Gone("c", 0, True))
+    ours.merge(2.0, theirs.snapshot())
     assert (the(ours, "b").state, the(ours, "c").state, the(ours, "d").state) == ("suspect", "left", "alive")
     ours.check()
 
 
 def test_unknown_dead_members_in_remote_state_are_ignored() -> None:
-    theirs = knowing("b", me="d")
-    theirs.heard_gone(1.0, Gone("b", 0, False))
-    ours = knowing()
-    ours.heard_all(2.0, theirs.described())
+    theirs = membership_with("b", me="d")
+    theirs.handle_dead(1.0, Gone("b", 0, False))
+    ours = membership_with()
+    ours.merge(2.0, theirs.snapshot())
     assert [member.id for member in ours.all()] == ["d"]
 
 
 def test_rumor_without_address_keeps_known_address() -> None:
-    membership = knowing("b")
-    membership.heard_alive(1.0, Alive("b", 1, "1", "b", "", 7441, "", 0, 1024))
+    membership = membership_with("b")
+    membership.handle_alive(1.0, Alive("b", 1, "1", "b", "", 7441, "", 0, 1024))
     assert (the(membership).peer, the(membership).http) == (PEER, HTTP)
-    assert membership.heard_alive(1.0, Alive("nowhere", 0, "1", "", "", 7441, "", 0, 1)) == []
+    assert membership.handle_alive(1.0, Alive("nowhere", 0, "1", "", "", 7441, "", 0, 1)) == []
     assert membership.get("nowhere") is None
 
 
@@ -263,89 +263,89 @@ def test_rumor_without_address_keeps_known_address() -> None:
 NEAR, FAR, NEW = ("10.0.0.2", 7441), ("192.168.7.2", 7441), ("10.0.0.9", 7441)
 
 
-def says(at: tuple[str, int], incarnation: int, boot: str = "1") -> Alive:
+def alive_at(at: tuple[str, int], incarnation: int, boot: str = "1") -> Alive:
     return Alive("b", incarnation, boot, "b", *at, at[0], 7440, 1024)
 
 
-def meet(membership: Membership, at: tuple[str, int], boot: str = "1") -> list[Member]:
-    return membership.met(1.0, hello(boot=boot), at, (at[0], 7440))
+def handshake(membership: Membership, at: tuple[str, int], boot: str = "1") -> list[Member]:
+    return membership.handle_handshake(1.0, hello(boot=boot), at, (at[0], 7440))
 
 
 def test_verified_address_takes_precedence_over_advertised() -> None:
-    membership = knowing()
-    meet(membership, FAR)
+    membership = membership_with()
+    handshake(membership, FAR)
     for incarnation in (1, 2):
-        membership.heard_alive(1.0, says(NEAR, incarnation))  # This node is on the member's other network.
+        membership.handle_alive(1.0, alive_at(NEAR, incarnation))  # This node is on the member's other network.
         assert the(membership).peer == FAR
-    assert the(membership).elsewhere == [NEAR]
+    assert the(membership).alternate_addresses == [NEAR]
 
 
 def test_changed_advertised_address_moves_member() -> None:
-    membership = knowing()
-    meet(membership, NEAR)
-    membership.heard_alive(1.0, says(NEAR, 1))
+    membership = membership_with()
+    handshake(membership, NEAR)
+    membership.handle_alive(1.0, alive_at(NEAR, 1))
     version = membership.version
-    membership.heard_alive(2.0, says(NEW, 2))
+    membership.handle_alive(2.0, alive_at(NEW, 2))
     assert (the(membership).peer, the(membership).http) == (NEW, (NEW[0], 7440))
-    assert the(membership).elsewhere == [NEAR]
+    assert the(membership).alternate_addresses == [NEAR]
     assert membership.version > version
-    membership.heard_alive(3.0, Alive("b", 3, "1", "b", "", 7441, "", 7440, 1024))
+    membership.handle_alive(3.0, Alive("b", 3, "1", "b", "", 7441, "", 7440, 1024))
     assert the(membership).peer == NEW
 
 
 def test_a_handshake_updates_the_address_even_of_a_dead_member() -> None:
-    membership = knowing("b")
-    membership.heard_gone(1.0, Gone("b", 5, False))
-    assert meet(membership, NEW, boot="2") == [the(membership)]
+    membership = membership_with("b")
+    membership.handle_dead(1.0, Gone("b", 5, False))
+    assert handshake(membership, NEW, boot="2") == [the(membership)]
     # The member must refute its death itself.
-    assert (the(membership).peer, the(membership).state) == (NEW, State.DEAD)
-    membership.heard_alive(2.0, Alive("b", 6, "2", "b", "", 7441, "", 7440, 1024))
-    assert (the(membership).peer, the(membership).state) == (NEW, State.ALIVE)
+    assert (the(membership).peer, the(membership).state) == (NEW, MemberState.DEAD)
+    membership.handle_alive(2.0, Alive("b", 6, "2", "b", "", 7441, "", 7440, 1024))
+    assert (the(membership).peer, the(membership).state) == (NEW, MemberState.ALIVE)
     membership.check()
 
 
 def test_address_from_earlier_boot_is_not_forwarded() -> None:
-    membership = knowing("b")
-    membership.heard_alive(1.0, Alive("b", 1, "2", "b", "", 7441, "", 7440, 1024))
+    membership = membership_with("b")
+    membership.handle_alive(1.0, Alive("b", 1, "2", "b", "", 7441, "", 7440, 1024))
     assert [rumor.peer_host for rumor in rumors_of(membership) if isinstance(rumor, Alive) and rumor.id == "b"] == [""]
 
 
 def test_address_change_supersedes_earlier_rumors() -> None:
-    membership = knowing("b")
-    membership.heard_alive(1.0, alive("a", 7, "boot-of-a"))  # The incarnation of its previous boot.
-    membership.is_at(Whereabouts(NEAR, NEAR), has_moved=False)
+    membership = membership_with("b")
+    membership.handle_alive(1.0, alive("a", 7, "boot-of-a"))  # The incarnation of its previous boot.
+    membership.set_advertised_addresses(AdvertisedAddresses(NEAR, NEAR), has_moved=False)
     assert membership.incarnation == 7
-    membership.is_at(Whereabouts(NEW, NEW), has_moved=True)
+    membership.set_advertised_addresses(AdvertisedAddresses(NEW, NEW), has_moved=True)
     (said,) = [rumor for rumor in rumors_of(membership) if isinstance(rumor, Alive) and rumor.id == "a"]
     assert (said.incarnation, said.peer_host) == (8, NEW[0])
 
 
 def test_alternate_addresses_are_bounded() -> None:
-    membership = knowing("b")
+    membership = membership_with("b")
     for number in range(9):
-        assert membership.may_be_at(the(membership), (f"10.0.1.{number}", 7441))
-    assert the(membership).elsewhere == [("10.0.1.8", 7441), ("10.0.1.7", 7441), ("10.0.1.6", 7441)]
+        assert membership.add_alternate_address(the(membership), (f"10.0.1.{number}", 7441))
+    assert the(membership).alternate_addresses == [("10.0.1.8", 7441), ("10.0.1.7", 7441), ("10.0.1.6", 7441)]
 
 
 def test_loopback_address_is_not_gossiped() -> None:
     for tells, expected in ((False, ["a"]), (True, ["a", "b"])):
-        membership = Membership("a", "1", Rumors(), tells_loopback=tells)
-        membership.introduce(hello("a"))
+        membership = Membership("a", "1", RumorQueue(), gossip_loopback=tells)
+        membership.announce(hello("a"))
         nowhere = replace(hello("b"), peer_host="")
-        membership.met(0.0, nowhere, ("127.0.0.1", 7441), ("127.0.0.1", 7440))
-        assert [member.id for member in membership.described()] == expected
+        membership.handle_handshake(0.0, nowhere, ("127.0.0.1", 7441), ("127.0.0.1", 7440))
+        assert [member.id for member in membership.snapshot()] == expected
         assert sorted(rumor.id for rumor in rumors_of(membership) if isinstance(rumor, Alive)) == expected
-        membership.met(0.0, hello("b"), ("127.0.0.1", 7441), ("127.0.0.1", 7440))
-        assert [member.peer_host for member in membership.described()][1:] == ["127.0.0.1" if tells else PEER[0]]
+        membership.handle_handshake(0.0, hello("b"), ("127.0.0.1", 7441), ("127.0.0.1", 7440))
+        assert [member.peer_host for member in membership.snapshot()][1:] == ["127.0.0.1" if tells else PEER[0]]
 
 
 def test_equal_rings_have_equal_digests() -> None:
-    a, b = Membership("a", "1", Rumors()), Membership("b", "1", Rumors())
-    a.heard_alive(0.0, alive("b"))
+    a, b = Membership("a", "1", RumorQueue()), Membership("b", "1", RumorQueue())
+    a.handle_alive(0.0, alive("b"))
     assert a.digest() != b.digest()
-    b.heard_alive(0.0, alive("a"))
+    b.handle_alive(0.0, alive("a"))
     assert a.digest() == b.digest()
-    b.heard_alive(0.0, alive("a", boot="2"))
+    b.handle_alive(0.0, alive("a", boot="2"))
     assert a.digest() != b.digest()
 
 
@@ -353,21 +353,21 @@ def test_equal_rings_have_equal_digests() -> None:
 
 
 def test_full_table_reaps_oldest_departed_member_only() -> None:
-    membership = knowing(*(f"n{number}" for number in range(MEMBERS_MAX)))
-    assert membership.heard_alive(0.0, alive("one too many")) == []
-    membership.left(1.0, "n7", "1")
-    assert membership.heard_alive(2.0, alive("one too many")) != []
+    membership = membership_with(*(f"n{number}" for number in range(MEMBERS_MAX)))
+    assert membership.handle_alive(0.0, alive("one too many")) == []
+    membership.handle_leave(1.0, "n7", "1")
+    assert membership.handle_alive(2.0, alive("one too many")) != []
     assert membership.get("n7") is None
     membership.check()
 
 
 def test_departed_members_are_reaped_after_an_hour() -> None:
-    membership = knowing("b", "c")
-    membership.left(0.0, "b", "1")
-    membership.heard_gone(10.0, Gone("c", 0, False))
-    membership.heard_alive(20.0, alive("c", 1))
-    assert membership.deadline() == GONE_REMEMBERED_S
-    membership.tick(GONE_REMEMBERED_S + 10.0)
+    membership = membership_with("b", "c")
+    membership.handle_leave(0.0, "b", "1")
+    membership.handle_dead(10.0, Gone("c", 0, False))
+    membership.handle_alive(20.0, alive("c", 1))
+    assert membership.deadline() == REAP_AFTER_S
+    membership.tick(REAP_AFTER_S + 10.0)
     assert [member.id for member in membership.all()] == ["c"]
     membership.check()
 
@@ -375,8 +375,8 @@ def test_departed_members_are_reaped_after_an_hour() -> None:
 def test_tick_exactly_at_deadline_makes_progress() -> None:
     rng = random.Random(1)
     for went_at in (rng.uniform(0, 20_000) for _ in range(200)):  # With floats, (t + 3600) - t is often less than 3600.
-        membership = knowing("b")
-        membership.left(went_at, "b", "1")
+        membership = membership_with("b")
+        membership.handle_leave(went_at, "b", "1")
         membership.tick(membership.deadline())
         assert membership.all() == []
         assert membership.deadline() == math.inf

@@ -11,15 +11,15 @@ import pytest
 from edgecache.common.network.peer_protocol import PeerProtocol
 from edgecache.common.stats import Stats
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.members.introduction import Introduction
+from edgecache.node.members.advertiser import Advertiser
 from edgecache.node.members.membership import Member
 from edgecache.node.members.roster import Roster
-from edgecache.node.store.memory.memory import MemoryStore
-from edgecache.node.store.tiers import Tiers
-from edgecache.node.validity.admission import Validity
-from edgecache.node.validity.conversions import Conversions
+from edgecache.node.store.memory.memory_store import MemoryStore
+from edgecache.node.store.tiered_store import TieredStore
+from edgecache.node.validity.admission import ValidityChecker
+from edgecache.node.validity.conversions import ConversionTable
 from edgecache.node.validity.retention import Retention
-from edgecache.node.validity.sweep import Sweep
+from edgecache.node.validity.sweeper import Sweeper
 from edgecache.node.validity.versions import Versions
 from edgecache.node.validity.write_order import WriteOrder
 from edgecache.protocol import messages
@@ -34,26 +34,26 @@ CAPACITY = 1 << 20
 ENCODER = EncoderIdentity.declared("mine", "1")
 
 
-class Follows:
+class RecordingListener:
     """Records membership events."""
 
     def __init__(self) -> None:
         self.heard: list[str] = []
 
-    def member_is_there(self, member: Member) -> None:
+    def on_member_up(self, member: Member) -> None:
         self.heard.append(f"{member.id} is there")
 
-    def member_is_away(self, member: Member) -> None:
+    def on_member_down(self, member: Member) -> None:
         self.heard.append(f"{member.id} is away")
 
-    def probe_answered(self, node: str, round_trip_s: float) -> None:
+    def on_round_trip(self, node: str, round_trip_s: float) -> None:
         self.heard.append(f"{node} answered")
 
-    def has_caught_up(self) -> None:
+    def on_caught_up(self) -> None:
         self.heard.append("caught up")
 
 
-class Dialler:
+class StubConnection:
     """A stub for an inbound peer connection."""
 
     remote_host = "10.0.0.9"
@@ -65,37 +65,37 @@ class Dialler:
         self.reason = reason
 
 
-class Room:
+class RosterHarness:
     """The roster of a node called `me`."""
 
     def __init__(self, *, is_cloud: bool = False) -> None:
-        self.follows = Follows()
+        self.follows = RecordingListener()
         self.versions = Versions()
-        self.store = Tiers(MemoryStore(CAPACITY, LRU()))
-        validity = Validity(self.versions, WriteOrder(random.Random(1)), Conversions(()), Retention())
-        introduction = Introduction(
+        self.store = TieredStore(MemoryStore(CAPACITY, LRU()))
+        validity = ValidityChecker(self.versions, WriteOrder(random.Random(1)), ConversionTable(()), Retention())
+        introduction = Advertiser(
             "me", "b", "me", cluster="home", http=("me", 7440), capacity_bytes=CAPACITY, abilities=0
         )
-        introduction.listens_at(("me", 7441))
+        introduction.set_listen_address(("me", 7441))
         self.network = InMemoryNetwork()
         self.roster = Roster(
             introduction,
             self.network.host("me"),
             store=self.store,
             validity=validity,
-            sweep=Sweep(validity, self.store),
+            sweep=Sweeper(validity, self.store),
             listener=self.follows,
             stats=Stats(),
             seed="0",
-            tells_loopback=False,
+            gossip_loopback=False,
             is_cloud=is_cloud,
         )
-        self.roster.introduce()
+        self.roster.announce()
 
-    def greets(self, node: str, boot: str = "b", port: int = 7441) -> str:
+    def send_hello(self, node: str, boot: str = "b", port: int = 7441) -> str:
         """Deliver a `Hello` from `node`, and return the close reason or an empty string if it is accepted."""
-        dialler = Dialler()
-        self.roster.greeted(cast(PeerProtocol, dialler), hello(node, boot, port))
+        dialler = StubConnection()
+        self.roster.handle_hello(cast(PeerProtocol, dialler), hello(node, boot, port))
         return dialler.reason
 
 
@@ -110,29 +110,29 @@ def member(node: str, state: int = 0, incarnation: int = 0) -> messages.Member:
 @in_virtual_time
 async def test_listener_is_notified_of_joins_and_leaves(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    harness = Room()
+    harness = RosterHarness()
     harness.roster.sync.has_synced = True
-    harness.roster.heard_state(messages.State([member("a"), member("c")], [], []))
-    harness.roster.heard_state(messages.State([member("a", incarnation=1)], [], []))
+    harness.roster.merge_state(messages.State([member("a"), member("c")], [], []))
+    harness.roster.merge_state(messages.State([member("a", incarnation=1)], [], []))
     assert harness.follows.heard == ["a is there", "c is there", "caught up", "a is there", "caught up"]
     assert caplog.text.count("'a' at host of a:7441 is alive") == 1
     assert harness.roster.membership.size == 3
     for _ in range(2):  # A leave arrives over each connection and by datagram.
-        harness.roster.left(hello("a"))
+        harness.roster.handle_leave(hello("a"))
     assert harness.follows.heard[5:] == ["a is away"]
     assert caplog.text.count("is left") == 1
-    harness.roster.left(hello("nobody has heard of it"))
+    harness.roster.handle_leave(hello("nobody has heard of it"))
     assert len(harness.follows.heard) == 6
     await harness.roster.close()
 
 
 @in_virtual_time
 async def test_gossiped_invalidation_drops_outdated_features() -> None:
-    harness = Room()
-    harness.versions.registry.learn(ENCODER)
+    harness = RosterHarness()
+    harness.versions.registry.register(ENCODER)
     key = FeatureKey(digest_of(b"image"), ENCODER)
     assert harness.store.put(payloads.encode(np.ones((4, 8), np.float32), key))
-    harness.roster.heard_state(messages.State([], [], [messages.CurrentVersion("mine", "2", 1)]))
+    harness.roster.merge_state(messages.State([], [], [messages.CurrentVersion("mine", "2", 1)]))
     assert key.packed not in harness.store
     assert harness.follows.heard == []  # That was not the peer's full state.
     await harness.roster.close()
@@ -141,11 +141,13 @@ async def test_gossiped_invalidation_drops_outdated_features() -> None:
 @in_virtual_time
 async def test_missed_deletes_are_logged_in_one_line(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "edgecache")
-    harness = Room()
+    harness = RosterHarness()
     for number in (1, 2):
         harness.store.put(numbered_payload(numbered_key(number), 1))
-        harness.roster.sync.respond_to_legacy(messages.RemovedPart(number, [numbered_key(number).digest], [1], [0]))
-    harness.roster.heard_state(messages.State([member("a")], [], []))
+        harness.roster.sync.respond_to_legacy(
+            messages.TombstonePartition(number, [numbered_key(number).digest], [1], [0])
+        )
+    harness.roster.merge_state(messages.State([member("a")], [], []))
     assert [line for line in caplog.messages if "deleted" in line] == [
         "dropped 2 features that were deleted or replaced through other members"
     ]
@@ -155,32 +157,32 @@ async def test_missed_deletes_are_logged_in_one_line(caplog: pytest.LogCaptureFi
 @pytest.mark.parametrize(("boot", "is_newer"), [("a", True), ("c", False)])
 @in_virtual_time
 async def test_newer_node_detects_id_conflict(boot: str, is_newer: bool) -> None:
-    harness = Room()
-    assert harness.greets("me", boot) == "this node has the same id"
-    assert harness.roster.twin.is_set() == is_newer
+    harness = RosterHarness()
+    assert harness.send_hello("me", boot) == "this node has the same id"
+    assert harness.roster.id_conflict.is_set() == is_newer
     await harness.roster.close()
 
 
 @in_virtual_time
 async def test_dialing_self_is_not_an_id_conflict() -> None:
-    harness = Room()
-    assert harness.greets("me")
-    assert not harness.roster.twin.is_set()
+    harness = RosterHarness()
+    assert harness.send_hello("me")
+    assert not harness.roster.id_conflict.is_set()
     await harness.roster.close()
 
 
 @in_virtual_time
 async def test_cloud_node_refuses_members_but_accepts_clients() -> None:
-    harness = Room(is_cloud=True)
-    assert "cloud node" in harness.greets("a")
-    assert harness.greets("a", port=0) == ""
+    harness = RosterHarness(is_cloud=True)
+    assert "cloud node" in harness.send_hello("a")
+    assert harness.send_hello("a", port=0) == ""
     await harness.roster.close()
 
 
 @pytest.mark.parametrize("row", [(bytes(32), 0), (bytes(32), -1), (bytes(64), 2**53 + 1), (bytes(33), 1)])
 @in_virtual_time
 async def test_invalid_tombstone_is_refused(row):
-    harness = Room()
+    harness = RosterHarness()
     with pytest.raises(RemoteProtocolError, match="invalid tombstone"):
         harness.roster.sync.merge([row])
     await harness.roster.close()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
-from edgecache.node.peers.activity import ASKED_MAX, Activities
+from edgecache.node.peers.activity import PEERS_MAX, ActivityCollector
 from edgecache.protocol.messages import Activity
 
 BUSY = Activity("edgecache/tiny@1", 9, 7, 2, 2, 151_000, 0, 42)
@@ -25,18 +25,18 @@ class Members:
 
 async def test_concurrent_dashboards_share_one_request_per_member() -> None:
     members, now = Members(), [0.0]
-    activities = Activities(members, lambda: now[0])
-    first, second = await asyncio.gather(*(activities.of(["a", "old", "b"]) for _ in range(2)))
+    activities = ActivityCollector(members, lambda: now[0])
+    first, second = await asyncio.gather(*(activities.collect(["a", "old", "b"]) for _ in range(2)))
     assert first == second == {"a": BUSY, "b": BUSY}
     assert set(members.asked.values()) == {1}
     now[0] = 1.0
-    assert await activities.of(["a"]) == {"a": BUSY}
+    assert await activities.collect(["a"]) == {"a": BUSY}
     assert members.asked["a"] == 2
 
 
 async def test_canceled_caller_does_not_cancel_shared_fetch() -> None:
-    activities = Activities(Members(), lambda: 0.0)
-    closed, open_ = (asyncio.ensure_future(activities.of(["a"])) for _ in range(2))
+    activities = ActivityCollector(Members(), lambda: 0.0)
+    closed, open_ = (asyncio.ensure_future(activities.collect(["a"])) for _ in range(2))
     await asyncio.sleep(0)
     closed.cancel()
     assert await open_ == {"a": BUSY}
@@ -44,5 +44,5 @@ async def test_canceled_caller_does_not_cancel_shared_fetch() -> None:
 
 async def test_queried_members_are_bounded() -> None:
     members = Members()
-    await Activities(members, lambda: 0.0).of([str(number) for number in range(2 * ASKED_MAX)])
-    assert len(members.asked) == ASKED_MAX
+    await ActivityCollector(members, lambda: 0.0).collect([str(number) for number in range(2 * PEERS_MAX)])
+    assert len(members.asked) == PEERS_MAX

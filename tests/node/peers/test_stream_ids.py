@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.eviction.policy import NO_FACTS, Facts
+from edgecache.node.eviction.policy import NO_HINTS, EvictionHints
 from edgecache.node.peers.stream_ids import STREAM_IDS_MAX, StreamIds
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import FeatureKey, digest_of
@@ -17,16 +17,16 @@ from tests.fixtures import Serve
 HOUR = 9  # that of a `FakeNode`
 
 
-class Hearing(LRU[bytes]):
+class RecordingPolicy(LRU[bytes]):
     """An LRU policy that records the hints for each admitted entry."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.heard: dict[bytes, Facts] = {}
+        self.hints: dict[bytes, EvictionHints] = {}
 
-    def admit(self, key: bytes, size: int = 1, facts: Facts = NO_FACTS) -> None:
-        super().admit(key, size, facts)
-        self.heard[key] = facts
+    def admit(self, key: bytes, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
+        super().admit(key, size, hints)
+        self.hints[key] = hints
 
 
 def stored(image: bytes) -> Payload:
@@ -53,7 +53,7 @@ def test_new_stream_reuses_least_recently_active_id() -> None:
 
 
 async def test_the_policy_gets_stream_and_hour_from_every_source(serve: Serve) -> None:
-    policy = Hearing()
+    policy = RecordingPolicy()
     node = FakeNode(policy=policy, disk=FakeTier(), cloud=FakeTier())
     assert node.store.disk is not None
     assert node.store.cloud is not None
@@ -64,7 +64,7 @@ async def test_the_policy_gets_stream_and_hour_from_every_source(serve: Serve) -
         (b"in a batch", node.store.disk),
     ):
         tier.tier.put(made[image].key.packed, made[image].data)
-    node.peers.held = {"neighbour": {made[b"at a peer"].key.packed: made[b"at a peer"]}}
+    node.peers.entries = {"neighbour": {made[b"at a peer"].key.packed: made[b"at a peer"]}}
     client: Any = await serve(node)
     await client.post("/v1/features?stream=gate", data=b"\xff\xd8\xff encoded")
     await client.get(f"{url(b'on disk')}?stream=yard")
@@ -75,7 +75,7 @@ async def test_the_policy_gets_stream_and_hour_from_every_source(serve: Serve) -
     await client.put(f"{url(b'uploaded')}?stream=yard", data=bytes(stored(b"uploaded").data), headers=npy)
 
     def heard(image: bytes) -> tuple[int | None, int | None, bool]:
-        facts = policy.heard[FeatureKey(digest_of(image), OWN).packed]
+        facts = policy.hints[FeatureKey(digest_of(image), OWN).packed]
         return facts.stream, facts.hour, facts.cost_ms is not None
 
     gate, yard = 0, 1
@@ -88,7 +88,7 @@ async def test_the_policy_gets_stream_and_hour_from_every_source(serve: Serve) -
 
 
 async def test_the_policy_gets_only_the_hour_of_a_peers_copy() -> None:
-    policy = Hearing()
+    policy = RecordingPolicy()
     node = FakeNode(policy=policy)
-    assert node.keeping.accept(stored(b"brought"), age_s=0.0)
-    assert list(policy.heard.values()) == [Facts(hour=HOUR)]
+    assert node.writer.store_replica(stored(b"brought"), age_s=0.0)
+    assert list(policy.hints.values()) == [EvictionHints(hour=HOUR)]

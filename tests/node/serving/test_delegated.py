@@ -9,20 +9,20 @@ from hashlib import sha256
 
 import msgspec
 import pytest
-from edgecache.node.serving.delegated import BUSY_RETRY_S, DelegatedImages
+from edgecache.node.serving.delegated import BUSY_RETRY_S, DelegationHandler
 from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
-from edgecache.protocol.messages import Encode, Missing, NotEncoded, Soon
+from edgecache.protocol.messages import Encode, EncodeEstimate, Missing, NotEncoded
 
 IMAGE = b"\xff\xd8\xff an image"
 
 
 @pytest.fixture
-def delegated(node) -> DelegatedImages:
-    return DelegatedImages(
+def delegated(node) -> DelegationHandler:
+    return DelegationHandler(
         node.lookup,
         versions=node.versions,
-        costs=node.neighbourhood.costs,
+        costs=node.selector.costs,
         stats=node.stats,
         now=time.monotonic,
         bytes_max=40,
@@ -51,22 +51,22 @@ async def test_an_image_that_does_not_match_its_digest_is_not_encoded(node, dele
 @pytest.mark.parametrize("other", [{"version": "2"}, {"fingerprint": bytes(32)}, {"name": "clip"}])
 async def test_a_node_encodes_only_with_exactly_the_requested_encoder(node, delegated, other) -> None:
     identity = replace(node.own, **other)
-    assert delegated.how_soon(identity.digest) == Missing()
+    assert delegated.make_offer(identity.digest) == Missing()
     assert isinstance(await delegated.encode(encode(identity), memoryview(IMAGE)), NotEncoded)
 
 
 async def test_an_outdated_encoder_takes_no_delegated_images(node, delegated) -> None:
     node.versions.table.make_current(node.own.name, "2")
-    assert delegated.how_soon(node.own.digest) == Missing()
+    assert delegated.make_offer(node.own.digest) == Missing()
     assert isinstance(await delegated.encode(encode(node.own), memoryview(IMAGE)), NotEncoded)
 
 
 async def test_image_is_rejected_immediately_at_capacity(node, delegated) -> None:
-    assert delegated.how_soon(node.own.digest) == Soon(0, 0, 40)
+    assert delegated.make_offer(node.own.digest) == EncodeEstimate(0, 0, 40)
     node.encoder.gate.clear()
     first = asyncio.ensure_future(delegated.encode(encode(node.own), memoryview(IMAGE)))
     await node.encoder.called.wait()
-    assert delegated.how_soon(node.own.digest) == Soon(0, 0, 40 - len(IMAGE))
+    assert delegated.make_offer(node.own.digest) == EncodeEstimate(0, 0, 40 - len(IMAGE))
     large = IMAGE * 3
     digest = sha256(large).digest()
     request = Encode(FeatureKey(digest, node.own).packed, digest, 1000)
@@ -76,7 +76,7 @@ async def test_image_is_rejected_immediately_at_capacity(node, delegated) -> Non
     )
     node.encoder.gate.set()
     await first
-    assert delegated.how_soon(node.own.digest) == Soon(0, 0, 40)
+    assert delegated.make_offer(node.own.digest) == EncodeEstimate(0, 0, 40)
 
 
 async def test_delegated_image_respects_the_senders_deadline(node, delegated) -> None:

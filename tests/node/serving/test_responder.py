@@ -8,17 +8,17 @@ import pytest
 from edgecache.node.members.gossip import Gossip
 from edgecache.node.members.journal import Journal
 from edgecache.node.members.membership import Membership
-from edgecache.node.members.rumors import Rumors
-from edgecache.node.serving import answer as answers
+from edgecache.node.members.rumor_queue import RumorQueue
 from edgecache.node.serving import responder as limits
-from edgecache.node.serving.answer import Answer
+from edgecache.node.serving import response as answers
 from edgecache.node.serving.responder import Responder
-from edgecache.node.store import tiers
+from edgecache.node.serving.response import PeerResponse
+from edgecache.node.store import tiered_store
 from edgecache.protocol import messages, payload
 from edgecache.protocol.errors import CorruptPayload, RemoteProtocolError
 from edgecache.protocol.frames import HEAD_BYTES_MAX
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
-from edgecache.protocol.messages import DID_NOT_FIT, HOLDS, KEYS_MAX, NOT_HERE, RUNS
+from edgecache.protocol.messages import DID_NOT_FIT, HOLDS, KEYS_MAX, NOT_STORED, RUNS
 from edgecache.protocol.payload import Payload
 
 from tests.fakes import OWN, FakeNode, FakeTier
@@ -34,36 +34,36 @@ class Room:
         self.disk = FakeTier()
         self.node = FakeNode(disk=self.disk)
         self.store, self.stats, self.versions = self.node.store, self.node.stats, self.node.versions
-        rumors = Rumors()
+        rumors = RumorQueue()
         self.membership = Membership(self.node.id, "boot", rumors)
         self.gossip = Gossip(self.membership, self.versions, self.node.order, rumors)
         self.journal = Journal("boot", self.store.__contains__)
-        self.store.report_changes(self.journal.touch)
+        self.store.add_change_listener(self.journal.mark_dirty)
         self.heard: list[messages.State] = []
         self.responder = Responder(
             store=self.store,
-            keeping=self.node.keeping,
-            desk=self.node.desk,
+            writer=self.node.writer,
+            leases=self.node.leases,
             gossip=self.gossip,
             journal=self.journal,
             versions=self.versions,
             stats=self.stats,
             now=lambda: 5.0,
-            heard_state=self.heard.append,
+            on_state=self.heard.append,
             activity=lambda: messages.Activity("", 0, 0, 0, 0, 0, 0, 0),
-            likeness=self.node.lookup.likeness,
+            similarity=self.node.lookup.similarity,
             is_cloud=is_cloud,
             sync=None,
         )
 
-    def ask(self, request: messages.Message, blob: bytes | memoryview = b"") -> Answer:
-        answer = self.responder.answer(PEER, request, memoryview(blob))
-        assert isinstance(answer, Answer)
+    def ask(self, request: messages.Message, blob: bytes | memoryview = b"") -> PeerResponse:
+        answer = self.responder.respond(PEER, request, memoryview(blob))
+        assert isinstance(answer, PeerResponse)
         return answer
 
-    async def ask_later(self, request: messages.Message) -> Answer:
-        answer = self.responder.answer(PEER, request, memoryview(b""))
-        assert not isinstance(answer, Answer)
+    async def ask_later(self, request: messages.Message) -> PeerResponse:
+        answer = self.responder.respond(PEER, request, memoryview(b""))
+        assert not isinstance(answer, PeerResponse)
         return await answer
 
     def holds(self, *images: bytes) -> list[Payload]:
@@ -106,25 +106,29 @@ def test_peers_of_the_first_release_get_payloads_that_they_can_read(room: Room) 
     assert room.ask(messages.Get(keys[1])).message == messages.Missing()  # without its note it would go on from there
     message, blob, _ = room.ask(messages.BatchGet(keys))
     assert isinstance(message, messages.Batch)
-    assert (message.sizes[1], reads_as_first_release(blob[0])) == (NOT_HERE, True)
+    assert (message.sizes[1], reads_as_first_release(blob[0])) == (NOT_STORED, True)
     able = msgspec.structs.replace(PEER, abilities=messages.PAYLOAD_2)
     for held in (newer, noted):
-        answer = room.responder.answer(able, messages.Get(held.key.packed), memoryview(b""))
-        assert isinstance(answer, Answer)
+        answer = room.responder.respond(able, messages.Get(held.key.packed), memoryview(b""))
+        assert isinstance(answer, PeerResponse)
         assert bytes(answer.blob[0]) == bytes(held.data)
 
 
 def test_partial_transfer_is_resumed(room: Room) -> None:
     (held,) = room.holds(b"a")
-    same = bytes(held.data[: payload.SAME_BYTES])
+    same = bytes(held.data[: payload.PAYLOAD_TAG_BYTES])
     for ask in (
         lambda begun: messages.Get(held.key.packed, 0, begun),
         lambda b: messages.Claim(held.key.packed, 5, 0, b),
     ):
-        message, blob, blob_bytes = room.ask(ask(messages.Begun(100, same)))
+        message, blob, blob_bytes = room.ask(ask(messages.ResumePoint(100, same)))
         assert (message, blob_bytes) == (messages.Found(100), held.nbytes - 100)
         assert bytes(blob[0]) == bytes(held.data[100:])
-        for begun in (messages.Begun(100, bytes(16)), messages.Begun(held.nbytes, same), messages.Begun(2**31, same)):
+        for begun in (
+            messages.ResumePoint(100, bytes(16)),
+            messages.ResumePoint(held.nbytes, same),
+            messages.ResumePoint(2**31, same),
+        ):
             answer = room.ask(ask(begun))
             assert (answer.message, answer.blob_bytes) == (messages.Found(), held.nbytes)
 
@@ -132,13 +136,13 @@ def test_partial_transfer_is_resumed(room: Room) -> None:
 @pytest.mark.parametrize("key", [b"", bytes(63), bytes(64), bytes(65), b"../../etc/passwd"])
 def test_absent_key_returns_missing(room: Room, key: bytes) -> None:
     room.holds(b"a")
-    assert room.ask(messages.Get(key)) == Answer(messages.Missing())
+    assert room.ask(messages.Get(key)) == PeerResponse(messages.Missing())
 
 
 def test_batch_sizes_follow_request_order(room: Room) -> None:
     a, b = room.holds(b"a", b"bb")
     answer = room.ask(messages.BatchGet([b.key.packed, bytes(64), a.key.packed, b.key.packed]))
-    assert answer.message == messages.Batch([b.nbytes, NOT_HERE, a.nbytes, b.nbytes])
+    assert answer.message == messages.Batch([b.nbytes, NOT_STORED, a.nbytes, b.nbytes])
     assert list(answer.blob) == [b.data, a.data, b.data]
     assert answer.blob_bytes == room.stats.bytes_out == a.nbytes + 2 * b.nbytes
 
@@ -164,14 +168,14 @@ async def test_disk_error_returns_missing(room: Room) -> None:
     (held,) = room.holds(b"a")
     room.store.memory.remove(held.key.packed)
     room.disk.error = OSError(5, "Input/output error")
-    assert await room.ask_later(messages.Get(held.key.packed)) == Answer(messages.Missing())
+    assert await room.ask_later(messages.Get(held.key.packed)) == PeerResponse(messages.Missing())
 
 
 async def test_a_batch_reads_from_disk_what_memory_lacks(room: Room) -> None:
     a, b, c = room.holds(b"a", b"bb", b"ccc")
     room.store.memory.remove(b.key.packed)
     answer = await room.ask_later(messages.BatchGet([a.key.packed, b.key.packed, bytes(64), c.key.packed]))
-    assert answer.message == messages.Batch([a.nbytes, b.nbytes, NOT_HERE, c.nbytes])
+    assert answer.message == messages.Batch([a.nbytes, b.nbytes, NOT_STORED, c.nbytes])
     assert [bytes(part) for part in answer.blob] == [bytes(p.data) for p in (a, b, c)]
     assert room.disk.reads == [b.key.packed]
 
@@ -180,7 +184,7 @@ async def test_batch_stops_reading_when_the_response_is_full(room: Room, monkeyp
     held = room.holds(*(bytes(size) for size in range(1, 6)))
     for payload_ in held:
         room.store.memory.remove(payload_.key.packed)
-    monkeypatch.setattr(limits, "READS_TOGETHER", 1)
+    monkeypatch.setattr(limits, "CONCURRENT_READS", 1)
     for module in (limits, answers):
         monkeypatch.setattr(module, "BATCH_BYTES_MAX", 2 * held[0].nbytes)
     answer = await room.ask_later(messages.BatchGet([payload_.key.packed for payload_ in held]))
@@ -192,23 +196,23 @@ def test_has_returns_a_flag_per_key(room: Room) -> None:
     held, on_disk = room.holds(b"a", b"bb")
     room.store.memory.remove(on_disk.key.packed)
     asked = messages.Has([bytes(64), held.key.packed, on_disk.key.packed])
-    assert room.ask(asked) == Answer(messages.Held(b"\0\1\1"))
+    assert room.ask(asked) == PeerResponse(messages.HasResult(b"\0\1\1"))
 
 
 def test_a_node_names_the_encoders_that_it_runs_or_may_have_features_of(room: Room) -> None:
     asked = messages.Has([bytes(64)], encoders=[OWN.digest, MINE.digest, bytes(32)])
-    assert room.ask(asked) == Answer(messages.Held(bytes([0, RUNS, 0, 0])))
+    assert room.ask(asked) == PeerResponse(messages.HasResult(bytes([0, RUNS, 0, 0])))
     room.store.put(features(b"a", MINE))
-    assert room.ask(asked) == Answer(messages.Held(bytes([0, RUNS, HOLDS, 0])))
-    room.store.close_disk()
+    assert room.ask(asked) == PeerResponse(messages.HasResult(bytes([0, RUNS, HOLDS, 0])))
+    room.store.disable_disk_reads()
     asked = messages.Has([], encoders=asked.encoders)
-    assert room.ask(asked) == Answer(messages.Held(bytes([RUNS | HOLDS, HOLDS, HOLDS])))
+    assert room.ask(asked) == PeerResponse(messages.HasResult(bytes([RUNS | HOLDS, HOLDS, HOLDS])))
 
 
 def test_put_stores_the_payload_and_registers_its_encoder(room: Room) -> None:
     theirs = EncoderIdentity("theirs", "3", bytes(32))
     given = features(b"a", theirs)
-    assert room.ask(messages.Put(10), given.data) == Answer(messages.Done(1))
+    assert room.ask(messages.Put(10), given.data) == PeerResponse(messages.Done(1))
     held = room.store.peek(given.key.packed)
     assert held is not None
     assert held.data == given.data
@@ -218,20 +222,20 @@ def test_put_stores_the_payload_and_registers_its_encoder(room: Room) -> None:
 
 def test_put_that_predates_a_delete_is_dropped(room: Room) -> None:
     given = features(b"a")
-    room.ask(messages.Forget([given.key.digest]))
-    assert room.ask(messages.Put(60_000), given.data) == Answer(messages.Done(0))
+    room.ask(messages.Drop([given.key.digest]))
+    assert room.ask(messages.Put(60_000), given.data) == PeerResponse(messages.Done(0))
     assert len(room.store.memory) == 0
 
 
 def test_put_of_an_outdated_version_is_dropped(room: Room) -> None:
     given = features(b"a", EncoderIdentity("theirs", "1", bytes(32)))
     room.versions.table.make_current("theirs", "2")
-    assert room.ask(messages.Put(0), given.data) == Answer(messages.Done(0))
+    assert room.ask(messages.Put(0), given.data) == PeerResponse(messages.Done(0))
 
 
 @pytest.mark.parametrize("age_ms", [-(2**63), 2**63])
 def test_a_put_of_an_absurd_age_does_no_harm(room: Room, age_ms: int) -> None:
-    assert room.ask(messages.Put(age_ms), features(b"a").data) == Answer(messages.Done(1))
+    assert room.ask(messages.Put(age_ms), features(b"a").data) == PeerResponse(messages.Done(1))
     room.store.check()
 
 
@@ -247,26 +251,26 @@ def test_keys_and_images_are_deleted(room: Room) -> None:
     a, b, _ = room.holds(b"a", b"bb", b"ccc")
     by_another = features(b"bb", EncoderIdentity("theirs", "1", bytes(32)))
     room.store.put(by_another)
-    assert room.ask(messages.Forget([a.key.packed, b.key.digest, bytes(32)])) == Answer(messages.Done(3))
+    assert room.ask(messages.Drop([a.key.packed, b.key.digest, bytes(32)])) == PeerResponse(messages.Done(3))
     assert len(room.store.memory) == 1
 
 
 async def test_all_features_of_an_encoder_are_deleted(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tiers, "REMOVED_TOGETHER", 1)
+    monkeypatch.setattr(tiered_store, "DELETE_BATCH_SIZE", 1)
     theirs = EncoderIdentity("theirs", "1", bytes(32))
     kept, _ = room.holds(b"a", b"bb")
     for image in (b"a", b"bb", b"ccc"):
         room.store.put(features(image, theirs))
     room.store.memory.remove(features(b"ccc", theirs).key.packed)  # on disk alone
-    request = messages.Forget([features(b"bb").key.packed], [theirs.digest])
-    assert await room.ask_later(request) == Answer(messages.Done(4))
+    request = messages.Drop([features(b"bb").key.packed], [theirs.digest])
+    assert await room.ask_later(request) == PeerResponse(messages.Done(4))
     assert room.store.keys() == [kept.key.packed]
 
 
 @pytest.mark.parametrize("encoder", [b"", bytes(31), bytes(64)])
 def test_wrong_length_encoder_digests_are_rejected(room: Room, encoder: bytes) -> None:
     with pytest.raises(RemoteProtocolError, match=f"key of {len(encoder)} bytes: 32 expected"):
-        room.ask(messages.Forget([], [encoder]))
+        room.ask(messages.Drop([], [encoder]))
 
 
 @pytest.mark.parametrize("request_", [messages.GetKeys(0), messages.State([], [], []), messages.Leave()])
@@ -274,12 +278,12 @@ def test_a_cloud_node_refuses_messages_about_members(request_: messages.Message)
     room = Room(is_cloud=True)
     with pytest.raises(RemoteProtocolError, match="this is a cloud node, which has no members"):
         room.ask(request_)
-    assert room.ask(messages.Has([bytes(64)])) == Answer(messages.Held(b"\0"))
+    assert room.ask(messages.Has([bytes(64)])) == PeerResponse(messages.HasResult(b"\0"))
 
 
 @pytest.mark.parametrize("name", [b"", bytes(31), bytes(33), bytes(63), bytes(65)])
 def test_wrong_length_keys_are_rejected(room: Room, name: bytes) -> None:
-    for request in (messages.BatchGet([name]), messages.Has([name]), messages.Forget([bytes(64), name])):
+    for request in (messages.BatchGet([name]), messages.Has([name]), messages.Drop([bytes(64), name])):
         with pytest.raises(RemoteProtocolError, match=f"key of {len(name)} bytes"):
             room.ask(request)
     with pytest.raises(RemoteProtocolError, match="key of 32 bytes: 64 expected"):
@@ -288,28 +292,30 @@ def test_wrong_length_keys_are_rejected(room: Room, name: bytes) -> None:
 
 def test_too_many_names_are_refused(room: Room) -> None:
     names = [bytes(64)] * (KEYS_MAX + 1)
-    for request in (messages.BatchGet(names), messages.Has(names), messages.Forget(names)):
+    for request in (messages.BatchGet(names), messages.Has(names), messages.Drop(names)):
         with pytest.raises(RemoteProtocolError, match=f"{KEYS_MAX + 1} keys in one request; the limit is {KEYS_MAX}"):
             room.ask(request)
 
 
 def test_a_ping_returns_the_digest_and_the_stored_bytes(room: Room) -> None:
     room.holds(b"a")
-    assert room.ask(messages.Ping(bytes(16), 0)) == Answer(messages.Ack(room.gossip.digest(), room.store.used_bytes))
+    assert room.ask(messages.Ping(bytes(16), 0)) == PeerResponse(
+        messages.Ack(room.gossip.digest(), room.store.used_bytes)
+    )
 
 
 def test_gossip_state_is_sent_and_received(room: Room) -> None:
     reply = room.ask(messages.GetState()).message
     assert reply == messages.State([], [messages.Encoder(OWN.name, OWN.version, OWN.fingerprint)], [])
     assert isinstance(reply, messages.State)
-    assert room.ask(reply) == Answer(messages.Done(1))
+    assert room.ask(reply) == PeerResponse(messages.Done(1))
     assert room.heard == [reply]
 
 
 def test_a_state_of_many_members_with_long_names_fits_a_message(room: Room) -> None:
     for number in range(256):
         hello = messages.Hello(1, "home", f"{number:064}", "b" * 64, "ä" * 255, "h" * 255, 7441, "", 0, 1)
-        assert room.membership.met(0.0, hello, (hello.peer_host, hello.peer_port), ("", 0))
+        assert room.membership.handle_handshake(0.0, hello, (hello.peer_host, hello.peer_port), ("", 0))
     state = room.ask(messages.GetState()).message
     assert isinstance(state, messages.State)
     assert len(state.members) > 60
@@ -325,7 +331,7 @@ def test_non_request_messages_are_rejected(room: Room, message: messages.Message
 
 @pytest.mark.parametrize("mean", [b"", b"123", np.array([1, np.nan], "<f4").tobytes(), bytes(4 * 65_537)])
 async def test_invalid_similarity_vector_is_rejected(room: Room, mean: bytes) -> None:
-    answer = room.responder.answer(PEER, messages.FindAlike(bytes(64), 10, 2000), memoryview(mean))
-    assert not isinstance(answer, Answer)
+    answer = room.responder.respond(PEER, messages.FindSimilar(bytes(64), 10, 2000), memoryview(mean))
+    assert not isinstance(answer, PeerResponse)
     with pytest.raises(RemoteProtocolError, match=rf"{len(mean)} bytes\) is not a valid float32 vector"):
         await answer

@@ -6,18 +6,18 @@ import asyncio
 
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.store.memory.arena import Arena
-from edgecache.node.store.memory.memory import MemoryStore
-from edgecache.node.store.tiers import Tiers
+from edgecache.node.store.memory.memory_store import MemoryStore
+from edgecache.node.store.tiered_store import TieredStore
 from edgecache.node.store.warm_start import warm_memory
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .disk.test_disk import loaded
-from .test_tiers import SIZE, payload
+from .disk.test_disk_store import open_store
+from .test_tiered_store import SIZE, payload
 
 
-async def tiers_of(directory: MemoryDirectory, entries: int) -> Tiers:
-    return Tiers(MemoryStore(entries * SIZE, LRU()), disk=await loaded(directory))
+async def tiers_of(directory: MemoryDirectory, entries: int) -> TieredStore:
+    return TieredStore(MemoryStore(entries * SIZE, LRU()), disk=await open_store(directory))
 
 
 async def lived(directory: MemoryDirectory) -> list[bytes]:
@@ -31,7 +31,7 @@ async def lived(directory: MemoryDirectory) -> list[bytes]:
         await asyncio.sleep(2)
         if tiers.get(key) is None:
             assert await tiers.get_from_disk(key) is not None
-        tiers.report_uses()
+        tiers.report_accesses()
     await tiers.close()
     return order
 
@@ -40,7 +40,7 @@ async def lived(directory: MemoryDirectory) -> list[bytes]:
 async def test_memory_is_restored_with_its_order_of_eviction() -> None:
     directory = MemoryDirectory()
     order = await lived(directory)
-    tiers = await tiers_of(directory.reopened(), 4)
+    tiers = await tiers_of(directory.after_process_crash(), 4)
     assert await warm_memory(tiers) == 4
     assert {held.key.packed for held in tiers.memory} == set(order)
     gone: list[bytes] = []
@@ -55,7 +55,7 @@ async def test_memory_is_restored_with_its_order_of_eviction() -> None:
 async def test_most_valuable_entries_load_first_without_evictions() -> None:
     directory = MemoryDirectory()
     order = await lived(directory)
-    tiers = await tiers_of(directory.reopened(), 3)
+    tiers = await tiers_of(directory.after_process_crash(), 3)
     tiers.put(payload(200))
     assert await warm_memory(tiers) == 2
     assert {held.key.packed for held in tiers.memory} == {payload(200).key.packed, order[3], order[1]}
@@ -73,15 +73,15 @@ async def test_warm_start_preserves_arena_reserve() -> None:
     hot = [payload(image, dim=20_000).key.packed for image in range(100, 110)]
     for key in hot:
         assert await tiers.get_from_disk(key) is not None
-        tiers.report_uses()
+        tiers.report_accesses()
         await asyncio.sleep(1)
     await tiers.close()
     memory = MemoryStore(1 << 20, LRU(), Arena(1 << 20))
-    tiers = Tiers(memory, disk=await loaded(directory.reopened()))
+    tiers = TieredStore(memory, disk=await open_store(directory.after_process_crash()))
     came = await warm_memory(tiers)
     assert came == len(memory) > 40
     assert memory.evictions == 0
-    assert memory.utilisation > 0.95
+    assert memory.utilization > 0.95
     assert {*hot} <= {held.key.packed for held in memory}
     await tiers.close()
 
@@ -90,7 +90,7 @@ async def test_warm_start_preserves_arena_reserve() -> None:
 async def test_warm_start_does_not_overwrite_concurrent_puts() -> None:
     directory = MemoryDirectory()
     await lived(directory)
-    tiers = await tiers_of(directory.reopened(), 20)
+    tiers = await tiers_of(directory.after_process_crash(), 20)
     warming = asyncio.ensure_future(warm_memory(tiers))
     tiers.put(payload(5, seed=1))
     await warming
@@ -103,4 +103,4 @@ async def test_warm_start_does_not_overwrite_concurrent_puts() -> None:
 
 @in_virtual_time
 async def test_warm_start_without_disk_loads_nothing() -> None:
-    assert await warm_memory(Tiers(MemoryStore(SIZE, LRU()))) == 0
+    assert await warm_memory(TieredStore(MemoryStore(SIZE, LRU()))) == 0

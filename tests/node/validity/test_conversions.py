@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 import pytest
-from edgecache.node.validity.conversions import CONVERSIONS_MAX, Conversions, convert
+from edgecache.node.validity.conversions import CONVERSIONS_MAX, ConversionTable, convert
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.errors import InvalidValue
@@ -26,15 +26,15 @@ def old_features(dim: int = 2) -> payloads.Payload:
 
 
 def test_old_features_are_retained_if_convertible() -> None:
-    conversions = Conversions([to_new(OLD)])
-    assert conversions.keeps(OLD, lambda identity: identity == NEW)
-    assert not conversions.keeps(OLD, lambda identity: identity == OTHER)
-    assert not conversions.keeps(OLDEST, lambda identity: identity == NEW)
-    assert not Conversions().keeps(OLD, lambda identity: True)
+    conversions = ConversionTable([to_new(OLD)])
+    assert conversions.can_convert(OLD, lambda identity: identity == NEW)
+    assert not conversions.can_convert(OLD, lambda identity: identity == OTHER)
+    assert not conversions.can_convert(OLDEST, lambda identity: identity == NEW)
+    assert not ConversionTable().can_convert(OLD, lambda identity: True)
 
 
 def test_sources_are_sorted_by_fidelity_and_poor_ones_left_out() -> None:
-    conversions = Conversions([to_new(OLDEST, 0.9), to_new(OLD, 0.97), to_new(OLD, 0.99, OTHER)])
+    conversions = ConversionTable([to_new(OLDEST, 0.9), to_new(OLD, 0.97), to_new(OLD, 0.99, OTHER)])
     key = FeatureKey(DIGEST, NEW)
     assert [source.encoder for source, _ in conversions.sources(key, -1.0)] == [OLD, OLDEST]
     assert [source.encoder for source, _ in conversions.sources(key, 0.95)] == [OLD]
@@ -56,9 +56,9 @@ def test_converted_features_state_their_combined_fidelity() -> None:
 
 
 def test_converted_features_keep_write_stamp() -> None:
-    converted = convert(old_features().knowing(7), to_new(OLD))
+    converted = convert(old_features().with_stamp(7), to_new(OLD))
     assert converted is not None
-    assert converted.knows == 7
+    assert converted.stamp == 7
 
 
 def test_converted_features_keep_the_note() -> None:
@@ -74,7 +74,7 @@ def test_old_features_of_another_shape_are_not_converted() -> None:
 
 def test_duplicate_and_too_many_conversions_are_refused() -> None:
     with pytest.raises(InvalidValue, match="two conversions of camera@1 to camera@2"):
-        Conversions([to_new(OLD), to_new(OLD, 0.9)])
+        ConversionTable([to_new(OLD), to_new(OLD, 0.9)])
     many = [to_new(EncoderIdentity("x", str(n), bytes(32))) for n in range(CONVERSIONS_MAX + 1)]
     with pytest.raises(InvalidValue, match="17 conversions: at most 16"):
-        Conversions(many)
+        ConversionTable(many)

@@ -8,18 +8,18 @@ import numpy as np
 import pytest
 from edgecache.node.validity.encoder_registry import IDENTITIES_MAX
 from edgecache.node.validity.errors import (
-    NAMED_MAX,
-    AnotherLength,
-    AnotherVersionIsCurrent,
-    SeveralEncoders,
+    LISTED_NAMES_MAX,
+    AmbiguousEncoder,
+    DimensionMismatch,
+    StaleVersion,
     UnknownEncoder,
 )
-from edgecache.node.validity.version_table import Current
+from edgecache.node.validity.version_table import VersionRecord
 from edgecache.node.validity.versions import Versions
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import EdgeCacheError, InvalidValue
 from edgecache.protocol.keys import UNNAMED, EncoderIdentity, FeatureKey
-from edgecache.protocol.messages import HOLDS, RUNS, Length
+from edgecache.protocol.messages import HOLDS, RUNS, DimensionRecord
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -33,7 +33,7 @@ def test_missing_name_resolves_to_local_encoder() -> None:
 
 
 def test_other_version_of_local_encoder_is_stale() -> None:
-    with pytest.raises(AnotherVersionIsCurrent, match="requested version 2, but 1 is current"):
+    with pytest.raises(StaleVersion, match="requested version 2, but 1 is current"):
         Versions(TINY).resolver.resolve(None, "2")
 
 
@@ -41,9 +41,9 @@ def test_only_known_encoder_is_default_without_local_one() -> None:
     versions = Versions()
     with pytest.raises(UnknownEncoder):
         versions.resolver.resolve(None, None)
-    versions.registry.learn(MINE)
+    versions.registry.register(MINE)
     assert versions.resolver.resolve(None, None) == MINE
-    versions.registry.learn(EncoderIdentity.declared("yours", "1"))
+    versions.registry.register(EncoderIdentity.declared("yours", "1"))
     with pytest.raises(UnknownEncoder, match="mine, yours"):
         versions.resolver.resolve(None, None)
 
@@ -51,17 +51,17 @@ def test_only_known_encoder_is_default_without_local_one() -> None:
 def test_users_encoders_do_not_change_the_default_if_a_node_runs_one() -> None:
     versions = knowing(MINE, EncoderIdentity.declared("yours", "1"), TINY)
     assert versions.resolver.resolve(None, None) == TINY
-    versions.registry.are_in_use(run=[], held=[MINE.digest])  # its node is away
+    versions.registry.set_usage(running=[], stored=[MINE.digest])  # its node is away
     assert versions.resolver.resolve(None, None) == TINY
 
 
 def test_running_encoder_is_default_among_several_names() -> None:
     versions = knowing(MINE, TINY, TUNED)
-    with pytest.raises(SeveralEncoders, match="edgecache/tiny, vit"):
+    with pytest.raises(AmbiguousEncoder, match="edgecache/tiny, vit"):
         versions.resolver.resolve(None, None)
-    versions.registry.are_in_use(run=[TUNED.digest], held=[MINE.digest, TINY.digest])
+    versions.registry.set_usage(running=[TUNED.digest], stored=[MINE.digest, TINY.digest])
     assert versions.resolver.resolve(None, None) == TUNED
-    versions.registry.are_in_use(run=[], held=[MINE.digest, TINY.digest])
+    versions.registry.set_usage(running=[], stored=[MINE.digest, TINY.digest])
     with pytest.raises(UnknownEncoder):
         versions.resolver.resolve(None, None)
 
@@ -81,9 +81,9 @@ def test_an_undeclared_encoder_is_unknown() -> None:
 
 def test_missing_version_resolves_to_only_known_one() -> None:
     versions = Versions(TINY)
-    versions.registry.learn(MINE)
+    versions.registry.register(MINE)
     assert versions.resolver.resolve("mine", None) == MINE
-    versions.registry.learn(EncoderIdentity.declared("mine", "2"))
+    versions.registry.register(EncoderIdentity.declared("mine", "2"))
     with pytest.raises(InvalidValue, match="1, 2"):
         versions.resolver.resolve("mine", None)
 
@@ -96,18 +96,20 @@ TUNED, AGAIN = EncoderIdentity("vit", "local", b"a" * 32), EncoderIdentity("vit"
 def knowing(*identities: EncoderIdentity, own: EncoderIdentity | None = None) -> Versions:
     versions = Versions(own)
     for identity in identities:
-        versions.registry.learn(identity)
+        versions.registry.register(identity)
     return versions
 
 
 def test_fingerprints_distinguish_encoders_of_one_name_and_version() -> None:
     versions = knowing(TUNED, AGAIN)
     for version in ("local", None):
-        with pytest.raises(SeveralEncoders, match=r"2 encoders.* add version=local~61616161 or version=local~62626262"):
+        with pytest.raises(
+            AmbiguousEncoder, match=r"2 encoders.* add version=local~61616161 or version=local~62626262"
+        ):
             versions.resolver.resolve("vit", version)
     assert versions.resolver.resolve("vit", "local~61616161") == TUNED
     assert versions.resolver.resolve("vit", "local~6262626262") == AGAIN
-    assert [versions.registry.shown(known) for known in versions.registry.known()] == [
+    assert [versions.registry.display_name(known) for known in versions.registry.known()] == [
         "vit@local~61616161",
         "vit@local~62626262",
     ]
@@ -115,7 +117,7 @@ def test_fingerprints_distinguish_encoders_of_one_name_and_version() -> None:
 
 def test_a_running_encoder_is_preferred_and_others_need_their_fingerprint() -> None:
     versions = knowing(TUNED, AGAIN)
-    versions.registry.are_in_use(run=[AGAIN.digest], held=[TUNED.digest, AGAIN.digest])
+    versions.registry.set_usage(running=[AGAIN.digest], stored=[TUNED.digest, AGAIN.digest])
     assert (
         versions.resolver.resolve("vit", "local")
         == versions.resolver.resolve("vit", None)
@@ -123,14 +125,14 @@ def test_a_running_encoder_is_preferred_and_others_need_their_fingerprint() -> N
         == AGAIN
     )
     assert versions.resolver.resolve("vit", "local~61616161") == TUNED
-    versions.registry.may_be_in_use()
-    with pytest.raises(SeveralEncoders):
+    versions.registry.clear_usage()
+    with pytest.raises(AmbiguousEncoder):
         versions.resolver.resolve("vit", "local")
 
 
 def test_encoder_with_stored_features_is_preferred_if_none_runs() -> None:
     versions = knowing(TUNED, AGAIN)
-    versions.registry.are_in_use(run=[], held=[TUNED.digest])
+    versions.registry.set_usage(running=[], stored=[TUNED.digest])
     assert versions.resolver.resolve("vit", None) == TUNED
 
 
@@ -144,7 +146,7 @@ def test_a_declared_version_may_look_like_a_fingerprint() -> None:
     versions = knowing(MINE)
     looks_so = versions.resolver.resolve("mine", "1~deadbeef", declare=True)
     assert looks_so == EncoderIdentity.declared("mine", "1~deadbeef")
-    versions.registry.learn(looks_so)
+    versions.registry.register(looks_so)
     assert versions.resolver.resolve("mine", "1~deadbeef") == looks_so
     assert versions.resolver.resolve("mine", "1") == MINE
 
@@ -182,9 +184,9 @@ def test_a_request_resolves_to_one_encoder_or_an_error_with_the_choices(
 ) -> None:
     versions = knowing(*known, own=own)
     if current is not None:
-        versions.table.hear_current(current[0], Current(1, current[1]))
+        versions.table.merge_current(current[0], VersionRecord(1, current[1]))
     if in_use is not None:
-        versions.registry.are_in_use(*([one.digest for at, one in enumerate(known) if at in used] for used in in_use))
+        versions.registry.set_usage(*([one.digest for at, one in enumerate(known) if at in used] for used in in_use))
     alive = [one for one in versions.registry.known() if versions.table.is_current(one)]
     for one in alive:
         assert versions.resolver.resolve(one.name, versions.registry.version_of(one)) == one, (
@@ -197,20 +199,20 @@ def test_a_request_resolves_to_one_encoder_or_an_error_with_the_choices(
             assert versions.table.is_current(meant)
             assert declare or meant in alive
             assert name is not None or (meant.name == UNNAMED) is declare
-        case SeveralEncoders() as error:
-            assert len(set(error.meant)) == len(error.meant) > 1
-            assert name is None or {one.name for one in error.meant} == {name}
-            names = sorted({one.name for one in error.meant})
-            works = names if len(names) > 1 else [versions.registry.version_of(one) for one in error.meant]
-            assert all(one in str(error) for one in works[:NAMED_MAX])
-        case AnotherVersionIsCurrent() as error:
+        case AmbiguousEncoder() as error:
+            assert len(set(error.candidates)) == len(error.candidates) > 1
+            assert name is None or {one.name for one in error.candidates} == {name}
+            names = sorted({one.name for one in error.candidates})
+            works = names if len(names) > 1 else [versions.registry.version_of(one) for one in error.candidates]
+            assert all(one in str(error) for one in works[:LISTED_NAMES_MAX])
+        case StaleVersion() as error:
             now = {it.version for it in versions.table.current().values()} | (
                 {own.version} if own is not None else set()
             )
             assert any(str(error).endswith(f"{one} is current") for one in now)
         case UnknownEncoder() as error:
             assert not declare
-            assert all(versions.registry.shown(one) in str(error) for one in alive if one.name == name)
+            assert all(versions.registry.display_name(one) in str(error) for one in alive if one.name == name)
         case other:
             raise AssertionError(other)
 
@@ -238,14 +240,14 @@ def test_unnamed_features_do_not_count_as_a_known_encoder() -> None:
     with pytest.raises(UnknownEncoder):
         knowing(unnamed).resolver.resolve(None, None)
     assert knowing(unnamed, MINE).resolver.resolve(None, None) == MINE
-    assert knowing(unnamed, MINE).resolver.unnamed(None) == [unnamed]
+    assert knowing(unnamed, MINE).resolver.unnamed_fallbacks(None) == [unnamed]
 
 
 def test_a_name_alone_is_enough_to_put_features() -> None:
     assert Versions().resolver.resolve("mine", None, declare=True) == MINE
     second = EncoderIdentity.declared("mine", "2")
     assert knowing(second).resolver.resolve("mine", None, declare=True) == second
-    with pytest.raises(SeveralEncoders, match="1, 2"):
+    with pytest.raises(AmbiguousEncoder, match="1, 2"):
         knowing(MINE, second).resolver.resolve("mine", None, declare=True)
 
 
@@ -254,61 +256,61 @@ def test_a_name_alone_is_enough_to_put_features() -> None:
 
 def test_dimension_is_fixed_until_encoder_is_retired() -> None:
     versions = Versions()
-    assert versions.registry.bring(MINE, 512)
-    assert not versions.registry.bring(MINE, 512)
-    with pytest.raises(AnotherLength, match=r"mine@1.* dimension 512, .* 768: .* another version"):
-        versions.registry.bring(MINE, 768)
-    assert versions.registry.bring(EncoderIdentity.declared("mine", "2"), 768)
-    versions.registry.end(MINE)
+    assert versions.registry.register_put(MINE, 512)
+    assert not versions.registry.register_put(MINE, 512)
+    with pytest.raises(DimensionMismatch, match=r"mine@1.* dimension 512, .* 768: .* another version"):
+        versions.registry.register_put(MINE, 768)
+    assert versions.registry.register_put(EncoderIdentity.declared("mine", "2"), 768)
+    versions.registry.retire(MINE)
     assert MINE not in versions.registry.known()
-    assert versions.registry.bring(MINE, 768)
+    assert versions.registry.register_put(MINE, 768)
     assert MINE in versions.registry.known()
 
 
 def test_unnamed_features_may_have_any_dimension() -> None:
     versions, unnamed = Versions(), EncoderIdentity.declared(UNNAMED, "1")
-    versions.registry.bring(unnamed, 512)
-    versions.registry.bring(unnamed, 768)
+    versions.registry.register_put(unnamed, 512)
+    versions.registry.register_put(unnamed, 768)
 
 
 def test_dimension_of_running_encoder_applies_on_every_node() -> None:
     runs, other = Versions(), Versions()
-    runs.registry.use(TINY, (64, 192))
-    other.registry.bring(TINY, 7)  # before it has heard
-    runs.registry.hear(TINY, other.registry.length(TINY))
-    other.registry.hear(TINY, runs.registry.length(TINY))
-    assert runs.registry.length(TINY) == other.registry.length(TINY)
-    with pytest.raises(AnotherLength, match="192"):
-        other.registry.bring(TINY, 7)
+    runs.registry.set_local(TINY, (64, 192))
+    other.registry.register_put(TINY, 7)  # before it has heard
+    runs.registry.merge(TINY, other.registry.dimension(TINY))
+    other.registry.merge(TINY, runs.registry.dimension(TINY))
+    assert runs.registry.dimension(TINY) == other.registry.dimension(TINY)
+    with pytest.raises(DimensionMismatch, match="192"):
+        other.registry.register_put(TINY, 7)
 
 
 def test_retired_encoder_is_revived_by_node_with_its_features() -> None:
     held: Counter[bytes] = Counter()
-    over, other, holder = Versions(), Versions(), Versions(held=lambda encoder: held[encoder])
+    over, other, holder = Versions(), Versions(), Versions(count_entries=lambda encoder: held[encoder])
     for versions in (over, other, holder):
-        versions.registry.bring(MINE, 512)
-    over.registry.end(MINE)
+        versions.registry.register_put(MINE, 512)
+    over.registry.retire(MINE)
     held[MINE.digest] = 1
     for versions in (other, holder):
-        versions.registry.hear(MINE, over.registry.length(MINE))
-        versions.registry.hear(MINE)  # from one that tells no length
+        versions.registry.merge(MINE, over.registry.dimension(MINE))
+        versions.registry.merge(MINE)  # from one that tells no length
     assert (other.registry.known(), holder.registry.known()) == ([], [MINE])
     for versions in (over, other):  # and hear of it
-        versions.registry.hear(MINE, holder.registry.length(MINE))
+        versions.registry.merge(MINE, holder.registry.dimension(MINE))
         assert versions.registry.known() == [MINE]
-        assert versions.registry.length(MINE).dim == 512
+        assert versions.registry.dimension(MINE).dim == 512
 
 
 def test_first_peer_payload_sets_unknown_dimension() -> None:
     versions = Versions()
     for dim in (4, 8):
-        versions.registry.saw(payloads.encode(np.ones((1, dim), np.float32), FeatureKey(bytes(32), MINE)))
-    assert versions.registry.length(MINE) == Length(0, 1, 4)
+        versions.registry.register_payload(payloads.encode(np.ones((1, dim), np.float32), FeatureKey(bytes(32), MINE)))
+    assert versions.registry.dimension(MINE) == DimensionRecord(0, 1, 4)
 
 
 def test_usage_flags_report_running_and_stored_encoders() -> None:
-    versions = Versions(TINY, held=lambda encoder: 3 if encoder in (TINY.digest, MINE.digest) else 0)
-    assert [versions.registry.uses(digest) for digest in (TINY.digest, MINE.digest, bytes(32))] == [
+    versions = Versions(TINY, count_entries=lambda encoder: 3 if encoder in (TINY.digest, MINE.digest) else 0)
+    assert [versions.registry.usage_flags(digest) for digest in (TINY.digest, MINE.digest, bytes(32))] == [
         RUNS | HOLDS,
         HOLDS,
         0,
@@ -322,16 +324,16 @@ def test_known_older_version_still_resolves() -> None:
     old = EncoderIdentity(TINY.name, "0", b"o" * 32)
     assert knowing(old, own=TINY).resolver.resolve(TINY.name, "0") == old
     assert knowing(old, own=TINY).resolver.resolve(TINY.name, None) == TINY
-    with pytest.raises(AnotherVersionIsCurrent):
+    with pytest.raises(StaleVersion):
         knowing(old, own=TINY).resolver.resolve(TINY.name, "0", declare=True)
 
 
 def test_an_invalidation_outdates_other_versions() -> None:
     versions = Versions(TINY)
-    versions.registry.learn(MINE)
+    versions.registry.register(MINE)
     versions.table.make_current("mine", "2")
     assert not versions.table.is_current(MINE)
-    with pytest.raises(AnotherVersionIsCurrent):
+    with pytest.raises(StaleVersion):
         versions.resolver.resolve("mine", "1")
     assert versions.resolver.resolve("mine", "2", declare=True) == EncoderIdentity.declared("mine", "2")
     with pytest.raises(UnknownEncoder, match="mine: version 2 is current, and this node knows no encoder"):
@@ -339,69 +341,69 @@ def test_an_invalidation_outdates_other_versions() -> None:
 
 
 def test_nodes_agree_on_the_last_invalidation_in_any_order() -> None:
-    first, second = Current(1, "2"), Current(2, "1")
+    first, second = VersionRecord(1, "2"), VersionRecord(2, "1")
     one, other = Versions(), Versions()
-    assert one.table.hear_current("mine", first)
-    assert one.table.hear_current("mine", second)
-    assert other.table.hear_current("mine", second)
-    assert not other.table.hear_current("mine", first)  # an old one, replayed
+    assert one.table.merge_current("mine", first)
+    assert one.table.merge_current("mine", second)
+    assert other.table.merge_current("mine", second)
+    assert not other.table.merge_current("mine", first)  # an old one, replayed
     assert one.table.current() == other.table.current() == {"mine": second}
 
 
 def test_new_invalidation_has_highest_counter() -> None:
     versions = Versions()
-    versions.table.hear_current("other", Current(41, "7"))
+    versions.table.merge_current("other", VersionRecord(41, "7"))
     versions.table.make_current("mine", "2")
-    assert versions.table.current()["mine"] == Current(42, "2")
+    assert versions.table.current()["mine"] == VersionRecord(42, "2")
 
 
 def test_pending_version_has_no_effect_until_promoted() -> None:
     one, other = Versions(TINY), Versions()
-    one.table.announce(TINY.name, "11", "a user")
-    ((name, coming),) = one.table.coming().items()
-    assert (name, coming, coming.by) == (TINY.name, Current(1, "11"), "a user")
+    one.table.make_pending(TINY.name, "11", "a user")
+    ((name, coming),) = one.table.pending().items()
+    assert (name, coming, coming.by) == (TINY.name, VersionRecord(1, "11"), "a user")
     assert one.resolver.resolve(None, None) == TINY
     assert one.table.is_current(TINY)
-    assert other.table.hear_coming(name, coming)
-    assert not other.table.hear_coming(name, coming)
-    other.table.has_come(name)
-    assert one.table.hear_current(name, other.table.current()[name])
-    assert one.table.coming() == other.table.coming() == {}
+    assert other.table.merge_pending(name, coming)
+    assert not other.table.merge_pending(name, coming)
+    other.table.promote(name)
+    assert one.table.merge_current(name, other.table.current()[name])
+    assert one.table.pending() == other.table.pending() == {}
     assert not one.table.is_current(TINY)
-    assert not other.table.hear_coming(name, coming)  # an old word, replayed
+    assert not other.table.merge_pending(name, coming)  # an old word, replayed
 
 
 def test_unknown_fingerprint_cannot_become_pending() -> None:
     with pytest.raises(UnknownEncoder, match="does not know this encoder"):
-        Versions(TINY).table.announce(TINY.name, f"{TINY.version}~ffffffff")
+        Versions(TINY).table.make_pending(TINY.name, f"{TINY.version}~ffffffff")
 
 
 def test_later_invalidation_cancels_pending_version() -> None:
     one, other = Versions(TINY), Versions()
-    one.table.announce(TINY.name, "11")
-    other.table.hear_coming(TINY.name, one.table.coming()[TINY.name])
+    one.table.make_pending(TINY.name, "11")
+    other.table.merge_pending(TINY.name, one.table.pending()[TINY.name])
     one.table.make_current(TINY.name, TINY.version)
-    assert other.table.hear_current(TINY.name, one.table.current()[TINY.name])
-    assert one.table.coming() == other.table.coming() == {}
+    assert other.table.merge_current(TINY.name, one.table.current()[TINY.name])
+    assert one.table.pending() == other.table.pending() == {}
     assert one.table.is_current(TINY)
 
 
 def test_node_encoders_exclude_declared_ones() -> None:
     versions = knowing(MINE, own=TINY)
-    assert (versions.registry.made_by_nodes("mine"), versions.registry.made_by_nodes(TINY.name)) == ([], [TINY])
-    assert versions.registry.made_by_nodes(TINY.name, "11") == []
+    assert (versions.registry.node_encoders("mine"), versions.registry.node_encoders(TINY.name)) == ([], [TINY])
+    assert versions.registry.node_encoders(TINY.name, "11") == []
 
 
 @pytest.mark.parametrize("counter", [0, -1, 2**63])
 def test_out_of_range_counter_is_rejected(counter: int) -> None:
     with pytest.raises(InvalidValue, match="counter"):
-        Versions().table.hear_current("mine", Current(counter, "2"))
+        Versions().table.merge_current("mine", VersionRecord(counter, "2"))
 
 
 def test_known_encoders_are_bounded_and_include_the_nodes_own() -> None:
     versions = Versions(TINY)
     for number in range(3 * IDENTITIES_MAX):
-        versions.registry.learn(EncoderIdentity.declared("mine", str(number)))
+        versions.registry.register(EncoderIdentity.declared("mine", str(number)))
     assert len(versions.registry.known()) == IDENTITIES_MAX
     assert TINY in versions.registry.known()
 
@@ -410,8 +412,8 @@ def test_current_and_pending_versions_are_bounded() -> None:
     one = Versions()
     for number in range(IDENTITIES_MAX):
         one.table.make_current(f"n{number}", "1")
-        one.table.announce(f"n{number}", "2")
-    for more in (one.table.announce, one.table.make_current):  # the latter cancels what is coming
+        one.table.make_pending(f"n{number}", "2")
+    for more in (one.table.make_pending, one.table.make_current):  # the latter cancels what is coming
         with pytest.raises(InvalidValue, match=f"^n64: {IDENTITIES_MAX} other encoders have a"):
             more("n64", "1")
         more("n3", "3")  # a name that has one already
@@ -422,24 +424,24 @@ def test_nodes_that_reach_the_limit_at_the_same_moment_agree() -> None:
     one, other = Versions(), Versions()
     for number in range(IDENTITIES_MAX - 1):
         one.table.make_current(f"n{number}", "1")
-        one.table.announce(f"m{number}", "1")
+        one.table.make_pending(f"m{number}", "1")
     for name, current in one.table.current().items():
-        other.table.hear_current(name, current)
-    for name, coming in one.table.coming().items():
-        other.table.hear_coming(name, coming)
+        other.table.merge_current(name, current)
+    for name, coming in one.table.pending().items():
+        other.table.merge_pending(name, coming)
     one.table.make_current("here", "1")
     other.table.make_current("there", "1")
-    one.table.announce("here", "2")
-    other.table.announce("there", "2")
+    one.table.make_pending("here", "2")
+    other.table.make_pending("there", "2")
     for versions, told in (
-        (one, (other.table.current(), other.table.coming())),
-        (other, (one.table.current(), one.table.coming())),
+        (one, (other.table.current(), other.table.pending())),
+        (other, (one.table.current(), one.table.pending())),
     ):
         for name, current in told[0].items():
-            versions.table.hear_current(name, current)
+            versions.table.merge_current(name, current)
         for name, coming in told[1].items():
-            versions.table.hear_coming(name, coming)
+            versions.table.merge_pending(name, coming)
     assert one.table.current() == other.table.current()
-    assert one.table.coming() == other.table.coming()
-    assert len(one.table.current()) == len(one.table.coming()) == IDENTITIES_MAX
-    assert {"here", "there"} <= one.table.current().keys() & one.table.coming().keys()
+    assert one.table.pending() == other.table.pending()
+    assert len(one.table.current()) == len(one.table.pending()) == IDENTITIES_MAX
+    assert {"here", "there"} <= one.table.current().keys() & one.table.pending().keys()

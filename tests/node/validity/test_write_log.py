@@ -6,7 +6,7 @@ import random
 
 import msgspec
 import pytest
-from edgecache.node.store.disk.threads import NoThreads
+from edgecache.node.store.disk.executors import InlineExecutor
 from edgecache.node.validity import write_log
 from edgecache.node.validity.legacy import read_removals_file
 from edgecache.node.validity.retention import Retention
@@ -16,7 +16,7 @@ from edgecache.simulations.machines.memory_directory import MemoryDirectory
 
 
 def opened(directory, legacy=None):
-    order, log = WriteOrder(random.Random(1), has_cloud=True), WriteLog(lambda: directory, NoThreads(), legacy)
+    order, log = WriteOrder(random.Random(1), has_cloud=True), WriteLog(lambda: directory, InlineExecutor(), legacy)
     log.open(order, Retention())
     order.tombstones.check()
     return order, log
@@ -41,7 +41,7 @@ def test_changes_survive_a_kill_without_a_save():
     for number in range(3):
         write(order, number)
     order.remove_from_outbox(bytes(32), order.clock)
-    after, _ = opened(directory.reopened())
+    after, _ = opened(directory.after_process_crash())
     assert (rows(after.tombstones), rows(after.outbox)) == (rows(order.tombstones), rows(order.outbox))
     assert after.issue([], 0).stamp > order.clock
 
@@ -75,7 +75,7 @@ async def test_disk_error_is_logged_once_and_loses_nothing(caplog):
     assert caplog.text.count("cannot save the write log") == 1
     directory.error = None
     assert await log.save(flushed)
-    assert len(opened(directory.reopened())[0].tombstones) == 1
+    assert len(opened(directory.after_process_crash())[0].tombstones) == 1
 
 
 async def test_idle_node_saves_once_an_hour():
@@ -90,7 +90,7 @@ def test_any_flipped_byte_yields_a_subset_of_the_tombstones():
     for number in range(3):
         write(order, number)
     for at in range(400):
-        damaged = directory.reopened()
+        damaged = directory.after_process_crash()
         damaged.open("log").content[at] ^= 0x41
         assert rows(opened(damaged)[0].tombstones).items() <= rows(order.tombstones).items()
         assert at > 40 or "log.corrupt" in damaged.names()
@@ -101,7 +101,7 @@ def test_valid_tombstones_of_older_releases_are_migrated(tmp_path, more):
     removals = [[b"short", 1, 0.0], [bytes(32), 2**60, 0.0], [bytes(64), 7, -5.0]]
     (path := tmp_path / "removals").write_bytes(msgspec.msgpack.encode({"saved_at": 9.0, "removals": removals, **more}))
     opened(directory := MemoryDirectory(), read_removals_file(path))
-    order, _ = opened(directory.reopened())
+    order, _ = opened(directory.after_process_crash())
     assert rows(order.tombstones) == {bytes(64): 7}
     assert (order.horizon, order.is_cloud_behind) == (more.get("forgotten", 0), False)
 

@@ -53,7 +53,7 @@ def test_rows_are_not_python_objects():
 def test_tombstone_supersedes_only_lower_stamps(name):
     order = new_order()
     order.record([(name, 7)])
-    assert [order.allows(numbered_payload(KEY, 1).knowing(stamp)) for stamp in (6, 7, 8)] == [False, True, True]
+    assert [order.allows(numbered_payload(KEY, 1).with_stamp(stamp)) for stamp in (6, 7, 8)] == [False, True, True]
 
 
 @pytest.mark.parametrize("arrival", list(itertools.permutations(range(3))))
@@ -116,10 +116,10 @@ def test_change_that_overflows_the_outbox_is_never_confirmed(monkeypatch):
 
 
 def test_older_releases_see_the_newest_tombstones_and_where_they_end(monkeypatch):
-    monkeypatch.setattr(legacy, "KEPT_MAX", 3)
+    monkeypatch.setattr(legacy, "LEGACY_TOMBSTONES_MAX", 3)
     order = new_order()
     order.record((bytes([number]) * 32, number) for number in range(1, 6))
     view = LegacyView(order)
-    assert view.sums().forgotten == 2
-    assert view.differing(messages.RemovedSums(bytes(512))) == [3, 4, 5]
-    assert view.part(4) == messages.RemovedPart(4, [b"\4" * 32], [4], [0])
+    assert view.checksums().forgotten == 2
+    assert view.differing_partitions(messages.TombstoneChecksums(bytes(512))) == [3, 4, 5]
+    assert view.partition(4) == messages.TombstonePartition(4, [b"\4" * 32], [4], [0])

@@ -15,7 +15,7 @@ async def get(node, key):
 
 
 async def delete(node, *keys):
-    return await node.lookup.forget([numbered_key(key).digest for key in keys])
+    return await node.lookup.delete([numbered_key(key).digest for key in keys])
 
 
 async def values(cluster, key):

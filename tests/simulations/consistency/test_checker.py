@@ -4,9 +4,9 @@ import pytest
 from edgecache.node.lookup import coordinator
 from edgecache.node.members.write_sync import WriteSync
 from edgecache.node.store.disk.segments import SegmentFiles
-from edgecache.node.validity.sweep import Sweep
+from edgecache.node.validity.sweeper import Sweeper
 from edgecache.simulations.consistency.checker import check_history
-from edgecache.simulations.world import InvariantBroken
+from edgecache.simulations.world import InvariantViolation
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2, 8, 9, 97, 443, 863])
@@ -23,13 +23,13 @@ def test_seed_determines_the_history():
     ("owner", "name", "sabotage", "seeds", "complaint"),
     [
         (WriteSync, "merge", lambda *_: None, [0, 4], "divergence|stale read"),
-        (Sweep, "distrust", lambda *_: None, [2, 8, 14], "divergence|stale read"),
-        (Sweep, "_is_superseded", lambda *_: False, [0], "stale read"),
+        (Sweeper, "distrust", lambda *_: None, [2, 8, 14], "divergence|stale read"),
+        (Sweeper, "_is_superseded", lambda *_: False, [0], "stale read"),
         (SegmentFiles, "zero", lambda *_: None, [0], "not erased"),
         (coordinator, "Label", lambda *_, label=coordinator.Label: label(), [0], "lost write|stale read"),
     ],
 )
 def test_checker_notices_a_broken_mechanism(monkeypatch, owner, name, sabotage, seeds, complaint):
     monkeypatch.setattr(owner, name, sabotage)
-    with pytest.raises(InvariantBroken, match=complaint):
+    with pytest.raises(InvariantViolation, match=complaint):
         [check_history(seed, faults=["partition"]) for seed in seeds]

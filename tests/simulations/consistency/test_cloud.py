@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from edgecache.common.objectstore import names
-from edgecache.common.objectstore.objects import AccessDenied
+from edgecache.common.objectstore.base import AccessDenied
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.bucket import BucketClient
@@ -35,7 +35,7 @@ async def test_pending_changes_survive_their_coordinator_and_a_full_queue(return
 async def test_pending_invalidation_survives_a_restart():
     async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
         await put_everywhere(cluster, 1)
-        await cluster.nodes[0].introduce(numbered_key(1).encoder)
+        await cluster.nodes[0].announce_encoder(numbered_key(1).encoder)
         fleet.bucket.is_down = True
         await cluster.nodes[0].invalidate("numbered", "2")
         await cluster.nodes[0].store.flush()  # Simulated nodes do not persist versions, so the disk must drop it now.
@@ -58,7 +58,7 @@ async def test_replacement_device_sees_only_current_values_after_a_clean_shutdow
         await cluster.leave(0)
         assert not any(is_in_bucket(fleet, value) for value in (1, 2, 3))
         node = await cluster.join()
-        assert await node.lookup.has(numbered_key(3)) is None
+        assert await node.lookup.locate(numbered_key(3)) is None
         assert [await get(node, key) for key in (1, 2, 3)] == [12, 21, None]
 
 
@@ -67,8 +67,8 @@ async def test_stale_object_is_neither_reported_nor_kept():
     async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
         key, node = numbered_key(1), cluster.nodes[0]
         await delete(node, 1)
-        fleet.bucket.objects[names.feature(key.packed)] = bytes(numbered_payload(key, 2).data)
-        assert await node.lookup.has(key) is None
+        fleet.bucket.objects[names.feature_name(key.packed)] = bytes(numbered_payload(key, 2).data)
+        assert await node.lookup.locate(key) is None
         await asyncio.sleep(5)
         assert not is_in_bucket(fleet, 2)
 
@@ -77,7 +77,7 @@ async def test_stale_object_is_neither_reported_nor_kept():
 async def test_put_replaces_an_object_with_a_higher_stamp_from_another_cluster():
     async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
         key = numbered_key(1)
-        fleet.bucket.objects[names.feature(key.packed)] = bytes(numbered_payload(key, 2).knowing(2**52).data)
+        fleet.bucket.objects[names.feature_name(key.packed)] = bytes(numbered_payload(key, 2).with_stamp(2**52).data)
         await put_everywhere(cluster, 1)
         assert (is_in_bucket(fleet, 1), is_in_bucket(fleet, 2)) == (True, False)
 

@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from edgecache.node.validity.legacy import KEPT_S
-from edgecache.protocol.messages import RemovedSums
+from edgecache.node.validity.legacy import LEGACY_TOMBSTONE_TTL_S
+from edgecache.protocol.messages import TombstoneChecksums
 from edgecache.simulations.consistency.checker import numbered_key
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -45,7 +45,7 @@ async def test_device_that_missed_discarded_deletes_distrusts_its_data(caplog, c
         cluster.clock_errors_s[2] = clock_error_s
         for _ in range(2):  # The second start shows that a crash cannot undo the decision.
             node = await cluster.restart(2)
-            await node.lasting.has_recalled.wait()
+            await node.persistence.is_restored.wait()
             assert node.store.keys() == []
             await fleet.kill(2)
         assert "2 stored features are not trusted" in caplog.text
@@ -54,7 +54,7 @@ async def test_device_that_missed_discarded_deletes_distrusts_its_data(caplog, c
         assert (await values(cluster, DELETED), await values(cluster, KEPT)) == ({None}, {KEPT})
 
 
-@pytest.mark.parametrize("clock_error_s", [0, 2 * KEPT_S, 1.5e9])
+@pytest.mark.parametrize("clock_error_s", [0, 2 * LEGACY_TOMBSTONE_TTL_S, 1.5e9])
 @in_virtual_time
 async def test_device_that_missed_only_retained_deletes_keeps_its_data(clock_error_s):
     async with (fleet := Fleet(3, tombstones_max=LIMIT)).cluster as cluster:
@@ -65,7 +65,7 @@ async def test_device_that_missed_only_retained_deletes_keeps_its_data(clock_err
         await asyncio.sleep(20)
         cluster.clock_errors_s[2] = clock_error_s
         node = await cluster.restart(2)
-        await node.lasting.has_recalled.wait()
+        await node.persistence.is_restored.wait()
         assert node.store.keys() == [numbered_key(KEPT).packed]
 
 
@@ -118,16 +118,22 @@ async def test_bucket_does_not_resurrect_a_delete_that_was_discarded_during_an_o
 
 @pytest.mark.parametrize(
     ("downtime_s", "forgotten", "is_trusted"),
-    [(KEPT_S - 60, None, True), (KEPT_S, None, False), (1.5e9, None, True), (KEPT_S, 0, True), (0, 7, False)],
+    [
+        (LEGACY_TOMBSTONE_TTL_S - 60, None, True),
+        (LEGACY_TOMBSTONE_TTL_S, None, False),
+        (1.5e9, None, True),
+        (LEGACY_TOMBSTONE_TTL_S, 0, True),
+        (0, 7, False),
+    ],
 )
 @in_virtual_time
 async def test_expiry_of_tombstones_on_older_releases_is_respected(downtime_s, forgotten, is_trusted):
     async with Fleet(1).cluster as cluster:
-        await cluster.nodes[0].lasting.has_recalled.wait()
+        await cluster.nodes[0].persistence.is_restored.wait()
         await put(cluster.nodes[0], KEPT, KEPT, is_fill=True)
         await cluster.leave(0)
         cluster.clock_errors_s[0] = downtime_s
         node = await cluster.restart(0)
-        node.roster.sync.respond_to_legacy(RemovedSums(bytes(512), forgotten))
-        await node.lasting.has_recalled.wait()
+        node.roster.sync.respond_to_legacy(TombstoneChecksums(bytes(512), forgotten))
+        await node.persistence.is_restored.wait()
         assert bool(node.store.keys()) == is_trusted

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from edgecache.common.objectstore import names
 from edgecache.protocol.payload import Label
-from edgecache.simulations.cluster import EPOCH_S, ModelledEncoder
+from edgecache.simulations.cluster import EPOCH_S, ModeledEncoder
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -18,7 +18,7 @@ AGE_S = 100.0
 @pytest.mark.parametrize("errors_s", [(0, 0, 0), (1e6, 0, 0), (0, -1e6, -EPOCH_S), (-EPOCH_S,) * 3, (1e10, 0, 0)])
 @in_virtual_time
 async def test_copies_expire_with_the_original_whatever_the_clocks_say(errors_s):
-    fleet = Fleet(2, has_cloud=True, max_age_s=AGE_S, encoder=lambda index: ModelledEncoder())
+    fleet = Fleet(2, has_cloud=True, max_age_s=AGE_S, encoder=lambda index: ModeledEncoder())
     fleet.cluster.clock_errors_s = dict(enumerate(errors_s))
     async with fleet.cluster as cluster:
         await put(cluster.nodes[0], 1, 1)
@@ -64,7 +64,7 @@ async def test_downtime_counts_towards_the_age(size, downtime_s, error_s, surviv
         await asyncio.sleep(downtime_s)
         cluster.clock_errors_s[0] = error_s
         node = await cluster.restart(0)
-        await node.lasting.has_recalled.wait()
+        await node.persistence.is_restored.wait()
         assert bool(node.store.keys()) == survives
         await put(node, 2, 2)
         await asyncio.sleep(AGE_S - 25)
@@ -75,11 +75,11 @@ async def test_downtime_counts_towards_the_age(size, downtime_s, error_s, surviv
 @in_virtual_time
 async def test_entry_of_unknown_age_is_dropped_from_disk_and_ignored_in_the_bucket(created_s):
     async with (fleet := Fleet(1, has_cloud=True, max_age_s=AGE_S)).cluster as cluster:
-        payload = numbered_payload(numbered_key(1), 2).labelled(Label(0, created_s))
-        await cluster.nodes[0].lasting.has_recalled.wait()
+        payload = numbered_payload(numbered_key(1), 2).with_label(Label(0, created_s))
+        await cluster.nodes[0].persistence.is_restored.wait()
         cluster.nodes[0].store.put(payload, is_new=True)
         await cluster.leave(0)
         assert await get(await cluster.restart(0), 1) is None
         await asyncio.sleep(30)
         assert is_in_bucket(fleet, 2)
-        assert files_with(fleet, 2) == [names.feature(payload.key.packed)]
+        assert files_with(fleet, 2) == [names.feature_name(payload.key.packed)]

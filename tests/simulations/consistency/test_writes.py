@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 from edgecache.node.members import write_sync
-from edgecache.node.members.heartbeat import Heartbeat
-from edgecache.node.peers import writes
+from edgecache.node.members.swim_driver import SwimDriver
+from edgecache.node.peers import write_sender
 from edgecache.node.validity import stamps
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.simulations.consistency.checker import numbered_key, numbered_payload
@@ -37,7 +37,7 @@ async def test_readers_never_miss_or_go_back_during_overwrites():
 @in_virtual_time
 async def test_write_beats_a_higher_stamp_that_only_another_member_knows(value):
     async with Fleet(4).cluster as cluster:
-        cluster.nodes[3].keeping.apply_put(numbered_payload(numbered_key(1), 1).knowing(2**52), 0)
+        cluster.nodes[3].local_writer.apply_put(numbered_payload(numbered_key(1), 1).with_stamp(2**52), 0)
         await (put(cluster.nodes[0], 1, value) if value else delete(cluster.nodes[0], 1))
         assert await values(cluster, 1) == {value}
 
@@ -57,7 +57,7 @@ async def test_later_write_wins_across_a_partition_if_clocks_are_right():
 
 @in_virtual_time
 async def test_hung_member_delays_one_put_and_catches_up_later(monkeypatch):
-    monkeypatch.setattr(writes, "BACKGROUND_MAX", 3)
+    monkeypatch.setattr(write_sender, "BACKGROUND_MAX", 3)
     async with Fleet(5).cluster as cluster:
         await put_everywhere(cluster, *range(20))
         cluster.network.freeze("n4")
@@ -115,14 +115,14 @@ async def test_durable_writes_survive_a_power_cut_of_their_only_witness(seed):
 async def test_returning_device_fetches_many_pages_before_its_disk_serves(monkeypatch, has_datagrams):
     monkeypatch.setattr(write_sync, "PAGE_ROWS", 1)
     if not has_datagrams:
-        monkeypatch.setattr(Heartbeat, "_receive", lambda *_: None)
+        monkeypatch.setattr(SwimDriver, "_receive", lambda *_: None)
     async with (fleet := Fleet(2)).cluster as cluster:
         await put_everywhere(cluster, *range(20))
         await fleet.kill(1)
         await delete(cluster.nodes[0], *range(1, 18_000))
         cluster.network.slow_down("n1", 0.1)
         node = await cluster.restart(1)
-        await node.lasting.has_recalled.wait()
+        await node.persistence.is_restored.wait()
         assert node.store.keys() == [numbered_key(0).packed]
 
 
@@ -177,8 +177,8 @@ async def test_clear_reaches_the_cloud_and_versions_that_only_an_absent_device_k
 async def test_second_width_is_accepted_and_logged_once(caplog):
     async with Fleet(2).cluster as cluster:
         node, encoder = cluster.nodes[0], numbered_key(1).encoder
-        assert await node.introduce(encoder, 4) is None
+        assert await node.announce_encoder(encoder, 4) is None
         await put(node, 1, 1)
         for width in (8, 16):
-            assert f"these have {width}" in await node.introduce(encoder, width)
+            assert f"these have {width}" in await node.announce_encoder(encoder, width)
         assert caplog.text.count("--strict-width") == 1

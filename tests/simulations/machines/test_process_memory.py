@@ -7,13 +7,13 @@ import sys
 from pathlib import Path
 
 import pytest
-from edgecache.simulations.machines.process_memory import garbage_looked_for_seldom, settle
+from edgecache.simulations.machines.process_memory import freeze_heap, reduce_gc_frequency
 
 
 def test_run_restores_gc_settings() -> None:
     before = gc.get_threshold()
-    with garbage_looked_for_seldom():
-        settle()
+    with reduce_gc_frequency():
+        freeze_heap()
         assert gc.get_freeze_count() > 0
         assert gc.get_threshold()[0] > before[0]
     assert gc.get_freeze_count() == 0
@@ -24,8 +24,8 @@ def test_run_restores_gc_settings() -> None:
 def test_freeze_heap_preserves_memory_contents() -> None:
     kept = [bytes([number]) * 100_000 for number in range(200)]
     before = _resident_bytes()
-    with garbage_looked_for_seldom():
-        settle()
+    with reduce_gc_frequency():
+        freeze_heap()
     assert all(part == bytes([number]) * 100_000 for number, part in enumerate(kept))
     # Where it is mostly in use, a region is rounded up to its last pages of 2 MB.
     assert _resident_bytes() < 1.5 * before

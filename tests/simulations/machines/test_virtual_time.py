@@ -9,7 +9,7 @@ import time
 import pytest
 from edgecache.simulations.machines.virtual_time import (
     _CANCELLED_MIN,
-    NothingWillHappen,
+    DeadlockError,
     in_virtual_time,
     run,
     running_loop,
@@ -56,7 +56,7 @@ async def test_canceled_timers_are_skipped_and_purged() -> None:
         timer = loop.call_later(3600.0 + number, fired.append, number)
         if number % 1000:
             timer.cancel()
-    assert sum(map(len, loop._later.values())) < 2 * _CANCELLED_MIN + 10
+    assert sum(map(len, loop._timers_by_slot.values())) < 2 * _CANCELLED_MIN + 10
     await asyncio.sleep(20_000.0)
     assert fired == list(range(0, 10_000, 1000))
 
@@ -65,5 +65,5 @@ def test_deadlock_raises_instead_of_hanging() -> None:
     async def wait() -> None:
         await asyncio.Event().wait()
 
-    with pytest.raises(NothingWillHappen):
+    with pytest.raises(DeadlockError):
         run(wait())

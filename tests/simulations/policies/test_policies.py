@@ -46,7 +46,7 @@ def test_large_entry_evicts_several_small_ones() -> None:
     assert policies.replay(trace("abcabL" + "abc", L=3), "lru", 3)[0] == 2
 
 
-@pytest.mark.parametrize("policy", policies.MAKERS)
+@pytest.mark.parametrize("policy", policies.POLICY_FACTORIES)
 def test_an_entry_larger_than_the_store_evicts_nothing(policy: str) -> None:
     assert policies.replay(trace("aLaLLaL", L=3), policy, 2)[0] == 2
 
@@ -55,8 +55,8 @@ def test_results_have_the_documented_form(street: Path, tmp_path: Path, capsys: 
     out = tmp_path / "results.json"
     assert cli.main(["policies", "--trace", str(street), "--size", "1%,10%", "--json", str(out)]) == 0
     results = json.loads(out.read_text())["results"]
-    assert [result["policy"] for result in results] == [*policies.MAKERS] * 2
-    assert set(NAMES) <= {*policies.MAKERS}
+    assert [result["policy"] for result in results] == [*policies.POLICY_FACTORIES] * 2
+    assert set(NAMES) <= {*policies.POLICY_FACTORIES}
     first = results[0]
     assert first["trace"] == "street"
     assert (first["size_fraction"], first["size"]) == (0.01, round(0.01 * first["unique"]))
@@ -117,8 +117,8 @@ def test_ctrl_c_exits_immediately_with_short_message(tmp_path: Path, jobs: str) 
 
 
 def test_each_policy_has_distinct_color() -> None:
-    assert policies_report.COLOURS.keys() == policies.MAKERS.keys()
-    assert len(set(policies_report.COLOURS.values())) == len(policies.MAKERS)
+    assert policies_report.COLORS.keys() == policies.POLICY_FACTORIES.keys()
+    assert len(set(policies_report.COLORS.values())) == len(policies.POLICY_FACTORIES)
 
 
 def test_quiet_prints_only_the_table(street: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -172,11 +172,11 @@ def test_plot_is_saved_or_missing_matplotlib_is_reported(
 
 def test_lru_size_finds_the_smallest_size(street: Path) -> None:
     read = traces.read(street)
-    size = policies.lru_size(read, 0.5)
+    size = policies.find_lru_size(read, 0.5)
     assert size is not None
     assert policies.replay(read, "lru", size)[0] >= 1000 > policies.replay(read, "lru", size - 1)[0]
-    assert policies.lru_size(read, 0.99) is None
-    assert policies.lru_size(trace("ab", a=5, b=7), 0.0) == 1
+    assert policies.find_lru_size(read, 0.99) is None
+    assert policies.find_lru_size(trace("ab", a=5, b=7), 0.0) == 1
 
 
 def test_policies_are_compared_at_the_size_for_an_lru_hit_ratio(
@@ -187,7 +187,7 @@ def test_policies_are_compared_at_the_size_for_an_lru_hit_ratio(
     assert cli.main(command) == 0
     lru, belady = json.loads(out.read_text())["results"]
     assert 0.5 <= lru["hit_ratio"] < 0.51 < belady["hit_ratio"]
-    assert lru["size"] == belady["size"] == policies.lru_size(traces.read(street), 0.5)
+    assert lru["size"] == belady["size"] == policies.find_lru_size(traces.read(street), 0.5)
     assert "skipped" not in capsys.readouterr().err
     assert cli.main(["policies", "--trace", str(street), "--lru-at", "99%"]) == 2
     errors = capsys.readouterr().err

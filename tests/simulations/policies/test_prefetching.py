@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.eviction.policy import NO_FACTS, Facts
-from edgecache.node.lookup.forecasts import Forecast, Prefetcher
+from edgecache.node.eviction.policy import NO_HINTS, EvictionHints
+from edgecache.node.lookup.forecasts import Forecast, PrefetchPlanner
 from edgecache.protocol.features import Source
 from edgecache.protocol.payload import Payload
-from edgecache.simulations.cluster import Cluster, ModelledEncoder
+from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from edgecache.simulations.policies.prefetching import run
 from edgecache.simulations.workloads.edge_vision import EdgeVision
@@ -39,7 +39,7 @@ async def test_eviction_policy_receives_stream_and_hour(
         memory, heard = cluster.nodes[0].store.memory, []
         put = memory.put
 
-        def hear(payload: Payload, facts: Facts = NO_FACTS) -> bool:
+        def hear(payload: Payload, facts: EvictionHints = NO_HINTS) -> bool:
             heard.append((facts.stream, facts.hour))
             return put(payload, facts)
 
@@ -90,7 +90,7 @@ async def test_deleted_features_are_not_prefetched() -> None:
         for _ in range(3):
             await toured(cluster)
         node, gone = cluster.nodes[0], cluster.key(TOUR[5])
-        await node.lookup.forget([gone.packed])
+        await node.lookup.delete([gone.packed])
         forget_in_memory(cluster)
         for image in TOUR[:5]:
             await node.lookup.get(cluster.key(image), stream="camera")
@@ -101,7 +101,7 @@ async def test_deleted_features_are_not_prefetched() -> None:
 @in_virtual_time
 async def test_request_does_not_wait_for_prefetches() -> None:
     disk = FakeTier()
-    async with Cluster(1, disk=lambda index: disk, encoder=lambda index: ModelledEncoder(encode_s=0.0)) as cluster:
+    async with Cluster(1, disk=lambda index: disk, encoder=lambda index: ModeledEncoder(encode_s=0.0)) as cluster:
         for _ in range(3):
             await toured(cluster)
         node, loop = cluster.nodes[0], asyncio.get_running_loop()
@@ -134,10 +134,10 @@ async def test_features_that_arrive_after_the_request_are_found() -> None:
 
 
 def test_prefetching_adds_hits_on_the_edge_vision_workload() -> None:
-    looks = list(EdgeVision(days=1, cameras=2).looks(7))
+    looks = list(EdgeVision(days=1, cameras=2).requests(7))
     capacity = sum({look.key: look.size for look in looks}.values()) // 5
     alone = run(looks, capacity, LRU())
-    ahead = run(looks, capacity, LRU(), Prefetcher(capacity))
+    ahead = run(looks, capacity, LRU(), PrefetchPlanner(capacity))
     assert ahead.hit_ratio > alone.hit_ratio + 0.02
     for forecast in Forecast:
-        assert 0 < ahead.by_prefetch[forecast] <= ahead.issued[forecast]
+        assert 0 < ahead.prefetch_hits[forecast] <= ahead.issued[forecast]

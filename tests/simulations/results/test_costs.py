@@ -13,7 +13,7 @@ METER = Meter(encodes=10, lan_sent=1000, lan_received=900, uplink_up=500, uplink
 
 def test_costs_are_broken_down_by_link() -> None:
     wifi, wan = LINKS["wifi"], LINKS["wan"]
-    spent = costs.with_cache(Scenario(device="rpi5", model="vit-b16", link="wifi", uplink="wan"), METER)
+    spent = costs.estimate_with_cache(Scenario(device="rpi5", model="vit-b16", link="wifi", uplink="wan"), METER)
     assert spent["joules"]["encoding"] == pytest.approx(10 * 5.5 * 0.43)
     assert spent["joules"]["lan"] == pytest.approx(
         1000 * wifi.joules_per_byte_sent + 900 * wifi.joules_per_byte_received
@@ -31,8 +31,10 @@ def test_a_byte_to_the_cloud_is_paid_once_per_link() -> None:
     assert price == LINKS["5g"].price_per_byte > 0
     for link, uplink, times in (("4g", "wan", 1), ("4g", "5g", 2), ("5g", "5g", 1), ("lan", "4g", 1)):
         scenario = Scenario(link=link, uplink=uplink)
-        assert costs.with_cache(scenario, METER)["price_usd"]["uplink"] == pytest.approx(times * 700 * price)
-        assert costs.in_the_cloud(scenario, 1, 500, 200)["price_usd"]["uplink"] == pytest.approx(times * 700 * price)
+        assert costs.estimate_with_cache(scenario, METER)["price_usd"]["uplink"] == pytest.approx(times * 700 * price)
+        assert costs.estimate_cloud_only(scenario, 1, 500, 200)["price_usd"]["uplink"] == pytest.approx(
+            times * 700 * price
+        )
 
 
 def test_meter_difference_gives_interval_usage() -> None:

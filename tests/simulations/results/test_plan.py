@@ -14,18 +14,20 @@ from edgecache.simulations.scenario import Scenario
 MIB = 2**20
 
 
-def tried(memory: int, replicas: int, uplink: str, *p95s_ms: float, limit_ms: float = 80.0) -> plan.Tried:
-    runs = tuple(plan.Run(0.9, 1.0, p95_ms, p95_ms <= limit_ms) for p95_ms in p95s_ms)
-    return plan.Tried(memory, replicas, uplink, runs)
+def tried(memory: int, replicas: int, uplink: str, *p95s_ms: float, limit_ms: float = 80.0) -> plan.Candidate:
+    runs = tuple(plan.RunResult(0.9, 1.0, p95_ms, p95_ms <= limit_ms) for p95_ms in p95s_ms)
+    return plan.Candidate(memory, replicas, uplink, runs)
 
 
 def enough_if(monkeypatch: pytest.MonkeyPatch, is_enough: Callable[[int, int, str], bool]) -> None:
     """Instead of runs: whether memory in MiB, copies and uplink are enough."""
 
-    def trying(scenario: Scenario, memory: int, replicas: int, uplink: str, p95_ms: float, seeds: int) -> plan.Tried:
+    def trying(
+        scenario: Scenario, memory: int, replicas: int, uplink: str, p95_ms: float, seeds: int
+    ) -> plan.Candidate:
         return tried(memory, replicas, uplink, 79.0 if is_enough(memory // MIB, replicas, uplink) else 81.0)
 
-    monkeypatch.setattr(plan, "_try", trying)
+    monkeypatch.setattr(plan, "_evaluate_candidate", trying)
 
 
 @pytest.mark.parametrize("least", [4, 8, 64, 1024, 2048])
@@ -34,7 +36,7 @@ def test_smallest_sufficient_memory_is_found(monkeypatch: pytest.MonkeyPatch, le
     found = plan.plan(Scenario(hours=0.1), 80.0)
     assert found.best is not None
     assert (found.best.memory_bytes, found.best.replicas, found.best.uplink) == (least * MIB, 1, "none")
-    assert len(found.tried) <= 5 + 7  # halving, and one look at each other kind of cluster
+    assert len(found.candidates) <= 5 + 7  # halving, and one look at each other kind of cluster
 
 
 def test_cloud_or_replicas_are_recommended_if_they_save_memory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -50,8 +52,8 @@ def test_without_a_solution_the_report_says_why(monkeypatch: pytest.MonkeyPatch)
     scenario = Scenario(hours=0.1)
     found = plan.plan(scenario, 80.0)
     assert found.best is None
-    assert len(found.tried) == len(plan.REPLICAS) * len(plan.UPLINKS)
-    shown = plan.report(found, scenario, 80.0)
+    assert len(found.candidates) == len(plan.REPLICAS) * len(plan.UPLINKS)
+    shown = plan.format_report(found, scenario, 80.0)
     assert "nothing up to 2048 MiB each keeps p95 below 80 ms" in shown
     assert "encoding one takes 430 ms: more memory will not help" in shown
 
@@ -62,10 +64,10 @@ def test_every_seed_must_meet_target(monkeypatch: pytest.MonkeyPatch) -> None:
     usual_ms = {4 * MIB: 95.0, 8 * MIB: 90.0, 16 * MIB: 78.0}
     runs = []
 
-    def run(scenario: Scenario, p95_ms: float) -> plan.Run:
+    def run(scenario: Scenario, p95_ms: float) -> plan.RunResult:
         runs.append((scenario.memory_bytes, scenario.seed))
         took_ms = usual_ms.get(scenario.memory_bytes, 60.0) + scatter_ms[scenario.seed]
-        return plan.Run(0.9, 1.0, took_ms, took_ms <= p95_ms)
+        return plan.RunResult(0.9, 1.0, took_ms, took_ms <= p95_ms)
 
     monkeypatch.setattr(plan, "_run", run)
     scenario = Scenario(hours=0.1, seed=5)
@@ -77,7 +79,7 @@ def test_every_seed_must_meet_target(monkeypatch: pytest.MonkeyPatch) -> None:
     assert found.best is not None
     assert found.best.memory_bytes == 32 * MIB
     assert {seed for memory, seed in runs if memory == 16 * MIB} == {5, 6}
-    shown = plan.report(found, scenario, 80.0, seeds=3)
+    shown = plan.format_report(found, scenario, 80.0, seeds=3)
     assert "32 MiB for features on each of 8 × rpi5, --replicas 1, no cloud tier: p95 55.0-65.0 ms" in shown
     assert "seeds 5 to 7, the worst decides" in shown
     best = plan.as_json(found)["best"]
@@ -85,9 +87,11 @@ def test_every_seed_must_meet_target(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_seed_without_responses_has_no_p95() -> None:
-    none = plan.Tried(4 * MIB, 1, "none", (plan.Run(0.9, 1.0, 50.0, True), plan.Run(0.0, None, None, False)))
-    assert (none.is_enough, none.worst.p95_ms) == (False, None)
-    shown = plan.report(plan.Plan(None, [none], 0.0, 10, 2), Scenario(), 80.0)
+    none = plan.Candidate(
+        4 * MIB, 1, "none", (plan.RunResult(0.9, 1.0, 50.0, True), plan.RunResult(0.0, None, None, False))
+    )
+    assert (none.meets_target, none.worst.p95_ms) == (False, None)
+    shown = plan.format_report(plan.Plan(None, [none], 0.0, 10, 2), Scenario(), 80.0)
     assert shown.splitlines()[-1].split() == ["4", "1", "none", "0.0%", "2", "no"]
 
 

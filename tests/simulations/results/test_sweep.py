@@ -18,8 +18,8 @@ from typing import Any
 import pytest
 from edgecache.simulations import cli, world
 from edgecache.simulations.results import report, sweep, sweep_plots
-from edgecache.simulations.scenario import Scenario, changed
-from edgecache.simulations.world import InvariantBroken
+from edgecache.simulations.scenario import Scenario, apply_overrides
+from edgecache.simulations.world import InvariantViolation
 
 GRID = """
 scenario = "kiosks"
@@ -62,10 +62,10 @@ def test_every_combination_is_run_and_written_in_the_grids_order(
 
 def test_finished_runs_are_not_repeated(grid: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     out = tmp_path / "out.csv"
-    scenarios = sweep.scenarios_of(grid)
+    scenarios = sweep.load_grid(grid)
     done = dict(sweep.run(scenarios[:2], out, 1, None))
     ran: list[Scenario] = []
-    really = sweep.row_of
+    really = sweep.run_scenario
 
     def counted(scenario: Scenario) -> dict[str, Any]:
         ran.append(scenario)
@@ -73,33 +73,33 @@ def test_finished_runs_are_not_repeated(grid: Path, tmp_path: Path, monkeypatch:
             raise KeyboardInterrupt
         return really(scenario)
 
-    monkeypatch.setattr(sweep, "row_of", counted)
+    monkeypatch.setattr(sweep, "run_scenario", counted)
     with pytest.raises(KeyboardInterrupt):
         dict(sweep.run(scenarios, out, 1, None))
     assert ran == scenarios[2:]
     ran[:] = [scenarios[0]] * 2  # no further interruption
     assert dict(sweep.run(scenarios, out, 1, None)).keys() == {0, 1, 2, 3}
     assert ran[2:] == [scenarios[3]]  # the third was kept beside, though the run was interrupted
-    written = sweep._read(out)
+    written = sweep._read_results(out)
     assert written[:2] == [done[0], done[1]]
     assert not out.with_name("out.csv.unfinished").exists()
 
 
 def test_sweep_resumes_from_first_release_file(grid: Path, tmp_path: Path) -> None:
     out = tmp_path / "out.csv"
-    scenarios = sweep.scenarios_of(grid)[:1]
+    scenarios = sweep.load_grid(grid)[:1]
     done = dict(sweep.run(scenarios, out, 1, None))
     sweep.write([{name: value for name, value in done[0].items() if name not in ("helper", "no_encoder")}], out)
     assert dict(sweep.run(scenarios, out, 1, None)) == done
-    assert sweep._read(out) == [done[0]]
+    assert sweep._read_results(out) == [done[0]]
 
 
 def test_rows_of_other_grids_stay_in_the_file(grid: Path, tmp_path: Path) -> None:
     out = tmp_path / "out.csv"
-    scenarios = sweep.scenarios_of(grid)
+    scenarios = sweep.load_grid(grid)
     former = dict(sweep.run(scenarios[:2], out, 1, None))
     now = dict(sweep.run(scenarios[1:3], out, 1, None))
-    assert sweep._read(out) == [now[0], now[1], former[0]]
+    assert sweep._read_results(out) == [now[0], now[1], former[0]]
     assert now[0] == former[1]
 
 
@@ -129,12 +129,12 @@ def test_ctrl_c_stops_sweep_and_workers(grid: Path, tmp_path: Path, jobs: int) -
 
 def test_a_failure_in_a_sweep_names_all_settings_of_the_run(grid: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(world, "DEADLINE_S", -100.0)
-    with pytest.raises(InvariantBroken, match=r'\(--seed 1\), in a run of {.*"memory_bytes": 2097152'):
-        sweep.row_of(sweep.scenarios_of(grid)[0])
+    with pytest.raises(InvariantViolation, match=r'\(--seed 1\), in a run of {.*"memory_bytes": 2097152'):
+        sweep.run_scenario(sweep.load_grid(grid)[0])
 
 
 def test_parallel_results_match_serial_results(grid: Path, tmp_path: Path) -> None:
-    scenarios = sweep.scenarios_of(grid)
+    scenarios = sweep.load_grid(grid)
     one = dict(sweep.run(scenarios, tmp_path / "one.csv", 1, None))
     two = dict(sweep.run(scenarios, tmp_path / "two.csv", 2, None))
     assert one == two
@@ -142,18 +142,18 @@ def test_parallel_results_match_serial_results(grid: Path, tmp_path: Path) -> No
 
 @pytest.mark.skipif(importlib.util.find_spec("pyarrow") is None, reason="needs pyarrow")
 def test_parquet_output_matches_csv(grid: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    scenarios = sweep.scenarios_of(grid)[:2]
+    scenarios = sweep.load_grid(grid)[:2]
     out = tmp_path / "out.parquet"
     rows = dict(sweep.run(scenarios, out, 1, None))
-    assert sweep._read(out) == [rows[0], rows[1]]
-    monkeypatch.setattr(sweep, "row_of", None)  # nothing is run again
+    assert sweep._read_results(out) == [rows[0], rows[1]]
+    monkeypatch.setattr(sweep, "run_scenario", None)  # nothing is run again
     assert dict(sweep.run(scenarios, out, 1, None)) == rows
 
 
 @pytest.mark.skipif(importlib.util.find_spec("distributed") is None, reason="needs distributed")
 def test_dask_results_match_serial_results(grid: Path, tmp_path: Path) -> None:
     distributed = importlib.import_module("distributed")
-    scenarios = sweep.scenarios_of(grid)[:2]
+    scenarios = sweep.load_grid(grid)[:2]
     with distributed.LocalCluster(n_workers=1, threads_per_worker=1, dashboard_address=None) as cluster:
         there = dict(sweep.run(scenarios, tmp_path / "dask.csv", 1, cluster.scheduler_address))
     assert there == dict(sweep.run(scenarios, tmp_path / "here.csv", 1, None))
@@ -165,25 +165,25 @@ def test_pareto_front_excludes_dominated_rows() -> None:
 
     small, large, worse, twin = row(1, 0.5), row(2, 0.7), row(2, 0.6), row(1, 0.5)
     cloudy, beaten = row(1, 0.6, 100), row(2, 0.7, 5)
-    assert sweep.pareto([large, worse, small, twin, cloudy, beaten]) == [small, twin, cloudy, large]
+    assert sweep.pareto_front([large, worse, small, twin, cloudy, beaten]) == [small, twin, cloudy, large]
 
 
 def test_the_uplink_is_compared_by_bytes_per_request() -> None:
     few = {"memory_bytes": 8, "devices": 2, "hit_rate_warm": 0.5, "uplink_bytes": 200, "requests": 100}
     many = {"memory_bytes": 4, "devices": 4, "hit_rate_warm": 0.5, "uplink_bytes": 300, "requests": 200}
-    assert sweep.pareto([few, many]) == [many]
+    assert sweep.pareto_front([few, many]) == [many]
 
 
 def test_results_are_averaged_over_seeds(grid: Path, tmp_path: Path) -> None:
-    scenarios = [changed(scenario, {"seed": seed}) for scenario in sweep.scenarios_of(grid)[:2] for seed in (1, 2)]
+    scenarios = [apply_overrides(scenario, {"seed": seed}) for scenario in sweep.load_grid(grid)[:2] for seed in (1, 2)]
     rows = [row for _, row in sorted(sweep.run(scenarios, tmp_path / "out.csv", 1, None))]
-    small, large = sweep.means(rows)
+    small, large = sweep.average_over_seeds(rows)
     assert small["runs"] == large["runs"] == 2
     assert small["policy"] != large["policy"]
     assert small["hit_rate_warm"] == (rows[0]["hit_rate_warm"] + rows[1]["hit_rate_warm"]) / 2
-    table = report.sweep_table(rows)
+    table = report.format_sweep(rows)
     assert all(line.split("B")[1].split()[0] == "2" for line in table.splitlines()[2:])
-    few = report.sweep_table(rows, most=1).splitlines()
+    few = report.format_sweep(rows, rows_max=1).splitlines()
     assert "configurations on the Pareto front" in few[0]
 
 
@@ -205,7 +205,7 @@ def test_pareto_front_is_plotted(grid: Path, tmp_path: Path) -> None:
 )
 def test_plot_has_panel_per_varying_setting(varied: list[str], panels: list[str]) -> None:
     same = {"memory_bytes": 8, "devices": 2, "uplink_bytes": 0, "policy": 1}
-    assert [panel.name for panel in sweep_plots._panels([same, same | dict.fromkeys(varied, 9)])] == panels
+    assert [panel.name for panel in sweep_plots._choose_panels([same, same | dict.fromkeys(varied, 9)])] == panels
 
 
 @pytest.mark.parametrize(
@@ -276,7 +276,7 @@ def test_a_missing_dask_cluster_is_an_error(
     grid: Path, tmp_path: Path, address: str, reason: str, monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:  # fmt: skip
-    monkeypatch.setattr(sweep, "DASK_WITHIN_S", 0.2)
+    monkeypatch.setattr(sweep, "DASK_TIMEOUT_S", 0.2)
     gc.collect()  # Dask's thread waits for itself for 10 s if it is the one to find an earlier client in the garbage
     arguments = ["sweep", str(grid), "--out", str(tmp_path / "out.csv"), "--quiet", "--dask", address]
     assert cli.main(arguments) == 2

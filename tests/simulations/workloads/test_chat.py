@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from edgecache.protocol.errors import InvalidValue
-from edgecache.simulations.record import Answer
-from edgecache.simulations.scenario import SCENARIOS, changed
+from edgecache.simulations.record import Outcome
+from edgecache.simulations.scenario import SCENARIOS, apply_overrides
 from edgecache.simulations.workloads.chat import Chat
 from edgecache.simulations.workloads.requests import Requests
 from edgecache.simulations.world import simulate
@@ -30,10 +30,10 @@ def one_chat(devices: int) -> Requests:
 def test_request_and_encode_counts_match_real_model() -> None:
     """With SmolVLM: 1, 2, 2, 2, 2 pictures without a cache, 1, 1, 0, 0, 0 with it, and none on a second device."""
     requests = one_chat(2)
-    record = simulate(changed(SCENARIOS["chat"], {"devices": 2, "hours": 0.5}), requests=requests)
+    record = simulate(apply_overrides(SCENARIOS["chat"], {"devices": 2, "hours": 0.5}), requests=requests)
     turn = (requests.times // 60).astype(int)
     asked = np.bincount(turn)
-    encoded = np.bincount(turn, record.answers == Answer.ENCODER)
+    encoded = np.bincount(turn, record.outcomes == Outcome.ENCODER)
     brought = [photo is not None for photo, _ in TURNS]
     assert asked[:5].tolist() == asked[10:].tolist() == np.cumsum(brought).tolist()
     assert encoded[:5].tolist() == brought

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 from edgecache.simulations.faults import FAULTS
-from edgecache.simulations.machines.devices import DEVICES, MODELS, NUMBERS
+from edgecache.simulations.machines.devices import DEVICES, MEASUREMENTS, MODELS
 from edgecache.simulations.machines.links import LINKS
 from edgecache.simulations.scenario import SCENARIOS
-from edgecache.simulations.workloads.catalogue import WORKLOADS
+from edgecache.simulations.workloads.catalog import WORKLOADS
 
 TEXT = (Path(__file__).parents[3] / "docs" / "simulations.md").read_text()
 
@@ -30,5 +30,12 @@ def test_each_parameter_of_a_workload_is_documented(name: str) -> None:
 
 
 def test_all_names_for_a_scenario_are_documented() -> None:
-    for name in (*FAULTS, *DEVICES, *MODELS, *NUMBERS, *(link for link in LINKS if link != "loopback"), *SCENARIOS):
+    for name in (
+        *FAULTS,
+        *DEVICES,
+        *MODELS,
+        *MEASUREMENTS,
+        *(link for link in LINKS if link != "loopback"),
+        *SCENARIOS,
+    ):
         assert name in TEXT, name

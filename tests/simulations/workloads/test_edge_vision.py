@@ -9,20 +9,20 @@ from collections import Counter, defaultdict
 
 import pytest
 from edgecache.protocol.errors import InvalidValue
-from edgecache.simulations.workloads.edge_vision import HOUR_S, EdgeVision, Look
+from edgecache.simulations.workloads.edge_vision import HOUR_S, CameraRequest, EdgeVision
 
 SMALL = EdgeVision(cameras=3, things_per_scene=200)
 
 
-def looks(site: EdgeVision, seed: int = 1) -> list[Look]:
-    return list(site.looks(seed))
+def looks(site: EdgeVision, seed: int = 1) -> list[CameraRequest]:
+    return list(site.requests(seed))
 
 
-def kind(look: Look) -> str:
+def kind(look: CameraRequest) -> str:
     return look.key.split("/")[0]
 
 
-def scene(look: Look) -> int:
+def scene(look: CameraRequest) -> int:
     return int(look.key.split("/")[1])
 
 
@@ -43,7 +43,7 @@ def test_different_seeds_give_different_sites() -> None:
 def test_requests_do_not_depend_on_hash_seed() -> None:
     program = (
         "import hashlib; from edgecache.simulations.workloads.edge_vision import EdgeVision;"
-        "print(hashlib.sha256(repr([*EdgeVision(cameras=1, things_per_scene=50).looks(3)]).encode()).hexdigest())"
+        "print(hashlib.sha256(repr([*EdgeVision(cameras=1, things_per_scene=50).requests(3)]).encode()).hexdigest())"
     )
 
     def digest(hash_seed: str) -> bytes:

@@ -7,14 +7,14 @@ from typing import Any
 import numpy as np
 import pytest
 from edgecache.protocol.errors import InvalidValue
-from edgecache.simulations.workloads.catalogue import WORKLOADS, workload
-from edgecache.simulations.workloads.requests import Requests, numbered
+from edgecache.simulations.workloads.catalog import WORKLOADS, create_workload
+from edgecache.simulations.workloads.requests import Requests, pack_ids
 
 NAMES = sorted(WORKLOADS)
 
 
 def made(name: str, devices: int = 6, hours: float = 3.0, seed: int = 1, **parameters: float) -> Requests:
-    return workload(name, parameters).requests(devices, hours, np.random.default_rng(seed))
+    return create_workload(name, parameters).requests(devices, hours, np.random.default_rng(seed))
 
 
 def seen_by_others(requests: Requests) -> float:
@@ -90,9 +90,9 @@ def test_camera_requests_new_image_only_for_key_frames() -> None:
 
 def test_packed_ids_do_not_collide() -> None:
     most = 2**26 - 1
-    assert len(set(numbered(1, np.array([0, most, 0, most]), np.array([0, 0, most, most])).tolist())) == 4
+    assert len(set(pack_ids(1, np.array([0, most, 0, most]), np.array([0, 0, most, most])).tolist())) == 4
     with pytest.raises(InvalidValue, match="more than 67,108,864 items of one kind"):
-        numbered(1, 0, np.array([most + 1]))
+        pack_ids(1, 0, np.array([most + 1]))
 
 
 def test_synthetic_digests_are_unique() -> None:
@@ -131,4 +131,4 @@ def test_synthetic_digests_are_unique() -> None:
 )
 def test_invalid_parameter_is_reported(name: str, parameters: dict[str, float], reason: str) -> None:
     with pytest.raises(InvalidValue, match=reason.replace(".", r"\.")):
-        workload(name, parameters)
+        create_workload(name, parameters)

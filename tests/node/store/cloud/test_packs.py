@@ -8,8 +8,8 @@ import random
 import pytest
 from edgecache.common.objectstore import names
 from edgecache.common.objectstore.pack import PackWriter
-from edgecache.node.store.cloud.cloud import CloudTier
-from edgecache.node.store.cloud.objects import ObjectsRemote
+from edgecache.node.store.cloud.cloud_tier import CloudTier
+from edgecache.node.store.cloud.object_backend import ObjectBackend
 from edgecache.node.store.cloud.packs import REFRESH_S, RETRY_S
 from edgecache.node.store.cloud.queue import WriteQueue
 from edgecache.protocol.payload import Payload
@@ -17,7 +17,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.common.objectstore.faulty import FaultyObjects
 
-from .test_cloud import ENCODER, cloud, payload, put
+from .test_cloud_tier import ENCODER, cloud, payload, put
 
 # -- packs ------------------------------------------------------------------------------------------------------
 
@@ -27,8 +27,8 @@ async def packed(objects: FaultyObjects, *made: Payload) -> str:
     for each in made:
         writer.add(each.key.digest, each.data)
     digest, data = writer.finish()
-    await objects.put(names.pack(ENCODER.digest, digest), data)
-    return names.pack(ENCODER.digest, digest)
+    await objects.put(names.pack_name(ENCODER.digest, digest), data)
+    return names.pack_name(ENCODER.digest, digest)
 
 
 @in_virtual_time
@@ -42,7 +42,7 @@ async def test_features_are_read_out_of_packs_by_range() -> None:
         asked = len(objects.calls)
         assert await tier.get(made[7].key.packed) == made[7].data
         assert len(objects.calls) == asked + 1  # one range, for the index is known
-        assert tier.pays(made[8].key.packed, instead_s=0.2)
+        assert tier.should_query(made[8].key.packed, encode_s=0.2)
 
 
 @in_virtual_time
@@ -50,10 +50,10 @@ async def test_deleted_pack_entry_is_hidden_from_all_nodes() -> None:
     async with cloud() as (tier, objects):
         made = [payload(image) for image in range(3)]
         await packed(objects, *made)
-        await objects.put(names.encoder(ENCODER.digest), names.described(ENCODER))
-        assert await tier.remove_now([made[1].key.digest], 5.0) == 1
+        await objects.put(names.descriptor_name(ENCODER.digest), names.serialize_identity(ENCODER))
+        assert await tier.remove_and_wait([made[1].key.digest], 5.0) == 1
         now = asyncio.get_running_loop().time
-        other = CloudTier(ObjectsRemote(objects, now), now=now, rng=random.Random(2), queue=WriteQueue())
+        other = CloudTier(ObjectBackend(objects, now), now=now, rng=random.Random(2), queue=WriteQueue())
         for node in (tier, other):
             assert await node.get(made[1].key.packed) is None
             assert await node.get(made[2].key.packed) == made[2].data
@@ -70,7 +70,7 @@ async def test_damaged_and_foreign_files_among_packs_are_skipped() -> None:
         good, bad = await packed(objects, made[0]), await packed(objects, made[1])
         objects.held[bad] = objects.held[bad][:-100] + bytes(100)
         await objects.put(f"packs/{ENCODER.digest.hex()}/README", b"hello")
-        await objects.put(names.pack(ENCODER.digest, bytes(32)), b"short")
+        await objects.put(names.pack_name(ENCODER.digest, bytes(32)), b"short")
         assert await tier.get(made[0].key.packed) == made[0].data
         assert await tier.get(made[1].key.packed) is None
         assert good in objects.held

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from edgecache.node.store.cloud.queue import PUT_ATTEMPTS_MAX, REMOVALS_TOGETHER_MAX, Kind, Write, WriteQueue
+from edgecache.node.store.cloud.queue import DELETE_BATCH_MAX, PUT_ATTEMPTS_MAX, Write, WriteKind, WriteQueue
 from edgecache.protocol.keys import digest_of
 
 
@@ -26,15 +26,15 @@ def put(where: WriteQueue, *images: int, must_replace: bool = False, size: int =
         where.put(key(image), data(size), 0.0, must_replace=must_replace)
 
 
-def names(writes: list[Write]) -> list[tuple[Kind, bytes]]:
+def names(writes: list[Write]) -> list[tuple[WriteKind, bytes]]:
     return [(write.kind, write.name) for write in writes]
 
 
 def test_puts_are_written_in_order_of_arrival() -> None:
     made = queue()
     put(made, 1, 2)
-    assert names(made.take()) == [(Kind.PUT, key(1))]
-    assert names(made.take()) == [(Kind.PUT, key(2))]
+    assert names(made.take()) == [(WriteKind.PUT, key(1))]
+    assert names(made.take()) == [(WriteKind.PUT, key(2))]
     assert made.take() == []
 
 
@@ -42,7 +42,7 @@ def test_full_queue_drops_oldest_put() -> None:
     made = queue(puts_bytes_max=1000)
     put(made, *range(12))
     assert (made.dropped_puts, made.queued_bytes) == (2, 1000)
-    assert names(made.take()) == [(Kind.PUT, key(2))]
+    assert names(made.take()) == [(WriteKind.PUT, key(2))]
 
 
 def test_in_flight_writes_count_toward_limit() -> None:
@@ -52,7 +52,7 @@ def test_in_flight_writes_count_toward_limit() -> None:
     put(made, 2)
     assert not made.put(key(3), data(200), 0.0, must_replace=False)
     assert (made.dropped_puts, made.queued_bytes) == (2, 900)
-    made.done(taken)
+    made.mark_done(taken)
     assert made.put(key(4), data(200), 0.0, must_replace=False)
 
 
@@ -66,7 +66,7 @@ def test_dropped_overwrite_queues_delete() -> None:
     made = queue(puts_bytes_max=100)
     put(made, 1, must_replace=True)
     put(made, 2)
-    assert names(made.take()) == [(Kind.REMOVE, key(1))]
+    assert names(made.take()) == [(WriteKind.REMOVE, key(1))]
 
 
 def test_a_later_put_of_a_key_replaces_the_earlier_one() -> None:
@@ -81,39 +81,41 @@ def test_a_later_put_of_a_key_replaces_the_earlier_one() -> None:
 def test_puts_and_deletes_supersede_each_other() -> None:
     made = queue()
     put(made, 1)
-    made.remove(Kind.REMOVE, key(1))
+    made.remove(WriteKind.REMOVE, key(1))
     put(made, 2)
-    made.remove(Kind.REMOVE, key(2))
+    made.remove(WriteKind.REMOVE, key(2))
     put(made, 2)
-    assert names(made.take()) == [(Kind.REMOVE, key(1))]
-    assert names(made.take()) == [(Kind.PUT, key(2))]
+    assert names(made.take()) == [(WriteKind.REMOVE, key(1))]
+    assert names(made.take()) == [(WriteKind.PUT, key(2))]
 
 
-@pytest.mark.parametrize(("kind", "name"), [(Kind.REMOVE_IMAGE, key(1)[:32]), (Kind.REMOVE_ENCODER, key(1)[32:])])
-def test_image_or_encoder_delete_cancels_only_matching_puts(kind: Kind, name: bytes) -> None:
+@pytest.mark.parametrize(
+    ("kind", "name"), [(WriteKind.REMOVE_IMAGE, key(1)[:32]), (WriteKind.REMOVE_ENCODER, key(1)[32:])]
+)
+def test_image_or_encoder_delete_cancels_only_matching_puts(kind: WriteKind, name: bytes) -> None:
     made = queue()
     other = key(2, encoder=2)
     put(made, 1)
     made.put(other, data(), 0.0, must_replace=False)
     made.remove(kind, name)
     assert names(made.take()) == [(kind, name)]
-    assert names(made.take()) == [(Kind.PUT, other)]
+    assert names(made.take()) == [(WriteKind.PUT, other)]
 
 
 def test_deletes_are_prioritized_and_batched() -> None:
-    made = queue(removals_max=REMOVALS_TOGETHER_MAX + 10)
+    made = queue(removals_max=DELETE_BATCH_MAX + 10)
     put(made, 10_000)
-    for image in range(REMOVALS_TOGETHER_MAX + 1):
-        made.remove(Kind.REMOVE, key(image))
-    assert len(made.take()) == REMOVALS_TOGETHER_MAX
-    assert names(made.take()) == [(Kind.REMOVE, key(REMOVALS_TOGETHER_MAX))]
-    assert names(made.take()) == [(Kind.PUT, key(10_000))]
+    for image in range(DELETE_BATCH_MAX + 1):
+        made.remove(WriteKind.REMOVE, key(image))
+    assert len(made.take()) == DELETE_BATCH_MAX
+    assert names(made.take()) == [(WriteKind.REMOVE, key(DELETE_BATCH_MAX))]
+    assert names(made.take()) == [(WriteKind.PUT, key(10_000))]
 
 
 def test_the_number_of_removals_is_bounded() -> None:
     made = queue(removals_max=5)
     for image in range(7):
-        made.remove(Kind.REMOVE, key(image))
+        made.remove(WriteKind.REMOVE, key(image))
     assert made.dropped_removals == 2
     assert [write.name for write in made.take()] == [key(image) for image in range(2, 7)]
 
@@ -124,39 +126,39 @@ def test_writes_to_one_key_are_serialized() -> None:
     first = made.take()
     put(made, 1)
     assert made.take() == []
-    made.done(first)
-    assert names(made.take()) == [(Kind.PUT, key(1))]
+    made.mark_done(first)
+    assert names(made.take()) == [(WriteKind.PUT, key(1))]
 
 
 def test_a_put_waits_for_a_running_removal_of_its_image() -> None:
     made = queue()
-    made.remove(Kind.REMOVE_IMAGE, key(1)[:32])
+    made.remove(WriteKind.REMOVE_IMAGE, key(1)[:32])
     removal = made.take()
     put(made, 1, 2)
-    assert names(made.take()) == [(Kind.PUT, key(2))]
+    assert names(made.take()) == [(WriteKind.PUT, key(2))]
     assert made.take() == []
-    made.done(removal)
-    assert names(made.take()) == [(Kind.PUT, key(1))]
+    made.mark_done(removal)
+    assert names(made.take()) == [(WriteKind.PUT, key(1))]
 
 
 def test_cancel_uploads_drops_queued_puts_and_deletes_in_flight_puts() -> None:
     made = queue()
     put(made, 1, 2)
     first = made.take()
-    made.withdraw(key(1))
-    made.withdraw(key(2))
-    made.withdraw(key(3))
+    made.cancel_uploads(key(1))
+    made.cancel_uploads(key(2))
+    made.cancel_uploads(key(3))
     assert made.take() == []
-    made.done(first)
-    assert names(made.take()) == [(Kind.REMOVE, key(1))]
+    made.mark_done(first)
+    assert names(made.take()) == [(WriteKind.REMOVE, key(1))]
     assert made.take() == []
 
 
 def test_cancel_uploads_accepts_image_digest() -> None:
     made = queue()
     put(made, 1, 2)
-    made.withdraw(key(1)[:32])
-    assert names(made.take()) == [(Kind.PUT, key(2))]
+    made.cancel_uploads(key(1)[:32])
+    assert names(made.take()) == [(WriteKind.PUT, key(2))]
 
 
 def test_a_failed_put_is_retried_first_and_a_limited_number_of_times() -> None:
@@ -164,18 +166,18 @@ def test_a_failed_put_is_retried_first_and_a_limited_number_of_times() -> None:
     put(made, 1, 2)
     for _ in range(PUT_ATTEMPTS_MAX):
         taken = made.take()
-        assert names(taken) == [(Kind.PUT, key(1))]
-        made.failed(taken)
+        assert names(taken) == [(WriteKind.PUT, key(1))]
+        made.mark_failed(taken)
     assert (made.dropped_puts, made.queued_bytes) == (1, 100)
-    assert names(made.take()) == [(Kind.PUT, key(2))]
+    assert names(made.take()) == [(WriteKind.PUT, key(2))]
 
 
 def test_a_failed_removal_is_retried_until_it_succeeds() -> None:
     made = queue()
-    made.remove(Kind.REMOVE, key(1))
+    made.remove(WriteKind.REMOVE, key(1))
     for _ in range(10 * PUT_ATTEMPTS_MAX):
-        made.failed(made.take())
-    assert names(made.take()) == [(Kind.REMOVE, key(1))]
+        made.mark_failed(made.take())
+    assert names(made.take()) == [(WriteKind.REMOVE, key(1))]
 
 
 def test_superseded_put_is_not_retried() -> None:
@@ -183,7 +185,7 @@ def test_superseded_put_is_not_retried() -> None:
     put(made, 1, size=100)
     first = made.take()
     put(made, 1, size=50)
-    made.failed(first)
+    made.mark_failed(first)
     assert (made.queued_bytes, made.dropped_puts) == (50, 0)
 
 
@@ -191,11 +193,11 @@ def test_pending_returns_effective_write() -> None:
     made = queue()
     assert made.pending(key(1)) is None
     put(made, 1)
-    assert (made.pending(key(1)) or Write(Kind.REMOVE, b"")).kind is Kind.PUT
+    assert (made.pending(key(1)) or Write(WriteKind.REMOVE, b"")).kind is WriteKind.PUT
     made.take()
-    assert (made.pending(key(1)) or Write(Kind.REMOVE, b"")).kind is Kind.PUT
-    made.remove(Kind.REMOVE_IMAGE, key(1)[:32])
-    assert (made.pending(key(1)) or Write(Kind.PUT, b"")).kind is Kind.REMOVE_IMAGE
+    assert (made.pending(key(1)) or Write(WriteKind.REMOVE, b"")).kind is WriteKind.PUT
+    made.remove(WriteKind.REMOVE_IMAGE, key(1)[:32])
+    assert (made.pending(key(1)) or Write(WriteKind.PUT, b"")).kind is WriteKind.REMOVE_IMAGE
     assert made.pending(key(2)) is None
 
 
@@ -209,21 +211,25 @@ def test_invariants_hold_after_random_operations(seed: int) -> None:
             case 0 | 1:
                 made.put(key(image, encoder), data(rng.randrange(1, 400)), 0.0, must_replace=rng.random() < 0.5)
             case 2:
-                kind = rng.choice([Kind.REMOVE, Kind.REMOVE_IMAGE, Kind.REMOVE_ENCODER])
+                kind = rng.choice([WriteKind.REMOVE, WriteKind.REMOVE_IMAGE, WriteKind.REMOVE_ENCODER])
                 whole = key(image, encoder)
-                name = {Kind.REMOVE: whole, Kind.REMOVE_IMAGE: whole[:32], Kind.REMOVE_ENCODER: whole[32:]}[kind]
+                name = {
+                    WriteKind.REMOVE: whole,
+                    WriteKind.REMOVE_IMAGE: whole[:32],
+                    WriteKind.REMOVE_ENCODER: whole[32:],
+                }[kind]
                 made.remove(kind, name)
             case 3:
-                made.withdraw(rng.choice([key(image, encoder), key(image)[:32]]))
+                made.cancel_uploads(rng.choice([key(image, encoder), key(image)[:32]]))
             case 4:
                 if taken := made.take():
                     under_way.append(taken)
             case 5 | 6:
                 if under_way:
-                    rng.choice([made.done, made.failed])(under_way.pop(rng.randrange(len(under_way))))
+                    rng.choice([made.mark_done, made.mark_failed])(under_way.pop(rng.randrange(len(under_way))))
         made.check()
     for taken in under_way:
-        made.done(taken)
+        made.mark_done(taken)
     while taken := made.take():
-        made.done(taken)
+        made.mark_done(taken)
     assert (len(made), made.queued_bytes) == (0, 0)

@@ -9,14 +9,14 @@ import random
 
 import pytest
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.store.disk import disk
-from edgecache.node.store.disk.disk import DiskStore
-from edgecache.node.store.disk.threads import NoThreads
+from edgecache.node.store.disk import disk_store
+from edgecache.node.store.disk.disk_store import DiskStore
+from edgecache.node.store.disk.executors import InlineExecutor
 from edgecache.protocol.errors import CorruptPayload
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .test_disk import MIB, data, key, loaded, unrotted, written
+from .test_disk_store import MIB, data, get_if_intact, key, open_store, wait_until_written
 
 # -- the disk fails ---------------------------------------------------------------------------------------------
 
@@ -29,7 +29,7 @@ def spoiled(directory: MemoryDirectory, offset: int) -> None:
 @pytest.mark.parametrize("offset", [4096 + 10, 4096 + 50, 4096 + 100, 4096 + 150_000])
 async def test_a_flipped_bit_is_a_miss_and_the_entry_is_gone(offset: int) -> None:
     directory = MemoryDirectory()
-    store = await loaded(directory)
+    store = await open_store(directory)
     store.put(key(1), data(1))
     await store.flush()
     spoiled(directory, offset)
@@ -39,14 +39,14 @@ async def test_a_flipped_bit_is_a_miss_and_the_entry_is_gone(offset: int) -> Non
     assert key(1) not in store
     await store.flush()
     assert len(store) == 0
-    assert len(await loaded(directory.reopened())) == 0
+    assert len(await open_store(directory.after_process_crash())) == 0
     await store.close()
 
 
 @in_virtual_time
 async def test_a_bad_block_is_a_miss_and_other_errors_are_raised() -> None:
     directory = MemoryDirectory()
-    store = await loaded(directory)
+    store = await open_store(directory)
     for number in (1, 2):
         store.put(key(number), data(number))
     await store.flush()
@@ -65,22 +65,22 @@ async def test_a_bad_block_is_a_miss_and_other_errors_are_raised() -> None:
 async def test_on_a_full_disk_new_entries_replace_old_ones(caplog: pytest.LogCaptureFixture) -> None:
     directory = MemoryDirectory()
     directory.free_bytes = 3 * MIB + 5000
-    store = await loaded(directory)
+    store = await open_store(directory)
     for number in range(40):
         store.put(key(number), data(number))
-        await written(store)
-    assert store.trouble is not None
-    assert "cannot grow: No space left on device" in store.trouble
+        await wait_until_written(store)
+    assert store.last_error is not None
+    assert "cannot grow: No space left on device" in store.last_error
     assert len(store) == 18, "three segments"
     assert await store.get(key(39)) == data(39)
     store.check()
     directory.free_bytes = 100 * MIB
-    await asyncio.sleep(disk.RETRY_S + 1)
-    assert store.trouble is None
+    await asyncio.sleep(disk_store.RETRY_S + 1)
+    assert store.last_error is None
     assert "disk store has recovered" in caplog.text
     for number in range(40, 80):
         store.put(key(number), data(number))
-        await written(store)
+        await wait_until_written(store)
     assert len(store) == 58
     await store.close()
 
@@ -89,10 +89,10 @@ async def test_on_a_full_disk_new_entries_replace_old_ones(caplog: pytest.LogCap
 async def test_a_full_disk_without_segments_accepts_nothing_and_reports_it() -> None:
     directory = MemoryDirectory()
     directory.free_bytes = 1000
-    store = await loaded(directory)
+    store = await open_store(directory)
     store.put(key(1), data(1))
     assert not await store.flush(key(1))
-    assert store.trouble is not None
+    assert store.last_error is not None
     assert await store.get(key(1)) is None
     store.check()
     await store.close()
@@ -101,22 +101,22 @@ async def test_a_full_disk_without_segments_accepts_nothing_and_reports_it() -> 
 @in_virtual_time
 async def test_preallocated_store_stays_healthy_on_full_disk() -> None:
     directory = MemoryDirectory()
-    store = await loaded(directory)
+    store = await open_store(directory)
     for number in range(18):
         store.put(key(number), data(number))
     await store.flush()
     directory.free_bytes = 0
-    await asyncio.sleep(disk.SAVE_HISTORY_S + 1)  # There is no space for the access history.
-    assert store.trouble is None
+    await asyncio.sleep(disk_store.SAVE_HISTORY_S + 1)  # There is no space for the access history.
+    assert store.last_error is None
     assert store.remove(key(1))
     assert await store.flush()
     store.put(key(20), data(20, 70_000))  # This size needs a new segment.
     await store.flush()
-    assert store.trouble is not None
+    assert store.last_error is not None
     removed = next(iter(store))
     assert store.remove(removed)
     assert await store.flush(), "a removal needs no room"
-    assert removed not in await loaded(directory.reopened())
+    assert removed not in await open_store(directory.after_process_crash())
     await store.close()
 
 
@@ -124,15 +124,15 @@ async def test_preallocated_store_stays_healthy_on_full_disk() -> None:
 async def test_enospc_on_write_loses_few_entries() -> None:
     """Simulate a copy-on-write file system such as btrfs, where overwrites need free space."""
     directory = MemoryDirectory()
-    store = await loaded(directory)
+    store = await open_store(directory)
     for number in range(200):
         store.put(key(number), data(number))
-        await written(store)
+        await wait_until_written(store)
     before = len(store)
     directory.error = errno.ENOSPC
     for number in range(200, 300):
         store.put(key(number), data(number))
-        await written(store)
+        await wait_until_written(store)
     assert len(store) >= before - 2
     store.remove(next(iter(store)))
     assert not await store.flush(), "the removal would be forgotten by a restart"
@@ -143,7 +143,7 @@ async def test_enospc_on_write_loses_few_entries() -> None:
 @in_virtual_time
 async def test_read_only_disk_serves_reads_and_recovers() -> None:
     directory = MemoryDirectory()
-    store = await loaded(directory)
+    store = await open_store(directory)
     store.put(key(1), data(1))
     store.put(key(2), data(2))
     await store.flush()
@@ -151,27 +151,29 @@ async def test_read_only_disk_serves_reads_and_recovers() -> None:
     store.put(key(3), data(3))
     store.remove(key(2))
     assert not await store.flush(key(3))
-    assert store.trouble is not None
-    assert "Read-only file system" in store.trouble
+    assert store.last_error is not None
+    assert "Read-only file system" in store.last_error
     assert not store.put(key(4), data(4)), "memory only"
     assert await store.get(key(1)) == data(1)
     assert await store.get(key(2)) is None
     store.check()
     directory.error = None
-    await asyncio.sleep(disk.RETRY_S + 1)
-    assert store.trouble is None
+    await asyncio.sleep(disk_store.RETRY_S + 1)
+    assert store.last_error is None
     store.put(key(4), data(4))
     assert await store.flush(key(4))
-    assert sorted(await loaded(directory.reopened())) == sorted([key(1), key(4)]), "the removal was not forgotten"
+    assert sorted(await open_store(directory.after_process_crash())) == sorted([key(1), key(4)]), (
+        "the removal was not forgotten"
+    )
     await store.close()
 
 
 @in_virtual_time
 async def test_entries_that_could_not_be_synced_are_dropped() -> None:
     directory = MemoryDirectory()
-    store = await loaded(directory)
+    store = await open_store(directory)
     store.put(key(1), data(1))
-    await written(store)
+    await wait_until_written(store)
     directory.error = errno.EIO
     assert not await store.flush(key(1))
     assert key(1) not in store
@@ -182,7 +184,7 @@ async def test_entries_that_could_not_be_synced_are_dropped() -> None:
 @in_virtual_time
 async def test_externally_deleted_segments_stay_readable_until_restart() -> None:
     directory = MemoryDirectory()
-    store = await loaded(directory)
+    store = await open_store(directory)
     for number in range(90):
         store.put(key(number), data(number))
     await store.flush()
@@ -213,16 +215,16 @@ async def test_a_directory_that_cannot_be_opened_is_tried_again(caplog: pytest.L
         return directory
 
     store = DiskStore(
-        open_directory, 16 * MIB, LRU, threads=NoThreads(), entries_max=10, now=asyncio.get_running_loop().time
+        open_directory, 16 * MIB, LRU, threads=InlineExecutor(), entries_max=10, now=asyncio.get_running_loop().time
     )
     store.start()
     await store.ready()
-    assert store.trouble == "the disk store cannot be opened: Permission denied"
+    assert store.last_error == "the disk store cannot be opened: Permission denied"
     assert not store.put(key(1), data(1))
     assert not await store.flush()
     failing = False
-    await asyncio.sleep(disk.RETRY_S + 1)
-    assert store.trouble is None
+    await asyncio.sleep(disk_store.RETRY_S + 1)
+    assert store.last_error is None
     assert store.put(key(1), data(1))
     assert await store.flush(key(1))
     await store.close()
@@ -232,10 +234,10 @@ async def test_a_directory_that_cannot_be_opened_is_tried_again(caplog: pytest.L
 async def test_failure_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     directory = MemoryDirectory()
     directory.free_bytes = 0
-    store = await loaded(directory)
+    store = await open_store(directory)
     for number in range(20):
         store.put(key(number), data(number))
-        await written(store)
+        await wait_until_written(store)
     await asyncio.sleep(100)
     assert [record.levelno for record in caplog.records].count(logging.ERROR) == 1
     await store.close()
@@ -250,7 +252,7 @@ async def test_a_power_cut_loses_no_synced_entry(seed: int) -> None:
     """Cut the power at a random point during puts, overwrites, deletes, evictions and moves."""
     rng = random.Random(seed)
     directory = MemoryDirectory()
-    store = await loaded(directory)
+    store = await open_store(directory)
     put: dict[bytes, set[bytes]] = {}  # everything ever put under a key
     acceptable: dict[bytes, set[bytes]] = {}  # For each flushed key, the flushed value and all later ones.
     for step in range(rng.randrange(40, 160)):
@@ -270,11 +272,11 @@ async def test_a_power_cut_loses_no_synced_entry(seed: int) -> None:
         else:
             await store.flush()
             acceptable = {held: {bytes(found)} for held in store if (found := await store.get(held)) is not None}
-    again = await loaded(directory.after_power_cut(rng))
-    assert again.trouble is None
+    again = await open_store(directory.after_power_cut(rng))
+    assert again.last_error is None
     again.check()
     for name, versions in put.items():
-        found = await unrotted(again, name)
+        found = await get_if_intact(again, name)
         assert found is None or bytes(found) in versions, "never torn, never another key's"
         if name in acceptable and not store.evictions:
             assert found is not None

@@ -7,7 +7,7 @@ from edgecache.node.store.disk.segments import SegmentFiles
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .test_disk import MIB, data, key, loaded
+from .test_disk_store import MIB, data, key, open_store
 
 
 def contains(contents, value):
@@ -18,7 +18,7 @@ def contains(contents, value):
 @in_virtual_time
 async def test_only_live_entries_remain_after_deletes_overwrites_evictions_and_drains(seed):
     rng, directory, values, files = random.Random(seed), MemoryDirectory(), [], set()
-    store = await loaded(directory, MIB)
+    store = await open_store(directory, MIB)
     for number in range(150):
         values.append(data(number, (40_000, 9_000, 25_000)[number // 50] - rng.randrange(100)))
         store.put(key(rng.randrange(60)), values[-1])
@@ -38,12 +38,12 @@ async def test_data_left_by_a_crash_or_an_earlier_release_is_erased_after_a_rest
     directory, value = MemoryDirectory(), data(1, 3 * MIB)
     with monkeypatch.context() as patch:
         patch.setattr(SegmentFiles, "zero", lambda self, places: None)
-        store = await loaded(directory)
+        store = await open_store(directory)
         store.put(key(1), value)
         await store.flush()
         store.remove(key(1))
         await store.close()
     contents = [directory.open(name).durable for name in directory.names()]
     assert contains(contents, value)
-    await (await loaded(directory)).close()
+    await (await open_store(directory)).close()
     assert not contains(contents, value)

@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.store.disk.disk import READS_MAX, DiskStore
+from edgecache.node.store.disk.disk_store import READS_MAX, DiskStore
+from edgecache.node.store.disk.executors import ThreadedExecutor
 from edgecache.node.store.disk.files import RealDirectory
-from edgecache.node.store.disk.threads import RealThreads
 
-from .test_disk import MIB, data, key, unrotted
+from .test_disk_store import MIB, data, get_if_intact, key
 
 
 async def opened(path: Path, capacity_bytes: int = 16 * MIB) -> DiskStore:
     store = DiskStore(
-        lambda: RealDirectory(path), capacity_bytes, LRU, threads=RealThreads(READS_MAX), entries_max=10_000
+        lambda: RealDirectory(path), capacity_bytes, LRU, threads=ThreadedExecutor(READS_MAX), entries_max=10_000
     )
     store.start()
     await store.ready()
@@ -130,10 +130,10 @@ async def test_real_files_survive_a_restart_and_keep_their_bound(tmp_path: Path)
 async def test_second_store_reports_locked_directory(tmp_path: Path) -> None:
     first = await opened(tmp_path)
     second = await opened(tmp_path)
-    assert second.trouble == "the disk store cannot be opened: Resource temporarily unavailable"
+    assert second.last_error == "the disk store cannot be opened: Resource temporarily unavailable"
     assert not second.put(key(1), data(1))
     await second.close()
-    assert first.trouble is None
+    assert first.last_error is None
     await first.close()
 
 
@@ -158,7 +158,7 @@ async def test_flipped_bits_are_misses_and_never_wrong_features(tmp_path: Path, 
     rot(tmp_path, rng)
     again = await opened(tmp_path)
     for number in range(60):
-        found = await unrotted(again, key(number))
+        found = await get_if_intact(again, key(number))
         assert found is None or found == data(number, len(found))
     again.put(key(99), data(99))
     assert await again.flush(key(99))
@@ -169,9 +169,9 @@ async def test_flipped_bits_are_misses_and_never_wrong_features(tmp_path: Path, 
 _FULL = """
 import asyncio, resource, signal, sys
 from pathlib import Path
-from edgecache.node.store.disk.disk import DiskStore
+from edgecache.node.store.disk.disk_store import DiskStore
 from tests.node.store.disk.test_files import opened
-from tests.node.store.disk.test_disk import MIB, data, key
+from tests.node.store.disk.test_disk_store import MIB, data, key
 
 async def main():
     signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
@@ -179,14 +179,14 @@ async def main():
     store = await opened(Path(sys.argv[1]))
     store.put(key(1), data(1))
     assert not await store.flush(key(1))
-    print(store.trouble)
+    print(store.last_error)
     resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
     store._retry_at = 0
     store.put(key(1), data(1))
     await store.flush()
     store.put(key(1), data(1))
     assert await store.flush(key(1))
-    assert store.trouble is None
+    assert store.last_error is None
     await store.close()
 
 asyncio.run(main())
@@ -213,12 +213,12 @@ def unwritable(tmp_path: Path) -> Path:
 
 async def test_a_directory_without_write_permission_is_reported(unwritable: Path) -> None:
     store = await opened(unwritable / "store")
-    assert store.trouble == "the disk store cannot be opened: Permission denied"
+    assert store.last_error == "the disk store cannot be opened: Permission denied"
     await store.close()
 
 
 async def test_a_file_in_place_of_the_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "store").write_text("a file")
     store = await opened(tmp_path / "store")
-    assert store.trouble == f"the disk store cannot be opened: {os.strerror(errno.EEXIST)}"
+    assert store.last_error == f"the disk store cannot be opened: {os.strerror(errno.EEXIST)}"
     await store.close()

@@ -13,7 +13,7 @@ def filled(*sizes: int) -> PutQueue:
 
 
 def keys(queue: PutQueue, bytes_max: int) -> list[bytes]:
-    return [key for key, _ in queue.batch(bytes_max)]
+    return [key for key, _ in queue.peek_batch(bytes_max)]
 
 
 def test_a_batch_has_the_oldest_writes_and_at_least_one() -> None:
@@ -28,7 +28,7 @@ def test_a_later_write_of_a_key_moves_to_the_end() -> None:
     queue = filled(100, 200)
     queue.add(b"0", None)
     assert keys(queue, 1000) == [b"1", b"0"]
-    assert (queue.nbytes, queue.accepted) == (200, 3)
+    assert (queue.nbytes, queue.last_number) == (200, 3)
     put = queue.get(b"0")
     assert put is not None
     assert put.data is None
@@ -37,17 +37,17 @@ def test_a_later_write_of_a_key_moves_to_the_end() -> None:
 
 def test_put_during_write_stays_queued() -> None:
     queue = filled(100)
-    [(key, put)] = queue.batch(1000)
+    [(key, put)] = queue.peek_batch(1000)
     queue.add(key, memoryview(bytes(50)))
-    queue.done(key, put)
-    assert (key in queue, queue.nbytes, queue.written) == (True, 50, 1)
-    [(key, put)] = queue.batch(1000)
-    queue.done(key, put)
-    assert (len(queue), queue.nbytes, queue.written) == (0, 0, 2)
+    queue.mark_done(key, put)
+    assert (key in queue, queue.nbytes, queue.completed_number) == (True, 50, 1)
+    [(key, put)] = queue.peek_batch(1000)
+    queue.mark_done(key, put)
+    assert (len(queue), queue.nbytes, queue.completed_number) == (0, 0, 2)
 
 
 def test_clear_counts_puts_and_not_removals() -> None:
     queue = filled(1, 2)
     queue.add(b"gone", None)
     assert queue.clear() == 2
-    assert (len(queue), queue.nbytes, queue.written) == (0, 0, 3)
+    assert (len(queue), queue.nbytes, queue.completed_number) == (0, 0, 3)

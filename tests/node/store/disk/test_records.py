@@ -5,40 +5,40 @@ from __future__ import annotations
 import random
 
 import pytest
-from edgecache.node.store.disk.records import ERASED, HEADER_BYTES, Header, data_of, header_of, read_header
+from edgecache.node.store.disk.records import ERASED_HEADER, HEADER_BYTES, Header, pack_header, read_data, read_header
 
 KEY = bytes(range(64))
 DATA = b"features" * 20
 
 
 def record() -> bytes:
-    return header_of(KEY, 7, memoryview(DATA)) + DATA
+    return pack_header(KEY, 7, memoryview(DATA)) + DATA
 
 
 def test_record_round_trip() -> None:
     header = read_header(record())
     assert header is not None
     assert (header.key, header.sequence, header.data_bytes) == (KEY, 7, len(DATA))
-    assert bytes(data_of(record(), KEY, 7) or b"") == DATA
+    assert bytes(read_data(record(), KEY, 7) or b"") == DATA
 
 
 @pytest.mark.parametrize("at", range(HEADER_BYTES + len(DATA)))
 def test_any_flipped_bit_is_detected(at: int) -> None:
     damaged = bytearray(record())
     damaged[at] ^= 1 << random.Random(at).randrange(8)
-    assert data_of(bytes(damaged), KEY, 7) is None
+    assert read_data(bytes(damaged), KEY, 7) is None
 
 
 @pytest.mark.parametrize("length", [0, 1, HEADER_BYTES - 1, HEADER_BYTES, HEADER_BYTES + len(DATA) - 1])
 def test_a_truncated_record_is_invalid(length: int) -> None:
-    assert data_of(record()[:length], KEY, 7) is None
+    assert read_data(record()[:length], KEY, 7) is None
 
 
 def test_a_record_of_another_key_or_an_older_one_is_not_returned() -> None:
-    assert data_of(record(), bytes(64), 7) is None
-    assert data_of(record(), KEY, 8) is None
+    assert read_data(record(), bytes(64), 7) is None
+    assert read_data(record(), KEY, 8) is None
 
 
 def test_an_erased_slot_holds_nothing() -> None:
-    assert read_header(ERASED) is None
+    assert read_header(ERASED_HEADER) is None
     assert isinstance(read_header(record()), Header)

@@ -8,9 +8,9 @@ import pytest
 from edgecache.node.store.disk.slots import (
     SEGMENT_BYTES_MIN,
     SEGMENT_HEADER_BYTES,
-    Place,
     Segment,
-    Slots,
+    SlotLocation,
+    SlotTable,
     segment_bytes_for,
     slot_bytes_for,
 )
@@ -32,75 +32,75 @@ def test_a_segment_is_a_256th_of_the_store_and_256_kib_at_least() -> None:
 
 def test_a_segment_has_eight_slots_unless_the_store_is_small() -> None:
     for capacity_bytes, slot_bytes, slots in ((64 * MIB, 155_648, 8), (64 * MIB, MIB, 2), (4096 * MIB, 155_648, 107)):
-        segment = Slots(capacity_bytes).next_segment(slot_bytes)
+        segment = SlotTable(capacity_bytes).next_segment(slot_bytes)
         assert segment is not None
         assert segment.slots == slots
         assert segment.nbytes == SEGMENT_HEADER_BYTES + slots * slot_bytes, "nothing is left over"
 
 
 def test_segments_are_created_up_to_capacity() -> None:
-    slots = Slots(3 * 260 * 1024)
+    slots = SlotTable(3 * 260 * 1024)
     for number in range(3):
         segment = slots.next_segment(4096)
         assert segment == Segment(number, 4096, 260 * 1024)
         slots.add(segment)
-    assert slots.held_bytes == slots.capacity_bytes
+    assert slots.allocated_bytes == slots.capacity_bytes
     assert slots.next_segment(4096) is None
 
 
 def test_reserved_bytes_count_toward_capacity() -> None:
-    slots = Slots(520 * 1024)
-    assert slots.next_segment(4096, taken_bytes=260 * 1024) is not None
-    assert slots.next_segment(4096, taken_bytes=260 * 1024 + 1) is None
+    slots = SlotTable(520 * 1024)
+    assert slots.next_segment(4096, reserved_bytes=260 * 1024) is not None
+    assert slots.next_segment(4096, reserved_bytes=260 * 1024 + 1) is None
 
 
 def test_a_record_larger_than_a_segment_has_one_of_its_own() -> None:
-    segment = Slots(16 * MIB).next_segment(3 * MIB)
+    segment = SlotTable(16 * MIB).next_segment(3 * MIB)
     assert segment == Segment(0, 3 * MIB, 3 * MIB + SEGMENT_HEADER_BYTES)
     assert segment.slots == 1
 
 
 def test_a_slightly_larger_slot_is_used_before_evicting() -> None:
-    slots = Slots(MIB)
+    slots = SlotTable(MIB)
     slots.add(Segment(0, 4096, MIB))
-    assert slots.take_larger(3600, b"far too small") is None
-    assert slots.take_larger(4096, b"not larger") is None
-    assert slots.take_larger(3700, b"key") == Place(0, 0)
+    assert slots.reserve_larger(3600, b"far too small") is None
+    assert slots.reserve_larger(4096, b"not larger") is None
+    assert slots.reserve_larger(3700, b"key") == SlotLocation(0, 0)
 
 
 def test_freed_slot_is_reused() -> None:
-    slots = Slots(MIB)
+    slots = SlotTable(MIB)
     slots.add(Segment(0, 256 * 1024, MIB))  # three slots, for the header takes a page
-    places = [slots.take(256 * 1024, b"%d" % n) for n in range(4)]
-    assert places[:3] == [Place(0, 0), Place(0, 1), Place(0, 2)]
+    places = [slots.reserve(256 * 1024, b"%d" % n) for n in range(4)]
+    assert places[:3] == [SlotLocation(0, 0), SlotLocation(0, 1), SlotLocation(0, 2)]
     assert places[3] is None
-    slots.free(Place(0, 1))
-    assert slots.take(256 * 1024, b"again") == Place(0, 1)
+    slots.free(SlotLocation(0, 1))
+    assert slots.reserve(256 * 1024, b"again") == SlotLocation(0, 1)
 
 
 def test_a_segment_is_drained_once_its_entries_fit_elsewhere() -> None:
-    slots = Slots(2 * MIB)
+    slots = SlotTable(2 * MIB)
     for number in range(2):
         slots.add(Segment(number, 256 * 1024, MIB))
-    places = [slots.take(256 * 1024, b"%d" % n) for n in range(6)]
+    places = [slots.reserve(256 * 1024, b"%d" % n) for n in range(6)]
     for place in places[:2]:
         assert place is not None
         slots.free(place)
-    assert slots.to_drain(1024) is None  # one entry is left in segment 0, and segment 1 is full
-    slots.free(Place(1, 0))
-    assert slots.to_drain(1024) == 0
-    assert slots.to_drain(256 * 1024) is None, "its own size has no use for that"
-    assert slots.to_drain(1024, without={0}) is None
+    assert slots.find_drainable(1024) is None  # one entry is left in segment 0, and segment 1 is full
+    slots.free(SlotLocation(1, 0))
+    assert slots.find_drainable(1024) == 0
+    assert slots.find_drainable(256 * 1024) is None, "its own size has no use for that"
+    assert slots.find_drainable(1024, exclude={0}) is None
 
 
 def test_invariants_hold_after_random_operations() -> None:
     rng = random.Random(1)
-    slots = Slots(8 * MIB)
-    held: list[Place] = []
+    slots = SlotTable(8 * MIB)
+    held: list[SlotLocation] = []
     for step in range(3000):
         size = rng.choice((1024, 65536, 98304))
         if rng.random() < 0.55:
-            place = slots.take(size, b"%d" % step)
+            place = slots.reserve(size, b"%d" % step)
             if place is not None:
                 held.append(place)
             elif (segment := slots.next_segment(size)) is not None:
@@ -110,5 +110,5 @@ def test_invariants_hold_after_random_operations() -> None:
         if step % 100 == 0:
             slots.check()
     for number in [segment.number for segment in slots.segments()]:
-        slots.lose(number)
-    assert slots.held_bytes == 0
+        slots.remove_segment(number)
+    assert slots.allocated_bytes == 0

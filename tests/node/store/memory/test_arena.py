@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from edgecache.node.store.memory import arena as module
-from edgecache.node.store.memory.arena import ARRIVING_BYTES_MAX, Arena
+from edgecache.node.store.memory.arena import RECEIVE_IN_PLACE_BYTES_MAX, Arena
 from edgecache.node.store.memory.shared import SharedMemory
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
@@ -48,7 +48,7 @@ def resident() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
 
 
-class Kernel(mmap.mmap):
+class LargePageMapping(mmap.mmap):
     """Emulates larger pages by rejecting unaligned offsets and rounding lengths up."""
 
     page = 0
@@ -62,7 +62,7 @@ class Kernel(mmap.mmap):
 
 @pytest.mark.parametrize("page", [4096, 16384, 65536])
 def test_payloads_stay_intact_under_churn(monkeypatch: pytest.MonkeyPatch, page: int) -> None:
-    monkeypatch.setattr(mmap, "mmap", type("Mapping", (Kernel,), {"page": page}))
+    monkeypatch.setattr(mmap, "mmap", type("Mapping", (LargePageMapping,), {"page": page}))
     arena, rng = Arena(4 * MIB, page), np.random.default_rng(page)
     made = {image: payload(image, tokens=int(rng.choice([3, 16, 100, 1000]))) for image in range(150)}
     kept: dict[int, Payload] = {}
@@ -91,19 +91,19 @@ def test_a_payload_is_unchanged_in_the_arena() -> None:
 
 def test_a_payload_received_into_a_slot_is_not_copied() -> None:
     arena, made = Arena(MIB), payload(1)
-    slot = arena.arriving(made.nbytes, MIB)
+    slot = arena.allocate_receive_buffer(made.nbytes, MIB)
     slot[:] = made.data
     arrived = payloads.parse(slot)
     kept = arena.place(arrived, MIB)
     assert kept is not None
     assert np.shares_memory(np.frombuffer(kept.data, np.uint8), np.frombuffer(slot, np.uint8))
-    assert not isinstance(kept.held, memoryview)  # which would weigh as much as a small payload
+    assert not isinstance(kept.buffer, memoryview)  # which would weigh as much as a small payload
     assert arena.used_bytes == arena.footprint(made)
 
 
 def test_part_of_a_slot_is_copied() -> None:
     arena, made = Arena(MIB), payload(1)
-    slot = arena.arriving(made.nbytes + 64, MIB)
+    slot = arena.allocate_receive_buffer(made.nbytes + 64, MIB)
     slot[: made.nbytes] = made.data
     arrived = payloads.parse(slot[: made.nbytes])
     kept = arena.place(arrived, MIB)
@@ -111,10 +111,10 @@ def test_part_of_a_slot_is_copied() -> None:
     assert kept is not arrived
 
 
-@pytest.mark.parametrize("size", [ARRIVING_BYTES_MAX + 1, 500_000])
+@pytest.mark.parametrize("size", [RECEIVE_IN_PLACE_BYTES_MAX + 1, 500_000])
 def test_large_receive_buffer_is_allocated_outside_arena(size: int) -> None:
     arena = Arena(4 * MIB)
-    elsewhere = arena.arriving(size, 400_000)
+    elsewhere = arena.allocate_receive_buffer(size, 400_000)
     elsewhere[:] = bytes(size)
     assert arena.used_bytes == 0
 
@@ -177,12 +177,12 @@ def test_payloads_in_sparse_block_can_be_relocated() -> None:
     few = {held.key.packed: held for held in kept[:350:8] if held is not None}
     rest = kept[350:]
     del kept
-    named = arena.sparse()
+    named = arena.next_compaction_keys()
     assert named
     assert set(named) <= few.keys()
     before = arena.resident_bytes
     for key in named:
-        moved = arena.moved(few[key])
+        moved = arena.relocate(few[key])
         assert moved is not None
         few[key] = moved
     arena.trim(0)
@@ -200,11 +200,11 @@ def test_small_payloads_are_compacted() -> None:
     del kept
     before = arena.resident_bytes
     for digest in list(few):
-        moved = arena.moved(few[digest])
+        moved = arena.relocate(few[digest])
         assert moved is not None
         few[digest] = moved
     arena.trim(0)
     assert {digest: bytes(payload.data) for digest, payload in few.items()} == data
     assert arena.resident_bytes <= before // 8 + 2 * mmap.PAGESIZE
-    assert arena.moved(payload(1, tokens=2000)) is None
+    assert arena.relocate(payload(1, tokens=2000)) is None
     arena.check()

@@ -6,8 +6,8 @@ import random
 from itertools import pairwise
 
 import pytest
-from edgecache.node.store.memory.extents import Extents
-from edgecache.protocol.shared_memory import rounded
+from edgecache.node.store.memory.extents import ExtentAllocator
+from edgecache.protocol.shared_memory import align_size
 
 PLENTY = 1 << 40
 
@@ -18,12 +18,12 @@ def page(request: pytest.FixtureRequest) -> int:
     return int(request.param)
 
 
-class Room:
+class Harness:
     """An extent allocator and a record of the pages that it released."""
 
     def __init__(self, pages: int, page: int) -> None:
         self.given_back: list[tuple[int, int]] = []
-        self.extents = Extents(pages * page, lambda start, size: self.given_back.append((start, size)), page)
+        self.extents = ExtentAllocator(pages * page, lambda start, size: self.given_back.append((start, size)), page)
 
     def allocate(self, size: int, resident_max: int = PLENTY) -> int:
         start = self.extents.allocate(size, resident_max)
@@ -32,17 +32,17 @@ class Room:
 
 
 def test_allocations_are_disjoint_and_resident(page: int) -> None:
-    harness = Room(16, page)
+    harness = Harness(16, page)
     size = page * 3 // 4 - 72
     starts = [harness.allocate(size) for _ in range(4)]
     assert all(b - a >= size and a % 64 == 0 for a, b in pairwise(starts))
-    assert harness.extents.live_bytes == 4 * rounded(size)
+    assert harness.extents.live_bytes == 4 * align_size(size)
     assert harness.extents.resident_bytes == 3 * page  # 4 times three quarters, side by side
     harness.extents.check()
 
 
 def test_an_allocation_reuses_the_last_freed_one_of_its_size(page: int) -> None:
-    harness = Room(1024, page)
+    harness = Harness(1024, page)
     size = 5 * page - 480
     starts = [harness.allocate(size) for _ in range(8)]
     resident = harness.extents.resident_bytes
@@ -55,7 +55,7 @@ def test_an_allocation_reuses_the_last_freed_one_of_its_size(page: int) -> None:
 
 
 def test_adjacent_free_ranges_coalesce(page: int) -> None:
-    harness = Room(10, page)
+    harness = Harness(10, page)
     starts = [harness.allocate(page) for _ in range(10)]
     assert harness.extents.allocate(64, PLENTY) is None
     for at in (2, 4, 3):
@@ -65,7 +65,7 @@ def test_adjacent_free_ranges_coalesce(page: int) -> None:
 
 
 def test_allocation_uses_best_fit(page: int) -> None:
-    harness = Room(40, page)
+    harness = Harness(40, page)
     sizes = [4, 1, 2, 1, 8, 1]
     starts = [harness.allocate(pages * page) for pages in sizes]
     for at in (0, 2, 4):
@@ -75,7 +75,7 @@ def test_allocation_uses_best_fit(page: int) -> None:
 
 
 def test_allocation_releases_other_holes_when_memory_is_low(page: int) -> None:
-    harness = Room(64, page)
+    harness = Harness(64, page)
     small = [harness.allocate(2 * page) for _ in range(8)]
     for start in small[::2]:
         harness.extents.free(start)
@@ -88,7 +88,7 @@ def test_allocation_releases_other_holes_when_memory_is_low(page: int) -> None:
 
 
 def test_page_with_live_data_is_never_released(page: int) -> None:
-    harness = Room(8, page)
+    harness = Harness(8, page)
     starts = [harness.allocate(page // 2) for _ in range(16)]
     for start in starts[1::2]:
         harness.extents.free(start)
@@ -103,7 +103,7 @@ def test_page_with_live_data_is_never_released(page: int) -> None:
 
 
 def test_trim_releases_only_excess_pages(page: int) -> None:
-    harness = Room(64, page)
+    harness = Harness(64, page)
     harness.extents.free(harness.allocate(20 * page))
     harness.extents.trim(15 * page)
     assert harness.extents.resident_bytes == 15 * page
@@ -113,7 +113,7 @@ def test_trim_releases_only_excess_pages(page: int) -> None:
 
 
 def test_relocated_allocations_are_adjacent(page: int) -> None:
-    harness = Room(64, page)
+    harness = Harness(64, page)
     starts = [harness.allocate(page // 2) for _ in range(16)]
     for start in starts[::2]:
         harness.extents.free(start)
@@ -133,7 +133,7 @@ def test_invariants_hold_after_random_operations(seed: int, page: int) -> None:
         for number in range(start // page, (start + size) // page):
             is_there[number] = False
 
-    extents = Extents(pages * page, give_back, page)
+    extents = ExtentAllocator(pages * page, give_back, page)
     owners = bytearray(pages * page // 64)
     live: dict[int, int] = {}
     for _ in range(1500):
@@ -148,7 +148,7 @@ def test_invariants_hold_after_random_operations(seed: int, page: int) -> None:
             wanted = rng.choice([200, 2000, 2000, 9000, 60_000])
             got = extents.allocate(wanted, resident_max, from_largest=rng.random() < 0.2)
             if got is not None:
-                size = rounded(wanted)
+                size = align_size(wanted)
                 assert not any(owners[got // 64 : (got + size) // 64])
                 owners[got // 64 : (got + size) // 64] = b"\1" * (size // 64)
                 live[got] = size
@@ -162,7 +162,7 @@ def test_invariants_hold_after_random_operations(seed: int, page: int) -> None:
 
 
 def test_sparse_blocks_and_their_allocations_are_found(page: int) -> None:
-    harness = Room(64, page)
+    harness = Harness(64, page)
     dense = [harness.allocate(page // 4) for _ in range(64)]  # one block, full
     sparse = [harness.allocate(page // 4) for _ in range(64)]
     kept = sparse[::8]

@@ -6,13 +6,13 @@ import random
 from itertools import pairwise
 
 from edgecache.node.store.memory.pressure import (
-    BATCH,
-    LEAST,
-    READ_EVERY_NEAR_S,
-    READ_EVERY_S,
-    Bound,
-    Pressure,
-    Reading,
+    CAPACITY_SHARE_MIN,
+    FAST_POLL_INTERVAL_S,
+    POLL_INTERVAL_S,
+    SHRINK_STEP,
+    MemoryLimit,
+    MemoryReading,
+    PressureController,
 )
 
 GIB = 1 << 30
@@ -23,7 +23,7 @@ class Device:
     """A device whose `total_bytes` are shared by the store and other processes."""
 
     def __init__(self, total_bytes: int = 4 * GIB, given_bytes: int = GIVEN) -> None:
-        self.pressure = Pressure(given_bytes)
+        self.pressure = PressureController(given_bytes)
         self.total_bytes = total_bytes
         self.others_bytes = GIB
         self.resident_bytes = 0
@@ -36,21 +36,21 @@ class Device:
 
     def read(self, *, fills: bool = True) -> int:
         """Apply one reading and shrink the store to fit. If `fills` is set, fill it to capacity."""
-        bound = Bound(self.total_bytes, self.others_bytes + self.resident_bytes)
-        capacity_bytes = self.pressure.read(self.now, Reading([bound], self.stalled_share), self.resident_bytes)
+        bound = MemoryLimit(self.total_bytes, self.others_bytes + self.resident_bytes)
+        capacity_bytes = self.pressure.update(self.now, MemoryReading([bound], self.stalled_share), self.resident_bytes)
         self.resident_bytes = capacity_bytes if fills else min(self.resident_bytes, capacity_bytes)
-        self.now += self.pressure.read_again_in_s
+        self.now += self.pressure.poll_interval_s
         return capacity_bytes
 
 
 def test_configured_capacity_is_kept_with_ample_memory() -> None:
     device = Device()
     assert [device.read() for _ in range(5)] == [GIVEN] * 5
-    assert device.pressure.read_again_in_s == READ_EVERY_S
+    assert device.pressure.poll_interval_s == POLL_INTERVAL_S
 
 
 def test_configured_capacity_is_kept_without_readings() -> None:
-    assert Pressure(GIVEN).read(0.0, Reading([]), 0) == GIVEN
+    assert PressureController(GIVEN).update(0.0, MemoryReading([]), 0) == GIVEN
 
 
 def test_capacity_shrinks_in_steps_and_recovers() -> None:
@@ -58,9 +58,9 @@ def test_capacity_shrinks_in_steps_and_recovers() -> None:
     device.read()
     device.others_bytes = int(3.4 * GIB)  # with ours 110 %: the kernel would be at work by now
     capacities = [device.read() for _ in range(20)]
-    assert all(before - after <= BATCH * GIVEN + 1 for before, after in pairwise([GIVEN, *capacities]))
+    assert all(before - after <= SHRINK_STEP * GIVEN + 1 for before, after in pairwise([GIVEN, *capacities]))
     assert 0.89 < device.used_share <= 0.90
-    assert device.pressure.read_again_in_s == READ_EVERY_NEAR_S
+    assert device.pressure.poll_interval_s == FAST_POLL_INTERVAL_S
     device.others_bytes = 2 * GIB
     grown = [device.read() for _ in range(40)]
     assert all(0 <= after - before <= 0.06 * GIVEN for before, after in pairwise(grown))
@@ -90,9 +90,9 @@ def test_a_store_larger_than_its_cgroup_never_fills_up() -> None:
 
 
 def test_tightest_limit_applies() -> None:
-    roomy, tight = Bound(64 * GIB, GIB), Bound(GIB, int(0.97 * GIB))
+    roomy, tight = MemoryLimit(64 * GIB, GIB), MemoryLimit(GIB, int(0.97 * GIB))
     for bounds in ([roomy, tight], [tight, roomy]):
-        assert Pressure(GIVEN).read(0.0, Reading(bounds), GIVEN // 2) < GIVEN // 2
+        assert PressureController(GIVEN).update(0.0, MemoryReading(bounds), GIVEN // 2) < GIVEN // 2
 
 
 def test_capacity_never_falls_below_one_tenth() -> None:
@@ -100,7 +100,7 @@ def test_capacity_never_falls_below_one_tenth() -> None:
     device.others_bytes = 4 * GIB
     for _ in range(50):
         device.read()
-    assert device.resident_bytes == int(LEAST * GIVEN)
+    assert device.resident_bytes == int(CAPACITY_SHARE_MIN * GIVEN)
 
 
 def test_half_full_store_loses_only_unused_capacity() -> None:
@@ -117,12 +117,12 @@ def test_stalls_shrink_the_store_if_memory_is_short() -> None:
     device.others_bytes = int(2.4 * GIB)  # with ours 85 %
     device.stalled_share = 0.3
     first = device.read()
-    assert first == GIVEN - int(BATCH * GIVEN)
+    assert first == GIVEN - int(SHRINK_STEP * GIVEN)
     while device.now < 9.0:
         assert device.read() == first  # The same stall is reported again.
     while device.now < 14.0:
         second = device.read()
-    assert second == GIVEN - 2 * int(BATCH * GIVEN)
+    assert second == GIVEN - 2 * int(SHRINK_STEP * GIVEN)
 
 
 def test_unrelated_stalls_do_not_shrink_store() -> None:
@@ -147,7 +147,7 @@ def test_configured_capacity_applies_immediately() -> None:
     device = Device()
     device.read()
     for given_bytes in (2 * GIB, GIB // 8):
-        device.pressure.give(given_bytes)
+        device.pressure.configure(given_bytes)
         assert device.pressure.capacity_bytes == device.read() == given_bytes
 
 
@@ -160,6 +160,6 @@ def test_the_capacity_stays_between_its_bounds() -> None:
         before = device.resident_bytes
         short = device.used_share > 0.95
         capacity_bytes = device.read(fills=rng.random() < 0.5)
-        assert int(LEAST * GIVEN) <= capacity_bytes <= GIVEN
-        if short and before > int(LEAST * GIVEN):
+        assert int(CAPACITY_SHARE_MIN * GIVEN) <= capacity_bytes <= GIVEN
+        if short and before > int(CAPACITY_SHARE_MIN * GIVEN):
             assert device.resident_bytes < before

@@ -10,11 +10,11 @@ import pytest
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.store.memory import shared as module
 from edgecache.node.store.memory.arena import Arena
-from edgecache.node.store.memory.memory import MemoryStore
+from edgecache.node.store.memory.memory_store import MemoryStore
 from edgecache.node.store.memory.shared import SharedMemory
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
-from edgecache.protocol.shared_memory import chain_of
+from edgecache.protocol.shared_memory import chain_index
 
 MIB = 1 << 20
 MINE = EncoderIdentity.declared("mine", "1")
@@ -48,7 +48,7 @@ def test_the_index_follows_the_store() -> None:
         if step % 500 == 0:
             shared.check(starts(shared, memory))
     memory.resize(MIB, "resized")
-    while not memory.settle():
+    while not memory.shrink_step():
         pass
     assert 0 < len(memory) < 200
     shared.check(starts(shared, memory))
@@ -58,7 +58,7 @@ def test_the_index_follows_the_store() -> None:
 def test_full_hash_chain_rejects_entries() -> None:
     shared, memory = store()
     same = [payload((image * shared._chains).to_bytes(32, "little")) for image in range(module.CHAIN_MAX + 3)]
-    assert len({chain_of(one.key.packed, shared._chains) for one in same}) == 1
+    assert len({chain_index(one.key.packed, shared._chains) for one in same}) == 1
     for one in same:
         memory.put(one)
     in_index = starts(shared, memory)
@@ -81,9 +81,9 @@ def test_pages_faulted_in_by_client_are_reclaimed() -> None:
     arena.trim(16 * MIB)
     assert shared.size <= before - 16 * MIB
     with mmap.mmap(shared.readable, 0, prot=mmap.PROT_READ) as read:
-        assert sum(read[shared.arena_at + 8 * MIB : shared.arena_at + 24 * MIB : mmap.PAGESIZE]) == 0
+        assert sum(read[shared.arena_offset + 8 * MIB : shared.arena_offset + 24 * MIB : mmap.PAGESIZE]) == 0
     assert shared.size > before - MIB
-    arena.take_back()
+    arena.reclaim_client_pages()
     assert shared.size <= before - 16 * MIB
     assert slots[0][0] == slots[-1][-1] == 1
 
@@ -98,8 +98,8 @@ def test_client_descriptor_is_read_only() -> None:
 @pytest.mark.parametrize("missing", ["processor", "addresses"])
 def test_unsupported_system_raises_os_error(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
     if missing == "processor":
-        monkeypatch.setattr(module.ordered, "can_be", lambda: False)
+        monkeypatch.setattr(module.atomics, "is_supported", lambda: False)
     else:
-        monkeypatch.setattr(module, "is_charged", lambda: True)
+        monkeypatch.setattr(module, "is_overcommit_disabled", lambda: True)
     with pytest.raises(OSError, match="Shared memory is not supported"):
         SharedMemory(MIB)

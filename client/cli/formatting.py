@@ -1,0 +1,147 @@
+"""Output formatting and exit statuses. Names come from other machines, so they are escaped for the terminal."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from ...common.columns import format_columns
+from ...common.logs import escape_unprintable
+from ...protocol.keys import format_digest
+
+if TYPE_CHECKING:
+    from ...protocol.features import Features
+    from .doctor import Check
+
+_MARKS = {True: "ok", False: "FAIL", None: "--"}
+
+# Exit statuses.
+SUCCESS, NOT_FOUND, USAGE_ERROR, NO_NODE = range(4)
+INTERRUPTED = 130
+
+
+def fail(status: int, message: str) -> int:
+    """Print `message` as one line on standard error and return `status`."""
+    print(f"edgecache: {sanitize(message)}", file=sys.stderr)
+    return status
+
+
+def sanitize(text: str) -> str:
+    r"""Escape control characters in `text`, and show non-UTF-8 bytes in file names as `\xe9`."""
+    return escape_unprintable(text.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace"))
+
+
+def features_to_dict(features: Features) -> dict[str, Any]:
+    """Return the key, origin, codec and shape of `features` as a dictionary for `--json`."""
+    tokens, dim = features.array.shape
+    return {
+        "found": True,
+        "digest": format_digest(features.key.digest),
+        "encoder": features.key.encoder.name,
+        "version": features.key.encoder.version,
+        "source": str(features.source),
+        "node": features.node,
+        "codec": features.codec,
+        "fidelity": features.fidelity,
+        "converted_from": features.converted_from,
+        "tokens": tokens,
+        "dim": dim,
+        "note": list(features.entries),
+    }
+
+
+def format_features(features: Features, name: str, ms: float | None) -> str:
+    """Describe `features` in one line, with the file name and latency if given. For example:
+
+    `sha256:…  photo.jpg  196×768 from memory of camera-1 by edgecache/tiny@1 (int8, cosine 0.99991), 1.2 ms`
+    """
+    tokens, dim = features.array.shape
+    parts = [format_digest(features.key.digest)]
+    if name:
+        parts.append(sanitize(name))
+    suffix = "" if ms is None else f", {ms:.1f} ms"
+    if features.converted_from is not None:
+        suffix = f", converted from {escape_unprintable(features.converted_from)}{suffix}"
+    if features.entries:
+        suffix = f", with metadata {escape_unprintable(', '.join(features.entries))}{suffix}"
+    parts.append(
+        f"{tokens}×{dim} from {features.source} of {escape_unprintable(features.node)} by {features.key.encoder} "
+        f"({features.codec}, cosine {features.fidelity:.5f}){suffix}"
+    )
+    return "  ".join(parts)
+
+
+def format_status(cluster: Mapping[str, Any], stats: Mapping[str, Any]) -> list[str]:
+    """Return the lines of `edgecache status`: the node, its members, its counters and the usage of each tier."""
+    node, hits = cluster["node"], stats["hits"]
+    states = Counter(str(member["state"]) for member in cluster["members"])
+    reasons = ", ".join(f"{reason} {count}" for reason, count in stats.get("evictions_by_reason", {}).items() if count)
+    sources = ", ".join(f"{source} {count}" for source, count in hits.items())
+    delegated = {"by others": stats.get("delegated_out"), "for others": stats.get("delegated_in")}
+    more = "".join(f", {what} {count}" for what, count in delegated.items() if count)
+    return [
+        escape_unprintable(
+            f"{node['name']} ({str(node['id'])[:8]}) at {node['http']}, cluster {node.get('cluster', '?')}"
+        ),
+        escape_unprintable(f"members   {', '.join(f'{count} {state}' for state, count in sorted(states.items()))}"),
+        escape_unprintable(
+            f"requests  {stats['requests']}: hits {sum(hits.values())} ({sources}), misses {stats['misses']}, "
+            f"encoded here {stats['encodes']}{more}, shared {stats['coalesced']}"
+        ),
+        f"memory    {format_size(stats['used_bytes'])} of {format_size(stats['capacity_bytes'])}: "
+        f"{stats['items']} features, "
+        f"{stats['evictions']} evicted" + (f" ({reasons})" if reasons else ""),
+        *_format_lower_tiers(stats.get("tiers", {})),
+    ]
+
+
+def _format_lower_tiers(tiers: Mapping[str, Any]) -> list[str]:
+    """Return a status line for the disk and cloud tiers, if the node has them."""
+    lines = []
+    if (disk := tiers.get("disk")) is not None:
+        lines.append(
+            f"disk      {format_size(disk['used_bytes'])} of {format_size(disk['capacity_bytes'])}: "
+            f"{disk['items']} features"
+        )
+    if (cloud := tiers.get("cloud")) is not None:
+        state = f"{cloud.get('trouble') or 'slow or unreachable'}: " if cloud.get("degraded") else ""
+        uploads = f"{cloud.get('uploads', 0)} features uploaded, {cloud.get('queued', 0)} waiting"
+        lines.append(escape_unprintable(f"cloud     {state}{uploads}, {cloud['hits']} found there"))
+    return lines
+
+
+def format_peers(cluster: Mapping[str, Any]) -> list[str]:
+    """Return the lines of a table of cluster members, with the responding node first."""
+    own_id = cluster["node"]["id"]
+    members = sorted(cluster["members"], key=lambda member: (member["id"] != own_id, str(member["name"])))
+    rows: list[tuple[str, ...]] = [("NAME", "ID", "HTTP", "PEER", "STATE", "HOLDS")]
+    for member in members:
+        memory = f"{format_size(member['used_bytes'])} of {format_size(member['capacity_bytes'])}"
+        name = f"{member['name']} (asked)" if member["id"] == own_id else str(member["name"])
+        row = (name, str(member["id"])[:8], member["http"], member["peer"], member["state"], memory)
+        rows.append(tuple(escape_unprintable(str(cell)) for cell in row))
+    return format_columns(rows)
+
+
+def format_checks(checks: Iterable[Check], *, as_json: bool) -> list[str]:
+    """Return the output of `edgecache doctor`: a line per check followed by its hint, or a single JSON line."""
+    if as_json:
+        return [json.dumps([{"name": c.name, "ok": c.ok, "detail": c.detail, "hint": c.hint} for c in checks])]
+    lines = []
+    for check in checks:
+        lines.append(escape_unprintable(f"{_MARKS[check.ok]:<5} {check.name}: {check.detail}"))
+        if check.hint:
+            lines.append(escape_unprintable(f"      {check.hint}"))
+    return lines
+
+
+def format_size(nbytes: float) -> str:
+    """Format a byte count in binary units, such as `1.5 MiB`."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if nbytes < 1024:
+            return f"{nbytes:.0f} {unit}" if unit == "B" else f"{nbytes:.1f} {unit}"
+        nbytes /= 1024
+    return f"{nbytes:.1f} TiB"

@@ -1,0 +1,79 @@
+"""The options and results that the client and its transports share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, TypeVar
+
+from ..protocol import messages
+from ..protocol import payload as payloads
+from ..protocol.features import Features
+from ..protocol.http import NAMESPACE_HEADER
+from ..protocol.namespaces import Namespace, storage_digest
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+_DigestT = TypeVar("_DigestT", str, bytes)
+
+
+class BatchResult(dict[_DigestT, Features]):
+    """The hits of a batch lookup, keyed by digest."""
+
+    unanswered: frozenset[_DigestT] = frozenset()
+    """The digests whose miss is inconclusive because a node that may hold them did not respond."""
+
+
+@dataclass(frozen=True, slots=True)
+class RequestOptions:
+    """The validated options of a request: the encoder, the minimum fidelity and the namespace."""
+
+    encoder: str | None
+    version: str | None
+    min_fidelity: float | None
+    namespace: Namespace | None = None
+    reuse: float | None = None
+    """On a miss, follow a link that promises at least this cosine similarity."""
+
+    def query(self) -> dict[str, str]:
+        """Return the HTTP query parameters that select the encoder and the minimum fidelity."""
+        query = {"encoder": self.encoder, "version": self.version}
+        if self.min_fidelity is not None:
+            query["min_fidelity"] = f"{self.min_fidelity:.9f}"
+        return {name: value for name, value in query.items() if value is not None}
+
+    def lookup_message(self, digest: bytes) -> messages.ClientGet:
+        """Build the socket message that looks up `digest` in a node's memory."""
+        min_fidelity = -1.0 if self.min_fidelity is None else self.min_fidelity
+        return messages.ClientGet(
+            storage_digest(digest, self.namespace), self.encoder or "", self.version or "", min_fidelity
+        )
+
+    def batch_lookup_message(self, digests: Sequence[bytes]) -> messages.ClientBatchGet:
+        """Build the socket message for a batch lookup. It has no fidelity field, so the client filters the response."""
+        stored_digests = [storage_digest(digest, self.namespace) for digest in digests]
+        return messages.ClientBatchGet(stored_digests, self.encoder or "", self.version or "")
+
+    def headers(self) -> dict[str, str]:
+        """Return the HTTP header that carries the namespace, if there is one."""
+        return {} if self.namespace is None else {NAMESPACE_HEADER: self.namespace.secret}
+
+    def accepts(self, payload: payloads.Payload) -> bool:
+        """Return whether `payload` has the requested encoder, version and fidelity."""
+        encoder = payload.key.encoder
+        return (
+            self.encoder in (None, encoder.name)
+            and (self.version in (None, encoder.version) or encoder.is_spelled(self.version))
+            and (self.min_fidelity is None or payload.fidelity >= self.min_fidelity)
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class FeatureLocation:
+    """Where an image's features are stored. `source` is the tier of `node` that holds them, or where it got them."""
+
+    source: str
+    node: str
+    encoder: str
+    """The encoder, as NAME@VERSION."""

@@ -1,0 +1,101 @@
+"""The request pipeline, which tries each transport in order of cost until the request is complete.
+
+1. Shared memory: read the memory of the node on this machine, without a round trip.
+2. Socket: send binary messages to the current node.
+3. HTTP: reach any tier of any node, with failover.
+
+The first two are optional and may fail at any time. A `Request` defines what an operation does on each transport; the
+pipeline decides only the order and the thread.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from ..common.tasks import offload_if_large
+from ..protocol.notes import EMPTY_NOTE
+from .errors import NoNodeAnswers
+from .requests import GetRequest, PutRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from ..protocol.features import Features
+    from ..protocol.input_tensor import InputTensor
+    from ..protocol.notes import Note
+    from .models import RequestOptions
+    from .requests import Request
+    from .transports.http import HttpTransport
+
+_T = TypeVar("_T")
+
+
+class RequestPipeline:
+    """Runs requests over shared memory, the socket and HTTP, for both the sync and the async client.
+
+    With `fail_open`, a request that reaches no node returns the result it has so far, such as a miss, instead of
+    raising `NoNodeAnswers`.
+    """
+
+    def __init__(self, http: HttpTransport, *, fail_open: bool = False) -> None:
+        self._http = http
+        self._fail_open = fail_open
+
+    async def run(self, request: Request[_T], *, strict: bool = False) -> _T:
+        """Run `request` on the event loop and return its result. Large payloads are decoded in a worker thread.
+
+        Raises:
+            NoNodeAnswers: If no node responds, and either `strict` is set or the pipeline does not fail open.
+            Refused: If a node rejects the request.
+        """
+        if (transport := self._http.socket) is not None:
+            memory = transport.memory
+            if memory is not None and await offload_if_large(
+                request.estimate_read_bytes(memory), request.read_memory, memory
+            ):
+                return request.result
+            for message, handle in request.socket_exchanges(transport):
+                response = await transport.send(message)
+                decoded_bytes = 0 if response is None else 4 * len(response[1])  # int8 becomes float32.
+                if await offload_if_large(decoded_bytes, handle, transport, response):
+                    return request.result
+        return await self._finish_over_http(request, strict=strict)
+
+    def run_blocking(self, request: Request[_T], run_on_loop: Callable[[Coroutine[Any, Any, _T]], _T]) -> _T:
+        """Run `request` on the calling thread, with the same result and errors as `run`.
+
+        Only HTTP needs the event loop. `run_on_loop` must run a coroutine there and wait for its result.
+        """
+        if (transport := self._http.socket) is not None:
+            memory = transport.memory  # Read it once: another thread clears it when the node exits.
+            if memory is not None and request.read_memory(memory):
+                return request.result
+            for message, handle in request.socket_exchanges(transport):
+                if handle(transport, transport.send_blocking(message)):
+                    return request.result
+        return run_on_loop(self._finish_over_http(request, strict=False))
+
+    async def _finish_over_http(self, request: Request[_T], *, strict: bool) -> _T:
+        """Send whatever remains of `request` over HTTP and return its result. `strict` disables failing open."""
+        try:
+            await request.send_http(self._http)
+        except NoNodeAnswers:
+            if strict or not self._fail_open:
+                raise
+        return request.result
+
+    async def get(self, digest: bytes, options: RequestOptions, *, no_wait: bool = False) -> Features | None:
+        """Run a `GetRequest` without failing open, and return the features or None on a miss."""
+        return await self.run(GetRequest(digest, options, no_wait=no_wait), strict=True)
+
+    async def put(
+        self,
+        digest: bytes,
+        tensor: InputTensor,
+        options: RequestOptions,
+        *,
+        note: Note = EMPTY_NOTE,
+        fill: bool = False,
+    ) -> None:
+        """Run a `PutRequest` without failing open."""
+        await self.run(PutRequest(digest, tensor, options, note=note, fill=fill), strict=True)

@@ -1,0 +1,83 @@
+"""The results of a similarity search, and client-side ranking for candidates that only the caller knows."""
+
+from __future__ import annotations
+
+import asyncio
+from heapq import nlargest
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from ..protocol.names import is_name
+from .arguments import batches
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from numpy.typing import NDArray
+
+    from ..protocol.features import Features
+    from .arguments import Digest
+    from .models import BatchResult
+
+# Batches are small because a large model's features take 4 MB per image.
+RANKING_BATCH_SIZE = 32
+
+
+class SimilarMatch(NamedTuple):
+    """A match: the image's SHA-256 in hexadecimal, and its cosine similarity to the query (1 if identical)."""
+
+    digest: str
+    cosine: float
+
+
+class Similar(list[SimilarMatch]):
+    """The matches of a similarity search, with the most similar first."""
+
+    compared: int = 0
+    """The number of images compared. An image counts once for each node that holds it."""
+    unread: int = 0
+    """The number of images skipped because a node is still loading their features. Retry to include them."""
+    asked: int = 0
+    """The number of other members that the node queried."""
+    answered: int = 0
+    """The number of members that responded in time. Members that run older releases never respond."""
+
+
+async def rank_candidates(
+    query: Features,
+    candidates: Mapping[bytes, Digest],
+    k: int,
+    fetch: Callable[[list[bytes]], Awaitable[BatchResult[bytes]]],
+) -> Similar:
+    """Return the `k` candidates most similar to `query`, excluding the query image itself.
+
+    `candidates` maps each raw digest to the caller's spelling of it, and `fetch` loads the features of a batch.
+    """
+    matches, cosines = Similar(), dict[bytes, float]()
+    for batch in batches([digest for digest in candidates if digest != query.key.digest], RANKING_BATCH_SIZE):
+        hits = await fetch(batch)
+        matches.unread += len(hits.unanswered)
+        cosines |= await asyncio.to_thread(compute_cosines, query, hits)
+    matches.compared = len(cosines)
+    for digest in nlargest(k, cosines, key=cosines.__getitem__):
+        spelling = candidates[digest]
+        label = spelling if isinstance(spelling, str) and is_name(spelling) else digest.hex()
+        matches.append(SimilarMatch(label, cosines[digest]))
+    return matches
+
+
+def compute_cosines(query: Features, others: Mapping[bytes, Features]) -> dict[bytes, float]:
+    """Return the cosine similarity of `query` to each of `others`, using mean-pooled tokens as nodes do.
+
+    Features with a different encoder or dimension are omitted. (Unnamed features may have any dimension.)
+    """
+    embedding, space = _mean_pool(query), (query.key.encoder, query.shape[1])
+    comparable = {digest: other for digest, other in others.items() if (other.key.encoder, other.shape[1]) == space}
+    return {digest: float(np.clip(embedding @ _mean_pool(other), -1, 1)) for digest, other in comparable.items()}
+
+
+def _mean_pool(features: Features) -> NDArray[np.float64]:
+    """Return the L2-normalized mean of the tokens, with shape (dim,)."""
+    mean: NDArray[np.float64] = features.array.mean(axis=0, dtype=np.float64)
+    return mean / (np.linalg.norm(mean) or 1.0)

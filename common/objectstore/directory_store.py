@@ -1,0 +1,175 @@
+"""An object store in a directory, with protection against unmounted volumes such as a NAS.
+
+An empty mount point looks like an unused directory, and writing to it would fill the device's own storage. edgecache
+therefore puts a marker file in every directory that it uses. Once a node has seen the marker, it treats the store as
+unreachable whenever the marker is missing. This cannot protect a directory on first use: a node accepts an empty
+directory, but rejects a missing one and never creates it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ...protocol.errors import InvalidValue
+from .base import AccessDenied, ObjectStoreError
+from .names import FEATURES, MARKER, MARKER_TEXT, PACKS
+from .obstore_adapter import open_local
+
+if TYPE_CHECKING:
+    from .base import Buffer, ObjectStream
+    from .obstore_adapter import ObstoreAdapter
+
+_log = logging.getLogger(__name__)
+
+
+def open_directory_store(path: Path, *, was_used: bool) -> DirectoryStore:
+    """Open the store in `path`. This call blocks.
+
+    Raises `InvalidValue` if `path` is not a usable directory. If the node has used it before (`was_used`), a warning is
+    logged instead, because the volume may be mounted later.
+    """
+    store = DirectoryStore(path, was_used=was_used)
+    try:
+        if not was_used and not path.is_dir():
+            exists = path.exists()
+            raise InvalidValue(
+                f"{path} is not a directory" if exists else f"{path} does not exist. Create it or mount its volume."
+            )
+        store.attach()
+    except OSError as error:
+        if not was_used:
+            raise InvalidValue(f"{path} cannot be used: {error.strerror or error}") from None
+        _log.warning("degraded: %s", error)
+    return store
+
+
+def has_marker(path: Path) -> bool:
+    """Return whether `path` contains the marker file that lets a node detect an unmounted volume."""
+    try:
+        return (path / MARKER).exists()
+    except OSError:
+        return False
+
+
+def create_directory(path: Path) -> None:
+    """Create `path` and its parents for a new store, unless it already exists.
+
+    Raises `InvalidValue` if that fails, or if the nearest existing ancestor is empty and so may be an unmounted volume.
+    """
+    ancestor = next(parent for parent in path.parents if parent.exists())
+    try:
+        if path.exists() or any(ancestor.iterdir()):
+            path.mkdir(parents=True, exist_ok=True)
+            return
+    except OSError as error:
+        raise InvalidValue(f"{path} cannot be created: {error.strerror}") from None
+    raise InvalidValue(f"{path} does not exist, and {ancestor} is empty. Mount the volume or create the directory.")
+
+
+def is_on_root_filesystem(path: Path) -> bool:
+    """Return whether `path` is on the same file system as the root directory."""
+    return path.stat().st_dev == os.stat("/").st_dev
+
+
+class DirectoryStore:
+    """An `ObjectStore` in a directory. Operations raise `ObjectStoreError` while its volume is not mounted."""
+
+    def __init__(self, path: Path, *, was_used: bool) -> None:
+        """Create a store for `path`. `was_used` means that this node has seen the marker there before."""
+        self._path = path
+        self._is_marked = was_used
+        self._is_known = was_used  # Recognized by its marker or, if it is read-only, by its features.
+        self._backend: ObstoreAdapter | None = None
+
+    def attach(self) -> ObstoreAdapter:
+        """Verify the directory, create its marker if necessary, and return the underlying store. This call blocks.
+
+        Raises `ObjectStoreError` if the directory is missing, is not mounted, or is both empty and unwritable.
+        """
+        marker = self._path / MARKER
+        if not marker.exists():
+            if self._is_known and not self._is_valid_without_marker():
+                raise ObjectStoreError(
+                    f"{self._path} is not mounted, or was emptied: {MARKER} is missing. "
+                    "Mount the volume, or create that marker file to start over in this directory."
+                )
+            try:
+                with contextlib.suppress(FileExistsError), marker.open("xb") as file:  # Another node may win the race.
+                    file.write(MARKER_TEXT)
+            except OSError as error:
+                if not self._has_features():
+                    raise ObjectStoreError(f"{self._path} cannot be written: {error.strerror}") from None
+                if not self._is_known:
+                    _log.warning("%s cannot be written (%s); using it read-only", self._path, error.strerror)
+        self._is_marked |= marker.exists()
+        self._is_known = True
+        if self._backend is None:
+            self._backend = open_local(self._path)
+        return self._backend
+
+    def _is_valid_without_marker(self) -> bool:
+        """Return whether the directory is the real store even though it has no marker.
+
+        It must contain features, which is sufficient if this node has never seen a marker there. Otherwise the node may
+        have marked an empty mount point, over which a volume from an older release without markers was then mounted. In
+        that case features on the root file system do not count: the older release wrote them while the volume was
+        unmounted.
+        """
+        return self._has_features() and not (self._is_marked and is_on_root_filesystem(self._path))
+
+    def _has_features(self) -> bool:
+        return any((self._path / kind).is_dir() for kind in (FEATURES, PACKS))
+
+    async def _get_backend(self) -> ObstoreAdapter:
+        """Return the underlying store, opening it in a thread on first use."""
+        if self._backend is not None:
+            return self._backend
+        return await asyncio.to_thread(self.attach)
+
+    async def _check_mounted(self) -> None:
+        """Raise `ObjectStoreError` unless the expected directory is mounted."""
+        if not self._is_marked or await (await self._get_backend()).size(MARKER) is None:
+            await asyncio.to_thread(self.attach)
+
+    async def open(
+        self, name: str, start: int = 0, end: int | None = None, etag: str | None = None
+    ) -> ObjectStream | None:
+        """Start reading a byte range. Return None only if the object is missing and the volume is mounted."""
+        part = await (await self._get_backend()).open(name, start, end, etag)
+        if part is None:
+            await self._check_mounted()
+        return part
+
+    async def size(self, name: str) -> int | None:
+        """Return an object's size in bytes, or None if it is missing and the volume is mounted."""
+        size = await (await self._get_backend()).size(name)
+        if size is None:
+            await self._check_mounted()
+        return size
+
+    async def put(self, name: str, data: Buffer) -> None:
+        """Check that the volume is mounted and write an object. Raises `AccessDenied` if the directory is read-only."""
+        await self._check_mounted()
+        try:
+            await (await self._get_backend()).put(name, data)
+        except ObjectStoreError as error:
+            if self._is_marked:
+                raise
+            raise AccessDenied(str(error)) from None
+
+    async def delete(self, names: Sequence[str]) -> None:
+        """Delete objects, then check that the volume is mounted."""
+        await (await self._get_backend()).delete(names)
+        await self._check_mounted()
+
+    async def list(self, prefix: str) -> AsyncIterator[tuple[str, int]]:
+        """Yield the name and size of each object under `prefix`, then check that the volume is mounted."""
+        async for entry in (await self._get_backend()).list(prefix):
+            yield entry
+        await self._check_mounted()

@@ -1,0 +1,46 @@
+"""Opens an object store from its URL, importing obstore on first use.
+
+Credentials come from the same places that the providers' own tools use. They are never taken from the URL, because URLs
+appear in process lists and logs.
+"""
+
+from __future__ import annotations
+
+import os
+
+from ...protocol.errors import InvalidValue
+from .base import ObjectStore, file_url_to_path, parse_store_url
+
+_ENV_PREFIXES = ("AWS_", "GOOGLE_", "AZURE_")
+
+
+def open_object_store(url: str, *, was_used: bool = False, create: bool = False) -> ObjectStore:
+    """Open and return the object store at `url`.
+
+    Args:
+        was_used: Accept a missing directory, because this node has used it before and it may be mounted later.
+        create: Create a missing directory, unless it appears to be on an unmounted volume.
+
+    Raises:
+        InvalidValue: If the URL is invalid, or if the directory, the credentials or a required package is missing.
+    """
+    url_parts = parse_store_url(url)
+    # The providers' tools treat an empty variable as unset, but obstore does not.
+    for name in [name for name, value in os.environ.items() if not value and name.startswith(_ENV_PREFIXES)]:
+        del os.environ[name]
+    try:
+        from . import obstore_adapter
+    except ModuleNotFoundError:
+        raise InvalidValue("obstore is not installed: pip install 'edgecache[cloud]'") from None
+    if url_parts.scheme == "memory":
+        return obstore_adapter.open_memory()
+    if url_parts.scheme == "file":
+        from . import directory_store
+
+        path = file_url_to_path(url_parts)
+        if create:
+            directory_store.create_directory(path)
+        return directory_store.open_directory_store(path, was_used=was_used)
+    from .permissions import PermissionAwareStore
+
+    return PermissionAwareStore(obstore_adapter.open_cloud(url, url_parts, os.environ), url_parts.scheme)

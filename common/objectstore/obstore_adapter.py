@@ -1,0 +1,235 @@
+"""Object store backends built on obstore. This module is imported only when a store URL is configured."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+from urllib.parse import SplitResult
+
+import obstore
+from obstore import exceptions
+from obstore.store import LocalStore, MemoryStore, S3Store, from_url
+
+from ...protocol.errors import InvalidValue
+from .aws import discover_region, load_s3_options
+from .base import (
+    CALLS_MAX,
+    CHUNK_BYTES,
+    CONNECT_TIMEOUT_S,
+    DIRECTORY_CALLS_MAX,
+    PART_BYTES,
+    REQUEST_TIMEOUT_S,
+    RETRIES_MAX,
+    RETRY_TIMEOUT_S,
+    AccessDenied,
+    Buffer,
+    ObjectChanged,
+    ObjectStoreError,
+    ObjectStream,
+    RequestRejected,
+)
+from .diagnostics import Diagnosis, FailureKind, diagnose
+
+if TYPE_CHECKING:
+    from obstore import GetResult
+    from obstore.store import ClientConfig, ObjectStore, RetryConfig, S3Config
+
+_T = TypeVar("_T")
+
+_RETRIES: RetryConfig = {"max_retries": RETRIES_MAX, "retry_timeout": timedelta(seconds=RETRY_TIMEOUT_S)}
+
+_log = logging.getLogger(__name__)
+
+
+def open_memory() -> ObstoreAdapter:
+    """Return an empty store in this process's memory."""
+    return ObstoreAdapter(MemoryStore(), CALLS_MAX)
+
+
+def open_local(path: Path) -> ObstoreAdapter:
+    """Return a store of the files under `path`. Raises `ObjectStoreError` if the directory does not exist."""
+    try:
+        return ObstoreAdapter(LocalStore(path), DIRECTORY_CALLS_MAX)
+    except (exceptions.BaseError, OSError, ValueError) as error:
+        raise _translate_error(error, diagnose(str(error))) from None
+
+
+def open_cloud(url: str, url_parts: SplitResult, environment: Mapping[str, str]) -> ObstoreAdapter:
+    """Return a store for a cloud bucket or container. Raises `InvalidValue` if the URL or credentials are unusable."""
+    try:
+        if url_parts.scheme == "s3":
+            return _open_s3(url, url_parts.netloc, environment)
+        return ObstoreAdapter(from_url(url, client_options=_client_options(), retry_config=_RETRIES), CALLS_MAX)
+    except InvalidValue:
+        raise
+    except (exceptions.BaseError, OSError, ValueError) as error:
+        raise InvalidValue(f"{url}: {diagnose(str(error)).message}") from None
+
+
+def _open_s3(url: str, bucket: str, environment: Mapping[str, str]) -> ObstoreAdapter:
+    """Return an S3 store that uses the AWS profile and follows redirects to the bucket's region."""
+    config, provider = load_s3_options(environment)
+    client_options = _client_options(environment.get("AWS_CA_BUNDLE"))
+
+    def create_store(config: S3Config) -> ObjectStore:
+        return S3Store.from_url(
+            url, config=config, client_options=client_options, retry_config=_RETRIES, credential_provider=provider
+        )
+
+    async def reopen_in_region(region_hint: str) -> ObjectStore | None:
+        """Return a store in the bucket's region, looking it up if `region_hint` is empty, or None if it is unknown."""
+        region: str | None = region_hint
+        if not region:
+            region = await asyncio.to_thread(discover_region, bucket, config.get("endpoint"), environment)
+        if not region:
+            return None
+        _log.info("the bucket %s is in the region %s: set AWS_REGION=%s to save a request", bucket, region, region)
+        return create_store({**config, "region": region})
+
+    return ObstoreAdapter(create_store(config), CALLS_MAX, reopen_in_region)
+
+
+def _client_options(ca_bundle: str | None = None) -> ClientConfig:
+    """Return obstore's HTTP client options. `ca_bundle` is the certificate file for a store with a private CA."""
+    options: ClientConfig = {
+        "timeout": f"{REQUEST_TIMEOUT_S}s",
+        "connect_timeout": f"{CONNECT_TIMEOUT_S}s",
+        # Permit a user-configured http:// endpoint, such as a local MinIO. The public clouds use HTTPS.
+        "allow_http": True,
+    }
+    if ca_bundle is not None:
+        try:
+            options["root_certificate"] = Path(ca_bundle).read_bytes()
+        except OSError as error:
+            _log.warning("AWS_CA_BUNDLE: %s cannot be read: %s", ca_bundle, error.strerror)
+    return options
+
+
+class ObstoreAdapter:
+    """Wraps an obstore store, limiting concurrency and translating its errors to `ObjectStoreError`."""
+
+    def __init__(
+        self,
+        store: ObjectStore,
+        calls_max: int,
+        reopen_in_region: Callable[[str], Awaitable[ObjectStore | None]] | None = None,
+    ) -> None:
+        """Wrap `store`, allowing up to `calls_max` concurrent calls.
+
+        After a wrong-region error, `reopen_in_region` is called with the bucket's region ("" if unknown) and returns a
+        replacement store.
+        """
+        self._store = store
+        self._semaphore = asyncio.Semaphore(calls_max)
+        self._reopen_in_region = reopen_in_region
+        self._region_lock = asyncio.Lock()
+
+    async def open(
+        self, name: str, start: int = 0, end: int | None = None, etag: str | None = None
+    ) -> ObjectStream | None:
+        """Start reading a byte range, or return None if the object does not exist."""
+        options: obstore.GetOptions = {}
+        if end is not None:
+            options["range"] = (start, end)
+        elif start:
+            options["range"] = {"offset": start}
+        if etag is not None:
+            options["if_match"] = etag
+        try:
+            result = await self._call(lambda: obstore.get_async(self._store, name, options=options))
+        except FileNotFoundError:
+            return None
+        return ObjectStream(result.meta["e_tag"], result.meta["size"], self._iter_chunks(result))
+
+    async def size(self, name: str) -> int | None:
+        """Return an object's size in bytes, or None if it does not exist."""
+        try:
+            return (await self._call(lambda: obstore.head_async(self._store, name)))["size"]
+        except FileNotFoundError:
+            return None
+
+    async def put(self, name: str, data: Buffer) -> None:
+        """Write an object, using a multipart upload if it is larger than `PART_BYTES`."""
+        is_large = len(data) > PART_BYTES
+        try:
+            await self._call(
+                lambda: obstore.put_async(self._store, name, data, use_multipart=is_large, chunk_size=PART_BYTES)
+            )
+        except FileNotFoundError as error:
+            raise ObjectStoreError(diagnose(str(error)).message) from None
+
+    async def delete(self, names: Sequence[str]) -> None:
+        """Delete objects, ignoring any that do not exist."""
+        try:
+            await self._call(lambda: obstore.delete_async(self._store, list(names)))
+        except FileNotFoundError:  # A local store stops at the first missing object.
+            for name in names if len(names) > 1 else ():
+                await self.delete([name])
+
+    async def list(self, prefix: str) -> AsyncIterator[tuple[str, int]]:
+        """Yield the name and size of each object under `prefix`."""
+        batches: Any = None
+
+        async def next_batch() -> Any:
+            nonlocal batches
+            if batches is None:  # Also restarts the listing after a wrong-region error.
+                batches = obstore.list(self._store, prefix.rstrip("/"))
+            try:
+                return await anext(batches, None)
+            except exceptions.BaseError:
+                batches = None
+                raise
+
+        while (batch := await self._call(next_batch)) is not None:
+            for meta in batch:
+                yield meta["path"], meta["size"]
+
+    async def _iter_chunks(self, result: GetResult) -> AsyncIterator[Buffer]:
+        chunks = aiter(result.stream(min_chunk_size=CHUNK_BYTES))
+        while True:
+            chunk = await self._call(lambda: anext(chunks, None))
+            if chunk is None:
+                return
+            yield chunk
+
+    async def _call(self, call: Callable[[], Awaitable[_T]], *, follow_redirect: bool = True) -> _T:
+        """Await `call` under the concurrency limit, retrying once if the bucket is in another region.
+
+        Raises `FileNotFoundError` for a missing object and `ObjectStoreError` for any other failure.
+        """
+        store = self._store
+        try:
+            async with self._semaphore:
+                return await call()
+        except Exception as error:  # obstore raises many types, including for panics.
+            diagnosis = diagnose(str(error))
+            if not (
+                diagnosis.kind is FailureKind.REGION and follow_redirect and await self._switch_region(store, diagnosis)
+            ):
+                raise _translate_error(error, diagnosis) from None
+        return await self._call(call, follow_redirect=False)
+
+    async def _switch_region(self, store: ObjectStore, diagnosis: Diagnosis) -> bool:
+        """Replace `store` with one in the bucket's region. Return whether this or a concurrent call replaced it."""
+        async with self._region_lock:
+            if self._store is store and self._reopen_in_region is not None:
+                self._store = await self._reopen_in_region(diagnosis.region) or store
+            return self._store is not store
+
+
+def _translate_error(error: Exception, diagnosis: Diagnosis) -> Exception:
+    """Convert an obstore error to an `ObjectStoreError`, or to `FileNotFoundError` for a missing or archived object."""
+    if isinstance(error, exceptions.PreconditionError):
+        return ObjectChanged(diagnosis.message)
+    match diagnosis.kind:
+        case FailureKind.PERMISSION:
+            return AccessDenied(diagnosis.message, permission=diagnosis.permission)
+        case FailureKind.CREDENTIALS | FailureKind.BUCKET | FailureKind.REGION:
+            return RequestRejected(diagnosis.message)
+        case FailureKind.ARCHIVED:  # Treat it as a miss: encoding again is faster than restoring from an archive.
+            return FileNotFoundError(diagnosis.message)
+    return error if isinstance(error, FileNotFoundError) else ObjectStoreError(diagnosis.message)

@@ -1,0 +1,65 @@
+"""Decodes image files to upright RGB images, enforcing size limits before any pixels are allocated."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from PIL import Image, PngImagePlugin
+from PIL.Image import Resampling
+
+from ...protocol.errors import ImageError, ImageTooLarge, UndecodableImage
+from .colors import convert_to_rgb
+from .draft import PIXELS_MAX, configure_draft
+from .formats import open_image
+from .metadata import strip_metadata
+from .orientation import apply_orientation
+
+__all__ = ["PIXELS_MAX", "decode_image"]
+
+# Pillow's limit is higher than ours but is checked first, so its error would report the wrong limit.
+Image.MAX_IMAGE_PIXELS = None
+
+
+def decode_image(data: bytes, side_min: int | None = None) -> Image.Image:
+    """Decode the first image in a file to upright RGB, compositing any transparency over white.
+
+    If `side_min` is given, a JPEG may be decoded at a reduced size whose sides are at least `DRAFT_MARGIN` ×
+    `side_min`. See docs/pictures.md.
+
+    Raises:
+        UnsupportedImage: If the format is not supported.
+        UndecodableImage: If the file is corrupt.
+        ImageTooLarge: If the image exceeds `PIXELS_MAX`. JPEGs have a higher limit and are reduced instead.
+    """
+    try:
+        return _decode_once(data, side_min)
+    except UndecodableImage:
+        if (stripped := strip_metadata(data)) is not None:
+            with suppress(ImageError):
+                return _decode_once(stripped, side_min)
+        raise
+
+
+def _decode_once(data: bytes, side_min: int | None) -> Image.Image:
+    """Decode `data` without attempting to repair it, translating decoder exceptions to `ImageError`."""
+    try:
+        image = open_image(data, PIXELS_MAX)  # Reads only the header.
+        exact_size = configure_draft(image, data, side_min)
+        image.load()
+        rgb = convert_to_rgb(image)
+        if exact_size is not None:
+            rgb = rgb.resize((int(exact_size[0]), int(exact_size[1])), Resampling.BICUBIC, box=(0, 0, *exact_size))
+        return apply_orientation(image, rgb)
+    except (ImageError, MemoryError):  # Running out of memory does not mean that the image is invalid.
+        raise
+    except Exception as error:  # Decoders raise anything from AssertionError to TypeError for a corrupt file.
+        # Pillow has no dedicated exception type for oversized text chunks.
+        if isinstance(error, ValueError) and "text chunk" in str(error).replace("_", " ").lower():
+            raise ImageTooLarge(
+                f"image of {len(data)} bytes: its text metadata decompresses to more than "
+                f"{PngImagePlugin.MAX_TEXT_CHUNK} bytes per chunk or {PngImagePlugin.MAX_TEXT_MEMORY} in total"
+            ) from error
+        reason = str(error)
+        if reason.startswith("decoder error"):  # libtiff reports only an error code.
+            reason = "the file is corrupt or uses an unsupported TIFF compression (try LZW)"
+        raise UndecodableImage(f"image of {len(data)} bytes cannot be decoded: {reason}") from error

@@ -1,0 +1,224 @@
+"""Discovers encoders (the node's own, user-declared ones and those in the cloud) and announces them to members.
+
+Once no member runs an encoder or stores its features, its owner on the hash ring retires it cluster-wide.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING
+
+from ..protocol import messages
+from ..protocol.errors import EncoderUnavailable
+from ..protocol.keys import DIGEST_BYTES, UNNAMED
+from .validity.errors import DimensionMismatch
+
+if TYPE_CHECKING:
+    from ..protocol.keys import EncoderIdentity
+    from .members.encoder_survey import EncoderSurvey
+    from .members.roster import Roster
+    from .peers.peer_selector import PeerSelector
+    from .settings import LocalEncoder
+    from .store.tiered_store import TieredStore
+    from .validity.versions import Versions
+
+# Loading a model saturates a small device's CPU for seconds, so the node connects to its peers first. A request that
+# needs the encoder starts it immediately.
+ENCODER_DELAY_S = 1.0
+BROADCAST_TIMEOUT_S = 2.0
+# Devices that are powered on together boot at different speeds, so the first peers found may have no encoder either.
+DISCOVERY_TIMEOUT_S = 10.0
+DISCOVERY_POLL_S = 0.05
+CLOUD_ENCODERS_MAX = 16  # Per query. Encoders that are already known are unaffected.
+# How long members' usage reports stay valid. A member may load an encoder at any time.
+USAGE_TTL_S = 3.0
+RETIRE_INTERVAL_S = 10.0
+# How often an owner rechecks an encoder that is in use elsewhere, which takes one request.
+RECHECK_INTERVAL_S = 60.0
+
+_log = logging.getLogger(__name__)
+
+
+class EncoderManager:
+    """Loads the local encoder, announces new encoders and retires unused ones."""
+
+    def __init__(
+        self,
+        own: LocalEncoder | None,
+        *,
+        versions: Versions,
+        store: TieredStore,
+        roster: Roster,
+        uses: EncoderSurvey,
+        peer_selector: PeerSelector,
+        expects_others: bool = False,
+        strict_width: bool = False,
+    ) -> None:
+        """Set `expects_others` if peer discovery is enabled, so members may exist that have not been found yet."""
+        self._discovery_deadline = asyncio.get_running_loop().time() + (DISCOVERY_TIMEOUT_S if expects_others else 0.0)
+        self._own = own
+        self._strict_width = strict_width
+        self._mixed: set[bytes] = set()  # Encoders whose mixed widths have been logged.
+        self._versions = versions
+        self._store = store
+        self._links = roster.links
+        self._gossip = roster.gossip
+        self._membership = roster.membership
+        self._peer_selector = peer_selector
+        self._uses = uses
+        self._usage_lock = asyncio.Lock()
+        self._last_usage_query: tuple[float, int, int] | None = None  # Time, membership version and encoder revision.
+        self._next_check_at = 0.0
+        self._used_until: dict[bytes, float] = {}
+        self._load_error: str | None = None
+        if own is not None and own.known is not None:
+            versions.registry.set_local(own.known.identity, own.known.shape)
+
+    # -- local encoder - -----------------------------------------------------------------------------------------
+
+    @property
+    def state(self) -> str:
+        """The state of the node's own encoder, for `/readyz`."""
+        if self._load_error is not None:
+            return f"degraded: {self._load_error}"
+        return "none" if self._own is None else "known" if self._versions.registry.own is not None else "loading"
+
+    async def load(self) -> None:
+        """Start the node's own encoder after a short delay, and wait until its identity is known."""
+        await asyncio.sleep(ENCODER_DELAY_S)
+        if self._own is not None:
+            await self._own.start()
+            try:
+                await self.local_identity()
+            except EncoderUnavailable as error:
+                _log.error("this node cannot encode images: %s", error)
+        # Requests never name this encoder, so fetch it now. The cloud's other encoders are fetched on demand.
+        await self.fetch_cloud_encoders(UNNAMED, None)
+
+    async def local_identity(self) -> EncoderIdentity | None:
+        """Return the local encoder's identity, or None if the node has no encoder.
+
+        Waits for the model to load if necessary. Raises `EncoderUnavailable` if loading fails.
+        """
+        if self._own is None:
+            return None
+        try:
+            description = await self._own.describe()
+        except EncoderUnavailable as error:
+            self._load_error = str(error)
+            raise
+        self._load_error = None
+        self._versions.registry.set_local(description.identity, description.shape)
+        return description.identity
+
+    # -- others ---------------------------------------------------------------------------------------------------
+
+    async def fetch_cloud_encoders(self, name: str | None, version: str | None) -> bool | None:
+        """Register the cloud tier's encoders that match `name` and `version`. None matches anything.
+
+        A new node without an encoder knows only what its peers know, and the cloud may have more. Returns whether any
+        encoder was new, or None if the cloud did not respond.
+        """
+        if (available := await self._store.encoders_in_cloud()) is None:
+            return None
+        matches = [each for each in available if name is None or each.name == name]
+        matches = [each for each in matches if version in (None, each.version) or each.is_spelled(version)][
+            :CLOUD_ENCODERS_MAX
+        ]
+        return sum(map(self._versions.registry.register, matches)) > 0
+
+    async def announce(self, encoder: EncoderIdentity, dim: int = 0) -> str | None:
+        """Register the `encoder` of a put and, if it is new, announce it to every member.
+
+        `dim` is the feature dimension, or 0 if unknown. If it differs from the encoder's existing features, this
+        returns a warning, or raises `DimensionMismatch` with `strict_width`.
+
+        Gossip would take a second or two, but clients may query other members by encoder name as soon as the put is
+        acknowledged. Slow members are not awaited: they will read this message before any later request, or get the
+        rumor.
+        """
+        if dim and not self._versions.registry.dimension(encoder).dim and self._store.memory.count_of(encoder.digest):
+            # These entries came from the cloud, or from a member that does not send dimensions.
+            self._versions.registry.register_payload(
+                next(entry for entry in self._store.memory if entry.key.encoder == encoder)
+            )
+        try:
+            is_new = self._versions.registry.register_put(encoder, dim)
+        except DimensionMismatch as error:
+            # Unreachable members may store thousands of entries, so do not reset the dimension without them.
+            if self._membership.dead_ids or await self._uses.is_used(encoder):
+                if self._strict_width:
+                    raise
+                return self._warn_of_widths(encoder, error)
+            self._versions.registry.retire(encoder)
+            is_new = self._versions.registry.register_put(encoder, dim)
+        if is_new:
+            state = messages.State([], [self._gossip.describe_encoder(encoder)], [])
+            await self._links.broadcast(state, BROADCAST_TIMEOUT_S, wait_s=self._peer_selector.late_after_s)
+        return None
+
+    def _warn_of_widths(self, encoder: EncoderIdentity, error: DimensionMismatch) -> str:
+        """Return a warning about mixed feature dimensions, and log it once per encoder."""
+        warning = f"stored features of mixed widths, which --strict-width would refuse: {error}"
+        if encoder.digest not in self._mixed and len(self._mixed) < messages.ENCODERS_MAX:
+            self._mixed.add(encoder.digest)
+            _log.warning("%s", warning)
+        return warning
+
+    # -- usage tracking -- -----------------------------------------------------------------------------------------
+
+    async def refresh_usage(self) -> None:
+        """Query which encoders the members run or store, to resolve ambiguous names. Recent results are reused."""
+        now = asyncio.get_running_loop().time()
+        while not self._versions.registry.known() and now < self._discovery_deadline:
+            await asyncio.sleep(DISCOVERY_POLL_S)
+            now = asyncio.get_running_loop().time()
+        async with self._usage_lock:  # Single-flight: concurrent callers share the result.
+            if self._is_fresh(now):
+                return
+            revisions = self._membership.version, self._versions.revision.changes
+            in_use = await self._uses.query([known.digest for known in self._versions.registry.known()])
+            self._last_usage_query = now, *revisions
+            if in_use.all_responders_reported or in_use.running:
+                self._versions.registry.set_usage(in_use.running, in_use.stored)
+
+    def _is_fresh(self, now: float) -> bool:
+        """Return whether the last usage query is recent and neither members nor encoders have changed since."""
+        if self._last_usage_query is None:
+            return False
+        queried_at, *revisions = self._last_usage_query
+        return now < queried_at + USAGE_TTL_S and revisions == [
+            self._membership.version,
+            self._versions.revision.changes,
+        ]
+
+    def poll(self, now: float) -> bool:
+        """Expire stale usage data and return whether `retire_unused` should run. Call this every second."""
+        if self._last_usage_query is not None and not self._is_fresh(now):
+            self._last_usage_query = None
+            self._versions.registry.clear_usage()
+        if now < self._next_check_at or self._membership.dead_ids:  # a dead member may return with its features
+            return False
+        self._next_check_at = now + RETIRE_INTERVAL_S
+        return bool(self._retirement_candidates(now))
+
+    def _retirement_candidates(self, now: float) -> list[EncoderIdentity]:
+        """Return the encoders that this node owns on the ring, does not use, and has not checked recently."""
+        self._used_until = {encoder: until for encoder, until in self._used_until.items() if until > now}
+        known = [known for known in self._versions.registry.known() if known.digest not in self._used_until]
+        elsewhere = [known for known in known if not self._versions.registry.usage_flags(known.digest)]
+        return [known for known in elsewhere if self._peer_selector.is_owner(bytes(DIGEST_BYTES) + known.digest)]
+
+    async def retire_unused(self) -> None:
+        """Retire, cluster-wide, the encoders that no member runs or stores features of."""
+        now = asyncio.get_running_loop().time
+        for encoder in self._retirement_candidates(now()):
+            if await self._uses.is_used(encoder):
+                self._used_until[encoder.digest] = now() + RECHECK_INTERVAL_S
+            elif not self._membership.dead_ids and not self._versions.registry.usage_flags(encoder.digest):
+                _log.info(
+                    "retired encoder %s: no node runs it or stores its features",
+                    self._versions.registry.display_name(encoder),
+                )
+                self._versions.registry.retire(encoder)

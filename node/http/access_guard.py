@@ -1,0 +1,68 @@
+"""Access control for HTTP requests, combining `host_check.py` and `tokens.py`.
+
+A request with a valid token skips the host check, because a third-party web page cannot know the token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from aiohttp import HttpVersion10, hdrs, web
+from aiohttp.typedefs import Handler, Middleware
+
+from .host_check import allowed_hosts, check_host
+from .problems import Problem
+from .tokens import TokenVerifier
+
+# Kubelets and load balancers send no token and an arbitrary Host. Unauthenticated probes receive only a status.
+PROBE_PATHS = ("/healthz", "/readyz")
+
+_UNAUTHENTICATED = web.RequestKey("stranger", bool)
+
+
+class AccessGuard:
+    """Rejects requests with a foreign Host or Origin, and remote requests without a required token."""
+
+    def __init__(self, names: Iterable[str], tokens: Sequence[str] = ()) -> None:
+        """Accept the machine's host names and `names`, each with an optional `.local` suffix.
+
+        If `tokens` is not empty, requests from other machines must carry one of them.
+        """
+        self._allowed_hosts, self._tokens = allowed_hosts(names), TokenVerifier(tokens)
+
+    def check(self, request: web.Request) -> None:
+        """Raise `Problem` if the request is not allowed. Probes and the login page pass, marked as unauthenticated."""
+        hosts = request.headers.getall(hdrs.HOST, [])
+        if len(hosts) != 1 and (hosts or request.version != HttpVersion10):  # HTTP/1.0 has no Host header
+            raise Problem(400, f"{len(hosts)} Host headers: expected one")
+        try:
+            if not self._tokens.has_valid_token(request):
+                check_host(request, hosts, self._allowed_hosts)
+                self._tokens.check_anonymous(request)
+        except Problem as problem:
+            if request.path not in PROBE_PATHS and not _is_browser_without_token(request, problem):
+                raise
+            request[_UNAUTHENTICATED] = True
+
+    def middleware(self) -> Middleware:
+        """Return middleware that calls `check` on every request."""
+
+        @web.middleware
+        async def check_access(request: web.Request, handler: Handler) -> web.StreamResponse:
+            self.check(request)
+            return await handler(request)
+
+        return check_access
+
+
+def _is_browser_without_token(request: web.Request, problem: Problem) -> bool:
+    """Return whether a browser on another device is opening the dashboard without a token.
+
+    The page itself reveals nothing about the node. Its script fetches the data and shows a login form on a 401.
+    """
+    return problem.status == 401 and request.path == "/" and "text/html" in request.headers.get(hdrs.ACCEPT, "")
+
+
+def is_unauthenticated(request: web.Request) -> bool:
+    """Return whether `request` was admitted despite failing the checks, so its response must omit details."""
+    return _UNAUTHENTICATED in request

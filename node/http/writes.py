@@ -1,0 +1,223 @@
+"""Endpoints that store, delete and invalidate features."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING
+from urllib.parse import urlencode
+
+from aiohttp import hdrs, web
+
+from ...common.command_line import suggest_closest
+from ...protocol import api, links
+from ...protocol.errors import InvalidValue
+from ...protocol.http import FILL_HEADER
+from ...protocol.keys import FeatureKey, check_names, format_digest, parse_digest
+from ...protocol.names import is_name
+from ..lookup.inconclusive import InconclusiveMiss
+from ..validity.errors import AmbiguousEncoder, UnknownEncoder
+from .bodies import content_type, defer_continue, read_json
+from .encoder_selection import EncoderCandidates
+from .problems import Problem
+from .query import (
+    PUT_PARAMETERS,
+    WRITE_PARAMETERS,
+    FeatureQuery,
+    deadline,
+    describe_image,
+    elapsed_ms,
+    parse_path_digest,
+    stream_name,
+)
+from .responses import json_response, key_headers
+from .uploads import parse_upload
+
+if TYPE_CHECKING:
+    from ..validity.version_table import InvalidationResult
+    from .features import FeaturesApi
+    from .node_api import NodeApi
+
+
+class WritesApi:
+    """Handles PUT and DELETE /v1/features/DIGEST and POST /v1/invalidations."""
+
+    def __init__(self, node: NodeApi, features: FeaturesApi) -> None:
+        self._node = node
+        self._features = features
+
+    def routes(self) -> list[web.RouteDef]:
+        """Return the routes to register with the application."""
+        return [
+            web.put("/v1/features/{digest:(?s:.*)}", self.put, expect_handler=defer_continue),
+            web.delete("/v1/features/{digest:(?s:.*)}", self.delete),
+            web.post("/v1/invalidations", self.invalidate, expect_handler=defer_continue),
+        ]
+
+    async def put(self, request: web.Request) -> web.StreamResponse:
+        """Store features that the client computed, or a link to the features of an earlier image."""
+        digest, query = parse_path_digest(request), FeatureQuery.from_request(request, PUT_PARAMETERS)
+        is_named = is_name(request.match_info["digest"])
+        is_fill = request.headers.get(FILL_HEADER) == "true" and not is_named
+        if query.reused_from is not None or query.reuse is not None:
+            return await self._put_link(digest, query, is_fill)
+        query = replace(query, is_named=is_named)
+        async with deadline(query), self._features.bodies.read(request) as body:
+            started = time.perf_counter()
+            # Load the node's own encoder first, or its name would be registered as a user-declared encoder.
+            await self._features.selector.wait_for_own_encoder()
+            versions = self._node.versions
+            if query.encoder is not None and query.version is None and not versions.registry.has_name(query.encoder):
+                await self._node.wait_for_initial_sync()  # Members and the cloud may know its versions.
+                await self._node.fetch_cloud_encoders(query.encoder, None)
+            try:
+                payload = await parse_upload(content_type(request), body, digest, query, versions)
+            except AmbiguousEncoder:
+                await self._node.refresh_encoder_usage()
+                payload = await parse_upload(content_type(request), body, digest, query, versions)
+            del body  # Avoid holding large features in memory twice.
+            warning = await self._node.announce_encoder(payload.key.encoder, payload.dim)
+            stored = await self._node.lookup.put(payload, stream=stream_name(request, query), is_fill=is_fill)
+            payload = stored.payload
+            versions.registry.register_payload(payload)  # The encoder may have just been removed from the registry.
+            if stored.copies == 0:
+                raise Problem(507, f"No node has space for {payload.nbytes} bytes. Increase --memory or --disk.")
+            if query.durable:
+                await self._features.make_durable(stored.payload)
+        encoder, version = payload.key.encoder.name, versions.registry.version_of(payload.key.encoder)
+        headers = {
+            **key_headers(digest, payload.key.encoder),
+            **self._features.encoder_header(payload.key.encoder),
+            hdrs.LOCATION: _location(digest, encoder, version),
+            "EdgeCache-Copies": str(stored.copies),
+            "EdgeCache-Codec": payload.codec.label,
+            "EdgeCache-Fidelity": f"{payload.fidelity:.8f}",
+            "Server-Timing": f"put;dur={elapsed_ms(started):.3f}",
+        }
+        result = api.Stored(
+            digest=format_digest(digest),
+            encoder=encoder,
+            version=version,
+            tokens=payload.tokens,
+            dim=payload.dim,
+            codec=payload.codec.label,
+            fidelity=payload.fidelity,
+            copies=stored.copies,
+            warning=warning or "",
+        )
+        return json_response(result, status=201, headers=headers)
+
+    async def _put_link(self, digest: bytes, query: FeatureQuery, is_fill: bool) -> web.StreamResponse:
+        """Store a link that lets requests for `digest` reuse the features of `query.reused_from`."""
+        if query.reused_from is None or query.reuse is None:
+            raise InvalidValue("A link requires both reused_from=DIGEST and reuse=COSINE.")
+        if query.namespace is not None:
+            raise InvalidValue("Links are not allowed in a namespace, because they reveal which images are similar.")
+        async with deadline(query):
+            encoder = await self._features.selector.resolve(query)
+            target_stamp = await self._node.lookup.current_stamp(FeatureKey(query.reused_from, encoder))
+            payload = links.create_link(FeatureKey(digest, encoder), query.reused_from, query.reuse, target_stamp)
+            await self._node.announce_encoder(payload.key.encoder, payload.dim)
+            stored = await self._node.lookup.put(payload, is_fill=is_fill)
+            if query.durable:
+                await self._features.make_durable(stored.payload)
+        result = api.Stored(
+            digest=format_digest(digest), reused_from=format_digest(query.reused_from), copies=stored.copies
+        )
+        return json_response(result, status=201, headers=key_headers(digest, encoder))
+
+    async def delete(self, request: web.Request) -> web.StreamResponse:
+        """Delete an image's features on every node. If the query names no encoder, delete those of all encoders."""
+        digest, query = parse_path_digest(request), FeatureQuery.from_request(request, WRITE_PARAMETERS)
+        async with deadline(query):
+            names, candidates = [query.storage_digest(digest)], EncoderCandidates([])
+            if query.encoder is not None or query.version is not None:
+                candidates = await self._features.selector.find_candidates(query)
+                names = [
+                    names[0] + each.digest for encoder in candidates.encoders for each in links.with_derived(encoder)
+                ]
+            dropped = await self._node.lookup.delete(names, self._describe_client(request))
+            is_saved = not query.durable or await self._node.lookup.flush()
+            if dropped == 0:  # None means that an unreachable member may hold some and will delete them on its return.
+                raise candidates.error or Problem(404, f"no node held features of {describe_image(request, digest)}")
+            if not is_saved:
+                raise Problem(507, "The features were deleted, but this node's disk could not make that durable.")
+        return web.Response(status=204)
+
+    async def invalidate(self, request: web.Request) -> web.StreamResponse:
+        """Make an encoder version current, clear an encoder or delete a list of images, depending on the body."""
+        query = FeatureQuery.from_request(request)
+        async with deadline(query):
+            body = await read_json(request, api.Invalidation)
+            if body.clear:
+                return await self._clear(request, query, body)
+            if body.digests is not None and body.encoder is None and body.version is None:
+                names = [query.storage_digest(parse_digest(digest)) for digest in body.digests]
+                deleted = await self._node.lookup.delete(names, self._describe_client(request)) or 0
+                return json_response(api.InvalidationResult(digests=len(body.digests), forgotten=deleted))
+            if body.encoder is None or body.digests is not None:
+                raise InvalidValue('body: expected {"encoder": NAME, "version": V} or {"digests": [...]}')
+            version = None if body.version is None else str(body.version)
+            if version is None:
+                version = (await self._features.selector.resolve(FeatureQuery(encoder=body.encoder))).version
+            await self._features.selector.wait_for_own_encoder()
+            known_names = {known.name for known in self._node.versions.registry.known()}
+            if body.known and body.encoder not in known_names:
+                await self._reject_misspelled(body.encoder)
+            outcome = await self._node.invalidate(
+                body.encoder, version, immediately=body.now, by=self._describe_client(request)
+            )
+        result = api.InvalidationResult(encoder=body.encoder, version=version, forgotten=outcome.dropped)
+        if not outcome.is_current:
+            result.current, result.detail = False, _explain_pending_version(body.encoder, outcome)
+        elif body.encoder not in known_names and (suggestion := suggest_closest(body.encoder, sorted(known_names))):
+            warning = f"version {version} of {body.encoder} is current, but this node knows no encoder of that name"
+            result.detail = warning + suggestion
+        return json_response(result)
+
+    async def _clear(self, request: web.Request, query: FeatureQuery, body: api.Invalidation) -> web.StreamResponse:
+        """Delete the features of all versions of `body.encoder` across the cluster."""
+        if body.encoder is None or body.version is not None or body.digests is not None:
+            raise InvalidValue('body: expected {"encoder": NAME, "clear": true}; a clear covers all versions')
+        if query.namespace is not None:
+            raise InvalidValue("clear cannot be limited to a namespace; omit the namespace to clear all of them")
+        check_names(body.encoder, None)
+        await self._features.selector.wait_for_own_encoder()
+        if body.known and not self._node.versions.registry.has_name(body.encoder):
+            await self._reject_misspelled(body.encoder)
+        dropped = await self._node.clear(body.encoder, by=self._describe_client(request))
+        return json_response(api.InvalidationResult(encoder=body.encoder, forgotten=dropped))
+
+    async def _reject_misspelled(self, name: str) -> None:
+        """Raise `UnknownEncoder` if `name` is unknown to the cluster and the cloud but resembles a known name."""
+        try:
+            await self._features.selector.resolve(FeatureQuery(encoder=name))
+        except UnknownEncoder:
+            if similar_names := self._node.versions.resolver.suggest_names(name):
+                suggestion = " or ".join(similar_names)
+                raise UnknownEncoder(
+                    f"{name}: no node knows this encoder; did you mean {suggestion}? If it is new, use --new (over "
+                    'HTTP, omit "known")'
+                ) from None
+        except (InconclusiveMiss, AmbiguousEncoder):  # The encoder exists, or an unresponsive node may know it.
+            pass
+
+    def _describe_client(self, request: web.Request) -> str:
+        """Return the text that identifies the client in the logs of all nodes."""
+        return f"{request.remote} at {self._node.name}"
+
+
+def _explain_pending_version(name: str, outcome: InvalidationResult) -> str:
+    """Return a message explaining that the version is pending because no node runs it yet."""
+    still_valid = " and ".join(f"{encoder} ({count} on this node)" for encoder, count in outcome.still_serving.items())
+    return (
+        f"{name}: no node runs version {outcome.version} yet; "
+        f"the first node that runs it makes it current. Until then, "
+        f"features of {still_valid or 'the present version'} remain valid. To drop them now, use --now (over HTTP, "
+        '"now": true). To undo this, specify the running version'
+    )
+
+
+def _location(digest: bytes, encoder: str, version: str) -> str:
+    """Return a URL for the features that stays valid if the node's own encoder changes."""
+    return f"/v1/features/{format_digest(digest)}?{urlencode({'encoder': encoder, 'version': version})}"

@@ -1,0 +1,194 @@
+"""Invalidates an encoder's features on all members, by making another version current or by clearing them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from ..protocol import messages
+from ..protocol.errors import EncoderUnavailable
+from ..protocol.links import with_derived
+from .validity.version_table import InvalidationResult
+from .validity.write_order import clear_name
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Sequence
+
+    from ..protocol.keys import EncoderIdentity
+    from .lookup.lookup import Lookup
+    from .members.encoder_survey import EncoderSurvey
+    from .members.roster import Roster
+    from .peers.write_sender import WriteSender
+    from .persistent_state import PersistentState
+    from .placement.cloud_repair import CloudRepair
+    from .store.tiered_store import TieredStore
+    from .validity.sweeper import Sweeper
+    from .validity.version_table import VersionRecord
+    from .validity.versions import Versions
+
+
+BROADCAST_TIMEOUT_S = 2.0
+
+_log = logging.getLogger(__name__)
+
+
+class Invalidator:
+    """Changes an encoder's current version cluster-wide and drops the features of its other versions."""
+
+    def __init__(
+        self,
+        own: Callable[[], Coroutine[Any, Any, EncoderIdentity | None]],
+        *,
+        versions: Versions,
+        store: TieredStore,
+        roster: Roster,
+        uses: EncoderSurvey,
+        sweep: Sweeper,
+        persistence: PersistentState,
+        cloud: CloudRepair | None,
+        lookup: Lookup,
+        sender: WriteSender,
+    ) -> None:
+        """Create the invalidator. Awaiting `own()` returns the identity of the local encoder."""
+        self._own = own
+        self._versions = versions
+        self._store = store
+        self._roster = roster
+        self._links = roster.links
+        self._gossip = roster.gossip
+        self._sweep = sweep
+        self._persistence = persistence
+        self._cloud = cloud
+        self._lookup = lookup
+        self._sender = sender
+        self._uses = uses
+        self._checked: set[tuple[int, bytes]] = set()  # (pending version's counter, encoder) pairs already checked
+
+    async def clear(self, name: str, *, by: str = "") -> int:
+        """Delete the features, links and thumbnails of all versions of an encoder, and return the number of copies."""
+        _log.info("clearing %s, requested by %s", name, by or "an unknown user")
+        known = dict.fromkeys([*self._versions.registry.known(), *(await self._store.encoders_in_cloud() or ())])
+        encoders = [each for encoder in known if encoder.name == name for each in with_derived(encoder)]
+        dropped = 0
+        for each in dict.fromkeys([name, *(encoder.name for encoder in encoders)]):
+            dropped += await self._lookup.delete([clear_name(each)], by) or 0
+        if self._cloud is not None:
+            self._cloud.resume()
+        digests = [encoder.digest for encoder in encoders][: messages.KEYS_MAX]
+        await asyncio.gather(self._sender.clear_legacy(digests), self._persistence.save_writes())
+        return dropped
+
+    # -- current versions - ------------------------------------------------------------------------------------------
+
+    async def invalidate(
+        self, name: str, version: str, *, immediately: bool = False, by: str = ""
+    ) -> InvalidationResult:
+        """Make `version` of encoder `name` current on every member. `by` names the requester in logs.
+
+        If nodes run the encoder but not that version yet, the version stays pending until one does. Set `immediately`
+        to skip that wait.
+
+        A fingerprint suffix in `version` selects one of several encoders with the same name and version. The features
+        of the others are dropped too.
+        """
+        if not self._versions.registry.has_name(name):
+            with suppress(EncoderUnavailable):
+                await self._own()  # Otherwise the local encoder would be mistaken for a user-declared one.
+        matches = self._versions.registry.find(name, version)
+        version = matches[0].version if matches else version
+        if not immediately and not await self._is_ready_for(name, version):
+            self._versions.table.make_pending(name, version, by)
+            _log.info("%s will be current when a node runs it, requested by %s", f"{name}@{version}", by)
+            await self._persistence.save_versions()
+            await self._links.broadcast(
+                messages.State([], [], [], self._gossip.pending_versions()), BROADCAST_TIMEOUT_S
+            )
+            running = [
+                encoder
+                for encoder in self._versions.registry.node_encoders(name)
+                if self._versions.table.is_current(encoder)
+            ]
+            still_serving = {
+                self._versions.registry.display_name(encoder): self._store.count_of(encoder.digest)
+                for encoder in running
+            }
+            return InvalidationResult(version, is_current=False, still_serving=still_serving)
+        others = [known for known in self._versions.registry.find(name, version) if known not in matches]
+        self._versions.table.make_current(name, version, by)
+        dropped = await self._apply_current(name)
+        if others:
+            dropped += sum([await self._store.remove_encoder(other.digest) for other in others])
+            if self._cloud is not None:
+                self._cloud.remove_encoders(others)
+            await self._links.broadcast(messages.Drop([], [other.digest for other in others]), BROADCAST_TIMEOUT_S)
+        return InvalidationResult(version, is_current=True, dropped=dropped)
+
+    async def _apply_current(self, name: str) -> int:
+        """Drop outdated features, persist and broadcast the new version, and return the number dropped locally."""
+        dropped = self._sweep.drop_outdated()
+        current = self._versions.table.current()[name]
+        _log.info(
+            "%s is current now, requested by %s: dropped %d features of other versions",
+            f"{name}@{current.version}",
+            current.by,
+            dropped,
+        )
+        known = [known for known in self._versions.registry.known() if known.name == name]
+        if self._cloud is not None:
+            self._cloud.remove_encoders(each for each in known if not self._versions.table.is_current(each))
+        await self._persistence.save_versions()
+        self._gossip.announce_current(name)
+        self._roster.gossip_now()
+        await self._links.broadcast(messages.State([], [], self._gossip.current_versions()), BROADCAST_TIMEOUT_S)
+        return dropped
+
+    # -- pending versions -------------------------------------------------------------------------------------------
+
+    def has_promotion_candidates(self) -> bool:
+        """Return whether some node may now be running a pending version. This is polled every second."""
+        return any(self._unchecked_encoders(name, pending) for name, pending in self._versions.table.pending().items())
+
+    async def promote_pending(self) -> None:
+        """Promote each pending version that some node now runs to the current version.
+
+        Nodes do this for their own encoder, except those of the first release. The members are therefore queried once
+        for each encoder that matches a pending version.
+        """
+        for name, pending in self._versions.table.pending().items():
+            unchecked = self._unchecked_encoders(name, pending)
+            if (
+                unchecked
+                and await self._is_running_anywhere(unchecked)
+                and self._versions.table.pending().get(name) == pending
+            ):
+                self._versions.table.promote(name)
+                await self._apply_current(name)
+            self._checked |= {(pending.counter, encoder.digest) for encoder in unchecked}
+        counters = {pending.counter for pending in self._versions.table.pending().values()}
+        self._checked = {pair for pair in self._checked if pair[0] in counters}
+
+    def _unchecked_encoders(self, name: str, pending: VersionRecord) -> list[EncoderIdentity]:
+        """Return the encoders of the `pending` version that are local or have not been queried yet."""
+        candidates = self._versions.registry.node_encoders(name, pending.version)
+        return [
+            encoder
+            for encoder in candidates
+            if encoder == self._versions.registry.own or (pending.counter, encoder.digest) not in self._checked
+        ]
+
+    async def _is_ready_for(self, name: str, version: str) -> bool:
+        """Return whether `version` can become current now, because a node runs it or the encoder is user-declared."""
+        if not self._versions.registry.node_encoders(name):
+            return True
+        return await self._is_running_anywhere(self._versions.registry.node_encoders(name, version))
+
+    async def _is_running_anywhere(self, encoders: Sequence[EncoderIdentity]) -> bool:
+        """Return whether any node runs one of `encoders`. Nodes of the first release cannot say, so they count."""
+        if self._versions.registry.own in encoders:
+            return True
+        if not encoders:
+            return False
+        in_use = await self._uses.query([encoder.digest for encoder in encoders])
+        return bool(in_use.running) or not in_use.all_responders_reported

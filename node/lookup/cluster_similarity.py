@@ -1,0 +1,63 @@
+"""Scatter-gather similarity search, in which each member searches its own entries."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from ...common.tasks import offload_if_large
+from ...protocol.keys import DIGEST_BYTES
+from .similarity_index import INDEXING_WAIT_S, SimilarityResult
+
+if TYPE_CHECKING:
+    from ...protocol.messages import SimilarResult
+    from ...protocol.payload import Payload
+    from ..members.ring import NodeId
+    from ..peers.peer_selector import PeerSelector
+    from .similarity_index import SimilarityIndex
+
+# The timeout per member, which bounds the delay from a hung one. Members respond with what they have indexed by then.
+MEMBER_TIMEOUT_S = 2.0
+# Each request may need a new connection.
+FANOUT_MAX = 64
+
+
+async def search_cluster(
+    similarity: SimilarityIndex, selector: PeerSelector, payload: Payload, count: int, wait_s: float = INDEXING_WAIT_S
+) -> SimilarityResult:
+    """Return the `count` images in the cluster that are most similar to `payload`.
+
+    Members on older releases do not respond. `compared` counts an image once per node that holds it.
+    """
+    key, mean = payload.key.packed, await offload_if_large(payload.nbytes, payload.mean)
+    nodes = [node for node in selector.peers.peer_ids() if selector.is_available(node)][:FANOUT_MAX]
+    member_s = min(MEMBER_TIMEOUT_S, wait_s)
+
+    async def query_member(node: NodeId) -> SimilarityResult | None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(member_s):
+                return _parse_response(await selector.peers.find_similar(node, key, mean, count, member_s))
+        return None
+
+    responses = await asyncio.gather(similarity.search(key, mean, count, wait_s), *map(query_member, nodes))
+    results = [result for result in responses if result is not None]
+    found: dict[bytes, float] = {}
+    for result in results:
+        for digest, cosine in result.found:
+            found[digest] = max(cosine, found.get(digest, cosine))
+    return SimilarityResult(
+        sorted(found.items(), key=lambda item: (-item[1], item[0]))[:count],
+        sum(result.compared for result in results),
+        sum(result.unread for result in results),
+        len(nodes),
+        len(results) - 1,
+    )
+
+
+def _parse_response(response: SimilarResult | None) -> SimilarityResult | None:
+    """Convert a member's response to a result, passing None through."""
+    if response is None:
+        return None
+    digests = (response.digests[at : at + DIGEST_BYTES] for at in range(0, len(response.digests), DIGEST_BYTES))
+    return SimilarityResult(list(zip(digests, response.cosines, strict=True)), response.compared, response.unread)

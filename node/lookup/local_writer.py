@@ -1,0 +1,158 @@
+"""Admits payloads and writes to this node's store."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from ...protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
+from ...protocol.messages import Applied
+from ...protocol.payload import STAMP_MAX, Label
+from ..eviction.policy import NO_HINTS, EvictionHints
+from ..validity.legacy import RecentDeletes
+from ..validity.write_order import Write, is_clear
+
+if TYPE_CHECKING:
+    from ...protocol.keys import FeatureKey
+    from ...protocol.payload import Payload
+    from ..peers.lease_coordinator import LeaseCoordinator
+    from ..placement.replicator import Replicator
+    from ..store.tiered_store import TieredStore
+    from ..validity.admission import ValidityChecker
+    from ..validity.sweeper import Sweeper
+
+LOGGED_NAMES_MAX = 3
+
+_log = logging.getLogger(__name__)
+
+
+class LocalWriter:
+    """Stores payloads that are still valid when they arrive, and applies tombstones."""
+
+    def __init__(
+        self,
+        store: TieredStore,
+        validity: ValidityChecker,
+        sweep: Sweeper,
+        leases: LeaseCoordinator,
+        replicator: Replicator,
+        now: Callable[[], float],
+        *,
+        is_cloud: bool = False,
+    ) -> None:
+        """Set `is_cloud` to let the last upload win, because write stamps from different sites are not comparable."""
+        self._store = store
+        self._validity = validity
+        self._order = validity.order
+        self._sweep = sweep
+        self._leases = leases
+        self._replicator = replicator
+        self._now = now
+        self._is_cloud = is_cloud
+        self._recent_deletes = RecentDeletes()
+
+    def label_for_fill(self, key: FeatureKey) -> Label:
+        """Return the write stamp and creation time for features of `key` whose computation starts now."""
+        stamp = max(self._order.stamp_of(key), self._sweep.highest_stamp(key.packed))
+        return Label(stamp, self._validity.retention.creation_time())
+
+    def store(
+        self,
+        payload: Payload,
+        started: float,
+        *,
+        is_new: bool = False,
+        cost_s: float | None = None,
+        facts: EvictionHints = NO_HINTS,
+    ) -> bool:
+        """Store `payload`, and return False if it is invalid or does not fit.
+
+        Args:
+            started: When its encode or transfer started.
+            is_new: Whether it originates on this node, which then uploads it to the cloud.
+            cost_s: How long it took to encode or fetch.
+        """
+        validity, key = self._validity, payload.key
+        if self._recent_deletes.forbids(key, started) or not validity.versions.table.is_current(key.encoder):
+            return False
+        validity.observe(payload)
+        if not self._is_cloud and (existing := self._store.label_of(key.packed)) and existing.stamp > payload.stamp:
+            return False
+        if cost_s is not None:
+            facts = facts._replace(cost_ms=1000 * cost_s)
+        is_stored = validity.is_valid(payload) and self._store.put(payload, is_new=is_new, hints=facts)
+        if is_stored:
+            self._leases.complete(key.packed)
+        return is_stored
+
+    def store_replica(self, payload: Payload, age_s: float, *, may_be_put: bool = True) -> bool:
+        """Store a peer's replica, whose encode started `age_s` ago, and return whether this node holds the key.
+
+        A fill shares its stamp with the last put and must not replace it. A put through an older release looks the
+        same and must replace it, which `may_be_put` allows.
+        """
+        key = payload.key.packed
+        if not may_be_put and 0 < payload.stamp == self._order.tombstones.get(key) and key in self._store:
+            return True
+        is_stored = self.store(payload, self._now() - age_s)
+        if is_stored:
+            self._replicator.on_replica_received(payload)
+        return is_stored
+
+    def apply_put(
+        self, payload: Payload, previous: int, *, is_new: bool = False, facts: EvictionHints = NO_HINTS
+    ) -> Applied:
+        """Record a put's tombstone and store its payload. The response's count is 1 if the payload was stored."""
+        key = payload.key.packed
+        if self._order.apply(Write([key], payload.stamp, previous)):
+            self._store.cancel_transfers_for(key)
+        is_stored = payload.stamp >= self._order.horizon and self.store(payload, math.inf, is_new=is_new, facts=facts)
+        if not is_stored:
+            self._sweep.drop_superseded(key)
+        elif not is_new:
+            self._replicator.on_replica_received(payload)
+        return Applied(int(is_stored), self._stamp_to_beat([key]))
+
+    def apply(self, write: Write) -> Applied:
+        """Record a write's tombstones. The response's count is the number of entries dropped."""
+        names = [name for name, _ in self._order.apply(write)]
+        return Applied(self._delete_superseded(names, write.deleted_by), self._stamp_to_beat(write.names))
+
+    def apply_legacy_delete(self, names: Sequence[bytes], stamp: int, by: str) -> Applied:
+        """Apply a delete from an older release, which expects the receiver to raise a stamp that is too low."""
+        if (highest := self._stamp_to_beat(names)) > stamp:
+            stamp = min(highest + 1, STAMP_MAX)
+        new = self._order.record((name, stamp) for name in names)
+        return Applied(self._delete_superseded([name for name, _ in new], by), stamp)
+
+    def delete_unstamped(self, names: Iterable[bytes]) -> int:
+        """Drop keys and images for an unstamped `Drop`, and return the number of entries dropped."""
+        dropped = 0
+        for name in names:
+            self._recent_deletes.add(name, self._now())
+            dropped += self._store.remove(name) if len(name) == PACKED_KEY_BYTES else self._store.remove_image(name)
+        return dropped
+
+    def _delete_superseded(self, names: Sequence[bytes], deleted_by: str | None) -> int:
+        """Delete the entries superseded by the tombstones of `names`, and return their number."""
+        if names and deleted_by is not None:
+            _log.info("removed the features of %s, requested by %s", _describe(names), deleted_by or "an unknown user")
+        for name in names:
+            self._store.cancel_transfers_for(name)
+        return sum(map(self._sweep.drop_superseded, names))
+
+    def _stamp_to_beat(self, names: Sequence[bytes]) -> int:
+        """Return the highest write stamp known for `names`, which a new write must exceed."""
+        stored = (self._sweep.highest_stamp(name) for name in names if not is_clear(name))
+        return max([0, *map(self._order.stamp_to_beat, names), *stored])
+
+
+def _describe(names: Sequence[bytes]) -> str:
+    """Summarize deleted keys for the log, using truncated digests."""
+    if is_clear(names[0]):
+        return "a cleared encoder"
+    images = list(dict.fromkeys(name[:DIGEST_BYTES] for name in names))
+    listed = ", ".join(f"{image.hex()[:8]}…" for image in images[:LOGGED_NAMES_MAX])
+    return listed + (f" and {len(images) - LOGGED_NAMES_MAX} more" if len(images) > LOGGED_NAMES_MAX else "")

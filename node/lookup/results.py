@@ -1,0 +1,59 @@
+"""The options and results of lookups and puts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, StrEnum
+from typing import TYPE_CHECKING
+
+from ...protocol.features import Features
+
+if TYPE_CHECKING:
+    from ...protocol.features import Source
+    from ...protocol.keys import EncoderIdentity
+    from ...protocol.payload import Payload
+
+
+class LookupScope(StrEnum):
+    """Where a lookup may search: on this node, also on peers, or also in the cloud."""
+
+    LOCAL = "local"
+    CLUSTER = "cluster"
+    ANY = "any"
+
+
+class Requester(Enum):
+    """The party on whose behalf a lookup runs."""
+
+    USER = "user"
+    MEMBER = "member"
+    """Another member, which delegated the image to this node."""
+    LESSEE = "lessee"
+    """A member that delegated the image together with its encode lease."""
+
+
+@dataclass(frozen=True, slots=True)
+class FoundFeatures:
+    """A payload, the tier that it came from, and the name of the node that stored or computed it."""
+
+    payload: Payload
+    source: Source
+    node: str
+    converted_from: EncoderIdentity | None = None
+    """The older encoder whose features were converted, or None if there was no conversion."""
+    was_delegated: bool = False
+    """Whether another member encoded the image for this node."""
+
+    def to_features(self) -> Features:
+        """Return the result as a public `Features` object."""
+        payload = self.payload
+        old = None if self.converted_from is None else str(self.converted_from)
+        return Features(payload, payload.key, payload.fidelity, payload.codec.label, self.source, self.node, old)
+
+
+@dataclass(frozen=True, slots=True)
+class PutResult:
+    """The result of a put: the number of replicas, and the payload as it was stored."""
+
+    copies: int
+    payload: Payload

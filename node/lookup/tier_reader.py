@@ -1,0 +1,95 @@
+"""Looks up features in this node's own tiers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any
+
+from ...protocol.features import Source
+from ..eviction.policy import EvictionHints
+from .inconclusive import InconclusiveMiss
+from .results import FoundFeatures
+from .search import CLOUD_TIMEOUT_S
+
+if TYPE_CHECKING:
+    from ...protocol.keys import FeatureKey
+    from ...protocol.payload import Payload
+    from ..store.tiered_store import TieredStore
+
+
+# After startup, a request that this node cannot encode waits this long for the disk, which may hold the features.
+DISK_OPEN_TIMEOUT_S = 5.0
+
+
+class TierReader:
+    """Reads from memory, disk and the cloud. Features below `min_fidelity` count as a miss.
+
+    A miss is inconclusive if the disk has not opened or the cloud does not respond. Call `disk_miss_error` or
+    `cloud_miss_error` immediately after a miss to find out.
+    """
+
+    def __init__(self, store: TieredStore, name: str) -> None:
+        self._store = store
+        self._name = name
+
+    def read_memory(self, key: FeatureKey, min_fidelity: float) -> FoundFeatures | None:
+        """Return the features of `key` from memory, or None on a miss."""
+        return self._to_result(self._store.get(key.packed), Source.MEMORY, min_fidelity)
+
+    async def read_disk(self, key: FeatureKey, min_fidelity: float, facts: EvictionHints) -> FoundFeatures | None:
+        """Return the features of `key` from disk, or None on a miss."""
+        packed = key.packed
+        # Its fidelity was too low, or it has just arrived, such as by prefetch.
+        if self._store.peek(packed) is not None:
+            return self.read_memory(key, min_fidelity)
+        if not self._store.is_on_disk(packed):
+            return None
+        return self._to_result(await self._store.get_from_disk(packed, hints=facts), Source.DISK, min_fidelity)
+
+    async def race_with_disk(
+        self, encode: Coroutine[Any, Any, FoundFeatures], key: FeatureKey, min_fidelity: float, facts: EvictionHints
+    ) -> FoundFeatures:
+        """Await `encode` while the disk opens. If the disk opens first or `encode` fails, try reading `key` from it."""
+        if self._store.is_disk_readable:
+            return await encode
+        encoding = asyncio.ensure_future(encode)
+        opened = asyncio.ensure_future(self._store.wait_disk_readable(DISK_OPEN_TIMEOUT_S))
+        try:
+            await asyncio.wait({encoding, opened}, return_when=asyncio.FIRST_COMPLETED)
+            if encoding.done() and encoding.exception() is None:
+                return encoding.result()
+            if await opened and (found := await self.read_disk(key, min_fidelity, facts)) is not None:
+                return found
+            return await encoding
+        finally:
+            encoding.cancel()
+            opened.cancel()
+
+    async def read_cloud(self, key: FeatureKey, min_fidelity: float, facts: EvictionHints) -> FoundFeatures | None:
+        """Return the features of `key` from the cloud, or None on a miss."""
+        payload = await self._store.get_from_cloud(key.packed, CLOUD_TIMEOUT_S, hints=facts)
+        return self._to_result(payload, Source.CLOUD, min_fidelity)
+
+    def disk_miss_error(self, key: FeatureKey, *, was_read: bool = True) -> InconclusiveMiss | None:
+        """Return an error if a disk miss for `key` is inconclusive. `was_read` is False if time ran out first."""
+        if not self._store.is_disk_miss_inconclusive(key.packed) and (
+            was_read or not self._store.is_on_disk(key.packed)
+        ):
+            return None
+        return InconclusiveMiss(
+            f"the disk of {self._name} {'is slow' if self._store.is_disk_readable else 'is not open yet'}"
+        )
+
+    def cloud_miss_error(self, key: FeatureKey) -> InconclusiveMiss | None:
+        """Return an error if a cloud miss for `key` is inconclusive, or None if it is definite."""
+        # If the key is in memory, it was found but its fidelity was too low.
+        if self._store.is_missing_from_cloud(key.packed) or self._store.peek(key.packed) is not None:
+            return None
+        return InconclusiveMiss("the cloud did not respond", is_persistent=self._store.cloud_state != "ok")
+
+    def _to_result(self, payload: Payload | None, source: Source, min_fidelity: float) -> FoundFeatures | None:
+        """Wrap `payload` as a result, or return None if it is missing or below `min_fidelity`."""
+        if payload is None or payload.fidelity < min_fidelity:
+            return None
+        return FoundFeatures(payload, source, self._name)

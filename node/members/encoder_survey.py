@@ -1,0 +1,95 @@
+"""Queries the members on demand for the encoders that they run or store features of.
+
+This is rarely needed: when a name matches several encoders, when features arrive with a different dimension, and before
+an encoder is removed from the registry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from ...protocol import messages
+from ...protocol.messages import HOLDS, RUNS
+
+if TYPE_CHECKING:
+    from ...protocol.keys import EncoderIdentity
+    from ..store.tiered_store import TieredStore
+    from ..validity.versions import Versions
+    from .link_pool import LinkPool
+    from .ring import NodeId
+
+# Members respond from memory within a round trip. A user should not have to wait for a slower one.
+QUERY_TIMEOUT_S = 0.5
+CONCURRENT_QUERIES_MAX = 16
+USERS_MAX = 256
+
+
+@dataclass(frozen=True, slots=True)
+class EncoderUsage:
+    """The identity digests of the encoders that members are `running` or have `stored` features of."""
+
+    running: frozenset[bytes]
+    stored: frozenset[bytes]
+    all_responders_reported: bool
+    """Whether every member that responded reported its encoder. Nodes of the first release do not."""
+    is_complete: bool
+    """Whether every member responded and reported its encoder."""
+
+
+class EncoderSurvey:
+    """Determines which encoders are in use anywhere in the cluster."""
+
+    def __init__(self, versions: Versions, store: TieredStore, links: LinkPool) -> None:
+        self._versions = versions
+        self._store = store
+        self._links = links
+        self._users: dict[bytes, NodeId] = {}  # One member that may use each encoder.
+
+    async def is_used(self, encoder: EncoderIdentity) -> bool:
+        """Return whether any member may be running `encoder`, or any member or the cloud may store its features."""
+        digest = encoder.digest
+        if self._versions.registry.usage_flags(digest) or not self._store.is_disk_readable:
+            return True
+        user = self._users.get(digest)
+        if user is not None and user in self._links.nodes() and await self._query_peer(user, [digest]) != b"\0":
+            return True
+        self._users.pop(digest, None)
+        usage = await self.query([digest])
+        return bool(usage.running or usage.stored or not usage.is_complete) or await self._store.may_be_in_cloud(digest)
+
+    async def query(self, encoders: Sequence[bytes]) -> EncoderUsage:
+        """Query all members, including this node, and return which of `encoders` they run or store features of."""
+        nodes, semaphore = self._links.nodes(), asyncio.Semaphore(CONCURRENT_QUERIES_MAX)
+
+        async def query_one(node: NodeId) -> bytes | None:
+            async with semaphore:
+                return await self._query_peer(node, encoders)
+
+        responses = await asyncio.gather(*map(query_one, nodes))
+        for node, flags in zip(nodes, responses, strict=True):
+            users = (encoder for i, encoder in enumerate(encoders) if flags == b"" or (flags and flags[i]))
+            self._users.update(dict.fromkeys(users, node))
+        while len(self._users) > USERS_MAX:
+            del self._users[next(iter(self._users))]
+        reports = [flags for flags in (bytes(map(self._versions.registry.usage_flags, encoders)), *responses) if flags]
+        return EncoderUsage(
+            frozenset(encoder for i, encoder in enumerate(encoders) if any(flags[i] & RUNS for flags in reports)),
+            frozenset(encoder for i, encoder in enumerate(encoders) if any(flags[i] & HOLDS for flags in reports)),
+            all_responders_reported=b"" not in responses,
+            is_complete=all(responses),
+        )
+
+    async def _query_peer(self, node: NodeId, encoders: Sequence[bytes]) -> bytes | None:
+        """Return one byte of usage flags from `node` for each of `encoders`.
+
+        Returns empty bytes if its release does not support the query, and None if it does not respond.
+        """
+        link = self._links.get(node) or await self._links.connect(node, QUERY_TIMEOUT_S)
+        request = messages.Has([], round(QUERY_TIMEOUT_S * 1000), list(encoders))
+        response = await link.request(request, QUERY_TIMEOUT_S) if link is not None else None
+        if response is None or not isinstance(response.response, messages.HasResult):
+            return None
+        return response.response.flags if len(response.response.flags) == len(encoders) else b""

@@ -1,0 +1,364 @@
+"""A pool of outbound connections to members, which are opened on demand and closed when idle.
+
+A node sends requests on the connections that it dialed and serves requests on those that it accepted. `bootstrapper.py`
+dials the nodes that are not members yet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ...common.network.link import dial
+from ...common.tasks import TaskSet, race_staggered
+from ...protocol import messages
+from ...protocol.compatibility import adapt_message
+from ...protocol.errors import RemoteProtocolError
+
+if TYPE_CHECKING:
+    from ...common.network.base import Address, Network
+    from ...common.network.link import Link
+    from ...common.stats import Stats
+    from ...protocol.messages import Hello, Message
+    from .advertiser import Advertiser
+    from .membership import Member, Membership
+    from .ring import NodeId
+
+DIAL_TIMEOUT_S = 2.0
+# The delay between connection attempts to a member that has several candidate addresses.
+DIAL_STAGGER_S = 0.1
+# Beyond this limit, the least recently used connections are closed. Each takes 5 KB. Reconnecting costs one or two
+# round trips, plus 2 ms of CPU time on each side with TLS.
+LINKS_MAX = 64
+LINK_IDLE_S = 300.0
+# After a failed dial, a member counts as unhealthy for this long or until a connection succeeds.
+DIAL_FAILURE_PENALTY_S = 1.0
+BROADCAST_CONCURRENCY_MAX = 32
+# When `broadcast` is given `wait_s`: the minimum wait for a response, and the wait if it must dial first.
+BROADCAST_WAIT_S_MIN, BROADCAST_DIAL_WAIT_S = 0.05, 0.5
+PING_INTERVAL_S = 1.0
+UNRESPONSIVE_TIMEOUT_S = 5.0
+
+_log = logging.getLogger(__name__)
+
+
+class LinkPool:
+    """Owns this node's outbound connections, at most one per member."""
+
+    def __init__(
+        self,
+        *,
+        advertiser: Advertiser,
+        network: Network,
+        membership: Membership,
+        stats: Stats,
+        on_connected: Callable[[Link], None],
+        on_lost: Callable[[NodeId], None],
+        on_id_conflict: Callable[[Hello], None],
+        receive_into: Callable[[int], memoryview],
+    ) -> None:
+        """Create an empty pool.
+
+        Args:
+            on_connected: Called for each new connection after its handshake.
+            on_lost: Called when the connection to a member breaks.
+            on_id_conflict: Called when another node has this node's ID.
+        """
+        self._advertiser = advertiser
+        self._network = network
+        self._membership = membership
+        self._stats = stats
+        self._on_connected = on_connected
+        self._on_lost = on_lost
+        self._on_id_conflict = on_id_conflict
+        self._receive_into = receive_into
+        self._links: dict[NodeId, Link] = {}
+        self._used_at: dict[NodeId, float] = {}  # The last use of each connection, in LRU order.
+        # The membership version at the last `prune`, or -1 if a connection to a non-member has opened since.
+        self._pruned_version = -1
+        self._pending_dials: dict[NodeId, asyncio.Task[Link]] = {}
+        self._unhealthy_until: dict[NodeId, float] = {}
+        self._tasks: TaskSet[None] = TaskSet()
+        self._is_closed = False
+
+    # Dialing
+
+    async def dial(self, address: Address) -> tuple[Link, bool]:
+        """Connect to `address`, and return the link and whether it was added to the pool. Otherwise it is closed.
+
+        Raises `OSError` if the connection fails, and `ValueError` if the host name is invalid.
+        """
+        async with asyncio.timeout(DIAL_TIMEOUT_S):
+            link = await dial(self._network, self._advertiser.hello(), address, self._receive_into)
+        return link, self._register(link)
+
+    async def connect(self, node: NodeId, timeout_s: float) -> Link | None:
+        """Return the connection to `node`, dialing it if necessary. Returns None on failure or after `timeout_s`."""
+        with contextlib.suppress(OSError, TimeoutError, ValueError):
+            return await self._get_or_dial(node, timeout_s)
+        return None
+
+    async def connect_at(self, node: NodeId, address: Address, timeout_s: float) -> Link | None:
+        """Return the connection to `node`, which need not be a member, dialing `address` if necessary.
+
+        Returns None on failure or after `timeout_s`.
+        """
+        member = self._membership.get(node)
+        if node in self._links or (member is not None and member.peer == address):
+            return await self.connect(node, timeout_s)
+        with contextlib.suppress(OSError, TimeoutError, ValueError):
+            async with asyncio.timeout(timeout_s):
+                await self.dial(address)
+        return self._links.get(node)
+
+    async def _get_or_dial(self, node: NodeId, timeout_s: float) -> Link | None:
+        """Return the connection to `node`, sharing one dial among concurrent callers (single-flight).
+
+        Returns None on a timeout or if `node` is unknown. Errors from `dial` propagate.
+        """
+        if (link := self.get(node)) is not None:
+            return link
+        addresses = self._addresses(node)
+        if self._is_closed or not addresses or timeout_s <= 0:
+            return None
+        task = self._pending_dials.get(node)
+        if task is None:
+            attempts = [partial(self._dial_member, node, address) for address in addresses]
+            task = self._pending_dials[node] = asyncio.ensure_future(race_staggered(attempts, DIAL_STAGGER_S))
+            task.add_done_callback(lambda done: self._on_dial_done(node, done))
+        done, _ = await asyncio.wait([task], timeout=timeout_s)  # The dial continues for other callers.
+        return task.result() if done and not task.cancelled() else None
+
+    def _addresses(self, node: NodeId) -> list[Address]:
+        """Return the last working address of `node` followed by its alternates, or an empty list for a non-member."""
+        member = self._membership.get(node)
+        return [member.peer, *member.alternate_addresses] if member is not None else []
+
+    async def _dial_member(self, node: NodeId, address: Address) -> Link:
+        """Dial `address` and return the pooled link to `node`. Raises `ConnectionError` if another node responds."""
+        link, is_new = await self.dial(address)
+        if link.hello.id != node:
+            raise ConnectionError(f"the address now belongs to node {link.hello.name!r}")
+        return link if is_new else self._links[node]
+
+    def _on_dial_done(self, node: NodeId, task: asyncio.Task[Link]) -> None:
+        """Clear the finished dial, and mark `node` as temporarily unhealthy if it failed."""
+        del self._pending_dials[node]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            _log.debug("could not connect to %s: %s", node[:8], str(error) or type(error).__name__)
+            self._unhealthy_until[node] = asyncio.get_running_loop().time() + DIAL_FAILURE_PENALTY_S
+            while len(self._unhealthy_until) > LINKS_MAX:
+                del self._unhealthy_until[next(iter(self._unhealthy_until))]
+
+    def _register(self, link: Link) -> bool:
+        """Add `link` to the pool and return True. Close a duplicate or a link to this node's ID and return False."""
+        membership, hello = self._membership, link.hello
+        if hello.id == membership.me:
+            if hello.boot != membership.boot:
+                self._on_id_conflict(hello)
+            link.protocol.close()
+            return False
+        existing = self._links.get(hello.id)
+        if existing is not None and existing.hello.boot == hello.boot and existing.address == link.address:
+            link.protocol.close()
+            return False
+        if existing is not None:
+            existing.protocol.abort(
+                "the node has moved" if existing.hello.boot == hello.boot else "the node has restarted"
+            )
+        self._links[hello.id] = link
+        self._unhealthy_until.pop(hello.id, None)
+        self._touch(hello.id)
+        self._tasks.start(self._monitor(link))
+        self._on_connected(link)
+        if not self._is_current(link):
+            self._pruned_version = -1
+        return True
+
+    # Connection lifecycle
+
+    async def _monitor(self, link: Link) -> None:
+        """Monitor `link` until it closes.
+
+        After a request timeout, ping it every second until it responds or is aborted.
+        """
+        loop = asyncio.get_running_loop()
+        node = link.hello.id
+        try:
+            while not link.lost.is_set():
+                await link.changed.wait()
+                link.changed.clear()
+                slow_since = loop.time()
+                while link.is_slow and not link.lost.is_set():
+                    sent_at = loop.time()
+                    if await link.request(messages.Ping(b"", 0), PING_INTERVAL_S) is not None:
+                        link.is_slow = False
+                    elif sent_at - slow_since > UNRESPONSIVE_TIMEOUT_S:
+                        # TCP backs off exponentially, so recovering from a one-minute outage would take another minute.
+                        link.protocol.abort("no response")
+                    with contextlib.suppress(TimeoutError):
+                        await asyncio.wait_for(link.lost.wait(), max(0.0, sent_at + PING_INTERVAL_S - loop.time()))
+        finally:
+            link.protocol.close()
+            if self._links.get(node) is link:
+                del self._links[node]
+                del self._used_at[node]
+                if not link.was_closed_locally and not self._is_closed:
+                    self._on_lost(node)
+
+    def _touch(self, node: NodeId) -> None:
+        """Mark the connection to `node` as the most recently used."""
+        self._used_at.pop(node, None)
+        self._used_at[node] = asyncio.get_running_loop().time()
+
+    def prune(self, now: float) -> None:
+        """Close idle connections, those to nodes outside the ring, and the least recently used beyond `LINKS_MAX`."""
+        surplus = len(self._links) - LINKS_MAX
+        is_unchanged, self._pruned_version = self._pruned_version == self._membership.version, self._membership.version
+        closing = []
+        for node, used_at in self._used_at.items():
+            if is_unchanged and surplus <= 0 and now - used_at < LINK_IDLE_S:
+                break  # The remaining connections were used more recently.
+            link = self._links[node]
+            if self._is_current(link) and (link.is_busy or (now - used_at < LINK_IDLE_S and surplus <= 0)):
+                continue
+            surplus -= 1
+            closing.append(link)
+        for link in closing:
+            link.was_closed_locally = True
+            link.protocol.close()
+
+    def disconnect_if_moved(self, member: Member) -> None:
+        """Abort the connection to `member` if its address has changed."""
+        link = self._links.get(member.id)
+        if link is not None and link.address != member.peer:
+            link.was_closed_locally = True
+            link.protocol.abort("the node has moved")
+
+    def retain_local_hosts(self, hosts: Collection[str]) -> None:
+        """Abort connections whose local address is no longer in `hosts`, which the kernel would leave hanging."""
+        for link in tuple(self._links.values()):
+            if link.protocol.local_host.partition("%")[0] not in hosts:
+                link.protocol.abort("the local address was removed")
+
+    def _is_current(self, link: Link) -> bool:
+        """Return whether `link` is connected to the current boot of a member in the ring."""
+        member = self._membership.get(link.hello.id)
+        return member is not None and member.is_in_ring and member.boot == link.hello.boot
+
+    # Requests
+
+    def nodes(self) -> Sequence[NodeId]:
+        """Return the IDs of the peers in the ring, healthy ones first."""
+        return sorted(self._membership.in_ring_ids, key=lambda node: (not self.is_healthy(node), node))
+
+    def get(self, node: NodeId) -> Link | None:
+        """Return the open connection to `node` and mark it as used, or return None if there is none."""
+        link = self._links.get(node)
+        if link is not None:
+            self._touch(node)
+        return link
+
+    @property
+    def open_count(self) -> int:
+        """The number of open connections."""
+        return len(self._links)
+
+    def is_healthy(self, node: NodeId) -> bool:
+        """Return whether `node` is alive and has no unresolved request timeout or recent dial failure."""
+        link = self._links.get(node)
+        if link is not None:
+            return not link.is_slow and self._membership.is_alive(node)
+        until = self._unhealthy_until.get(node)
+        return self._membership.is_alive(node) and (until is None or until <= asyncio.get_running_loop().time())
+
+    async def ping(self, node: NodeId, timeout_s: float) -> bytes | bool | None:
+        """Ping `node` over TCP.
+
+        Return its state digest, False if the connection is refused, or None on other failures.
+
+        An open connection may point to a stale address, so the member's alternate addresses are tried as well.
+        """
+        link = self.get(node)
+        if link is None:
+            attempts = [partial(self._ping, partial(self._get_or_dial, node, timeout_s), timeout_s)]
+        else:
+            alternates = [address for address in self._addresses(node) if address != link.address]
+            attempts = [partial(self._ping, partial(self.connect, node, timeout_s), timeout_s)]
+            attempts += [
+                partial(self._ping, partial(self._dial_member, node, address), timeout_s) for address in alternates
+            ]
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await race_staggered(attempts, DIAL_STAGGER_S)
+        except ConnectionRefusedError:
+            return False
+        except (OSError, ValueError):  # This includes TimeoutError.
+            return None
+
+    async def _ping(self, connect: Callable[[], Awaitable[Link | None]], timeout_s: float) -> bytes:
+        """Ping over the link that `connect` returns, and return the peer's digest.
+
+        Raises `TimeoutError` if there is none.
+        """
+        link = await connect()
+        if link is None or (response := await link.request(messages.Ping(b"", 0), timeout_s)) is None:
+            raise TimeoutError
+        return response.response.digest if isinstance(response.response, messages.Ack) else b""
+
+    async def broadcast(
+        self,
+        message: Message,
+        timeout_s: float,
+        *,
+        open_only: bool = False,
+        wait_s: Callable[[NodeId], float] | None = None,
+    ) -> None:
+        """Send `message` to all members, healthy ones first, and wait up to `timeout_s` for each response.
+
+        Args:
+            open_only: Use only the connections that are already open.
+            wait_s: Returns how long to wait for a healthy member. If given, unhealthy members are not awaited, and
+                unfinished requests continue in the background.
+        """
+        nodes = list(self._links) if open_only else self.nodes()
+        semaphore = asyncio.Semaphore(BROADCAST_CONCURRENCY_MAX)
+
+        async def send(node: NodeId) -> None:
+            link = await self.connect(node, timeout_s)
+            if link is not None:
+                await link.request(adapt_message(message, link.hello), timeout_s)
+
+        async def send_bounded(node: NodeId) -> None:
+            async with semaphore:
+                if wait_s is None:
+                    await send(node)
+                elif not self.is_healthy(node):
+                    self._tasks.start(send(node))
+                else:
+                    limit_s = max(wait_s(node), BROADCAST_WAIT_S_MIN) if node in self._links else BROADCAST_DIAL_WAIT_S
+                    await asyncio.wait({self._tasks.start(send(node))}, timeout=limit_s)
+
+        await asyncio.gather(*(send_bounded(node) for node in nodes))
+
+    def abort_with_error(self, link: Link, error: RemoteProtocolError) -> None:
+        """Count and log a peer's protocol violation, and abort its connection."""
+        self._stats.protocol_errors += 1
+        _log.warning("closing the connection to %r: %s", link.hello.name, error)
+        link.protocol.abort(str(error))
+
+    # Shutdown
+
+    async def close(self) -> None:
+        """Close all connections and cancel pending dials."""
+        self._is_closed = True
+        tasks: list[asyncio.Task[None] | asyncio.Task[Link]] = [*self._pending_dials.values(), *self._tasks]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        for link in tuple(self._links.values()):
+            link.protocol.close()

@@ -1,0 +1,367 @@
+"""Estimates whether it is cheaper to fetch features from a peer or to encode the image locally.
+
+A request that includes an image has a latency budget of 1.2 × the local encode time, regardless of network conditions.
+All waits for peers are therefore expressed as fractions of the encode time:
+
+    1      the encode itself, if it is needed
+    0.1    the longest wait for peers before the encode starts (0.15 for a stable peer)
+    0.05   the longest wait for replication before responding
+
+After the wait, the encode races the fetch and the first result wins. The cost of a slow, lossy or stalled peer is thus
+bounded by construction, and good estimates only save encodes.
+
+If the peer wins the race, the encode is wasted, and it delays the next image unless the encoder can cancel it. A peer
+is therefore queried only if it is likely to respond before the encode would start. A peer without recent failures is
+*stable*, and the encode is delayed by its slowest recent fetch time if that is below 0.15. A peer without recent
+fetches is tried optimistically.
+
+The estimates use each peer's round-trip times, bandwidth and recent failure rate. Every membership probe provides a
+round-trip sample, so a recovery is detected without risking a request.
+"""
+
+from __future__ import annotations
+
+import math
+from array import array
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ..members.ring import NodeId
+
+# Fractions of the expected encode time.
+FETCH_WAIT_FRACTION = 0.10
+REPLICATION_WAIT_FRACTION = 0.05
+STABLE_WAIT_FRACTION = 0.15
+LEASE_WAIT_FRACTION = 1.2  # Wait for another node's encode if it should arrive within this time of the request.
+LEASE_GRACE_FRACTION = 0.25  # How late that result may be before this node also encodes.
+
+# Caps the wait for slow encoders. A LAN peer that has not responded by then is not going to.
+PEER_WAIT_MAX_S = 0.25
+# Used until an encode has been measured. This is a tenth of the encode time of a slow camera.
+PEER_WAIT_DEFAULT_S = 0.025
+# The wait for another node's encode until then. The first local encode must load the model, which takes seconds.
+ENCODE_DEFAULT_S = 2.0
+
+# Twice the round-trip time of a LAN, used until the first measurement.
+ROUND_TRIP_DEFAULT_S = 0.001
+# 1 Gbit/s. The first fetch corrects an optimistic default, whereas a pessimistic one would prevent that fetch.
+BYTES_PER_S_DEFAULT = 117e6
+PAYLOAD_BYTES_DEFAULT = 151_504  # 196 × 768 as INT8
+# The latency of smaller responses depends more on the round-trip time than on the bandwidth.
+BANDWIDTH_BYTES_MIN = 16 * 1024
+# A request without an image is hedged to the next holder after this delay. A LAN round trip takes under 1 ms, and 150
+# KB take 12 ms at 100 Mbit/s. A peer with measurements gets its typical latency instead.
+HEDGE_DEFAULT_S = 0.05
+HEDGE_MIN_S = 0.01  # With a shorter delay, a busy event loop would send every request twice.
+HEDGE_MAX_S = 0.5
+
+# The fetch times kept per peer. Their maximum shows whether it is stable, and their median shows its current speed.
+FETCH_SAMPLES = 8
+STABLE_FAILURE_RATE_MAX = 0.05  # One failure decays to this rate after six successes or 90 seconds.
+FETCH_SAMPLES_MIN = 3  # The number of samples needed to assess a peer.
+FETCH_SAMPLES_TTL_S = 120.0  # Once its samples expire, a slow peer is tried again.
+
+WINDOW_SIZE = 64
+PEERS_MAX = 512  # Beyond this limit, the oldest peer is evicted.
+_EWMA_WEIGHT = 0.25  # The weight of the newest sample in a moving average.
+# Failures decay so that a peer on bad Wi-Fi is eventually retried.
+_FAILURE_HALF_LIFE_S = 30.0
+
+
+class SampleWindow:
+    """A ring buffer of the last `size` samples that supports quantile queries."""
+
+    __slots__ = ("_oldest", "_size", "_sorted", "_values")
+
+    def __init__(self, size: int = WINDOW_SIZE) -> None:
+        self._size = size
+        self._values = array("d")  # 8 bytes per sample, which matters because every peer has a window.
+        self._oldest = 0  # The index to overwrite once the window is full.
+        self._sorted: list[float] | None = None  # Sorted lazily, because writes are more frequent than reads.
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def add(self, value: float) -> None:
+        """Add a sample, replacing the oldest one if the window is full."""
+        self._sorted = None
+        if len(self._values) < self._size:
+            self._values.append(value)
+        else:
+            self._values[self._oldest] = value
+            self._oldest = (self._oldest + 1) % self._size
+
+    def quantile(self, q: float) -> float | None:
+        """Return the `q` quantile (0 to 1) of the samples, or None if there are none."""
+        ordered = self._sorted
+        if ordered is None:
+            ordered = self._sorted = sorted(self._values)
+        if not ordered:
+            return None
+        return ordered[int(q * len(ordered))] if q < 1 else ordered[-1]
+
+
+@dataclass(frozen=True, slots=True)
+class EnergyPrices:
+    """The energy costs of a battery-powered device. If all are zero, only latency counts."""
+
+    seconds_per_joule: float = 0.0
+    """How much longer a request may take for each joule that it saves."""
+    joules_per_byte: float = 0.0
+    """The radio's energy per received byte: about 0.1 µJ on Wi-Fi, and 1 µJ or more on LTE."""
+    joules_per_encode: float = 0.0
+
+
+LATENCY_ONLY = EnergyPrices()
+
+
+_NO_SAMPLES = SampleWindow(FETCH_SAMPLES)  # Shared and never modified. Most peers are never fetched from.
+
+
+@dataclass(slots=True)
+class _PeerStats:
+    """This node's measurements of one peer."""
+
+    round_trips: SampleWindow = field(default_factory=SampleWindow)
+    fetches: SampleWindow = _NO_SAMPLES
+    fetches_since: float = 0.0
+    seconds_per_byte: float = 1 / BYTES_PER_S_DEFAULT
+    has_bandwidth_sample: bool = False
+    failure_rate: float = 0.0  # The fraction of requests that failed, as of `failure_rate_at`.
+    failure_rate_at: float = 0.0
+
+
+class CostModel:
+    """Estimates fetch and encode times in seconds. `queued` is the number of images ahead in the local encoder."""
+
+    def __init__(self, prices: EnergyPrices = LATENCY_ONLY) -> None:
+        self._prices = prices
+        self._peers: dict[NodeId, _PeerStats] = {}
+        self._idle_encodes = SampleWindow()  # Encode times on an idle encoder.
+        self._queued_encodes = SampleWindow()  # Per-image encode times behind a queue.
+        self._payload_bytes = float(PAYLOAD_BYTES_DEFAULT)
+        self._has_encoded = False
+
+    # Measurements
+
+    def record_response(self, now: float, node: NodeId, seconds: float, nbytes: int = 0, payloads: int = 1) -> None:
+        """Record that `node` responded after `seconds` with `payloads` payloads totaling `nbytes`."""
+        peer = self._get_or_create_stats(node)
+        peer.failure_rate = (1 - _EWMA_WEIGHT) * self._decayed_failure_rate(now, peer)
+        peer.failure_rate_at = now
+        if nbytes < BANDWIDTH_BYTES_MIN:
+            peer.round_trips.add(seconds)
+            return
+        if payloads == 1:
+            self._record_fetch(now, peer, seconds)
+        sample = max(seconds - self.round_trip_s(node), seconds / 10) / nbytes
+        # Average seconds per byte rather than bytes per second, so that a fast response cannot hide a slow one.
+        peer.seconds_per_byte += (_EWMA_WEIGHT if peer.has_bandwidth_sample else 1.0) * (sample - peer.seconds_per_byte)
+        peer.has_bandwidth_sample = True
+        self._payload_bytes += _EWMA_WEIGHT * (nbytes / max(1, payloads) - self._payload_bytes)
+
+    def record_failure(self, now: float, node: NodeId, waited_s: float, *, is_fetch: bool = True) -> None:
+        """Record that `node` did not respond within `waited_s`.
+
+        If `is_fetch` is set, the request was for features, and `waited_s` is also recorded as a fetch time.
+        """
+        peer = self._get_or_create_stats(node)
+        if is_fetch:
+            self._record_fetch(now, peer, waited_s)
+        peer.failure_rate = (1 - _EWMA_WEIGHT) * self._decayed_failure_rate(now, peer) + _EWMA_WEIGHT
+        peer.failure_rate_at = now
+
+    def reset_peer(self, node: NodeId) -> None:
+        """Clear the failure rate and fetch times of `node` after it has recovered."""
+        peer = self._peers.get(node)
+        if peer is not None:
+            peer.fetches, peer.failure_rate = _NO_SAMPLES, 0.0
+
+    def record_encode(self, seconds: float, queued: int) -> None:
+        """Record a local encode that took `seconds`, including its wait behind `queued` other images."""
+        if not self._has_encoded:  # Skip the first encode, which includes loading the model.
+            self._has_encoded = True
+        elif queued:
+            self._queued_encodes.add(seconds / (queued + 1))
+        else:
+            self._idle_encodes.add(seconds)
+
+    # Estimates
+
+    def round_trip_s(self, node: NodeId) -> float:
+        """Return the median latency of recent small responses from `node`, or a default if there are none."""
+        median = self._get_stats(node).round_trips.quantile(0.5)
+        return median if median is not None else ROUND_TRIP_DEFAULT_S
+
+    def bytes_per_s(self, node: NodeId) -> float:
+        """Return the estimated bandwidth from `node` to this node."""
+        return 1 / self._get_stats(node).seconds_per_byte
+
+    def failure_rate(self, now: float, node: NodeId) -> float:
+        """Return the estimated probability that a request to `node` times out."""
+        return self._decayed_failure_rate(now, self._get_stats(node))
+
+    def fetch_s(self, node: NodeId) -> float:
+        """Return the expected time to fetch a payload of average size from `node`."""
+        return self.round_trip_s(node) + self._payload_bytes * self._get_stats(node).seconds_per_byte
+
+    def encode_s(self, queued: int) -> float | None:
+        """Return the median time to encode an image behind `queued` others, or None without measurements."""
+        return self._encode_quantile(0.5, queued)
+
+    # Decisions
+
+    def fetch_wait_s(self, queued: int) -> float:
+        """Return how long to delay the local encode while waiting for a peer.
+
+        This uses the 25th percentile of encode times, because the latency budget also applies to small images.
+        """
+        quick_s = self._encode_quantile(0.25, queued)
+        return min(FETCH_WAIT_FRACTION * quick_s, PEER_WAIT_MAX_S) if quick_s is not None else PEER_WAIT_DEFAULT_S
+
+    def peer_wait_s(self, now: float, node: NodeId, queued: int) -> float:
+        """Return how long to delay the local encode while waiting for `node`.
+
+        The result exceeds `fetch_wait_s` if the peer is stable and its slowest recent fetch fits the latency budget.
+        """
+        wait_s = self.fetch_wait_s(queued)
+        peer = self._get_stats(node)
+        if not self._has_enough_samples(now, peer) or self._decayed_failure_rate(now, peer) > STABLE_FAILURE_RATE_MAX:
+            return wait_s
+        slowest_s = peer.fetches.quantile(1.0) or 0.0
+        return max(wait_s, slowest_s) if slowest_s <= self._stable_wait_max_s(queued) else wait_s
+
+    def replication_wait_s(self, queued: int) -> float:
+        """Return how long a finished response may wait for replication."""
+        quick_s = self._encode_quantile(0.25, queued)
+        return min(REPLICATION_WAIT_FRACTION * quick_s, PEER_WAIT_MAX_S) if quick_s is not None else PEER_WAIT_DEFAULT_S
+
+    def lease_wait_s(self, elapsed_s: float, expected_s: float, node: NodeId, queued: int) -> float:
+        """Return how long to wait for another node's encode, due in `expected_s` and relayed by the owner `node`.
+
+        Returns 0 if the result would arrive after 1.2 × the local encode time. Otherwise the wait includes a grace
+        period, because a local encode started at that point would finish even later.
+        """
+        local_s = self._encode_quantile(0.25, queued)
+        if local_s is None:
+            budget_s = wait_s = ENCODE_DEFAULT_S - elapsed_s
+        else:
+            budget_s = LEASE_WAIT_FRACTION * local_s - elapsed_s
+            wait_s = expected_s + 2 * self._slowest_fetch_s(node) + LEASE_GRACE_FRACTION * local_s
+        return wait_s if expected_s + 2 * self._slowest_fetch_s(node) <= budget_s else 0.0
+
+    def cheaper_than_encoding(self, now: float, nodes: Iterable[NodeId], queued: int) -> list[NodeId]:
+        """Return the `nodes` from which fetching is cheaper than encoding locally, cheapest first.
+
+        A failed fetch costs the wait plus the encode. With a failure rate f, fetching is cheaper if (1 - f) · fetch + f
+        · (wait + encode) < encode.
+        """
+        encode_s = self.encode_s(queued)
+        encode = math.inf if encode_s is None else encode_s + self._energy_cost_s(self._prices.joules_per_encode)
+        wait_s = self.fetch_wait_s(queued)
+        costs: list[tuple[float, int, NodeId]] = []
+        for index, node in enumerate(nodes):
+            odds = self._failure_odds(now, node)
+            fetch = self.fetch_s(node) + self._energy_cost_s(self._prices.joules_per_byte * self._payload_bytes)
+            is_in_time = self._is_in_time(now, node, queued)
+            if (cost := fetch + odds * wait_s) < encode and is_in_time:
+                costs.append((cost, index, node))
+        return [node for _, _, node in sorted(costs)]
+
+    def sort_by_cost(self, now: float, nodes: Iterable[NodeId]) -> list[NodeId]:
+        """Return `nodes` sorted by expected fetch time, allowing for failures.
+
+        Use this if encoding is not an option.
+        """
+        costs: list[tuple[float, int, NodeId]] = []
+        for index, node in enumerate(nodes):
+            odds = self._failure_odds(now, node)
+            costs.append((self.fetch_s(node) + odds * self.hedge_after_s(node), index, node))
+        return [node for _, _, node in sorted(costs)]
+
+    def hedge_after_s(self, node: NodeId, payloads: int = 1) -> float:
+        """Return the delay before hedging a request to `node`: its estimated p95 latency for `payloads` payloads."""
+        peer = self._get_stats(node)
+        p95_s = peer.round_trips.quantile(0.95)
+        p95_s = HEDGE_DEFAULT_S if p95_s is None else p95_s + self._payload_bytes * peer.seconds_per_byte
+        extra_s = (payloads - 1) * self._payload_bytes * peer.seconds_per_byte
+        return min(max(p95_s, HEDGE_MIN_S), HEDGE_MAX_S) + extra_s
+
+    # Internals
+
+    def _encode_quantile(self, q: float, queued: int) -> float | None:
+        """Return the `q` quantile of the encode time behind `queued` images, or None without measurements."""
+        idle_s = self._idle_encodes.quantile(q)
+        if not queued:
+            return idle_s
+        if (per_image_s := self._queued_encodes.quantile(q)) is None:
+            per_image_s = idle_s
+        if per_image_s is None:
+            return None
+        return max(idle_s or 0.0, per_image_s * (queued + 1))
+
+    def _decayed_failure_rate(self, now: float, peer: _PeerStats) -> float:
+        """Return the failure rate of `peer` after exponential decay up to `now`."""
+        if not peer.failure_rate:
+            return 0.0
+        return peer.failure_rate * math.exp2(-max(0.0, now - peer.failure_rate_at) / _FAILURE_HALF_LIFE_S)
+
+    def _record_fetch(self, now: float, peer: _PeerStats, seconds: float) -> None:
+        """Add a fetch time to the samples of `peer`, first discarding them if they have expired."""
+        if now - peer.fetches_since > FETCH_SAMPLES_TTL_S:
+            peer.fetches, peer.fetches_since = SampleWindow(FETCH_SAMPLES), now
+        elif peer.fetches is _NO_SAMPLES:
+            peer.fetches = SampleWindow(FETCH_SAMPLES)
+        peer.fetches.add(seconds)
+
+    def _slowest_fetch_s(self, node: NodeId) -> float:
+        """Return the slowest recent fetch time of `node`, or the expected time if there are no samples."""
+        return self._get_stats(node).fetches.quantile(1.0) or self.fetch_s(node)
+
+    def _has_enough_samples(self, now: float, peer: _PeerStats) -> bool:
+        """Return whether `peer` has enough recent fetch times to be assessed."""
+        return len(peer.fetches) >= FETCH_SAMPLES_MIN and now - peer.fetches_since <= FETCH_SAMPLES_TTL_S
+
+    def _stable_wait_max_s(self, queued: int) -> float:
+        """Return the longest delay of a local encode for a stable peer, which grows with the energy saved."""
+        encode_s = self._encode_quantile(0.25, queued)
+        if encode_s is None:
+            return math.inf
+        prices = self._prices
+        saved = prices.joules_per_encode - prices.joules_per_byte * self._payload_bytes
+        return STABLE_WAIT_FRACTION * (encode_s + max(0.0, self._energy_cost_s(saved)))
+
+    def _is_in_time(self, now: float, node: NodeId, queued: int) -> bool:
+        """Return whether a fetch from `node` is likely to finish before the local encode would start."""
+        peer = self._get_stats(node)
+        if self._stable_wait_max_s(queued) == math.inf or not self._has_enough_samples(now, peer):
+            return self.round_trip_s(node) <= self._stable_wait_max_s(queued)
+        median_s = peer.fetches.quantile(0.5)
+        return median_s is not None and median_s <= self.peer_wait_s(now, node, queued)
+
+    def _failure_odds(self, now: float, node: NodeId) -> float:
+        """Return f / (1 - f), where f is the failure rate of `node`."""
+        rate = self._decayed_failure_rate(now, self._get_stats(node))
+        return rate / (1 - rate) if rate < 1 else math.inf
+
+    def _energy_cost_s(self, joules: float) -> float:
+        """Convert `joules` to the equivalent latency in seconds."""
+        return self._prices.seconds_per_joule * joules
+
+    def _get_stats(self, node: NodeId) -> _PeerStats:
+        """Return the measurements of `node` for reading, or the shared defaults if there are none."""
+        return self._peers.get(node, _DEFAULT_STATS)
+
+    def _get_or_create_stats(self, node: NodeId) -> _PeerStats:
+        """Return the measurements of `node` for updating. Adding a peer to a full table evicts the oldest one."""
+        peer = self._peers.get(node)
+        if peer is None:
+            if len(self._peers) >= PEERS_MAX:
+                del self._peers[next(iter(self._peers))]
+            peer = self._peers[node] = _PeerStats()
+        return peer
+
+
+_DEFAULT_STATS = _PeerStats()  # Shared and never modified.

@@ -1,0 +1,450 @@
+"""Implements the `Peers` interface over the connection pool.
+
+Requests return None instead of raising when a peer is slow, dead or misbehaving.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ...common.network.base import format_address
+from ...protocol import delta, messages, payload
+from ...protocol.compatibility import adapt_payload
+from ...protocol.connection import LARGE_BYTES
+from ...protocol.encode_errors import error_from_message
+from ...protocol.errors import CorruptPayload, RemoteProtocolError
+from ...protocol.keys import DIGEST_BYTES
+from .lease_table import LeaseBusy, LeaseGrant
+from .offer_table import NO_OFFER, Offer
+from .peers import DelegatedResult, Reply
+
+if TYPE_CHECKING:
+    import numpy as np
+    from numpy.typing import NDArray
+
+    from ...common.network.link import Link
+    from ...common.network.partial_transfers import PartialTransfers
+    from ...common.stats import Stats
+    from ...protocol.errors import EncoderUnavailable, ImageError
+    from ...protocol.frames import Buffer
+    from ...protocol.messages import Message
+    from ...protocol.payload import Payload
+    from ..members.ring import NodeId
+    from ..members.roster import Roster
+    from ..validity.write_order import Write
+    from .stream_history import StreamHistory
+    from .write_sender import WriteSender
+
+# Extra time for an owner to report that the awaited features did not arrive.
+AWAIT_GRACE_S = 0.1
+# The timeout for a large payload is extended by its transfer time at this rate (40 Mbit/s).
+LARGE_BYTES_PER_S = 5e6
+
+
+class PeerClient:
+    """Sends requests to other members and validates their responses."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        stats: Stats,
+        sender: WriteSender,
+        partials: PartialTransfers,
+        streams: StreamHistory,
+        peek: Callable[[bytes], Payload | None],
+    ) -> None:
+        """Create the client. `peek` reads a payload from local memory without recording an access."""
+        self._streams = streams
+        self._peek = peek
+        self._sender = sender
+        self._check_trusted = roster.sync.check_trusted
+        self._partials = partials
+        self._links = roster.links
+        self._membership = roster.membership
+        self._directory_sync = roster.directory_sync
+        self._directory = roster.directory
+        self._stats = stats
+
+    def peer_ids(self) -> Sequence[NodeId]:
+        """Return the IDs of the peers in the ring, healthy ones first."""
+        return self._links.nodes()
+
+    def reported_holders(self, key: bytes) -> Sequence[NodeId]:
+        """Return the peers that store `key` according to the directory."""
+        return self._directory.holders(key)
+
+    def unsynced_peers(self) -> Sequence[NodeId]:
+        """Return the tracked peers whose key lists have not been received yet."""
+        return self._directory_sync.unsynced_peers()
+
+    def is_healthy(self, node: NodeId) -> bool:
+        """Return whether `node` is alive and its connection is responsive."""
+        return self._links.is_healthy(node)
+
+    def is_sending(self, node: NodeId) -> bool:
+        """Return whether `node` is in the middle of sending a large response."""
+        link = self._links.get(node)
+        return link is not None and link.is_sending
+
+    def name(self, node: NodeId) -> str:
+        """Return the display name of `node`, or its ID if it is not a member."""
+        member = self._membership.get(node)
+        return member.name if member is not None else node
+
+    def describe_unreachable(self) -> Sequence[str]:
+        """Return "NAME at ADDRESS" for each member that is unresponsive, or died or left within the last hour."""
+        unreachable = [member for member in self._membership.all() if not self._links.is_healthy(member.id)]
+        return [f"{member.name} at {format_address(member.peer)}" for member in unreachable]
+
+    async def get(self, node: NodeId, key: bytes, timeout_s: float) -> Reply | None:
+        """Fetch and verify the payload of `key` from `node`. Returns None if the request fails."""
+        request = messages.Get(key, _to_ms(timeout_s), self._resume_point(key))
+        return await self._request_payload(node, key, request, timeout_s)
+
+    async def claim(self, node: NodeId, key: bytes, encode_s: float, timeout_s: float) -> Reply | None:
+        """Request the payload of `key` from its owner, or on a miss the lease to encode it. Returns None on failure."""
+        request = messages.Claim(key, _to_ms(encode_s), _to_ms(timeout_s), self._resume_point(key))
+        return await self._request_payload(node, key, request, timeout_s)
+
+    async def wait_for(self, node: NodeId, key: bytes, timeout_s: float) -> Reply | None:
+        """Wait for the owner `node` to send the payload of `key` once it is encoded. Returns None on failure."""
+        link = self._links.get(node)
+        # The owner may take all of `timeout_s`. The grace period keeps the connection from being marked slow.
+        request = messages.Await(key, _to_ms(timeout_s))
+        return await self._request_payload(node, key, request, timeout_s + AWAIT_GRACE_S) if link is not None else None
+
+    async def release(self, node: NodeId, key: bytes, timeout_s: float) -> None:
+        """Release the encode lease for `key` at its owner `node`, if a connection is open."""
+        link = self._links.get(node)
+        if link is not None:
+            await link.request(messages.Release(key), timeout_s)
+
+    async def _request_payload(
+        self,
+        node: NodeId,
+        key: bytes,
+        request: messages.Get | messages.Claim | messages.Await,
+        timeout_s: float,
+        *,
+        allow_delta: bool = True,
+    ) -> Reply | None:
+        """Send a single-key request and return the verified reply, or None on failure.
+
+        If a resumed transfer or a delta cannot be reassembled, the full payload is requested within the same timeout.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        link = await self._trusted_link(node, timeout_s)
+        on_partial = partial(self._save_partial, key)
+        base = self._select_delta_base(link, request) if link is not None and allow_delta else None
+        if base is not None:
+            request = msgspec.structs.replace(
+                request, like=messages.DeltaBase(base.key.packed, delta.payload_tag(base))
+            )
+        response = await link.request(request, timeout_s, on_partial=on_partial) if link is not None else None
+        if link is None or response is None or not self._check_trusted(node):
+            return None
+        match response.response:
+            case messages.Found(start):
+                resume_point = None if isinstance(request, messages.Await) else request.begun
+                if start and (resume_point is None or resume_point.size != start):
+                    reason = f"the response resumes at byte {start}, which was not requested"
+                    self._links.abort_with_error(link, RemoteProtocolError(reason))
+                    return None
+                verified = await self._assemble(link, key, start, response.blob)
+                if verified is None and start and not isinstance(request, messages.Await):
+                    full_request = msgspec.structs.replace(request, begun=None)
+                    return await self._request_payload(node, key, full_request, deadline - loop.time())
+                return Reply(verified, is_corrupt=verified is None)
+            case messages.Difference():
+                verified = self._apply_delta(link, base, response.blob, key)
+                if verified is None:  # The two nodes have different versions of the base.
+                    plain = msgspec.structs.replace(request, like=None)
+                    return await self._request_payload(node, key, plain, deadline - loop.time(), allow_delta=False)
+                return Reply(verified)
+            case messages.Missing():
+                self._directory.record_miss(node, key)
+                return Reply(None)
+            case messages.Granted(lease_ms):
+                self._directory.record_miss(node, key)
+                return Reply(None, LeaseGrant(lease_ms / 1000))
+            case messages.Leased(expected_ms):
+                self._directory.record_miss(node, key)
+                return Reply(None, LeaseBusy(expected_ms / 1000))
+            case _:
+                return None
+
+    async def _trusted_link(self, node: NodeId, timeout_s: float) -> Link | None:
+        """Return a connection for reading from `node`, or None while it may hold unrecognizable deleted data."""
+        if not self._check_trusted(node):
+            return None
+        return self._links.get(node) or await self._links.connect(node, timeout_s)
+
+    def _select_delta_base(self, link: Link, request: messages.Get | messages.Claim | messages.Await) -> Payload | None:
+        """Return a similar local payload to use as a delta base, or None if none would speed up the transfer."""
+        if isinstance(request, messages.Await) or request.begun is not None:
+            return None
+        pace = link.protocol.connection.bandwidth
+        if not link.hello.abilities & messages.DELTA or pace is None or not delta.is_worthwhile(pace):
+            return None
+        previous_key = self._streams.previous_key(request.key)
+        base = self._peek(previous_key) if previous_key is not None else None
+        if base is None or not delta.may_be_base(base):
+            return None
+        return base.with_buffer(
+            memoryview(bytes(base.data))
+        )  # Copy it, since it may be evicted before the response arrives.
+
+    def _apply_delta(self, link: Link, base: Payload | None, difference: Buffer, key: bytes) -> Payload | None:
+        """Reconstruct and verify the payload of `key` from `base` and a delta. Returns None if that fails."""
+        if base is None:
+            self._links.abort_with_error(link, RemoteProtocolError("received a delta for a request without a base"))
+            return None
+        try:
+            result = payload.parse(delta.apply_delta(base, difference), key)
+        except CorruptPayload:
+            self._stats.rejected_payloads += 1
+            return None
+        self._stats.bytes_in += len(difference)
+        return result
+
+    def _resume_point(self, key: bytes) -> messages.ResumePoint | None:
+        """Return the point from which an interrupted transfer of `key` can resume, or None."""
+        return self._partials.resume_point(asyncio.get_running_loop().time(), key)
+
+    def _save_partial(self, key: bytes, response: Message, received: memoryview) -> None:
+        """Save the bytes of an interrupted response so that the transfer of `key` can be resumed."""
+        if isinstance(response, messages.Found):
+            self._partials.save(asyncio.get_running_loop().time(), key, response.start, received)
+
+    async def _assemble(self, link: Link, key: bytes, start: int, rest: Buffer) -> Payload | None:
+        """Join the first `start` saved bytes of `key` with `rest`, and return the verified payload or None."""
+        data = self._partials.assemble(key, start, rest)
+        self._partials.discard(key)
+        if data is None:  # Another peer has completed the transfer, or the prefix has expired.
+            return None
+        # The prefix may have come from another peer, so neither is penalized if the joined payload is corrupt.
+        if len(data) <= LARGE_BYTES:
+            return self._verify(link, data, key, penalize=not start)
+        with suppress(CorruptPayload):  # Use a thread. Blocking the loop this long would make peers suspect this node.
+            verified = await asyncio.to_thread(payload.parse, data, key)
+            self._stats.bytes_in += verified.nbytes
+            return verified
+        return self._verify(link, data, key, penalize=not start)  # Verify again to count and report the error.
+
+    async def get_many(
+        self, node: NodeId, keys: Sequence[bytes], timeout_s: float
+    ) -> dict[bytes, Payload | None] | None:
+        """Fetch `keys` from `node` in batches, and map each key to its payload or to None for a miss.
+
+        Keys without a response in time are omitted. Returns None if the request fails before any result arrives.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        found: dict[bytes, Payload | None] = {}
+        pending = list(keys)
+        link = await self._trusted_link(node, timeout_s)
+        while pending and link is not None:
+            batch, pending = pending[: messages.KEYS_MAX], pending[messages.KEYS_MAX :]
+            remaining_s = deadline - loop.time()
+            on_partial = partial(self._salvage_batch, link, batch, found)
+            response = await link.request(
+                messages.BatchGet(batch, _to_ms(remaining_s)), remaining_s, on_partial=on_partial
+            )
+            if response is None or not isinstance(response.response, messages.Batch) or not self._check_trusted(node):
+                return found or None
+            sizes = response.response.sizes
+            if len(sizes) != len(batch) or sum(size for size in sizes if size > 0) != len(response.blob):
+                self._links.abort_with_error(
+                    link, RemoteProtocolError("the sizes in a batch do not match its payloads")
+                )
+                return found or None
+            if not self._unpack_batch(link, batch, sizes, response.blob, found):
+                return found or None
+            deferred = [key for key, size in zip(batch, sizes, strict=True) if size == messages.DID_NOT_FIT]
+            for key, size in zip(batch, sizes, strict=True):
+                if size == messages.NOT_STORED:
+                    found[key] = None
+                    self._directory.record_miss(node, key)
+            if len(deferred) == len(batch):
+                return found  # Nothing fit in the response, so a retry would make no progress.
+            pending = deferred + pending
+        return found if link is not None else None
+
+    def _salvage_batch(
+        self,
+        link: Link,
+        batch: Sequence[bytes],
+        found: dict[bytes, Payload | None],
+        response: Message,
+        received: memoryview,
+    ) -> None:
+        """Add the complete payloads of an interrupted batch response to `found`, and save the partial one."""
+        if isinstance(response, messages.Batch) and len(response.sizes) == len(batch):
+            self._unpack_batch(link, batch, response.sizes, received, found)
+
+    def _unpack_batch(
+        self,
+        link: Link,
+        batch: Sequence[bytes],
+        sizes: Sequence[int],
+        blob: memoryview,
+        found: dict[bytes, Payload | None],
+    ) -> bool:
+        """Verify the complete payloads in `blob` and add them to `found`. Return False if one is corrupt."""
+        offset = 0
+        for key, size in zip(batch, sizes, strict=True):
+            if size <= 0:
+                continue
+            if offset + size > len(blob):
+                self._save_partial(key, messages.Found(), blob[offset:])
+                break
+            verified = self._verify(
+                link, blob[offset : offset + size], key
+            )  # This is a view, which the memory tier copies.
+            if verified is None:
+                return False
+            found[key] = verified
+            offset += size
+        return True
+
+    async def has(self, node: NodeId, keys: Sequence[bytes], timeout_s: float) -> set[bytes] | None:
+        """Return the subset of `keys` that `node` stores, or None unless it responded for all of them."""
+        stored: set[bytes] = set()
+        link = await self._trusted_link(node, timeout_s)
+        for start in range(0, len(keys), messages.KEYS_MAX):
+            batch = list(keys[start : start + messages.KEYS_MAX])
+            request = messages.Has(batch, _to_ms(timeout_s))
+            response = await link.request(request, timeout_s) if link is not None else None
+            if response is None or not isinstance(response.response, messages.HasResult):
+                return None
+            for key, flag in zip(batch, response.response.flags, strict=False):
+                if flag:
+                    stored.add(key)
+                else:
+                    self._directory.record_miss(node, key)
+        return stored
+
+    async def put(
+        self, node: NodeId, entry: Payload, age_s: float, timeout_s: float, previous: int | None = None
+    ) -> messages.Applied | None:
+        """Send a payload, as in `messages.Put`. The response's stamp is 0 unless the node recorded a tombstone."""
+        link = self._links.get(node) or await self._links.connect(node, timeout_s)
+        compatible = adapt_payload(entry, link.hello) if link is not None else None
+        if link is None or compatible is None or compatible.nbytes > link.hello.capacity_bytes:
+            return None if link is None else messages.Applied(0, 0)
+        request = messages.Put(round(age_s * 1000), previous)
+        if compatible.nbytes > LARGE_BYTES:
+            timeout_s += compatible.nbytes / LARGE_BYTES_PER_S
+        response = await link.request(request, timeout_s, (compatible.data,), compatible.nbytes)
+        if response is None or not isinstance(message := response.response, messages.Done | messages.Applied):
+            return None
+        is_stored = message.count > 0
+        self._stats.bytes_out += compatible.nbytes * is_stored
+        return messages.Applied(int(is_stored), message.stamp if isinstance(message, messages.Applied) else 0)
+
+    async def apply(self, node: NodeId, write: Write) -> messages.Applied | None:
+        """Send the tombstones of `write` to `node`. Return its response, or None if it is unresponsive."""
+        return await self._sender.send(node, write)
+
+    async def request_offer(self, node: NodeId, encoder: bytes, timeout_s: float) -> Offer | None:
+        """Request an estimate of how soon `node` could encode an image with the encoder whose digest is `encoder`.
+
+        Returns `NO_OFFER` if it cannot encode the image, and None if the request fails.
+        """
+        link = self._links.get(node) or await self._links.connect(node, timeout_s)
+        if link is not None and not link.hello.abilities & messages.IMAGES:
+            return NO_OFFER
+        response = await link.request(messages.GetEstimate(encoder), timeout_s) if link is not None else None
+        match response.response if response is not None else None:
+            case messages.EncodeEstimate(wait_ms, encode_ms, free_bytes):
+                return Offer(wait_ms / 1000, encode_ms / 1000 if encode_ms else None, free_bytes)
+            case messages.Missing():
+                return NO_OFFER
+            case _:
+                return None
+
+    async def activity(self, node: NodeId, timeout_s: float) -> messages.Activity | None:
+        """Return the activity counters of `node` since its startup, or None if they are unavailable."""
+        link = self._links.get(node) or await self._links.connect(node, timeout_s)
+        if link is None or not link.hello.abilities & messages.ACTIVITY:
+            return None
+        response = await link.request(messages.GetActivity(), timeout_s)
+        return response.response if response is not None and isinstance(response.response, messages.Activity) else None
+
+    async def find_similar(
+        self, node: NodeId, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float
+    ) -> messages.SimilarResult | None:
+        """Return up to `count` images on `node` most similar to `key` (with mean token `mean`), or None."""
+        link = await self._trusted_link(node, timeout_s)
+        if link is None or not link.hello.abilities & messages.SIMILARITY:
+            return None
+        data = mean.astype("<f4", copy=False).tobytes()
+        request = messages.FindSimilar(key, count, _to_ms(timeout_s))
+        # The caller cancels after `timeout_s`. Doubling it here keeps a slow search from marking the whole link as
+        # slow.
+        response = await link.request(request, 2 * timeout_s, (data,), len(data))
+        if response is None or not isinstance(response.response, messages.SimilarResult):
+            return None
+        if len(response.response.digests) != DIGEST_BYTES * len(response.response.cosines):
+            self._links.abort_with_error(
+                link, RemoteProtocolError("a similarity response must have one score per image")
+            )
+            return None
+        return response.response
+
+    async def encode(
+        self,
+        node: NodeId,
+        key: bytes,
+        image: bytes,
+        digest: bytes,
+        timeout_s: float,
+        *,
+        min_fidelity: float = -1.0,
+        is_leased: bool = False,
+    ) -> DelegatedResult | ImageError | EncoderUnavailable | None:
+        """Have `node` encode `image`, whose content hash is `digest`, for storage under `key`.
+
+        Returns the features, the error that the peer reported, or None if the request fails.
+        """
+        link = await self._trusted_link(node, timeout_s)
+        if link is None or not link.hello.abilities & messages.IMAGES:
+            return None
+        request = messages.Encode(key, digest, _to_ms(timeout_s), min_fidelity, is_leased)
+        response = await link.request(request, timeout_s, (image,), len(image))
+        match response.response if response is not None else None:
+            case messages.Encoded(source, is_new):
+                assert response is not None
+                verified = await self._assemble(link, key, 0, response.blob)
+                return DelegatedResult(verified, source, is_new) if verified is not None else None
+            case messages.NotEncoded() as refused:
+                return error_from_message(refused)
+            case _:
+                return None
+
+    def _verify(self, link: Link, blob: Buffer, key: bytes, *, penalize: bool = True) -> Payload | None:
+        """Parse and verify the payload of `key`.
+
+        If it is corrupt, return None, and abort `link` if `penalize` is set.
+        """
+        try:
+            verified = payload.parse(blob, key)
+        except CorruptPayload as error:
+            self._stats.rejected_payloads += 1
+            if penalize:
+                self._links.abort_with_error(link, error)
+            return None
+        self._stats.bytes_in += verified.nbytes
+        return verified
+
+
+def _to_ms(seconds: float) -> int:
+    """Convert `seconds` to protocol milliseconds. The minimum is 1, because 0 means unknown."""
+    return min(max(1, round(seconds * 1000)), messages.MS_MAX)

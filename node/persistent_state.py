@@ -1,0 +1,158 @@
+"""State that survives a restart: encoder versions, tombstones, peer addresses and the disk tier.
+
+The disk tier serves no reads until the node has caught up with the cluster. Otherwise it could return features that
+were deleted or invalidated while the node was down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from ..common.discovery.address_book import AddressBook, SavedPeer
+from .store.warm_start import warm_memory
+from .validity.legacy import LEGACY_TOMBSTONE_TTL_S
+
+if TYPE_CHECKING:
+    from .members.membership import Member
+    from .store.tiered_store import TieredStore
+    from .validity.admission import ValidityChecker
+    from .validity.sweeper import Sweeper
+    from .validity.version_store import VersionStore
+    from .validity.write_log import WriteLog
+
+# How long to wait at startup for a member to send the known encoders and versions. mDNS finds one in 1.1 s.
+CATCH_UP_TIMEOUT_S = 2.0
+# The timeout for a device whose clock shows that it was off for more than a month.
+CATCH_UP_LATE_TIMEOUT_S = 60.0
+DOWNTIME_S_MAX = 10 * 365 * 24 * 3600.0  # A longer downtime means that the clock had not been set before.
+
+_log = logging.getLogger(__name__)
+
+
+class PersistentState:
+    """Restores the previous process's state at startup and persists changes for the next one."""
+
+    def __init__(
+        self,
+        *,
+        store: TieredStore,
+        sweep: Sweeper,
+        validity: ValidityChecker,
+        version_store: VersionStore,
+        write_log: WriteLog | None,
+        address_book: AddressBook,
+        expects_others: bool,
+        now: Callable[[], float],
+    ) -> None:
+        """Load the saved state. Set `expects_others` if members may exist that are not in the address book."""
+        self.is_restored = asyncio.Event()
+        """Set once the disk tier serves reads."""
+        self.has_caught_up = asyncio.Event()
+        """Set once this node has synchronized with a member or has timed out waiting for one."""
+        self._store = store
+        self._sweep = sweep
+        self._versions, self._retention = validity.versions, validity.retention
+        self._version_store = version_store
+        self._write_log = write_log
+        self._address_book = address_book
+        self._expects_others = expects_others
+        self._now = now
+        self.had_long_downtime = False
+        """Whether this device's clock says that it was off for more than a month."""
+        version_store.restore(self._versions)
+        if write_log is not None:
+            write_log.open(validity.order, self._retention)
+            if write_log.saved_wall_s is not None:
+                self.had_long_downtime = (
+                    LEGACY_TOMBSTONE_TTL_S <= self._retention.wall() - write_log.saved_wall_s < DOWNTIME_S_MAX
+                )
+        self._writable_at = now() + CATCH_UP_TIMEOUT_S if expects_others or self.peers() else 0.0
+        if store.disk is not None:
+            store.disable_disk_reads()
+
+    def peers(self) -> list[SavedPeer]:
+        """Return the peers in the address book."""
+        return self._address_book.peers()
+
+    def record_peer(self, member: Member) -> None:
+        """Add a live `member` to the address book."""
+        with contextlib.suppress(ValueError):  # A peer with an unprintable name is not saved.
+            self._address_book.add(SavedPeer(member.id, member.name, member.peer, member.boot))
+
+    def mark_caught_up(self) -> None:
+        """Mark the initial sync as complete, which allows the disk tier to open."""
+        self._retention.finish_startup()
+        self.has_caught_up.set()
+
+    async def catch_up(self, is_syncing: Callable[[], bool]) -> None:
+        """Wait for the initial sync if there may be other members. The wait times out, since all may be offline."""
+        peers = self.peers()
+        if self._expects_others or peers:
+            # While this node was down, another version may have become current, or a user may have removed features.
+            is_late = self.had_long_downtime and peers and self._store.disk is not None
+            await self._wait_for_peers(CATCH_UP_LATE_TIMEOUT_S if is_late else CATCH_UP_TIMEOUT_S)
+            while is_syncing() and not self.has_caught_up.is_set():  # Many tombstones take a while to arrive.
+                await self._wait_for_peers(CATCH_UP_TIMEOUT_S)
+        self.mark_caught_up()
+
+    async def wait_until_writable(self) -> None:
+        """Wait briefly after startup. A write made before this node meets its peers could lose to an older one."""
+        if not self.has_caught_up.is_set() and (left_s := self._writable_at - self._now()) > 0:
+            await self._wait_for_peers(left_s)
+
+    async def _wait_for_peers(self, timeout_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self.has_caught_up.wait(), timeout_s)
+
+    async def restore(self) -> None:
+        """Register the encoders found on disk, validate and open the disk tier, and warm the memory tier from it."""
+        if self._store.disk is None:
+            self.is_restored.set()
+            return
+        await self._store.disk.tier.ready()
+        async for payload in self._store.sample_per_encoder():
+            self._versions.registry.register_payload(payload)
+        if len(self._store.disk.tier):
+            await self.has_caught_up.wait()
+        await self._sweep.check_disk()
+        await self._store.enable_disk_reads()
+        self.is_restored.set()
+        if loaded := await warm_memory(self._store):
+            _log.info("loaded %d features from disk into memory", loaded)
+
+    def needs_save(self, now: float) -> bool:
+        """Return whether any unsaved changes are due to be written."""
+        return (
+            self._version_store.needs_save(self._versions)
+            or (self._write_log is not None and self._write_log.is_due(now))
+            or self._address_book.needs_save
+        )
+
+    async def save_versions(self) -> None:
+        """Persist the encoder versions and feature dimensions."""
+        await self._version_store.save(self._versions)
+
+    async def save_writes(self) -> bool:
+        """Make all tombstones durable, and return whether that succeeded."""
+        return self._write_log is None or await self._write_log.save(self._flush_store)
+
+    async def _flush_store(self) -> bool:
+        return self._store.disk is None or (self._sweep.is_disk_checked and await self._store.flush())
+
+    async def save(self) -> None:
+        """Save the changes that are due."""
+        await self.save_versions()
+        if self._write_log is not None and self._write_log.is_due(self._now()):
+            await self.save_writes()
+        await self._address_book.save()
+
+    async def close(self) -> None:
+        """Save all changes and close the write log."""
+        await self.save_writes()
+        await self.save()
+        if self._write_log is not None:
+            await self._write_log.close()

@@ -1,0 +1,52 @@
+"""Responses in the binary protocol, which reference stored payloads without copying them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from ...protocol import messages
+from ...protocol.compatibility import adapt_payload, supports_all_payloads
+from ...protocol.connection import BATCH_BYTES_MAX
+
+if TYPE_CHECKING:
+    from ...protocol.frames import Buffer
+    from ...protocol.messages import Hello, Message
+    from ...protocol.payload import Payload
+
+
+class PeerResponse(NamedTuple):
+    """A message, the buffers of its blob, and their total size."""
+
+    message: Message
+    blob: Sequence[Buffer] = ()
+    blob_bytes: int = 0
+
+
+def build_batch_response(
+    requester: Hello, payloads: Sequence[Payload | None], unread: Collection[int] = ()
+) -> PeerResponse:
+    """Build a batch response with as many of `payloads` as fit, in a format that `requester` supports.
+
+    `unread` has the indexes of payloads that exist but could not be read in time.
+    """
+    supports_all_formats = supports_all_payloads(requester)
+    if supports_all_formats and all(payloads):
+        # This is equivalent to `sendable` and twice as fast.
+        blob: list[Any] = [payload.buffer for payload in payloads if payload is not None]
+        sizes = [*map(len, blob)]
+        if sum(sizes) <= BATCH_BYTES_MAX:  # The common case.
+            return PeerResponse(messages.Batch(sizes), blob, sum(sizes))
+    sizes, blob, total = [], [], 0  # Some payloads are missing or need conversion, or not all of them fit.
+    for index, stored in enumerate(payloads):
+        payload = stored if stored is None or supports_all_formats else adapt_payload(stored, requester)
+        size = payload.nbytes if payload is not None else 0
+        if payload is None:
+            sizes.append(messages.DID_NOT_FIT if index in unread else messages.NOT_STORED)
+        elif total and total + size > BATCH_BYTES_MAX:  # The first payload is sent even if it exceeds the limit.
+            sizes.append(messages.DID_NOT_FIT)
+        else:
+            sizes.append(size)
+            blob.append(payload.sendable)
+            total += size
+    return PeerResponse(messages.Batch(sizes), blob, total)

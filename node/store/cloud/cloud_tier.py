@@ -1,0 +1,529 @@
+"""The cloud tier, which is read after all nearer sources miss and is written in the background.
+
+    get      Checks pending writes and a negative cache before sending a request.
+    put      Adds an upload to a bounded queue (`queue.py`).
+    remove   Adds a delete to the same queue, ahead of all uploads.
+
+The cloud is slow and sometimes unavailable. A circuit breaker stops requests during an outage, and writes stay queued
+without blocking local operations. `should_query` estimates whether a lookup is worthwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+from collections import OrderedDict, deque
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+from ....common.network.circuit_breaker import BreakerState, CircuitBreaker
+from ....common.objectstore.base import AccessDenied, ObjectStoreError, RequestRejected
+from ....protocol.keys import PACKED_KEY_BYTES, EncoderIdentity
+from ....protocol.payload import Label, read_label
+from .cost_model import CloudCostModel
+from .queue import Write, WriteKind, WriteQueue
+
+if TYPE_CHECKING:
+    from ....common.objectstore.base import Buffer
+
+# A slower read counts as a failure, because its caller has timed out. It continues for the next caller.
+SLOW_READ_S = 5.0
+READ_TIMEOUT_S = 30.0
+WRITE_TIMEOUT_S = 30.0  # The transfer time on a slow uplink is added to this.
+UPLINK_BYTES_PER_S = 50_000
+WRITERS = 4
+# The delay between a writer's attempts while the circuit breaker is closed.
+RETRY_S = 0.5
+# Misses are cached for this long. If another node encodes the image meanwhile, a peer can supply it.
+NEGATIVE_TTL_S = 60.0
+NEGATIVE_CACHE_MAX = 16_384
+# The time allowed for pending writes at shutdown if the cloud is healthy.
+CLOSE_TIMEOUT_S = 5.0
+# The minimum interval between warnings about a flapping cloud.
+LOG_INTERVAL_S = 60.0
+
+_T = TypeVar("_T")
+
+_log = logging.getLogger(__name__)
+
+
+class CloudBackend(Protocol):
+    """A remote feature store. Its methods raise `ObjectStoreError` if it is unavailable."""
+
+    def is_known_present(self, key: bytes) -> bool:
+        """Return whether `key` is known to exist, without sending a request."""
+
+    async def get(self, key: bytes) -> Buffer | None:
+        """Return the data for `key`, or None on a miss."""
+
+    async def has(self, key: bytes) -> bool:
+        """Return whether `key` exists."""
+
+    async def encoders(self) -> list[EncoderIdentity]:
+        """Return the encoders that the backend is able to list."""
+
+    async def has_encoder(self, encoder: bytes) -> bool:
+        """Return whether any features exist for an encoder digest."""
+
+    async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
+        """Upload data that this node received `age_s` ago. Returns False if the upload was unnecessary.
+
+        `must_replace` means that any existing value is stale and must not be served.
+        """
+
+    async def remove(self, keys: Sequence[bytes]) -> int:
+        """Delete `keys` and return how many existed."""
+
+    async def remove_image(self, digest: bytes) -> int:
+        """Delete all entries for an image digest and return their number."""
+
+    async def remove_encoder(self, encoder: bytes) -> int:
+        """Delete all entries for an encoder digest and return their number."""
+
+    async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
+        """Delete any other object of `key`, given the `current` one. An interrupted put can leave two."""
+
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
+        """Remove an encoder's features whose labels match, and return their number."""
+
+    async def close(self) -> None:
+        """Cancel in-flight operations and close the backend."""
+
+
+class CloudTier:
+    """Adapts a `CloudBackend` to `Tier`. It lists no keys, because other nodes change the contents without notice."""
+
+    capacity_bytes = 0
+    used_bytes = 0
+
+    def __init__(
+        self, backend: CloudBackend, *, now: Callable[[], float], rng: random.Random, queue: WriteQueue
+    ) -> None:
+        self.uploads = 0
+        self.uploads_skipped = 0
+        self.removals = 0
+        self.write_failures = 0
+        self.denials = 0
+        self.breaker = CircuitBreaker(rng)
+        self.on_written: Callable[[Write], None] = lambda write: None
+        self.on_uploads_canceled: Callable[[bytes], None] = lambda name: None
+        self.last_error = ""
+        """The error from the last request, or an empty string if it succeeded."""
+        self._logged_error = ""
+        self._next_log_at = 0.0
+        self._fallback_encoders: Callable[[], Iterable[EncoderIdentity]] = tuple
+        self._backend = backend
+        self._now = now
+        self._rng = rng
+        self._queue = queue
+        self._cost_model = CloudCostModel()
+        self._negative_cache: OrderedDict[bytes, float] = OrderedDict()
+        self._encoders: list[EncoderIdentity] = []  # The cached listing.
+        self._encoders_at = -math.inf
+        self._listing_lock = asyncio.Lock()
+        self._delete_waiters: dict[Write, asyncio.Future[int]] = {}
+        self._idle_writers: deque[asyncio.Future[None]] = deque()
+        self._is_idle = asyncio.Event()
+        self._is_idle.set()
+        self._is_closed = False
+        self._writers = [asyncio.ensure_future(self._run_writer()) for _ in range(WRITERS)]
+
+    # Queries that need no I/O
+
+    def __len__(self) -> int:
+        return 0
+
+    def __contains__(self, key: object) -> bool:
+        return False
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(())
+
+    def keys_of_image(self, digest: bytes) -> list[bytes]:
+        """Return an empty list, because cloud keys are not tracked locally."""
+        return []
+
+    @property
+    def queued_bytes(self) -> int:
+        """The total size of the uploads that are queued or in flight."""
+        return self._queue.queued_bytes
+
+    @property
+    def is_degraded(self) -> bool:
+        """Whether recent failures have tripped the circuit breaker."""
+        return self.breaker.state is not BreakerState.CLOSED
+
+    @property
+    def is_available(self) -> bool:
+        """Whether the circuit breaker would let a request through."""
+        return self.breaker.would_allow(self._now())
+
+    def is_queued(self, name: bytes) -> bool:
+        """Return whether a change to a key or an image is waiting or in flight."""
+        return self._queue.pending(name) is not None
+
+    def counters(self) -> dict[str, Any]:
+        """Return the counters reported by GET /v1/stats."""
+        return {
+            "state": str(self.breaker.state),
+            "degraded": int(self.is_degraded),
+            "trouble": self.last_error,
+            "breaker_opened": self.breaker.times_opened,
+            "queued": len(self._queue),
+            "uploads": self.uploads,
+            "uploads_skipped": self.uploads_skipped,
+            "uploads_dropped": self._queue.dropped_puts,
+            "removals": self.removals,
+            "removals_dropped": self._queue.dropped_removals,
+            "write_failures": self.write_failures,
+        }
+
+    # Reads
+
+    def should_query(self, key: bytes, encode_s: float | None) -> bool:
+        """Return whether looking up `key` is worthwhile.
+
+        `encode_s` is the time needed to encode the image instead, or None if there is no image.
+        """
+        if (write := self._queue.pending(key)) is not None:
+            return write.kind is WriteKind.PUT
+        now = self._now()
+        if self._check_negative_cache(key, now) or not self.breaker.would_allow(now):
+            return False
+        return encode_s is None or self._cost_model.should_query(
+            now, encode_s, is_known=self._backend.is_known_present(key)
+        )
+
+    def is_known_missing(self, key: bytes) -> bool:
+        """Return whether `key` is in the negative cache or has a pending delete."""
+        if (write := self._queue.pending(key)) is not None:
+            return write.kind is not WriteKind.PUT
+        return self._check_negative_cache(key, self._now())
+
+    @property
+    def miss_latency_s(self) -> float:
+        """The expected latency of a miss."""
+        return self._cost_model.miss_latency_s(self._now())
+
+    async def get(self, key: bytes, *, is_fresh: bool = False) -> Buffer | None:
+        """Return the unverified data for `key`, or None on a miss. `is_fresh` bypasses the negative cache.
+
+        Raises:
+            OSError: If the cloud is unavailable.
+        """
+        if (write := self._queue.pending(key)) is not None:
+            return write.data
+        if not is_fresh and self._check_negative_cache(key, self._now()):
+            return None
+        data = await self._request(self._backend.get(key))
+        if data is None and self._queue.pending(key) is None:
+            self.mark_missing(key)
+        return data
+
+    def mark_missing(self, key: bytes) -> None:
+        """Treat `key` as absent for `NEGATIVE_TTL_S`."""
+        self._negative_cache[key] = self._now()
+        if len(self._negative_cache) > NEGATIVE_CACHE_MAX:
+            self._negative_cache.popitem(last=False)
+
+    async def has(self, key: bytes) -> bool:
+        """Return whether `key` exists. Raises `OSError` if the cloud is unavailable."""
+        if (write := self._queue.pending(key)) is not None:
+            return write.kind is WriteKind.PUT
+        return not self._check_negative_cache(key, self._now()) and await self._request(self._backend.has(key))
+
+    async def encoders(self, *, is_fresh: bool = False) -> list[EncoderIdentity]:
+        """Return the encoders listed in the cloud, cached unless `is_fresh`. Raises `OSError` on failure."""
+        async with self._listing_lock:  # Concurrent callers share one listing.
+            if is_fresh or self._now() - self._encoders_at >= NEGATIVE_TTL_S:
+                self._encoders = await self._request(self._backend.encoders())
+                self._encoders_at = self._now()
+            return self._encoders
+
+    async def has_encoder(self, encoder: bytes) -> bool:
+        """Return whether any features exist for an encoder digest. Raises `OSError` on failure."""
+        return await self._request(self._backend.has_encoder(encoder))
+
+    async def _request(self, request: Coroutine[Any, Any, _T]) -> _T:
+        """Run a backend read through the circuit breaker, record its latency and return its result.
+
+        Raises:
+            ObjectStoreError: If the breaker is open or the request fails or times out.
+        """
+        started = self._now()
+        if not self.breaker.try_acquire(started):
+            request.close()
+            raise ObjectStoreError("Requests to the cloud are paused because it has failed too often.")
+        task = asyncio.ensure_future(request)
+        try:
+            done, _ = await asyncio.wait({task}, timeout=SLOW_READ_S)
+            if not done:
+                self._record_failure(TimeoutError(f"no response within {SLOW_READ_S:g} s"))
+            response = await asyncio.wait_for(task, READ_TIMEOUT_S - SLOW_READ_S)
+        except (OSError, TimeoutError) as error:
+            self._cost_model.record_timeout(self._now(), self._now() - started)
+            if done:
+                self._record_failure(error)
+            raise ObjectStoreError(f"Request to the cloud failed: {str(error) or 'no response'}") from None
+        # This is usually cancellation. An unfinished trial request would block the breaker forever.
+        except BaseException:
+            task.cancel()
+            self._cost_model.record_timeout(self._now(), self._now() - started)
+            self.breaker.record_cancellation(self._now())
+            raise
+        now = self._now()
+        if done:
+            self._record_success()
+        self._cost_model.record_response(now, now - started, is_hit=bool(response))
+        return response
+
+    def _record_failure(self, error: OSError) -> None:
+        """Report a failure to the circuit breaker.
+
+        Rejections persist, so they are logged immediately. Other errors are logged once the breaker opens.
+        """
+        now = self._now()
+        self.breaker.record_failure(now)
+        self.last_error = str(error) or "no response"
+        is_refusal = isinstance(error, RequestRejected)
+        should_log = (
+            self.last_error != self._logged_error if is_refusal else self.is_degraded and not self._logged_error
+        )
+        if should_log and now >= self._next_log_at:
+            self._logged_error, self._next_log_at = self.last_error, now + LOG_INTERVAL_S
+            problem = "rejects requests" if is_refusal else "is not responding"
+            _log.warning("degraded: the cloud %s (%s). Writes stay queued.", problem, self.last_error)
+
+    def _record_success(self) -> None:
+        """Report a success to the circuit breaker, and log the recovery if a failure was logged."""
+        self.last_error = ""
+        self.breaker.record_success()
+        if self._logged_error:
+            self._logged_error = ""
+            _log.info("The cloud has recovered.")
+
+    def _check_negative_cache(self, key: bytes, now: float) -> bool:
+        """Return whether a recent miss is cached for `key`, discarding the record if it has expired."""
+        since = self._negative_cache.get(key)
+        if since is not None and now - since > NEGATIVE_TTL_S:
+            del self._negative_cache[key]
+            return False
+        return since is not None
+
+    # Writes
+
+    def put(self, key: bytes, data: memoryview) -> bool:
+        """Queue an upload. Returns False if it does not fit in the queue or the tier is closed."""
+        self._negative_cache.pop(key, None)
+        must_replace = read_label(data).stamp > 0
+        is_accepted = not self._is_closed and self._queue.put(key, data, self._now(), must_replace=must_replace)
+        self._notify_writers()
+        return is_accepted
+
+    def remove(self, key: bytes) -> bool:
+        """Queue the deletion of `key` and stop serving it. Returns False, because keys are not tracked locally."""
+        self._queue.remove(WriteKind.REMOVE, key)
+        self._notify_writers()
+        return False
+
+    def remove_image(self, digest: bytes) -> int:
+        """Queue the deletion of all entries for an image. Returns 0, because keys are not tracked locally."""
+        self._queue.remove(WriteKind.REMOVE_IMAGE, digest)
+        self._notify_writers()
+        return 0
+
+    def remove_encoder(self, encoder: bytes) -> None:
+        """Queue the deletion of all entries for an encoder digest."""
+        self._queue.remove(WriteKind.REMOVE_ENCODER, encoder)
+        self._notify_writers()
+
+    async def remove_and_wait(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
+        """Delete keys (64 bytes) and images (32 bytes), and return the number of entries deleted within `timeout_s`.
+
+        Unfinished deletes continue in the background.
+        """
+        futures: dict[Write, asyncio.Future[int]] = {}
+        for name in names:
+            kind = WriteKind.REMOVE if len(name) == PACKED_KEY_BYTES else WriteKind.REMOVE_IMAGE
+            futures[self._queue.remove(kind, name, stamp)] = asyncio.get_running_loop().create_future()
+        self._delete_waiters |= futures
+        self._notify_writers()
+        try:
+            if futures and self.breaker.would_allow(self._now()):
+                await asyncio.wait(futures.values(), timeout=timeout_s)
+        finally:
+            for write in futures:
+                self._delete_waiters.pop(write, None)
+        return sum(future.result() for future in futures.values() if future.done())
+
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> None:
+        """Delete an encoder's objects whose labels match. This bypasses the queue, since it can take minutes."""
+        with self._count_denials():
+            removed = await self._backend.purge(encoder, is_obsolete)
+        self.removals += removed
+
+    async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
+        """Delete any other object of `key`, given the `current` one. An interrupted put can leave two."""
+        with self._count_denials():
+            await self._backend.remove_shadowed(key, current)
+
+    @contextmanager
+    def _count_denials(self) -> Iterator[None]:
+        """Increment `denials` if the block raises `OSError`."""
+        try:
+            yield
+        except OSError:
+            self.denials += 1
+            raise
+
+    def set_fallback_encoders(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
+        """Set the source of encoders to use for image deletes when the cloud denies permission to list them."""
+        self._fallback_encoders = known
+
+    def cancel_uploads(self, name: bytes) -> None:
+        """Cancel pending uploads for a key or an image digest. Another node deletes the stored objects."""
+        self._negative_cache.pop(name, None)
+        self._queue.cancel_uploads(name)
+        self.on_uploads_canceled(name)
+        self._notify_writers()
+
+    async def flush(self) -> bool:
+        """Wait for all pending writes. Returns False if the circuit breaker trips first."""
+        while not self._is_idle.is_set():
+            if self.is_degraded:
+                return False
+            try:
+                async with asyncio.timeout(RETRY_S):
+                    await self._is_idle.wait()
+            except TimeoutError:
+                continue
+        return True
+
+    async def close(self) -> None:
+        """Flush pending writes for up to `CLOSE_TIMEOUT_S`, then close the backend."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        try:
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                await self.flush()
+        except TimeoutError:
+            pass
+        if len(self._queue):
+            _log.warning("Shutting down with %d unfinished cloud writes.", len(self._queue))
+        for writer in self._writers:
+            writer.cancel()
+        await asyncio.gather(*self._writers, return_exceptions=True)
+        await self._backend.close()
+
+    # Background writers
+
+    def _notify_writers(self) -> None:
+        """Mark the tier as busy and wake a writer if the queue is not empty."""
+        if len(self._queue):
+            self._is_idle.clear()
+            self._wake_one()
+
+    def _wake_one(self) -> None:
+        """Wake a single idle writer, which avoids a thundering herd."""
+        while self._idle_writers:
+            if not (waiter := self._idle_writers.popleft()).done():
+                waiter.set_result(None)
+                return
+
+    async def _run_writer(self) -> None:
+        """Process queued writes until canceled, pausing while the circuit breaker is open."""
+        while True:
+            now = self._now()
+            if len(self._queue) and not self.breaker.would_allow(now):
+                await asyncio.sleep(max(RETRY_S * self._rng.uniform(0.5, 1.0), self.breaker.deadline() - now))
+                continue
+            writes = self._queue.take()
+            if not writes:  # Any remaining writes are in flight or blocked by one that is.
+                if not len(self._queue):
+                    self._is_idle.set()
+                waiter = asyncio.get_running_loop().create_future()
+                self._idle_writers.append(waiter)
+                await waiter
+                continue
+            self.breaker.try_acquire(now)  # If the breaker is half-open, this claims its trial request.
+            if await self._write(writes):
+                while self._idle_writers and len(self._queue):  # These writes may have been blocking others.
+                    self._wake_one()
+            else:
+                await asyncio.sleep(RETRY_S * self._rng.uniform(0.5, 1.5))
+
+    async def _write(self, writes: list[Write]) -> bool:
+        """Execute a batch and report the outcome to the queue. Returns False if the writer should back off."""
+        nbytes = sum(write.nbytes for write in writes)
+        try:
+            async with asyncio.timeout(WRITE_TIMEOUT_S + nbytes / UPLINK_BYTES_PER_S):
+                found = await self._dispatch(writes)
+        except asyncio.CancelledError:
+            self.breaker.record_cancellation(self._now())
+            self._queue.mark_failed(writes)
+            raise
+        except AccessDenied:  # The object store logs the missing permission. Reads may still work.
+            self.breaker.record_cancellation(self._now())
+            self.write_failures += 1
+            self.denials += 1
+            self._queue.mark_denied(writes)
+            if writes[0].kind is WriteKind.REMOVE_ENCODER:  # Outdated versions are never served, so do not retry.
+                self.on_written(writes[0])
+            self._report_removals(writes, 0)
+            return True
+        except OSError as error:
+            self._record_failure(error)
+            self.write_failures += 1
+            self._queue.mark_failed(writes, is_outage=self.is_degraded)
+            return False
+        except Exception:  # Retrying cannot fix a corrupt payload or another local fault.
+            self.denials += 1
+            _log.exception("Abandoned a cloud write (%s, %d bytes).", writes[0].kind, nbytes)
+            self.breaker.record_cancellation(self._now())
+            self._queue.mark_done(writes)
+            return True
+        self._record_success()
+        self._queue.mark_done(writes)
+        for write in writes:
+            self.on_written(write)
+        self._report_removals(writes, found)
+        return True
+
+    def _report_removals(self, writes: list[Write], found: int) -> None:
+        """Wake the callers waiting for these deletes, reporting `found` deleted entries in total."""
+        for write in writes:
+            if (waiter := self._delete_waiters.pop(write, None)) is not None and not waiter.done():
+                waiter.set_result(found)
+                found = 0  # The count covers the whole batch, so report it once.
+
+    async def _dispatch(self, writes: list[Write]) -> int:
+        """Send a batch to the backend and return the number of entries deleted."""
+        first = writes[0]
+        match first.kind:
+            case WriteKind.PUT:
+                assert first.data is not None
+                age_s = self._now() - first.received_at
+                if await self._backend.put(first.name, first.data, age_s, must_replace=first.must_replace):
+                    self.uploads += 1
+                else:
+                    self.uploads_skipped += 1
+                return 0
+            case WriteKind.REMOVE:
+                found = await self._backend.remove([write.name for write in writes])
+            case WriteKind.REMOVE_IMAGE:
+                found = await self._remove_image(first.name)
+            case WriteKind.REMOVE_ENCODER:
+                found = await self._backend.remove_encoder(first.name)
+        self.removals += found
+        return found
+
+    async def _remove_image(self, digest: bytes) -> int:
+        """Delete an image's entries from the backend and return their number."""
+        try:
+            return await self._backend.remove_image(digest)
+        except AccessDenied:  # Listing is denied, so fall back to the encoders that this node knows.
+            return await self._backend.remove([digest + encoder.digest for encoder in self._fallback_encoders()])

@@ -1,0 +1,238 @@
+"""A cloud backend that uses the peer protocol to reach a node with a large disk over the WAN.
+
+The cloud node is not a peer. It runs in its own cluster, `NAME (cloud)`, with no membership or hash ring. Callers send
+a Hello without a port, so it never connects back. All requests share one connection, which is opened on demand.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ....common.network.link import dial
+from ....common.objectstore.base import ObjectStoreError
+from ....protocol import messages
+from ....protocol.compatibility import adapt_payload
+from ....protocol.errors import CorruptPayload, InvalidValue
+from ....protocol.keys import EncoderIdentity
+from ....protocol.payload import Label, is_version_1, parse
+from .cloud_tier import READ_TIMEOUT_S, UPLINK_BYTES_PER_S, WRITE_TIMEOUT_S
+
+if TYPE_CHECKING:
+    from ....common.network.base import Address, Network
+    from ....common.network.link import Link
+    from ....common.network.partial_transfers import PartialTransfers
+    from ....protocol.connection import ResponseReceived
+    from ....protocol.frames import Buffer
+    from ....protocol.messages import Hello, Message
+
+# DNS resolution and the WAN round trips for TCP, TLS and Hello normally take a tenth of this.
+DIAL_TIMEOUT_S = 5.0
+# Time out before the tier does, so that a partial download is saved.
+GET_TIMEOUT_S = READ_TIMEOUT_S - DIAL_TIMEOUT_S
+# A router that has lost a connection's state drops its packets silently. Reconnect if nothing is received for this
+# long, plus the time needed for our own uploads.
+IDLE_TIMEOUT_S = 5.0
+# Below this size, checking for an entry costs as much as uploading it: one round trip.
+CHECK_BEFORE_UPLOAD_BYTES = 16 * 1024
+
+
+def cloud_cluster(cluster: str) -> str:
+    """Return the cluster name of the cloud node that serves `cluster`."""
+    return f"{cluster} (cloud)"
+
+
+class NodeBackend:
+    """A `CloudBackend` that stores features on a cloud node."""
+
+    def __init__(self, network: Network, address: Address, hello: Hello, partials: PartialTransfers) -> None:
+        self._network = network
+        self._address = address
+        self._hello = hello
+        self._partials = partials
+        self._link: Link | None = None
+        self._dial_task: asyncio.Task[Link] | None = None
+        self._sending_bytes = 0
+
+    def is_known_present(self, key: bytes) -> bool:
+        """Return False, because other nodes can change the contents at any time."""
+        return False
+
+    async def get(self, key: bytes) -> Buffer | None:
+        """Return the data for `key`, or None on a miss. An interrupted download is resumed."""
+        prefix = self._partials.resume_point(asyncio.get_running_loop().time(), key)
+        response = await self._request(messages.Get(key, begun=prefix), GET_TIMEOUT_S, key=key)
+        if isinstance(response.response, messages.Missing):
+            return None
+        if not isinstance(response.response, messages.Found):
+            raise self._reject_response(response)
+        start = response.response.start
+        if start and (prefix is None or prefix.size != start):
+            raise self._reject_response(response)
+        data = self._partials.assemble(key, start, response.blob)
+        self._partials.discard(key)
+        if not start:
+            return data
+        try:
+            parse(data or b"", key)
+        except CorruptPayload:  # The saved prefix is missing or belongs to another payload, so start over.
+            return await self.get(key)
+        return data
+
+    async def has(self, key: bytes) -> bool:
+        """Return whether the cloud node has `key` in memory or on disk."""
+        response = await self._request(messages.Has([key]), READ_TIMEOUT_S)
+        if not isinstance(response.response, messages.HasResult) or len(response.response.flags) != 1:
+            raise self._reject_response(response)
+        return response.response.flags == b"\x01"
+
+    async def encoders(self) -> list[EncoderIdentity]:
+        """Return the encoders whose features the cloud node has received, except those it has since dropped."""
+        response = await self._request(messages.GetState(), READ_TIMEOUT_S)
+        if not isinstance(response.response, messages.State) or len(response.response.encoders) > messages.ENCODERS_MAX:
+            raise self._reject_response(response)
+        try:
+            return [EncoderIdentity(each.name, each.version, each.fingerprint) for each in response.response.encoders]
+        except InvalidValue:
+            raise self._reject_response(response) from None
+
+    async def has_encoder(self, encoder: bytes) -> bool:
+        """Return whether the cloud node has features for an encoder digest, assuming True if it cannot tell."""
+        response = await self._request(messages.Has([], encoders=[encoder]), READ_TIMEOUT_S)
+        if not isinstance(response.response, messages.HasResult):
+            raise self._reject_response(response)
+        return response.response.flags != b"\0"
+
+    async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
+        """Upload `data` and return whether the cloud node stored it.
+
+        Returns False if the node already has the data, may have seen a newer delete, or is too old to support the
+        format.
+        """
+        if not is_version_1(data):
+            compatible = adapt_payload(parse(data, key), (await self._ensure_connected()).hello)
+            if compatible is None:
+                if must_replace:
+                    await self.remove([key])
+                return False
+            data = compatible.data
+        if len(data) > CHECK_BEFORE_UPLOAD_BYTES and not must_replace and await self.has(key):
+            return False
+        request = messages.Put(round(age_s * 1000))
+        response = await self._request(request, WRITE_TIMEOUT_S + len(data) / UPLINK_BYTES_PER_S, data)
+        return self._parse_count(response) > 0
+
+    async def remove(self, keys: Sequence[bytes]) -> int:
+        """Delete `keys` and return how many existed."""
+        return await self._send_delete(messages.Drop(list(keys)))
+
+    async def remove_image(self, digest: bytes) -> int:
+        """Delete all entries for an image digest and return their number."""
+        return await self._send_delete(messages.Drop([digest]))
+
+    async def remove_encoder(self, encoder: bytes) -> int:
+        """Delete all entries for an encoder digest and return their number."""
+        return await self._send_delete(messages.Drop([], [encoder]))
+
+    async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
+        """Do nothing, because there is only one entry per key."""
+
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
+        """Remove all features of a cleared encoder. A cloud node expires entries by its own `--max-age`."""
+        return await self.remove_encoder(encoder) if is_obsolete(Label()) else 0
+
+    async def close(self) -> None:
+        """Close the connection."""
+        if self._dial_task is not None:
+            self._dial_task.cancel()
+            await asyncio.gather(self._dial_task, return_exceptions=True)
+        if self._link is not None:
+            self._link.protocol.close()
+
+    # Internals
+
+    async def _send_delete(self, request: messages.Drop) -> int:
+        """Send a delete request and return the number of entries deleted."""
+        return self._parse_count(await self._request(request, WRITE_TIMEOUT_S))
+
+    def _parse_count(self, response: ResponseReceived) -> int:
+        """Return the count in a `Done` response. Raises `ObjectStoreError` for any other response."""
+        if not isinstance(response.response, messages.Done):
+            raise self._reject_response(response)
+        return response.response.count
+
+    async def _request(
+        self, request: Message, timeout_s: float, blob: memoryview | None = None, *, key: bytes = b""
+    ) -> ResponseReceived:
+        """Send a request and return its response, closing the connection if it becomes unresponsive.
+
+        A partly received payload is saved under `key` so that the download can resume.
+
+        Raises:
+            ObjectStoreError: If no response arrives.
+        """
+        link = await self._ensure_connected()
+        loop = asyncio.get_running_loop()
+        sent_at = loop.time()
+        nbytes = len(blob) if blob is not None else 0
+        self._sending_bytes += nbytes
+        parts = (blob,) if blob is not None else ()
+        task = asyncio.ensure_future(link.request(request, timeout_s, parts, nbytes, partial(self._save_partial, key)))
+        try:
+            while not task.done():
+                idle_timeout_s = IDLE_TIMEOUT_S + self._sending_bytes / UPLINK_BYTES_PER_S
+                idle_since = max(sent_at, link.protocol.connection.last_received_at)
+                if (remaining_s := idle_since + idle_timeout_s - loop.time()) <= 0:
+                    link.protocol.abort("idle timeout")
+                    break
+                await asyncio.wait({task}, timeout=remaining_s)
+            response = await task
+        finally:
+            self._sending_bytes -= nbytes
+            task.cancel()
+        if response is None:
+            raise ObjectStoreError(f"no response from the cloud node at {self._host_port}")
+        return response
+
+    def _save_partial(self, key: bytes, response: Message, received: memoryview) -> None:
+        """Save the received part of an interrupted download."""
+        if isinstance(response, messages.Found):
+            self._partials.save(asyncio.get_running_loop().time(), key, response.start, received)
+
+    async def _ensure_connected(self) -> Link:
+        """Return the open connection, dialing first if necessary."""
+        if self._link is not None and self._link.protocol.is_open:
+            return self._link
+        if self._dial_task is None:
+            self._dial_task = asyncio.ensure_future(self._dial())
+            self._dial_task.add_done_callback(self._on_dial_done)
+        return await asyncio.shield(self._dial_task)  # Other callers may be waiting for the same attempt.
+
+    async def _dial(self) -> Link:
+        """Connect to the cloud node. Raises `ObjectStoreError` on failure."""
+        try:
+            async with asyncio.timeout(DIAL_TIMEOUT_S):
+                self._link = await dial(self._network, self._hello, self._address)
+        except (OSError, TimeoutError, ValueError) as error:  # An invalid host name raises ValueError.
+            reason = getattr(error, "strerror", None) or str(error) or "no response"
+            raise ObjectStoreError(f"cannot connect to the cloud node at {self._host_port}: {reason}") from None
+        return self._link
+
+    def _on_dial_done(self, task: asyncio.Task[Link]) -> None:
+        """Clear the finished connection attempt so that another can start."""
+        self._dial_task = None
+        if not task.cancelled():
+            task.exception()  # Mark the exception as retrieved in case the caller was canceled.
+
+    def _reject_response(self, response: ResponseReceived) -> ObjectStoreError:
+        """Abort the connection after an unexpected response, and return the error to raise."""
+        reason = f"unexpected {type(response.response).__name__} response"
+        if self._link is not None:
+            self._link.protocol.abort(reason)
+        return ObjectStoreError(f"the cloud node at {self._host_port}: {reason}")
+
+    @property
+    def _host_port(self) -> str:
+        return "{}:{}".format(*self._address)

@@ -1,0 +1,222 @@
+"""A cloud backend that writes one object per entry and also reads from packs (`packs.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from ....common.objectstore import names
+from ....common.objectstore.base import AccessDenied, ObjectStoreError
+from ....common.objectstore.download import download
+from ....protocol.keys import DIGEST_BYTES
+from ....protocol.payload import (
+    LABEL_BYTES,
+    PAYLOAD_BYTES_MAX,
+    PAYLOAD_TAG_BYTES,
+    Label,
+    is_version_1,
+    parse,
+    read_label,
+)
+from .packs import PackCatalog
+
+if TYPE_CHECKING:
+    from ....common.objectstore.base import Buffer, ObjectStore
+    from ....protocol.keys import EncoderIdentity
+
+ENCODERS_MAX = 4096  # Limits both the descriptions listed for an image delete and those that this node writes.
+_DELETE_BATCH_SIZE = 1000
+# This limit is shared by all writers. Each request needs a connection, or a thread if the store is a directory.
+_CONCURRENT_REQUESTS_MAX = 16
+# Limits on the descriptions that a node reads to discover unknown encoders.
+_DESCRIPTIONS_MAX, _DESCRIPTION_BYTES_MAX = 256, 4096
+# Below this size, checking for an object costs as much as uploading it: one round trip.
+_CHECK_BEFORE_UPLOAD_BYTES = 16 * 1024
+# Replaces an object that cannot be deleted. It is shorter than any payload, but long enough for range requests.
+ERASED = b"Erased by edgecache. This object may be deleted.".ljust(LABEL_BYTES)
+
+
+class ObjectBackend:
+    """A `CloudBackend` that stores features in an object store."""
+
+    def __init__(self, objects: ObjectStore, now: Callable[[], float]) -> None:
+        self.packs = PackCatalog(objects, now)
+        self._objects = objects
+        self._described: set[bytes] = set()
+        self._request_limit = asyncio.Semaphore(_CONCURRENT_REQUESTS_MAX)
+
+    def is_known_present(self, key: bytes) -> bool:
+        """Return whether a cached pack index contains `key`."""
+        return self.packs.find(key) is not None
+
+    async def get(self, key: bytes) -> Buffer | None:
+        """Return the data for `key` from a pack or a standalone object, or None on a miss."""
+        if (data := await self.packs.read(key)) is not None:
+            return data
+        found = await asyncio.gather(
+            *(download(self._objects, name, bytes_max=PAYLOAD_BYTES_MAX) for name in _object_names(key))
+        )
+        live = [data for data in found if data is not None and data != ERASED]
+        return max(live, key=read_label, default=None)
+
+    async def has(self, key: bytes) -> bool:
+        """Return whether `key` exists in a pack or as a standalone object."""
+        if await self.packs.lookup(key) is not None:
+            return True
+        return bool(await self._find_objects(key))
+
+    async def _find_objects(self, key: bytes) -> list[str]:
+        """Return the names of the standalone objects that exist for `key`, ignoring erased ones."""
+        return [name for name in _object_names(key) if await self._objects.size(name) not in (None, len(ERASED))]
+
+    async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
+        """Upload the object for `key`. Returns False if an identical payload made the upload unnecessary."""
+        await self._ensure_description(key[DIGEST_BYTES:], data)
+        name = names.feature_name(key) if is_version_1(data) else names.feature_name_v2(key)
+        is_new = True
+        if len(data) > _CHECK_BEFORE_UPLOAD_BYTES:
+            is_new = (
+                await download(self._objects, name, 0, PAYLOAD_TAG_BYTES, bytes_max=PAYLOAD_TAG_BYTES)
+                != data[:PAYLOAD_TAG_BYTES]
+            )
+        if is_new:
+            await self._objects.put(name, data)
+        if must_replace:
+            await self.remove_shadowed(key, data)
+            if await self.packs.lookup(key) is not None:
+                await self._hide_in_packs([key])
+        return is_new
+
+    async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
+        """Delete the object of `key` in the other payload format."""
+        await self._erase([names.feature_name_v2(key) if is_version_1(current) else names.feature_name(key)])
+
+    async def _erase(self, objects: Sequence[str]) -> None:
+        """Delete objects, or overwrite them if the store fails or refuses to delete."""
+        try:
+            await self._objects.delete(objects)
+        except ObjectStoreError:
+            for name in objects:
+                if await self._objects.size(name) not in (None, len(ERASED)):
+                    await self._objects.put(name, ERASED)
+
+    async def _hide_in_packs(self, keys: Sequence[bytes]) -> None:
+        """Write a tombstone object for each key that may be in a pack."""
+        for key in filter(self.packs.may_have, keys):
+            await self._objects.put(names.tombstone_name(key), b"")
+            self.packs.mark_deleted(key)
+
+    async def encoders(self) -> list[EncoderIdentity]:
+        """Return a bounded list of the encoders described in the store, or an empty list if listing is denied."""
+        try:
+            digests = await self._list_encoder_digests(_DESCRIPTIONS_MAX)
+        except AccessDenied:
+            return []
+        identities = await asyncio.gather(*map(self._fetch_identity, digests))
+        return [identity for identity in identities if identity is not None]
+
+    async def has_encoder(self, encoder: bytes) -> bool:
+        """Return whether any object or pack exists for an encoder digest."""
+        for kind in (names.FEATURES, names.FEATURES_2, names.PACKS):
+            if await anext(self._objects.list(names.encoder_prefix(kind, encoder)), None) is not None:
+                return True
+        return False
+
+    async def _fetch_identity(self, encoder: bytes) -> EncoderIdentity | None:
+        """Download the description for an encoder digest and return its identity, or None if there is none."""
+        async with self._request_limit:
+            description = await download(
+                self._objects, names.descriptor_name(encoder), bytes_max=_DESCRIPTION_BYTES_MAX
+            )
+        return None if description is None else names.parse_identity(bytes(description), encoder)
+
+    async def _list_encoder_digests(self, limit: int) -> list[bytes]:
+        """Return the digests of up to `limit` encoders that have a description in the store."""
+        digests: list[bytes] = []
+        async for name, _ in self._objects.list(names.ENCODERS):
+            encoder = names.parse_trailing_digest(name.removesuffix(".json"))
+            if encoder is not None and len(digests) < limit:
+                digests.append(encoder)
+        return digests
+
+    async def remove(self, keys: Sequence[bytes]) -> int:
+        """Delete the objects for `keys`, write tombstones for packed copies and return how many keys existed."""
+        for encoder in dict.fromkeys(key[DIGEST_BYTES:] for key in keys):
+            await self.packs.refresh(encoder)
+        packed = [key for key in keys if self.packs.find(key) is not None]
+        await self._hide_in_packs(keys)
+        standalone = dict(zip(keys, await asyncio.gather(*map(self._find_objects_throttled, keys)), strict=True))
+        if objects := [name for each in standalone.values() for name in each]:
+            await self._erase(objects)
+        return len({*packed, *(key for key, each in standalone.items() if each)})
+
+    async def _find_objects_throttled(self, key: bytes) -> list[str]:
+        """Return the names of the standalone objects for `key`, subject to the concurrency limit."""
+        async with self._request_limit:
+            return await self._find_objects(key)
+
+    async def remove_image(self, digest: bytes) -> int:
+        """Delete an image's entries and return their number. Raises `AccessDenied` if encoders cannot be listed."""
+        return await self.remove([digest + encoder for encoder in await self._list_encoder_digests(ENCODERS_MAX)])
+
+    async def remove_encoder(self, encoder: bytes) -> int:
+        """Delete everything stored for an encoder digest and return the number of objects deleted."""
+        self.packs.drop_encoder(encoder)
+        self._described.discard(encoder)
+        deleted = 0
+        for kind in (names.FEATURES, names.FEATURES_2, names.PACKS, names.REMOVED):
+            batch: list[str] = []
+            async for name, _ in self._objects.list(names.encoder_prefix(kind, encoder)):
+                batch.append(name)
+                if len(batch) == _DELETE_BATCH_SIZE:
+                    await self._objects.delete(batch)
+                    deleted, batch = deleted + len(batch), []
+            if batch:
+                await self._objects.delete(batch)
+                deleted += len(batch)
+        await self._objects.delete([names.descriptor_name(encoder)])
+        return deleted
+
+    async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
+        """Delete an encoder's objects whose labels match, and return their number. Packs have an empty label."""
+        deleted = 0
+        for kind in (names.FEATURES, names.FEATURES_2):
+            batch: list[str] = []
+            async for name, size in self._objects.list(names.encoder_prefix(kind, encoder)):
+                if size > len(ERASED):
+                    batch.append(name)
+                if len(batch) == _CONCURRENT_REQUESTS_MAX:
+                    deleted, batch = deleted + await self._purge_batch(batch, is_obsolete), []
+            deleted += await self._purge_batch(batch, is_obsolete)
+        if is_obsolete(Label()):
+            async for name, _ in self._objects.list(names.encoder_prefix(names.PACKS, encoder)):
+                await self._erase([name])
+                deleted += 1
+            self.packs.drop_encoder(encoder)
+        return deleted
+
+    async def _purge_batch(self, objects: Sequence[str], is_obsolete: Callable[[Label], bool]) -> int:
+        """Read the label of each object, erase the obsolete objects and return their number."""
+        reads = (download(self._objects, name, 0, LABEL_BYTES, bytes_max=LABEL_BYTES) for name in objects)
+        headers = zip(objects, await asyncio.gather(*reads), strict=True)
+        if obsolete := [name for name, header in headers if header is not None and is_obsolete(read_label(header))]:
+            await self._erase(obsolete)
+        return len(obsolete)
+
+    async def close(self) -> None:
+        """Cancel any pack index refreshes in flight."""
+        await self.packs.close()
+
+    async def _ensure_description(self, encoder: bytes, data: memoryview) -> None:
+        """Upload the description of a payload's encoder unless it exists, since overwriting may not be permitted."""
+        if encoder not in self._described and len(self._described) < ENCODERS_MAX:
+            name, description = names.descriptor_name(encoder), names.serialize_identity(parse(data).key.encoder)
+            if await self._objects.size(name) != len(description):
+                await self._objects.put(name, description)
+            self._described.add(encoder)
+
+
+def _object_names(key: bytes) -> tuple[str, str]:
+    """Return the object names for `key` in both payload formats."""
+    return names.feature_name(key), names.feature_name_v2(key)

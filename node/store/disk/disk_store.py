@@ -1,0 +1,527 @@
+"""A size-bounded, write-behind store that keeps entries in the slots of segment files.
+
+    put     Queues the entry, which is immediately visible to reads.
+    batch   After 0.1 s or 8 MiB, slots are allocated, evicting if necessary, and one thread writes the entries.
+    sync    After 2 s, or immediately on `flush`, the entries are made durable.
+    get     Performs one read on a thread pool. An entry that fails its checksum is deleted.
+
+Written entries survive kill -9, and synced entries survive a power cut. Updates are copy-on-write: the old record
+remains until its replacement is synced, so a restart finds one or the other. A delete is written with the next batch
+and becomes durable with the next sync.
+
+The event loop does all bookkeeping, and the threads only perform I/O. If the disk is full, read-only or missing, the
+store reports this in `last_error` and retries every 30 s while the node keeps running.
+
+A cache needs neither ordering nor transactions, and embedded databases have drawbacks here. LMDB maps its file, so a
+bad block or a truncated file kills the process with SIGBUS, pages that were read count as process memory, and the file
+never shrinks (with mixed sizes, live entries filled 0.88 of it). SQLite writes its data twice or syncs three times per
+batch, and one bad page can destroy the whole database.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import logging
+import time
+from collections.abc import Callable, Iterator
+from itertools import chain
+from typing import TYPE_CHECKING, NamedTuple
+
+import xxhash
+
+from ....protocol.errors import CorruptPayload
+from ....protocol.payload import Label, read_label
+from .allocator import GROW, DiskStats, SlotAllocator
+from .history import ACCESS_BYTES_MAX
+from .index import DiskIndex, Entry
+from .queue import PutQueue
+from .records import HEADER_BYTES
+from .segments import ScannedRecord, SegmentFiles, Write, is_disk_full, select_newest
+from .slots import SEGMENT_HEADER_BYTES, Segment, SlotLocation, segment_bytes_for, slot_bytes_for
+
+if TYPE_CHECKING:
+    from ...eviction.policy import EvictionPolicy
+    from .executors import DiskExecutor
+    from .files import Directory
+
+BATCH_S = 0.1
+BATCH_BYTES = 8 * 1024 * 1024
+SYNC_S = 2.0
+ZERO_BYTES = 2 * 1024 * 1024  # Freed slots zeroed per batch. A durable put may have to wait for this much.
+QUEUE_BYTES_MAX = 32 * 1024 * 1024
+READS_MAX = 4  # SD cards and eMMC serve two to four concurrent requests, and callers wait for reads.
+RETRY_S = 30.0
+ENTRY_SHARE_MAX = 4  # One entry may use at most 1/4 of the capacity.
+HISTORY_SHARE = 64  # The old and new access history files together use at most 1/64 of the capacity.
+SAVE_HISTORY_S = 300.0
+
+_log = logging.getLogger(__name__)
+
+
+class DiskStore:
+    """Stores entries on disk by packed key. Call `start` first. This class is not thread-safe."""
+
+    def __init__(
+        self,
+        open_directory: Callable[[], Directory],
+        capacity_bytes: int,
+        policy: Callable[[], EvictionPolicy[bytes]],
+        *,
+        threads: DiskExecutor,
+        entries_max: int,
+        now: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.capacity_bytes = capacity_bytes
+        self.last_error: str | None = None
+        """A description of the current disk failure, or None if the disk is healthy."""
+        self.stats = DiskStats()
+        self._open_directory = open_directory
+        self._threads = threads
+        self._now = now
+        self._files: SegmentFiles | None = None
+        self._allocator: SlotAllocator | None = None
+        history_bytes = capacity_bytes // HISTORY_SHARE
+        self._index = DiskIndex(
+            capacity_bytes - history_bytes, policy(), entries_max, accesses_max=history_bytes // (2 * ACCESS_BYTES_MAX)
+        )
+        self._read_limit = asyncio.Semaphore(READS_MAX)
+        self._queue = PutQueue()
+        self._dirty: dict[int, None] = {}  # Segments modified since the last sync.
+        self._synced_number = 0
+        self._synced_at = 0.0
+        self._flush_waiters: list[tuple[int, asyncio.Future[None]]] = []
+        self._saved_at = 0.0
+        self._history_bytes = 0
+        self._history_digest = b""
+        self._is_loaded = asyncio.Event()
+        self._retry_at = 0.0
+        self._is_full = False  # The disk has no space for another segment, but existing segments still accept entries.
+        self._work = asyncio.Event()
+        self._urgent = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        self._is_closing = False
+
+    # Startup
+
+    def start(self) -> None:
+        """Start loading entries in the background. Disk errors are reported in `last_error` and retried."""
+        self._task = asyncio.ensure_future(self._run())
+
+    async def ready(self) -> None:
+        """Wait for the initial load. Until it finishes, the store is empty and rejects writes."""
+        await self._is_loaded.wait()
+
+    async def _run(self) -> None:
+        """Load the existing entries, then run the writer until the store is closed."""
+        await self._load()
+        self._is_loaded.set()
+        self._synced_at = self._saved_at = self._now()
+        await self._run_writer()
+
+    async def _load(self) -> None:
+        """Rebuild the index from the segment files, or set `last_error` if they cannot be opened."""
+        try:
+            scan = await self._threads.write(_scan_directory, self._open_directory, self._index.slots.capacity_bytes)
+        except OSError as error:
+            self._record_failure("be opened", error)
+            return
+        self._allocator = SlotAllocator(
+            self._index, scan.files, self._threads, self.stats,
+            on_error=self._record_failure, on_deleted=lambda segment: self._dirty.pop(segment, None),
+        )  # fmt: skip
+        for _ in chain(self._index.load(scan.segments, scan.live, scan.stale), self._index.replay(scan.accesses)):
+            await asyncio.sleep(0)
+        self._files = scan.files
+        _log.info("Loaded %d entries (%d bytes) from disk.", len(self), self.used_bytes)
+
+    # Queries that need no I/O
+
+    @property
+    def on_drop(self) -> Callable[[bytes], None] | None:
+        """The callback that receives each key dropped from the index."""
+        return self._index.on_drop
+
+    @on_drop.setter
+    def on_drop(self, callback: Callable[[bytes], None] | None) -> None:
+        self._index.on_drop = callback
+
+    @property
+    def used_bytes(self) -> int:
+        """The total size of the occupied slots."""
+        return self._index.slots.occupied_bytes
+
+    @property
+    def file_bytes(self) -> int:
+        """The total size of the store's files, which are preallocated and do not shrink when entries are deleted."""
+        quarantined_bytes = self._allocator.quarantined_bytes if self._allocator is not None else 0
+        return self._index.slots.allocated_bytes + quarantined_bytes + self._history_bytes
+
+    @property
+    def written_bytes(self) -> int:
+        """The number of bytes written since startup, including headers and other overhead."""
+        return self._files.written_bytes if self._files is not None else 0
+
+    @property
+    def queued_bytes(self) -> int:
+        """The total size of the entries waiting to be written."""
+        return self._queue.nbytes
+
+    @property
+    def evictions(self) -> int:
+        """The number of entries evicted to free space."""
+        return self._index.evictions
+
+    def __len__(self) -> int:
+        return len(self._index.entries)
+
+    def __contains__(self, key: object) -> bool:
+        put = self._queue.get(key)
+        return put.data is not None if put is not None else key in self._index.entries
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter([key for key in dict.fromkeys([*self._index.entries, *self._queue]) if key in self])
+
+    def count_of(self, encoder: bytes) -> int:
+        """Return the number of entries for an encoder digest, taking queued writes into account."""
+        queued = [key for key in self._queue if key.endswith(encoder)]
+        changes = sum((key in self) - (key in self._index.entries) for key in queued)
+        return self._index.count_of(encoder) + changes
+
+    def keys_of_image(self, digest: bytes) -> list[bytes]:
+        """Return the stored and queued keys for an image digest."""
+        queued = [key for key in self._queue if key.startswith(digest)]  # The queue holds only a batch or two.
+        return [key for key in dict.fromkeys([*self._index.keys_of_image(digest), *queued]) if key in self]
+
+    def label_of(self, key: bytes) -> Label | None:
+        """Return the label of an entry without any I/O, or None if there is no such entry."""
+        if (put := self._queue.get(key)) is not None:
+            return None if put.data is None else read_label(put.data)
+        entry = self._index.entries.get(key)
+        return None if entry is None else entry.label
+
+    def ranked_keys(self) -> list[bytes]:
+        """Return the keys on disk, most valuable first."""
+        return self._index.ranked_keys()
+
+    def recent_accesses(self) -> Iterator[bytes]:
+        """Iterate over the keys of recent accesses, oldest first."""
+        return self._index.recent_accesses()
+
+    def touch(self, key: bytes) -> None:
+        """Record an access to `key` in any tier. Unknown keys are ignored."""
+        if (put := self._queue.get(key)) is not None:
+            put.was_accessed = True  # The policy does not know the key yet.
+        self._index.touch(key, self._now())
+
+    # Reads
+
+    async def get(self, key: bytes) -> memoryview | None:
+        """Return the verified data for `key`, or None on a miss. Call `touch` to record the access.
+
+        Raises:
+            CorruptPayload: If the record is torn, corrupt or on a bad block. The entry is deleted.
+            OSError: If the read fails for another reason.
+        """
+        for _ in range(2):  # The entry may move during the read.
+            if (put := self._queue.get(key)) is not None:
+                return put.data
+            entry = self._index.entries.get(key)
+            if entry is None or self._files is None:
+                return None
+            try:
+                async with self._read_limit:
+                    data = await self._threads.read(
+                        self._files.read, entry.location, key, entry.sequence, entry.data_bytes
+                    )
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+                data = None  # Treat a bad block as corruption.
+            if self._index.entries.get(key) is not entry or key in self._queue:
+                continue  # The slot may have been overwritten during the read.
+            if data is None:
+                self.stats.corrupt += 1
+                self.remove(key)
+                raise CorruptPayload("The record on disk is corrupt or unreadable and has been deleted.")
+            self.stats.read_bytes += len(data)
+            return data
+        return None
+
+    # Writes
+
+    def put(self, key: bytes, data: memoryview) -> bool:
+        """Queue `data` for writing. The caller must not modify it until it is written.
+
+        Returns False if the entry is too large, the queue is full or the disk is unavailable.
+        """
+        is_writable = self._files is not None and not self._is_closing and (self.last_error is None or self._is_full)
+        has_space = not self._queue.nbytes or self._queue.nbytes + len(data) <= QUEUE_BYTES_MAX
+        if not (is_writable and has_space and self.fits(len(data))):
+            self.stats.dropped += 1
+            return False
+        self._enqueue(key, data)
+        return True
+
+    def remove(self, key: bytes) -> bool:
+        """Queue the deletion of `key` and return whether it was present."""
+        if key not in self:
+            return False
+        self._enqueue(key, None)
+        return True
+
+    def remove_image(self, digest: bytes) -> int:
+        """Queue the deletion of all entries for an image and return their number."""
+        return sum(self.remove(key) for key in self.keys_of_image(digest))
+
+    def fits(self, data_bytes: int) -> bool:
+        """Return whether an entry of `data_bytes` is within the per-entry size limit."""
+        largest = max(self.capacity_bytes // ENTRY_SHARE_MAX, segment_bytes_for(self.capacity_bytes))
+        return SEGMENT_HEADER_BYTES + slot_bytes_for(HEADER_BYTES + data_bytes) <= largest
+
+    async def flush(self, key: bytes | None = None) -> bool:
+        """Wait until all earlier puts and deletes are synced.
+
+        Returns whether `key` is durably stored or, if no key is given, whether the deletes are durable.
+        """
+        number = self._queue.last_number
+        if self._synced_number < number and self._task is not None and not self._task.done():
+            done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._flush_waiters.append((number, done))
+            self._work.set()
+            self._urgent.set()
+            await done
+        if key is None:
+            return self.last_error is None or self._is_full
+        return self._index.is_synced(key) and key in self
+
+    async def close(self) -> None:
+        """Flush pending writes and close the files."""
+        if self._is_closing:
+            return
+        self._is_closing = True
+        self._work.set()
+        self._urgent.set()
+        if self._task is not None:
+            await self._task
+        if self._files is not None:
+            await self._threads.write(self._files.close)
+        self._threads.close()
+
+    def _enqueue(self, key: bytes, data: memoryview | None) -> None:
+        """Queue a put, or a delete if `data` is None, and wake the writer."""
+        self._queue.add(key, data)
+        self._work.set()
+        if self._queue.nbytes >= BATCH_BYTES:
+            self._urgent.set()
+
+    # Background writer
+
+    async def _run_writer(self) -> None:
+        """Write batches, zero freed slots and sync until the store is closed and no work remains."""
+        while self._has_work or not self._is_closing:
+            await self._wait_for_work()
+            if self.last_error is not None and self._now() >= self._retry_at:
+                await self._try_recover()
+            if self._files is None:
+                self.stats.dropped += self._queue.clear()
+                if self._is_closing:
+                    break
+            while self._has_writes:
+                await self._write_batch()
+            # Read this while the queue is empty. A put that is superseded during zeroing would count as written.
+            written = self._queue.completed_number
+            if self._has_slots_to_zero:
+                await self._zero_freed_slots()
+            if self._dirty and (self._urgent.is_set() or self._now() - self._synced_at >= SYNC_S):
+                await self._sync(written)
+            elif not self._dirty:
+                self._synced_number = written
+            self._wake_flush_waiters()
+            if self._files is not None and (self._is_closing or self._now() - self._saved_at >= SAVE_HISTORY_S):
+                await self._save_history()
+
+    async def _save_history(self) -> None:
+        """Persist the access history if it has changed."""
+        assert self._files is not None
+        self._saved_at = self._now()
+        packed = self._index.history.pack()
+        if (digest := xxhash.xxh3_64_digest(packed)) == self._history_digest:
+            return  # Let the disk of an idle node sleep.
+        try:
+            await self._threads.write(self._files.save_history, packed)
+        except OSError as error:
+            if not is_disk_full(
+                error
+            ):  # On a full disk the existing segments still work, and only the history is lost.
+                self._record_failure("be written to", error)
+        else:
+            self._history_bytes = len(packed)
+            self._history_digest = digest
+
+    @property
+    def _has_writes(self) -> bool:
+        """Whether any queued write or header erasure is ready to run."""
+        return bool(self._queue or (self._index.to_erase and self.last_error is None))
+
+    @property
+    def _has_slots_to_zero(self) -> bool:
+        """Whether freed slots still contain data and the disk is healthy enough to zero them."""
+        return bool(self._index.to_zero) and (self.last_error is None or self._is_full)
+
+    @property
+    def _has_work(self) -> bool:
+        return bool(self._dirty or self._has_writes or self._has_slots_to_zero)
+
+    async def _wait_for_work(self) -> None:
+        """Sleep until a batch is ready, a sync is due or requested, or a failed disk should be retried."""
+        if not (self._has_work or self._flush_waiters or self._is_closing):
+            self._work.clear()
+            due = self._saved_at + SAVE_HISTORY_S if self.last_error is None else self._retry_at
+            await _wait_for_event(self._work, max(0.0, due - self._now()))
+        if not (self._flush_waiters or self._is_closing):
+            self._urgent.clear()
+            if self._queue.nbytes < BATCH_BYTES:
+                await _wait_for_event(self._urgent, BATCH_S)
+
+    async def _write_batch(self) -> None:
+        """Allocate slots for the oldest queued entries, write them and add them to the index."""
+        assert self._files is not None
+        assert self._allocator is not None
+        pending = self._queue.peek_batch(min(BATCH_BYTES, self.capacity_bytes // 8))
+        batch: list[tuple[bytes, Entry]] = []
+        writes: list[Write] = []
+        for key, put in pending:
+            if put.data is not None:
+                location = await self._allocator.allocate(key, len(put.data), writes, can_grow=not self._is_full)
+            else:
+                location = None
+            if put.data is None or location is None:
+                self._index.drop(key)  # The old entry must not be served after the new one was acknowledged.
+                self.stats.dropped += put.data is not None
+                continue
+            entry = Entry(location, len(put.data), self._index.next_sequence(), *read_label(put.data))
+            batch.append((key, entry))
+            writes.append(Write(location, entry.sequence, key, put.data))
+        reused = self._index.cancel_erasure(write.location for write in writes)
+        erase, self._index.to_erase = self._index.to_erase, []
+        self._dirty.update(
+            dict.fromkeys(location.segment for location in (*(write.location for write in writes), *erase))
+        )
+        try:
+            await self._threads.write(self._files.write, writes, erase, reused)
+        except OSError as error:
+            self._record_failure("be written to", error)
+            self._index.to_erase.extend(erase)  # Retry once the disk recovers.
+            self._index.release(entry.location for _, entry in batch)
+            for key, _ in batch:
+                self._index.drop(key)
+            self.stats.dropped += len(batch)
+        else:
+            for key, entry in batch:
+                self._index.admit(key, entry, self._now())
+        for key, put in pending:
+            if put.was_accessed:
+                self._index.touch(key, self._now())
+            self._queue.mark_done(key, put)
+
+    async def _zero_freed_slots(self) -> None:
+        assert self._files is not None
+        locations = self._index.next_to_zero(ZERO_BYTES)
+        self._dirty.update(dict.fromkeys(location.segment for location in locations))
+        try:
+            await self._threads.write(self._files.zero, locations)
+        except OSError as error:
+            self._record_failure("be written to", error)
+        else:
+            self._index.mark_zeroed(locations)
+
+    async def _sync(self, written: int) -> None:
+        """Sync modified segments, free superseded records and mark writes up to number `written` as synced."""
+        assert self._files is not None
+        dirty, self._dirty = self._dirty, {}
+        unsynced, replaced = self._index.begin_sync()
+        self._synced_at = self._now()
+        try:
+            await self._threads.write(self._files.sync, dirty)
+        except OSError as error:
+            self._record_failure("be synced", error)
+            # The kernel may have dropped data that it could not write, and reports that only once.
+            for key, entry in unsynced.items():
+                if self._index.entries.get(key) is entry:
+                    self._index.drop(key)
+        self._index.release(replaced)
+        self._synced_number = written
+        self.stats.syncs += 1
+
+    def _wake_flush_waiters(self) -> None:
+        """Wake the `flush` callers whose writes have been synced."""
+        for number, done in self._flush_waiters:
+            if number <= self._synced_number and not done.done():
+                done.set_result(None)
+        self._flush_waiters = [(number, done) for number, done in self._flush_waiters if number > self._synced_number]
+
+    # Failure handling
+
+    def _record_failure(self, action: str, error: OSError) -> None:
+        """Enter the degraded state and schedule a retry. `action` completes the phrase "the disk store cannot"."""
+        message = f"the disk store cannot {action}: {error.strerror or error}"
+        if self.last_error is None:
+            _log.error("degraded: %s. Retrying every %.0f s.", message, RETRY_S)
+            self._retry_at = self._now() + RETRY_S
+        self.last_error = message
+        self._is_full = action == GROW and is_disk_full(error)
+        self._work.set()
+
+    async def _try_recover(self) -> None:
+        """Reopen or probe a failed disk, and clear `last_error` on success."""
+        self._retry_at = self._now() + RETRY_S
+        if self._files is None:
+            self.last_error = None
+            await self._load()
+        else:
+            try:
+                await self._threads.write(self._files.probe, segment_bytes_for(self.capacity_bytes))
+            except OSError:
+                return
+            self.last_error = None
+        if self.last_error is None:
+            self._is_full = False
+            _log.warning("The disk store has recovered.")
+
+    def check(self) -> None:
+        """Assert that the bookkeeping agrees with the contents."""
+        sizes = self.used_bytes, self.file_bytes, self.capacity_bytes
+        assert sizes[0] <= sizes[1] <= sizes[2], sizes
+        self._queue.check()
+        if not self._queue:
+            self._index.check()
+
+
+class _ScanResult(NamedTuple):
+    files: SegmentFiles
+    segments: list[Segment]
+    live: list[ScannedRecord]
+    stale: list[SlotLocation]
+    accesses: list[int]
+
+
+def _scan_directory(open_directory: Callable[[], Directory], capacity_bytes: int) -> _ScanResult:
+    """Open the directory and read its segments, record headers and access history. Raises `OSError`."""
+    directory = open_directory()
+    try:
+        files = SegmentFiles(directory)
+        segments, records, remnants = files.load(capacity_bytes)
+        live, stale = select_newest(records, files)
+        return _ScanResult(files, segments, live, stale + remnants, files.load_history())
+    except BaseException:
+        directory.close()
+        raise
+
+
+async def _wait_for_event(event: asyncio.Event, timeout_s: float | None) -> None:
+    """Wait until `event` is set or the timeout expires, without raising."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()

@@ -1,0 +1,31 @@
+"""An admission filter that keeps features off the disk until their second access.
+
+Most camera images are requested only once, and SD cards have limited write endurance. This is the doorkeeper from G.
+Einziger, R. Friedman, B. Manes, "TinyLFU: a highly efficient cache admission policy", ACM Transactions on Storage
+13(4), 2017, section 3.4.2.
+"""
+
+from __future__ import annotations
+
+from xxhash import xxh3_64_intdigest
+
+from ..eviction.ghosts import GhostTable
+
+# This covers three days at one new image per second and takes 1.3 MB.
+TRACKED_KEYS = 262_144
+
+
+class Doorkeeper:
+    """Tracks recently seen keys by fingerprints of at least 22 bits."""
+
+    def __init__(self) -> None:
+        self._seen = GhostTable()
+        self._seen.reserve(TRACKED_KEYS)
+
+    def test_and_add(self, key: bytes) -> bool:
+        """Record `key` and return whether it had been seen before."""
+        digest = xxh3_64_intdigest(key)
+        if self._seen.find(digest) >= 0:
+            return True
+        self._seen.put(digest)
+        return False

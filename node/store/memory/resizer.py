@@ -1,0 +1,79 @@
+"""Resizes the memory store incrementally to the capacity that `PressureController` chooses."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from .memory_store import MemoryStore
+from .pressure import MemoryReading, PressureController
+
+_log = logging.getLogger(__name__)
+
+
+class MemoryResizer:
+    """Adapts a store to memory pressure. If `read` is None, only `configure` changes the capacity."""
+
+    def __init__(
+        self,
+        memory: MemoryStore,
+        read: Callable[[], MemoryReading] | None,
+        on_resized: Callable[[int], None] | None = None,
+    ) -> None:
+        self.on_resized = on_resized
+        """Called with each new capacity."""
+        self.pressure = PressureController(memory.capacity_bytes)
+        self._memory = memory
+        self._read = read
+        self._shrink_lock = asyncio.Lock()
+        self._was_reduced = False
+
+    async def configure(self, configured_bytes: int) -> None:
+        """Set the configured capacity and shrink the store to fit. Raises `InvalidValue` if it is out of range."""
+        self._resize(configured_bytes, "resized")
+        self.pressure.configure(configured_bytes)
+        await self._shrink_to_fit()
+
+    async def watch(self) -> None:
+        """Poll memory usage and resize the store until canceled. Errors are logged and do not stop the loop."""
+        if self._read is None:
+            return
+        has_failed = False
+        while True:
+            try:
+                await self._apply_reading(self._read())
+                has_failed = False
+            except Exception:
+                if not has_failed:  # Log only the first of consecutive failures.
+                    _log.exception("The memory tier cannot adapt to the available memory.")
+                has_failed = True
+            await asyncio.sleep(self.pressure.poll_interval_s)
+
+    async def _apply_reading(self, reading: MemoryReading) -> None:
+        """Resize the store in response to one memory reading."""
+        pressure, memory = self.pressure, self._memory
+        capacity_bytes = pressure.update(asyncio.get_running_loop().time(), reading, memory.resident_bytes)
+        is_reduced = capacity_bytes < pressure.configured_bytes
+        if is_reduced != self._was_reduced:
+            self._was_reduced = is_reduced
+            _log.info(
+                "Memory capacity is now %d of the configured %d bytes.", capacity_bytes, pressure.configured_bytes
+            )
+        if capacity_bytes != memory.capacity_bytes:
+            self._resize(capacity_bytes, "pressure")
+        await self._shrink_to_fit()  # Payloads that were being sent last time may have been released.
+
+    def _resize(self, capacity_bytes: int, reason: str) -> None:
+        """Set the store's capacity and call `on_resized`."""
+        self._memory.resize(capacity_bytes, reason)
+        if self.on_resized is not None:
+            self.on_resized(capacity_bytes)
+
+    async def _shrink_to_fit(self) -> None:
+        """Shrink until the store is within its capacity, and let other tasks run between the steps."""
+        async with self._shrink_lock:
+            while not self._memory.shrink_step():
+                if not len(self._memory):
+                    return  # The remaining memory belongs to payloads that are being sent.
+                await asyncio.sleep(0)

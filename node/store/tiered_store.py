@@ -1,0 +1,484 @@
+"""Combines a node's tiers, promoting accessed entries to memory and demoting evicted ones to disk.
+
+    get              Reads memory synchronously. A memory hit needs no other step.
+    get_from_disk    Validates a hit and promotes it to memory.
+    get_from_cloud   Validates a hit and promotes it to memory and disk.
+    put              Writes to memory, then to disk in the background. New features are also uploaded.
+
+With a `Doorkeeper`, features are written to disk only when they are requested or received a second time.
+
+Every payload from a lower tier is checked against its checksum and the requested key. Corrupt entries are deleted. Both
+corruption and I/O errors count as misses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from ...protocol.keys import DIGEST_BYTES
+from ..eviction.policy import NO_HINTS, EvictionHints
+from .lower_tier import LowerTier
+
+if TYPE_CHECKING:
+    from ...protocol.keys import EncoderIdentity
+    from ...protocol.payload import Label, Payload
+    from .doorkeeper import Doorkeeper
+    from .memory.memory_store import MemoryStore
+    from .tier import Cloud, DiskTier, Tier
+
+# The limit on buffered writes across the lower tiers (`lower_tier.py` limits reads). Further demotions are dropped, so
+# that entries arriving faster than they can be written do not delay all other writes.
+QUEUED_BYTES_MAX = 64 * 1024 * 1024
+
+# Yield to other requests after deleting this many of an encoder's entries. A 1 TB disk may hold six million.
+DELETE_BATCH_SIZE = 500
+
+# Demotion at shutdown takes several rounds, because each round may evict other hot entries from disk.
+DEMOTE_ROUNDS_MAX = 4
+
+# Memory accesses are reported to the disk in batches of this size, which take its policy about 2 ms.
+ACCESS_BATCH_SIZE = 1000
+# Accesses beyond one batch per second are queued. Above this limit (9 MB), the oldest are dropped.
+PENDING_ACCESSES_MAX = 65_536
+
+# At startup, every key on disk is reported as a change. A batch of this size takes the journal about 1 ms.
+CHANGE_BATCH_SIZE = 500
+
+# Garbage collection can stall an SD card for a few hundred milliseconds.
+DISK_TIMEOUT_S = 0.5
+CLOUD_TIMEOUT_S = 5.0
+
+_T = TypeVar("_T")
+_U = TypeVar("_U")
+
+
+def count_of(memory: MemoryStore, disk: DiskTier | None, encoder: bytes) -> int:
+    """Return the larger of an encoder's entry counts in memory and on disk, without needing a `TieredStore`."""
+    return max(memory.count_of(encoder), disk.count_of(encoder) if disk is not None else 0)
+
+
+def _notify_listeners(listeners: Iterable[Callable[[bytes], None]], key: bytes) -> None:
+    for listener in listeners:
+        listener(key)
+
+
+async def _await_or_default(request: Awaitable[_T], default: _U) -> _T | _U:
+    """Await a cloud request, returning `default` if it fails or times out."""
+    try:
+        async with asyncio.timeout(CLOUD_TIMEOUT_S):
+            return await request
+    except (OSError, TimeoutError):
+        return default
+
+
+class TieredStore:
+    """Stores payloads by packed key in memory and in optional disk and cloud tiers."""
+
+    def __init__(
+        self,
+        memory: MemoryStore,
+        *,
+        disk: DiskTier | None = None,
+        cloud: Cloud | None = None,
+        is_servable: Callable[[Payload], bool] = lambda payload: True,
+        is_servable_from_cloud: Callable[[Payload], bool] | None = None,
+        hour: Callable[[], int] | None = None,
+        doorkeeper: Doorkeeper | None = None,
+    ) -> None:
+        """Combine the given tiers.
+
+        Args:
+            is_servable: Checks that a payload from a lower tier still has a valid version and shape.
+            is_servable_from_cloud: Overrides `is_servable` for the cloud.
+            hour: Returns the hour of the day, which is a hint for the memory eviction policy.
+            doorkeeper: Keeps features that are accessed only once off the disk.
+        """
+        self.memory = memory
+        self._hour = hour
+        self._doorkeeper = doorkeeper
+        self.disk = LowerTier(disk, is_servable) if disk is not None else None
+        self.cloud = LowerTier(cloud, is_servable_from_cloud or is_servable) if cloud is not None else None
+        self._cloud = cloud
+        self._disk_readable = asyncio.Event()
+        self._disk_readable.set()
+        self._on_change: Callable[[bytes], None] | None = None
+        self._pending_accesses: dict[bytes, None] = {}  # Memory accesses not yet reported to the disk.
+        # Bind these directly so that this class adds no overhead to a memory hit.
+        self.get, self.peek, self.peek_many = memory.get, memory.peek, memory.peek_many
+        if self.disk is not None:
+            memory.on_evict = self._demote
+            memory.accesses.on_flush = lambda keys: self._pending_accesses.update(dict.fromkeys(keys))
+
+    def add_change_listener(self, listener: Callable[[bytes], None]) -> None:
+        """Register `listener` to be called with each key after it is added or removed."""
+        if (previous := self._on_change) is not None:
+            listener = partial(_notify_listeners, (previous, listener))
+        self._on_change = self.memory.on_change = listener
+        if self.disk is not None:
+            self.disk.tier.on_drop = listener
+
+    @property
+    def is_disk_readable(self) -> bool:
+        """Whether lookups may use the disk. While its contents may be stale, it only accepts writes."""
+        return self._disk_readable.is_set()
+
+    def disable_disk_reads(self) -> None:
+        """Stop serving lookups from disk until `enable_disk_reads` is called."""
+        self._disk_readable.clear()
+
+    async def wait_disk_readable(self, timeout_s: float) -> bool:
+        """Wait until disk reads are enabled. Returns False on timeout."""
+        try:
+            await asyncio.wait_for(self._disk_readable.wait(), timeout_s)
+        except TimeoutError:
+            return False
+        return True
+
+    async def enable_disk_reads(self) -> None:
+        """Start serving lookups from disk, and report its keys to the change listeners."""
+        self._disk_readable.set()
+        if self.disk is not None and self._on_change is not None:
+            for number, key in enumerate(self.disk.tier):
+                self._on_change(key)
+                if number % CHANGE_BATCH_SIZE == 0:
+                    await asyncio.sleep(0)
+
+    @property
+    def used_bytes(self) -> int:
+        """The space used by entries in memory and on disk."""
+        return self.memory.used_bytes + (self.disk.tier.used_bytes if self.disk is not None else 0)
+
+    @property
+    def capacity_bytes(self) -> int:
+        """The combined capacity of memory and disk."""
+        return self.memory.capacity_bytes + (self.disk.tier.capacity_bytes if self.disk is not None else 0)
+
+    @property
+    def lower_tiers(self) -> list[tuple[str, LowerTier[Tier]]]:
+        """The configured lower tiers as (name, tier) pairs, nearest first."""
+        return [(name, tier) for name, tier in (("disk", self.disk), ("cloud", self.cloud)) if tier is not None]
+
+    @property
+    def cloud_counters(self) -> Mapping[str, Any]:
+        """The cloud tier's counters, or an empty mapping if there is no cloud."""
+        return self._cloud.counters() if self._cloud is not None else {}
+
+    @property
+    def cloud_state(self) -> str | None:
+        """The cloud's health, `ok` or `degraded`, or None if there is no cloud."""
+        if self._cloud is None:
+            return None
+        return "degraded" if self._cloud.is_degraded else "ok"
+
+    def __contains__(self, key: bytes) -> bool:
+        """Return whether `key` can be served from memory or disk."""
+        return key in self.memory or self.is_on_disk(key)
+
+    def is_on_disk(self, key: bytes) -> bool:
+        """Return whether `key` is on disk and disk reads are enabled."""
+        return self.disk is not None and self.is_disk_readable and key in self.disk.tier
+
+    def label_of(self, key: bytes) -> Label | None:
+        """Return the label of an entry in memory or on disk without any I/O, or None if there is no such entry."""
+        if (cached := self.memory.peek(key)) is not None:
+            return cached.label
+        return None if self.disk is None else self.disk.tier.label_of(key)
+
+    def is_disk_miss_inconclusive(self, key: bytes) -> bool:
+        """Return whether the disk might hold `key` despite a miss, because reads are disabled or too slow."""
+        return self.disk is not None and (not self.is_disk_readable or self.disk.is_inconclusive(key))
+
+    def report_accesses(self) -> None:
+        """Report a batch of memory accesses to the disk, so that hot entries do not look cold there.
+
+        The disk's history also ranks entries after a restart. With a `Doorkeeper`, this writes the accessed entries to
+        disk.
+        """
+        self.memory.accesses.flush()
+        if self.disk is None or not self._pending_accesses:
+            return
+        for key in list(islice(self._pending_accesses, max(0, len(self._pending_accesses) - PENDING_ACCESSES_MAX))):
+            del self._pending_accesses[key]
+        batch = list(islice(self._pending_accesses, ACCESS_BATCH_SIZE))
+        for key in batch:
+            if self._doorkeeper is not None and (cached := self.memory.peek(key)) is not None:
+                self._demote(cached)
+            del self._pending_accesses[key]
+            self.disk.tier.touch(key)
+
+    # Reads and promotion
+
+    async def get_from_disk(
+        self, key: bytes, timeout_s: float = DISK_TIMEOUT_S, hints: EvictionHints = NO_HINTS
+    ) -> Payload | None:
+        """Read `key` from disk and promote it to memory. Returns None on a miss, an error or a timeout."""
+        if self.disk is None or not self.is_on_disk(key):
+            return None
+        payload = await self.disk.get(key, timeout_s, partial(self._promote_from_disk, hints))
+        return payload or self.memory.peek(key)  # A put cancels the read that it overtakes.
+
+    async def get_from_cloud(
+        self,
+        key: bytes,
+        timeout_s: float = CLOUD_TIMEOUT_S,
+        *,
+        encode_s: float | None = None,
+        hints: EvictionHints = NO_HINTS,
+    ) -> Payload | None:
+        """Fetch `key` from the cloud and promote it to memory and disk.
+
+        Returns None on a miss, an error or a timeout, or if encoding the image in `encode_s` is likely to be faster.
+        """
+        if self.cloud is None or self._cloud is None or not self._cloud.should_query(key, encode_s):
+            return None
+        return await self.cloud.get(key, timeout_s, partial(self._promote_from_cloud, hints))
+
+    @property
+    def cloud_miss_latency_s(self) -> float:
+        """The expected latency of a cloud miss, or 0 if there is no cloud."""
+        return self._cloud.miss_latency_s if self._cloud is not None else 0.0
+
+    def is_missing_from_cloud(self, key: bytes) -> bool:
+        """Return True if `key` is known to be absent from the cloud or there is no cloud. This does no I/O."""
+        return self._cloud is None or self._cloud.is_known_missing(key)
+
+    async def is_in_cloud(self, key: bytes) -> bool | None:
+        """Return whether `key` exists in the cloud, or None if the cloud is unavailable."""
+        if self._cloud is None or self._cloud.is_known_missing(key):
+            return False
+        return await _await_or_default(self._cloud.has(key), None) if self._cloud.should_query(key, None) else None
+
+    async def may_be_in_cloud(self, encoder: bytes) -> bool:
+        """Return whether the cloud has features for an encoder digest, assuming True if it is unavailable."""
+        return self._cloud is not None and await _await_or_default(self._cloud.has_encoder(encoder), True)
+
+    async def encoders_in_cloud(self) -> list[EncoderIdentity] | None:
+        """Return the encoders listed in the cloud, or None if the cloud is unavailable."""
+        return [] if self._cloud is None else await _await_or_default(self._cloud.encoders(), None)
+
+    def _promote_from_disk(self, hints: EvictionHints, payload: Payload, elapsed_s: float) -> Payload:
+        """Cache a disk hit in memory and return it. If memory already has the key, return that payload instead."""
+        self._pending_accesses[payload.key.packed] = None
+        if (newer := self.memory.peek(payload.key.packed)) is not None:
+            return newer
+        self._put_in_memory(payload, hints._replace(cost_ms=1000 * elapsed_s))
+        return payload
+
+    def _promote_from_cloud(self, hints: EvictionHints, payload: Payload, elapsed_s: float) -> Payload:
+        """Store a cloud hit locally and return it. If memory already has the key, return that payload instead."""
+        if (newer := self.memory.peek(payload.key.packed)) is not None:
+            return newer
+        self.put(payload, hints=hints._replace(cost_ms=1000 * elapsed_s))
+        return payload
+
+    def _put_in_memory(self, payload: Payload, hints: EvictionHints) -> bool:
+        """Store `payload` in memory with the current hour as a hint, and return whether it fit."""
+        return self.memory.put(payload, hints if self._hour is None else hints._replace(hour=self._hour()))
+
+    # Writes and demotion
+
+    def put(
+        self, payload: Payload, *, is_new: bool = False, hints: EvictionHints = NO_HINTS, is_durable: bool = False
+    ) -> bool:
+        """Store `payload` in memory, queue it for the disk and return whether either tier accepted it.
+
+        Args:
+            is_new: Also upload the payload. Set this for features encoded here or put by a client, but not for those
+                received from the cloud or a peer.
+            hints: Information for the memory eviction policy, such as the cost of a miss.
+            is_durable: Write to disk even if the `Doorkeeper` would defer the write.
+        """
+        key = payload.key.packed
+        cached = self.memory.peek(key)
+        if cached is not None and cached.checksum == payload.checksum:
+            self.memory.touch(key)  # The lower tiers already have the same bytes.
+            is_stored, skip_disk = True, self.is_on_disk(key) or self._doorkeeper is not None
+        else:
+            is_stored = self._put_in_memory(payload, hints)
+            skip_disk = is_stored and self._try_defer_write(key)
+        if self.disk is not None and (is_durable or not skip_disk):
+            self.disk.counters.puts += 1
+            is_stored = self._write(self.disk, payload) or is_stored
+        if self.cloud is not None and is_new:
+            self.cloud.counters.puts += 1
+            self._write(self.cloud, payload)
+        return is_stored
+
+    def _try_defer_write(self, key: bytes) -> bool:
+        """Record `key` with the doorkeeper and return whether its disk write can wait for a second access."""
+        if self._doorkeeper is None or self._doorkeeper.test_and_add(key):
+            return False
+        return self.disk is None or key not in self.disk.tier  # An older value on disk must be overwritten now.
+
+    def _demote(self, payload: Payload) -> None:
+        """Write a payload from memory to disk if it is missing there. With a `Doorkeeper`, skip unaccessed ones."""
+        assert self.disk is not None
+        is_admitted = self._doorkeeper is None or payload.key.packed in self._pending_accesses
+        if is_admitted and payload.key.packed not in self.disk.tier:
+            self.disk.counters.demotions += 1
+            # Copy the data. A queued view would pin the arena slot, so the eviction would free nothing and cause
+            # another.
+            self._write(self.disk, payload.with_buffer(memoryview(bytes(payload.data))))
+
+    async def demote_all(self, timeout_s: float) -> None:
+        """Write memory-only entries to disk at shutdown. Hot entries are rarely evicted, so they are rarely demoted."""
+        if self.disk is None:
+            return
+        self.report_accesses()  # Otherwise these writes would evict hot entries from disk.
+        if self._doorkeeper is not None:
+            while self._pending_accesses:
+                self.report_accesses()
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                # Repeat, because each write may evict the disk copy of another entry in memory. The disk's policy
+                # favors entries that return soon after eviction.
+                for _ in range(DEMOTE_ROUNDS_MAX):
+                    memory_only = [cached for cached in self.memory if cached.key.packed not in self.disk.tier]
+                    for payload in memory_only:
+                        self._demote(payload)
+                        self.disk.tier.touch(payload.key.packed)  # The memory policy considered it worth keeping.
+                        if self.disk.tier.queued_bytes > QUEUED_BYTES_MAX // 8:
+                            await self.disk.tier.flush()
+                    if not memory_only:
+                        break
+                    await self.disk.tier.flush()
+
+    def _write(self, lower: LowerTier[Tier], payload: Payload) -> bool:
+        """Queue `payload` for a lower tier. If that fails, delete the tier's older value and return False."""
+        queued = sum(below.tier.queued_bytes for _, below in self.lower_tiers)
+        lower.invalidate_reads(payload.key.packed)
+        # A payload larger than the limit is accepted if the queues are empty.
+        if (queued and queued + payload.nbytes > QUEUED_BYTES_MAX) or not lower.tier.put(
+            payload.key.packed, payload.data
+        ):
+            lower.tier.remove(payload.key.packed)  # The tier may have an older payload.
+            lower.counters.dropped += 1
+            return False
+        lower.counters.bytes_in += payload.nbytes
+        if self._on_change is not None:
+            self._on_change(payload.key.packed)
+        return True
+
+    async def flush(self, key: bytes | None = None) -> bool:
+        """Wait until all earlier puts and deletes are synced to disk.
+
+        Returns whether `key` is durably stored or, if no key is given, whether the deletes are durable. Returns False
+        if there is no disk.
+        """
+        return self.disk is not None and await self.disk.tier.flush(key)
+
+    # Deletes
+
+    def remove(self, key: bytes, reason: str = "forgotten") -> bool:
+        """Delete `key` locally, cancel its pending transfers and return whether it was present.
+
+        The cloud is shared, so only the node that received the client's request calls `remove_from_cloud`.
+        """
+        was_present = self.memory.remove(key, reason)
+        if self.disk is not None:
+            self.disk.invalidate_reads(key)
+            was_present |= self.disk.tier.remove(key)
+            if self._on_change is not None:
+                self._on_change(key)
+        self.cancel_transfers_for(key)
+        return was_present
+
+    def remove_image(self, digest: bytes) -> int:
+        """Delete an image's local entries, cancel its pending transfers and return the number deleted."""
+        deleted = sum(self.remove(key) for key in self.keys_of_image(digest))
+        if self.disk is not None:
+            self.disk.invalidate_reads(digest)
+            self.disk.tier.remove_image(digest)
+        self.cancel_transfers_for(digest)
+        return deleted
+
+    def cancel_transfers_for(self, name: bytes) -> None:
+        """Cancel pending cloud reads and uploads of a key or an image."""
+        if self.cloud is not None and self._cloud is not None:
+            self.cloud.invalidate_reads(name)
+            self._cloud.cancel_uploads(name)
+
+    def cancel_transfers(self) -> None:
+        """Cancel all pending cloud reads and uploads."""
+        self.cancel_transfers_for(b"")
+
+    async def remove_from_cloud(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
+        """Delete keys and images from the shared cloud, and return the number deleted within `timeout_s`."""
+        return await self._cloud.remove_and_wait(names, timeout_s, stamp) if self._cloud is not None else 0
+
+    def count_of(self, encoder: bytes) -> int:
+        """Return the larger of the entry counts in memory and on disk for an encoder digest."""
+        return count_of(self.memory, self.disk.tier if self.disk is not None else None, encoder)
+
+    def keys_of_image(self, digest: bytes) -> list[bytes]:
+        """Return the keys in memory or on disk for an image digest, across all encoders."""
+        keys = dict.fromkeys(self.memory.keys_of_image(digest))
+        if self.disk is not None:
+            keys.update(dict.fromkeys(self.disk.tier.keys_of_image(digest)))
+        return list(keys)
+
+    def remove_outdated(self, is_current: Callable[[EncoderIdentity], bool], known: Sequence[EncoderIdentity]) -> int:
+        """Delete the local entries of outdated encoders and return their number.
+
+        The disk index has only encoder digests, so only encoders in `known` are deleted there. `is_servable` rejects
+        the remaining entries when they are read.
+        """
+        outdated = {identity.digest for identity in known if not is_current(identity)}
+        stale = {payload.key.packed: None for payload in self.memory if not is_current(payload.key.encoder)}
+        if self.disk is not None:
+            stale.update((key, None) for key in self.disk.tier if key[DIGEST_BYTES:] in outdated)
+        return sum(self.remove(key, "version") for key in stale)
+
+    async def remove_encoder(self, encoder: bytes) -> int:
+        """Delete all local entries for an encoder digest and return their number."""
+        deleted = 0
+        for number, key in enumerate([key for key in self.keys() if key[DIGEST_BYTES:] == encoder], start=1):
+            deleted += self.remove(key)
+            if number % DELETE_BATCH_SIZE == 0:
+                await asyncio.sleep(0)
+        return deleted
+
+    # Whole-store operations
+
+    def keys(self) -> list[bytes]:
+        """Return all local keys, starting with those in memory."""
+        keys = {payload.key.packed: None for payload in self.memory}
+        if self.disk is not None:
+            keys.update(dict.fromkeys(self.disk.tier))
+        return list(keys)
+
+    def ranked_keys(self) -> list[bytes]:
+        """Return all local keys, most valuable first."""
+        keys = dict.fromkeys(self.memory.ranked_keys())
+        if self.disk is not None:
+            keys.update(dict.fromkeys(self.disk.tier.ranked_keys()))
+        return list(keys)
+
+    async def read(self, key: bytes) -> Payload | None:
+        """Return a payload from memory or disk, or None, without recording an access or promoting it."""
+        if (cached := self.memory.peek(key)) is not None or self.disk is None or key not in self.disk.tier:
+            return cached
+        return await self.disk.get(key, DISK_TIMEOUT_S, lambda payload, elapsed_s: payload)
+
+    async def sample_per_encoder(self) -> AsyncIterator[Payload]:
+        """Yield one payload per encoder on disk. After a restart, these may be the only record of an encoder."""
+        seen: set[bytes] = set()
+        for key in self.disk.tier if self.disk is not None else ():
+            if key[DIGEST_BYTES:] not in seen and (payload := await self.read(key)) is not None:
+                seen.add(key[DIGEST_BYTES:])
+                yield payload
+
+    async def close(self) -> None:
+        """Flush pending writes and close the disk and cloud tiers."""
+        for _, lower in self.lower_tiers:
+            await lower.close()
+
+    def check(self) -> None:
+        """Assert that the bookkeeping agrees with the contents."""
+        self.memory.check()

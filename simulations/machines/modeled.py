@@ -1,0 +1,227 @@
+"""Synthetic features with realistic sizes and encode times, derived from the image digest and encoder version.
+
+A simulated day produces millions of entries. To fit them in memory, all payloads have the same body except for the
+first token's scale. A store saves only the header and that scale, and reassembles the payload on each read. Nodes still
+exchange and validate complete payloads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from hashlib import sha256
+
+import numpy as np
+import xxhash
+from numpy.typing import NDArray
+
+from ...node.eviction.policy import NO_HINTS, EvictionHints, EvictionPolicy
+from ...node.store.memory.memory_store import MemoryStore
+from ...protocol import payload as payloads
+from ...protocol.errors import EncoderUnavailable
+from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from ...protocol.payload import Codec, Label, Payload, read_label
+from ...protocol.quantization import CODE_MAX
+
+WAITING_IMAGES_MAX = 64  # The same as the real encoder worker's queue limit.
+_SCALE, _CHECKSUM = struct.Struct("<f"), struct.Struct("<Q")
+_CHECKSUM_AT, _CHECKED_FROM, _DIGEST_AT = 8, 16, 64
+
+
+@dataclass(frozen=True, slots=True)
+class Description:
+    """The identity and output shape of a modeled encoder."""
+
+    identity: EncoderIdentity
+    shape: tuple[int, int]
+
+
+class FeatureModel:
+    """Generates (tokens, dim) features that depend only on the image digest and the encoder version."""
+
+    def __init__(self, tokens: int, dim: int, *, name: str = "modelled", version: str = "1") -> None:
+        fingerprint = sha256(f"modelled {tokens}x{dim}".encode()).digest()
+        self.description = Description(EncoderIdentity(name, version, fingerprint), (tokens, dim))
+        # A token of integers whose maximum is 127 quantizes to the same INT8 codes at any scale, so all images share
+        # the codes. Like real features, they are incompressible by LZ4.
+        codes = np.random.default_rng(1).integers(-CODE_MAX, CODE_MAX + 1, (tokens, dim)).astype(np.float32)
+        codes[:, 0] = CODE_MAX
+        self._array = codes
+        self._template: Payload | None = None
+
+    @property
+    def identity(self) -> EncoderIdentity:
+        return self.description.identity
+
+    def key(self, digest: bytes) -> FeatureKey:
+        """Return the cache key for an image digest under this model."""
+        return FeatureKey(digest, self.identity)
+
+    @property
+    def placeholder(self) -> NDArray[np.float32]:
+        """A shared array of the right shape to pass to `pack`. Do not modify it."""
+        return self._array
+
+    def array(self, digest: bytes) -> NDArray[np.float32]:
+        """Return the float32 (tokens, dim) features for an image digest."""
+        array = self._array.copy()
+        array[0] *= np.float32(self._first_scale(digest))
+        return array
+
+    def pack(self, array: NDArray[np.float32], key: FeatureKey, *, min_fidelity: float = 0.0) -> Payload:
+        """Return the payload for `key` by patching a template, which saves 2 ms of quantization.
+
+        The `array` argument is ignored. The result equals `payload.encode(self.array(key.digest), key)`.
+        """
+        if self._template is None:
+            self._template = payloads.encode(self._array, key, min_fidelity=min_fidelity)
+        template = self._template
+        data = bytearray(template.data)  # Patch the digest, scale and checksum (see docs/protocol.md).
+        data[_DIGEST_AT : _DIGEST_AT + len(key.digest)] = key.digest
+        _SCALE.pack_into(data, template.body_offset, self._first_scale(key.digest))
+        checksum = xxhash.xxh3_64_intdigest(memoryview(data)[_CHECKED_FROM:])
+        _CHECKSUM.pack_into(data, _CHECKSUM_AT, checksum)
+        return replace(template, buffer=memoryview(data), key=key, checksum=checksum)
+
+    def matches(self, payload: Payload, digest: bytes) -> bool:
+        """Return whether the key and body of `payload` match this model's output for the image `digest`."""
+        if payload.key.digest != digest or payload.key.encoder != self.identity or payload.codec is not Codec.INT8:
+            return False
+        first = (
+            payload.head[-_SCALE.size :] if isinstance(payload, CompactPayload) else payload.data[payload.body_offset :]
+        )
+        scale: float = _SCALE.unpack_from(first)[0]
+        return abs(scale - self._first_scale(digest)) < 1e-6
+
+    def _first_scale(self, digest: bytes) -> float:
+        """Derive the first token's scale, between 1 and 2, from the image digest and the encoder version."""
+        hashed = sha256(digest + self.identity.version.encode()).digest()
+        return 1 + int.from_bytes(hashed[:4], "little") / 2**32
+
+
+class BodyPool:
+    """Interns one payload body per size, excluding its first scale, for all stores in a simulation."""
+
+    def __init__(self) -> None:
+        self._tails: dict[int, bytes] = {}
+
+    def split(self, data: memoryview, body_at: int) -> tuple[bytes, bytes]:
+        """Split a payload into its unique head and its tail, returning the interned tail if the two are equal."""
+        at = body_at + _SCALE.size
+        tail = data[at:]
+        shared = self._tails.get(len(tail))
+        if shared is None:
+            shared = self._tails[len(tail)] = bytes(tail)
+        # `startswith` compares in place. `==` on a memoryview takes ten times as long as copying it.
+        return bytes(data[:at]), shared if shared.startswith(tail) else bytes(tail)
+
+
+class CompactPayload(Payload):
+    """A payload that stores only its head and is reassembled from a shared body on each read."""
+
+    __slots__ = ("_nbytes", "_tail", "head")
+    head: bytes
+    _nbytes: int
+    _tail: bytes
+
+    @classmethod
+    def from_payload(cls, payload: Payload, bodies: BodyPool) -> CompactPayload:
+        """Return a copy of `payload` whose body is interned in `bodies`."""
+        head, tail = bodies.split(payload.data, payload.body_offset)
+        self = object.__new__(cls)
+        for name in ("key", "codec", "compression", "tokens", "dim", "fidelity", "checksum", "body_offset", "stamp"):
+            object.__setattr__(self, name, getattr(payload, name))
+        object.__setattr__(self, "head", head)
+        object.__setattr__(self, "_tail", tail)
+        object.__setattr__(self, "_nbytes", len(head) + len(tail))
+        return self
+
+    @property
+    def buffer(self) -> memoryview:
+        """The complete serialized payload, reassembled on each access."""
+        return memoryview(self.head + self._tail)
+
+    @property
+    def label(self) -> Label:
+        return read_label(self.head)
+
+    @property
+    def nbytes(self) -> int:
+        """The payload's size, header included."""
+        return self._nbytes
+
+
+class CompactMemoryStore(MemoryStore):
+    """A memory tier that accounts for full payload sizes but stores shared bodies only once."""
+
+    def __init__(self, capacity_bytes: int, policy: EvictionPolicy[bytes], bodies: BodyPool) -> None:
+        super().__init__(capacity_bytes, policy)
+        self._bodies = bodies
+
+    def put(self, payload: Payload, hints: EvictionHints = NO_HINTS) -> bool:
+        """Store `payload` in compact form and return whether it was admitted."""
+        return super().put(
+            payload if isinstance(payload, CompactPayload) else CompactPayload.from_payload(payload, self._bodies),
+            hints,
+        )
+
+
+class DeviceEncoder:
+    """A simulated local encoder that processes a bounded queue of images serially, taking `encode_s` for each."""
+
+    def __init__(
+        self,
+        model: FeatureModel,
+        encode_s: float,
+        digest: Callable[[bytes], bytes] = digest_of,
+        *,
+        is_packed_later: bool = False,
+    ) -> None:
+        """Create an encoder that returns the features of `model`.
+
+        Args:
+            digest: Computes an image's digest. Simulations use the digest itself as the image.
+            is_packed_later: Return a placeholder array, because the caller uses `FeatureModel.pack`.
+        """
+        self.model = model
+        self._is_packed_later = is_packed_later
+        self.encode_s = encode_s
+        self.encoded: list[bytes] = []  # Image digests.
+        self._digest = digest
+        self._lock = asyncio.Lock()
+        self._waiting = 0
+
+    @property
+    def known(self) -> Description:
+        """The encoder's identity and output shape."""
+        return self.model.description
+
+    @property
+    def is_finishing(self) -> bool:
+        """Always False, because cancellation is immediate, as it is between the operations of a torch model."""
+        return False
+
+    async def start(self) -> None:
+        """Do nothing: there is no model to load."""
+
+    async def describe(self) -> Description:
+        """Return the encoder's identity and output shape without waiting."""
+        return self.known
+
+    async def encode(self, image: bytes) -> NDArray[np.float32]:
+        """Return the (tokens, dim) features of `image`. Raises `EncoderUnavailable` if the queue is full."""
+        if self._waiting >= WAITING_IMAGES_MAX:
+            raise EncoderUnavailable(f"the encoder queue is full ({WAITING_IMAGES_MAX} images)", retry_after_s=1)
+        self._waiting += 1
+        try:
+            async with self._lock:
+                await asyncio.sleep(self.encode_s)
+        finally:
+            self._waiting -= 1
+        self.encoded.append(self._digest(image))
+        return self.model.placeholder if self._is_packed_later else self.model.array(self._digest(image))
+
+    async def close(self) -> None:
+        """Do nothing: there is no worker process."""

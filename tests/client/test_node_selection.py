@@ -1,0 +1,320 @@
+"""Tests node discovery, authentication and failover in the client."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+from edgecache import Client, NoNodeAnswers, Refused, SyncClient
+from edgecache.client.transports import http as client_nodes
+from edgecache.client.transports.urls import list_member_urls
+from edgecache.common.network.cluster_key import create_key_file, read_keys, rotate
+from edgecache.protocol.errors import EncoderUnavailable, InvalidValue, StaysHere
+from edgecache.protocol.features import Source
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+
+from tests.fakes import FakeNode
+
+if TYPE_CHECKING:
+    from tests.fixtures import Connect, Serve
+
+from .test_client import ARRAY, DIGEST, MINE, NOWHERE, PHOTO, nobody
+
+# -- which node it asks -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("url", [NOWHERE, None])
+async def test_unreachable_cluster_raises_one_clear_error(url: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_nodes, "DEFAULT_URL", NOWHERE)
+    monkeypatch.setattr("edgecache.common.discovery.mdns.find_nodes", nobody)
+    async with Client(url) as cache:
+        for call in (cache.encode(PHOTO), cache.get(DIGEST), cache.get_many([DIGEST]), cache.cluster()):
+            with pytest.raises(NoNodeAnswers, match=NOWHERE):
+                await call
+
+
+async def test_default_is_the_local_node(serve: Serve, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_nodes, "DEFAULT_URL", str((await serve(node)).make_url("/")).rstrip("/"))
+    async with Client() as cache:
+        assert (await cache.encode(PHOTO)).node == "camera-1"
+
+
+async def test_discovery_falls_back_to_mdns(serve: Serve, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    url = str((await serve(node)).make_url("/")).rstrip("/")
+
+    async def found(timeout_s: float) -> list[tuple[str, str]]:
+        return [("camera-1", url)]
+
+    monkeypatch.setattr(client_nodes, "DEFAULT_URL", NOWHERE)
+    monkeypatch.setattr("edgecache.common.discovery.mdns.find_nodes", found)
+    async with Client() as cache:
+        assert (await cache.encode(PHOTO)).node == "camera-1"
+
+
+@pytest.fixture
+def key_file(tmp_path: Path) -> Path:
+    path = tmp_path / "key"
+    create_key_file(path)
+    return path
+
+
+async def test_remote_client_authenticates_with_cluster_key(
+    serve: Serve, node: FakeNode, key_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(web.BaseRequest, "remote", "10.0.0.7")
+    token = read_keys(key_file)[0].token
+    url = str((await serve(node, tokens=[token])).make_url("/"))
+    for cache in (Client(url, cluster_key=key_file), Client(url, cluster_key=str(key_file)), Client(url, token=token)):
+        async with cache:
+            assert (await cache.encode(PHOTO)).node == "camera-1"
+    for cache in (Client(url), Client(url, token=token[:-1])):
+        async with cache:
+            for call in (cache.encode(PHOTO), cache.get(DIGEST), cache.has(DIGEST), cache.forget(DIGEST)):
+                with pytest.raises(Refused, match="token") as refused:
+                    await call
+                assert refused.value.status == 401
+
+
+@pytest.mark.parametrize("kind", [Client, SyncClient])
+async def test_omitted_arguments_default_to_the_environment(
+    serve: Serve, node: FakeNode, key_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: Any
+) -> None:
+    async def call(call: Any) -> Any:
+        return await (call() if kind is Client else asyncio.to_thread(call))
+
+    monkeypatch.setattr(web.BaseRequest, "remote", "10.0.0.7")
+    url = str((await serve(node, tokens=[read_keys(key_file)[0].token])).make_url("/"))
+    secret = tmp_path / "namespace"
+    secret.write_text("the-secret-of-camera-1\n")
+    monkeypatch.setenv("EDGECACHE_URL", url)
+    monkeypatch.setenv("EDGECACHE_CLUSTER_KEY", str(key_file))
+    monkeypatch.setenv("EDGECACHE_NAMESPACE", str(secret))
+    cache = kind()
+    await call(partial(cache.encode, PHOTO))
+    assert await call(partial(cache.has, DIGEST))
+    await call(cache.close)
+    monkeypatch.setenv("EDGECACHE_URL", NOWHERE)
+    cache = kind(url, namespace="another-secret-altogether")  # what the program says comes first
+    assert not await call(partial(cache.has, DIGEST))
+    await call(cache.close)
+    cache = kind(url, token="another")
+    with pytest.raises(Refused, match="token"):
+        await call(partial(cache.has, DIGEST))
+    await call(cache.close)
+
+
+async def test_unreadable_key_or_namespace_file_in_environment(
+    serve: Serve, node: FakeNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("EDGECACHE_URL", str((await serve(node)).make_url("/")))
+    monkeypatch.setenv("EDGECACHE_CLUSTER_KEY", str(tmp_path / "gone"))
+    async with Client() as cache:
+        assert (await cache.encode(PHOTO)).node == "camera-1"  # on this device it needs none
+    assert "Ignoring EDGECACHE_CLUSTER_KEY: cluster key" in caplog.text
+    monkeypatch.setenv("EDGECACHE_NAMESPACE", str(tmp_path / "gone"))
+    with pytest.raises(InvalidValue, match=r"EDGECACHE_NAMESPACE .*gone.*: No such file"):
+        Client()
+
+
+async def test_client_with_both_keys_authenticates_during_rotation(
+    serve: Serve, node: FakeNode, key_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(web.BaseRequest, "remote", "10.0.0.7")
+    rotate(key_file)
+    for key in read_keys(key_file):
+        url = str((await serve(node, tokens=[key.token])).make_url("/"))
+        async with Client(url, cluster_key=key_file) as cache:
+            assert (await cache.encode(PHOTO)).node == "camera-1"
+            assert await cache.has(DIGEST) is not None
+    async with Client(str((await serve(node, tokens=["another"])).make_url("/")), cluster_key=key_file) as cache:
+        with pytest.raises(Refused, match="token"):
+            await cache.get(DIGEST)
+
+
+async def test_token_is_sent_only_to_the_configured_node(
+    serve: Serve, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked: list[tuple[int | None, str | None]] = []
+
+    async def redirect(request: web.Request) -> web.StreamResponse:
+        asked.append((request.url.port, request.headers.get("Authorization")))
+        raise web.HTTPTemporaryRedirect(thief_url)
+
+    application = web.Application()
+    application.router.add_route("*", "/{path:.*}", redirect)
+    async with TestServer(application) as named, TestServer(application) as thief:
+        thief_url = str(thief.make_url("/v1/cluster"))
+
+        async def found(timeout_s: float) -> list[tuple[str, str]]:
+            return [("thief", str(thief.make_url("/")))]
+
+        monkeypatch.setattr("edgecache.common.discovery.mdns.find_nodes", found)
+        monkeypatch.setattr(client_nodes, "DEFAULT_URL", NOWHERE)
+        async with Client(token="secret") as cache:
+            with pytest.raises(NoNodeAnswers):
+                await cache.cluster()
+        async with Client(str(named.make_url("/")), token="secret") as cache:
+            with pytest.raises(NoNodeAnswers, match="is not an edgecache node"):
+                await cache.cluster()
+        assert set(asked) == {(named.port, "Bearer secret")}  # a busy machine may ask it twice
+
+
+@pytest.mark.parametrize("token", ["", "two words", "line\r\nX-Header: 1", "é"])
+def test_malformed_token_is_rejected_without_echoing_it(token: str) -> None:
+    with pytest.raises(InvalidValue) as refused:
+        Client(token=token)
+    assert not token or token not in str(refused.value)
+
+
+def test_cluster_key_and_token_are_mutually_exclusive(key_file: Path) -> None:
+    with pytest.raises(InvalidValue, match="cluster_key or token, not both"):
+        Client(cluster_key=key_file, token="secret")
+
+
+async def test_client_fails_over_when_its_node_dies(
+    connect: Connect, node: FakeNode, bare_node: FakeNode, serve: Serve
+) -> None:
+    bare_node.name = "kitchen"
+    first = await serve(node)
+    bare_node.versions.registry.register(EncoderIdentity.declared("mine", "1"))
+    second = await serve(bare_node)
+    bare_node.http = str(second.make_url("/"))
+    node.other_members = [bare_node.cluster()["node"]]
+    async with Client(str(first.make_url("/"))) as cache:
+        await cache.put(DIGEST, ARRAY, **MINE)
+        await first.close()
+        assert (await cache.cluster())["node"]["name"] == "kitchen"
+        assert await cache.put(DIGEST, ARRAY, **MINE) == 1
+        assert await cache.has(DIGEST, **MINE)
+
+
+async def test_node_that_cannot_encode_is_skipped(connect: Connect, node: FakeNode, bare_node: FakeNode) -> None:
+    cache = await connect(bare_node, node)
+    await cache.cluster()
+    bare_node.versions.registry.register(node.versions.resolver.resolve(None, None))
+    assert (await cache.encode(PHOTO)).source is Source.ENCODER
+    node.encoder.error = EncoderUnavailable("its worker died")
+    with pytest.raises(Refused) as refused:
+        await cache.encode(PHOTO + b"2")
+    assert refused.value.status == 503
+
+
+async def test_first_nodes_error_takes_precedence_over_later_401(connect: Connect, bare_node: FakeNode) -> None:
+    async def unauthorized(request: web.Request) -> web.StreamResponse:
+        return web.json_response({"detail": "a token"}, status=401, content_type="application/problem+json")
+
+    application = web.Application()
+    application.router.add_route("*", "/{path:.*}", unauthorized)
+    async with TestServer(application) as neighbour:
+        cache = await connect(bare_node)
+        there = FakeNode("neighbour").cluster()["node"]
+        bare_node.other_members = [there | {"http": str(neighbour.make_url("/")).rstrip("/")}]
+        await cache.cluster()
+        with pytest.raises(Refused, match="runs no encoder") as refused:
+            await cache.encode(PHOTO)
+        assert refused.value.status == 503
+
+
+async def test_hung_node_delays_only_one_call(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_nodes, "HEALTH_CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(client_nodes, "CONNECT_TIMEOUT_S", 0.05)
+    accepted = 0
+
+    async def hang(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal accepted
+        accepted += 1
+        await reader.read()
+        writer.close()
+
+    server = await asyncio.start_server(hang, "127.0.0.1", 0)
+    async with server, Client(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}") as cache:
+        with pytest.raises(NoNodeAnswers, match=r"did not respond within 0\.[1-9] s"):
+            await cache.get(DIGEST)
+        with pytest.raises(NoNodeAnswers, match="was skipped after a recent timeout"):
+            await cache.get(DIGEST)
+    assert accepted == 2  # the question, and whether it is alive
+
+
+async def test_connection_errors_explain_the_cause() -> None:
+    greetings = [b"t\0\0\0\1 a peer's greeting", b""]
+
+    async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(greetings[0])
+        writer.close()
+
+    async def why(url: str, timeout_s: float = 5.0) -> str:
+        async with Client(url, timeout_s=timeout_s) as cache:
+            with pytest.raises(NoNodeAnswers) as caught:
+                await cache.get(DIGEST)
+        return str(caught.value)
+
+    refused = "http://127.0.0.1:1: Connection refused; start a node there with edgecache-node"
+    assert await why("http://127.0.0.1:1") == refused
+    server = await asyncio.start_server(greet, "127.0.0.1", 0)
+    async with server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        http_is_at = "nodes serve HTTP on port 7440 unless --listen sets another"
+        assert await why(url) == f"{url}: not an HTTP server; {http_is_at}"
+        del greetings[0]
+        assert await why(url) == f"{url}: the server closed the connection; {http_is_at}"
+    assert await why("http://127.0.0.1:1", timeout_s=1e-9) == "http://127.0.0.1:1: no response within 1e-09 s"
+
+
+async def test_last_node_gets_the_full_encode_timeout(
+    connect: Connect, node: FakeNode, bare_node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    given: list[tuple[str, float]] = []
+    send = client_nodes.HttpTransport._send
+
+    async def noted(self: Any, method: str, url: Any, headers: Any, body: Any, timeout_s: float, *others: Any) -> Any:
+        given.append((method, timeout_s))
+        return await send(self, method, url, headers, body, timeout_s, *others)
+
+    monkeypatch.setattr(client_nodes.HttpTransport, "_send", noted)
+    cache = await connect(bare_node, node, timeout_s=40.0)
+    await cache.cluster()
+    await cache.encode(PHOTO)
+    first, last = (timeout_s for method, timeout_s in given if method == "POST")
+    assert first == 20.0  # another could encode it, too, in the other half
+    assert 20.0 < last <= 40.0
+
+
+def test_only_reachable_urls_of_live_members_are_used() -> None:
+    members = [
+        {"http": "http://192.168.1.2:7440", "state": "alive"},
+        {"http": "192.168.1.3:7440", "state": "suspect"},
+        {"http": "http://192.168.1.4:7440", "state": "dead"},
+        {"http": "http://127.0.0.1:7440", "state": "alive"},
+        {"http": "file:///etc/passwd", "state": "alive"},
+        {"http": "http://192.168.1.5:7440/path?query", "state": "alive"},
+        {"http": "", "state": "alive"},
+        {"state": "alive"},
+    ]
+    learnt = list_member_urls({"members": members}, "http://192.168.1.2:7440")
+    assert learnt == ["http://192.168.1.2:7440", "http://192.168.1.3:7440"]
+    over_tls = [{"http": "https://192.168.1.6:443", "state": "alive"}, *members]
+    assert list_member_urls({"members": over_tls}, "https://192.168.1.2") == ["https://192.168.1.6"]
+    assert list_member_urls({"members": [{"http": 7}]}, "http://192.168.1.2:7440") == []
+    assert list_member_urls([], "http://192.168.1.2:7440") == []
+
+
+async def test_image_is_not_sent_elsewhere_if_delegation_is_forbidden(connect: Connect, node: FakeNode) -> None:
+    class NeverDelegated:
+        may_be_sooner = False
+
+        async def encode(self, key: FeatureKey, image: bytes, min_fidelity: float) -> None:
+            raise StaysHere("--delegate never keeps images on this node", retry_after_s=60)
+
+    weak = FakeNode("kitchen", own=None, delegation=NeverDelegated())
+    weak.versions.registry.register(node.versions.resolver.resolve(None, None))
+    cache = await connect(weak, node)
+    await cache.cluster()  # now it knows both
+    with pytest.raises(Refused, match="--delegate never keeps images on this node"):
+        await cache.encode(PHOTO)
+    assert node.encoder.images == []

@@ -1,0 +1,34 @@
+"""Tests for the mDNS query schedule."""
+
+from __future__ import annotations
+
+import random
+from itertools import pairwise
+
+from edgecache.common.discovery.query_schedule import INTERVAL_MAX_S, QuerySchedule
+
+DAY_S = 86_400
+
+
+def asked(questions: QuerySchedule, seconds: range) -> list[int]:
+    return [second for second in seconds if questions.poll(second)]
+
+
+def test_queries_back_off_but_never_stop() -> None:
+    questions = QuerySchedule(random.Random(1))
+    questions.reset(0.0)
+    times = asked(questions, range(DAY_S))
+    pauses = [later - earlier for earlier, later in pairwise([0, *times])]
+    assert 30 <= pauses[0] <= 61
+    growing = [pause for pause in pauses if pause < INTERVAL_MAX_S]
+    assert all(later > 1.9 * earlier for earlier, later in pairwise(growing))
+    assert set(pauses[len(growing) :]) == {INTERVAL_MAX_S}
+    assert len(times) < 32
+
+
+def test_network_change_resets_backoff() -> None:
+    questions = QuerySchedule(random.Random(1))
+    questions.reset(0.0)
+    asked(questions, range(DAY_S))
+    questions.reset(DAY_S)
+    assert DAY_S + 30 <= asked(questions, range(DAY_S, 2 * DAY_S))[0] <= DAY_S + 61

@@ -1,0 +1,182 @@
+"""The behavior shared by object store backends, and URL validation."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import obstore
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+from edgecache.common.objectstore import base as module
+from edgecache.common.objectstore.base import ObjectStore, ObjectStoreError, parse_store_url
+from edgecache.common.objectstore.download import download
+from edgecache.common.objectstore.factory import open_object_store
+from edgecache.protocol.errors import InvalidValue
+
+from tests.common.objectstore.faulty import FaultyObjects
+
+
+@pytest.fixture(params=["file", "memory", "faulty"])
+async def objects(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[ObjectStore]:
+    """Every kind must pass, including the one in which other tests put faults."""
+    if request.param == "faulty":
+        yield FaultyObjects()
+    else:
+        yield open_object_store("memory://" if request.param == "memory" else f"file://{tmp_path}")
+
+
+async def listed(objects: ObjectStore, prefix: str) -> dict[str, int]:
+    return {name: size async for name, size in objects.list(prefix)}
+
+
+async def test_object_exists_until_deleted(objects: ObjectStore) -> None:
+    data = bytes(range(256)) * 1000
+    await objects.put("features/a/b", data)
+    assert await objects.size("features/a/b") == len(data)
+    assert await download(objects, "features/a/b", bytes_max=1 << 20) == data
+    assert await download(objects, "features/a/b", 1000, 1300, bytes_max=1 << 20) == data[1000:1300]
+    await objects.put("features/a/b", b"newer")
+    assert await download(objects, "features/a/b", bytes_max=1 << 20) == b"newer"
+    await objects.delete(["features/a/b"])
+    assert await objects.size("features/a/b") is None
+    assert await download(objects, "features/a/b", bytes_max=1 << 20) is None
+
+
+async def test_empty_object_exists(objects: ObjectStore) -> None:
+    await objects.put("removed/a/b", b"")
+    assert await objects.size("removed/a/b") == 0
+    assert await listed(objects, "removed/a/") == {"removed/a/b": 0}
+    assert await download(objects, "removed/a/b", bytes_max=0) == b""
+
+
+async def test_list_returns_only_objects_under_prefix(objects: ObjectStore) -> None:
+    for name in ("packs/a/1", "packs/a/2", "packs/ab/3", "features/a/1"):
+        await objects.put(name, name.encode())
+    assert await listed(objects, "packs/a/") == {"packs/a/1": 9, "packs/a/2": 9}
+    assert await listed(objects, "nothing/") == {}
+
+
+async def test_directory_concurrency_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    head, under_way, most = obstore.head_async, 0, 0
+
+    async def counted(*args: Any) -> Any:
+        nonlocal under_way, most
+        under_way += 1
+        most = max(most, under_way)
+        try:
+            return await head(*args)
+        finally:
+            under_way -= 1
+
+    monkeypatch.setattr(obstore, "head_async", counted)
+    objects = open_object_store(f"file://{tmp_path}")
+    sizes = await asyncio.gather(*(objects.size(f"features/a/{number}") for number in range(100)))
+    assert sizes == 100 * [None]
+    assert most == module.DIRECTORY_CALLS_MAX
+
+
+async def test_bulk_delete_ignores_missing_objects(objects: ObjectStore) -> None:
+    await objects.put("features/a/1", b"1")
+    await objects.put("features/a/3", b"3")
+    await objects.delete(["features/a/1", "features/a/2", "features/a/3"])
+    assert await listed(objects, "features/") == {}
+
+
+async def test_large_object_uses_multipart_upload(tmp_path: Path) -> None:
+    objects = open_object_store(f"file://{tmp_path}")
+    data = bytes(range(256)) * (module.PART_BYTES // 256 * 2 + 5)
+    await objects.put("packs/a/b", data)
+    assert await download(objects, "packs/a/b", bytes_max=1 << 30) == data
+
+
+async def test_object_change_between_reads_is_detected(objects: ObjectStore) -> None:
+    await objects.put("features/a/b", b"first state")
+    part = await objects.open("features/a/b")
+    assert part is not None
+    await objects.put("features/a/b", b"the second state")
+    with pytest.raises(ObjectStoreError):
+        await objects.open("features/a/b", 3, etag=part.etag)
+
+
+async def test_local_endpoint_may_use_plain_http(monkeypatch: pytest.MonkeyPatch) -> None:
+    held: dict[str, bytes] = {}
+
+    async def answer(request: web.Request) -> web.Response:
+        if request.method == "PUT":
+            held[request.path] = await request.read()
+            return web.Response(headers={"ETag": '"1"'})
+        return web.Response(body=held[request.path]) if request.path in held else web.Response(status=404)
+
+    server = TestServer(web.Application())
+    server.app.router.add_route("*", "/{path:.*}", answer)
+    await server.start_server()
+    environment = {
+        "ENDPOINT_URL": str(server.make_url("")),
+        "ACCESS_KEY_ID": "me",
+        "SECRET_ACCESS_KEY": "it",
+        "REGION": "here",
+    }
+    for name, value in environment.items():
+        monkeypatch.setenv(f"AWS_{name}", value)
+    try:
+        objects = open_object_store("s3://bucket/prefix")
+        await objects.put("a", b"features")
+        assert held == {"/bucket/prefix/a": b"features"}
+        assert await objects.size("b") is None
+    finally:
+        await server.close()
+
+
+async def test_a_directory_that_cannot_be_written_is_an_error_on_one_line(tmp_path: Path) -> None:
+    objects = open_object_store(f"file://{tmp_path}")
+    (tmp_path / "features").write_text("a file where a directory should be")
+    with pytest.raises(ObjectStoreError) as raised:
+        await objects.put("features/a/b", b"data")
+    assert "\n" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("url", "why"),
+    [
+        ("", "expected s3://"),
+        ("http://169.254.169.254/latest", "expected s3://"),
+        ("ftp://host/dir", "expected s3://"),
+        ("/a/directory", "expected s3://"),
+        ("file://relative/dir", "absolute path"),
+        ("file:///", "absolute path"),
+        ("s3:///prefix", "expected a bucket"),
+        ("s3://" + "b" * 2000, "at most 1024"),
+        ("s3://bucket/\x1b[31m", "ASCII"),
+        ("az://container", "Account must be specified"),
+    ],
+)
+def test_invalid_url_is_rejected_with_reason(url: str, why: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for variable in ("AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_ACCOUNT"):
+        monkeypatch.delenv(variable, raising=False)
+    with pytest.raises(InvalidValue, match=why):
+        open_object_store(url)
+
+
+@pytest.mark.parametrize("url", ["s3://key:secret@bucket/x", "s3://bucket/x?secret=1", "az://c/x#secret"])
+def test_url_credentials_are_rejected_and_not_echoed(url: str) -> None:
+    with pytest.raises(InvalidValue, match="from the environment") as raised:
+        parse_store_url(url)
+    assert "secret" not in str(raised.value)
+
+
+def test_obstore_is_optional_and_error_suggests_installing_it() -> None:
+    program = (
+        "import sys; sys.modules['obstore'] = None\n"
+        "import edgecache.node.process, edgecache.common.objectstore.download\n"
+        "from edgecache.common.objectstore.factory import open_object_store\n"
+        "try: open_object_store('s3://bucket/x')\n"
+        "except ValueError as error: print(error)"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert done.stdout.strip() == "obstore is not installed: pip install 'edgecache[cloud]'"

@@ -1,0 +1,140 @@
+"""obstore errors are classified and reduced to one-line messages."""
+
+from __future__ import annotations
+
+import pytest
+from edgecache.common.objectstore.diagnostics import MESSAGE_CHARS_MAX, FailureKind, diagnose
+
+ASKED = "Error performing GET http://nas:9000/bucket/a%20b/c in 2.01ms"
+
+
+def answered(status: str, code: str, message: str, more: str = "") -> str:
+    """An error for an object; Azure and Amazon begin a new line after the first tag."""
+    error = f"<Error><Code>{code}</Code><Message>{message}</Message>{more}</Error>"
+    answer = f'non-2xx status code: {status}: <?xml version="1.0" encoding="UTF-8"?>\n{error}'
+    return f"Generic S3 error: {ASKED} - Server returned {answer}\n\nDebug source:\nGeneric {{ store: S3 }}"
+
+
+def connecting(cause: str) -> str:
+    return f"Generic S3 error: {ASKED}, after 2 retries  - HTTP error: error sending request\n\nDebug source:\n{cause}"
+
+
+@pytest.mark.parametrize(
+    ("text", "kind", "said"),
+    [
+        (
+            answered("403 Forbidden", "AccessDenied", "Access Denied"),
+            FailureKind.PERMISSION,
+            "AccessDenied: these credentials",
+        ),
+        (
+            answered("403 Forbidden", "RequestTimeTooSkewed", "…"),
+            FailureKind.CREDENTIALS,
+            "the clock of this device is wrong",
+        ),
+        (answered("400 Bad Request", "ExpiredToken", "…"), FailureKind.CREDENTIALS, "the session token has expired"),
+        (answered("404 Not Found", "NoSuchBucket", "…"), FailureKind.BUCKET, "there is no such bucket"),
+        (
+            answered("503 Service Unavailable", "SlowDown", "…"),
+            FailureKind.TRANSIENT,
+            "the store is throttling requests",
+        ),
+        (answered("403 Forbidden", "InvalidObjectState", "…"), FailureKind.ARCHIVED, "the object is archived"),
+        (answered("403 Forbidden", "Quota", "Pay first\nRequestId:1"), FailureKind.PERMISSION, "Quota: Pay first"),
+        (answered("400 Bad Request", "EntityTooLarge", "It is"), FailureKind.TRANSIENT, "EntityTooLarge: It is"),
+        (
+            "DeleteObjects request failed for key a/b: Access Denied (code: AccessDenied)",
+            FailureKind.PERMISSION,
+            "AccessDenied: ",
+        ),
+        (
+            f"{ASKED} - Received redirect without LOCATION, this normally indicates …",
+            FailureKind.REGION,
+            "set AWS_REGION",
+        ),
+        (f"{ASKED} - Server returned non-2xx status code: 403 Forbidden: ", FailureKind.PERMISSION, "HTTP status 403"),
+        (
+            f"{ASKED} - Server returned non-2xx status code: 400 Bad Request: ",
+            FailureKind.CREDENTIALS,
+            "HTTP status 400",
+        ),
+        (
+            f"{ASKED} - Server returned non-2xx status code: 500 Internal Server Error: ",
+            FailureKind.TRANSIENT,
+            "HTTP status 500",
+        ),
+        (
+            "… for path External AWS credential provider: UnauthorizedSSOTokenError: The SSO session has expired\nmore",
+            FailureKind.CREDENTIALS,
+            "no credentials: The SSO session has expired",
+        ),
+        (
+            "Error performing PUT http://nowhere/latest/api/token in 1s - HTTP error: error sending request",
+            FailureKind.CREDENTIALS,
+            "no credentials: none are set in the environment, and this machine has no instance role",
+        ),
+        (
+            connecting('ConnectError("tcp connect error", Os { code: 111, message: "Connection refused" })'),
+            FailureKind.TRANSIENT,
+            "http://nas:9000: Connection refused",
+        ),
+        (
+            connecting("error: InvalidCertificate(\n    UnknownIssuer,\n)"),
+            FailureKind.TRANSIENT,
+            "http://nas:9000: its certificate is not trusted (UnknownIssuer): set AWS_CA_BUNDLE",
+        ),
+        (
+            connecting("source: reqwest::Error { source: TimedOut }"),
+            FailureKind.TRANSIENT,
+            "http://nas:9000: the request timed out",
+        ),
+        (
+            connecting("hyper::Error(\n    IncompleteMessage,\n)"),
+            FailureKind.TRANSIENT,
+            "http://nas:9000: the connection closed unexpectedly",
+        ),
+        (
+            "Generic S3 error: Error getting list response body: …\n\nDebug source:\n{ error: IncompleteBody }",
+            FailureKind.TRANSIENT,
+            "the object store: the connection closed unexpectedly",
+        ),
+        (
+            connecting("hyper::Error(\n    Parse(\n    Version,\n))"),
+            FailureKind.TRANSIENT,
+            "the server is not an object store",
+        ),
+        (
+            "Generic S3 error: Got invalid list response: no XML",
+            FailureKind.TRANSIENT,
+            "the server is not an object store",
+        ),
+        (
+            "Generic LocalFileSystem error: Unable to copy data\n\nDebug source: …",
+            FailureKind.TRANSIENT,
+            "Unable to copy data",
+        ),
+    ],
+)
+def test_error_is_classified_and_summarized(text: str, kind: FailureKind, said: str) -> None:
+    refusal = diagnose(text)
+    assert refusal.kind is kind
+    assert said in refusal.message
+    assert refusal.message.isprintable()
+
+
+def test_permission_and_region_are_extracted() -> None:
+    amazon = "User: arn:aws:iam::1:user/robot is not authorized to perform: s3:ListBucket on resource: …"
+    assert diagnose(answered("403 Forbidden", "AccessDenied", amazon)).permission == "s3:ListBucket"
+    google = "<Details>robot@home does not have storage.objects.get access to the object.</Details>"
+    assert (
+        diagnose(answered("403 Forbidden", "AccessDenied", "Access denied.", google)).permission
+        == "storage.objects.get"
+    )
+    malformed = "the region 'us-east-1' is wrong; expecting 'eu-west-1'"
+    assert diagnose(answered("400 Bad Request", "AuthorizationHeaderMalformed", malformed)).region == "eu-west-1"
+
+
+def test_message_is_sanitized_and_truncated() -> None:
+    said = diagnose(answered("500 Internal Server Error", "Odd", "\x1b[31m" + 1000 * "a")).message
+    assert said.isprintable()
+    assert len(said) == MESSAGE_CHARS_MAX + 1

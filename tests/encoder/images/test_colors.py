@@ -1,0 +1,53 @@
+"""Tests for alpha compositing."""
+
+from __future__ import annotations
+
+import struct
+
+import numpy as np
+import pytest
+from numpy.typing import NDArray
+from PIL import Image
+
+from .test_decoding import noise, pixels_of, saved
+
+
+def bmp(rgba: NDArray[np.uint8]) -> bytes:
+    """A BMP file whose header gives alpha a place, as programs write it that have filled only three of four bytes."""
+    height, width, _ = rgba.shape
+    pixels = rgba[::-1, :, [2, 1, 0, 3]].tobytes()
+    masks = struct.pack("<4I", 0xFF0000, 0xFF00, 0xFF, 0xFF000000)
+    header = struct.pack("<IiiHHIIiiII", 108, width, height, 1, 32, 3, len(pixels), 0, 0, 0, 0) + masks + bytes(52)
+    return struct.pack("<2sIHHI", b"BM", 14 + len(header) + len(pixels), 0, 0, 14 + len(header)) + header + pixels
+
+
+def with_alpha(colours: NDArray[np.uint8], alpha: int) -> NDArray[np.uint8]:
+    return np.dstack([colours, np.full(colours.shape[:2], alpha, np.uint8)])
+
+
+def test_bmp_with_zero_alpha_is_opaque() -> None:
+    colours = noise(6, 5)
+    assert np.array_equal(pixels_of(bmp(with_alpha(colours, 0))), colours)
+    assert (pixels_of(bmp(np.zeros((6, 5, 4), np.uint8))) == 0).all()  # a dark room
+    half = with_alpha(colours, 0)
+    half[0, 0] = 255
+    assert (pixels_of(bmp(half)) == 255).all()
+
+
+@pytest.mark.parametrize("format", ["PNG", "TIFF", "WEBP"])
+def test_zero_alpha_is_ignored_if_colors_are_set(format: str) -> None:
+    colours = noise(6, 5)
+    hidden = Image.fromarray(with_alpha(colours, 0))
+    assert np.array_equal(pixels_of(saved(hidden, format, lossless=True, exact=True)), colours)
+
+
+@pytest.mark.parametrize("format", ["PNG", "TIFF", "WEBP"])
+def test_blank_transparent_image_becomes_white(format: str) -> None:
+    assert (pixels_of(saved(Image.new("RGBA", (6, 5)), format, lossless=True, exact=True)) == 255).all()
+
+
+def test_premultiplied_alpha_is_applied_once() -> None:
+    red = Image.new("RGBA", (1, 1), (255, 0, 0, 128))
+    multiplied = saved(red, "TIFF").replace(struct.pack("<HHIH", 338, 3, 1, 2), struct.pack("<HHIH", 338, 3, 1, 1))
+    multiplied = multiplied.replace(b"\xff\0\0\x80", b"\x80\0\0\x80")
+    assert pixels_of(multiplied).tolist() == [[[255, 127, 127]]]

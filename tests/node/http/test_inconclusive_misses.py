@@ -1,0 +1,171 @@
+"""Tests for lookups while a node or the cloud is unresponsive."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pytest
+from edgecache import NoNodeAnswers
+from edgecache.client.read_through import EAGER_UPLOAD_BYTES_MAX
+from edgecache.node.lookup import inconclusive
+from edgecache.node.lookup.inconclusive import InconclusiveMiss
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.features import Source
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+
+from tests.fakes import OWN, FakeNode, FakeTier
+
+if TYPE_CHECKING:
+    from edgecache import Client as Cache
+
+    from tests.fixtures import Connect, Run, Serve
+
+    Client = Any  # aiohttp's TestClient
+
+DIGEST, OTHER = "ab" * 32, "cd" * 32
+MINE = {"encoder": "mine", "version": "1"}
+
+
+def stored(digest: str, encoder: EncoderIdentity) -> payloads.Payload:
+    return payloads.encode(np.ones((2, 4), np.float32), FeatureKey(bytes.fromhex(digest), encoder))
+
+
+@pytest.fixture(autouse=True)
+def _short_patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(inconclusive, "WAIT_DEFAULT_S", 0.05)
+
+
+@pytest.fixture
+async def apart(node: FakeNode, serve: Serve) -> Client:
+    """A client of `node`, whose only peer `kitchen` does not answer."""
+    node.peers.entries["kitchen"] = {}
+    node.peers.unresponsive.add("kitchen")
+    return await serve(node)
+
+
+@pytest.mark.parametrize("params", [{}, MINE, {"timeout_ms": "100"}, {"source": "cluster"}])
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+async def test_unresponsive_replica_returns_504(apart: Client, method: str, params: dict[str, str]) -> None:
+    answer = await apart.request(method, f"/v1/features/{DIGEST}", params=params)
+    assert (answer.status, int(answer.headers["Retry-After"]) > 0) == (504, True)
+    if method == "GET":
+        assert "the kitchen did not respond" in (await answer.json())["detail"]
+
+
+async def test_source_local_ignores_unresponsive_nodes(apart: Client) -> None:
+    answer = await apart.get(f"/v1/features/{DIGEST}", params={"source": "local"})
+    assert answer.status == 404
+    assert "camera-1 does not hold" in (await answer.json())["detail"]
+
+
+async def test_recovered_replica_ends_the_wait(apart: Client, node: FakeNode) -> None:
+    made = stored(DIGEST, OWN)
+    node.peers.entries["kitchen"][made.key.packed] = made
+    asking = asyncio.ensure_future(apart.get(f"/v1/features/{DIGEST}", params={"timeout_ms": "10000"}))
+    await asyncio.sleep(0.05)
+    node.peers.unresponsive.clear()
+    assert (await asking).status == 200
+
+
+async def test_image_is_encoded_despite_an_unresponsive_node(apart: Client) -> None:
+    assert (await apart.post("/v1/features", data=b"\xff\xd8\xff a photograph")).status == 200
+
+
+async def test_unnamed_features_are_found_despite_an_unresponsive_replica(apart: Client, node: FakeNode) -> None:
+    unnamed = stored(DIGEST, EncoderIdentity.declared("unnamed", "1"))
+    node.versions.registry.register(unnamed.key.encoder)
+    node.store.put(unnamed)
+    assert (await apart.get(f"/v1/features/{DIGEST}")).status == 200
+
+
+async def test_batch_lists_inconclusive_digests(apart: Client, node: FakeNode) -> None:
+    answer = await apart.post("/v1/features:batchGet", json={"digests": [DIGEST, OTHER]})
+    assert answer.status == 504
+    node.store.put(stored(DIGEST, OWN))
+    answer = await apart.post("/v1/features:batchGet", json={"digests": [DIGEST, OTHER]})
+    body = await answer.read()
+    output = json.loads(body[8 : 8 + int.from_bytes(body[:8], "little")])
+    assert DIGEST in output
+    assert (json.loads(output["__metadata__"]["missing"]), json.loads(output["__metadata__"]["unanswered"])) == (
+        [],
+        [OTHER],
+    )
+
+
+async def test_delete_succeeds_despite_an_unresponsive_member(apart: Client, node: FakeNode) -> None:
+    assert (await apart.delete(f"/v1/features/{DIGEST}")).status == 204
+    node.peers.unresponsive.clear()
+    assert (await apart.delete(f"/v1/features/{DIGEST}")).status == 404
+
+
+async def test_a_request_does_not_wait_for_a_cloud_that_is_down(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(inconclusive, "WAIT_DEFAULT_S", 30.0)
+    cloud = FakeTier()
+    cloud.error = OSError("no route")
+    cloud.is_degraded = True
+    client = await serve(FakeNode(cloud=cloud))
+    async with asyncio.timeout(10.0):
+        answer = await client.get(f"/v1/features/{DIGEST}")
+    assert answer.status == 504
+    assert "the cloud did not respond" in (await answer.json())["detail"]
+    assert (await client.get(f"/v1/features/{DIGEST}", params={"source": "cluster"})).status == 404
+
+
+async def test_isolated_node_does_not_report_an_unknown_encoder(bare_node: FakeNode, serve: Serve) -> None:
+    bare_node.lookup.isolation_error = lambda: InconclusiveMiss("no other node answers", is_persistent=True)
+    client = await serve(bare_node)
+    for params in ({}, {"encoder": "mine"}, MINE):
+        assert (await client.get(f"/v1/features/{DIGEST}", params=params)).status == 504
+
+
+# -- the Python client and the command line ---------------------------------------------------------------------------
+
+
+@pytest.fixture
+async def cache(node: FakeNode, connect: Connect) -> Cache:
+    """A client of `node`, whose only peer `kitchen` does not answer."""
+    node.peers.entries["kitchen"] = {}
+    node.peers.unresponsive.add("kitchen")
+    return await connect(node)
+
+
+async def test_client_raises_on_an_inconclusive_miss(cache: Cache, node: FakeNode) -> None:
+    with pytest.raises(NoNodeAnswers, match="the kitchen did not respond"):
+        await cache.get(DIGEST)
+    with pytest.raises(NoNodeAnswers, match="is unresponsive"):
+        await cache.has(DIGEST)
+    with pytest.raises(NoNodeAnswers):
+        await cache.get_many([DIGEST])
+    node.store.put(stored(DIGEST, OWN))
+    found = await cache.get_many([DIGEST, OTHER])
+    assert (list(found), found.unanswered) == ([DIGEST], {OTHER})
+
+
+async def test_client_with_an_image_does_not_wait_for_unresponsive_nodes(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch, node: FakeNode
+) -> None:
+    monkeypatch.setattr(inconclusive, "WAIT_DEFAULT_S", 30.0)
+    async with asyncio.timeout(10.0):
+        made = await cache.encode(b"an image", encode=lambda image: np.ones((2, 4)), encoder="mine", version="1")
+        assert made.node == ""
+        assert len(node.store.memory) == 1, "and it is kept"
+        large = b"\xff\xd8\xff" + bytes(2 * EAGER_UPLOAD_BYTES_MAX)
+        assert (await cache.encode(large)).source is Source.ENCODER
+
+
+async def test_a_client_with_its_own_encoder_never_raises(node: FakeNode, connect: Connect, cache: Cache) -> None:
+    cache = await connect(node, encode=lambda image: np.ones((2, 4)), encoder="mine", version="1")
+    assert (await cache.get(DIGEST), await cache.get_many([DIGEST]), await cache.has(DIGEST)) == (None, {}, False)
+
+
+async def test_cli_names_unresponsive_nodes(node: FakeNode, run: Run) -> None:
+    node.store.put(stored(DIGEST, OWN))
+    node.peers.entries["kitchen"] = {}
+    node.peers.unresponsive.add("kitchen")
+    status, _, output = await run("get", OTHER)
+    assert (status, "the kitchen did not respond" in output) == (1, True)
+    status, _, output = await run("get", DIGEST, OTHER)
+    assert (status, "a node that may have the features is unresponsive" in output) == (1, True)

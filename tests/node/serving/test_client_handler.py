@@ -1,0 +1,207 @@
+"""Tests for client lookups over the binary protocol."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Iterable
+
+import numpy as np
+import pytest
+from edgecache.common.network.peer_protocol import PeerProtocol
+from edgecache.node.eviction.policies import DEFAULT_POLICY, POLICIES
+from edgecache.node.serving import client_handler as module
+from edgecache.node.serving.client_handler import ClientHandler, is_client
+from edgecache.node.validity.versions import Versions
+from edgecache.protocol import messages, payload
+from edgecache.protocol.frames import FrameWriter
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+
+from tests.fakes import FakeNode
+from tests.python_calls import calls_of
+
+CALLS_MAX = 30, 65  # of Python, for one hit and for a batch of 32
+DIGEST = bytes(32)
+OWN, MINE = EncoderIdentity("own", "1", bytes(32)), EncoderIdentity.declared("mine", "1")
+PROGRAM = messages.Hello(1, "c", "id", "boot", "p", "", 0, "", 0, 0, messages.PAYLOAD_2 | messages.CLIENT_GETS)
+
+
+class Memory:
+    """A fake `Lookup` that is also its own `MemoryReader`."""
+
+    def __init__(self, *encoders) -> None:
+        keys = [FeatureKey(DIGEST, encoder) for encoder in encoders]
+        self.held = {key.packed: payload.encode(np.ones((1, 4), np.float32), key) for key in keys}
+        self.streams = []
+
+    def memory_reader(self, access_log):
+        return self
+
+    def cache_parsed(self, template, parsed):
+        pass
+
+    def record_hits(self, keys, stream=None):
+        self.streams.append(stream)
+
+    def peek(self, key):
+        return self.held.get(key)
+
+    def peek_many(self, keys):
+        return [self.held.get(key) for key in keys]
+
+
+def answered(versions, memory, *names, fidelity=-1.0):
+    answer = ClientHandler(memory, versions, lambda: PROGRAM).respond(
+        PROGRAM, "host", messages.ClientGet(DIGEST, *names, fidelity)
+    )
+    return payload.parse(bytes(answer.blob[0])).key.encoder if answer.blob else answer.message
+
+
+def test_encoder_names_resolve_as_over_http() -> None:
+    versions, memory = Versions(own=OWN), Memory(OWN, MINE)
+    versions.registry.register(MINE)
+    assert answered(versions, memory, "", "") == OWN
+    assert answered(versions, memory, "mine", "") == answered(versions, memory, "mine", "1") == MINE
+    assert answered(versions, memory, "mine", "2") == answered(versions, memory, "other", "") == messages.Missing()
+    assert set(memory.streams) == {"host"}
+
+
+def test_without_a_name_nothing_is_found_until_the_own_encoder_is_known() -> None:
+    versions = Versions()
+    versions.registry.register(MINE)
+    assert answered(versions, Memory(MINE), "", "") == messages.Missing()
+
+
+def test_a_batch_contains_the_features_in_memory() -> None:
+    versions, memory = Versions(own=OWN), Memory(OWN)
+    ask = ClientHandler(memory, versions, lambda: PROGRAM).respond
+    size = next(iter(memory.held.values())).nbytes
+    assert ask(PROGRAM, "", messages.ClientBatchGet([DIGEST, b"\1" * 32])).message == messages.Batch(
+        [size, messages.NOT_STORED]
+    )
+    assert ask(PROGRAM, "", messages.ClientBatchGet([DIGEST], "who")).message == messages.Batch([messages.NOT_STORED])
+    with pytest.raises(Exception, match="513 digests in one request; the limit is 512"):
+        ask(PROGRAM, "", messages.ClientBatchGet([DIGEST] * 513))
+
+
+def test_connection_limit_closes_the_oldest_client(monkeypatch) -> None:
+    monkeypatch.setattr(module, "CLIENTS_MAX", 2)
+    closed = []
+
+    class Protocol:
+        def close(self) -> None:
+            closed.append(self)
+
+    programs, protocols = ClientHandler(Memory(), Versions(), lambda: PROGRAM), [Protocol() for _ in range(4)]
+    for protocol in protocols:
+        programs.add_connection(protocol)
+        for gone in closed:
+            programs.remove_connection(gone)
+    assert closed == protocols[:2]
+
+
+def test_node_handshake_is_not_a_client() -> None:
+    assert is_client(PROGRAM)
+    assert not is_client(messages.Hello(1, "c", "id", "boot", "n", "", 7441, "", 0, 0, messages.CLIENT_GETS))
+    assert not is_client(messages.Hello(1, "c", "id", "boot", "an edge node", "", 0, "", 0, 0, messages.PAYLOAD_2))
+
+
+class Written(asyncio.Transport):
+    """Keeps all that is written."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.data = bytearray()
+
+    def is_closing(self) -> bool:
+        return False
+
+    def set_write_buffer_limits(self, high=None, low=None) -> None:
+        pass
+
+    def write(self, data) -> None:
+        if data:  # as transports ask, which numpy's arrays do not answer
+            self.data += data
+
+
+def give(protocol: PeerProtocol, data: bytes) -> None:
+    while data:
+        buffer = protocol.get_buffer(-1)
+        count = min(len(buffer), len(data))
+        buffer[:count], data = data[:count], data[count:]
+        protocol.buffer_updated(count)
+
+
+def frames(*asked: tuple[int, messages.Message]) -> bytes:
+    writer = FrameWriter(1 << 20)
+    for stream, message in asked:
+        writer.send(message.kind, stream, messages.encode(message))
+    return b"".join(writer.take(1 << 20))
+
+
+@pytest.mark.parametrize("seed", range(10))
+async def test_fast_path_matches_the_regular_response(seed: int, monkeypatch) -> None:
+    chance, digests = random.Random(seed), [bytes([number]) * 32 for number in range(8)]
+    node = FakeNode(own=OWN, capacity=1 << 24)
+    for number, digest in enumerate(digests[:-1]):
+        shape = [(1, 768), (1, 4), (300, 768), (90, 768)][number % 4]  # the third is more than a frame holds
+        values = np.random.default_rng(number).standard_normal(shape, np.float32)
+        made = payload.encode(values, FeatureKey(digest, chance.choice([OWN, MINE])))
+        node.store.put(made.with_buffer(np.frombuffer(made.data, np.uint8)))  # as in a node's arena
+    node.versions.registry.register(MINE)
+    programs, outputs, at_once = ClientHandler(node.lookup, node.versions, lambda: PROGRAM), [Written(), Written()], []
+    answer = programs.try_fast_path
+    monkeypatch.setattr(programs, "try_fast_path", lambda *asked: at_once.append(found := answer(*asked)) or found)
+    protocols = [programs.create_protocol(), programs.create_protocol()]
+    protocols[1]._fast_path = None
+    for protocol, output in zip(protocols, outputs, strict=True):
+        protocol.connection_made(output)
+        give(protocol, frames((0, PROGRAM)))
+    for stream in range(1, 200):
+        look = messages.ClientGet(
+            chance.choice(digests),
+            chance.choice(["", "own", "mine"]),
+            chance.choice(["", "1"]),
+            chance.choice([-1.0, 1.0]),
+        )
+        data = frames((stream, look), *[(1000 + stream, look)] * (chance.random() < 0.1))
+        cut = chance.randrange(len(data)) if chance.random() < 0.2 else 0
+        if chance.random() < 0.02:  # the same request means another encoder from now on
+            node.versions.registry.register(EncoderIdentity.declared("mine", str(stream)))
+        for protocol in protocols:
+            give(protocol, data[:cut])
+            give(protocol, data[cut:])
+        assert outputs[0].data == outputs[1].data
+    assert sum(map(bool, at_once)) > 5
+
+
+async def test_invalid_stream_id_is_always_rejected() -> None:
+    node = FakeNode(own=OWN)
+    node.store.put(payload.encode(np.ones((1, 768), np.float32), FeatureKey(DIGEST, OWN)))
+    protocol = ClientHandler(node.lookup, node.versions, lambda: PROGRAM).create_protocol()
+    protocol.connection_made(Written())
+    give(protocol, frames((0, PROGRAM)) + frames((1, messages.ClientGet(DIGEST))))
+    protocol._transport.close = lambda: None
+    give(protocol, frames((0, messages.ClientGet(DIGEST))))
+    assert protocol.had_protocol_error
+
+
+async def test_hit_stays_within_the_python_call_budget() -> None:
+    """From the request to the answer, with all that the usual eviction policy does for it then or later."""
+    node = FakeNode(own=OWN, policy=POLICIES[DEFAULT_POLICY](1 << 20))
+    digests = [bytes([number]) * 32 for number in range(32)]
+    for digest in digests:
+        node.store.put(payload.encode(np.ones((1, 768), np.float32), FeatureKey(digest, OWN)))
+    here = ClientHandler(node.lookup, node.versions, lambda: PROGRAM).create_protocol()
+    here.connection_made(Written())
+
+    def say_all(requests: Iterable[messages.Message]) -> None:
+        for stream, request in enumerate(requests, start=1):
+            give(here, frames((stream, request)))
+
+    give(here, frames((0, PROGRAM)))
+    one = calls_of(lambda: say_all(map(messages.ClientGet, digests))) / 32
+    many = calls_of(lambda: say_all([messages.ClientBatchGet(digests)] * 32)) / 32
+    assert node.stats.requests == 32 + 32 * 32
+    assert one <= CALLS_MAX[0]
+    assert many <= CALLS_MAX[1]

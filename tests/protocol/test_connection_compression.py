@@ -1,0 +1,69 @@
+"""Compression negotiation on a connection."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from edgecache.protocol.connection import Connection, Event, RequestReceived, ResponseReceived
+from edgecache.protocol.errors import RemoteProtocolError
+from edgecache.protocol.messages import ZSTD, Done, Found, Pace, Put
+
+from tests.protocol.pairs import Pair, abled, feed, framed, taken
+
+# -- coding --------------------------------------------------------------------------------------------------------
+
+
+def _arrive_slowly(connection: Connection, wire: bytes, bytes_per_s: float, began: float) -> list[Event]:
+    events, at = [], 0
+    while at < len(wire):
+        piece = wire[at : at + 4096]
+        at += len(piece)
+        events += feed(connection, piece, began + at / bytes_per_s)
+    return events
+
+
+@pytest.mark.parametrize("abilities", [ZSTD, ZSTD | 64])
+def test_slow_link_is_compressed_in_both_directions(abilities: int) -> None:
+    pair = Pair(are_open=False, abilities=abilities)
+    pair.up()
+    pair.down()
+    payload = np.random.default_rng(0).integers(0, 32, 150_000, np.uint8).tobytes()
+    sizes = []
+    for now in range(4):
+        stream = pair.ask(Put(0), deadline=99.0, blob=payload)
+        wire = taken(pair.dialer)
+        assert _arrive_slowly(pair.dialled, wire, 1e6, now) == [RequestReceived(stream, Put(0), memoryview(payload))]
+        pair.dialled.send_response(stream, Found(), (payload,), len(payload))
+        answer = taken(pair.dialled)
+        assert _arrive_slowly(pair.dialer, answer, 1e6, now + 0.5) == [
+            ResponseReceived(stream, Found(), memoryview(payload))
+        ]
+        sizes.append((len(wire), len(answer)))
+    assert sizes[0][0] > len(payload)
+    assert all(size < 0.7 * len(payload) for size in sizes[-1])
+
+
+@pytest.mark.parametrize(("mine", "theirs"), [(ZSTD, 0), (0, ZSTD), (ZSTD, 64), (0, 0)])
+def test_peer_without_zstd_gets_no_compressed_frames_or_bandwidth_reports(mine: int, theirs: int) -> None:
+    pair = Pair(are_open=False)
+    pair.dialer = Connection(abled("dialer", mine), 0.0, is_dialer=True)
+    pair.dialled = Connection(abled("dialled", theirs), 0.0, is_dialer=False)
+    pair.up()
+    pair.down()
+    payload = bytes(300_000)
+    for now in range(3):
+        stream = pair.ask(Put(0), deadline=99.0, blob=payload)
+        wire = taken(pair.dialer)
+        assert len(wire) > len(payload)
+        _arrive_slowly(pair.dialled, wire, 1e6, now)
+        assert pair.dialled.pending_bytes == 0
+        pair.dialled.send_response(stream, Done(1))
+        pair.down(now + 0.5)
+
+
+def test_bandwidth_report_from_peer_without_zstd_is_rejected() -> None:
+    pair = Pair()
+    with pytest.raises(RemoteProtocolError, match="Pace from the listening side"):
+        feed(pair.dialer, framed(Pace(1)))
+    with pytest.raises(RemoteProtocolError, match="Pace from the dialing side"):
+        feed(pair.dialled, framed(Pace(1)))

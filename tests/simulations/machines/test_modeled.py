@@ -1,0 +1,106 @@
+"""Synthetic features, the compact memory store and the simulated encoder."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+
+import numpy as np
+import pytest
+from edgecache.node.eviction.lru import LRU
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.errors import EncoderUnavailable
+from edgecache.protocol.keys import digest_of
+from edgecache.simulations.machines.devices import MODELS
+from edgecache.simulations.machines.modeled import (
+    WAITING_IMAGES_MAX,
+    BodyPool,
+    CompactMemoryStore,
+    CompactPayload,
+    DeviceEncoder,
+    FeatureModel,
+)
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+ONE, OTHER = digest_of(b"one"), digest_of(b"other")
+
+
+@pytest.mark.parametrize("shape", MODELS.values())
+def test_modeled_payload_is_lossless_and_has_realistic_size(shape: tuple[int, int]) -> None:
+    model = FeatureModel(*shape)
+    made = payloads.encode(model.array(ONE), model.key(ONE))
+    assert made.compression is payloads.Compression.NONE
+    assert made.nbytes == made.body_offset + payloads.Codec.INT8.body_bytes(*shape)
+    assert np.array_equal(made.array(), model.array(ONE))
+
+
+@pytest.mark.parametrize("shape", MODELS.values())
+def test_template_packing_equals_quantization(shape: tuple[int, int]) -> None:
+    model = FeatureModel(*shape)
+    for image in (ONE, OTHER, ONE):
+        packed = model.pack(model.placeholder, model.key(image))
+        made = payloads.encode(model.array(image), model.key(image))
+        assert model.matches(packed, image)
+        assert (packed.key, packed.nbytes, packed.fidelity) == (made.key, made.nbytes, made.fidelity)
+        assert np.allclose(packed.array(), made.array(), rtol=1e-6)
+
+
+def test_payload_matches_only_its_image_and_version() -> None:
+    model, newer = FeatureModel(4, 8), FeatureModel(4, 8, version="2")
+    made = payloads.encode(model.array(ONE), model.key(ONE))
+    assert model.matches(made, ONE)
+    assert not model.matches(made, OTHER)
+    assert not newer.matches(made, ONE)
+    for wrong in (model.array(OTHER), newer.array(ONE)):  # right by its key, wrong by its body
+        assert not model.matches(payloads.encode(wrong, model.key(ONE)), ONE)
+
+
+def test_compact_store_returns_complete_payloads() -> None:
+    model, bodies = FeatureModel(197, 768), BodyPool()
+    stores = [CompactMemoryStore(10**7, LRU(), bodies) for _ in range(2)]
+    tails = set()
+    for digest in (ONE, OTHER):
+        made = payloads.encode(model.array(digest), model.key(digest))
+        for store in stores:
+            store.put(made)
+            held = store.get(made.key.packed)
+            assert isinstance(held, CompactPayload)
+            tails.add(id(held._tail))
+            assert sys.getsizeof(held.head) < 400
+            assert held.data == held.sendable == made.data
+            assert held.nbytes == made.nbytes
+            assert payloads.parse(held.data, made.key.packed).checksum == held.checksum
+            assert model.matches(held, digest)
+            store.check()
+    assert len(tails) == 1
+
+
+def test_a_different_body_of_the_same_size_is_kept() -> None:
+    model = FeatureModel(4, 8)
+    store = CompactMemoryStore(10**6, LRU(), BodyPool())
+    other = payloads.encode(np.random.default_rng(1).standard_normal((4, 8), np.float32), model.key(OTHER))
+    store.put(payloads.encode(model.array(ONE), model.key(ONE)))
+    store.put(other)
+    held = store.get(other.key.packed)
+    assert held is not None
+    assert held.data == other.data
+
+
+@in_virtual_time
+async def test_a_device_encodes_one_image_at_a_time() -> None:
+    encoder, loop = DeviceEncoder(FeatureModel(4, 8), 0.1), asyncio.get_running_loop()
+    await asyncio.gather(*(encoder.encode(b"%d" % number) for number in range(5)))
+    assert loop.time() == pytest.approx(0.5)
+    await asyncio.sleep(1)
+    await encoder.encode(b"later")
+    assert loop.time() == pytest.approx(1.6)
+
+
+@in_virtual_time
+async def test_full_queue_rejects_image() -> None:
+    encoder = DeviceEncoder(FeatureModel(4, 8), 0.1)
+    waiting = [asyncio.ensure_future(encoder.encode(b"%d" % number)) for number in range(WAITING_IMAGES_MAX)]
+    await asyncio.sleep(0)
+    with pytest.raises(EncoderUnavailable, match=r"queue is full \(64 images\)"):
+        await encoder.encode(b"one more")
+    await asyncio.gather(*waiting)

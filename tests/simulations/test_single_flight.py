@@ -1,0 +1,332 @@
+"""Cluster-wide single-flight encoding, and bounds on the time spent waiting for peers."""
+
+from __future__ import annotations
+
+import asyncio
+
+import numpy as np
+import pytest
+from edgecache.node.lookup.results import FoundFeatures
+from edgecache.node.lookup.search import FETCH_TIMEOUT_S
+from edgecache.node.node import Node
+from edgecache.node.peers.lease_watchdog import POLL_ATTEMPTS, POLL_INTERVAL_MAX_S, RETRY_DELAY_S_MIN
+from edgecache.node.peers.offer_table import DelegationPolicy
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.errors import DeadlyImage, EncoderUnavailable, UndecodableImage
+from edgecache.protocol.features import Source
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from edgecache.simulations.cluster import Cluster, ModeledEncoder
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+from numpy.typing import NDArray
+
+ENCODE_S = 0.06
+PROMISE_S = 1.2 * ENCODE_S
+IMAGES = [f"image {number}".encode() for number in range(60)]
+
+
+def encodes(cluster: Cluster) -> int:
+    return sum(len(encoder.encoded) for encoder in cluster.encoders if encoder is not None)
+
+
+async def timed(node: Node, cluster: Cluster, image: bytes) -> tuple[FoundFeatures, float]:
+    loop = asyncio.get_running_loop()
+    asked_at = loop.time()
+    found = await node.lookup.get(cluster.key(image), image)
+    assert found is not None
+    return found, loop.time() - asked_at
+
+
+async def warm_up(cluster: Cluster) -> None:
+    """Let each node learn how long its encoder takes."""
+    for node in cluster.nodes:
+        for number in range(4):
+            await node.lookup.get(
+                cluster.key(b"%s %d" % (node.name.encode(), number)), b"%s %d" % (node.name.encode(), number)
+            )
+
+
+def owned_by(cluster: Cluster, index: int, *, replica: int | None = None) -> bytes:
+    """An image whose features that node owns."""
+    for number in range(10_000):
+        image = b"owned %d" % number
+        holders = cluster.nodes[0].ring().holders(cluster.key(image).packed)
+        if holders[0] == cluster.nodes[index].id and (replica is None or holders[1] == cluster.nodes[replica].id):
+            return image
+    raise AssertionError("no such image")
+
+
+# -- one encode per cluster -------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_warm", [False, True])
+def test_thousand_concurrent_gets_on_five_nodes_encode_once(is_warm: bool) -> None:
+    @in_virtual_time
+    async def story() -> None:
+        async with Cluster(5) as cluster:
+            if is_warm:
+                await warm_up(cluster)
+            before = encodes(cluster)
+            answers = await asyncio.gather(
+                *(timed(cluster.nodes[number % 5], cluster, IMAGES[0]) for number in range(1000))
+            )
+            assert encodes(cluster) == before + 1
+            assert len({found.payload.checksum for found, _ in answers}) == 1
+            assert max(took_s for _, took_s in answers) < PROMISE_S + (0 if is_warm else 0.03)
+
+    story()
+
+
+@pytest.mark.parametrize("holder", ["owner", "replica", "other"])
+def test_crashed_lease_holder_is_replaced_immediately(holder: str) -> None:
+    @in_virtual_time
+    async def story() -> None:
+        async with Cluster(5) as cluster:
+            await warm_up(cluster)
+            image = owned_by(cluster, 0, replica=1)
+            encoding = {"owner": 0, "replica": 1, "other": 2}[holder]
+            doomed = asyncio.ensure_future(timed(cluster.nodes[encoding], cluster, image))
+            await asyncio.sleep(0.01)
+            waiting = [asyncio.ensure_future(timed(cluster.nodes[index], cluster, image)) for index in (3, 4)]
+            await asyncio.sleep(0.02)
+            survivors = [cluster.encoders[index] for index in range(5) if index != encoding]
+            before = sum(len(encoder.encoded) for encoder in survivors if encoder is not None)
+            await cluster.crash(encoding)
+            for found, took_s in await asyncio.gather(*waiting):
+                assert found.payload.key == cluster.key(image)
+                assert took_s < 0.02 + PROMISE_S + 0.01  # what they had waited, and one encode
+            after = sum(len(encoder.encoded) for encoder in survivors if encoder is not None)
+            assert after - before == 2  # each has waited once; to wait for the other too would be longer than promised
+            doomed.cancel()
+
+    story()
+
+
+@pytest.mark.parametrize("hanging", ["the encoding node", "the owner"])
+def test_hung_lease_holder_is_replaced(hanging: str) -> None:
+    slow_s = 10 * ENCODE_S  # a camera's, long beside what a silence is
+
+    @in_virtual_time
+    async def story() -> None:
+        async with Cluster(5, encoder=lambda index: ModeledEncoder(encode_s=slow_s)) as cluster:
+            await warm_up(cluster)
+            image = owned_by(cluster, 0, replica=1)
+            first = asyncio.ensure_future(timed(cluster.nodes[2], cluster, image))
+            await asyncio.sleep(0.1 * slow_s)
+            waiting = [asyncio.ensure_future(timed(cluster.nodes[index], cluster, image)) for index in (3, 4)]
+            await asyncio.sleep(0.1 * slow_s)
+            cluster.network.freeze("n2" if hanging == "the encoding node" else "n0")
+            for _, took_s in await asyncio.gather(*waiting):
+                assert took_s < 0.1 * slow_s + POLL_INTERVAL_MAX_S + POLL_ATTEMPTS * RETRY_DELAY_S_MIN + 1.2 * slow_s
+            first.cancel()
+
+    story()
+
+
+@in_virtual_time
+async def test_late_encoder_can_still_win() -> None:
+    class Moody(ModeledEncoder):
+        is_slow = False
+
+        async def encode(self, image: bytes) -> NDArray[np.float32]:
+            await asyncio.sleep(0.5 * ENCODE_S if self.is_slow else 0.0)
+            return await super().encode(image)
+
+    moody = Moody()
+    async with Cluster(4, encoder=lambda index: moody if index == 2 else ModeledEncoder()) as cluster:
+        await warm_up(cluster)
+        image = owned_by(cluster, 0)
+        moody.is_slow = True
+        late = asyncio.ensure_future(timed(cluster.nodes[2], cluster, image))
+        await asyncio.sleep(0.002)
+        found, took_s = await timed(cluster.nodes[3], cluster, image)
+        assert found.source is Source.PEER
+        assert 1.4 * ENCODE_S < took_s < 1.6 * ENCODE_S  # not 1.2 that it has waited, and its own encode
+        await late
+
+
+@pytest.mark.parametrize("silent", ["the encoding node", "the owner"])
+def test_encoder_presumed_lost_can_still_win(silent: str) -> None:
+    slow_s = 10 * ENCODE_S
+
+    @in_virtual_time
+    async def story() -> None:
+        async with Cluster(5, encoder=lambda index: ModeledEncoder(encode_s=slow_s)) as cluster:
+            await warm_up(cluster)
+            image = owned_by(cluster, 0, replica=1)
+            host = "n2" if silent == "the encoding node" else "n0"
+            first = asyncio.ensure_future(timed(cluster.nodes[2], cluster, image))
+            await asyncio.sleep(0.2 * slow_s)
+            waiting = asyncio.ensure_future(timed(cluster.nodes[3], cluster, image))
+            await asyncio.sleep(0.1 * slow_s)
+            cluster.network.freeze(host)
+            await asyncio.sleep(0.5 * slow_s)
+            cluster.network.thaw(host)
+            found, took_s = await waiting
+            assert found.source is Source.PEER
+            assert took_s < slow_s  # its own encode, begun when the other fell silent, would have ended later
+            await first
+
+    story()
+
+
+@in_virtual_time
+async def test_node_that_cannot_encode_releases_lease() -> None:
+    class Broken(ModeledEncoder):
+        async def encode(self, image: bytes) -> NDArray[np.float32]:
+            await asyncio.sleep(0.01)
+            raise UndecodableImage("the worker says so")
+
+    async with Cluster(4, encoder=lambda index: Broken() if index == 2 else ModeledEncoder()) as cluster:
+        image = owned_by(cluster, 0)
+        failing = asyncio.ensure_future(timed(cluster.nodes[2], cluster, image))
+        await asyncio.sleep(0.005)
+        found, took_s = await timed(cluster.nodes[3], cluster, image)
+        with pytest.raises(UndecodableImage):
+            await failing
+        assert found.source is Source.ENCODER
+        assert took_s < 0.01 + PROMISE_S
+
+
+@in_virtual_time
+async def test_image_that_crashes_one_encoder_is_served_by_another() -> None:
+    class Refusing(ModeledEncoder):
+        async def encode(self, image: bytes) -> NDArray[np.float32]:
+            if image.startswith(b"owned"):
+                raise DeadlyImage("it ends the process")
+            return await super().encode(image)
+
+    async with Cluster(4, encoder=lambda index: Refusing() if index == 2 else ModeledEncoder()) as cluster:
+        await warm_up(cluster)
+        image = owned_by(cluster, 0, replica=1)
+        await timed(cluster.nodes[3], cluster, image)
+        for host in ("n0", "n1", "n3"):
+            cluster.network.slow_down(host, 0.4 * ENCODE_S)  # an encode is begun before they answer
+        found, _ = await timed(cluster.nodes[2], cluster, image)
+        assert found.source is Source.PEER
+
+
+@in_virtual_time
+async def test_lease_is_released_on_cache_hit() -> None:
+    async with Cluster(5, copies=2) as cluster:
+        await warm_up(cluster)
+        image = owned_by(cluster, 0, replica=1)
+        key = cluster.key(image)
+        cluster.nodes[4].store.put(payloads.encode(np.ones((4, 8), np.float32), key))  # where the ring has it not
+        await cluster.wait_until(cluster.directories_converged)
+        found, _ = await timed(cluster.nodes[3], cluster, image)
+        assert (found.source, found.node) == (Source.PEER, "n4")
+        await asyncio.sleep(0.01)
+        assert len(cluster.nodes[0].leases._leases) == 0
+
+
+# -- nobody waits -----------------------------------------------------------------------------------------------------
+
+
+async def slowest(cluster: Cluster, images: list[bytes]) -> float:
+    """Seconds of gets on the first node, with an image that no node holds."""
+    return max([(await timed(cluster.nodes[0], cluster, image))[1] for image in images])
+
+
+@in_virtual_time
+async def test_hung_member_adds_bounded_latency() -> None:
+    async with Cluster(5) as cluster:
+        await warm_up(cluster)
+        cluster.network.freeze("n1")
+        assert await slowest(cluster, IMAGES) < PROMISE_S
+
+
+@in_virtual_time
+async def test_slow_member_adds_bounded_latency() -> None:
+    async with Cluster(5) as cluster:
+        await warm_up(cluster)
+        cluster.network.slow_down("n1", 0.3)
+        assert await slowest(cluster, IMAGES) < PROMISE_S
+        image = owned_by(cluster, 1, replica=2)
+        await timed(cluster.nodes[2], cluster, image)
+        found, took_s = await timed(cluster.nodes[0], cluster, image)  # from its replica
+        assert found.source is Source.PEER
+        assert took_s < 0.01
+
+
+@in_virtual_time
+async def test_partition_adds_bounded_latency() -> None:
+    async with Cluster(5) as cluster:
+        await warm_up(cluster)
+        for left in ("n0", "n1"):
+            for right in ("n2", "n3", "n4"):
+                cluster.network.cut(left, right)
+        assert await slowest(cluster, IMAGES) < PROMISE_S
+
+
+@in_virtual_time
+async def test_late_peer_hit_frees_encoder() -> None:
+    async with Cluster(2) as cluster:
+        await warm_up(cluster)
+        key = cluster.key(IMAGES[0])
+        cluster.nodes[1].store.put(payloads.encode(np.ones((4, 8), np.float32), key))
+        cluster.network.slow_down("n1", 0.01)  # 20 ms there and back, more than a tenth of an encode
+        before = encodes(cluster)
+        found, took_s = await timed(cluster.nodes[0], cluster, IMAGES[0])
+        assert found.source is Source.PEER
+        assert took_s < 0.03
+        await asyncio.sleep(1)
+        assert encodes(cluster) == before
+
+
+@in_virtual_time
+async def test_with_a_busy_encoder_a_slow_peer_is_awaited() -> None:
+    class Busy(ModeledEncoder):
+        is_busy = False
+
+        async def encode(self, image: bytes) -> NDArray[np.float32]:
+            if self.is_busy:
+                raise EncoderUnavailable("64 images wait already", retry_after_s=1)
+            return await super().encode(image)
+
+    busy = Busy()
+    usual = ModeledEncoder()
+    async with Cluster(2, encoder=lambda index: (busy, usual)[index], delegate=DelegationPolicy.NEVER) as cluster:
+        await warm_up(cluster)
+        cluster.nodes[1].store.put(payloads.encode(np.ones((4, 8), np.float32), cluster.key(IMAGES[0])))
+        cluster.network.slow_down("n1", 0.01)
+        busy.is_busy = True
+        assert (await timed(cluster.nodes[0], cluster, IMAGES[0]))[0].source is Source.PEER
+        with pytest.raises(EncoderUnavailable):
+            await timed(cluster.nodes[0], cluster, IMAGES[1])
+
+
+@in_virtual_time
+async def test_slow_replication_finishes_after_response() -> None:
+    async with Cluster(2) as cluster:
+        await warm_up(cluster)
+        cluster.network.slow_down("n1", 0.05)
+        found, took_s = await timed(cluster.nodes[0], cluster, IMAGES[0])
+        assert found.source is Source.ENCODER
+        assert took_s < PROMISE_S
+        assert found.payload.key.packed not in cluster.nodes[1].store
+        await cluster.wait_until(lambda: found.payload.key.packed in cluster.nodes[1].store, 1.0)
+
+
+@in_virtual_time
+async def test_batch_does_not_wait_for_hung_replica() -> None:
+    async with Cluster(4) as cluster:
+        for image in IMAGES:
+            await timed(cluster.nodes[0], cluster, image)
+        await asyncio.sleep(1)
+        cluster.network.freeze("n1")
+        loop = asyncio.get_running_loop()
+        asked_at = loop.time()
+        keys = [cluster.key(image) for image in IMAGES]
+        assert set(await cluster.nodes[2].lookup.get_many(keys)) == set(keys)
+        assert loop.time() - asked_at < FETCH_TIMEOUT_S / 4
+
+
+@in_virtual_time
+async def test_outdated_version_from_stale_peer_is_rejected() -> None:
+    async with Cluster(2, encoder=lambda index: None) as cluster:
+        key = FeatureKey(digest_of(IMAGES[0]), EncoderIdentity.declared("mine", "1"))
+        cluster.nodes[1].store.put(payloads.encode(np.ones((2, 4), np.float32), key))
+        cluster.nodes[0].versions.table.make_current("mine", "2")
+        assert await cluster.nodes[0].lookup.get(key) is None
+        assert await cluster.nodes[0].lookup.get_many([key]) == {}
+        assert key.packed not in cluster.nodes[0].store
