@@ -75,7 +75,8 @@ def test_encode_and_parse_agree_on_header(array: NDArray[np.float32], codec: Cod
         made = encode(array, KEY, codec=codec, min_fidelity=min_fidelity)
     except InvalidValue:
         assert codec in (Codec.FLOAT16, Codec.BFLOAT16, Codec.CHANNELS)
-        assert np.abs(array).max() > (65504 if codec is Codec.FLOAT16 else 3e38)
+        underflows = codec is Codec.CHANNELS and ((array != 0) & (np.abs(array) < np.finfo(np.float32).tiny)).any()
+        assert underflows or np.abs(array).max() > (65504 if codec is Codec.FLOAT16 else 3e38)
         return
     got = parse(bytes(made.data))
     assert (got.fidelity, got.codec, got.compression) == (made.fidelity, made.codec, made.compression)

@@ -62,6 +62,7 @@ class LIRS(Generic[Key]):
         else:
             stack[key] = 0
             self._hir.move_to_end(key)
+            self._prune()
 
     def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
         """Add `key` as LIR if there is space or it has a ghost, and otherwise as HIR."""
@@ -73,6 +74,7 @@ class LIRS(Generic[Key]):
         else:
             self._stack[key] = 0
             self._hir.push(key, size)
+            self._prune()  # Without any LIR entry, the stack must stay empty.
 
     def evict(self) -> Key:
         """Evict and return the oldest HIR key. If it is on the stack, it remains there as a ghost."""

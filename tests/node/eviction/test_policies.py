@@ -12,7 +12,7 @@ import pytest
 from edgecache.node.eviction.policies import POLICIES
 from edgecache.node.eviction.policy import EvictionPolicy, SupportsCounters
 from edgecache.node.eviction.published.belady import Belady
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 CAPACITY = 20
@@ -91,6 +91,7 @@ def skewed(seed: int, requests: int = 4000, keys: int = 200) -> list[int]:
 
 @every_policy
 @given(operations=OPERATIONS)
+@example(operations=[("resize", 0, 8), ("use", 0, 8), ("use", 0, 8)])
 def test_invariants_hold_after_random_operations(make: Make, operations: list[tuple[str, int, int]]) -> None:
     store = Store(make(CAPACITY, uses_of(operations)), CAPACITY)
     for operation, key, size in operations:
