@@ -1,6 +1,9 @@
 /* Batch validation and decoding of received payloads. `payload.py` describes the layout. */
 
 #define CHECKED_FROM 16
+#define STAMP_AT 44
+#define STAMP_MAX (UINT64_C(1) << 53)
+#define CREATED_AT 60
 #define DIGEST_AT 64
 #define DIGEST_BYTES 32
 
@@ -15,9 +18,12 @@ struct format {
 
 /* Decode `payload` into `out`. Return 0 unless it is intact and matches both `format` and `digest`. */
 static int read_payload(const uint8_t *payload, const struct format *format, const uint8_t *digest, f32 *out) {
-    /* Only the checksum, the fidelity and the digest may differ from the template. */
-    const size_t same[][2] = {{0, 8}, {16, 28}, {32, DIGEST_AT}, {DIGEST_AT + DIGEST_BYTES, format->header_bytes}};
-    for (int i = 0; i < 4; i++)
+    /* Only the checksum, fidelity, write stamp, creation time and digest may differ from the template. */
+    const size_t same[][2] = {
+        {0, 8}, {16, 28}, {32, STAMP_AT}, {STAMP_AT + 8, CREATED_AT}, {DIGEST_AT + DIGEST_BYTES, format->header_bytes},
+    };
+    if (word_at(payload, STAMP_AT) > STAMP_MAX) return 0;
+    for (size_t i = 0; i < sizeof same / sizeof *same; i++)
         if (memcmp(payload + same[i][0], format->header + same[i][0], same[i][1] - same[i][0])) return 0;
     double fidelity = *(const f32 *)(payload + 28);
     if (memcmp(payload + DIGEST_AT, digest, DIGEST_BYTES)) return 0;

@@ -10,7 +10,7 @@ import pytest
 from edgecache.protocol import native
 from edgecache.protocol.errors import CorruptPayload
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
-from edgecache.protocol.payload import Codec, Payload, encode, parse
+from edgecache.protocol.payload import STAMP_MAX, Codec, Label, Payload, encode, parse
 from xxhash import xxh3_64_intdigest
 
 if not native.is_built:
@@ -43,6 +43,14 @@ def test_batch_decode_matches_parse(codec: Codec) -> None:
     payloads = [made(digest, codec, 9, 70, seed) for seed, digest in enumerate(DIGESTS)]
     arrays = read(b"".join(one.data for one in payloads), DIGESTS, payloads[0])
     assert [array.tobytes() for array in arrays] == [one.array().tobytes() for one in payloads]
+
+
+def test_batch_accepts_different_write_stamps_up_to_the_limit():
+    labels = [Label(1, 5), Label(STAMP_MAX, 6), Label(STAMP_MAX + 1, 7)]
+    payloads = [
+        made(digest, Codec.INT8, 9, 70).with_label(label) for digest, label in zip(DIGESTS, labels, strict=True)
+    ]
+    assert len(read(b"".join(payload.data for payload in payloads), DIGESTS, payloads[0])) == 2
 
 
 def test_the_checksum_is_right_for_every_size() -> None:
