@@ -133,7 +133,7 @@ async def test_invalidate_explains_a_version_that_no_node_runs(
     assert status == 0
     for words in (
         "no node runs version 11 yet",
-        "edgecache/tiny@1 (812 on this node) still answer requests",
+        "edgecache/tiny@1 (812 on this node) remain valid",
         "--now",
     ):
         assert words in output

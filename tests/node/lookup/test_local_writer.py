@@ -62,14 +62,14 @@ async def test_substitute_replica_is_queued_for_handoff(node: FakeNode) -> None:
 
 
 async def test_legacy_delete_does_not_block_a_stamped_put(node):
-    node.writer.forget([made().key.packed, bytes(32)])
+    node.writer.delete_unstamped([made().key.packed, bytes(32)])
     assert node.writer.apply_put(made().with_stamp(7), 0).count == 1
 
 
 @pytest.mark.parametrize(("may_be_put", "tokens"), [(True, 2), (False, 1)])
 async def test_equal_stamp_replaces_a_put_only_if_it_comes_from_an_older_release(node, may_be_put, tokens):
     node.writer.apply_put(made(tokens=1).with_stamp(7), 0)
-    assert node.writer.accept(made(tokens=2).with_stamp(7), 0.0, may_be_put=may_be_put)
+    assert node.writer.store_replica(made(tokens=2).with_stamp(7), 0.0, may_be_put=may_be_put)
     assert node.store.peek(made().key.packed).tokens == tokens
 
 
