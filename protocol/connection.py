@@ -369,7 +369,10 @@ class Connection:
         return blob.toreadonly()
 
     def _append_blob(self, stream: int, piece: memoryview, missing: int) -> Event | None:
-        """Append `piece` to the blob on `stream`. `missing` bytes of its frame have yet to arrive."""
+        """Append `piece` to the blob on `stream`, and return an event if the blob is now complete.
+
+        `missing` bytes of the frame have yet to arrive. Raises `RemoteProtocolError` for unexpected or excess data.
+        """
         arriving = self._arriving.get(stream)
         if arriving is None:
             raise RemoteProtocolError(f"DATA on stream {stream}, where no blob is arriving")

@@ -333,7 +333,7 @@ class SoakRunner:
     # -- final checks -------------------------------------------------------------------------------------------
 
     async def _check_convergence(self) -> None:
-        """Wait for cluster state, rebalancing and directories to converge, and check that no stale entry remains."""
+        """Wait for the cluster to converge, recording a violation for each timeout, stale entry or missing replica."""
         nodes = self._cluster.nodes
         try:
             await self._cluster.wait_until(self._has_converged, CONVERGENCE_TIMEOUT_S)

@@ -40,7 +40,10 @@ class AdaptiveTimeout:
         self._unit_s = seconds / size
 
     def timeout_s(self, size: int) -> float:
-        """Return the lookup timeout in seconds for an input of `size`."""
+        """Return the lookup timeout in seconds: half the predicted inference time, but at least `FETCH_TIMEOUT_MIN_S`.
+
+        `size` has the same unit as in `record`. Before any measurement, the timeout is `FETCH_TIMEOUT_S`.
+        """
         return FETCH_TIMEOUT_S if self._unit_s is None else max(FETCH_TIMEOUT_MIN_S, size * self._unit_s / 2)
 
 

@@ -82,7 +82,7 @@ def train(
 
 
 def _run_training(distiller: Distiller, pixels: Tensor, minutes: float) -> int:
-    """Train for `minutes` on random, randomly flipped batches of `pixels`, and return the number of steps."""
+    """Train on randomly flipped batches for `minutes`, remove fake quantization and return the step count."""
     generator = torch.Generator().manual_seed(0)
     started = time.perf_counter()
     steps = 0
