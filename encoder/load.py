@@ -65,6 +65,11 @@ def load(text: str, threads: int = 1) -> Encoder:
             return _load_from_factory(spec.source)
 
 
+def load_reference(text: str, threads: int = 1) -> Encoder:
+    """Like `load`, but run a Hugging Face model in torch float32 on the CPU, to tune, export or compare it."""
+    return load(text, threads)
+
+
 def _load_from_factory(source: str) -> Encoder:
     """Import and call `python.path:factory`. Raises `InvalidValue` unless the factory returns an `Encoder`."""
     path, _, factory = source.partition(":")

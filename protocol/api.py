@@ -279,6 +279,10 @@ class Inputs(Struct):
     model: Annotated[str | None, Meta(description="An encoder's NAME or NAME@VERSION (default: the node's own)")] = None
     encoding_format: Annotated[Literal["float", "base64"] | None, Meta(description="The default is float")] = None
     dimensions: Annotated[int | None, Meta(description="If given, it must equal the encoder's dimension")] = None
+    pooling: Annotated[
+        Literal["mean", "model"] | None,
+        Meta(description="The mean token, or the model's pooled output (default: model for presets, otherwise mean)"),
+    ] = None
 
 
 class Embedding(Struct):
