@@ -1,0 +1,415 @@
+"""Reads a vision tower from a Hugging Face safetensors checkpoint, without torch.
+
+A table for each model family maps transformers' tensor names to ours. Loading is strict: both unexpected and missing
+vision tower tensors are errors, because either indicates a different architecture.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from ...protocol.errors import InvalidValue
+from .shape import SWIGLU, VitShape
+from .tensor_file import StoredTensor, index_tensors
+
+# Maps transformers' tensor names within a block to ours. `q`, `k` and `v` are later fused into one tensor.
+_VIT_BLOCK = {
+    "layernorm_before": "attention_norm",
+    "attention.attention.query": "q",
+    "attention.attention.key": "k",
+    "attention.attention.value": "v",
+    "attention.output.dense": "attention.out",
+    "layernorm_after": "mlp_norm",
+    "intermediate.dense": "mlp.0",
+    "output.dense": "mlp.2",
+}
+_DINO_BLOCK = {
+    "norm1": "attention_norm",
+    "attention.attention.query": "q",
+    "attention.attention.key": "k",
+    "attention.attention.value": "v",
+    "attention.output.dense": "attention.out",
+    "layer_scale1.lambda1": "attention_scale.scale",
+    "norm2": "mlp_norm",
+    "mlp.fc1": "mlp.0",
+    "mlp.fc2": "mlp.2",
+    "mlp.weights_in": "mlp.gate_and_value",
+    "mlp.weights_out": "mlp.out",
+    "layer_scale2.lambda1": "mlp_scale.scale",
+}
+_CLIP_BLOCK = {
+    "layer_norm1": "attention_norm",
+    "self_attn.q_proj": "q",
+    "self_attn.k_proj": "k",
+    "self_attn.v_proj": "v",
+    "self_attn.out_proj": "attention.out",
+    "layer_norm2": "mlp_norm",
+    "mlp.fc1": "mlp.0",
+    "mlp.fc2": "mlp.2",
+}
+_VIT_REST = {
+    "embeddings.patch_embeddings.projection": "stem",
+    "embeddings.cls_token": "class_token",
+    "embeddings.distillation_token": "distillation_token",
+    "embeddings.register_tokens": "registers",
+    "embeddings.position_embeddings": "positions",
+    "layernorm": "norm",
+}
+_CLIP_REST = {
+    "embeddings.patch_embedding": "stem",
+    "embeddings.class_embedding": "class_token",
+    "embeddings.position_embedding.weight": "positions",
+    "pre_layrnorm": "first_norm",  # The misspelling comes from transformers.
+    "post_layernorm": "norm",
+}
+# Tensors that do not affect `last_hidden_state`: classifiers, poolers, the text tower and training-only weights.
+_IGNORED_TENSORS = re.compile(
+    r"classifier|cls_classifier|distillation_classifier|pooler\.|head\.|decoder\.|embeddings\.(mask_token|position_ids)"
+    r"|text_model\.|text_projection|visual_projection|logit_(scale|bias)"
+)
+_LAYER = re.compile(r"encoder\.layers?\.(\d+)\.(.+)")
+_PREFIXES = ("vision_model.", "vit.", "deit.", "dinov2_with_registers.", "dinov2.")
+
+_FAMILIES: dict[str, tuple[dict[str, str], dict[str, str]]] = {
+    "vit": (_VIT_BLOCK, _VIT_REST),
+    "deit": (_VIT_BLOCK, _VIT_REST),
+    "dinov2": (_DINO_BLOCK, _VIT_REST),
+    "dinov2_with_registers": (_DINO_BLOCK, _VIT_REST),
+    "clip": (_CLIP_BLOCK, _CLIP_REST),
+    "clip_vision_model": (_CLIP_BLOCK, _CLIP_REST),
+    "siglip": (_CLIP_BLOCK, _CLIP_REST),
+    "siglip_vision_model": (_CLIP_BLOCK, _CLIP_REST),
+}
+# These mirror the defaults of transformers' configuration classes. A test keeps them in sync.
+_BASE_DEFAULTS: dict[str, Any] = {
+    "hidden_size": 768,
+    "image_size": 224,
+    "patch_size": 16,
+    "num_hidden_layers": 12,
+    "num_attention_heads": 12,
+    "intermediate_size": 3072,
+    "hidden_act": "gelu",
+    "layer_norm_eps": 1e-12,
+    "qkv_bias": True,
+}
+_DINO = {"layer_norm_eps": 1e-6, "mlp_ratio": 4, "use_swiglu_ffn": False}
+_CLIP = {"patch_size": 32, "hidden_act": "quick_gelu", "layer_norm_eps": 1e-5}
+_SIGLIP = {"hidden_act": "gelu_pytorch_tanh", "layer_norm_eps": 1e-6}
+DEFAULTS: dict[str, dict[str, Any]] = {
+    "vit": _BASE_DEFAULTS,
+    "deit": _BASE_DEFAULTS,
+    "dinov2": _BASE_DEFAULTS | _DINO | {"patch_size": 14},
+    "dinov2_with_registers": _BASE_DEFAULTS | _DINO | {"num_register_tokens": 4},
+    "clip": _BASE_DEFAULTS | _CLIP,
+    "clip_vision_model": _BASE_DEFAULTS | _CLIP,
+    "siglip": _BASE_DEFAULTS | _SIGLIP,
+    "siglip_vision_model": _BASE_DEFAULTS | _SIGLIP,
+}
+"""The default value of each supported config.json field, by model family."""
+_ACTIVATIONS = {
+    "gelu": "gelu",
+    "quick_gelu": "quick_gelu",
+    "gelu_pytorch_tanh": "gelu_tanh",
+    "gelu_new": "gelu_tanh",
+}
+_FUSED = "attention.query_key_value"
+_CLASS_TOKENS = ("class_token", "distillation_token")
+_EMBEDDINGS = (*_CLASS_TOKENS, "registers", "positions")
+_LISTED_NAMES_MAX = 5  # Tensor names listed in one error message.
+_UNSHARDED_FILE = "model.safetensors"
+_INDEX = "model.safetensors.index.json"  # Maps tensor names to shards.
+# Larger than any real model. Prevents a config.json from exhausting memory.
+_SIZES_MAX = {"hidden_size": 16_384, "image_size": 8192, "patch_size": 8192, "num_hidden_layers": 512}
+
+
+class Checkpoint:
+    """The vision tower saved in a directory. Tensors are read on demand, under `VisionTransformer`'s names.
+
+    Raises:
+        InvalidValue: If the checkpoint is unreadable, unsupported or inconsistent with its configuration.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        config = read_config(directory)
+        try:
+            self.shape = parse_shape(config)
+        except InvalidValue:
+            raise
+        except (TypeError, ValueError, LookupError, OverflowError) as error:
+            raise InvalidValue(f"{directory.name}: {type(error).__name__}: {error}") from error
+        self._tensors = _index_tower(directory, detect_family(config))
+        _check_tensors(self._tensors, self.shape)
+
+    def __contains__(self, name: str) -> bool:
+        return name.replace(_FUSED, "q") in self._tensors
+
+    def read(self, name: str) -> NDArray[np.float32]:
+        """Return one tensor. Raises `InvalidValue` if it is unreadable or not finite."""
+        if _FUSED in name:
+            return np.concatenate([self.read(name.replace(_FUSED, part)) for part in "qkv"])
+        values = self._tensors[name].read()
+        if broken := values.size - np.count_nonzero(np.isfinite(values)):
+            raise InvalidValue(f"{broken} of {values.size} weights in {name} are not finite")
+        return values
+
+    def read_embeddings(self) -> dict[str, NDArray[np.float32]]:
+        """Return the learned tokens, and the position embeddings split into their class and grid parts."""
+        dim, side, count = self.shape.dim, self.shape.grid_side, self.shape.class_tokens
+        stored = {name: self.read(name).reshape(1, -1, dim) for name in _EMBEDDINGS if name in self}
+        embeddings = {"position": stored["positions"][0, count:].T.reshape(1, dim, side, side)}
+        if count:
+            embeddings["class_tokens"] = np.concatenate([stored[name] for name in _CLASS_TOKENS[:count]], axis=1)
+            embeddings["class_position"] = stored["positions"][:, :count]
+        if self.shape.registers:
+            embeddings["registers"] = stored["registers"]
+        return embeddings
+
+    def state_dict(self) -> dict[str, NDArray[np.float32]]:
+        """Return all tensors in the form that `VisionTransformer` loads."""
+        names = {re.sub(r"\b[qkv]\b", _FUSED, name) for name in self._tensors if name not in _EMBEDDINGS}
+        return {name: self.read(name) for name in sorted(names)} | self.read_embeddings()
+
+
+def read_config(directory: Path) -> dict[str, Any]:
+    """Return the parsed `config.json` in `directory`. Raises `InvalidValue` if it cannot be read."""
+    try:
+        return msgspec.json.decode((directory / "config.json").read_bytes(), type=dict[str, Any])
+    except (OSError, msgspec.MsgspecError) as error:
+        raise InvalidValue(f"{directory.name}: config.json cannot be read: {error}") from error
+
+
+def detect_family(config: Mapping[str, Any]) -> str:
+    """Return the model family of a `config.json`, such as "clip". Raises `InvalidValue` if it is unsupported."""
+    family = str(config.get("model_type", config.get("architecture")))  # timm uses "architecture".
+    if family not in _FAMILIES:
+        raise InvalidValue(
+            f"a model of type {family!a}, expected one of {', '.join(_FAMILIES)}: "
+            "any other model runs as onnx:FILE after exporting it"
+        )
+    return family
+
+
+def parse_shape(config: Mapping[str, Any]) -> VitShape:
+    """Return the architecture described by a `config.json`. Raises `InvalidValue` if it is invalid or unsupported."""
+    family = detect_family(config)
+    vision = DEFAULTS[family] | _extract_vision_config(config)
+    is_clip, is_siglip, is_dino = (family.startswith(name) for name in ("clip", "siglip", "dinov2"))
+    dim, side, patch, depth = (vision[name] for name in _SIZES_MAX)
+    for name, maximum in _SIZES_MAX.items():
+        if not isinstance(vision[name], int) or not 1 <= vision[name] <= maximum:
+            raise InvalidValue(f"{name} {vision[name]!r}, expected an integer from 1 to {maximum}")
+    heads = int(vision["num_attention_heads"])
+    if heads < 1 or dim % heads or side < patch:
+        raise InvalidValue(f"dim {dim} must be divisible by {heads} heads, and side {side} at least patch size {patch}")
+    activation = str(vision["hidden_act"])
+    width = int(vision["intermediate_size"])
+    if is_dino:
+        width = int(dim * vision["mlp_ratio"])
+        if vision["use_swiglu_ffn"]:
+            activation, width = SWIGLU, (int(width * 2 / 3) + 7) // 8 * 8
+    if not 1 <= width <= 8 * _SIZES_MAX["hidden_size"]:
+        raise InvalidValue(f"MLP width {width}, expected 1 to {8 * _SIZES_MAX['hidden_size']}")
+    if activation != SWIGLU:
+        if activation not in _ACTIVATIONS:
+            raise InvalidValue(f"activation {activation!a}, expected one of {', '.join(_ACTIVATIONS)}")
+        activation = _ACTIVATIONS[activation]
+    return VitShape(
+        image_side=side,
+        stem=(),
+        patch_side=patch,
+        dim=dim,
+        depth=depth,
+        heads=heads,
+        classes=0,
+        mlp_dim=width,
+        class_tokens=0 if is_siglip else 2 if family == "deit" else 1,
+        registers=int(vision["num_register_tokens"]) if family == "dinov2_with_registers" else 0,
+        activation=activation,
+        norm_eps=float(vision["layer_norm_eps"]),
+        is_patch_biased=not is_clip,
+        is_qkv_biased=bool(vision["qkv_bias"]),
+        norms_first=is_clip,
+        norms_last=not is_clip,
+        scales_layers=is_dino,
+        antialiases_position=family == "dinov2_with_registers",
+    )
+
+
+def _extract_vision_config(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the vision tower's section of a `config.json`, or all of it for a vision-only model."""
+    # CLIP configurations from 2022 have this key, with or without `vision_config`.
+    legacy = config.get("vision_config_dict")
+    if "vision_config" not in config and legacy is None:
+        return dict(config)
+    vision = dict(config.get("vision_config") or {})
+    if legacy is None:
+        return vision
+    defaults = DEFAULTS[config["model_type"]]
+    merged: dict[str, Any] = defaults | legacy
+    if differing := [name for name in defaults if vision.get(name, merged[name]) != merged[name]]:
+        raise InvalidValue(
+            f"vision_config and vision_config_dict differ in {_format_names(differing)}: remove the wrong one"
+        )
+    return merged | vision
+
+
+def find_weight_files(directory: Path) -> list[Path]:
+    """Return the safetensors files that determine the model's features, sorted by name.
+
+    Copies intended for other libraries are excluded. For example, LAION's CLIP models ship their weights a second time
+    under OpenCLIP's tensor names.
+    """
+    files = sorted(directory.glob("*.safetensors"))
+    own = {_UNSHARDED_FILE} if (directory / _UNSHARDED_FILE).exists() else set(_read_shard_index(directory).values())
+    if not any(path.name in own for path in files):
+        return files
+    family = detect_family(read_config(directory))
+    return [path for path in files if path.name in own or _is_adapter(path) or _names_are_known(path, family)]
+
+
+def find_missing_shards(directory: Path) -> list[str]:
+    """Return the vision tower shards that the checkpoint's index lists but `directory` lacks."""
+    if (directory / _UNSHARDED_FILE).exists():
+        return []
+    shards = {name: file for name, file in _read_shard_index(directory).items() if not (directory / file).exists()}
+    if shards:  # The shards may have been merged into another file.
+        present = {name for path in directory.glob("*.safetensors") for name in index_tensors(path)}
+        shards = {name: file for name, file in shards.items() if name not in present}
+    return sorted({file for name, file in shards.items() if not _IGNORED_TENSORS.match(_strip_prefix(name))})
+
+
+def _read_shard_index(directory: Path) -> dict[str, str]:
+    """Return the mapping from tensor name to shard file, or an empty one if there is no readable index."""
+    try:
+        index = msgspec.json.decode((directory / _INDEX).read_bytes(), type=dict[str, Any])
+        return msgspec.convert(index["weight_map"], dict[str, str])
+    # Loading works without the index and reports any missing tensor.
+    except (OSError, msgspec.MsgspecError, LookupError):
+        return {}
+
+
+def _is_adapter(path: Path) -> bool:
+    """Return whether the file is a PEFT adapter. Ignoring an adapter would produce the wrong features."""
+    return path.name.startswith("adapter_")
+
+
+def _names_are_known(path: Path, family: str) -> bool:
+    """Return whether every tensor in the file has a name that transformers uses for `family`."""
+    names = map(_strip_prefix, index_tensors(path))
+    return all(_IGNORED_TENSORS.match(name) or _translate_name(name, family) for name in names)
+
+
+def _strip_prefix(name: str) -> str:
+    """Remove the parent model's prefix, such as `vision_model.`, from a tensor name."""
+    for prefix in _PREFIXES:
+        name = name.removeprefix(prefix)
+    return name
+
+
+def _index_tower(directory: Path, family: str) -> dict[str, StoredTensor]:
+    """Return the vision tower's tensors under our names. Raises `InvalidValue` for unknown names."""
+    tensors: dict[str, StoredTensor] = {}
+    unknown: list[str] = []
+    for path in find_weight_files(directory):
+        for full_name, tensor in index_tensors(path).items():
+            if _IGNORED_TENSORS.match(name := _strip_prefix(full_name)):
+                continue
+            if (translated := _translate_name(name, family)) is None:
+                unknown.append(name)
+            else:
+                tensors[translated] = tensor
+    if unknown:
+        raise InvalidValue(f"unexpected tensors for {family}: {_format_names(unknown)}")
+    if family.startswith("clip"):  # CLIP's last hidden state precedes the final norm, so drop that norm.
+        for part in ("weight", "bias"):
+            tensors.pop(f"norm.{part}", None)
+    return tensors
+
+
+def _translate_name(name: str, family: str) -> str | None:
+    """Return our name for a transformers tensor, or None if `family` has no such tensor."""
+    block_names, rest_names = _FAMILIES[family]
+    if (layer := _LAYER.fullmatch(name)) is None:
+        return _look_up_name(name, rest_names)
+    found = _look_up_name(layer[2], block_names)
+    return None if found is None else f"blocks.{layer[1]}.{found}"
+
+
+def _look_up_name(name: str, names: Mapping[str, str]) -> str | None:
+    """Translate `name` through the table `names`, preserving a weight or bias suffix. Return None if it is absent."""
+    if name in names:
+        return names[name]
+    module, _, part = name.rpartition(".")
+    return f"{names[module]}.{part}" if module in names and part in ("weight", "bias") else None
+
+
+def name_mlp_layers(shape: VitShape) -> tuple[str, str]:
+    """Return the names of the two MLP layers within a block."""
+    return ("mlp.gate_and_value", "mlp.out") if shape.activation == SWIGLU else ("mlp.0", "mlp.2")
+
+
+def _list_tensor_shapes(shape: VitShape) -> dict[str, tuple[int, ...]]:
+    """Return the name and shape of every tensor that an architecture needs."""
+    dim = shape.dim
+    shapes: dict[str, tuple[int, ...]] = dict.fromkeys(_CLASS_TOKENS[: shape.class_tokens], (1, dim))
+    shapes["positions"] = (shape.class_tokens + shape.grid_side**2, dim)
+
+    def add_module(name: str, *sizes: int, is_biased: bool = True) -> None:
+        shapes[f"{name}.weight"] = sizes
+        if is_biased:
+            shapes[f"{name}.bias"] = sizes[:1]
+
+    add_module("stem", dim, 3, shape.patch_side, shape.patch_side, is_biased=shape.is_patch_biased)
+    if shape.registers:
+        shapes["registers"] = (shape.registers, dim)
+    if shape.norms_first:
+        add_module("first_norm", dim)
+    if shape.norms_last:
+        add_module("norm", dim)
+    up, down = name_mlp_layers(shape)
+    for index in range(shape.depth):
+        block = f"blocks.{index}"
+        for part in "qkv":
+            add_module(f"{block}.{part}", dim, dim, is_biased=shape.is_qkv_biased)
+        add_module(f"{block}.attention.out", dim, dim)
+        add_module(f"{block}.{up}", shape.mlp_width * (2 if shape.activation == SWIGLU else 1), dim)
+        add_module(f"{block}.{down}", dim, shape.mlp_width)
+        for branch in ("attention", "mlp"):
+            add_module(f"{block}.{branch}_norm", dim)
+            if shape.scales_layers:
+                shapes[f"{block}.{branch}_scale.scale"] = (dim,)
+    return shapes
+
+
+def _check_tensors(tensors: Mapping[str, StoredTensor], shape: VitShape) -> None:
+    """Raise `InvalidValue` if a tensor is missing, unexpected or of the wrong shape."""
+    expected = _list_tensor_shapes(shape)
+    if missing := sorted(expected.keys() - tensors.keys()):
+        raise InvalidValue(f"its weights lack {_format_names(missing)}")
+    if extra := sorted(tensors.keys() - expected.keys()):
+        raise InvalidValue(f"its weights have {_format_names(extra)}, which its config.json does not account for")
+    for name, sizes in expected.items():
+        found = tensors[name].shape
+        if name in _EMBEDDINGS:  # The families differ in their leading axes of size 1.
+            found = (math.prod(found[:-1]), *found[-1:])
+        if name == "positions" and found[0] != sizes[0]:
+            raise InvalidValue(
+                f"{found[0]} positions, expected {shape.class_tokens} and {shape.grid_side} × "
+                f"{shape.grid_side} for image size {shape.image_side} and patch size {shape.patch_side}"
+            )
+        if found != sizes:
+            raise InvalidValue(f"{name} of shape {found}, expected {sizes}")
+
+
+def _format_names(names: list[str]) -> str:
+    """Join the first few names for an error message, followed by a count of the rest."""
+    more = f" and {len(names) - _LISTED_NAMES_MAX} more" if len(names) > _LISTED_NAMES_MAX else ""
+    return ", ".join(names[:_LISTED_NAMES_MAX]) + more

@@ -1,0 +1,58 @@
+"""Reads safetensors files one tensor at a time.
+
+The safetensors library validates the file, but its numpy reader rejects bfloat16 and keeps every page it reads mapped.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+from safetensors import SafetensorError, safe_open
+
+from ...protocol.errors import InvalidValue
+
+_STORAGE_TYPES = {"F64": "<f8", "F32": "<f4", "F16": "<f2", "BF16": "<u2"}
+
+
+@dataclass(frozen=True, slots=True)
+class StoredTensor:
+    """The location and type of a tensor in a file."""
+
+    path: Path
+    offset: int
+    dtype: str
+    shape: tuple[int, ...]
+
+    def read(self) -> NDArray[np.float32]:
+        """Return the values as float32. Raises `InvalidValue` if they are unreadable or not floating-point."""
+        if self.dtype not in _STORAGE_TYPES:
+            raise InvalidValue(f"{self.path.name} has {self.dtype} weights, expected {', '.join(_STORAGE_TYPES)}")
+        try:
+            values = np.fromfile(self.path, _STORAGE_TYPES[self.dtype], math.prod(self.shape), offset=self.offset)
+            values = values.reshape(self.shape)
+        except (OSError, ValueError) as error:
+            raise InvalidValue(f"{self.path.name} cannot be read: {error}") from error
+        if self.dtype == "BF16":  # bfloat16 is the upper half of a float32.
+            return (values.astype(np.uint32) << 16).view(np.float32)
+        return values.astype(np.float32, copy=False)
+
+
+def index_tensors(path: Path) -> dict[str, StoredTensor]:
+    """Return a file's tensors by name without reading their values. Raises `InvalidValue` if the file is invalid."""
+    try:
+        with safe_open(path, framework="numpy") as validated, path.open("rb") as file:
+            names = validated.keys()
+            header = msgspec.json.decode(file.read(int.from_bytes(file.read(8), "little")))
+            start = file.tell()
+    except (OSError, SafetensorError, msgspec.MsgspecError) as error:
+        raise InvalidValue(f"{path.name} cannot be read: {type(error).__name__}: {error}") from error
+    entries = {name: header[name] for name in names}
+    return {
+        name: StoredTensor(path, start + entry["data_offsets"][0], entry["dtype"], tuple(entry["shape"]))
+        for name, entry in entries.items()
+    }
