@@ -110,7 +110,7 @@ class Advertiser:
         return before != "" and self._external_address is None
 
     def record_observed_address(self, address: Address) -> bool:
-        """Record that a peer reached this node at `address`, and return whether the external address changed."""
+        """Record that a peer reached this node at `address`. Return whether it replaces another external address."""
         host, port = address
         if not port or is_loopback(host) or host in self._local.all - set(self._local.lan):
             return False  # Other nodes could not use a host-local or tunnel address.

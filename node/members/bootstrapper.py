@@ -91,7 +91,12 @@ class PeerBootstrapper:
         self._is_closed = False
 
     def add_candidate(self, candidate: PeerCandidate, *, is_seed: bool = False, is_saved: bool = False) -> None:
-        """Schedule a dial to `candidate`, unless it is a known member or the target table is full of seeds."""
+        """Schedule a dial to `candidate` unless it is already a member. A full table evicts its oldest non-seed.
+
+        `is_seed` marks a configured address, which is rechecked indefinitely. `is_saved` marks a peer from an earlier
+        run, whose dials have a separate concurrency limit. If the table holds only seeds and is full, the candidate is
+        ignored.
+        """
         if self._is_closed or (not is_seed and self._match_member(candidate)):
             return
         target = self._targets.get(candidate.address)
@@ -188,7 +193,7 @@ class PeerBootstrapper:
         return not target.is_seed and self._match_member(target.candidate)
 
     async def _dial(self, target: _DialTarget) -> bool:
-        """Dial `target` once and return whether the handshake succeeded."""
+        """Dial `target` once, await `on_connected` if the link is new, and return whether the handshake succeeded."""
         address = target.candidate.address
         try:
             link, is_new = await self._links.dial(address)

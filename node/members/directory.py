@@ -64,7 +64,7 @@ class Directory:
     # Queries
 
     def holders(self, key: bytes) -> list[NodeId]:
-        """Return the peers whose key lists contain `key`, in arbitrary order."""
+        """Return the peers whose key lists contain the fingerprint of `key`, unordered. The lists may be stale."""
         fingerprint = codes.fingerprint(key)
         return [node for node, key_list in self._key_lists.items() if fingerprint in key_list.keys]
 

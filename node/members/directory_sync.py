@@ -118,6 +118,7 @@ class DirectorySync:
             self._fetch_next()
 
     def _is_fetch_pending(self, node: NodeId) -> bool:
+        """Return whether a fetch of the key list of `node` is queued or running."""
         return node in self._fetching or node in self._fetch_queue
 
     def _fetch_next(self) -> None:

@@ -77,7 +77,7 @@ class FingerprintSet:
         return self._count - before
 
     def replace(self, fingerprints: array[int]) -> None:
-        """Replace the contents with `fingerprints`, which must be sorted and unique."""
+        """Replace the contents with `fingerprints`, which must be sorted and unique. The array is not copied."""
         self._sorted, self._buffer, self._count = fingerprints, {}, len(fingerprints)
 
     def fingerprints(self) -> array[int]:
@@ -94,14 +94,14 @@ class FingerprintSet:
 
     def _set_present(self, fingerprint: int, present: bool) -> bool:
         """Add `fingerprint` if `present` is true and remove it otherwise. Return whether the set changed."""
-        recent, ordered = self._buffer, self._sorted
-        buffered = recent.get(fingerprint)
+        buffer, ordered = self._buffer, self._sorted
+        buffered = buffer.get(fingerprint)
         if buffered is None:
             index = bisect_left(ordered, fingerprint)
             if (index < len(ordered) and ordered[index] == fingerprint) is present:
                 return False
-            if recent or len(ordered) > _IN_PLACE_MAX:
-                recent[fingerprint] = present
+            if buffer or len(ordered) > _IN_PLACE_MAX:
+                buffer[fingerprint] = present
             elif present:
                 ordered.insert(index, fingerprint)
             else:
@@ -109,14 +109,14 @@ class FingerprintSet:
         elif buffered is present:
             return False
         else:  # This undoes a buffered change.
-            del recent[fingerprint]
+            del buffer[fingerprint]
         self._count += 1 if present else -1
         return True
 
     def _merge_if_needed(self) -> None:
         """Merge the buffered changes if the buffer has outgrown its limit."""
-        recent = len(self._buffer)
-        if recent > _BUFFER_MIN and recent > len(self._sorted) // _BUFFER_DIVISOR:
+        buffered = len(self._buffer)
+        if buffered > _BUFFER_MIN and buffered > len(self._sorted) // _BUFFER_DIVISOR:
             self._merge()
 
     def _array_contains(self, fingerprint: int) -> bool:

@@ -336,6 +336,7 @@ def _version_bytes(name: str, version: VersionRecord) -> bytes:
 
 
 def _to_version_messages(versions: Mapping[str, VersionRecord]) -> list[messages.CurrentVersion]:
+    """Convert version records, keyed by encoder name, to wire format."""
     return [messages.CurrentVersion(name, entry.version, entry.counter, entry.by) for name, entry in versions.items()]
 
 

@@ -103,8 +103,8 @@ class Journal:
         if self._snapshot is None or (self._count - self._snapshot[0]) * _SNAPSHOT_STALENESS_DIVISOR > len(self):
             stored = self._fingerprints.fingerprints()
             self._snapshot = self._count, len(stored), fingerprints.pack(stored)
-        count, keys, blob = self._snapshot
-        return Keys(0, self._boot + count, keys, 0), blob
+        change_count, key_count, blob = self._snapshot
+        return Keys(0, self._boot + change_count, key_count, 0), blob
 
     def check(self) -> None:
         """Assert that the log is consistent with the key list."""
@@ -127,7 +127,7 @@ class Journal:
         return [fp for fp, added in last.items() if added], [fp for fp, added in last.items() if not added]
 
     def _append(self, fingerprint: int, added: int) -> None:
-        """Append a change to the log, first dropping the older half if the log is full."""
+        """Log an addition (`added` is 1) or removal (0), first dropping the older half of the log if it is full."""
         if len(self._log) >= LOG_MAX:
             del self._log[: LOG_MAX // 2], self._added[: LOG_MAX // 2]
         self._log.append(fingerprint)

@@ -88,9 +88,10 @@ class LinkPool:
     # Dialing
 
     async def dial(self, address: Address) -> tuple[Link, bool]:
-        """Connect to `address`, and return the link and whether it was added to the pool. Otherwise it is closed.
+        """Connect to `address`, and return the link and whether it was added to the pool.
 
-        Raises `OSError` if the connection fails, and `ValueError` if the host name is invalid.
+        A duplicate link, or one to this node's own ID, is returned closed. Raises `OSError` if the connection fails or
+        exceeds `DIAL_TIMEOUT_S`, and `ValueError` if the host name is invalid.
         """
         async with asyncio.timeout(DIAL_TIMEOUT_S):
             link = await dial(self._network, self._advertiser.hello(), address, self._receive_into)
@@ -182,9 +183,9 @@ class LinkPool:
     # Connection lifecycle
 
     async def _monitor(self, link: Link) -> None:
-        """Monitor `link` until it closes.
+        """Monitor `link` until it closes, then remove it from the pool and report an unplanned close to `on_lost`.
 
-        After a request timeout, ping it every second until it responds or is aborted.
+        After a request timeout, ping the peer every second, and abort the link after `UNRESPONSIVE_TIMEOUT_S`.
         """
         loop = asyncio.get_running_loop()
         node = link.hello.id
@@ -303,7 +304,7 @@ class LinkPool:
     async def _ping(self, connect: Callable[[], Awaitable[Link | None]], timeout_s: float) -> bytes:
         """Ping over the link that `connect` returns, and return the peer's digest.
 
-        Raises `TimeoutError` if there is none.
+        Raises `TimeoutError` if there is no link or no response.
         """
         link = await connect()
         if link is None or (response := await link.request(messages.Ping(b"", 0), timeout_s)) is None:

@@ -239,7 +239,10 @@ class Membership:
     # Updates
 
     def handle_handshake(self, now: float, hello: Hello, peer: tuple[str, int], http: tuple[str, int]) -> list[Member]:
-        """Record a successful outbound handshake, which verifies the address `peer`, and return the changed members."""
+        """Record a successful outbound handshake and return the changed members.
+
+        `peer` is the address at which the member was reached, and `http` is the address of its HTTP API.
+        """
         known = self._members.get(hello.id)
         # A restarted node does not know the incarnation of its previous boot yet.
         incarnation = known.incarnation if known is not None and known.boot <= hello.boot else 0
@@ -502,6 +505,7 @@ class Membership:
             self.dead_ids.remove(member.id)
 
     def _set_state(self, now: float, member: Member, state: MemberState) -> None:
+        """Set the state of `member`, and reset its `since` time if the state differs. The indexes are not updated."""
         if member.state is not state:
             member.state = state
             member.since = now
@@ -532,4 +536,5 @@ class Membership:
 
 
 def _hash_member(node: NodeId, boot: str) -> int:
+    """Return the 64-bit hash that one member contributes to the membership checksum by XOR."""
     return xxhash.xxh3_64_intdigest(f"{node}\0{boot}".encode())

@@ -100,7 +100,11 @@ class _Relay:
 
 
 class Prober:
-    """Sends, acknowledges and relays probes. Methods return actions for the caller to perform."""
+    """Sends, acknowledges and relays probes. Methods return actions for the caller to perform.
+
+    In all methods, `digest` is this node's cluster state digest (`Gossip.digest`), and `number` is the sequence number
+    of a probe.
+    """
 
     def __init__(self, membership: Membership, now: float, rng: random.Random) -> None:
         self.health = 0
@@ -181,7 +185,10 @@ class Prober:
             probe.deadline += stall_s
 
     def probe_after_disconnect(self, now: float, node: NodeId, digest: bytes) -> list[Action]:
-        """Return actions that probe `node` immediately by both datagram and TCP, after its connection was lost."""
+        """Return actions that probe `node` immediately by both datagram and TCP, after its connection was lost.
+
+        The list is empty if `node` is outside the ring or already being probed, or too many probes are pending.
+        """
         member = self._membership.get(node)
         is_pending = any(probe.node == node and not probe.is_reconnect for probe in self._pending.values())
         if member is None or not member.is_in_ring or is_pending or len(self._pending) >= PENDING_PROBES_MAX:
@@ -192,7 +199,10 @@ class Prober:
         return [send, TcpPing(node, number)]
 
     def probe_now(self, now: float, node: NodeId, digest: bytes) -> list[Action]:
-        """Return an action that probes `node` out of turn, to obtain the updates piggybacked on its ack."""
+        """Return an action that probes `node` out of turn, to obtain the updates piggybacked on its ack.
+
+        The list is empty if `node` is outside the ring or already being probed, or too many probes are pending.
+        """
         member = self._membership.get(node)
         is_pending = any(probe.node == node for probe in self._pending.values())
         if member is None or not member.is_in_ring or is_pending or len(self._pending) >= PENDING_PROBES_MAX:
@@ -215,7 +225,10 @@ class Prober:
     def handle_message(
         self, now: float, address: Address, message: DatagramMessage, digest: bytes, used_bytes: int
     ) -> list[Action]:
-        """Handle a probe, ack, indirect probe request or nack from `address`, and return the resulting actions."""
+        """Handle a probe, ack, indirect probe request or nack from `address`, and return the resulting actions.
+
+        `digest` and `used_bytes` are this node's state digest and storage use, which it reports in its acks.
+        """
         match message:
             case Probe():
                 return self._handle_probe(now, address, message, digest, used_bytes)
@@ -259,9 +272,10 @@ class Prober:
         return [SendDatagram((request.peer_host, request.peer_port), probe, request.target)]
 
     def _handle_ack(self, now: float, number: int, digest: bytes, ack: ProbeAck | None = None) -> list[Action]:
-        """Complete or relay the acknowledged probe `number`, and return the resulting actions.
+        """Complete the probe with sequence number `number` and improve local health, or forward a relayed ack.
 
-        `ack` is None for TCP.
+        `ack` is None for TCP. The returned actions record the round trip of a direct ack, and request a push/pull if
+        the target is outside the ring or its digest differs from the local `digest`.
         """
         if (relay := self._relays.pop(number, None)) is not None:
             return [SendDatagram(relay.address, ProbeAck(relay.number, b"", 0))]
@@ -282,11 +296,15 @@ class Prober:
         return actions
 
     def handle_tcp_ack(self, now: float, number: int, digest: bytes) -> list[Action]:
-        """Complete the probe `number` after a successful `TcpPing`, and return the resulting actions."""
+        """Complete the probe with sequence number `number` after its `TcpPing` succeeded, and improve local health.
+
+        Returns a `PushPull` if the target was considered dead or gone, and otherwise no actions. The local state
+        `digest` is not compared, and an expired probe is ignored.
+        """
         return self._handle_ack(now, number, digest)
 
     def handle_tcp_refusal(self, now: float, number: int) -> list[Member]:
-        """Handle a refused `TcpPing` and return the changed members.
+        """Handle a refused `TcpPing` for the probe with sequence number `number`, and return the changed members.
 
         If the probe was triggered by a lost connection, the target becomes a suspect immediately.
         """
@@ -385,5 +403,6 @@ class Prober:
         self.health = min(HEALTH_MAX, self.health + amount)
 
     def _next_sequence_number(self) -> int:
+        """Advance the probe sequence number, wrapping at 32 bits, and return it."""
         self._sequence_number = (self._sequence_number + 1) % 2**32
         return self._sequence_number

@@ -45,6 +45,7 @@ class Ring:
     """An immutable hash ring for one set of members."""
 
     def __init__(self, capacities: Mapping[NodeId, int], replicas: int) -> None:
+        """Build the ring from each member's capacity in bytes. `replicas` counts a key's owner too."""
         self._build({node: virtual_nodes(capacities[node]) for node in sorted(capacities)}, replicas)
 
     def _build(self, counts: dict[NodeId, int], replicas: int) -> None:
@@ -121,4 +122,5 @@ class _Points:
 # nodes had 8 million points, which took 36 s and 1 GB.
 @lru_cache(8)
 def _build_points(virtual_nodes: tuple[tuple[NodeId, int], ...]) -> _Points:
+    """Return the ring's points for (node ID, virtual node count) pairs. The result is cached and shared."""
     return _Points(dict(virtual_nodes))

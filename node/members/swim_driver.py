@@ -217,7 +217,7 @@ class SwimDriver:
             self._directory_sync.apply_update(node, update, is_ack=True)
 
     def _execute(self, actions: Iterable[Action]) -> None:
-        """Perform the I/O actions that the prober returned."""
+        """Perform the prober's actions. A TCP ping is skipped if one to that node, or too many, are in flight."""
         for action in actions:
             match action:
                 case SendDatagram():

@@ -81,7 +81,7 @@ class WriteSync:
         self.is_catching_up = False
         """Whether a pull of several pages is in progress."""
         self.was_long_offline = False
-        """Whether this device was off for longer than 3417c24 keeps tombstones. That release does not report expiry."""
+        """Whether this device was off for longer than release 3417c24, which reports no expiry, keeps tombstones."""
         self.dropped = 0
         """The number of entries that missed writes have superseded. The caller may reset it."""
         self._links = links
@@ -124,7 +124,10 @@ class WriteSync:
             peer.is_lagging = False
 
     def mark_undelivered(self, node: NodeId, *, timed_out: bool) -> None:
-        """Keep trying to sync with `node`, which missed a write. It will respond by pulling from this node."""
+        """Schedule a sync with `node`, which missed a write and will respond by pulling from this node.
+
+        If `timed_out` is set, later writes do not wait for `node` until it responds again.
+        """
         peer = self._peer(node)
         peer.is_due, peer.is_lagging = True, peer.is_lagging or timed_out
 
@@ -187,7 +190,10 @@ class WriteSync:
             peer.is_pulling = False
 
     async def live_writers(self) -> set[int | None]:
-        """Sync with every member, and return the writer IDs of the running processes."""
+        """Sync with each member in turn, and return the writer IDs of this node and the members.
+
+        An unreachable member contributes its last known ID. None stands for an unknown or unassigned ID.
+        """
         writers = {self._order.writer}
         for node in tuple(self._membership.in_ring_ids):
             await self._connect_and_pull(node, peer := self._peer(node))
@@ -195,6 +201,7 @@ class WriteSync:
         return writers
 
     async def close(self) -> None:
+        """Cancel the background pulls."""
         await self._tasks.close()
 
     # Pulling
@@ -264,7 +271,11 @@ class WriteSync:
         return page
 
     def respond(self, node: NodeId, request: messages.GetTombstones) -> tuple[messages.Tombstones, bytes]:
-        """Return one page of the tombstones that `node` lacks, and pull from it in turn if it is ahead."""
+        """Return the response and the encoded rows for one page of the tombstones that `node` lacks.
+
+        The response's cursor is 0 on the last page. This also records the peer's summary, which may drop local entries,
+        and starts a pull if the peer is ahead.
+        """
         order, theirs = self._order, self._receive_summary(node, request.summary)
         rows: list[Row] = []
         cursor = 0

@@ -26,7 +26,10 @@ class ActivityCollector:
         self._responses: asyncio.Future[dict[NodeId, Activity]] | None = None
 
     async def collect(self, nodes: Sequence[NodeId]) -> dict[NodeId, Activity]:
-        """Return the activity of each of `nodes` that responds in time. Older releases do not report activity."""
+        """Return the activity of the first `PEERS_MAX` of `nodes`, omitting slow peers and older releases.
+
+        Calls within `CACHE_TTL_S` share one result, even if their `nodes` differ.
+        """
         now = self._now()
         if self._responses is None or self._responses.cancelled() or now - self._fetched_at >= CACHE_TTL_S:
             self._fetched_at = now

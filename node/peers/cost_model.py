@@ -214,7 +214,7 @@ class CostModel:
     # Decisions
 
     def fetch_wait_s(self, queued: int) -> float:
-        """Return how long to delay the local encode while waiting for a peer.
+        """Return how long to delay a local encode, behind `queued` images, while waiting for a peer.
 
         This uses the 25th percentile of encode times, because the latency budget also applies to small images.
         """
@@ -222,7 +222,7 @@ class CostModel:
         return min(FETCH_WAIT_FRACTION * quick_s, PEER_WAIT_MAX_S) if quick_s is not None else PEER_WAIT_DEFAULT_S
 
     def peer_wait_s(self, now: float, node: NodeId, queued: int) -> float:
-        """Return how long to delay the local encode while waiting for `node`.
+        """Return how long to delay a local encode, behind `queued` images, while waiting for `node`.
 
         The result exceeds `fetch_wait_s` if the peer is stable and its slowest recent fetch fits the latency budget.
         """
@@ -234,15 +234,16 @@ class CostModel:
         return max(wait_s, slowest_s) if slowest_s <= self._stable_wait_max_s(queued) else wait_s
 
     def replication_wait_s(self, queued: int) -> float:
-        """Return how long a finished response may wait for replication."""
+        """Return how long a response may wait for replication, given the encode time behind `queued` images."""
         quick_s = self._encode_quantile(0.25, queued)
         return min(REPLICATION_WAIT_FRACTION * quick_s, PEER_WAIT_MAX_S) if quick_s is not None else PEER_WAIT_DEFAULT_S
 
     def lease_wait_s(self, elapsed_s: float, expected_s: float, node: NodeId, queued: int) -> float:
         """Return how long to wait for another node's encode, due in `expected_s` and relayed by the owner `node`.
 
-        Returns 0 if the result would arrive after 1.2 × the local encode time. Otherwise the wait includes a grace
-        period, because a local encode started at that point would finish even later.
+        `elapsed_s` is the age of the request, and `queued` is the number of images ahead in the local encoder. Returns
+        0 if the result would arrive after 1.2 × the local encode time. Otherwise the wait includes a grace period,
+        because a local encode started at that point would finish even later.
         """
         local_s = self._encode_quantile(0.25, queued)
         if local_s is None:

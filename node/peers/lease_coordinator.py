@@ -63,7 +63,11 @@ class LeaseCoordinator:
         return self._leases.status(self._now(), key) is not None
 
     async def wait(self, key: bytes, timeout_s: float) -> None:
-        """Wait until the features of `key` arrive, its lease is given up or `timeout_s` passes."""
+        """Wait until the features of `key` arrive, its lease is given up or `timeout_s` passes.
+
+        Returns immediately if `key` has no unexpired lease or `WAITING_MAX` requests are already waiting. The caller
+        must check the store for the outcome. If a remote holder stops responding, all its leases are revoked.
+        """
         holder = self._leases.holder(key)
         if self._leases.status(self._now(), key) is None or holder is None or self._waiter_count >= WAITING_MAX:
             return
@@ -111,9 +115,9 @@ class LeaseCoordinator:
     # Requester side
 
     async def acquire(self, owner: NodeId, key: bytes, encode_s: float, timeout_s: float) -> Reply | None:
-        """Request the features of `key` from `owner`, or on a miss the lease to encode them.
+        """Request the features of `key` from `owner`, or on a miss the lease to encode them in about `encode_s`.
 
-        Returns None on failure.
+        Returns None if the request fails. If this node is the owner, it claims the lease without checking its store.
         """
         if owner == self._selector.me:
             return Reply(None, self.claim(key, owner, encode_s))

@@ -53,7 +53,11 @@ class LeaseTable:
         return len(self._leases)
 
     def claim(self, now: float, key: bytes, claimant: NodeId, encode_s: float) -> LeaseGrant | LeaseBusy:
-        """Grant the lease for `key` to `claimant`, which expects to take `encode_s`, or return `LeaseBusy`."""
+        """Grant or renew the lease for `key`, or return `LeaseBusy` if a node other than `claimant` holds it.
+
+        The duration scales with `encode_s`, the claimant's expected encode time. If the table is full, the grant has a
+        duration of 0 and is not recorded.
+        """
         if (leased := self.status(now, key)) is not None and self._leases[key].holder != claimant:
             return leased
         lease_s = min(max(LEASE_FACTOR * encode_s, LEASE_S_MIN), LEASE_S_MAX)

@@ -108,12 +108,18 @@ class PeerClient:
         return await self._request_payload(node, key, request, timeout_s)
 
     async def claim(self, node: NodeId, key: bytes, encode_s: float, timeout_s: float) -> Reply | None:
-        """Request the payload of `key` from its owner, or on a miss the lease to encode it. Returns None on failure."""
+        """Request the payload of `key` from its owner `node`, or on a miss the lease to encode it in about `encode_s`.
+
+        Returns None if the request fails.
+        """
         request = messages.Claim(key, _to_ms(encode_s), _to_ms(timeout_s), self._resume_point(key))
         return await self._request_payload(node, key, request, timeout_s)
 
     async def wait_for(self, node: NodeId, key: bytes, timeout_s: float) -> Reply | None:
-        """Wait for the owner `node` to send the payload of `key` once it is encoded. Returns None on failure."""
+        """Wait for the owner `node` to send the payload of `key`. The reply is a miss if the encode does not finish.
+
+        Returns None if the request fails or no connection to `node` is open.
+        """
         link = self._links.get(node)
         # The owner may take all of `timeout_s`. The grace period keeps the connection from being marked slow.
         request = messages.Await(key, _to_ms(timeout_s))
@@ -181,7 +187,10 @@ class PeerClient:
                 return None
 
     async def _trusted_link(self, node: NodeId, timeout_s: float) -> Link | None:
-        """Return a connection for reading from `node`, or None while it may hold unrecognizable deleted data."""
+        """Return a connection for reading from `node`, dialing it if necessary.
+
+        Returns None if the dial fails or the peer may still hold deleted data (see `WriteSync.check_trusted`).
+        """
         if not self._check_trusted(node):
             return None
         return self._links.get(node) or await self._links.connect(node, timeout_s)
@@ -190,8 +199,8 @@ class PeerClient:
         """Return a similar local payload to use as a delta base, or None if none would speed up the transfer."""
         if isinstance(request, messages.Await) or request.begun is not None:
             return None
-        pace = link.protocol.connection.bandwidth
-        if not link.hello.abilities & messages.DELTA or pace is None or not delta.is_worthwhile(pace):
+        bandwidth = link.protocol.connection.bandwidth
+        if not link.hello.abilities & messages.DELTA or bandwidth is None or not delta.is_worthwhile(bandwidth):
             return None
         previous_key = self._streams.previous_key(request.key)
         base = self._peek(previous_key) if previous_key is not None else None
@@ -297,7 +306,11 @@ class PeerClient:
         blob: memoryview,
         found: dict[bytes, Payload | None],
     ) -> bool:
-        """Verify the complete payloads in `blob` and add them to `found`. Return False if one is corrupt."""
+        """Verify the complete payloads in `blob` and add them to `found`. Return False if one is corrupt.
+
+        `sizes` has the payload length for each key in `batch`, and is not positive for an omitted one. A truncated
+        payload is saved for resumption, and a corrupt one aborts `link`.
+        """
         offset = 0
         for key, size in zip(batch, sizes, strict=True):
             if size <= 0:
@@ -334,7 +347,11 @@ class PeerClient:
     async def put(
         self, node: NodeId, entry: Payload, age_s: float, timeout_s: float, previous: int | None = None
     ) -> messages.Applied | None:
-        """Send a payload, as in `messages.Put`. The response's stamp is 0 unless the node recorded a tombstone."""
+        """Send `entry` to `node` and return its response, or None on failure. See `Peers.put` for the parameters.
+
+        An entry that the peer cannot read or fit is not sent and yields a count of 0. For a large entry, `timeout_s` is
+        extended by the transfer time.
+        """
         link = self._links.get(node) or await self._links.connect(node, timeout_s)
         compatible = adapt_payload(entry, link.hello) if link is not None else None
         if link is None or compatible is None or compatible.nbytes > link.hello.capacity_bytes:
@@ -381,7 +398,10 @@ class PeerClient:
     async def find_similar(
         self, node: NodeId, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float
     ) -> messages.SimilarResult | None:
-        """Return up to `count` images on `node` most similar to `key` (with mean token `mean`), or None."""
+        """Return up to `count` images on `node` that are most similar to `key`, whose mean token is `mean`.
+
+        Returns None if the request fails or the peer does not support it. The caller must enforce `timeout_s`.
+        """
         link = await self._trusted_link(node, timeout_s)
         if link is None or not link.hello.abilities & messages.SIMILARITY:
             return None
@@ -412,7 +432,8 @@ class PeerClient:
     ) -> DelegatedResult | ImageError | EncoderUnavailable | None:
         """Have `node` encode `image`, whose content hash is `digest`, for storage under `key`.
 
-        Returns the features, the error that the peer reported, or None if the request fails.
+        `min_fidelity` is the lowest acceptable fidelity, and `is_leased` passes on this node's encode lease. Returns
+        the features, the error that the peer reported, or None if the request fails.
         """
         link = await self._trusted_link(node, timeout_s)
         if link is None or not link.hello.abilities & messages.IMAGES:

@@ -67,7 +67,7 @@ class PeerSelector:
         return [node for node in nodes if node not in holders and node != self.me and self.is_available(node)]
 
     def unsynced_peers(self, exclude: Sequence[NodeId] = ()) -> list[NodeId]:
-        """Return available peers whose key lists are unknown, as a last resort after all known holders have missed."""
+        """Return up to `UNSYNCED_PEERS_MAX` available peers whose key lists are unknown, to query as a last resort."""
         available = (node for node in self.peers.unsynced_peers() if node not in exclude and self.is_available(node))
         return list(islice(available, UNSYNCED_PEERS_MAX))
 
@@ -142,14 +142,18 @@ class PeerSelector:
         return await self._measure(node, self.peers.has(node, keys, timeout_s), _zero_size)
 
     async def put(self, node: NodeId, payload: Payload, age_s: float, timeout_s: float) -> bool:
-        """Send `payload` to `node` and return whether it was stored."""
+        """Send `payload`, whose encode or put started `age_s` ago, to `node` and return whether it was stored."""
         response = await self.replicate(node, payload, age_s, timeout_s)
         return response is not None and response.count > 0
 
     async def replicate(
         self, node: NodeId, payload: Payload, age_s: float, timeout_s: float, previous: int | None = None
     ) -> messages.Applied | None:
-        """Send `payload` to `node` and return its response, or None if the request fails."""
+        """Send `payload` to `node` and return its response, or None if the request fails.
+
+        `age_s` is the time since its encode or put started. For a user's put, `previous` is the coordinator's previous
+        write stamp.
+        """
         return await self._measure(node, self.peers.put(node, payload, age_s, timeout_s, previous), _skip_measurement)
 
     async def _measure(

@@ -92,7 +92,12 @@ class Peers(Protocol):
     async def put(
         self, node: NodeId, payload: Payload, age_s: float, timeout_s: float, previous: int | None = None
     ) -> messages.Applied | None:
-        """Send a payload, as in `messages.Put`. The response's stamp is 0 unless the node recorded a tombstone."""
+        """Send `payload`, whose encode or put started `age_s` ago, to `node` for storage.
+
+        For a user's put, `previous` is the coordinator's previous write stamp, and the peer also records a tombstone.
+        In the response, `count` is 1 if the payload was stored, and `stamp` is 0 unless a tombstone was recorded.
+        Returns None if the request fails.
+        """
 
     async def apply(self, node: NodeId, write: Write) -> messages.Applied | None:
         """Send the tombstones of `write` to `node` and return its response."""

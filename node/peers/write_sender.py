@@ -32,7 +32,10 @@ class WriteSender:
         self._background: TaskSet[Applied | None] = TaskSet()
 
     async def send(self, node: NodeId, write: Write) -> Applied | None:
-        """Deliver `write` and return the response, or None if `node` is unresponsive."""
+        """Deliver `write` and return the response. If `node` is unresponsive, schedule a sync and return None.
+
+        For a member that is already lagging, this returns None immediately and delivery is best-effort.
+        """
         if not self._sync.is_lagging(node):
             return await self._deliver(node, write)
         self._sync.mark_undelivered(node, timed_out=True)
@@ -47,6 +50,7 @@ class WriteSender:
         await asyncio.gather(*(link.request(messages.Drop([], list(encoders)), TIMEOUT_S) for link in legacy))
 
     async def close(self) -> None:
+        """Cancel the background deliveries."""
         await self._background.close()
 
     async def _deliver(self, node: NodeId, write: Write) -> Applied | None:

@@ -89,6 +89,7 @@ class CloudRepair:
         self._retry_at, self._cursor = 0.0, 0
 
     def _is_repair_due(self) -> bool:
+        """Return whether the outbox has changes, the cloud is available and any retry pause has ended."""
         return len(self._order.outbox) > 0 and self._cloud.is_available and self._now() >= self._retry_at
 
     async def repair(self) -> None:
@@ -139,7 +140,11 @@ class CloudRepair:
                 await self._repair_key(name, stamp)
 
     async def _repair_key(self, key: bytes, pending: int) -> None:
-        """Upload the current value of `key`, or delete its object if the cluster has none."""
+        """Upload the current value of `key`, or delete its object if the cluster has none.
+
+        `pending` is the key's stamp in the outbox. An up-to-date object is kept. Without a majority of live members,
+        the stale object is deleted and the upload is postponed.
+        """
         order, cloud = self._order, self._cloud
         known = order.stamp_of_packed(key)
         stamp = max(known, pending)
@@ -231,6 +236,7 @@ class CloudRepair:
         return self._peer_selector.is_owner(2 * _ALL_IMAGES)
 
     def _is_expiry_due(self) -> bool:
+        """Return whether this node is responsible for deleting expired cloud objects and a pass can run now."""
         retention = self._validity.retention
         if retention.max_age_s is None or not self._cloud.is_available:
             return False

@@ -83,7 +83,7 @@ class Rebalancer:
 
     async def _rebalance(self, change: RingChange) -> None:
         """Transfer all keys affected by a ring `change`, stopping early if the ring changes again."""
-        moved, is_complete = self._stats.moved, True
+        moved_before, is_complete = self._stats.moved, True
         try:
             keys = self._store.ranked_keys()
             for at in range(0, len(keys), BATCH_KEYS):
@@ -98,8 +98,8 @@ class Rebalancer:
                     self._rings.retry()
         finally:
             self._task = None
-            if self._stats.moved != moved:
-                _log.info("rebalanced %d features to their new replicas", self._stats.moved - moved)
+            if self._stats.moved != moved_before:
+                _log.info("rebalanced %d features to their new replicas", self._stats.moved - moved_before)
 
     async def _deliver_hints(self) -> None:
         """Retry the replications in the backlog."""
@@ -138,7 +138,10 @@ class Rebalancer:
         return payload, is_conclusive
 
     async def _transfer_batch(self, keys: list[bytes], before: Ring, after: Ring) -> bool:
-        """Send `keys` to the new replicas that lack them. Return False if a replica could not be queried."""
+        """Send `keys` to the replicas that are new in the ring `after` and lack them, at up to `BYTES_PER_S`.
+
+        Returns False if an unavailable replica was skipped. Failed transfers are added to the backlog.
+        """
         selector = self._peer_selector
         plan: dict[NodeId, list[bytes]] = {}
         for key in keys:
@@ -156,7 +159,7 @@ class Rebalancer:
                     wanted.setdefault(key, []).append(node)
         for key in [key for key in keys if key in wanted]:
             payload = await self._store.read(key)
-            if payload is None:  # evicted meanwhile
+            if payload is None:  # The entry was evicted in the meantime.
                 continue
             for node in wanted[key]:
                 if await selector.put(node, payload, 0.0, PUT_TIMEOUT_S):

@@ -42,7 +42,7 @@ class Replicator:
         """
         ring, me = self._peer_selector.rings.ring(), self._peer_selector.me
         wanted = ring.replicas - (me in ring.holders(payload.key.packed))
-        walk = ring.walk(payload.key.packed)  # lazy: usually only the first few nodes are needed
+        walk = ring.walk(payload.key.packed)  # This is lazy, since the first few nodes usually suffice.
         candidates = (node for node in walk if node != me and self._peer_selector.is_available(node))
         accepted: list[NodeId] = []
         responses: dict[NodeId, Applied] = {}
@@ -77,7 +77,10 @@ class Replicator:
                 self.backlog.add(node, key)
 
     async def replicate_in_background(self, payload: Payload, started: float, wait_s: float) -> None:
-        """Start replicating `payload` and wait up to `wait_s`. Do nothing if too many replications are in flight."""
+        """Start replicating `payload`, whose encode began at the time `started`, and wait up to `wait_s`.
+
+        Unfinished transfers continue afterward. Does nothing if `REPLICATIONS_MAX` are already in flight.
+        """
         if len(self._in_flight) >= REPLICATIONS_MAX:
             return
         await asyncio.wait({self._in_flight.start(self.replicate(payload, started))}, timeout=wait_s)

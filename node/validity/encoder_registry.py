@@ -52,6 +52,7 @@ class EncoderRegistry:
     """Tracks the encoders in the cluster and their feature dimensions."""
 
     def __init__(self, revision: Revision, count_entries: Callable[[bytes], int]) -> None:
+        """Create an empty registry. `count_entries(digest)` returns the number of local entries of an encoder."""
         self.own: EncoderIdentity | None = None
         self.own_shape: tuple[int, int] | None = None
         self.in_use: tuple[frozenset[bytes], frozenset[bytes]] | None = None  # (running, stored) on any member

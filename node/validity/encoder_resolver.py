@@ -84,6 +84,10 @@ class EncoderResolver:
         return sorted(wanted, key=lambda known: known.version != VERSION_USUAL)
 
     def _declare_unnamed(self, version: str | None) -> EncoderIdentity:
+        """Return the identity for a put without an encoder name. Raises `StaleVersion` if `version` is outdated.
+
+        `version` defaults to the current one, or else to `VERSION_USUAL`.
+        """
         if version is None:
             version = self._table.current_version(UNNAMED) or VERSION_USUAL
         self._table.check_current(UNNAMED, version)
@@ -96,20 +100,25 @@ class EncoderResolver:
         """
         named = [known for known in self._registry.known() if known.name != UNNAMED and not is_pseudo_encoder(known)]
         known = [known for known in named if self._table.is_current(known)] or named
-        run = [known for known in known if not known.is_declared]
-        if self._registry.in_use is not None and len({known.name for known in run}) > 1:
-            run = [known for known in run if known.digest in self._registry.in_use[0]]
-        names = sorted({known.name for known in run or known})
+        node_encoders = [known for known in known if not known.is_declared]
+        if self._registry.in_use is not None and len({known.name for known in node_encoders}) > 1:
+            node_encoders = [known for known in node_encoders if known.digest in self._registry.in_use[0]]
+        names = sorted({known.name for known in node_encoders or known})
         if len(names) == 1:
             return names[0]
-        if run:
-            raise AmbiguousEncoder(f"encoder: missing, and nodes run {format_names(names)}: add encoder=NAME", run)
+        if node_encoders:
+            raise AmbiguousEncoder(
+                f"encoder: missing, and nodes run {format_names(names)}: add encoder=NAME", node_encoders
+            )
         if names:
             raise UnknownEncoder(f"encoder: missing, no node runs one, and users have put {format_names(names)}")
         raise UnknownEncoder("this node runs no encoder and does not know of any")
 
     def _resolve_name(self, name: str, declare: bool) -> EncoderIdentity:
-        """Resolve `name` without a version, preferring the current version and the local encoder."""
+        """Resolve `name` without a version, preferring the current version and the local encoder.
+
+        If nothing matches, return a user-declared identity if `declare` is set, and raise `UnknownEncoder` otherwise.
+        """
         current = self._table.current_version(name)
         if (
             self._registry.own is not None

@@ -34,7 +34,7 @@ class DimensionMismatch(EdgeCacheError):
     """The dimension of new features differs from that of the encoder's existing features."""
 
 
-LISTED_NAMES_MAX = 8  # in one message
+LISTED_NAMES_MAX = 8  # The limit per error message.
 
 
 def format_names(names: Sequence[str], separator: str = ", ") -> str:

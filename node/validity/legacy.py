@@ -45,7 +45,7 @@ class RemovalsFile(msgspec.Struct, frozen=True):
 
 
 def read_removals_file(path: Path) -> RemovalsFile | None:
-    """Read an older release's tombstones, if there are any. This call blocks."""
+    """Read an older release's tombstone file, or return None if it is missing or corrupt. This call blocks."""
     decode = msgspec.msgpack.Decoder(RemovalsFile).decode
     return load_small_file(path, FILE_BYTES_MAX, decode)
 
@@ -110,7 +110,7 @@ class RecentDeletes:
             self._since.popitem(last=False)
 
     def forbids(self, key: FeatureKey, started: float) -> bool:
-        """Return whether `key` or its image was dropped after an encode or a transfer `started`."""
+        """Return whether `key` or its image was dropped since `started`, the start time of an encode or transfer."""
         if not self._since:
             return False
         return any(self._since.get(name, -math.inf) >= started for name in (key.packed, key.digest))

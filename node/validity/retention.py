@@ -70,11 +70,14 @@ class Retention:
         return self.max_age_s is not None and created_s > self.now() + self.sweep_every_s
 
     def reading(self) -> ClusterTime | None:
-        """Return the clock in the form that is saved and sent to peers."""
+        """Return the cluster clock in the form that is saved and sent to peers, or None without an age limit."""
         return None if self.max_age_s is None else ClusterTime(self.now(), self._valid_from_s)
 
     def restore(self, saved: ClusterTime, saved_wall_s: float) -> None:
-        """Continue the previous process's clock. If the downtime is unknown, so are the ages of stored entries."""
+        """Resume from the cluster time that the previous process `saved` at the wall time `saved_wall_s`.
+
+        If the downtime is unknown, stored entries expire at `finish_startup` unless a peer supplies the time first.
+        """
         self._is_starting = True
         if PLAUSIBLE_FROM_S <= saved_wall_s <= (wall_s := self.wall()) < PLAUSIBLE_UNTIL_S:
             self.observe(saved.now_s + wall_s - saved_wall_s)

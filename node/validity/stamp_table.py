@@ -57,7 +57,7 @@ class StampTable:
         return 0 if suffix_id is None else self._locate(name[:DIGEST_BYTES], suffix_id)[2]
 
     def rows_under(self, name: bytes) -> list[Row]:
-        """Return the row of a key, or all rows of an image."""
+        """Return the (name, stamp) row for a packed key, or all rows of an image if `name` is an image digest."""
         digest = name[:DIGEST_BYTES]
         bucket = self.buckets.get(_bucket_of(digest), b"")
         return [row for at in _offsets(bucket, digest) if (row := self._row(bucket, at))[0].startswith(name)]
@@ -97,13 +97,16 @@ class StampTable:
         return True
 
     def scan(self, select: Selector = lambda stamps: stamps > 0, cursor: int = 0) -> Iterator[tuple[list[Row], int]]:
-        """Yield the selected rows in slices, each with the cursor to resume at. The table may change in between."""
+        """Yield (rows, next cursor) slices, starting at the bucket `cursor`. The table may change between slices.
+
+        `select` maps an array of stamps to a mask of the rows to include.
+        """
         for data, resume_at in self._slices(cursor):
             selected = np.flatnonzero(select(np.frombuffer(data, _COLUMNS)["stamp"]))
             yield [self._row(data, index * _ROW.size) for index in selected.tolist()], resume_at
 
     def nth_lowest(self, rank: int) -> int:
-        """Return the stamp that would have index `rank` in ascending order."""
+        """Return the stamp at index `rank` in ascending order. This scans the whole table, which must not be empty."""
         stamps, at = np.empty(self._length, np.uint64), 0
         for data, _ in self._slices(0):
             column = np.frombuffer(data, _COLUMNS)["stamp"]
@@ -173,6 +176,7 @@ def row_hash(name: bytes, stamp: int) -> int:
 
 
 def _bucket_of(digest: bytes) -> int:
+    """Return the number of the bucket that holds all rows of an image."""
     return xxhash.xxh3_64_intdigest(digest) % BUCKETS  # Users may invent digests, so they are not uniform.
 
 

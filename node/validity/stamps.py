@@ -33,7 +33,7 @@ class StampVector:
         return iter(self._stamps.values())
 
     def entry(self, stamp: int) -> int:
-        """Return the entry for the writer of `stamp`, or 0."""
+        """Return the highest recorded stamp from the same writer as `stamp`, or 0. The floor is ignored."""
         return self._stamps.get(stamp & WRITER_MASK, 0)
 
     def covers(self, stamp: int) -> bool:
@@ -65,6 +65,7 @@ class StampVector:
         return [self.floor, *self]
 
     def _raise_floor(self, floor: int) -> None:
+        """Treat all stamps up to `floor` as covered. Does nothing in a vector without a floor."""
         if self._has_floor and floor > self.floor:
             self.floor, self.highest = floor, max(self.highest, floor)
             self.changes += 1
@@ -85,6 +86,7 @@ class Progress:
 
     @classmethod
     def unpack(cls, packed: messages.Progress) -> Progress:
+        """Build the version vectors from the wire form that `pack` returns."""
         progress = cls()
         progress.merge(packed)
         return progress

@@ -46,13 +46,19 @@ class Sweeper:
         return max((label.stamp for label in labels if label is not None), default=0)
 
     def distrust(self, below: int) -> None:
-        """Drop every entry that a missed write with a stamp up to `below` could have superseded."""
+        """Drop all entries with stamps lower than `below`, which missed writes may have superseded.
+
+        This also cancels the store's transfers. A later `check_disk` applies the same limit.
+        """
         self._distrusted_below = max(self._distrusted_below, below)
         self._store.cancel_transfers()
         self._drop_below(below, self._store.keys())
 
     async def check_disk(self) -> None:
-        """Validate the entries that the previous process left on disk."""
+        """Drop the invalid entries that the previous process left on disk, and restore lost tombstones of puts.
+
+        Requires a disk tier. Sets `is_disk_checked` unless the disk could not be read.
+        """
         assert self._store.disk is not None
         disk, order, retention = self._store.disk.tier, self._order, self._validity.retention
         if disk.last_error is not None and not len(disk):
@@ -100,6 +106,7 @@ class Sweeper:
         return self._store.keys_of_image(name) if len(name) == DIGEST_BYTES else [name]
 
     def _is_superseded(self, key: bytes) -> bool:
+        """Return whether `key` is stored locally with a lower stamp than a tombstone that covers it."""
         if (payload := self._store.peek(key)) is not None:
             return not self._order.allows(payload)
         label = self._store.label_of(key)

@@ -104,6 +104,7 @@ class VersionStore:
 
 
 def _read_versions(path: Path) -> dict[str, VersionRecord]:
+    """Read version records by encoder name. Return an empty dict if the file is missing or corrupt."""
     return {
         name: VersionRecord(record.counter, record.version, record.by)
         for name, record in _read(path, dict[str, _SavedVersion]).items()
@@ -111,6 +112,7 @@ def _read_versions(path: Path) -> dict[str, VersionRecord]:
 
 
 def _to_saved_versions(versions: Mapping[str, VersionRecord]) -> dict[str, _SavedVersion]:
+    """Convert version records, keyed by encoder name, to their on-disk form."""
     return {name: _SavedVersion(record.counter, record.version, record.by) for name, record in versions.items()}
 
 

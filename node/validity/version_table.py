@@ -99,7 +99,7 @@ class VersionTable:
     def _next_record(self, version: str, by: str) -> VersionRecord:
         """Create a record whose Lamport timestamp follows all known ones."""
         highest = max((record.counter for record in (*self._current.values(), *self._pending.values())), default=0)
-        return VersionRecord(min(highest + 1, COUNTER_MAX), version, by)  # members refuse higher counters
+        return VersionRecord(min(highest + 1, COUNTER_MAX), version, by)  # Members reject higher counters.
 
     def merge_current(self, name: str, current: VersionRecord) -> bool:
         """Merge a peer's invalidation and return whether it was new. Raises `InvalidValue` if it is malformed."""
@@ -142,7 +142,7 @@ class VersionTable:
         return not is_superseded and self._merge(self._pending, name, pending)
 
     def promote(self, name: str) -> None:
-        """Make the pending version of `name` current."""
+        """Make the pending version of `name` current. Raises `KeyError` if there is none."""
         self._current[name] = self._pending.pop(name)
         self._revision.record_shared_change()
 

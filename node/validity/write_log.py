@@ -121,6 +121,7 @@ class WriteLog:
         return await asyncio.shield(self._save(flush_store))  # A thread cannot be canceled.
 
     async def close(self) -> None:
+        """Wait for any running save, then close the log and its threads. Later changes are not synced."""
         async with self._lock:
             if not self._is_closed and self._directory is not None:
                 self._directory.close()
@@ -183,6 +184,7 @@ class WriteLog:
 
     @property
     def _needs_snapshot(self) -> bool:
+        """Whether the log must be rewritten because no file is open or the file is nearly full."""
         return not self._files or self._files[-1].free_bytes < self._compact_below_bytes
 
     def _changes(self) -> int:
@@ -191,6 +193,7 @@ class WriteLog:
         return progress.applied.changes + progress.discarded.changes + progress.uploaded.changes
 
     def _checkpoint(self) -> _Checkpoint:
+        """Capture the current version vectors and clocks without writing them."""
         order, clock = self._order, self._retention
         return _Checkpoint(order.progress.pack(), order.missed.pack(), order.clock, clock.wall(), clock.reading())
 
@@ -259,6 +262,7 @@ class WriteLog:
             self._retention.restore(last.time, last.wall_s)
 
     def _replay(self, entry: _Checkpoint | _ChangeEntry) -> None:
+        """Apply one logged checkpoint or table change to the in-memory `WriteOrder`."""
         order = self._order
         if isinstance(entry, _Checkpoint):
             order.progress.merge(entry.progress)
@@ -274,6 +278,6 @@ class WriteLog:
 
 
 def _delta(new: Progress, old: Progress) -> Progress:
-    """Omit unchanged entries, which keeps checkpoints small. Replay merges the vectors."""
+    """Return `new` without the entries already in `old`, to keep checkpoints small. Replay merges the vectors."""
     pairs = zip(msgspec.structs.astuple(new), msgspec.structs.astuple(old), strict=True)
     return Progress(*([now[0], *sorted(set(now[1:]) - set(before))] for now, before in pairs))

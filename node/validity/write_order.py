@@ -133,7 +133,10 @@ class WriteOrder:
         self.clock = max(self.clock, stamp)
 
     def issue(self, names: Sequence[bytes], wall_s: float, deleted_by: str | None = None) -> Write:
-        """Stamp a write that this node coordinates. The caller must `apply` it eventually."""
+        """Stamp a write to `names` that this node coordinates. The caller must `apply` it eventually.
+
+        `wall_s` is the Unix time. `deleted_by` names the user who requested a delete, and is None for a put.
+        """
         # Each process takes a new ID, since a power cut may have lost its predecessor's last stamps.
         while self.writer is None or (not self._issued and self.progress.latest.entry(self.writer)):
             self.writer = self._rng.getrandbits(WRITER_BITS)
@@ -152,7 +155,7 @@ class WriteOrder:
         return new
 
     def record(self, rows: Iterable[Row]) -> list[Row]:
-        """Add tombstones, and return those that are new."""
+        """Add (name, stamp) tombstones and advance the clock. Return the new ones, which also go to `on_change`."""
         new = []
         for name, stamp in rows:
             self.observe(stamp)
@@ -189,9 +192,9 @@ class WriteOrder:
         return lambda stamps: stamps > known[stamps & np.uint64(WRITER_MASK)]
 
     def compare(self, peer: Progress) -> int:
-        """Learn which tombstones `peer` has discarded.
+        """Merge the discard and upload progress of `peer` into this node's, and advance the clock.
 
-        Returns the highest such stamp that this node missed, or 0. The caller must drop every entry below it.
+        Returns the highest discarded stamp that this node missed, or 0. The caller must drop every entry below it.
         """
         mine, missed = self.progress, self.progress.missed(peer)
         for stamp in missed:
@@ -239,7 +242,7 @@ class WriteOrder:
     # Pending cloud changes
 
     def add_to_outbox(self, rows: Iterable[Row]) -> None:
-        """Remember that the cloud tier must be updated. Does nothing on a node without one."""
+        """Queue (name, stamp) changes for the cloud tier, if there is one. Overflow is recorded in `missed`."""
         new = []
         for name, stamp in rows if self._has_cloud else ():
             if len(self.outbox) >= TOMBSTONES_MAX and not self.outbox.get(name):
