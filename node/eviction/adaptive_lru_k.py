@@ -63,7 +63,10 @@ class AdaptiveLRUK(LRUK[Key]):
             self._shadows.access((key,))
 
     def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
-        """Add `key`, restoring its access history if it has a ghost."""
+        """Add `key` as in LRU-K and offer it to the shadow caches.
+
+        A cost or sketch hint enables importance weighting.
+        """
         super().admit(key, size, hints)
         if self._importance is None and (hints.cost_ms is not None or hints.sketch is not None):
             self._importance = ImportanceModel(self._slots, self._last)
@@ -73,7 +76,7 @@ class AdaptiveLRUK(LRUK[Key]):
         self._shadows.admit(key, size, hints)
 
     def evict(self) -> Key:
-        """Evict and return the LRU-K victim for the current K."""
+        """Evict and return the LRU-K victim, first choosing K again if a turnover has passed."""
         if self._now >= self._turnover_at:
             self._choose_k()
         key = super().evict()
@@ -166,5 +169,5 @@ class AdaptiveLRUK(LRUK[Key]):
 
 
 def _make_lru_k(k: int, capacity: int) -> EvictionPolicy[Any]:
-    """Create the fixed-K policy for a shadow cache."""
+    """Create the fixed-K policy for a shadow cache. `capacity` is unused, but `ShadowGroup` passes it."""
     return LRUK(k, CORRELATED_SHARE)

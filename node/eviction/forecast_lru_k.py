@@ -53,6 +53,8 @@ _BYTE_MAX, _SHORT_MAX = 255, 65535
 
 
 class _Sample(NamedTuple):
+    """Keys and their model inputs, saved for training once the horizon has passed."""
+
     sampled_at: int
     keys: list[object]
     bins: Bins
@@ -122,7 +124,7 @@ class ForecastLRUK(Generic[Key]):
         self.hit_many((key,))
 
     def hit_many(self, keys: Sequence[Key]) -> None:
-        """Record accesses to `keys` in order."""
+        """Record accesses to resident `keys` in order. Statistics other than the access time are updated later."""
         if self._now + len(keys) >= TIME_MAX:
             self._rebase_clock()
         if len(keys) >= VECTORIZE_MIN:
@@ -150,7 +152,7 @@ class ForecastLRUK(Generic[Key]):
 
     def remove(self, key: Key) -> None:
         """Remove `key` without leaving a ghost."""
-        self._flush_if_pending(self._slots.numbers[key])  # Otherwise the slot's next entry would inherit them.
+        self._flush_if_pending(self._slots.numbers[key])  # The slot's next entry must not inherit accesses.
         self._last[self._slots.release(key)] = 0
 
     def resize(self, capacity: int) -> None:
@@ -167,7 +169,10 @@ class ForecastLRUK(Generic[Key]):
         assert all(self._last[item & SLOT_MASK] > self._flushed_at for item in self._pending)
 
     def _insert(self, key: Key, size: int, hints: EvictionHints) -> tuple[int, int]:
-        """Insert `key` and return its slot and the time since its previous access, which is 0 if unknown."""
+        """Insert `key`, restoring its history if it has a ghost.
+
+        Returns (slot, ticks since the previous access). The second value is 0 if there was no ghost.
+        """
         now = self._now = self._now + 1
         slot = self._slots.add(key)
         gap = 0
@@ -307,7 +312,7 @@ class ForecastLRUK(Generic[Key]):
         raise AssertionError("Cannot evict from an empty policy.")
 
     def _sample(self, resident: Ints, bins: Bins) -> None:
-        """Save the keys and model inputs of evenly spaced slots for later training."""
+        """Save evenly spaced `resident` slots for training. `bins` holds their model inputs, one column per slot."""
         stride = max(1, round(len(resident) / max(SAMPLE_MIN, len(resident) * SAMPLE_SHARE)))
         sampled = slice(self._rankings % stride, None, stride)
         keys = self._slots.keys

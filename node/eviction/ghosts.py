@@ -51,14 +51,14 @@ class GhostTable:
                 column.frombytes(column.tobytes())
 
     def find(self, digest: int) -> int:
-        """Return the row of the ghost with this digest, or -1 if there is none."""
+        """Return the row of the ghost with this key digest, or -1 if there is none. Call `reserve` first."""
         first = (digest >> 32) % self.sets << 2
         ways = self._tags[first : first + WAYS]
         tag = digest & _TAG_MASK or 1
         return first + ways.index(tag) if tag in ways else -1
 
     def put(self, digest: int) -> int:
-        """Insert a ghost and return its row for the caller to fill in. Call `reserve` first."""
+        """Replace the oldest ghost in the digest's set and return the row to fill in. Call `reserve` first."""
         set_index = (digest >> 32) % self.sets
         rings = self._rings
         way = rings[set_index]

@@ -35,6 +35,8 @@ SAMPLE_SIZE, SAMPLES_MAX = 64, 256
 
 
 class _Sample(NamedTuple):
+    """Keys and their importance terms, saved for training one turnover later."""
+
     sampled_at: int
     keys: list[object]
     terms: Floats
@@ -59,6 +61,7 @@ class ImportanceModel(Generic[Key]):
     """
 
     def __init__(self, slots: SlotMap[Key], last: array[int]) -> None:
+        """Add the model's columns to `slots`. `last` is the policy's column of last access times, 0 for a free slot."""
         self.weights = np.array(WEIGHTS)
         self._slots = slots
         self._last = last
@@ -83,8 +86,9 @@ class ImportanceModel(Generic[Key]):
     ) -> Floats:
         """Return each slot's importance relative to the mean, and run a training step.
 
-        `accesses` holds the recorded access times, with 0 for none. `last_access` returns the last known access time of
-        a resident or evicted key.
+        `accesses` holds one array of access times per history position, aligned with `slots`, with 0 for none.
+        `turnover` is the number of resident entries. `last_access` returns the last known access time of a resident or
+        evicted key.
         """
         terms = self._terms(slots, accesses, now, turnover)
         self._train(now, turnover, last_access)
@@ -98,12 +102,12 @@ class ImportanceModel(Generic[Key]):
         return relative
 
     def check(self) -> None:
-        """Assert that the weights are within their bounds."""
+        """Assert that the weights sum to 1 and the training samples are bounded."""
         assert abs(self.weights.sum() - 1) < 1e-9
         assert len(self._samples) <= SAMPLES_MAX
 
     def _terms(self, slots: Ints, accesses: list[Ints], now: int, turnover: int) -> Floats:
-        """Return frequency, uniqueness and cost in [0, 1], with shape (3, entries)."""
+        """Return frequency, uniqueness and cost in [0, 1], with shape (3, entries). See `score` for the arguments."""
         frequencies = np.zeros(len(slots))
         for access in accesses:
             frequencies += np.where(access > 0, np.exp((access - now) / (FREQUENCY_TURNOVERS * turnover)), 0)

@@ -71,6 +71,11 @@ class LRUK(Generic[Key]):
         history_per_entry: float = HISTORY_PER_ENTRY,
         k_max: int | None = None,
     ) -> None:
+        """Create an empty policy that ranks entries by their `k`-th most recent access.
+
+        `correlated_share` is the correlated-reference period in turnovers, and `history_per_entry` is the number of
+        ghosts per resident entry. `k_max`, which defaults to `k`, is the largest K that can be set later.
+        """
         self._k = k
         self._k_max = k_max or k  # The number of accesses recorded per entry.
         self._correlated_share = correlated_share
@@ -190,12 +195,12 @@ class LRUK(Generic[Key]):
         """Assert that the cold queue and the ranking contain every entry that they should."""
         resident = np.array([*self._slots.numbers.values()], np.int64)
         accesses = dict(zip(resident.tolist(), self._kth_access_times(resident).tolist(), strict=True))
-        seen = {slot for slot in accesses if self._last[slot] <= self._scanned_until}
+        eligible = {slot for slot in accesses if self._last[slot] <= self._scanned_until}
         chunks = [self._cold_chunk, *self._cold_queue]
         queued = {slot for chunk in chunks for slot, last in zip(*chunk, strict=True) if self._last[slot] == last}
-        assert {slot for slot in seen if not accesses[slot]} == queued
+        assert {slot for slot in eligible if not accesses[slot]} == queued
         listed = {*self._ranked[0]} | {item & SLOT_MASK for _, item in self._late}
-        assert {slot for slot in seen if 0 < accesses[slot] < self._ranked_below} <= listed
+        assert {slot for slot in eligible if 0 < accesses[slot] < self._ranked_below} <= listed
 
     def _push_gap(self, slot: int, gap: int) -> None:
         """Prepend an inter-access gap to a slot's history. Gaps are exact below 2,048 and within 0.1% above."""
@@ -209,7 +214,10 @@ class LRUK(Generic[Key]):
             columns[0][slot] = shift << 11 | gap >> shift
 
     def _pop_victim(self) -> int:
-        """Pop the slot of the next victim once the current chunk of cold entries is exhausted."""
+        """Pop the next victim's slot once the current cold chunk is exhausted.
+
+        Queued cold entries go first, then ranked ones. If no entry is eligible, the least recently used is chosen.
+        """
         last = self._last
         while self._cold_queue:
             slots, last_accesses = self._cold_queue.popleft()
@@ -326,16 +334,16 @@ class LRUK(Generic[Key]):
     def _rank(self) -> None:
         """Select and sort the next victims among the eligible entries, all of which have K accesses."""
         last = np.frombuffer(self._last, np.uint32)
-        seen = np.flatnonzero((last > 0) & (last <= self._scanned_until))
-        accesses = self._kth_access_times(seen)
+        eligible = np.flatnonzero((last > 0) & (last <= self._scanned_until))
+        accesses = self._kth_access_times(eligible)
         count = max(RANKED_MIN, int(len(self._slots) * RANKED_SHARE))
         self._ranked_below = ALL_RANKED
-        if len(seen) > count:
+        if len(eligible) > count:
             chosen = np.argpartition(accesses, count)[: count + 1]
             self._ranked_below = int(accesses[chosen[-1]])
-            seen, accesses = seen[chosen[:-1]], accesses[chosen[:-1]]
-        order = np.lexsort((last[seen], accesses))[::-1]
-        self._ranked = seen[order].tolist(), last[seen[order]].tolist(), accesses[order].tolist()
+            eligible, accesses = eligible[chosen[:-1]], accesses[chosen[:-1]]
+        order = np.lexsort((last[eligible], accesses))[::-1]
+        self._ranked = eligible[order].tolist(), last[eligible[order]].tolist(), accesses[order].tolist()
         self._late = []
 
     def _kth_access_times(self, slots: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:

@@ -77,7 +77,11 @@ class PredictiveLRUK(ForecastLRUK[Key]):
             self._detect_scene_change(sampled)
 
     def admit(self, key: Key, size: int = 1, hints: EvictionHints = NO_HINTS) -> None:
-        """Add `key`, restoring its access history if it has a ghost."""
+        """Add `key`, restoring its access history if it has a ghost.
+
+        The key joins S3-FIFO's main queue if its ghost was accessed within `_GHOST_TURNOVERS`, and otherwise the small
+        queue. A sampled key also goes to the shadow caches and the scene change detector.
+        """
         slot, gap = self._insert(key, size, hints)
         self._queued[slot] = self._now
         flags = 0
@@ -95,7 +99,7 @@ class PredictiveLRUK(ForecastLRUK[Key]):
             queue.compact_if_needed(len(self._slots.keys))
 
     def evict(self) -> Key:
-        """Evict and return the key chosen by the leading expert."""
+        """Evict and return the leading expert's victim. This may also choose a new leader and train the forecast."""
         if self._now >= self._turnover_at:
             self._choose_leader()
         if self._leader == FORECAST:
@@ -227,13 +231,13 @@ class PredictiveLRUK(ForecastLRUK[Key]):
     def _rebase_clock(self) -> None:
         """Shift all timestamps back to avoid clock overflow, and rebuild the S3-FIFO queues."""
         queues = (self._small, self._main)
-        lives = [np.array(queue.live_slots(), np.int64) for queue in queues]
+        live_slots = [np.array(queue.live_slots(), np.int64) for queue in queues]
         before = self._now
         super()._rebase_clock()
         self._oldest = []
         rebase_timestamps(self._queued, before - self._now)
-        for queue, live in zip(queues, lives, strict=True):
-            queue.fill(live)
+        for queue, slots in zip(queues, live_slots, strict=True):
+            queue.fill(slots)
         self._turnover_at = self._now + len(self)
 
 

@@ -68,8 +68,9 @@ class ReusePredictor:
     ) -> Bins:
         """Quantize entry statistics into model inputs of shape (6, entries), or (10, entries) with hints.
 
-        Ages are in accesses and gaps are in quarter octaves. `hints` holds sizes and costs in quarter octaves, streams,
-        and hours since arrival.
+        Ages are in accesses and gaps are in quarter octaves, newest first. Both are scaled by `turnover`, the number of
+        resident entries. `counts` and `rates` are plain and decayed access counts. `hints` holds sizes and costs in
+        quarter octaves, streams, and hours since arrival.
         """
         logs = _BINS_PER_OCTAVE * np.log2(np.maximum(ages, 1) * (_SHORTEST / turnover))
         age = np.clip(logs.astype(np.int64) + 4, 0, TIME_BINS - 2)
@@ -88,11 +89,11 @@ class ReusePredictor:
         return np.stack(rows).astype(np.uint8)
 
     def score(self, bins: Bins) -> Floats:
-        """Return each entry's log-odds of being accessed within the horizon."""
+        """Return each entry's log-odds of being accessed within the horizon, given its `bins` from `quantize`."""
         return np.asarray(self._weights[self._weight_indices(bins)].sum(axis=0))
 
     def train(self, bins: Bins, was_accessed: npt.NDArray[np.bool_]) -> None:
-        """Run one Adagrad step, using `was_accessed` as the labels."""
+        """Run one Adagrad step on `bins` from `quantize`, with one label per entry in `was_accessed`."""
         indices = self._weight_indices(bins)
         errors = 1 / (1 + np.exp(-self._weights[indices].sum(axis=0))) - was_accessed
         sums = np.bincount(indices.ravel(), np.tile(errors, len(indices)), len(self._weights))

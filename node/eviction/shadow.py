@@ -92,6 +92,11 @@ class ShadowGroup(Generic[Key]):
     """
 
     def __init__(self, capacity: int, factories: Sequence[Callable[[int], EvictionPolicy[Key]]], entries: int) -> None:
+        """Prepare one shadow cache per factory for a real store of `capacity`.
+
+        Each factory receives the scaled capacity and returns a policy. At most twice `entries` resident keys are
+        sampled.
+        """
         self.shadows: tuple[ShadowCache[Key], ...] = ()
         self.accesses = 0.0
         """The number of sampled accesses, decayed at the same rate as the hits."""
@@ -104,11 +109,11 @@ class ShadowGroup(Generic[Key]):
 
     @property
     def hits(self) -> list[float]:
-        """The decayed hit count of each shadow cache."""
+        """The decayed hit count of each shadow cache, in factory order. The list is empty before `start`."""
         return [shadow.hits for shadow in self.shadows]
 
     def admit(self, key: Key, size: int, hints: EvictionHints) -> None:
-        """Track a key that the real store has just admitted, if it belongs to the sample."""
+        """Track and replay a newly admitted key if it belongs to the sample. This may halve the sampling rate."""
         if not (digest := key_digest(key)) & (1 << self._shift) - 1:
             self.sampled[key] = SampledEntry(size, hints, digest & 0xFF)
             self.access((key,))
@@ -116,7 +121,7 @@ class ShadowGroup(Generic[Key]):
                 self._halve_sample()
 
     def access(self, keys: Sequence[Key]) -> None:
-        """Replay accesses to sampled resident keys on every shadow cache."""
+        """Replay accesses to `keys`, which must be in `sampled`, on every shadow cache. Does nothing before `start`."""
         if self.shadows:
             self.accesses += len(keys)
             for key in keys:

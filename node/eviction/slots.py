@@ -34,7 +34,7 @@ class SlotMap(Generic[Key]):
     def __init__(self, *columns: array[int] | array[float]) -> None:
         self.numbers: dict[Key, int] = {}
         self.keys: list[Key] = []
-        self.columns = columns  # More columns may be added while there are no slots.
+        self.columns = columns  # A column added later must have one item per existing slot.
         self._free: list[int] = []
         self._added_max = 0  # Insertions left until `numbers` is rebuilt.
 
@@ -42,7 +42,10 @@ class SlotMap(Generic[Key]):
         return len(self.numbers)
 
     def add(self, key: Key) -> int:
-        """Allocate and return a slot for a new key. The caller initializes its columns."""
+        """Allocate and return a slot for a new key. The caller initializes its columns.
+
+        This may replace the `numbers` dictionary, so do not keep a reference to it across calls.
+        """
         free, numbers = self._free, self.numbers
         if free:
             slot = free.pop()

@@ -66,8 +66,9 @@ class LowerTier(Generic[_TierT]):
         self._tasks: TaskSet[Payload | None] = TaskSet()
 
     async def get(self, key: bytes, timeout_s: float, promote: Promote) -> Payload | None:
-        """Read and validate `key`, and return the result of `promote`. Concurrent callers share one read.
+        """Read and validate `key`, and return the result of `promote(payload, read latency in seconds)`.
 
+        Concurrent callers share one read, which uses the first caller's `promote` and continues after a timeout.
         Returns None on a miss, an error, a timeout or a full backlog.
         """
         task = self._reads.get(key)
@@ -85,7 +86,10 @@ class LowerTier(Generic[_TierT]):
         return payload if payload is not None and self._is_servable(payload) else None
 
     async def _read(self, key: bytes, promote: Promote) -> Payload | None:
-        """Perform one read and promote the payload if it is valid. Corrupt entries are deleted."""
+        """Perform one read and return the promoted payload, or None on a miss, an error or an invalidated read.
+
+        Corrupt entries are deleted, and payloads that may not be served are passed to `on_rejected`.
+        """
         this_task = asyncio.current_task()
         now = asyncio.get_running_loop().time
         counters, started = self.counters, now()

@@ -96,10 +96,10 @@ class Cloud(Tier, Protocol):
         """Return the data for `key`, or None on a miss. `is_fresh` bypasses the negative cache."""
 
     async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
-        """Delete any other object of `key`, given the `current` one. An interrupted put can leave two."""
+        """Delete the object that holds `key` in a different payload format from `current`, the payload to keep."""
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> None:
-        """Delete an encoder's objects whose labels match. Raises OSError."""
+        """Delete an encoder digest's objects whose labels satisfy `is_obsolete`. Raises `OSError` on failure."""
 
     def set_fallback_encoders(self, known: Callable[[], Iterable[EncoderIdentity]]) -> None:
         """Set the source of encoders to use for image deletes when the cloud denies permission to list them."""
@@ -131,10 +131,13 @@ class Cloud(Tier, Protocol):
         """Return whether any features exist for an encoder digest. Raises `OSError` on failure."""
 
     def cancel_uploads(self, name: bytes) -> None:
-        """Cancel pending uploads for a key or an image digest. Another node deletes the stored objects."""
+        """Cancel pending uploads for a key, an image digest or, if `name` is empty, all keys. Stored objects remain."""
 
     async def remove_and_wait(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
-        """Delete keys and images, and return the number of entries deleted within `timeout_s`."""
+        """Delete packed keys and image digests, and return the number of entries deleted within `timeout_s`.
+
+        Unfinished deletes continue in the background. `stamp` identifies the client's delete to `on_written`.
+        """
 
     def remove_encoder(self, encoder: bytes) -> None:
         """Delete all features for an encoder digest in the background."""

@@ -262,7 +262,10 @@ class TieredStore:
         return [] if self._cloud is None else await _await_or_default(self._cloud.encoders(), None)
 
     def _promote_from_disk(self, hints: EvictionHints, payload: Payload, elapsed_s: float) -> Payload:
-        """Cache a disk hit in memory and return it. If memory already has the key, return that payload instead."""
+        """Cache a disk hit in memory and return it. If memory already has the key, return that payload instead.
+
+        The read latency, `elapsed_s`, becomes the cost in the eviction `hints`.
+        """
         self._pending_accesses[payload.key.packed] = None
         if (newer := self.memory.peek(payload.key.packed)) is not None:
             return newer
@@ -270,7 +273,10 @@ class TieredStore:
         return payload
 
     def _promote_from_cloud(self, hints: EvictionHints, payload: Payload, elapsed_s: float) -> Payload:
-        """Store a cloud hit locally and return it. If memory already has the key, return that payload instead."""
+        """Store a cloud hit locally and return it. If memory already has the key, return that payload instead.
+
+        The read latency, `elapsed_s`, becomes the cost in the eviction `hints`.
+        """
         if (newer := self.memory.peek(payload.key.packed)) is not None:
             return newer
         self.put(payload, hints=hints._replace(cost_ms=1000 * elapsed_s))
@@ -326,7 +332,11 @@ class TieredStore:
             self._write(self.disk, payload.with_buffer(memoryview(bytes(payload.data))))
 
     async def demote_all(self, timeout_s: float) -> None:
-        """Write memory-only entries to disk at shutdown. Hot entries are rarely evicted, so they are rarely demoted."""
+        """Write memory-only entries to disk at shutdown, giving up silently after `timeout_s`.
+
+        Hot entries are rarely evicted, so they are rarely demoted. With a `Doorkeeper`, only accessed entries are
+        queued, and the call does not wait for them.
+        """
         if self.disk is None:
             return
         self.report_accesses()  # Otherwise these writes would evict hot entries from disk.
@@ -378,7 +388,8 @@ class TieredStore:
     def remove(self, key: bytes, reason: str = "forgotten") -> bool:
         """Delete `key` locally, cancel its pending transfers and return whether it was present.
 
-        The cloud is shared, so only the node that received the client's request calls `remove_from_cloud`.
+        The memory tier counts the removal under `reason`. The cloud is shared, so only the node that received the
+        client's request calls `remove_from_cloud`.
         """
         was_present = self.memory.remove(key, reason)
         if self.disk is not None:
@@ -409,7 +420,10 @@ class TieredStore:
         self.cancel_transfers_for(b"")
 
     async def remove_from_cloud(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
-        """Delete keys and images from the shared cloud, and return the number deleted within `timeout_s`."""
+        """Delete packed keys and image digests from the cloud, and return the number deleted within `timeout_s`.
+
+        Unfinished deletes continue in the background. `stamp` identifies the client's delete to `Cloud.on_written`.
+        """
         return await self._cloud.remove_and_wait(names, timeout_s, stamp) if self._cloud is not None else 0
 
     def count_of(self, encoder: bytes) -> int:

@@ -84,10 +84,10 @@ class CloudBackend(Protocol):
         """Delete all entries for an encoder digest and return their number."""
 
     async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
-        """Delete any other object of `key`, given the `current` one. An interrupted put can leave two."""
+        """Delete the object that holds `key` in a different payload format from `current`, the payload to keep."""
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
-        """Remove an encoder's features whose labels match, and return their number."""
+        """Delete an encoder digest's features whose labels satisfy `is_obsolete`, and return their number."""
 
     async def close(self) -> None:
         """Cancel in-flight operations and close the backend."""
@@ -102,6 +102,7 @@ class CloudTier:
     def __init__(
         self, backend: CloudBackend, *, now: Callable[[], float], rng: random.Random, queue: WriteQueue
     ) -> None:
+        """Start the background writers that drain `queue` into `backend`. This requires a running event loop."""
         self.uploads = 0
         self.uploads_skipped = 0
         self.removals = 0
@@ -343,7 +344,8 @@ class CloudTier:
     async def remove_and_wait(self, names: Sequence[bytes], timeout_s: float, stamp: int = 0) -> int:
         """Delete keys (64 bytes) and images (32 bytes), and return the number of entries deleted within `timeout_s`.
 
-        Unfinished deletes continue in the background.
+        Unfinished deletes continue in the background, and the call does not wait if the circuit breaker is open.
+        `stamp` identifies the client's delete in the `Write` passed to `on_written`.
         """
         futures: dict[Write, asyncio.Future[int]] = {}
         for name in names:
@@ -360,13 +362,19 @@ class CloudTier:
         return sum(future.result() for future in futures.values() if future.done())
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> None:
-        """Delete an encoder's objects whose labels match. This bypasses the queue, since it can take minutes."""
+        """Delete an encoder digest's objects whose labels satisfy `is_obsolete`. Raises `OSError` on failure.
+
+        This bypasses the queue and the circuit breaker, and can take minutes.
+        """
         with self._count_denials():
             removed = await self._backend.purge(encoder, is_obsolete)
         self.removals += removed
 
     async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
-        """Delete any other object of `key`, given the `current` one. An interrupted put can leave two."""
+        """Delete the object that holds `key` in a different payload format from `current`, the payload to keep.
+
+        An interrupted put can leave both. This bypasses the queue and raises `OSError` on failure.
+        """
         with self._count_denials():
             await self._backend.remove_shadowed(key, current)
 
@@ -384,7 +392,10 @@ class CloudTier:
         self._fallback_encoders = known
 
     def cancel_uploads(self, name: bytes) -> None:
-        """Cancel pending uploads for a key or an image digest. Another node deletes the stored objects."""
+        """Cancel uploads for a key, an image digest or, if `name` is empty, all keys, and call `on_uploads_canceled`.
+
+        An upload in flight is deleted after it completes. Objects that are already stored are not deleted.
+        """
         self._negative_cache.pop(name, None)
         self._queue.cancel_uploads(name)
         self.on_uploads_canceled(name)
@@ -461,7 +472,7 @@ class CloudTier:
         nbytes = sum(write.nbytes for write in writes)
         try:
             async with asyncio.timeout(WRITE_TIMEOUT_S + nbytes / UPLINK_BYTES_PER_S):
-                found = await self._dispatch(writes)
+                deleted = await self._dispatch(writes)
         except asyncio.CancelledError:
             self.breaker.record_cancellation(self._now())
             self._queue.mark_failed(writes)
@@ -490,7 +501,7 @@ class CloudTier:
         self._queue.mark_done(writes)
         for write in writes:
             self.on_written(write)
-        self._report_removals(writes, found)
+        self._report_removals(writes, deleted)
         return True
 
     def _report_removals(self, writes: list[Write], found: int) -> None:
@@ -513,13 +524,13 @@ class CloudTier:
                     self.uploads_skipped += 1
                 return 0
             case WriteKind.REMOVE:
-                found = await self._backend.remove([write.name for write in writes])
+                deleted = await self._backend.remove([write.name for write in writes])
             case WriteKind.REMOVE_IMAGE:
-                found = await self._remove_image(first.name)
+                deleted = await self._remove_image(first.name)
             case WriteKind.REMOVE_ENCODER:
-                found = await self._backend.remove_encoder(first.name)
-        self.removals += found
-        return found
+                deleted = await self._backend.remove_encoder(first.name)
+        self.removals += deleted
+        return deleted
 
     async def _remove_image(self, digest: bytes) -> int:
         """Delete an image's entries from the backend and return their number."""

@@ -48,6 +48,7 @@ class NodeBackend:
     """A `CloudBackend` that stores features on a cloud node."""
 
     def __init__(self, network: Network, address: Address, hello: Hello, partials: PartialTransfers) -> None:
+        """Prepare to connect to `address` with the handshake `hello`. `partials` keeps interrupted downloads."""
         self._network = network
         self._address = address
         self._hello = hello
@@ -94,7 +95,10 @@ class NodeBackend:
         if not isinstance(response.response, messages.State) or len(response.response.encoders) > messages.ENCODERS_MAX:
             raise self._reject_response(response)
         try:
-            return [EncoderIdentity(each.name, each.version, each.fingerprint) for each in response.response.encoders]
+            return [
+                EncoderIdentity(encoder.name, encoder.version, encoder.fingerprint)
+                for encoder in response.response.encoders
+            ]
         except InvalidValue:
             raise self._reject_response(response) from None
 
@@ -106,10 +110,10 @@ class NodeBackend:
         return response.response.flags != b"\0"
 
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
-        """Upload `data` and return whether the cloud node stored it.
+        """Upload `data`, which this node received `age_s` ago, and return whether the cloud node stored it.
 
-        Returns False if the node already has the data, may have seen a newer delete, or is too old to support the
-        format.
+        Returns False if the cloud node already has the key, may have seen a newer delete, or is too old to support the
+        format. `must_replace` skips the existence check and, if the format is unsupported, deletes the old value.
         """
         if not is_version_1(data):
             compatible = adapt_payload(parse(data, key), (await self._ensure_connected()).hello)
@@ -140,7 +144,10 @@ class NodeBackend:
         """Do nothing, because there is only one entry per key."""
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
-        """Remove all features of a cleared encoder. A cloud node expires entries by its own `--max-age`."""
+        """Delete all of an encoder's features if `is_obsolete` matches the empty label, and return their number.
+
+        Otherwise nothing is deleted, because a cloud node expires entries by its own `--max-age`.
+        """
         return await self.remove_encoder(encoder) if is_obsolete(Label()) else 0
 
     async def close(self) -> None:
@@ -166,7 +173,7 @@ class NodeBackend:
     async def _request(
         self, request: Message, timeout_s: float, blob: memoryview | None = None, *, key: bytes = b""
     ) -> ResponseReceived:
-        """Send a request and return its response, closing the connection if it becomes unresponsive.
+        """Send `request` with any `blob` and return its response, closing the connection if it becomes unresponsive.
 
         A partly received payload is saved under `key` so that the download can resume.
 

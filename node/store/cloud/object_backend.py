@@ -71,7 +71,11 @@ class ObjectBackend:
         return [name for name in _object_names(key) if await self._objects.size(name) not in (None, len(ERASED))]
 
     async def put(self, key: bytes, data: memoryview, age_s: float, *, must_replace: bool) -> bool:
-        """Upload the object for `key`. Returns False if an identical payload made the upload unnecessary."""
+        """Upload the object for `key`. Returns False if an identical payload made the upload unnecessary.
+
+        The encoder's description is uploaded first if it is missing. `must_replace` also deletes the object in the
+        other payload format and hides any packed copy. `age_s` is unused.
+        """
         await self._ensure_description(key[DIGEST_BYTES:], data)
         name = names.feature_name(key) if is_version_1(data) else names.feature_name_v2(key)
         is_new = True
@@ -89,11 +93,11 @@ class ObjectBackend:
         return is_new
 
     async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
-        """Delete the object of `key` in the other payload format."""
+        """Delete the object that holds `key` in a different payload format from `current`, the payload to keep."""
         await self._erase([names.feature_name_v2(key) if is_version_1(current) else names.feature_name(key)])
 
     async def _erase(self, objects: Sequence[str]) -> None:
-        """Delete objects, or overwrite them if the store fails or refuses to delete."""
+        """Delete the named objects, or overwrite them with `ERASED` if the store fails or refuses to delete."""
         try:
             await self._objects.delete(objects)
         except ObjectStoreError:
@@ -147,9 +151,9 @@ class ObjectBackend:
         packed = [key for key in keys if self.packs.find(key) is not None]
         await self._hide_in_packs(keys)
         standalone = dict(zip(keys, await asyncio.gather(*map(self._find_objects_throttled, keys)), strict=True))
-        if objects := [name for each in standalone.values() for name in each]:
+        if objects := [name for object_names in standalone.values() for name in object_names]:
             await self._erase(objects)
-        return len({*packed, *(key for key, each in standalone.items() if each)})
+        return len({*packed, *(key for key, object_names in standalone.items() if object_names)})
 
     async def _find_objects_throttled(self, key: bytes) -> list[str]:
         """Return the names of the standalone objects for `key`, subject to the concurrency limit."""
@@ -179,7 +183,10 @@ class ObjectBackend:
         return deleted
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:
-        """Delete an encoder's objects whose labels match, and return their number. Packs have an empty label."""
+        """Delete an encoder digest's objects whose labels satisfy `is_obsolete`, and return their number.
+
+        This sends one range request per standalone object. A pack counts as one object with an empty label.
+        """
         deleted = 0
         for kind in (names.FEATURES, names.FEATURES_2):
             batch: list[str] = []

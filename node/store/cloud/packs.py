@@ -76,7 +76,7 @@ class PackCatalog:
         return sum(index.nbytes for packs in self._by_encoder.values() for index in packs.indexes.values())
 
     def find(self, key: bytes) -> PackLocation | None:
-        """Return the location of `key` according to the cached indexes, or None."""
+        """Return the location of `key` without any I/O, or None if it is deleted or in no cached index."""
         digest, packs = key[:DIGEST_BYTES], self._by_encoder.get(key[DIGEST_BYTES:])
         if packs is None or digest in packs.removed:
             return None
@@ -118,7 +118,7 @@ class PackCatalog:
         await asyncio.shield(self._start_refresh(encoder))
 
     def mark_deleted(self, key: bytes) -> None:
-        """Hide `key` from future lookups on this node."""
+        """Hide `key` on this node, unless its encoder's packs are not loaded or have `REMOVED_MAX` tombstones."""
         if (packs := self._by_encoder.get(key[DIGEST_BYTES:])) is not None and len(packs.removed) < REMOVED_MAX:
             packs.removed.add(key[:DIGEST_BYTES])
 
@@ -183,7 +183,10 @@ class PackCatalog:
             packs.indexes.update((name, index) for (name, _), index in zip(batch, indexes, strict=True) if index)
 
     async def _fetch_index(self, name: str, size: int, encoder: bytes, packs: _EncoderPacks) -> PackIndex | None:
-        """Download a pack's index. Returns None if it is corrupt or the index cache is full."""
+        """Download the index of pack `name`, which has `size` bytes.
+
+        Returns None if the index cache is full or the pack is corrupt. A corrupt pack is added to `packs.unusable`.
+        """
         if self.nbytes > INDEX_BYTES_MAX:
             _log.warning(
                 "Skipping pack %s…: pack indexes exceed the limit of %d bytes.", name[-64:][:8], INDEX_BYTES_MAX

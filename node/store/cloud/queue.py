@@ -86,7 +86,11 @@ class WriteQueue:
     # Producer interface
 
     def put(self, key: bytes, data: memoryview, now: float, *, must_replace: bool) -> bool:
-        """Queue an upload, dropping the oldest ones if necessary. Returns False if it does not fit."""
+        """Queue an upload, dropping the oldest ones if necessary. Returns False if it does not fit.
+
+        The upload supersedes any queued put or key delete for `key`. `must_replace` means that the cloud's value is
+        stale, so dropping the upload queues a delete instead.
+        """
         self._pop_put(key)
         self._removals.pop((WriteKind.REMOVE, key), None)
         write = Write(WriteKind.PUT, key, data, now, must_replace, stamp=read_label(data).stamp)
@@ -100,7 +104,11 @@ class WriteQueue:
         return key in self._puts
 
     def remove(self, kind: WriteKind, name: bytes, stamp: int = 0) -> Write:
-        """Queue and return a delete, canceling the queued puts that it covers."""
+        """Queue and return a delete, canceling the queued puts that it covers.
+
+        `name` is a key, image digest or encoder digest, according to `kind`. `stamp` identifies the client's operation,
+        or is 0. A full queue drops its oldest delete.
+        """
         write = Write(kind, name, stamp=stamp)
         self._cancel_covered_puts(write)
         self._removals.pop((kind, name), None)

@@ -65,8 +65,9 @@ class SlotAllocator:
     ) -> SlotLocation | None:
         """Reserve a slot for `key`, creating a segment, draining one or evicting entries if none is free.
 
-        Segments targeted by the current batch, `writes`, are never drained. Returns None if the disk is full or has
-        failed and there is nothing left to evict.
+        Segments targeted by the current batch, `writes`, are never drained. Unless `can_grow` is set, a segment is
+        created only after one has been drained. Returns None if no slot is available and there is nothing left to
+        evict.
         """
         slots = self._index.slots
         slot_bytes = slot_bytes_for(HEADER_BYTES + data_bytes)
@@ -137,7 +138,10 @@ class SlotAllocator:
         return await self._delete(number)
 
     async def _delete(self, number: int) -> bool:
-        """Zero a drained segment and delete it. Unlinking alone would leave copies that no later delete can reach."""
+        """Zero a drained segment and delete it. Returns False on a disk error.
+
+        Unlinking alone would leave copies that no later delete can reach.
+        """
         used = [location for location, _ in self._index.slots.occupants(number)]
         used += [location for location in self._index.to_zero if location.segment == number]
         try:

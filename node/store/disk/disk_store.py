@@ -73,6 +73,11 @@ class DiskStore:
         entries_max: int,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
+        """Create a store of at most `entries_max` entries without any I/O.
+
+        `open_directory` runs on the writer thread after `start` and is retried if it fails. `capacity_bytes` includes
+        the access history files. Closing the store also closes `threads`.
+        """
         self.capacity_bytes = capacity_bytes
         self.last_error: str | None = None
         """A description of the current disk failure, or None if the disk is healthy."""
@@ -352,9 +357,7 @@ class DiskStore:
         try:
             await self._threads.write(self._files.save_history, packed)
         except OSError as error:
-            if not is_disk_full(
-                error
-            ):  # On a full disk the existing segments still work, and only the history is lost.
+            if not is_disk_full(error):  # On a full disk, only the history is lost.
                 self._record_failure("be written to", error)
         else:
             self._history_bytes = len(packed)
@@ -372,6 +375,7 @@ class DiskStore:
 
     @property
     def _has_work(self) -> bool:
+        """Whether anything remains to be written, zeroed or synced."""
         return bool(self._dirty or self._has_writes or self._has_slots_to_zero)
 
     async def _wait_for_work(self) -> None:
@@ -386,7 +390,10 @@ class DiskStore:
                 await _wait_for_event(self._urgent, BATCH_S)
 
     async def _write_batch(self) -> None:
-        """Allocate slots for the oldest queued entries, write them and add them to the index."""
+        """Allocate slots for the oldest queued entries, write them and add them to the index.
+
+        Queued deletes are applied too. An entry that cannot be written is dropped along with its previous value.
+        """
         assert self._files is not None
         assert self._allocator is not None
         pending = self._queue.peek_batch(min(BATCH_BYTES, self.capacity_bytes // 8))
@@ -427,6 +434,7 @@ class DiskStore:
             self._queue.mark_done(key, put)
 
     async def _zero_freed_slots(self) -> None:
+        """Zero about `ZERO_BYTES` of freed slots without syncing. A failure sets `last_error` and keeps the backlog."""
         assert self._files is not None
         locations = self._index.next_to_zero(ZERO_BYTES)
         self._dirty.update(dict.fromkeys(location.segment for location in locations))
@@ -438,7 +446,10 @@ class DiskStore:
             self._index.mark_zeroed(locations)
 
     async def _sync(self, written: int) -> None:
-        """Sync modified segments, free superseded records and mark writes up to number `written` as synced."""
+        """Sync modified segments, free superseded records and mark writes up to queue number `written` as synced.
+
+        If the sync fails, the unsynced entries are dropped and `last_error` is set.
+        """
         assert self._files is not None
         dirty, self._dirty = self._dirty, {}
         unsynced, replaced = self._index.begin_sync()
@@ -500,6 +511,8 @@ class DiskStore:
 
 
 class _ScanResult(NamedTuple):
+    """The contents of a directory at startup. `stale` slots need erasing, and `accesses` holds sequence numbers."""
+
     files: SegmentFiles
     segments: list[Segment]
     live: list[ScannedRecord]
@@ -508,7 +521,10 @@ class _ScanResult(NamedTuple):
 
 
 def _scan_directory(open_directory: Callable[[], Directory], capacity_bytes: int) -> _ScanResult:
-    """Open the directory and read its segments, record headers and access history. Raises `OSError`."""
+    """Open the directory and read its segments, record headers and access history. Raises `OSError` on failure.
+
+    Segments beyond `capacity_bytes` are deleted, and corrupt ones are quarantined.
+    """
     directory = open_directory()
     try:
         files = SegmentFiles(directory)

@@ -39,7 +39,7 @@ class Directory(Protocol):
         """Return the sorted names of the regular files."""
 
     def create(self, name: str, nbytes: int) -> File:
-        """Create a zero-filled file and reserve its disk space."""
+        """Create a zero-filled file and reserve its disk space. Raises `FileExistsError` if the name is taken."""
 
     def open(self, name: str) -> File:
         """Open an existing file for reading and writing."""
@@ -61,6 +61,8 @@ class Directory(Protocol):
 
 
 class _RealFile:
+    """A `File` that owns a descriptor and closes it when the last reference is dropped."""
+
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self.nbytes = os.fstat(descriptor).st_size
@@ -113,6 +115,10 @@ class RealDirectory:
             return sorted(entry.name for entry in entries if entry.is_file(follow_symlinks=False))
 
     def create(self, name: str, nbytes: int) -> File:
+        """Create a preallocated file, removing it if allocation fails.
+
+        Raises `FileExistsError` if the name is taken.
+        """
         descriptor = self._open(name, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
             os.posix_fallocate(descriptor, 0, nbytes)
@@ -123,6 +129,7 @@ class RealDirectory:
             raise
 
     def open(self, name: str) -> File:
+        """Open an existing file for reading and writing. Raises `OSError` unless it is a regular file."""
         # Without O_NONBLOCK, a FIFO placed here would block startup forever.
         descriptor = self._open(name, os.O_RDWR | os.O_NONBLOCK)
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):

@@ -30,7 +30,7 @@ class FrameFile:
         return self._file.nbytes - self._end
 
     def read(self) -> Iterator[bytes]:
-        """Yield frames up to the first invalid one, where appending will continue."""
+        """Yield frame bodies up to the first invalid frame. Exhaust this before appending to an existing file."""
         while self.free_bytes >= _HEADER.size:
             length, checksum = _HEADER.unpack(self._file.read(_HEADER.size, self._end))
             if not 0 < length <= self.free_bytes - _HEADER.size:

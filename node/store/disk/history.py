@@ -40,7 +40,7 @@ class AccessHistory:
         return len(self._accesses)
 
     def record(self, sequence: int, now: float) -> None:
-        """Record an access to the entry with this record sequence number."""
+        """Record an access to the entry with this sequence number, at most once per `COALESCE_WINDOW_S` window."""
         if now - self._window_start >= COALESCE_WINDOW_S:
             self._seen_in_window.clear()
             self._window_start = now
@@ -57,7 +57,10 @@ class AccessHistory:
         return _MAGIC + xxhash.xxh3_64_digest(body) + body
 
     def score(self, sequences: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
-        """Return a decayed access count for each entry. The half-life is a quarter of the history's length."""
+        """Return a decayed access count for each sequence number.
+
+        The half-life is a quarter of the history's length.
+        """
         half_life = max(1.0, len(self._accesses) / 4)
         ages = np.arange(len(self._accesses))[::-1]
         unique, inverse = np.unique(np.array(self._accesses, np.int64), return_inverse=True)

@@ -176,7 +176,7 @@ class DiskIndex:
         return True
 
     def drop(self, key: bytes) -> None:
-        """Drop the entry of `key`, if there is one."""
+        """Remove `key` if it is present, schedule the erasure of its slots and call `on_drop`."""
         if key in self.entries:
             self._policy.remove(key)
             self._remove_entry(key)
@@ -220,7 +220,7 @@ class DiskIndex:
             self._replaced[key] = [location for location in locations if location.segment != number]
 
     def begin_sync(self) -> tuple[dict[bytes, Entry], list[SlotLocation]]:
-        """Return and reset the unsynced entries and the superseded slots that can be freed after the sync."""
+        """Return and reset (unsynced entries by key, superseded slots). Pass the slots to `release` after the sync."""
         unsynced, self._unsynced = self._unsynced, {}
         replaced, self._replaced = self._replaced, {}
         return unsynced, [location for locations in replaced.values() for location in locations]

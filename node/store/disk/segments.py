@@ -67,7 +67,7 @@ class SegmentFiles:
     # Startup
 
     def load(self, capacity_bytes: int) -> tuple[list[Segment], list[ScannedRecord], list[SlotLocation]]:
-        """Open the newest segments that fit, and delete the rest.
+        """Open the newest segments that fit in `capacity_bytes`, quarantine corrupt ones and delete the rest.
 
         Returns the segments, their records, and the free slots that still contain data.
         """

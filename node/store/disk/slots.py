@@ -130,7 +130,11 @@ class SlotTable:
         self._next = max(self._next, number + 1)
 
     def find_drainable(self, slot_bytes: int, exclude: Container[int] = ()) -> int | None:
-        """Return the emptiest segment of a different slot size whose entries fit into other segments, or None."""
+        """Return the number of the emptiest segment whose entries fit into other segments, or None if there is none.
+
+        Segments with slots of `slot_bytes`, the size that needs space, and segment numbers in `exclude` are never
+        chosen.
+        """
         best: tuple[int, int] | None = None
         for size, numbers in self._with_free_slots.items():
             if size == slot_bytes or not numbers:
@@ -157,7 +161,7 @@ class SlotTable:
         return None
 
     def reserve_larger(self, slot_bytes: int, key: bytes) -> SlotLocation | None:
-        """Reserve a slightly larger slot for `key`, or return None if none is free."""
+        """Reserve a slot up to 1/8 larger than `slot_bytes` for `key`, or return None if none is free."""
         sizes = [size for size, numbers in self._with_free_slots.items() if numbers and slot_bytes < size]
         if not sizes or min(sizes) > slot_bytes * _OVERSIZE_RATIO_MAX:
             return None
@@ -196,7 +200,7 @@ class SlotTable:
     def check(self) -> None:
         """Assert that the bookkeeping is consistent."""
         assert self.allocated_bytes == sum(segment.layout.nbytes for segment in self._segments.values())
-        assert self.occupied_bytes == sum(it.used * it.layout.slot_bytes for it in self._segments.values())
+        assert self.occupied_bytes == sum(state.used * state.layout.slot_bytes for state in self._segments.values())
         for number, segment in self._segments.items():
             assert sorted(segment.free) == [slot for slot, key in enumerate(segment.keys) if key is None]
             assert (number in self._with_free_slots[segment.layout.slot_bytes]) == bool(segment.free)

@@ -107,7 +107,11 @@ class Arena:
         return self._copy_to_slot(payload, slot) if slot is not None else None
 
     def allocate_receive_buffer(self, size: int, resident_max: int) -> memoryview:
-        """Return a receive buffer of `size` bytes, from the arena if possible and otherwise from the heap."""
+        """Return a receive buffer of `size` bytes.
+
+        It comes from the heap if it exceeds `RECEIVE_IN_PLACE_BYTES_MAX` or the arena cannot supply it within
+        `resident_max` resident bytes.
+        """
         slot = self.allocate(size, resident_max) if size <= RECEIVE_IN_PLACE_BYTES_MAX else None
         return slot.data if slot is not None else allocate_uninitialized(size)
 
@@ -160,7 +164,11 @@ class Arena:
         self._extents.check()
 
     def allocate(self, size: int, resident_max: int, *, is_moving: bool = False) -> _Slot | None:
-        """Return a writable, reference-counted slot of `size` bytes, or None if it does not fit."""
+        """Return a writable, reference-counted slot of `size` bytes, or None if it does not fit.
+
+        `resident_max` limits the arena's resident bytes. `is_moving` selects the largest hole, so that relocated
+        payloads are adjacent.
+        """
         self._collect()
         start = self._extents.allocate(size, resident_max, from_largest=is_moving)
         if start is None:

@@ -150,7 +150,7 @@ class MemoryStore:
         return list(map(self._payloads.get, keys))
 
     def touch(self, key: bytes) -> None:
-        """Report an access that did not come from a request to the eviction policy. Unknown keys are ignored."""
+        """Report an access to the eviction policy only, bypassing `accesses.on_flush`. Unknown keys are ignored."""
         if key in self._payloads:
             self.accesses.flush()
             self._policy.hit(key)
@@ -158,7 +158,8 @@ class MemoryStore:
     def put(self, payload: Payload, hints: EvictionHints = NO_HINTS) -> bool:
         """Store or overwrite an entry, evicting others as needed. Returns False if it cannot fit.
 
-        The eviction policy receives `hints`, plus a sketch of the features if it requires one.
+        Any previous value is removed even on failure. The eviction policy receives `hints`, plus a sketch of the
+        features if it requires one.
         """
         key = payload.key.packed
         self.accesses.flush()
@@ -258,7 +259,10 @@ class MemoryStore:
     # Internals
 
     def _resident_max(self, entries: int, capacity_bytes: int | None = None) -> int:
-        """Return the bytes available for payloads after subtracting the overhead of `entries` entries."""
+        """Return the bytes left for payloads after the overhead of `entries` entries.
+
+        `capacity_bytes` defaults to the effective limit, which exceeds the capacity while the store shrinks.
+        """
         return (self._ceiling if capacity_bytes is None else capacity_bytes) - entries * self._allocator.entry_bytes
 
     def _place(self, payload: Payload) -> Payload | None:
@@ -271,9 +275,7 @@ class MemoryStore:
             if not self._payloads or self._is_mostly_pinned():
                 return None
             if may_compact and self._is_fragmented() and self._compact():
-                may_compact = (
-                    False  # Compact once per eviction, because payloads that are still referenced cannot move.
-                )
+                may_compact = False  # Compact once per eviction, since referenced payloads cannot move.
                 continue
             self._evict("capacity")
             may_compact = True

@@ -62,11 +62,13 @@ class MemoryMonitor:
 
 
 def _read_cgroup_v2_limit(directory: Path) -> MemoryLimit | None:
+    """Return a v2 cgroup's usage and the lower of its two limits, or None if it is unlimited or unreadable."""
     # Above `high` the kernel throttles the process.
     return _read_cgroup_limit(directory, ("memory.max", "memory.high"), "memory.current", "")
 
 
 def _read_cgroup_v1_limit(directory: Path) -> MemoryLimit | None:
+    """Return a v1 cgroup's limit and usage, or None if it is unlimited or unreadable."""
     return _read_cgroup_limit(directory, ("memory.limit_in_bytes",), "memory.usage_in_bytes", "total_")
 
 
@@ -75,7 +77,7 @@ def _read_cgroup_limit(
 ) -> MemoryLimit | None:
     """Return a cgroup's limit and unreclaimable usage, or None if it is unlimited or unreadable.
 
-    `prefix` is prepended to the field names in memory.stat.
+    The lowest value in `limit_files` applies. `prefix` is prepended to the field names in memory.stat.
     """
     values = [number for name in limit_files if (number := _read_int(directory / name)) is not None]
     limit = min(values, default=_UNLIMITED)
@@ -99,7 +101,7 @@ def _parse_cgroup_paths(text: str) -> dict[str, PurePosixPath]:
 
 
 def _walk_ancestors(mounted: Path, path: PurePosixPath) -> Iterator[Path]:
-    """Yield the visible directories of a cgroup and its ancestors.
+    """Yield the visible directories of cgroup `path` and its ancestors under `mounted`, innermost first.
 
     A container may see the host's path while only its own cgroup is mounted. In that case, only the mount point is
     yielded.

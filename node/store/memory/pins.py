@@ -26,7 +26,10 @@ class PinTable:
         """Each client's page and its pin budget in bytes."""
 
     def register(self, client: object, page: memoryview) -> None:
-        """Grant `client` half of the remaining pin budget. It writes its pins to `page` as u64 words."""
+        """Grant `client` half of the remaining pin budget. It writes its pins to `page` as u64 words.
+
+        Does nothing if the client is already registered or the C extension is missing.
+        """
         if client not in self.clients and native.is_built:  # Memory fences require the C extension.
             budget = self._available_bytes // 2
             self._available_bytes -= budget

@@ -65,7 +65,7 @@ class MemoryResizer:
         await self._shrink_to_fit()  # Payloads that were being sent last time may have been released.
 
     def _resize(self, capacity_bytes: int, reason: str) -> None:
-        """Set the store's capacity and call `on_resized`."""
+        """Set the store's capacity and call `on_resized`. The evictions that follow are counted under `reason`."""
         self._memory.resize(capacity_bytes, reason)
         if self.on_resized is not None:
             self.on_resized(capacity_bytes)
