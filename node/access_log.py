@@ -78,6 +78,7 @@ class AccessLog:
             self._thread.join(CLOSE_TIMEOUT_S)
 
     def _write_loop(self) -> None:
+        """Write the buffered rows every `WRITE_INTERVAL_S`, and once more after `close`."""
         while not self._closing.wait(WRITE_INTERVAL_S):
             self.write()
         self.write()
@@ -137,6 +138,7 @@ class AccessLog:
         return self._path.with_suffix(f".1{self._path.suffix}")
 
     def _rotate(self) -> None:
+        """Rename the log to `NAME.1.csv`, replacing any previous one, and reset the last timestamp."""
         if self._path.exists():
             self._path.replace(self._rotated_path)
         self._last = 0.0

@@ -96,6 +96,7 @@ async def build_machine(
 
 
 def _create_write_log(identity: Identity) -> WriteLog | None:
+    """Create the tombstone log, importing any from older releases. Return None without a data directory."""
     if identity.data_dir is None:
         return None
     legacy = read_removals_file(identity.data_dir / "removals.msgpack")
@@ -146,7 +147,7 @@ def _load_conversions(config: Config) -> list[Conversion]:
 
 
 def _create_network(keys: Sequence[ClusterKey], node: str, stats: Stats) -> Network:
-    """Create a TLS network if there are cluster keys, otherwise a plain TCP network."""
+    """Create a TLS network for the node ID `node` if there are cluster keys, otherwise a plain TCP network."""
     if not keys:
         return TcpNetwork()
     from ..common.network.certificates import create_tls_contexts  # Lazy, because cryptography takes 16 MB.

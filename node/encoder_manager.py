@@ -75,7 +75,7 @@ class EncoderManager:
         if own is not None and own.known is not None:
             versions.registry.set_local(own.known.identity, own.known.shape)
 
-    # -- local encoder - -----------------------------------------------------------------------------------------
+    # -- local encoder -------------------------------------------------------------------------------------------
 
     @property
     def state(self) -> str:
@@ -166,7 +166,7 @@ class EncoderManager:
             _log.warning("%s", warning)
         return warning
 
-    # -- usage tracking -- -----------------------------------------------------------------------------------------
+    # -- usage tracking -------------------------------------------------------------------------------------------
 
     async def refresh_usage(self) -> None:
         """Query which encoders the members run or store, to resolve ambiguous names. Recent results are reused."""

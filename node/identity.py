@@ -127,6 +127,7 @@ class IdentityLock:
     """An identity whose data directory stays locked until `release` is called or the process exits."""
 
     def __init__(self, identity: Identity, marks: HardwareFingerprint, lock: int | None) -> None:
+        """Take ownership of `lock`, the lock file's descriptor, which is None without a data directory."""
         self.identity = identity
         self._marks = marks
         self._lock = lock
@@ -252,7 +253,11 @@ def _inspect_slot(root: Path, number: int, marks: HardwareFingerprint) -> _Slot 
 
 
 def _load_or_create(directory: Path, slot: int, marks: HardwareFingerprint, lock: int) -> IdentityLock:
-    """Load the identity in a locked directory, or create one if it is missing or belongs to another machine."""
+    """Load the identity in `directory`, or create one if it is missing or belongs to another machine.
+
+    The result owns the descriptor `lock` and is saved with a new boot ID. Raises `OSError` if a new node ID cannot be
+    saved.
+    """
     stored = _read_node_file(directory)
     inode = directory.stat().st_ino
     if stored is None:
@@ -285,7 +290,10 @@ def _load_or_create(directory: Path, slot: int, marks: HardwareFingerprint, lock
 
 
 def _is_copy(stored: _NodeFile, local: HardwareFingerprint, inode: int, slot: int) -> bool:
-    """Return whether the data directory was copied from another machine and needs a new ID."""
+    """Return whether the data directory was copied from another machine and needs a new ID.
+
+    If the fingerprints are inconclusive, a default `slot` or a changed directory `inode` counts as a copy.
+    """
     match detect_origin(stored.marks, local):
         case DirectoryOrigin.HERE:
             return False
@@ -309,6 +317,7 @@ def _read_node_file(directory: Path) -> _NodeFile | None:
 
 
 def _open_lock(directory: Path) -> int:
+    """Open or create the directory's lock file and return its descriptor, without locking it."""
     return os.open(directory / _LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
 
 
@@ -363,6 +372,7 @@ def _is_serial(text: str) -> bool:
 
 
 def _hash_identifiers(values: Iterable[str]) -> tuple[str, ...]:
+    """Return up to `IDENTIFIERS_MAX` distinct, truncated hashes of `values`, in sorted order."""
     # Without the prefix, a precomputed table of MAC addresses would reveal them.
     return tuple(sorted({sha256(f"edgecache {value}".encode()).hexdigest()[:16] for value in values})[:IDENTIFIERS_MAX])
 
@@ -376,6 +386,7 @@ def _read_text(path: Path) -> str:
 
 
 def _list_directory(directory: Path) -> list[Path]:
+    """Return the sorted entries of `directory`, or an empty list if it is unreadable."""
     try:
         return sorted(directory.iterdir())
     except OSError:

@@ -67,7 +67,10 @@ class Invalidator:
         self._checked: set[tuple[int, bytes]] = set()  # (pending version's counter, encoder) pairs already checked
 
     async def clear(self, name: str, *, by: str = "") -> int:
-        """Delete the features, links and thumbnails of all versions of an encoder, and return the number of copies."""
+        """Delete the features, links and thumbnails of all versions of encoder `name` across the cluster.
+
+        `by` names the user in logs. Returns the number of copies dropped.
+        """
         _log.info("clearing %s, requested by %s", name, by or "an unknown user")
         known = dict.fromkeys([*self._versions.registry.known(), *(await self._store.encoders_in_cloud() or ())])
         encoders = [each for encoder in known if encoder.name == name for each in with_derived(encoder)]
@@ -80,7 +83,7 @@ class Invalidator:
         await asyncio.gather(self._sender.clear_legacy(digests), self._persistence.save_writes())
         return dropped
 
-    # -- current versions - ------------------------------------------------------------------------------------------
+    # -- current versions -------------------------------------------------------------------------------------------
 
     async def invalidate(
         self, name: str, version: str, *, immediately: bool = False, by: str = ""

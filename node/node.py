@@ -86,6 +86,7 @@ _log = logging.getLogger(__name__)
 
 
 def _create_memory_tier(settings: Settings, shared: SharedMemory | None) -> MemoryStore:
+    """Create the memory tier with the configured size and eviction policy, backed by `shared` if it is given."""
     policy = POLICIES[settings.eviction](settings.memory_bytes)
     return MemoryStore(settings.memory_bytes, policy, Arena(settings.memory_bytes, shared=shared))
 
@@ -339,7 +340,7 @@ class Node:
         self._tasks.append(asyncio.ensure_future(self.resizer.watch()))
 
     async def _listen(self) -> None:
-        """Bind the peer port for TCP and, except on a cloud node, for UDP."""
+        """Bind the peer port for TCP and, except on a cloud node, for UDP. Raises `OSError` on failure."""
         for attempt in range(1, BINDS_MAX + 1):
             self._server = await self._machine.network.listen(self.inbound.create_protocol, self._settings.peer_listen)
             self._introduction.set_listen_address(self._server.address)

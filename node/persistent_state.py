@@ -89,7 +89,10 @@ class PersistentState:
         self.has_caught_up.set()
 
     async def catch_up(self, is_syncing: Callable[[], bool]) -> None:
-        """Wait for the initial sync if there may be other members. The wait times out, since all may be offline."""
+        """Wait for the initial sync if there may be other members, and then set `has_caught_up`.
+
+        The wait times out, since all members may be offline, but it is extended while `is_syncing()` is true.
+        """
         peers = self.peers()
         if self._expects_others or peers:
             # While this node was down, another version may have become current, or a user may have removed features.
@@ -105,6 +108,7 @@ class PersistentState:
             await self._wait_for_peers(left_s)
 
     async def _wait_for_peers(self, timeout_s: float) -> None:
+        """Wait for the initial sync, returning normally if `timeout_s` passes first."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.has_caught_up.wait(), timeout_s)
 
@@ -141,6 +145,7 @@ class PersistentState:
         return self._write_log is None or await self._write_log.save(self._flush_store)
 
     async def _flush_store(self) -> bool:
+        """Flush the disk tier, if there is one. Return False if that fails or the disk has not been checked yet."""
         return self._store.disk is None or (self._sweep.is_disk_checked and await self._store.flush())
 
     async def save(self) -> None:

@@ -145,6 +145,7 @@ async def _serve(
 
 
 def _start_access_log(config: Config, identity: Identity) -> AccessLog | None:
+    """Create the access log and start its writer thread, or return None if no log is configured."""
     if config.access_log is None:
         return None
     from .access_log import AccessLog
@@ -155,6 +156,7 @@ def _start_access_log(config: Config, identity: Identity) -> AccessLog | None:
 
 
 def _node_name(config: Config, identity: Identity) -> str:
+    """Return the configured display name, or else one derived from the hostname."""
     return config.name or _default_name(identity.slot)
 
 
@@ -277,6 +279,7 @@ def _apply_role(config: Config) -> Config:
 
 
 def _to_loopback(address: Address) -> Address:
+    """Return `address` if it is a loopback address, or else 127.0.0.1 with the same port."""
     return address if is_loopback(address[0]) else ("127.0.0.1", address[1])
 
 

@@ -95,12 +95,14 @@ def cloud_node_address(url: str) -> Address | None:
 
 
 def _parse_text(value: object) -> str:
+    """Return `value` if it is a non-empty, printable string."""
     if not isinstance(value, str) or not value or not value.isprintable():
         raise InvalidValue(f"{value!a}: expected printable text")
     return value
 
 
 def _parse_name(value: object) -> str:
+    """Validate a node or cluster name: printable text of up to `NAME_BYTES_MAX` bytes."""
     text = _parse_text(value)
     if len(text.encode()) > NAME_BYTES_MAX:
         raise InvalidValue(f"name of {len(text.encode())} bytes: at most {NAME_BYTES_MAX}")
@@ -121,6 +123,7 @@ def _parse_max_age(value: object) -> float | None:
 
 
 def _parse_cloud_url(value: object) -> str:
+    """Validate the URL of an object store or a cloud node, and return it unchanged."""
     url = _parse_text(value)
     if cloud_node_address(url) is None:
         try:
@@ -146,6 +149,7 @@ def _parse_role(value: object) -> str:
 
 
 def _parse_bool(value: object) -> bool:
+    """Accept a bool, 1/0, true/false, yes/no or on/off, ignoring case. An empty string is False."""
     if isinstance(value, bool):
         return value
     if isinstance(value, str) and value.lower() in ("1", "true", "yes", "on"):
@@ -156,6 +160,7 @@ def _parse_bool(value: object) -> bool:
 
 
 def _parse_memory_size(value: object) -> int:
+    """Parse an integer or a size such as `512MiB` into bytes, from `MEMORY_BYTES_MIN` to `MEMORY_BYTES_MAX`."""
     size = value if isinstance(value, int) and not isinstance(value, bool) else parse_size(_parse_text(value))
     if size < MEMORY_BYTES_MIN:
         raise InvalidValue(f"{value!a}: at least {MEMORY_BYTES_MIN} bytes")
@@ -165,6 +170,7 @@ def _parse_memory_size(value: object) -> int:
 
 
 def _parse_disk_size(value: object) -> int:
+    """Parse an integer or a size such as `8GiB` into bytes: at least `DISK_BYTES_MIN`, or 0 for no disk tier."""
     size = value if isinstance(value, int) and not isinstance(value, bool) else parse_size(_parse_text(value))
     if size != 0 and size < DISK_BYTES_MIN:
         raise InvalidValue(f"{value!a}: at least {DISK_BYTES_MIN} bytes, or 0 for no disk")
@@ -184,6 +190,7 @@ def _parse_eviction(value: object) -> str:
 
 
 def _parse_seeds(value: object) -> tuple[Address, ...]:
+    """Parse peer addresses from a list or a comma-separated string."""
     items = value.split(",") if isinstance(value, str) else value
     if not isinstance(items, list):
         raise InvalidValue(f"{value!a}: expected a list of HOST:PORT")
@@ -191,6 +198,7 @@ def _parse_seeds(value: object) -> tuple[Address, ...]:
 
 
 def _parse_seed(text: str) -> Address:
+    """Parse `HOST:PORT` with a nonzero port. A bare IPv4 address gets `PEER_PORT`."""
     address = parse_address(_with_port(text, PEER_PORT))
     if address[1] == 0:
         raise InvalidValue(f"{text[:80]!a}: expected the port of a peer, from 1 to 65535")
@@ -198,6 +206,7 @@ def _parse_seed(text: str) -> Address:
 
 
 def _parse_host_names(value: object) -> tuple[str, ...]:
+    """Parse and normalize hostnames from a list or a comma-separated string."""
     items = value.split(",") if isinstance(value, str) else value
     if not isinstance(items, list):
         raise InvalidValue(f"{value!a}: expected a list of names")
@@ -216,6 +225,7 @@ def _parse_host_name(text: str) -> str:
 
 
 def _parse_replicas(value: object) -> int:
+    """Parse an integer from 1 to `REPLICAS_MAX`."""
     text = str(value)
     if not (text.isascii() and text.isdigit() and len(text) <= 4 and 1 <= int(text) <= REPLICAS_MAX):
         raise InvalidValue(f"{value!a}: expected a number from 1 to {REPLICAS_MAX}")
@@ -234,6 +244,7 @@ def _parse_group(value: object) -> int:
 
 
 def _parse_energy(value: object) -> EnergyPrices:
+    """Parse three comma-separated numbers: seconds per joule, joules per byte and joules per encode."""
     try:
         per_joule, per_byte, per_encode = (float(part) for part in _parse_text(value).split(","))
     except ValueError:
@@ -250,6 +261,7 @@ def _parse_log_format(value: object) -> str:
 
 
 def _parse_access_log_path(value: object) -> Path:
+    """Parse a path that must end in `.csv`."""
     path = _parse_path(value)
     if path.suffix.lower() != ".csv":
         raise InvalidValue(f"{value!a}: expected a name that ends in .csv")
@@ -257,6 +269,7 @@ def _parse_access_log_path(value: object) -> Path:
 
 
 def _parse_listen(value: object) -> Address:
+    """Parse `HOST:PORT`. A bare IPv4 address gets `HTTP_PORT`."""
     return parse_address(_with_port(_parse_text(value), HTTP_PORT))
 
 
@@ -265,6 +278,7 @@ def _parse_peer_listen(value: object) -> Address:
 
 
 def _parse_advertise(value: object) -> Address:
+    """Parse `HOST:PORT`, rejecting port 0 and wildcard hosts, which peers cannot dial."""
     host, port = parse_address(_parse_text(value))
     if port == 0 or host in WILDCARD_HOSTS:
         raise InvalidValue(f"{value!a}: expected an address at which other devices reach this node")
@@ -272,6 +286,7 @@ def _parse_advertise(value: object) -> Address:
 
 
 def _parse_path(value: object) -> Path:
+    """Parse a path and expand a leading `~`. The path need not exist."""
     path = Path(_parse_text(value))
     try:
         return path.expanduser()
@@ -280,6 +295,7 @@ def _parse_path(value: object) -> Path:
 
 
 def _parse_paths(value: object) -> tuple[Path, ...]:
+    """Parse paths from a list or a string separated by `os.pathsep`."""
     items = value.split(os.pathsep) if isinstance(value, str) else value
     if not isinstance(items, list):
         raise InvalidValue(f"{value!a}: expected a list of files")

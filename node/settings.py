@@ -61,7 +61,7 @@ class Settings:
     spares_disk: bool = False
     """Whether features are written to disk only on their second access."""
     is_secured: bool = False
-    """Whether `network` accepts only peers with the cluster key."""
+    """Whether `Machine.network` accepts only peers with the cluster key."""
     is_cloud: bool = False
     """Whether this is a cloud node, which serves incoming connections and has no members."""
     prices: EnergyPrices = LATENCY_ONLY

@@ -50,7 +50,10 @@ def describe_cluster(
     listens: Address,
     has_mdns: bool,
 ) -> dict[str, Any]:
-    """Return the body of GET /v1/cluster (`api.ClusterInfo`). `local_member` describes this node."""
+    """Return the body of GET /v1/cluster (`api.ClusterInfo`).
+
+    `local_member` describes this node, `name` is the cluster name, and `listens` is the configured peer address.
+    """
     own = versions.registry.own
     return {
         "node": {

@@ -132,7 +132,11 @@ async def defer_continue(request: web.Request) -> web.StreamResponse | None:
 async def _read_body(
     request: web.Request, bytes_max: int, on_progress: Callable[[int], Awaitable[None]] | None = None
 ) -> bytes:
-    """Read the whole body. `on_progress` receives the size so far and may wait in order to apply backpressure."""
+    """Read the whole body, first sending 100 Continue if the client expects it.
+
+    `on_progress` receives the size so far and may wait in order to apply backpressure. Raises `Problem` if the body
+    exceeds `bytes_max` (413) or arrives too slowly (408).
+    """
     if hdrs.EXPECT in request.headers and request.version >= HttpVersion11:
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         request.writer.output_size = 0  # Keep aiohttp from counting this as part of the final response.

@@ -98,7 +98,11 @@ class EmbeddingsApi:
     async def _embed_one(
         self, request: web.Request, query: FeatureQuery, dimensions: int | None, index: int, file: bytes
     ) -> NDArray[np.float32]:
-        """Return the normalized mean token of `file`. `index` identifies the input in error messages."""
+        """Return the normalized mean token of the image or text in `file`, encoding it on a miss.
+
+        `index` identifies the input in error messages. Raises `InvalidValue` if the input is invalid, or if
+        `dimensions` is given and differs from the encoder's.
+        """
         try:
             found = await self._features.get_or_encode(
                 request, file, await offload_if_large(len(file), digest_of, file), query

@@ -256,10 +256,12 @@ class FeaturesApi:
     # -- shared steps -------------------------------------------------------------------------------------------
 
     def _log_requests(self, query: FeatureQuery, digests: Iterable[bytes]) -> None:
+        """Record requests for `digests` in the access log, if there is one."""
         if self._access_log is not None:
             self._access_log.record_requests(map(query.storage_digest, digests))
 
     def _log_misses(self, query: FeatureQuery, digests: Iterable[bytes]) -> None:
+        """Mark `digests` as misses, so that the access log does not count the uploads that follow as requests."""
         if self._access_log is not None:
             self._access_log.record_misses(map(query.storage_digest, digests))
 
@@ -374,7 +376,10 @@ async def _send_features(
     started: float,
     extra_headers: dict[str, str],
 ) -> web.StreamResponse:
-    """Stream the features to the client, or respond with 304 to a GET whose ETag matches."""
+    """Stream the features to the client, or respond with 304 to a GET whose ETag matches.
+
+    `digest` comes from the request. `started` is the lookup's start by `time.perf_counter`, for Server-Timing.
+    """
     if media_type == MediaType.PAYLOAD:
         found = replace(found, payload=convert_for_client(request, found.payload))
     headers = feature_headers(found, digest, media_type) | extra_headers

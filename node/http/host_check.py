@@ -41,7 +41,7 @@ def allowed_hosts(names: Iterable[str]) -> frozenset[str]:
     """Return the machine's host names and `names` in lowercase, each with and without `.local`."""
     machine = socket.gethostname()
     known = {"localhost", machine, machine.partition(".")[0], *names}
-    return frozenset(media_type for name in known if name for media_type in (name.lower(), f"{name.lower()}.local"))
+    return frozenset(host for name in known if name for host in (name.lower(), f"{name.lower()}.local"))
 
 
 def is_allowed_host(host: str, allowed: frozenset[str]) -> bool:

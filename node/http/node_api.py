@@ -27,9 +27,9 @@ class NodeApi(Protocol):
         """
 
     async def fetch_cloud_encoders(self, name: str | None, version: str | None) -> bool | None:
-        """Query the cloud for matching encoders, where None matches anything.
+        """Register the cloud tier's encoders that match `name` and `version`. None matches anything.
 
-        Returns whether the cloud knows one, or None if it does not respond.
+        Returns whether any encoder was new, or None if the cloud did not respond.
         """
 
     async def wait_for_initial_sync(self) -> None:

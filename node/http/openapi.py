@@ -298,7 +298,10 @@ def _get_path(
     problems: tuple[int, ...] = (401,),
     errors: Callable[[tuple[int, ...]], _Json] | None = None,
 ) -> _Json:
-    """Describe a path that supports GET and HEAD."""
+    """Describe a path that supports GET and HEAD, with the operation ID `name`.
+
+    `problems` lists its error statuses besides 403. `errors` describes them, by default as problem details.
+    """
     responses = successes | (errors or _problem_refs)((403, *problems))
     return {
         "get": {"operationId": name, "summary": summary, "responses": responses},
@@ -341,6 +344,7 @@ def _head_responses() -> _Json:
 
 
 def _put_responses() -> _Json:
+    """Describe the 201 response to PUT /v1/features/DIGEST."""
     schema = _ref(api.Stored)
     return {"201": {"description": "Stored", "content": {"application/json": {"schema": schema}}}}
 

@@ -165,6 +165,7 @@ def _parse_namespace(texts: Sequence[str]) -> Namespace | None:
 
 
 def _parse_bool(name: str, text: str) -> bool:
+    """Parse the parameter `name` as `true` or `false`. Raises `InvalidValue` otherwise."""
     if text not in ("true", "false"):
         raise InvalidValue(f"{name} {_quote(text)}: expected true or false")
     return text == "true"

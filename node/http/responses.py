@@ -241,6 +241,7 @@ def _iter_values(payload: Payload, float_type: FloatType) -> Iterator[memoryview
 
 
 def _to_little_endian(values: NDArray[Any]) -> memoryview:
+    """Return `values` as contiguous little-endian bytes, copying only if necessary."""
     return np.ascontiguousarray(values, values.dtype.newbyteorder("<")).data.cast("B")
 
 

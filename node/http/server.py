@@ -70,6 +70,7 @@ class _Runner(web.AppRunner):
         self._connections_max = connections_max
 
     async def _make_server(self) -> web.Server:
+        """Wrap aiohttp's server, disabling the fast path with a warning if aiohttp lacks a required member."""
         server = await super()._make_server()
         fast_path, probe = self.app.get(FAST_PATH), server()
         if missing := [name for name in FAST_PATH_MEMBERS if not hasattr(probe, name)]:
@@ -90,11 +91,13 @@ class _Server(web.Server):
         self._first_request_timers: dict[web.RequestHandler, asyncio.TimerHandle] = {}
 
     def __call__(self) -> web.RequestHandler:
+        """Create the protocol for a new connection."""
         if self._fast_path is None:
             return _Connection(self, **self._options)
         return _FastPathConnection(self, self._fast_path, **self._options)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
+        """Start the first-request timeout, or send a 503 and close the connection if it is over the limit."""
         super().connection_made(handler, transport)
         loop = asyncio.get_running_loop()
         if len(self.connections) > self._connections_max:

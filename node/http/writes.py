@@ -108,7 +108,11 @@ class WritesApi:
         return json_response(result, status=201, headers=headers)
 
     async def _put_link(self, digest: bytes, query: FeatureQuery, is_fill: bool) -> web.StreamResponse:
-        """Store a link that lets requests for `digest` reuse the features of `query.reused_from`."""
+        """Store a link that lets requests for `digest` reuse the features of `query.reused_from`.
+
+        With `is_fill`, a new link goes only to its replicas. Raises `InvalidValue` in a namespace, or if the query
+        lacks `reuse` or `reused_from`.
+        """
         if query.reused_from is None or query.reuse is None:
             raise InvalidValue("A link requires both reused_from=DIGEST and reuse=COSINE.")
         if query.namespace is not None:

@@ -85,14 +85,14 @@ class BatchLookup:
         self._stats.requests += len(unique)
         found: dict[FeatureKey, FoundFeatures] = {}
         pending: Sequence[FeatureKey] = unique
-        facts = self._streams.eviction_hints(stream)
+        hints = self._streams.eviction_hints(stream)
         # Return partial results by the deadline instead of waiting for a hung node.
         deadline = self._now() + wait_s if wait_s else math.inf
 
         async def attempt() -> None:
             nonlocal pending
             try:
-                found.update(await self._search_tiers(pending, scope, min_fidelity, facts, deadline))
+                found.update(await self._search_tiers(pending, scope, min_fidelity, hints, deadline))
             except InconclusiveBatch as error:
                 found.update(error.found)
                 pending = error.inconclusive
@@ -111,7 +111,11 @@ class BatchLookup:
     async def _search_tiers(
         self, keys: Sequence[FeatureKey], scope: LookupScope, min_fidelity: float, facts: EvictionHints, until: float
     ) -> dict[FeatureKey, FoundFeatures]:
-        """Search each tier once, waiting for peers until `until`. Raises `InconclusiveBatch` if a miss is uncertain."""
+        """Search each tier once and return the hits. Hits from peers are also stored locally.
+
+        `until` is the deadline for peers, which get between `ROUND_S_MIN` and `FETCH_TIMEOUT_S`. Raises
+        `InconclusiveBatch` if a miss is uncertain.
+        """
         found = {key: entry for key in keys if (entry := self._reader.read_memory(key, min_fidelity)) is not None}
         stamps = {key: self._order.stamp_of(key) for key in keys if key not in found}
         on_disk = partial(self._reader.read_disk, min_fidelity=min_fidelity, facts=facts)

@@ -26,9 +26,11 @@ FANOUT_MAX = 64
 async def search_cluster(
     similarity: SimilarityIndex, selector: PeerSelector, payload: Payload, count: int, wait_s: float = INDEXING_WAIT_S
 ) -> SimilarityResult:
-    """Return the `count` images in the cluster that are most similar to `payload`.
+    """Return up to `count` images that are most similar to `payload`, from this node and up to `FANOUT_MAX` members.
 
-    Members on older releases do not respond. `compared` counts an image once per node that holds it.
+    `wait_s` limits the wait for local indexing and, capped at `MEMBER_TIMEOUT_S`, for each member. Members that are
+    late or run an older release are skipped, so the result is partial if its `responded` is less than `queried`. Its
+    `compared` counts an image once per node that holds it.
     """
     key, mean = payload.key.packed, await offload_if_large(payload.nbytes, payload.mean)
     nodes = [node for node in selector.peers.peer_ids() if selector.is_available(node)][:FANOUT_MAX]

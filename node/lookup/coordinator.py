@@ -86,12 +86,12 @@ class WriteCoordinator:
         to the replicas and leaves no tombstone.
         """
         self._stats.puts += 1
-        facts = self._streams.eviction_hints(stream)
+        hints = self._streams.eviction_hints(stream)
         if not is_fill or self._order.tombstones.get(payload.key.packed):
-            return await self._run_shielded(self._put(payload, facts))
+            return await self._run_shielded(self._put(payload, hints))
         started = self._now()
         payload = await offload_if_large(payload.nbytes, payload.with_label, self._writer.label_for_fill(payload.key))
-        is_stored = self._writer.store(payload, started, is_new=True, facts=facts)
+        is_stored = self._writer.store(payload, started, is_new=True, facts=hints)
         return self._build_result(payload, is_stored, (await self._replicator.replicate(payload, started)).values())
 
     async def _put(self, payload: Payload, facts: EvictionHints) -> PutResult:
@@ -125,19 +125,24 @@ class WriteCoordinator:
         return bool(self._order.tombstones.get(key) or key in self._store or self._selector.peers.reported_holders(key))
 
     def _build_result(self, payload: Payload, is_stored: bool, replicas: Iterable[Applied]) -> PutResult:
-        """Count the replicas of a put. A put that has already been superseded counts as stored once."""
+        """Count a put's copies, including the local one if `is_stored`. A superseded put counts as at least one."""
         copies = is_stored + sum(response.count for response in replicas)
         return PutResult(copies or int(not self._order.allows(payload)), payload)
 
     async def delete(self, names: Sequence[bytes], by: str = "") -> int | None:
-        """Delete keys, images or encoders from every member and from the cloud. `by` names the user in logs.
+        """Delete entries from every member and from the cloud. The delete continues if the caller is canceled.
 
-        Returns the number of entries dropped, or None if there were none but some member or tier did not respond.
+        Each of `names` is a packed key, an image digest or an encoder's `clear_name`. `by` names the user in logs.
+
+        Returns the number of copies dropped, or None if there were none but some member or tier did not respond.
         """
         return await self._run_shielded(self._delete(names, by))
 
     async def _delete(self, names: Sequence[bytes], by: str) -> int | None:
-        """Delete `names` in concurrent message-sized batches. The result is the same as for `delete`."""
+        """Wait until this node may write, and then delete `names` for the user `by` in concurrent batches.
+
+        Returns the number of copies dropped, or None if there were none but some member or tier did not respond.
+        """
         await self._persistence.wait_until_writable()
         is_inconclusive = (
             self._isolation_error() is not None
@@ -150,7 +155,10 @@ class WriteCoordinator:
         return None if not dropped and (is_inconclusive or None in results) else dropped
 
     async def _delete_batch(self, names: Sequence[bytes], by: str) -> int | None:
-        """Stamp and broadcast one delete, retrying once if a member reports a higher write stamp."""
+        """Stamp and broadcast a delete of up to `KEYS_MAX` names, retrying once if a member has a higher stamp.
+
+        Returns the number of copies dropped, or None if there were none but some member did not respond.
+        """
         dropped, objects = 0, [name for name in names if not is_clear(name)]
         for _ in range(ATTEMPTS):
             write = self._order.issue(names, self._retention.wall(), by)
@@ -188,7 +196,7 @@ class WriteCoordinator:
         return result
 
     def _broadcast(self, write: Write, exclude: Container[NodeId] = ()) -> Awaitable[list[Applied | None]]:
-        """Send `write` to all other members except those in `exclude`."""
+        """Send `write` to the other members not in `exclude`. The result has None for each that does not respond."""
         return self._send(write, [node for node in self._selector.peers.peer_ids() if node not in exclude])
 
     def _send(self, write: Write, nodes: Sequence[NodeId]) -> Awaitable[list[Applied | None]]:

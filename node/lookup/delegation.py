@@ -263,9 +263,11 @@ class Delegator:
         is_leased: bool,
         encode_locally: Callable[[], Coroutine[Any, Any, FoundFeatures]],
     ) -> FoundFeatures:
-        """Encode `image` on a member that is much faster than `local_encode_s`, or else with `encode_locally`.
+        """Encode `image` on a much faster member, or else with `encode_locally`. If the member is late, both race.
 
-        Waits for offers until `offers_until`. If the member is late, both encodes race.
+        `local_encode_s` is the expected local time, including queueing. If it is None, the image is encoded locally.
+        `offers_until` is the deadline for pending offers. `is_leased` means that this node holds the key's encode
+        lease, so the member need not claim it.
         """
         choice = None
         if self._delegates_for_speed and local_encode_s is not None and local_encode_s >= LOCAL_ENCODE_S_MIN:
@@ -303,7 +305,7 @@ class Delegator:
 
 
 def _no_member_error(*, is_busy: bool) -> EncoderUnavailable:
-    """Build the error for an image that no member accepted."""
+    """Build the error for an image that no member accepted. `is_busy` selects a short retry delay."""
     if is_busy:
         return EncoderUnavailable("all members that run the encoder are at capacity", retry_after_s=1.0)
     return EncoderUnavailable("no reachable member runs the encoder", retry_after_s=NO_ENCODER_RETRY_S)

@@ -104,7 +104,15 @@ class LocalWriter:
     def apply_put(
         self, payload: Payload, previous: int, *, is_new: bool = False, facts: EvictionHints = NO_HINTS
     ) -> Applied:
-        """Record a put's tombstone and store its payload. The response's count is 1 if the payload was stored."""
+        """Record a put's tombstone and store its payload.
+
+        If the payload is rejected, still drop the superseded value.
+
+        `previous` is the stamp of the same writer's preceding write, which reveals missed writes. `is_new` means that
+        the put originates on this node, which then uploads it to the cloud.
+
+        Returns the number of copies stored (0 or 1) and the highest stamp known for the key.
+        """
         key = payload.key.packed
         if self._order.apply(Write([key], payload.stamp, previous)):
             self._store.cancel_transfers_for(key)
@@ -116,19 +124,28 @@ class LocalWriter:
         return Applied(int(is_stored), self._stamp_to_beat([key]))
 
     def apply(self, write: Write) -> Applied:
-        """Record a write's tombstones. The response's count is the number of entries dropped."""
+        """Record a write's tombstones and drop the entries that they supersede.
+
+        Returns the number of entries dropped and the highest stamp known for the write's names.
+        """
         names = [name for name, _ in self._order.apply(write)]
         return Applied(self._delete_superseded(names, write.deleted_by), self._stamp_to_beat(write.names))
 
     def apply_legacy_delete(self, names: Sequence[bytes], stamp: int, by: str) -> Applied:
-        """Apply a delete from an older release, which expects the receiver to raise a stamp that is too low."""
+        """Apply a delete from an older release, which expects the receiver to raise a `stamp` that is too low.
+
+        `by` names the user in logs. Returns the number of entries dropped and the stamp that was recorded.
+        """
         if (highest := self._stamp_to_beat(names)) > stamp:
             stamp = min(highest + 1, STAMP_MAX)
         new = self._order.record((name, stamp) for name in names)
         return Applied(self._delete_superseded([name for name, _ in new], by), stamp)
 
     def delete_unstamped(self, names: Iterable[bytes]) -> int:
-        """Drop keys and images for an unstamped `Drop`, and return the number of entries dropped."""
+        """Drop packed keys or image digests without leaving tombstones, and return the number of entries dropped.
+
+        Encodes and transfers of these names that are already in flight will not be stored.
+        """
         dropped = 0
         for name in names:
             self._recent_deletes.add(name, self._now())
@@ -136,7 +153,10 @@ class LocalWriter:
         return dropped
 
     def _delete_superseded(self, names: Sequence[bytes], deleted_by: str | None) -> int:
-        """Delete the entries superseded by the tombstones of `names`, and return their number."""
+        """Drop the entries superseded by the tombstones of `names`, cancel their transfers and return their number.
+
+        The delete is logged unless `deleted_by` is None.
+        """
         if names and deleted_by is not None:
             _log.info("removed the features of %s, requested by %s", _describe(names), deleted_by or "an unknown user")
         for name in names:

@@ -214,7 +214,11 @@ class Lookup:
         allow_conversion: bool,
         requester: Requester,
     ) -> FoundFeatures | None:
-        """Check memory, and then start or join a single-flight lookup. Retry a miss that raced with a write."""
+        """Check memory, and then start or join a single-flight lookup. Return None on a miss.
+
+        The arguments are those of `get`. A miss that raced with a write is retried, and raises `ConcurrentWrite` after
+        `ATTEMPTS_MAX` attempts.
+        """
         for _ in range(ATTEMPTS_MAX):
             if (found := self._reader.read_memory(key, min_fidelity)) is not None:
                 return found
@@ -224,9 +228,9 @@ class Lookup:
                 self._stats.coalesced += 1
             else:
                 self._last_image_at = self._now() if image is not None else self._last_image_at
-                facts = self._streams.eviction_hints(stream)
+                hints = self._streams.eviction_hints(stream)
                 task = asyncio.ensure_future(
-                    self._load(key, image, scope, min_fidelity, allow_conversion, facts, requester)
+                    self._load(key, image, scope, min_fidelity, allow_conversion, hints, requester)
                 )
                 self._flights[flight] = task
                 task.add_done_callback(partial(self._finish_flight, flight))
@@ -250,7 +254,11 @@ class Lookup:
         facts: EvictionHints = NO_HINTS,
         requester: Requester = Requester.USER,
     ) -> FoundFeatures | None:
-        """Resolve a memory miss from disk, peers or the cloud, or by conversion or encoding (steps 3 to 6)."""
+        """Resolve a memory miss from disk, peers or the cloud, or by conversion or encoding (steps 3 to 6).
+
+        Fetched and encoded features are stored locally. Returns None for a certain miss without an image, and raises
+        the same errors as `get`.
+        """
         started, label = self._now(), self._writer.label_for_fill(key)
         if (found := await self._reader.read_disk(key, min_fidelity, facts)) is not None:
             return found
@@ -357,7 +365,10 @@ class Lookup:
     async def _encode(
         self, key: FeatureKey, image: bytes, min_fidelity: float, state: SearchState, requester: Requester, label: Label
     ) -> FoundFeatures:
-        """Encode `image` locally, and then quantize, store and replicate its features."""
+        """Encode `image` locally, and then quantize, store and, unless the scope is local, replicate its features.
+
+        `label` has the write stamp and creation time from the start of the lookup, so that a later write wins.
+        """
         assert self._encoder is not None
         began = self._now()
         queue_depth = self.queue_depth
@@ -444,7 +455,7 @@ class Lookup:
         return await retry_until_deadline(partial(self._locate_once, key, scope), wait_s, self._now)
 
     async def _locate_once(self, key: FeatureKey, scope: LookupScope) -> tuple[Source, str] | None:
-        """Check each tier in `scope` for `key` once. See `locate`."""
+        """Return the tier and node name that hold `key`, or None. Raises `InconclusiveMiss` without retrying."""
         packed = key.packed
         if self._store.peek(packed) is not None:
             return Source.MEMORY, self._name
@@ -474,14 +485,20 @@ class Lookup:
     async def find_similar(
         self, payload: Payload, count: int, *, scope: LookupScope, wait_s: float
     ) -> SimilarityResult:
-        """Return the `count` images most similar to `payload`, on this node or in the cluster depending on `scope`."""
+        """Return up to `count` images most similar to `payload`, on this node or in the cluster depending on `scope`.
+
+        The result is partial if indexing or a member takes longer than `wait_s`.
+        """
         if scope is LookupScope.LOCAL:
             mean = await offload_if_large(payload.nbytes, payload.mean)
             return await self.similarity.search(payload.key.packed, mean, count, wait_s)
         return await search_cluster(self.similarity, self._selector, payload, count, wait_s)
 
     async def current_stamp(self, key: FeatureKey) -> int:
-        """Return the stamp of the current value of `key`, or the stamp that a fill would get."""
+        """Return the stamp of the current value of `key`, or the stamp that a fill would get.
+
+        If this node has neither the value nor a tombstone, it first tries to fetch the value.
+        """
         if key.packed not in self._store and not self._order.stamp_of(key):
             with contextlib.suppress(InconclusiveMiss):  # The value may have outlived its tombstone.
                 await self._load(key, None, LookupScope.ANY, -1.0, allow_conversion=False)

@@ -82,5 +82,6 @@ class MemoryReader(Generic[_ParsedT]):
         self._feed.report(LOCAL_STREAM, recent_keys)
 
     def _count_hits(self, count: int) -> None:
+        """Add `count` to both the request and the memory hit counters."""
         self._stats.requests += count
         self._stats.hits[Source.MEMORY] += count

@@ -21,7 +21,7 @@ class PrefetchFeed:
         self._timer: asyncio.TimerHandle | None = None
 
     def report(self, stream: str, keys: Sequence[bytes]) -> None:
-        """Report requests for `keys` immediately, after any pending requests."""
+        """Report `keys` immediately, after any pending requests. Only the last `PENDING_MAX` requests are kept."""
         for key in keys[-PENDING_MAX:]:
             self._pending.append((stream, key))
         self._flush()
@@ -33,6 +33,7 @@ class PrefetchFeed:
         self._pending.append((stream, key))
 
     def _flush(self) -> None:
+        """Pass the pending requests to every observer, oldest first."""
         while self._pending:
             stream, key = self._pending.popleft()
             for observe in self._observers:

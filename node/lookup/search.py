@@ -130,7 +130,10 @@ class RemoteSearch:
     async def find_or_compute(
         self, state: SearchState, compute: Callable[[], Coroutine[Any, Any, FoundFeatures]]
     ) -> FoundFeatures:
-        """Return the features from a peer, the cloud or `compute`, which starts if the search misses or is slow."""
+        """Return the features from a peer, the cloud or `compute`, which starts if the search misses or is slow.
+
+        The slower task is canceled, and an unused encode lease is released.
+        """
         state.can_encode = True
         state.encode_at = state.started + self._costs.fetch_wait_s(state.queue_depth)
         searching = asyncio.ensure_future(self._search_fast_sources(state))
@@ -202,7 +205,7 @@ class RemoteSearch:
             return None
 
     async def _search_beyond_replicas(self, state: SearchState, deadline: float) -> FoundFeatures | None:
-        """Try members that list the key, then members whose key lists are unknown, and then the cloud."""
+        """Try members that list the key, then those with unknown key lists, then the cloud. Return None on a miss."""
         packed = state.key.packed
         listed = self._selector.extra_holders(packed)
         queried = self._selector.holders(packed)
@@ -295,7 +298,10 @@ class RemoteSearch:
     # -- requests to one peer -----------------------------------------------------------------------------------
 
     async def _fetch_from(self, state: SearchState, node: NodeId, timeout_s: float) -> FoundFeatures | None:
-        """Request the features from `node`. If this node can encode and `node` owns the key, also claim the lease."""
+        """Return valid features from `node`, or None if it has none or does not respond.
+
+        If this node can encode, this may postpone `state.encode_at`, and also claims the lease if `node` owns the key.
+        """
         if state.can_encode:
             hold_s = self._costs.peer_wait_s(self._now(), node, state.queue_depth)
             state.encode_at = max(state.encode_at, state.started + hold_s)
@@ -309,7 +315,8 @@ class RemoteSearch:
     async def _claim(self, state: SearchState, owner: NodeId, timeout_s: float = 0.0) -> FoundFeatures | None:
         """Request the features or the encode lease from `owner`, waiting if another node holds the lease.
 
-        Raises `_EncodeNow` if the lease holder will not finish in time.
+        Returns None if there are no valid features. A granted lease is recorded in `state.granted_by`. Raises
+        `_EncodeNow` if the lease holder will not finish in time.
         """
         packed = state.key.packed
         encode_s = self._costs.encode_s(state.queue_depth)
@@ -341,11 +348,10 @@ class RemoteSearch:
         return found
 
     async def _race_lease_holder(self, state: SearchState, owner: NodeId, encode_s: float) -> FoundFeatures | None:
-        """Start the local encode, and return the owner's features if they arrive first.
+        """Start the local encode. Return the owner's features if they arrive first, or else raise `_EncodeNow`.
 
-        Raises `_EncodeNow` otherwise.
-
-        On a lossy link, a lease holder that appears lost is more often than not about to finish.
+        `encode_s` is the expected local encode time. On a lossy link, a lease holder that appears lost is usually about
+        to finish.
         """
         state.start_encode()
         packed = state.key.packed

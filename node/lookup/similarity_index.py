@@ -102,7 +102,10 @@ class SimilarityIndex:
         return SimilarityResult(others[:count], len(vectors), len(index.pending))
 
     def _get_index(self, encoder: bytes, dim: int) -> _EncoderIndex:
-        """Return the index of `encoder`, creating it if necessary, and reset the idle timer."""
+        """Return the index of `encoder`, creating it if it is missing or its `dim` differs, and reset the idle timer.
+
+        Above `ENCODERS_MAX` indexes, the least recently used one is dropped.
+        """
         if not self._is_subscribed:
             self._store.add_change_listener(self._on_change)
             self._is_subscribed = True
@@ -125,7 +128,7 @@ class SimilarityIndex:
         return {key: None for key in keys if key.endswith(encoder) and key in self._store}
 
     def _on_change(self, key: bytes) -> None:
-        """Record that `key` may have been added, removed or moved to another tier."""
+        """Record that `key` may have been added, removed or moved. Above `CHANGED_MAX` changes, drop its index."""
         if (index := self._indexes.get(key[DIGEST_BYTES:])) is None:
             return
         index.changed[key] = index.changed.get(key, False) or self._store.peek(key) is not None
@@ -173,7 +176,7 @@ class SimilarityIndex:
         index.pending |= dict.fromkeys(timed_out)  # The disk was slow, so the next query retries these.
 
     async def _read_batch(self, pending: dict[bytes, None], count: int) -> dict[bytes, Payload | None]:
-        """Read up to `count` pending entries from memory, or a few from disk if none of them is in memory."""
+        """Read up to `count` pending entries from memory, or else a few from disk. Failed reads map to None."""
         keys = [key for key, _ in zip(pending, range(count), strict=False)]
         in_memory: dict[bytes, Payload | None] = {
             key: payload for key in keys if (payload := self._store.peek(key)) is not None

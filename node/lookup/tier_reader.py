@@ -40,7 +40,7 @@ class TierReader:
     async def read_disk(self, key: FeatureKey, min_fidelity: float, facts: EvictionHints) -> FoundFeatures | None:
         """Return the features of `key` from disk, or None on a miss."""
         packed = key.packed
-        # Its fidelity was too low, or it has just arrived, such as by prefetch.
+        # The key is in memory if its fidelity was too low or it has just arrived, for example by prefetch.
         if self._store.peek(packed) is not None:
             return self.read_memory(key, min_fidelity)
         if not self._store.is_on_disk(packed):

@@ -106,7 +106,10 @@ class ClientHandler:
             return None
 
     def _respond_to_batch(self, client: Hello, digests: Sequence[bytes], encoder: bytes | None) -> PeerResponse:
-        """Return the response to a batch lookup. Raises `RemoteProtocolError` if it has too many digests."""
+        """Respond with the payloads of `digests` that are in memory, and record the hits.
+
+        If `encoder` is None, all of them miss. Raises `RemoteProtocolError` for more than `KEYS_MAX` digests.
+        """
         if len(digests) > messages.KEYS_MAX:
             raise RemoteProtocolError(f"{len(digests)} digests in one request; the limit is {messages.KEYS_MAX}")
         if encoder is None:

@@ -167,10 +167,7 @@ class Responder:
     async def _after_disk_opens(
         self, timeout_ms: int, respond: Callable[[], PeerResponse | Coroutine[Any, Any, PeerResponse]]
     ) -> PeerResponse:
-        """Wait for the disk to open and then call `respond`.
-
-        Refuse the request if that takes more than `timeout_ms`.
-        """
+        """Call `respond` once the disk has opened, or refuse the request after `timeout_ms` (0 selects a default)."""
         if not await self._store.wait_disk_readable(timeout_ms / 1000 if timeout_ms else OPENING_TIMEOUT_S):
             return _NOT_OPEN
         response = respond()
@@ -204,6 +201,7 @@ class Responder:
         return self._build_hit_response(peer, stored, request.begun, request.like)
 
     async def _get_from_disk(self, peer: Hello, request: messages.Get | messages.Claim) -> PeerResponse:
+        """Respond with the payload from disk, or with `Missing` if the read fails or times out."""
         stored = await self._store.get_from_disk(request.key, self._disk_timeout_s(request.left_ms))
         return self._build_hit_response(peer, stored, request.begun, request.like) if stored is not None else _MISSING
 
@@ -296,7 +294,7 @@ class Responder:
     def _finish_batch(
         self, peer: Hello, keys: Sequence[bytes], payloads: Sequence[Payload | None], unread: Collection[int] = ()
     ) -> PeerResponse:
-        """Build a batch response, and record its misses and size."""
+        """Build a batch response and record its misses and size. `unread` indexes the payloads not read in time."""
         response = build_batch_response(peer, payloads, unread)
         assert isinstance(response.message, messages.Batch)
         if messages.NOT_STORED in response.message.sizes:
@@ -370,7 +368,10 @@ class Responder:
             raise
 
     def _store_payload(self, peer: Hello, request: messages.Put, received: Payload, age_s: float) -> PeerResponse:
-        """Store a peer's payload as an ordered put or a plain replica, and return the acknowledgment."""
+        """Store a peer's payload as an ordered put or as a replica whose encode started `age_s` ago.
+
+        The response's count is 1 if the payload was accepted, and 0 otherwise.
+        """
         self._stats.bytes_in += received.nbytes
         response: messages.Applied | messages.Done = messages.Done(0)
         is_ordered = bool(peer.abilities & messages.ORDERED) and not self._is_cloud
