@@ -10,25 +10,23 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import numpy as np
 import torch
 import transformers
 from numpy.typing import NDArray
-from tokenizers import Tokenizer
 
-from ...protocol.errors import ImageError, ImageTooLarge, InvalidValue
-from ...protocol.texts import is_text, unwrap_text
+from ...protocol.errors import ImageError, InvalidValue
+from ...protocol.texts import is_text
 from ..description import Description
 from ..images.preprocessing import Preprocessing
 from .checkpoint import read_config
 from .image_encoder import ImageEncoder
+from .tokenizer import TOKENIZER as TOKENIZER
+from .tokenizer import TOKENIZER_CONFIG as TOKENIZER_CONFIG
+from .tokenizer import TextTokenizer
 from .torch_encoder import check_finite_weights
 
 FAMILIES = ("clip", "siglip")
-TOKENIZER = "tokenizer.json"
-"""Defines all text handling: case, punctuation, numbers, and the start and end tokens."""
-TOKENIZER_CONFIG = "tokenizer_config.json"
 _LISTED_NAMES_MAX = 5  # Tensor names listed in one error message.
 
 
@@ -45,15 +43,12 @@ class Projector:
                 raise InvalidValue(
                     f"a model of type {str(family)!a} has no text tower: expected {expected}, or no ?output="
                 )
-            if not (directory / TOKENIZER).exists():
-                raise InvalidValue(f"it lacks {TOKENIZER}, which is required to encode text")
-            self._tokenizer = Tokenizer.from_file(str(directory / TOKENIZER))
             self.model, loading = transformers.AutoModel.from_pretrained(
                 directory, use_safetensors=True, trust_remote_code=False, dtype=torch.float32, output_loading_info=True
             )
         except InvalidValue:
             raise
-        except Exception as error:  # transformers and tokenizers raise arbitrary exceptions for corrupt files.
+        except Exception as error:  # transformers raises arbitrary exceptions for corrupt files.
             raise InvalidValue(f"{directory.name}: {type(error).__name__}: {error}") from error
         # transformers would silently initialize these weights at random.
         if missing := sorted(map(str, [*loading["missing_keys"], *loading["mismatched_keys"]])):
@@ -64,24 +59,16 @@ class Projector:
         self.model.eval()
         text = self.model.config.text_config
         self.side = int(self.model.config.vision_config.image_size)
-        self._tokens_max = int(text.max_position_embeddings)
-        self._lowercase = family == "siglip"
-        if family == "siglip":  # SigLIP was trained on text padded to a fixed length.
-            pad = _read_pad_token(directory)
-            if (pad_id := self._tokenizer.token_to_id(pad)) is None:
-                raise InvalidValue(f"{TOKENIZER} has no token {pad!a}, which {TOKENIZER_CONFIG} uses for padding")
-            self._tokenizer.enable_padding(length=self._tokens_max, pad_id=pad_id, pad_token=pad)
+        self._tokenizer = TextTokenizer(directory, str(family), int(text.max_position_embeddings))
 
     def embed_image(self, pixels: NDArray[np.float32]) -> NDArray[np.float32]:
         """Return the embedding (1, 1, dim) of preprocessed pixels (1, 3, side, side)."""
         with torch.inference_mode():
             return _extract_embedding(self.model.get_image_features(pixel_values=torch.from_numpy(pixels)))
 
-    def embed_text(self, text: str) -> NDArray[np.float32]:
-        """Return the embedding (1, 1, dim) of `text`. Raises `ImageTooLarge` if it exceeds the context length."""
-        tokens = self._tokenizer.encode(text.lower() if self._lowercase else text).ids
-        if len(tokens) > self._tokens_max:
-            raise ImageTooLarge(f"text has {len(tokens)} tokens; the limit is {self._tokens_max}. Shorten it.")
+    def embed_text(self, file: bytes) -> NDArray[np.float32]:
+        """Return the embedding (1, 1, dim) of a wrapped text. Raises `ImageTooLarge` if it is too long."""
+        tokens = self._tokenizer.encode_file(file)
         with torch.inference_mode():
             return _extract_embedding(self.model.get_text_features(input_ids=torch.tensor([tokens])))
 
@@ -96,22 +83,14 @@ class ProjectedEncoder(ImageEncoder):
     def encode_batch(self, images: Sequence[bytes]) -> list[NDArray[np.float32] | ImageError]:
         """Return a float32 embedding (1, dim) for each image or text, or an `ImageError` in place of a bad input."""
         embeddings = iter(super().encode_batch([file for file in images if not is_text(file)]))
-        return [self._encode_text(unwrap_text(file)) if is_text(file) else next(embeddings) for file in images]
+        return [self._encode_text(file) if is_text(file) else next(embeddings) for file in images]
 
-    def _encode_text(self, text: str) -> NDArray[np.float32] | ImageError:
+    def _encode_text(self, file: bytes) -> NDArray[np.float32] | ImageError:
         try:
-            vector: NDArray[np.float32] = self._projector.embed_text(text)[0]
+            vector: NDArray[np.float32] = self._projector.embed_text(file)[0]
         except ImageError as error:
             return error
         return vector
-
-
-def _read_pad_token(directory: Path) -> str:
-    """Return the padding token from the tokenizer's configuration."""
-    path = directory / TOKENIZER_CONFIG
-    config = msgspec.json.decode(path.read_bytes(), type=dict[str, Any]) if path.exists() else {}
-    pad = config.get("pad_token")
-    return str(pad["content"] if isinstance(pad, dict) and "content" in pad else pad)
 
 
 def _extract_embedding(output: Any) -> NDArray[np.float32]:
