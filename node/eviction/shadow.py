@@ -73,7 +73,7 @@ class SampledEntry(NamedTuple):
     """An entry of the real store that is in the sample."""
 
     size: int
-    facts: EvictionHints
+    hints: EvictionHints
     low_byte: int
     """The lowest byte of the key's digest."""
 

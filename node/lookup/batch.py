@@ -109,7 +109,7 @@ class BatchLookup:
         return {key: found[key] for key in unique if key in found}
 
     async def _search_tiers(
-        self, keys: Sequence[FeatureKey], scope: LookupScope, min_fidelity: float, facts: EvictionHints, until: float
+        self, keys: Sequence[FeatureKey], scope: LookupScope, min_fidelity: float, hints: EvictionHints, until: float
     ) -> dict[FeatureKey, FoundFeatures]:
         """Search each tier once and return the hits. Hits from peers are also stored locally.
 
@@ -118,7 +118,7 @@ class BatchLookup:
         """
         found = {key: entry for key in keys if (entry := self._reader.read_memory(key, min_fidelity)) is not None}
         stamps = {key: self._order.stamp_of(key) for key in keys if key not in found}
-        on_disk = partial(self._reader.read_disk, min_fidelity=min_fidelity, facts=facts)
+        on_disk = partial(self._reader.read_disk, min_fidelity=min_fidelity, hints=hints)
         was_read = await self._read_missing(keys, found, on_disk, DISK_TIMEOUT_S)
         missing = [key for key in keys if key not in found]
         errors = {key: self._reader.disk_miss_error(key, was_read=was_read) for key in missing}
@@ -130,9 +130,9 @@ class BatchLookup:
             error = error_before or self._isolation_error()  # Members may have become unreachable during the search.
             errors = {key: errors[key] or peer_errors.get(key, error) for key in missing}
             for entry in fetched.values():
-                self._writer.store(entry.payload, started, cost_s=self._now() - started, facts=facts)
+                self._writer.store(entry.payload, started, cost_s=self._now() - started, hints=hints)
         if scope is LookupScope.ANY:
-            in_cloud = partial(self._reader.read_cloud, min_fidelity=min_fidelity, facts=facts)
+            in_cloud = partial(self._reader.read_cloud, min_fidelity=min_fidelity, hints=hints)
             await self._read_missing(keys, found, in_cloud, CLOUD_TIMEOUT_S)
             errors = {key: errors[key] or self._reader.cloud_miss_error(key) for key in missing}
         errors |= {key: ConcurrentWrite() for key in missing if self._order.stamp_of(key) != stamps[key]}

@@ -91,10 +91,10 @@ class WriteCoordinator:
             return await self._run_shielded(self._put(payload, hints))
         started = self._now()
         payload = await offload_if_large(payload.nbytes, payload.with_label, self._writer.label_for_fill(payload.key))
-        is_stored = self._writer.store(payload, started, is_new=True, facts=hints)
+        is_stored = self._writer.store(payload, started, is_new=True, hints=hints)
         return self._build_result(payload, is_stored, (await self._replicator.replicate(payload, started)).values())
 
-    async def _put(self, payload: Payload, facts: EvictionHints) -> PutResult:
+    async def _put(self, payload: Payload, hints: EvictionHints) -> PutResult:
         """Stamp and replicate a put, retrying once if a member reports a higher write stamp."""
         await self._persistence.wait_until_writable()
         key = payload.key.packed
@@ -111,7 +111,7 @@ class WriteCoordinator:
             # An overwrite reaches the replicas first. A node that drops the old value can then fetch the new one.
             replicas = await self._replicator.replicate(payload, self._now(), write.previous)
             self._order.add_to_outbox([(key, write.stamp)])
-            local = self._writer.apply_put(payload, write.previous, is_new=True, facts=facts)
+            local = self._writer.apply_put(payload, write.previous, is_new=True, hints=hints)
             notified += [node for node, response in replicas.items() if response.stamp]
             responses = [local, *replicas.values(), *await self._broadcast(write, set(notified))]
             if self._observe_responses(

@@ -65,7 +65,7 @@ class LocalWriter:
         *,
         is_new: bool = False,
         cost_s: float | None = None,
-        facts: EvictionHints = NO_HINTS,
+        hints: EvictionHints = NO_HINTS,
     ) -> bool:
         """Store `payload`, and return False if it is invalid or does not fit.
 
@@ -81,8 +81,8 @@ class LocalWriter:
         if not self._is_cloud and (existing := self._store.label_of(key.packed)) and existing.stamp > payload.stamp:
             return False
         if cost_s is not None:
-            facts = facts._replace(cost_ms=1000 * cost_s)
-        is_stored = validity.is_valid(payload) and self._store.put(payload, is_new=is_new, hints=facts)
+            hints = hints._replace(cost_ms=1000 * cost_s)
+        is_stored = validity.is_valid(payload) and self._store.put(payload, is_new=is_new, hints=hints)
         if is_stored:
             self._leases.complete(key.packed)
         return is_stored
@@ -102,7 +102,7 @@ class LocalWriter:
         return is_stored
 
     def apply_put(
-        self, payload: Payload, previous: int, *, is_new: bool = False, facts: EvictionHints = NO_HINTS
+        self, payload: Payload, previous: int, *, is_new: bool = False, hints: EvictionHints = NO_HINTS
     ) -> Applied:
         """Record a put's tombstone and store its payload.
 
@@ -116,7 +116,7 @@ class LocalWriter:
         key = payload.key.packed
         if self._order.apply(Write([key], payload.stamp, previous)):
             self._store.cancel_transfers_for(key)
-        is_stored = payload.stamp >= self._order.horizon and self.store(payload, math.inf, is_new=is_new, facts=facts)
+        is_stored = payload.stamp >= self._order.horizon and self.store(payload, math.inf, is_new=is_new, hints=hints)
         if not is_stored:
             self._sweep.drop_superseded(key)
         elif not is_new:

@@ -251,7 +251,7 @@ class Lookup:
         scope: LookupScope,
         min_fidelity: float,
         allow_conversion: bool = True,
-        facts: EvictionHints = NO_HINTS,
+        hints: EvictionHints = NO_HINTS,
         requester: Requester = Requester.USER,
     ) -> FoundFeatures | None:
         """Resolve a memory miss from disk, peers or the cloud, or by conversion or encoding (steps 3 to 6).
@@ -260,12 +260,12 @@ class Lookup:
         the same errors as `get`.
         """
         started, label = self._now(), self._writer.label_for_fill(key)
-        if (found := await self._reader.read_disk(key, min_fidelity, facts)) is not None:
+        if (found := await self._reader.read_disk(key, min_fidelity, hints)) is not None:
             return found
         if (queued_image := self._fallback.queue.pop(key)) is not None:
             image, allow_conversion = image or queued_image, False  # This is the second request, so encode now.
         accepts = partial(self._validity.may_serve, min_fidelity=min_fidelity)
-        state = SearchState(key, accepts, scope, started, self.queue_depth, facts=facts)
+        state = SearchState(key, accepts, scope, started, self.queue_depth, hints=hints)
         delegator = self._delegator if requester is Requester.USER and scope is not LookupScope.LOCAL else None
 
         async def compute() -> FoundFeatures:
@@ -292,7 +292,7 @@ class Lookup:
                 found = await self._convert(key, min_fidelity)
             if found is None and image is not None:
                 delegated = self._delegate(key, image, min_fidelity, delegator, self._no_encoder_error(key, miss_error))
-                found = await self._reader.race_with_disk(delegated, key, min_fidelity, facts)
+                found = await self._reader.race_with_disk(delegated, key, min_fidelity, hints)
             if found is None and miss_error is not None:
                 raise miss_error
         elif scope is LookupScope.LOCAL or requester is Requester.LESSEE:
@@ -305,7 +305,7 @@ class Lookup:
             except EncoderUnavailable as error:
                 found = await self._delegate(key, image, min_fidelity, delegator, error)
         if found is not None and (found.source is Source.PEER or found.was_delegated):
-            self._writer.store(found.payload, started, cost_s=self._now() - started, facts=facts)
+            self._writer.store(found.payload, started, cost_s=self._now() - started, hints=hints)
         return found
 
     async def _delegate(
@@ -387,7 +387,7 @@ class Lookup:
         self._stats.encodes += 1
         default_fidelity = payloads.EMBEDDING_FIDELITY if len(array) == 1 else payloads.DEFAULT_FIDELITY
         payload = self._pack(array, key, min_fidelity=max(min_fidelity, default_fidelity)).with_label(label)
-        self._writer.store(payload, state.started, is_new=True, cost_s=elapsed_s, facts=state.facts)
+        self._writer.store(payload, state.started, is_new=True, cost_s=elapsed_s, hints=state.hints)
         state.mark_encoded()
         if state.scope is not LookupScope.LOCAL:
             await self._replicator.replicate_in_background(

@@ -71,7 +71,7 @@ class SearchState:
     """The latest time at which to start encoding."""
     encode_requested: asyncio.Future[None] = field(default_factory=_create_signal)
     """Set when the encode should start immediately."""
-    facts: EvictionHints = NO_HINTS
+    hints: EvictionHints = NO_HINTS
     """Hints for the eviction policy."""
     encoded: asyncio.Future[None] = field(default_factory=_create_signal)
     """Set when the local encode has finished. Any features that a peer sends afterwards originated here."""
@@ -226,12 +226,12 @@ class RemoteSearch:
         if state.scope is not LookupScope.ANY:
             return None
         if not state.can_encode:
-            payload = await self._store.get_from_cloud(packed, CLOUD_TIMEOUT_S, hints=state.facts)
+            payload = await self._store.get_from_cloud(packed, CLOUD_TIMEOUT_S, hints=state.hints)
         elif (remaining_s := deadline - self._now()) > 0:
             if self._now() + self._store.cloud_miss_latency_s > state.encode_at:
                 state.start_encode()  # A cloud miss would arrive too late to wait for.
             encode_s = self._costs.encode_s(state.queue_depth)
-            payload = await self._store.get_from_cloud(packed, remaining_s, encode_s=encode_s, hints=state.facts)
+            payload = await self._store.get_from_cloud(packed, remaining_s, encode_s=encode_s, hints=state.hints)
         else:
             return None
         return self._to_result(state, payload, Source.CLOUD, self._name)

@@ -37,7 +37,7 @@ class TierReader:
         """Return the features of `key` from memory, or None on a miss."""
         return self._to_result(self._store.get(key.packed), Source.MEMORY, min_fidelity)
 
-    async def read_disk(self, key: FeatureKey, min_fidelity: float, facts: EvictionHints) -> FoundFeatures | None:
+    async def read_disk(self, key: FeatureKey, min_fidelity: float, hints: EvictionHints) -> FoundFeatures | None:
         """Return the features of `key` from disk, or None on a miss."""
         packed = key.packed
         # The key is in memory if its fidelity was too low or it has just arrived, for example by prefetch.
@@ -45,10 +45,10 @@ class TierReader:
             return self.read_memory(key, min_fidelity)
         if not self._store.is_on_disk(packed):
             return None
-        return self._to_result(await self._store.get_from_disk(packed, hints=facts), Source.DISK, min_fidelity)
+        return self._to_result(await self._store.get_from_disk(packed, hints=hints), Source.DISK, min_fidelity)
 
     async def race_with_disk(
-        self, encode: Coroutine[Any, Any, FoundFeatures], key: FeatureKey, min_fidelity: float, facts: EvictionHints
+        self, encode: Coroutine[Any, Any, FoundFeatures], key: FeatureKey, min_fidelity: float, hints: EvictionHints
     ) -> FoundFeatures:
         """Await `encode` while the disk opens. If the disk opens first or `encode` fails, try reading `key` from it."""
         if self._store.is_disk_readable:
@@ -59,16 +59,16 @@ class TierReader:
             await asyncio.wait({encoding, opened}, return_when=asyncio.FIRST_COMPLETED)
             if encoding.done() and encoding.exception() is None:
                 return encoding.result()
-            if await opened and (found := await self.read_disk(key, min_fidelity, facts)) is not None:
+            if await opened and (found := await self.read_disk(key, min_fidelity, hints)) is not None:
                 return found
             return await encoding
         finally:
             encoding.cancel()
             opened.cancel()
 
-    async def read_cloud(self, key: FeatureKey, min_fidelity: float, facts: EvictionHints) -> FoundFeatures | None:
+    async def read_cloud(self, key: FeatureKey, min_fidelity: float, hints: EvictionHints) -> FoundFeatures | None:
         """Return the features of `key` from the cloud, or None on a miss."""
-        payload = await self._store.get_from_cloud(key.packed, CLOUD_TIMEOUT_S, hints=facts)
+        payload = await self._store.get_from_cloud(key.packed, CLOUD_TIMEOUT_S, hints=hints)
         return self._to_result(payload, Source.CLOUD, min_fidelity)
 
     def disk_miss_error(self, key: FeatureKey, *, was_read: bool = True) -> InconclusiveMiss | None:
