@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 Pooling = Literal["mean", "model"]
 """`mean` averages all tokens. `model` is the model's own pooled output, which is stored as the first token."""
 
-PRESET_NAMES = ("edgecache/dinov2-small", "edgecache/siglip-base")
+DINOV2_SMALL, SIGLIP_BASE = PRESET_NAMES = "dinov2-small", "siglip-base"
 _DINOV2_PREFIX = "hf:facebook/dinov2-"  # DINOv2's pooled output is its class token.
 
 
@@ -44,6 +44,11 @@ def resolve_pooling(encoder: EncoderIdentity, tokens: int, requested: str | None
         f"pooling 'model': the features of {encoder.name} do not include a pooled output. "
         "Use mean pooling, or run the model as hf:ID?output=pooled."
     )
+
+
+def get_text_shape(encoder: EncoderIdentity, image_shape: tuple[int, int]) -> tuple[int, int]:
+    """Return the shape of a text's features. In `siglip-base`, a text has a pooled output but no patch tokens."""
+    return (1, image_shape[1]) if encoder.name == SIGLIP_BASE and not encoder.is_declared else image_shape
 
 
 def pool_payload(payload: Payload, pooling: Pooling) -> NDArray[np.float32]:

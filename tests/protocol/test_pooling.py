@@ -15,13 +15,13 @@ def identity(name, version="1"):
 @pytest.mark.parametrize(
     ("encoder", "tokens", "requested", "expected"),
     [
-        (identity("edgecache/dinov2-small"), 257, None, "model"),
-        (identity("edgecache/dinov2-small"), 257, "mean", "mean"),
-        (identity("edgecache/siglip-base"), 1, None, "model"),
+        (identity("dinov2-small"), 257, None, "model"),
+        (identity("dinov2-small"), 257, "mean", "mean"),
+        (identity("siglip-base"), 1, None, "model"),
         (identity("hf:facebook/dinov2-base"), 257, None, "mean"),
         (identity("hf:facebook/dinov2-base"), 257, "model", "model"),
         (identity("hf:microsoft/resnet-50?output=pooled"), 1, "model", "mean"),
-        (EncoderIdentity.declared("edgecache/dinov2-small", "1"), 257, None, "mean"),
+        (EncoderIdentity.declared("dinov2-small", "1"), 257, None, "mean"),
     ],
 )
 def test_only_presets_default_to_the_pooled_output(encoder, tokens, requested, expected):
