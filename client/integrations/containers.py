@@ -1,0 +1,61 @@
+"""Takes apart and rebuilds the containers in a model's result, without calling their constructors."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+
+class Container(NamedTuple):
+    """The structure of a container. Its children are its items followed by its attributes."""
+
+    type: type[Any]
+    keys: Sequence[Any] = ()
+    attributes: Sequence[str] = ()
+
+    def build(self, children: Sequence[Any]) -> Any:
+        """Return a new container that holds `children`."""
+        cls = self.type
+        if cls is list:
+            return list(children)
+        if issubclass(cls, tuple):
+            return tuple.__new__(cls, children) if hasattr(cls, "_fields") else cls(children)
+        is_mapping = issubclass(cls, dict)
+        base: Any = OrderedDict if issubclass(cls, OrderedDict) else dict if is_mapping else object
+        result = base.__new__(cls)
+        for key, child in zip(self.keys, children, strict=False):
+            base.__setitem__(result, key, child)
+            if key in getattr(cls, "__dataclass_fields__", ()):
+                object.__setattr__(result, key, child)
+        for name, child in zip(self.attributes, children[len(self.keys) :], strict=True):
+            object.__setattr__(result, name, child)
+        return result
+
+
+def is_container_type(cls: type) -> bool:
+    """Return whether `cls` is a built-in container, a named tuple or a dataclass, such as a transformers output."""
+    if cls in (list, tuple, dict, OrderedDict):
+        return True
+    if issubclass(cls, tuple):
+        return (hasattr(cls, "_fields") and not cls.__dictoffset__) or cls.__module__ == "torch.return_types"
+    return dataclasses.is_dataclass(cls) and not issubclass(cls, list | set)
+
+
+def take_apart(value: Any) -> tuple[Container, list[Any]] | None:
+    """Return the structure and the children of `value`, or None if it is not a supported container."""
+    cls = type(value)
+    if not is_container_type(cls):
+        return None
+    if isinstance(value, list | tuple):
+        return Container(cls), list(value)
+    items = dict(value.items()) if isinstance(value, dict) else {}
+    fields = [field.name for field in dataclasses.fields(value)] if dataclasses.is_dataclass(value) else []
+    attributes = {name: getattr(value, name) for name in fields if hasattr(value, name)} | getattr(
+        value, "__dict__", {}
+    )
+    # A transformers output exposes each field both as an item and as an attribute.
+    mirrored = [name for name in fields if name in items and items[name] is attributes.get(name)]
+    names = [name for name in attributes if name not in mirrored]
+    return Container(cls, list(items), names), [*items.values(), *(attributes[name] for name in names)]

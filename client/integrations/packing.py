@@ -1,0 +1,187 @@
+"""Serializes a nested result as one cache entry, without pickle and without importing torch.
+
+Float arrays become the rows of the entry's feature matrix, where they can be quantized. The structure and all other
+values form a MessagePack manifest, which is stored in the entry's note or, if it is too large, in further rows.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import sys
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from ...protocol.input_tensor import TOKENS_MAX, FloatType, InputTensor, cast_floats
+from ...protocol.notes import NOTE_BYTES_MAX
+from .containers import Container, is_container_type, take_apart
+
+# All entries of an encoder must have the same width. This one allows 67 million values per entry.
+WIDTH: Final = 1024
+_NOTE_MANIFEST_BYTES_MAX: Final = NOTE_BYTES_MAX - 1024
+_FLOAT_TYPES: Final = {kind.label: kind for kind in FloatType}
+_STORAGE_DTYPES: Final = {FloatType.FLOAT32: np.float32, FloatType.FLOAT16: np.float16, FloatType.BFLOAT16: np.uint16}
+_BFLOAT16_EXPONENT: Final = 0x7F80
+
+
+class PackingError(Exception):
+    """A result cannot be stored faithfully, or an entry is not a packed result."""
+
+
+class CachedResult(NamedTuple):
+    """A result and the time that it took to compute."""
+
+    value: Any
+    compute_s: float
+
+
+class PackedResult(NamedTuple):
+    """The features and the note of a cache entry."""
+
+    features: InputTensor
+    note: Mapping[str, Any]
+
+    @property
+    def nbytes(self) -> int:
+        return self.features.nbytes + sum(len(value) for value in self.note.values())
+
+    @property
+    def must_be_exact(self) -> bool:
+        """Whether the manifest is in the feature matrix, where quantization would destroy it."""
+        return "manifest_bytes" in self.note
+
+
+def pack(result: CachedResult, device: object = None) -> PackedResult:
+    """Return a serialized copy of `result`. Tensors on `device` are restored to the device passed to `unpack`.
+
+    Raises:
+        PackingError: If the result is too large or contains an unsupported value.
+    """
+    writer = _Writer(device)
+    try:
+        manifest = np.frombuffer(msgspec.msgpack.encode([writer.write(result.value), result.compute_s]), np.uint8)
+    except (OverflowError, RuntimeError, ValueError) as error:
+        raise PackingError(f"the result cannot be serialized ({type(error).__name__})") from error
+    kind = FloatType.FLOAT16 if writer.float_type is None else writer.float_type
+    note: dict[str, Any] = {"manifest": manifest}
+    if len(manifest) > _NOTE_MANIFEST_BYTES_MAX:
+        writer.append(cast_floats(manifest.astype(np.float32)[None], kind)[0])  # Every float type holds a byte exactly.
+        note = {"manifest_bytes": str(len(manifest))}
+    values = np.zeros(max(1, writer.rows) * WIDTH, _STORAGE_DTYPES[kind])
+    for start, array in writer.arrays:
+        values[start : start + len(array)] = array
+    return PackedResult(InputTensor(values.reshape(-1, WIDTH), kind), note)
+
+
+def unpack(packed: PackedResult, device: object = None) -> CachedResult:
+    """Rebuild a result that shares no memory with `packed`. Raises `PackingError` if that is not possible."""
+    features = packed.features
+    try:
+        if packed.must_be_exact:
+            size = int(packed.note["manifest_bytes"])
+            rows = features.rows(features.tokens - math.ceil(size / WIDTH), features.tokens)
+            manifest = rows.reshape(-1)[:size].astype(np.uint8)
+        else:
+            manifest = packed.note["manifest"]
+        tree, compute_s = msgspec.msgpack.decode(manifest.tobytes())
+        return CachedResult(_read(tree, features, device), float(compute_s))
+    except Exception as error:  # The entry may come from any program, and may name a type or device that we lack.
+        raise PackingError(f"unreadable cache entry: {error!r}") from error
+
+
+class _Writer:
+    """Converts a result to a manifest and collects its float arrays."""
+
+    def __init__(self, device: object) -> None:
+        self._device = device
+        self.float_type: FloatType | None = None
+        self.arrays: list[tuple[int, NDArray[Any]]] = []
+        self.rows = 0
+
+    def write(self, value: Any) -> Any:
+        cls = type(value)
+        if value is None or cls in (bool, int, float, str, bytes):
+            return value
+        if (cls is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufcSU":
+            data = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
+            tag = "array" if cls is np.ndarray else "scalar"
+            return [tag, str(value.dtype), value.shape, self._write_data(data, str(value.dtype))]
+        if (torch := sys.modules.get("torch")) is not None and cls is torch.Tensor:
+            return self._write_tensor(torch, value)
+        if (parts := take_apart(value)) is None:
+            raise PackingError(f"the result contains a value of type {cls.__name__}")
+        if _find_type(cls.__module__, cls.__qualname__) is not cls:
+            raise PackingError(f"the result's type {cls.__name__} is not defined at the top level of a module")
+        container, children = parts
+        keys, children = list(map(self.write, container.keys)), list(map(self.write, children))
+        return ["container", cls.__module__, cls.__qualname__, keys, container.attributes, children]
+
+    def append(self, array: NDArray[Any]) -> int:
+        """Add a flat array and return its offset. It starts a new row, because each row has one quantization scale."""
+        start = self.rows * WIDTH
+        self.rows += math.ceil(len(array) / WIDTH)
+        if self.rows > TOKENS_MAX:
+            raise PackingError(f"the result has more than {TOKENS_MAX * WIDTH:,} values")
+        self.arrays.append((start, array))
+        return start
+
+    def _write_tensor(self, torch: Any, tensor: Any) -> Any:
+        if tensor.requires_grad and torch.is_grad_enabled():
+            raise PackingError("the result requires gradients; use torch.no_grad()")
+        if tensor.layout is not torch.strided or tensor.is_nested or tensor.is_quantized or tensor.is_meta:
+            raise PackingError("the result contains a sparse, nested, quantized or meta tensor")
+        dense = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous()
+        data = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy()
+        dtype = str(tensor.dtype).removeprefix("torch.")
+        device = None if tensor.device == self._device else str(tensor.device)
+        return ["tensor", dtype, list(tensor.shape), self._write_data(data, dtype), device]
+
+    def _write_data(self, data: NDArray[np.uint8], dtype: str) -> int | bytes:
+        """Return the offset of `data` in the feature matrix, which holds finite floats of one type, or its bytes."""
+        kind = _FLOAT_TYPES.get(dtype)
+        if kind is None or self.float_type not in (None, kind):
+            return data.tobytes()
+        values: NDArray[Any] = data.view(_STORAGE_DTYPES[kind])
+        is_bfloat16 = kind is FloatType.BFLOAT16
+        if not (values & _BFLOAT16_EXPONENT != _BFLOAT16_EXPONENT if is_bfloat16 else np.isfinite(values)).all():
+            return data.tobytes()
+        self.float_type = kind
+        return self.append(values)
+
+
+def _read(tree: Any, features: InputTensor, device: object) -> Any:
+    match tree:
+        case ["array" | "scalar" as tag, dtype, shape, source]:
+            array = _read_data(source, dtype, shape, features).view(dtype).reshape(shape)
+            return array if tag == "array" else array[()]
+        case ["tensor", dtype, shape, source, stored_device]:
+            torch = sys.modules["torch"]
+            data = torch.from_numpy(_read_data(source, dtype, shape, features))
+            flat = data.view(getattr(torch, dtype)) if len(data) else data.to(getattr(torch, dtype))
+            return flat.reshape(shape).to(stored_device or device).detach()
+        case ["container", module, name, keys, attributes, children] if cls := _find_type(module, name):
+            container = Container(cls, [_read(key, features, device) for key in keys], attributes)
+            return container.build([_read(child, features, device) for child in children])
+        case list() | dict():
+            raise ValueError("unknown type")
+    return tree
+
+
+def _read_data(source: int | bytes, dtype: str, shape: list[int], features: InputTensor) -> NDArray[np.uint8]:
+    if isinstance(source, bytes):
+        return np.frombuffer(source, np.uint8).copy()
+    if features.type.label != dtype:
+        raise ValueError(f"expected {dtype} features")
+    return features.values.reshape(-1)[source : source + math.prod(shape)].copy().view(np.uint8)
+
+
+def _find_type(module: str, name: str) -> type | None:
+    """Return a container type that is already loaded. A cache entry must never cause an import."""
+    found: Any = functools.reduce(
+        lambda scope, part: getattr(scope, "__dict__", {}).get(part), name.split("."), sys.modules.get(module)
+    )
+    return found if isinstance(found, type) and is_container_type(found) else None

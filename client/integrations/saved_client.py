@@ -1,0 +1,44 @@
+"""The connection settings that are saved with a cached model. Model files get shared, so they hold no secrets."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from ...protocol.errors import InvalidValue
+from ..environment import NAMESPACE
+from ..sync import SyncClient
+
+
+class SavedClient(NamedTuple):
+    """A `SyncClient` without its token and namespace secret."""
+
+    url: str | None
+    timeout_s: float
+    cluster_key_path: Any
+    namespace_tag: bytes | None
+    """An HMAC that recognizes the namespace without revealing its secret."""
+
+    @classmethod
+    def from_client(cls, client: SyncClient) -> SavedClient:
+        _, ((url,), options) = client.__reduce__()
+        return cls(url, options["timeout_s"], options["cluster_key"], _namespace_tag(client))
+
+    def connect(self) -> SyncClient:
+        """Return a client that takes its secrets from the environment.
+
+        Raises:
+            InvalidValue: If the original namespace or the cluster key file is not available.
+        """
+        client = SyncClient(self.url, timeout_s=self.timeout_s, cluster_key=self.cluster_key_path)
+        if self.namespace_tag not in (None, _namespace_tag(client)):
+            client.close()
+            raise InvalidValue(
+                f"the model was saved without its namespace secret; set {NAMESPACE} before loading it, "
+                "or pass it to cached() with a client"
+            )
+        return client
+
+
+def _namespace_tag(client: SyncClient) -> bytes | None:
+    namespace = client._client._options.namespace
+    return None if namespace is None else namespace.salt(b"saved model")

@@ -1,0 +1,91 @@
+"""Counts a cached model's hits, misses and bypasses, and decides whether lookups are worth their cost."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, defaultdict, deque
+from dataclasses import dataclass
+from typing import Final
+
+FASTER_THAN_LOOKUP: Final = "the model is faster than a cache lookup"
+# Further distinct reasons are counted together.
+REASONS_MAX: Final = 32
+# The number of recent timings that `BreakEven` compares.
+WINDOW: Final = 8
+# While the cache is bypassed as too slow, one call in this many measures it again.
+RETRY_INTERVAL: Final = 64
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class CacheInfo:
+    """The statistics of one cached model in this process. A batch that is cached as a whole counts as one sample."""
+
+    hits: int
+    """The samples served from the cache."""
+    misses: int
+    """The samples that were looked up and then computed."""
+    saved_s: float
+    """The time that the hits originally took to compute, less the time spent on lookups."""
+    bypasses: dict[str, int]
+    """The number of calls that were not cached, by reason."""
+
+
+class CacheStatistics:
+    """Accumulates the values of `CacheInfo`."""
+
+    def __init__(self) -> None:
+        self._hits = self._misses = 0
+        self._saved_s = 0.0
+        self._bypasses: Counter[str] = Counter()
+
+    def record_hits(self, count: int, saved_s: float) -> None:
+        self._hits += count
+        self._saved_s += saved_s
+
+    def record_misses(self, count: int) -> None:
+        self._misses += count
+
+    def record_bypass(self, reason: str, *, warn: bool = True) -> None:
+        """Count a call that was not cached, and log a warning the first time that `reason` occurs."""
+        if reason not in self._bypasses and len(self._bypasses) >= REASONS_MAX:
+            reason = "other reasons"
+        if warn and reason not in self._bypasses:
+            _log.warning("Bypassing the cache: %s", reason)
+        self._bypasses[reason] += 1
+
+    def snapshot(self) -> CacheInfo:
+        return CacheInfo(self._hits, self._misses, self._saved_s, dict(self._bypasses))
+
+
+class BreakEven:
+    """Detects models that are faster than a lookup.
+
+    Lookups have a fixed cost, so a model may be worth caching only for large inputs. Timings are therefore compared
+    among inputs whose sizes, in any consistent unit, are within a factor of two.
+    """
+
+    def __init__(self) -> None:
+        self._computes_s: defaultdict[int, deque[float]] = defaultdict(_new_window)
+        self._lookups_s: defaultdict[int, deque[float]] = defaultdict(_new_window)
+        self._bypasses: Counter[int] = Counter()
+
+    def record_compute(self, size: int, seconds: float) -> None:
+        self._computes_s[size.bit_length()].append(seconds)
+
+    def record_lookup(self, size: int, seconds: float) -> None:
+        self._lookups_s[size.bit_length()].append(seconds)
+
+    def should_bypass(self, size: int) -> bool:
+        """Count a call, and return whether it should skip the cache because every recent lookup lost to the model."""
+        bucket = size.bit_length()
+        lookups_s, computes_s = self._lookups_s[bucket], sorted(self._computes_s[bucket])
+        if len(lookups_s) < WINDOW or not computes_s or min(lookups_s) < computes_s[len(computes_s) // 2]:
+            return False
+        self._bypasses[bucket] += 1
+        return self._bypasses[bucket] % RETRY_INTERVAL != 0
+
+
+def _new_window() -> deque[float]:
+    return deque(maxlen=WINDOW)
