@@ -36,6 +36,7 @@ from .arguments import (
     parse_digests,
 )
 from .errors import Refused
+from .execution import ON_LOOP, Executor
 from .images.snapshot import ImageLike, take_snapshot
 from .models import BatchResult, FeatureLocation, RequestOptions
 from .options import OptionResolver, WarningLog
@@ -159,13 +160,20 @@ class Client:
             Refused: If there is no `encode` function and no node can encode the image.
             NoNodeAnswers: If there is no `encode` function and no node responds.
         """
+        return await self._encode_image(
+            image, encode, self._options.resolve(encoder, version, min_fidelity, exact), ON_LOOP
+        )
+
+    async def _encode_image(
+        self, image: ImageLike, encode: Encode | None, options: RequestOptions, executor: Executor
+    ) -> Features:
+        """Implement `encode` for both clients."""
         check_callable(encode)
         encode = encode or self._encode
-        options = self._options.resolve(encoder, version, min_fidelity, exact)
-        snapshot = await take_snapshot(image, for_node=encode is None)
+        snapshot = await take_snapshot(image, for_node=encode is None, executor=executor)
         if encode is None:
-            return await self._read_through.encode_on_node(snapshot, options)
-        return await self._read_through.encode_locally(snapshot, options, encode)
+            return await self._read_through.encode_on_node(snapshot, options, executor)
+        return await self._read_through.encode_locally(snapshot, options, encode, executor)
 
     async def get(
         self,

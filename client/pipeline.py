@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ..common.tasks import offload_if_large
 from ..protocol.notes import EMPTY_NOTE
 from .errors import NoNodeAnswers
+from .execution import Executor, InlineExecutor
 from .requests import GetRequest, PutRequest
 
 if TYPE_CHECKING:
@@ -61,7 +62,9 @@ class RequestPipeline:
                     return request.result
         return await self._finish_over_http(request, strict=strict)
 
-    def run_blocking(self, request: Request[_T], run_on_loop: Callable[[Coroutine[Any, Any, _T]], _T]) -> _T:
+    def run_blocking(
+        self, request: Request[_T], run_on_loop: Callable[[Coroutine[Any, Any, _T]], _T], strict: bool = False
+    ) -> _T:
         """Run `request` on the calling thread, with the same result and errors as `run`.
 
         Only HTTP needs the event loop. `run_on_loop` must run a coroutine there and wait for its result.
@@ -73,7 +76,13 @@ class RequestPipeline:
             for message, handle in request.socket_exchanges(transport):
                 if handle(transport, transport.send_blocking(message)):
                     return request.result
-        return run_on_loop(self._finish_over_http(request, strict=False))
+        return run_on_loop(self._finish_over_http(request, strict=strict))
+
+    async def run_with(self, executor: Executor, request: Request[_T], *, strict: bool = True) -> _T:
+        """Run `request` on the thread that `executor` stands for."""
+        if isinstance(executor, InlineExecutor):
+            return self.run_blocking(request, executor.run_on_loop, strict)
+        return await self.run(request, strict=strict)
 
     async def _finish_over_http(self, request: Request[_T], *, strict: bool) -> _T:
         """Send whatever remains of `request` over HTTP and return its result. `strict` disables failing open."""

@@ -7,24 +7,23 @@
 
 from __future__ import annotations
 
-import asyncio
-import inspect
 import secrets
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING
 
-from ..common.tasks import offload_if_large
 from ..protocol.features import Features, Source
 from ..protocol.keys import DIGEST_BYTES, UNNAMED, VERSION_USUAL, EncoderIdentity, FeatureKey, without_fingerprint
 from . import tensors
 from .errors import InconclusiveMiss, NoNodeAnswers, Refused
-from .requests import EncodeRequest, PutRequest, SharedMemoryProbe
+from .requests import EncodeRequest, GetRequest, PutRequest, SharedMemoryProbe
 
 if TYPE_CHECKING:
     from ..protocol.input_tensor import InputTensor
     from ..protocol.notes import Note
     from .arguments import Encode
-    from .images.snapshot import ImageLike, ImageSnapshot
+    from .execution import Executor
+    from .images.snapshot import ImageSnapshot
     from .models import RequestOptions
     from .options import WarningLog
     from .pipeline import RequestPipeline
@@ -47,7 +46,7 @@ class ReadThroughEncoder:
         # The dimensions that each `encode` function has produced. A different model may use the same encoder name.
         self._dimensions: dict[tuple[str | None, str | None, object], set[int]] = {}
 
-    async def encode_on_node(self, image: ImageSnapshot, options: RequestOptions) -> Features:
+    async def encode_on_node(self, image: ImageSnapshot, options: RequestOptions, executor: Executor) -> Features:
         """Return the features of `image`, uploading it to a node's encoder on a miss.
 
         Raises:
@@ -55,47 +54,49 @@ class ReadThroughEncoder:
             NoNodeAnswers: If no node responds.
         """
         if not self._nodes_read_tiff:
-            image = await image.to_legacy_format() or image
+            image = await image.to_legacy_format(executor) or image
         hit = None
         if image.file.nbytes > EAGER_UPLOAD_BYTES_MAX:
             with suppress(InconclusiveMiss):
-                hit = await self._pipeline.get(image.digest, options, no_wait=True)
+                hit = await self._pipeline.run_with(executor, GetRequest(image.digest, options, no_wait=True))
         else:
-            hit = await self._pipeline.run(SharedMemoryProbe(image.digest, options))
+            hit = await self._pipeline.run_with(executor, SharedMemoryProbe(image.digest, options))
         if hit is not None and hit.key.encoder.name != UNNAMED:  # Unnamed features did not come from a node's encoder.
             return hit
         try:
-            data = await offload_if_large(image.file.nbytes, image.file.to_bytes)
-            return await self._pipeline.run(EncodeRequest(image.digest, data, options), strict=True)
+            data = await executor.compute(image.file.nbytes, image.file.to_bytes)
+            return await self._pipeline.run_with(executor, EncodeRequest(image.digest, data, options))
         except Refused as error:
             if error.status == 413 and image.is_pixels:
                 remedy = "Downscale the image, or pass the path of a JPEG, which has a higher pixel limit."
                 raise Refused(413, f"{error.detail.rstrip('.')}. {remedy}") from None
-            if error.status != 415 or (fallback := await image.to_legacy_format()) is None:
+            if error.status != 415 or (fallback := await image.to_legacy_format(executor)) is None:
                 raise
         self._nodes_read_tiff = False  # The next grayscale image is then uploaded only once.
-        return await self.encode_on_node(fallback, options)
+        return await self.encode_on_node(fallback, options, executor)
 
-    async def encode_locally(self, image: ImageSnapshot, options: RequestOptions, encode: Encode) -> Features:
+    async def encode_locally(
+        self, image: ImageSnapshot, options: RequestOptions, encode: Encode, executor: Executor
+    ) -> Features:
         """Return the features of `image`, calling `encode` and storing its output on a miss.
 
         A cluster that is unreachable or rejects the request counts as a miss.
         """
         if options.encoder is None:
             self._warnings.warn_unnamed_encoder()
-            tensor, note = tensors.convert_encoder_output(await _call_encoder(encode, image))
+            tensor, note = tensors.convert_encoder_output(await _call_encoder(encode, image, executor))
             return _wrap_output(tensor, note, FeatureKey(image.digest, _ANONYMOUS_ENCODER))
         function = options.encoder, options.version, getattr(encode, "__code__", type(encode))
         hit, is_reachable = None, True
         try:
-            hit = await self._pipeline.get(image.digest, options, no_wait=True)
+            hit = await self._pipeline.run_with(executor, GetRequest(image.digest, options, no_wait=True))
         except (Refused, InconclusiveMiss):
             pass
         except NoNodeAnswers:
             is_reachable = False
         if hit is not None and (function not in self._dimensions or hit.shape[1] in self._dimensions[function]):
             return hit
-        tensor, note = tensors.convert_encoder_output(await _call_encoder(encode, image))
+        tensor, note = tensors.convert_encoder_output(await _call_encoder(encode, image, executor))
         if function in self._dimensions or len(self._dimensions) < TRACKED_FUNCTIONS_MAX:
             self._dimensions.setdefault(function, set()).add(tensor.dim)
         version = options.version
@@ -104,14 +105,14 @@ class ReadThroughEncoder:
             request = PutRequest(
                 image.digest, tensor, options, note=note, exact=exact, fill=hit is None, warnings=self._warnings
             )
-            version = await self._try_store(request) or version
+            version = await self._try_store(request, executor) or version
         version = VERSION_USUAL if version is None else without_fingerprint(version)
         return _wrap_output(tensor, note, FeatureKey(image.digest, EncoderIdentity.declared(options.encoder, version)))
 
-    async def _try_store(self, request: PutRequest) -> str | None:
+    async def _try_store(self, request: PutRequest, executor: Executor) -> str | None:
         """Run a best-effort put. Return the encoder version that the node used, or None if the put failed."""
         try:
-            return (await self._pipeline.run(request, strict=True)).version
+            return (await self._pipeline.run_with(executor, request)).version
         except Refused as error:  # For example, two different encoders share a name.
             self._warnings.warn_once(
                 f"the output of encode= for {request.options.encoder} was not cached", error.detail
@@ -121,16 +122,9 @@ class ReadThroughEncoder:
         return None
 
 
-async def _call_encoder(encode: Encode, image: ImageSnapshot) -> object:
-    """Call the user's encoder on `image` and return its output. Plain functions may block, so they get a thread."""
-
-    async def call(argument: ImageLike) -> Any:
-        if inspect.iscoroutinefunction(encode):
-            return await encode(argument)
-        output = await asyncio.to_thread(encode, argument)
-        return await output if inspect.isawaitable(output) else output
-
-    return await image.encode_with(call)
+async def _call_encoder(encode: Encode, image: ImageSnapshot, executor: Executor) -> object:
+    """Call the user's encoder on `image` and return its output."""
+    return await image.encode_with(partial(executor.call_user, encode), executor)
 
 
 def _wrap_output(tensor: InputTensor, note: Note, key: FeatureKey) -> Features:

@@ -1,6 +1,6 @@
 """The blocking client.
 
-It uses shared memory and the socket on the calling thread, and HTTP on a background event loop.
+Shared memory, the socket and the user's `encode` function run on the calling thread, and HTTP on a background loop.
 
 A forked child inherits the client but not its thread, so the child's first call starts a new thread and new
 connections. Data loader workers can therefore use their parent's client.
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from .arguments import Digest, DigestT, Encode
 from .client import DEFAULT_TIMEOUT_S, Client
+from .execution import InlineExecutor, WaitingCaller, run_inline
 from .models import BatchResult, FeatureLocation
 from .requests import GetManyRequest, GetRequest, LocateRequest
 from .similarity import Similar
@@ -145,10 +146,9 @@ class SyncClient:
         exact: bool = False,
     ) -> Features:
         """Return the features of `image`, encoding it on a miss. See `Client.encode`."""
-        call = self._get_client().encode
-        return self._run_on_loop(
-            call(image, encode=encode, encoder=encoder, version=version, min_fidelity=min_fidelity, exact=exact)
-        )
+        client = self._get_client()
+        options = client._options.resolve(encoder, version, min_fidelity, exact)
+        return run_inline(client._encode_image(image, encode, options, InlineExecutor(self._run_on_loop)))
 
     def get(
         self,
@@ -317,16 +317,14 @@ class SyncClient:
             if self._is_closed:
                 call.close()
                 raise RuntimeError("this client is closed")
-            future = asyncio.run_coroutine_threadsafe(call, self._loop)
+            caller = WaitingCaller(call, self._loop)
         try:
-            return future.result()
+            result: _T = caller.wait()
         except CancelledError:
             if self._is_closed:
                 raise RuntimeError("this client was closed by another thread") from None
             raise
-        except BaseException:
-            future.cancel()  # Interrupting this thread also cancels the call.
-            raise
+        return result
 
 
 def _again(args: tuple[Any, ...], kwargs: dict[str, Any]) -> SyncClient:

@@ -10,12 +10,10 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from asyncio import to_thread
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
-from inspect import isawaitable
 from pathlib import Path, PurePath
 from tempfile import TemporaryDirectory
 from typing import IO, TYPE_CHECKING, Any, TypeAlias, TypeVar
@@ -23,8 +21,8 @@ from typing import IO, TYPE_CHECKING, Any, TypeAlias, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from ...common.tasks import offload_if_large
 from ...protocol.errors import InvalidValue
+from ..execution import ON_LOOP, Executor
 from .pixel_files import (
     SIDE_MAX,
     TIFF_FORMATS,
@@ -74,21 +72,21 @@ class ImageSnapshot:
         """Whether the caller passed decoded pixels instead of an image file."""
         return not isinstance(self.image, bytes | bytearray | str | os.PathLike)
 
-    async def to_legacy_format(self) -> ImageSnapshot | None:
+    async def to_legacy_format(self, executor: Executor = ON_LOOP) -> ImageSnapshot | None:
         """Return a snapshot for older nodes that cannot decode TIFF, or None if there is no alternative format."""
         if (
             self.build_legacy_file is None
-            or (file := await offload_if_large(self.file.nbytes, self.build_legacy_file)) is None
+            or (file := await executor.compute(self.file.nbytes, self.build_legacy_file)) is None
         ):
             return None
-        return ImageSnapshot(await offload_if_large(file.nbytes, file.digest), file, self.image)
+        return ImageSnapshot(await executor.compute(file.nbytes, file.digest), file, self.image)
 
-    async def encode_with(self, encode: Callable[[Any], Awaitable[_T]]) -> _T:
+    async def encode_with(self, encode: Callable[[Any], Awaitable[_T]], executor: Executor = ON_LOOP) -> _T:
         """Call `encode` on the image that was hashed, and return its result."""
         return await encode(self.image)
 
 
-async def take_snapshot(image: ImageLike, *, for_node: bool) -> ImageSnapshot:
+async def take_snapshot(image: ImageLike, *, for_node: bool, executor: Executor = ON_LOOP) -> ImageSnapshot:
     """Copy and hash `image`. With `for_node`, the snapshot must be in a format that a node can decode.
 
     Raises:
@@ -97,35 +95,34 @@ async def take_snapshot(image: ImageLike, *, for_node: bool) -> ImageSnapshot:
         OSError: If a file cannot be read.
     """
     if isinstance(image, str | os.PathLike):
-        return await to_thread(_snapshot_file, image)
+        return await executor.block(_snapshot_file, image)
     if isinstance(image, memoryview) and (image.ndim, image.itemsize) != (1, 1):  # It holds pixels, not a file.
-        array = await take_snapshot(np.asarray(image), for_node=for_node)
+        array = await take_snapshot(np.asarray(image), for_node=for_node, executor=executor)
         return ImageSnapshot(array.digest, array.file, memoryview(array.image))
     if isinstance(image, bytes | bytearray | memoryview):
         data = bytes(image)
-        return await offload_if_large(
+        return await executor.compute(
             len(data), _snapshot_bytes, data, image if isinstance(image, bytes) else type(image)(data)
         )
     if isinstance(image, np.ndarray):
         mode = _infer_mode(image, for_node)
-        return await offload_if_large(image.nbytes, _snapshot_array, image.copy(), mode)
+        return await executor.compute(image.nbytes, _snapshot_array, image.copy(), mode)
     pillow = sys.modules.get("PIL.Image")  # A caller that has a Pillow image has already imported Pillow.
     if pillow is not None and isinstance(image, pillow.Image):
-        return await _snapshot_pillow_image(image, for_node)
-    if hasattr(image, "read") and isinstance(data := await _read_file_object(image), bytes):
-        return await take_snapshot(data, for_node=for_node)
+        return await _snapshot_pillow_image(image, for_node, executor)
+    if hasattr(image, "read") and isinstance(data := await _read_file_object(image, executor), bytes):
+        return await take_snapshot(data, for_node=for_node, executor=executor)
     raise InvalidValue(
         f"image of type {type(image).__name__}: expected bytes, a path, an open file, a Pillow image or a numpy "
         "array of pixels"
     )
 
 
-async def _read_file_object(file: Any) -> Any:
+async def _read_file_object(file: Any, executor: Executor) -> Any:
     """Read a whole file object, rewinding it first as Pillow does. An async `read`, as on web uploads, is awaited."""
     if hasattr(file, "seekable") and file.seekable():
-        await to_thread(file.seek, 0)
-    data = await to_thread(file.read)
-    return await data if isawaitable(data) else data
+        await executor.block(file.seek, 0)
+    return await executor.call_user(file.read)
 
 
 def _snapshot_bytes(data: bytes, image: object) -> ImageSnapshot:
@@ -183,19 +180,19 @@ def _serialize_array(array: NDArray[Any], mode: str | None) -> PixelFile:
 # -- Pillow images --------------------------------------------------------------------------------------------
 
 
-async def _snapshot_pillow_image(image: PILImage, for_node: bool) -> ImageSnapshot:
+async def _snapshot_pillow_image(image: PILImage, for_node: bool, executor: Executor) -> ImageSnapshot:
     """Copy and hash a Pillow image, in a worker thread if it is large."""
     from . import pillow  # Pillow is an optional dependency.
 
     nbytes = 4 * image.width * image.height
     # Decoding a lazily opened image takes 200 ms at 12 megapixels, so only small ones are decoded on the event loop.
-    copy = await offload_if_large(nbytes if pillow.is_undecoded(image) else 0, pillow.copy_image, image)
+    copy = await executor.compute(nbytes if pillow.is_undecoded(image) else 0, pillow.copy_image, image)
 
     def hash_copy() -> ImageSnapshot:
         file = pillow.serialize_for_upload(copy) if for_node else pillow.serialize_for_key(copy)
         return ImageSnapshot(file.digest(), file, copy.image, partial(pillow.serialize_for_legacy_upload, copy))
 
-    return await offload_if_large(nbytes, hash_copy)
+    return await executor.compute(nbytes, hash_copy)
 
 
 # -- files ----------------------------------------------------------------------------------------------------
@@ -208,7 +205,7 @@ class _FileSnapshot(ImageSnapshot):
     signature: tuple[int, ...] = ()
     """The stat fields that change when the file is written. It is empty for a pipe, which cannot be read twice."""
 
-    async def encode_with(self, encode: Callable[[Any], Awaitable[_T]]) -> _T:
+    async def encode_with(self, encode: Callable[[Any], Awaitable[_T]], executor: Executor = ON_LOOP) -> _T:
         """Call `encode` on the path and return its result.
 
         If the file changed in the meantime or is a pipe, encode a temporary copy of the snapshot with the same name.
@@ -217,16 +214,16 @@ class _FileSnapshot(ImageSnapshot):
             try:
                 result = await encode(self.image)
             except Exception:
-                if await to_thread(self._is_unchanged):
+                if await executor.block(self._is_unchanged):
                     raise
             else:
-                if await to_thread(self._is_unchanged):
+                if await executor.block(self._is_unchanged):
                     return result
-        folder = await to_thread(TemporaryDirectory, prefix="edgecache-")
+        folder = await executor.block(partial(TemporaryDirectory, prefix="edgecache-"))
         try:
-            return await encode(await to_thread(self._write_copy, Path(folder.name)))
+            return await encode(await executor.block(self._write_copy, Path(folder.name)))
         finally:
-            await to_thread(folder.cleanup)
+            await executor.block(folder.cleanup)
 
     def _is_unchanged(self) -> bool:
         """Return whether the file still has the same contents and stat signature."""
@@ -254,7 +251,7 @@ def _snapshot_file(path: str | os.PathLike[str]) -> ImageSnapshot:
 
 def _read_with_signature(path: str | os.PathLike[str]) -> tuple[bytes, tuple[int, ...]]:
     """Return a file's contents and its stat signature (identity, size and timestamps; empty for a special file)."""
-    with open(path, "rb") as file:
+    with open(path, "rb", buffering=0) as file:
         info = os.fstat(file.fileno())
         is_file = stat.S_ISREG(info.st_mode)
         signature = (info.st_dev, info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns) if is_file else ()

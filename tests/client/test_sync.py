@@ -76,6 +76,39 @@ def test_unreachable_cluster_raises_or_uses_local_encoder() -> None:
         assert cache.encode(PHOTO).array.tolist() == [[1, 1, 1], [1, 1, 1]]
 
 
+async def test_encoder_runs_on_the_callers_thread(tmp_path) -> None:
+    threads = []
+
+    def embed(image: Any) -> Any:
+        threads.append(threading.current_thread())
+        return np.ones((2, 3))
+
+    (path := tmp_path / "photo.jpg").write_bytes(PHOTO)
+    large = np.zeros((800, 800, 3), np.uint8)
+    with SyncClient(NOWHERE, encode=embed, **MINE) as cache:  # This thread has a running loop, as in a notebook.
+        for image in (PHOTO, path, large):
+            cache.encode(image)
+        cache.stream("door").encode(large)
+        cache.similar(PHOTO, among=[])
+    assert threads == [threading.current_thread()] * 5
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, ZeroDivisionError])
+def test_stream_recovers_from_an_exception_in_the_encoder(error) -> None:
+    errors = [error]
+
+    def embed(image: Any) -> Any:
+        if errors:
+            raise errors.pop()
+        return np.ones((2, 3))
+
+    frame = np.zeros((64, 64, 3), np.uint8)
+    with SyncClient(NOWHERE, encode=embed, **MINE) as cache:
+        with pytest.raises(error):
+            cache.stream("door").encode(frame)
+        assert cache.stream("door").encode(frame).shape == (2, 3)
+
+
 def test_close_stops_the_background_thread() -> None:
     cache = SyncClient(NOWHERE)
     assert cache._thread in threading.enumerate()
