@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from ...protocol.errors import EdgeCacheError, EncoderUnavailable, InvalidValue
 from ...protocol.keys import (
@@ -19,6 +20,8 @@ from .query import FeatureQuery
 
 if TYPE_CHECKING:
     from .node_api import NodeApi
+
+_T = TypeVar("_T")
 
 
 class EncoderCandidates(NamedTuple):
@@ -126,3 +129,28 @@ class EncoderSelector:
             return self._node.versions.resolver.resolve(query.encoder, query.version)
         await self._node.refresh_encoder_usage()
         return self._node.versions.resolver.resolve(query.encoder, query.version)
+
+
+async def find_first(
+    encoders: Sequence[EncoderIdentity],
+    look_up: Callable[[EncoderIdentity, float | None], Awaitable[_T | None]],
+    wait_s: float | None,
+) -> tuple[EncoderIdentity, _T | None]:
+    """Return the first encoder for which `look_up` has a result, and that result. A miss is `(encoders[0], None)`.
+
+    Tries all `encoders` before waiting up to `wait_s` for unresponsive nodes. Raises `InconclusiveMiss` if they still
+    do not respond.
+    """
+    is_inconclusive = False
+    if len(encoders) > 1:
+        for encoder in encoders:
+            try:
+                if (found := await look_up(encoder, 0.0)) is not None:
+                    return encoder, found
+            except InconclusiveMiss:
+                is_inconclusive = True
+    if len(encoders) == 1 or is_inconclusive:
+        for encoder in encoders:
+            if (found := await look_up(encoder, wait_s)) is not None:
+                return encoder, found
+    return encoders[0], None

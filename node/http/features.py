@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from aiohttp import hdrs, web
 
@@ -23,10 +23,9 @@ from ...protocol.http import BODY_BYTES_MAX, UPLOAD_IMAGE_BYTES_MAX, BatchMediaT
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_digest, parse_digest
 from ...protocol.texts import is_text
 from ..lookup.batch import InconclusiveBatch
-from ..lookup.inconclusive import InconclusiveMiss
 from ..lookup.results import FoundFeatures, LookupScope
 from .bodies import BODIES_BYTES_MAX, BodyReader, content_type, defer_continue, read_json
-from .encoder_selection import EncoderSelector
+from .encoder_selection import EncoderSelector, find_first
 from .image_checks import check_image_body, check_image_type
 from .problems import Problem
 from .query import (
@@ -60,8 +59,6 @@ if TYPE_CHECKING:
 
 # Copying a small batch takes less time than writing its parts one by one.
 JOINED_BYTES_MAX = 256 * 1024
-
-_T = TypeVar("_T")
 
 
 class FeaturesApi:
@@ -119,7 +116,7 @@ class FeaturesApi:
                 wait_s=wait_s,
             )
 
-        encoder, found = await _find_first(candidates.encoders, look_up, query.wait_s)
+        encoder, found = await find_first(candidates.encoders, look_up, query.wait_s)
         if found is None and query.reuse is not None:
             found, headers = await self._follow_link(
                 FeatureKey(query.storage_digest(digest), encoder), query, query.reuse
@@ -150,7 +147,7 @@ class FeaturesApi:
                     return await lookup.get(key, scope=query.scope, min_fidelity=query.min_fidelity, wait_s=wait_s)
                 return lookup.peek(key) or await lookup.locate(key, scope=query.scope, wait_s=wait_s)
 
-            encoder, found = await _find_first(candidates.encoders, look_up, query.wait_s)
+            encoder, found = await find_first(candidates.encoders, look_up, query.wait_s)
         if found is None:
             raise candidates.error or self._not_found_error(request, digest, encoder, query)
         if isinstance(found, FoundFeatures):
@@ -341,31 +338,6 @@ class FeaturesApi:
     def encoder_header(self, encoder: EncoderIdentity) -> dict[str, str]:
         """Return the EdgeCache-Encoder header, with enough of the fingerprint to be unambiguous."""
         return {"EdgeCache-Encoder": self._format_encoder(encoder)}
-
-
-async def _find_first(
-    encoders: Sequence[EncoderIdentity],
-    look_up: Callable[[EncoderIdentity, float | None], Awaitable[_T | None]],
-    wait_s: float | None,
-) -> tuple[EncoderIdentity, _T | None]:
-    """Return the first encoder for which `look_up` has a result, and that result. A miss is `(encoders[0], None)`.
-
-    Tries all `encoders` before waiting up to `wait_s` for unresponsive nodes. Raises `InconclusiveMiss` if they still
-    do not respond.
-    """
-    is_inconclusive = False
-    if len(encoders) > 1:
-        for encoder in encoders:
-            try:
-                if (found := await look_up(encoder, 0.0)) is not None:
-                    return encoder, found
-            except InconclusiveMiss:
-                is_inconclusive = True
-    if len(encoders) == 1 or is_inconclusive:
-        for encoder in encoders:
-            if (found := await look_up(encoder, wait_s)) is not None:
-                return encoder, found
-    return encoders[0], None
 
 
 async def _send_features(

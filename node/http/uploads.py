@@ -1,4 +1,4 @@
-"""Converts uploaded features into payloads."""
+"""Validates and stores uploaded features."""
 
 from __future__ import annotations
 
@@ -12,14 +12,53 @@ from ...protocol.input_tensor import InputTensor
 from ...protocol.keys import FINGERPRINT_DIGITS_MIN, FeatureKey
 from ...protocol.notes import EMPTY_NOTE
 from ...protocol.tensor_files import NPY_MAGIC, InvalidTensor, is_safetensors, parse_npy, parse_safetensors
+from ..validity.errors import AmbiguousEncoder
 from .bodies import GENERIC_TYPES
 from .image_checks import encode_hint
 from .problems import Problem
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
+    from ..lookup.results import PutResult
     from ..validity.versions import Versions
+    from .encoder_selection import EncoderSelector
+    from .node_api import NodeApi
     from .query import FeatureQuery
+
+
+async def store_upload(
+    node: NodeApi,
+    selector: EncoderSelector,
+    declared_type: str,
+    body: bytes,
+    digest: bytes,
+    query: FeatureQuery,
+    *,
+    stream: str,
+    is_fill: bool,
+) -> tuple[PutResult, str | None]:
+    """Validate, store and replicate uploaded features, and return the result with a warning for the user, if any.
+
+    Raises `Problem` (507) if no node has space, and propagates the errors of `parse_upload`.
+    """
+    # Load the node's own encoder first, or its name would be registered as a user-declared encoder.
+    await selector.wait_for_own_encoder()
+    versions = node.versions
+    if query.encoder is not None and query.version is None and not versions.registry.has_name(query.encoder):
+        await node.wait_for_initial_sync()  # Members and the cloud may know its versions.
+        await node.fetch_cloud_encoders(query.encoder, None)
+    try:
+        payload = await parse_upload(declared_type, body, digest, query, versions)
+    except AmbiguousEncoder:
+        await node.refresh_encoder_usage()
+        payload = await parse_upload(declared_type, body, digest, query, versions)
+    warning = await node.announce_encoder(payload.key.encoder, payload.dim)
+    stored = await node.lookup.put(payload, stream=stream, is_fill=is_fill)
+    payload = stored.payload
+    versions.registry.register_payload(payload)  # The encoder may have just been removed from the registry.
+    if stored.copies == 0:
+        raise Problem(507, f"No node has space for {payload.nbytes} bytes. Increase --memory or --disk.")
+    return stored, warning
 
 
 async def parse_upload(

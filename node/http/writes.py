@@ -31,7 +31,7 @@ from .query import (
     stream_name,
 )
 from .responses import json_response, key_headers
-from .uploads import parse_upload
+from .uploads import store_upload
 
 if TYPE_CHECKING:
     from ..validity.version_table import InvalidationResult
@@ -64,27 +64,14 @@ class WritesApi:
         query = replace(query, is_named=is_named)
         async with deadline(query), self._features.bodies.read(request) as body:
             started = time.perf_counter()
-            # Load the node's own encoder first, or its name would be registered as a user-declared encoder.
-            await self._features.selector.wait_for_own_encoder()
-            versions = self._node.versions
-            if query.encoder is not None and query.version is None and not versions.registry.has_name(query.encoder):
-                await self._node.wait_for_initial_sync()  # Members and the cloud may know its versions.
-                await self._node.fetch_cloud_encoders(query.encoder, None)
-            try:
-                payload = await parse_upload(content_type(request), body, digest, query, versions)
-            except AmbiguousEncoder:
-                await self._node.refresh_encoder_usage()
-                payload = await parse_upload(content_type(request), body, digest, query, versions)
-            del body  # Avoid holding large features in memory twice.
-            warning = await self._node.announce_encoder(payload.key.encoder, payload.dim)
-            stored = await self._node.lookup.put(payload, stream=stream_name(request, query), is_fill=is_fill)
-            payload = stored.payload
-            versions.registry.register_payload(payload)  # The encoder may have just been removed from the registry.
-            if stored.copies == 0:
-                raise Problem(507, f"No node has space for {payload.nbytes} bytes. Increase --memory or --disk.")
+            stored, warning = await store_upload(
+                self._node, self._features.selector, content_type(request), body, digest, query,
+                stream=stream_name(request, query), is_fill=is_fill,
+            )  # fmt: skip
             if query.durable:
                 await self._features.make_durable(stored.payload)
-        encoder, version = payload.key.encoder.name, versions.registry.version_of(payload.key.encoder)
+        payload = stored.payload
+        encoder, version = payload.key.encoder.name, self._node.versions.registry.version_of(payload.key.encoder)
         headers = {
             **key_headers(digest, payload.key.encoder),
             **self._features.encoder_header(payload.key.encoder),
