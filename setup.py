@@ -1,17 +1,28 @@
-"""Builds the C extension if a compiler is available. All other metadata is in `pyproject.toml`."""
+"""Builds the C extensions if a compiler is available. All other metadata is in `pyproject.toml`."""
 
 import os
 import tempfile
+from glob import glob
 
 from setuptools import Extension, setup
 from setuptools.command.bdist_wheel import bdist_wheel
 
+# Fused multiply-add would round differently from numpy and change the features.
+FLAGS = ["-O3", "-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math"]
 NATIVE = Extension(
     "edgecache.protocol._native",
     ["protocol/_native.c"],
     depends=["protocol/_kernels.h", "protocol/_received.h", "protocol/_shared.h"],
-    # Fused multiply-add would round differently from numpy and change the features.
-    extra_compile_args=["-O3", "-fopenmp-simd", "-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math"],
+    extra_compile_args=[*FLAGS, "-fopenmp-simd"],
+    py_limited_api=True,
+    optional=True,
+)
+VIT = Extension(
+    "edgecache.encoder.native._vit",
+    sorted(glob("encoder/native/c/*.c")),
+    depends=sorted(glob("encoder/native/c/*.h")),
+    extra_compile_args=[*FLAGS, "-pthread", "-fvisibility=hidden", "-fno-strict-aliasing", "-g0"],
+    extra_link_args=["-pthread"],
     py_limited_api=True,
     optional=True,
 )
@@ -23,7 +34,7 @@ BUILD_DIRECTORY = tempfile.TemporaryDirectory(prefix="edgecache-build-")
 
 
 class Wheel(bdist_wheel):
-    """Tags the wheel abi3, or as pure Python if the extension was not compiled."""
+    """Tags the wheel abi3, or as pure Python if no extension was compiled."""
 
     def get_tag(self) -> tuple[str, str, str]:
         is_built = any(map(os.path.exists, self.get_finalized_command("build_ext").get_outputs()))
@@ -32,7 +43,7 @@ class Wheel(bdist_wheel):
 
 setup(
     script_name="setup.py",  # Excludes this file from the package, whose root is this directory.
-    ext_modules=[NATIVE],
+    ext_modules=[NATIVE, VIT],
     cmdclass={"bdist_wheel": Wheel},
     options={
         "bdist_wheel": {"py_limited_api": "cp311"},

@@ -19,7 +19,7 @@ from tests.system.nodes import photo
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("protocol", "common", "client", "node", "encoder", "simulations")
 SUFFIXES = (".py", ".pyi", ".html", ".safetensors", ".json", ".npz", ".typed")
-NATIVE = "edgecache/protocol/_native.abi3.so"  # only where there is a C compiler
+NATIVE = {"edgecache/protocol/_native.abi3.so", "edgecache/encoder/native/_vit.abi3.so"}  # These need a C compiler.
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 WITHOUT_INDEX = ("--no-index", "--no-deps", "--no-build-isolation")
 
@@ -79,14 +79,14 @@ def test_wheel_contains_every_module_and_data_file(wheel: Path) -> None:
     # An unlisted subpackage or data file would be left out in silence.
     there = [*ROOT.glob("*"), *(path for name in PACKAGES for path in (ROOT / name).rglob("*"))]
     files = git("ls-files") or [str(path.relative_to(ROOT)) for path in there]
-    assert files_in(wheel) - {NATIVE} == belonging(files)
+    assert files_in(wheel) - NATIVE == belonging(files)
 
 
 def test_wheel_tag_depends_on_the_c_extension(wheel: Path, tmp_path: Path) -> None:
-    tag = "-cp311-abi3-linux_" if NATIVE in files_in(wheel) else "-py3-none-any"
+    tag = "-cp311-abi3-linux_" if files_in(wheel) >= NATIVE else "-py3-none-any"
     assert tag in wheel.name
     without_compiler = built(tmp_path, CC=str(tmp_path / "cc"))
-    assert NATIVE not in files_in(without_compiler)
+    assert not NATIVE & files_in(without_compiler)
     assert without_compiler.name.endswith("-py3-none-any.whl")
 
 
@@ -99,8 +99,8 @@ def test_sdist_contains_all_build_inputs(wheel: Path, tmp_path: Path) -> None:
     (source,) = tmp_path.glob("*.tar.gz")
     with tarfile.open(source) as files:
         held = {name.partition("/")[2] for name in files.getnames()}
-    needed = {name.removeprefix("edgecache/") for name in files_in(wheel) - {NATIVE}}
-    in_c = {str(path.relative_to(ROOT)) for path in ROOT.glob("protocol/*.[ch]")}
+    needed = {name.removeprefix("edgecache/") for name in files_in(wheel) - NATIVE}
+    in_c = {str(path.relative_to(ROOT)) for name in PACKAGES for path in (ROOT / name).rglob("*.[ch]")}
     assert held >= needed | in_c | {"pyproject.toml", "setup.py"}
 
 

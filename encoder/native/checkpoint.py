@@ -164,7 +164,8 @@ class Checkpoint:
         """Return the learned tokens, and the position embeddings split into their class and grid parts."""
         dim, side, count = self.shape.dim, self.shape.grid_side, self.shape.class_tokens
         stored = {name: self.read(name).reshape(1, -1, dim) for name in _EMBEDDINGS if name in self}
-        embeddings = {"position": stored["positions"][0, count:].T.reshape(1, dim, side, side)}
+        embeddings: dict[str, NDArray[np.float32]] = {}
+        embeddings["position"] = stored["positions"][0, count:].T.reshape(1, dim, side, side)
         if count:
             embeddings["class_tokens"] = np.concatenate([stored[name] for name in _CLASS_TOKENS[:count]], axis=1)
             embeddings["class_position"] = stored["positions"][:, :count]

@@ -1,0 +1,34 @@
+"""Type stubs for the optional C extension in `c/`. Use it through `kernels.py`.
+
+`c/kernel.h` describes the arguments. The operations release the GIL, and raise `ValueError` for a size that is out of
+range or does not match its buffer.
+"""
+
+from .layers import Bytes, Floats
+
+def list_kernels() -> list[str]:
+    """Return the names of the kernels that this CPU supports, fastest first."""
+
+def create_context(kernel_index: int, threads: int, /) -> object:
+    """Start a thread pool, which lives as long as the returned object."""
+
+def transform(
+    context: object, rows: int, width: int, kind: int, values: Floats, coefficients: Floats, out: Floats, /
+) -> None: ...
+def linear(
+    context: object,
+    rows: int,
+    width: int,
+    kind: int,
+    precision: int,
+    outputs: int,
+    is_residual: bool,
+    values: Floats,
+    coefficients: Floats,
+    packed: Bytes,
+    out: Floats,
+    /,
+) -> None: ...
+def attend(
+    context: object, precision: int, tokens: int, heads: int, head_dim: int, qkv: Floats, out: Floats, /
+) -> None: ...

@@ -1,0 +1,149 @@
+/* Attention runs as two parallel jobs: packing each head's keys and values like weights, then processing the queries. */
+
+enum { ATTEND_TASK_ROWS = 16 };
+
+/* A panel that is packed at run time. */
+typedef struct {
+    Words excess[PANEL_VECTORS];
+    float scales[PANEL];
+    char codes[];
+} Panel;
+
+/* The keys or the values of all heads. */
+typedef struct {
+    int inputs, outputs; /* Both are multiples of PANEL. */
+    int64_t panel_bytes;
+    char *panels;
+} Operand;
+
+typedef struct {
+    const Attention *attention;
+    float *out;
+    Operand keys, values;
+    int longest;          /* The longer of the two operands' inputs. */
+    float *float_buffers; /* (threads, PANEL, longest) */
+    float *code_buffers;  /* (threads, TILE_ROWS, longest) */
+} AttentionJob;
+
+INLINE Panel *find_panel(const Operand *operand, int head, int output) {
+    return (Panel *)(operand->panels + (head * operand->outputs + output) / PANEL * operand->panel_bytes);
+}
+
+enum { QUERY, KEY, VALUE };
+
+INLINE const float *find_vector(const Attention *attention, ptrdiff_t token, int part, int head) {
+    return attention->qkv + ((3 * token + part) * attention->heads + head) * attention->head_dim;
+}
+
+/* Quantize and interleave `vectors` (PANEL, count). */
+FUNCTION void pack_panel(int precision, const float *vectors, int count, char *buffer, Panel *panel) {
+    for (int j = 0; j < PANEL; j++) {
+        panel->scales[j] = quantize(precision, vectors + j * count, count, buffer).scale;
+        for (ptrdiff_t at = 0; at < count * precision; at += 32)
+            UNROLLED(k, 8) memcpy(panel->codes + PANEL * (at + 4 * k) + 4 * j, buffer + at + 4 * k, 4);
+    }
+    if (precision == INT16) measure_panel_excess(INT16, panel->codes, count * INT16, panel->excess);
+}
+
+FUNCTION void pack_keys(const AttentionJob *job, int head, float *vectors, char *codes) {
+    const Attention *attention = job->attention;
+    int count = job->keys.inputs;
+    for (int first = 0; first < attention->tokens; first += PANEL) {
+        for (int j = 0; j < PANEL; j++) { /* Padding repeats the last key, which keeps the maximum score. */
+            const float *key = find_vector(attention, smaller(first + j, attention->tokens - 1), KEY, head);
+            copy_padded(vectors + j * count, key, attention->head_dim, count);
+        }
+        pack_panel(attention->precision, vectors, count, codes, find_panel(&job->keys, head, first));
+    }
+}
+
+FUNCTION void pack_values(const AttentionJob *job, int head, float *vectors, char *codes) {
+    const Attention *attention = job->attention;
+    ptrdiff_t count = job->values.inputs;
+    for (int first = 0; first < attention->head_dim; first += PANEL) {
+        int channels = smaller(PANEL, attention->head_dim - first);
+        for (int token = 0; token < attention->tokens; token++) {
+            const float *value = find_vector(attention, token, VALUE, head) + first;
+            UNROLLED(j, PANEL) if (j < channels) vectors[j * count + token] = value[j];
+        }
+        for (int j = 0; j < PANEL; j++) clear_padding(vectors + j * count, j < channels ? attention->tokens : 0, count);
+        pack_panel(attention->precision, vectors, count, codes, find_panel(&job->values, head, first));
+    }
+}
+
+FUNCTION void pack_head(const void *argument, int task, int thread) {
+    const AttentionJob *job = argument;
+    float *vectors = job->float_buffers + thread * PANEL * job->longest;
+    char *codes = (char *)(job->code_buffers + thread * TILE_ROWS * job->longest);
+    (task % 2 ? pack_values : pack_keys)(job, task / 2, vectors, codes);
+}
+
+/* Replace `matrix` (TILE_ROWS, inputs) by its product (TILE_ROWS, outputs) with one head of `operand`. */
+FUNCTION void multiply_operand(int precision, float *matrix, const Operand *operand, int head, char *codes) {
+    Span spans[TILE_ROWS];
+    Rows rows = {precision, 1, operand->inputs * precision, operand->inputs * precision, codes, spans};
+    for (int r = 0; r < TILE_ROWS; r++) quantize_row(&rows, r, matrix + r * operand->inputs);
+    for (int column = 0; column < operand->outputs; column += PANEL) {
+        const Panel *panel = find_panel(operand, head, column);
+        Tile tile;
+        multiply(&rows, 0, panel->codes, panel->excess, tile);
+        UNROLLED(r, TILE_ROWS) UNROLLED(j, PANEL_VECTORS) tile[r][j] *= load(panel->scales + j * LANES);
+        store_tile(tile, matrix + column, operand->outputs, TILE_ROWS, PANEL, 0);
+    }
+}
+
+FUNCTION void attend_queries(const void *argument, int task, int thread) {
+    const AttentionJob *job = argument;
+    const Attention *attention = job->attention;
+    int tokens = attention->tokens, head_dim = attention->head_dim;
+    int padded_tokens = job->keys.outputs, padded_dim = job->keys.inputs;
+    int tasks_per_head = divide_up(tokens, ATTEND_TASK_ROWS);
+    int head = task / tasks_per_head, start = task % tasks_per_head * ATTEND_TASK_ROWS;
+    float *matrix = job->float_buffers + thread * PANEL * job->longest, totals[TILE_ROWS];
+    char *codes = (char *)(job->code_buffers + thread * TILE_ROWS * job->longest);
+
+    for (int first = start; first < smaller(start + ATTEND_TASK_ROWS, tokens); first += TILE_ROWS) {
+        for (int r = 0; r < TILE_ROWS; r++) {
+            const float *query = find_vector(attention, smaller(first + r, tokens - 1), QUERY, head);
+            copy_padded(matrix + r * padded_dim, query, head_dim, padded_dim);
+        }
+        multiply_operand(attention->precision, matrix, &job->keys, head, codes); /* (TILE_ROWS, padded_tokens) */
+        for (int r = 0; r < TILE_ROWS; r++) subtract_maximum(matrix + r * padded_tokens, padded_tokens);
+        exponentiate(matrix, TILE_ROWS * padded_tokens);
+        for (int r = 0; r < TILE_ROWS; r++) clear_padding(matrix + r * padded_tokens, tokens, padded_tokens);
+        for (int r = 0; r < TILE_ROWS; r++) totals[r] = sum_values(matrix + r * padded_tokens, padded_tokens);
+        multiply_operand(attention->precision, matrix, &job->values, head, codes); /* (TILE_ROWS, padded_dim) */
+        for (int r = 0; r < smaller(TILE_ROWS, tokens - first); r++) {
+            float *out = job->out + ((ptrdiff_t)(first + r) * attention->heads + head) * head_dim, inverse = 1 / totals[r];
+            const float *mixed = matrix + r * padded_dim;
+            for (int i = 0; i < head_dim; i++) out[i] = mixed[i] * inverse;
+        }
+    }
+}
+
+FUNCTION int attend(Pool *pool, const Attention *attention, float *out) {
+    int tokens = round_up(attention->tokens, PANEL), dim = round_up(attention->head_dim, PANEL);
+    AttentionJob job = {
+        .attention = attention,
+        .out = out,
+        .keys = {dim, tokens, sizeof(Panel) + PANEL * dim * attention->precision, NULL},
+        .values = {tokens, dim, sizeof(Panel) + PANEL * tokens * attention->precision, NULL},
+        .longest = tokens > dim ? tokens : dim,
+    };
+    int64_t row_bytes = pool_threads(pool) * job.longest * sizeof(float);
+    int64_t sizes[] = {
+        job.keys.panel_bytes * attention->heads * (tokens / PANEL),
+        job.values.panel_bytes * attention->heads * (dim / PANEL),
+        PANEL * row_bytes,
+        TILE_ROWS * row_bytes,
+    };
+    void *parts[4];
+    if (!pool_reserve(pool, 4, sizes, parts)) return 0;
+    job.keys.panels = parts[0];
+    job.values.panels = parts[1];
+    job.float_buffers = parts[2];
+    job.code_buffers = parts[3];
+    pool_run(pool, pack_head, &job, 2 * attention->heads);
+    pool_run(pool, attend_queries, &job, attention->heads * divide_up(attention->tokens, ATTEND_TASK_ROWS));
+    return 1;
+}

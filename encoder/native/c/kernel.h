@@ -1,0 +1,73 @@
+/* The operations of a vision transformer. `../reference.py` defines their results bit for bit.
+
+   Each `kernel_*.c` supplies the integer dot products for one instruction set and then includes `operations.h`, which
+   builds everything else on them. Integer sums are exact. Floating-point code uses only correctly rounded operations
+   in a fixed order, without fused multiply-add. */
+
+#pragma once
+
+#include <float.h>
+#include <stddef.h>
+
+#include "pool.h"
+
+#if FLT_EVAL_METHOD == 1 || FLT_EVAL_METHOD == 2 || defined __FAST_MATH__ || __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
+#error "Reproducible features need a little-endian CPU and strict float32 arithmetic."
+#endif
+
+/* These constants mirror `../layers.py`. A precision's value is its size in bytes. */
+enum { INT8 = 1, INT16 = 2, FLOAT32 = 4 };
+enum { IDENTITY, NORMALIZE, ACTIVATE, GATE };
+enum {
+    PANEL = 16,  /* Outputs whose weights are interleaved, four bytes at a time. */
+    GROUP = 128, /* Inputs that are rotated together in INT8, or share a scale in INT16. */
+    COEFFICIENTS = 6,
+    WIDTH_MAX = 1 << 15,
+    TOKENS_MAX = 1 << 14,
+};
+
+/* Rows of `width` values that result from applying `transform` to the rows of `values`. */
+typedef struct {
+    int rows, width, transform;
+    const float *values;       /* (rows, width), or (rows, 2 * width) for GATE */
+    const float *coefficients; /* The activation's polynomial. For NORMALIZE, the first one is epsilon. */
+} Input;
+
+/* The arrays are zero-padded to whole groups of inputs and whole panels of outputs. */
+typedef struct {
+    int precision, outputs, is_residual;
+    const float *center, *gain; /* (inputs) */
+    const float *scale, *bias;  /* (outputs) */
+    const char *weights;        /* (panels, four-byte words of inputs, PANEL, 4) */
+} Linear;
+
+typedef struct {
+    int precision, tokens, heads, head_dim;
+    const float *qkv; /* (tokens, 3, heads, head_dim), scaled so that the scores are base-2 logarithms */
+} Attention;
+
+/* The operations trust their arguments, and return 0 if memory is exhausted. */
+typedef struct {
+    const char *name;
+    int (*transform)(Pool *pool, const Input *input, float *out);
+    int (*linear)(Pool *pool, const Input *input, const Linear *layer, float *out);
+    int (*attend)(Pool *pool, const Attention *attention, float *out);
+} Kernel;
+
+extern const Kernel kernel_portable, kernel_avx2, kernel_neon, kernel_dotprod;
+
+/* Return the kernels that this CPU supports one by one, fastest first, and then NULL. */
+const Kernel *supported_kernel(int index);
+
+static inline int divide_up(int value, int step) { return (value + step - 1) / step; }
+static inline int round_up(int value, int step) { return divide_up(value, step) * step; }
+static inline int smaller(int a, int b) { return a < b ? a : b; }
+
+/* Locate a layer's arrays, which follow one another in `packed`. */
+static inline void point_at_arrays(Linear *layer, int inputs, const float *packed) {
+    layer->center = packed;
+    layer->gain = layer->center + round_up(inputs, GROUP);
+    layer->scale = layer->gain + round_up(inputs, GROUP);
+    layer->bias = layer->scale + round_up(layer->outputs, PANEL);
+    layer->weights = (const char *)(layer->bias + round_up(layer->outputs, PANEL));
+}

@@ -1,0 +1,160 @@
+/* The Python binding, described in `../_vit.pyi`. It checks every size and buffer before a kernel sees it. */
+
+#define PY_SSIZE_T_CLEAN
+#define Py_LIMITED_API 0x030b0000
+#include <Python.h>
+#include <pthread.h>
+#include <stdlib.h>
+
+#include "kernel.h"
+
+#define CAPSULE "edgecache.encoder.native.Context"
+
+typedef struct {
+    const Kernel *kernel;
+    Pool *pool;
+    pthread_mutex_t in_use;
+} Context;
+
+/* Call one of the kernel's operations without the GIL, and raise MemoryError if it fails. */
+#define RUN(context, operation, ...)                                          \
+    do {                                                                      \
+        PyThreadState *state = PyEval_SaveThread();                           \
+        pthread_mutex_lock(&context->in_use);                                 \
+        int is_done = context->kernel->operation(context->pool, __VA_ARGS__); \
+        pthread_mutex_unlock(&context->in_use);                               \
+        PyEval_RestoreThread(state);                                          \
+        if (!is_done) PyErr_NoMemory();                                       \
+    } while (0)
+
+static int check_range(const char *name, int value, int low, int high) {
+    if (value >= low && value <= high) return 1;
+    PyErr_Format(PyExc_ValueError, "%s is %d, expected %d to %d", name, value, low, high);
+    return 0;
+}
+
+static int check_precision(int precision, int lowest) {
+    if (precision == lowest || precision == INT16 || precision == FLOAT32) return 1;
+    PyErr_Format(PyExc_ValueError, "this operation does not support values of %d bytes", precision);
+    return 0;
+}
+
+/* Check that `buffer` is an aligned matrix of four-byte words. */
+static int check_matrix(const char *name, const Py_buffer *buffer, int rows, int columns) {
+    long long bytes = 4LL * rows * columns;
+    if (buffer->len == bytes && (uintptr_t)buffer->buf % 4 == 0) return 1;
+    PyErr_Format(PyExc_ValueError, "%s has %zd bytes, expected %lld aligned to 4", name, buffer->len, bytes);
+    return 0;
+}
+
+static int bind_input(Input *input, const Py_buffer *values, const Py_buffer *coefficients) {
+    input->values = values->buf;
+    input->coefficients = coefficients->buf;
+    return check_range("rows", input->rows, 1, TOKENS_MAX) && check_range("width", input->width, 1, WIDTH_MAX) &&
+           check_range("transform", input->transform, IDENTITY, GATE) &&
+           check_matrix("values", values, input->rows, input->width * (input->transform == GATE ? 2 : 1)) &&
+           check_matrix("coefficients", coefficients, 1, COEFFICIENTS);
+}
+
+static int bind_layer(Linear *layer, int width, const Py_buffer *packed) {
+    if (!check_precision(layer->precision, INT8) || !check_range("outputs", layer->outputs, 1, WIDTH_MAX)) return 0;
+    int inputs = round_up(width, GROUP), outputs = round_up(layer->outputs, PANEL);
+    if (!check_matrix("packed", packed, 1, 2 * (inputs + outputs) + inputs / 4 * layer->precision * outputs)) return 0;
+    point_at_arrays(layer, width, packed->buf);
+    return 1;
+}
+
+static int parse_context(PyObject *capsule, void *context) {
+    return (*(Context **)context = PyCapsule_GetPointer(capsule, CAPSULE)) != NULL;
+}
+
+/* Release the buffers, and return None unless an exception is set. */
+static PyObject *finish(int count, Py_buffer **buffers) {
+    for (int i = 0; i < count; i++) PyBuffer_Release(buffers[i]);
+    return PyErr_Occurred() ? NULL : Py_BuildValue("");
+}
+
+static PyObject *transform(PyObject *self, PyObject *args) {
+    Context *context;
+    Input input;
+    Py_buffer values, coefficients, out;
+    if (!PyArg_ParseTuple(args, "O&iiiy*y*w*", parse_context, &context, &input.rows, &input.width, &input.transform,
+                          &values, &coefficients, &out))
+        return NULL;
+    if (bind_input(&input, &values, &coefficients) && check_matrix("out", &out, input.rows, input.width))
+        RUN(context, transform, &input, out.buf);
+    return finish(3, (Py_buffer *[]){&values, &coefficients, &out});
+}
+
+static PyObject *linear(PyObject *self, PyObject *args) {
+    Context *context;
+    Input input;
+    Linear layer;
+    Py_buffer values, coefficients, packed, out;
+    if (!PyArg_ParseTuple(args, "O&iiiiipy*y*y*w*", parse_context, &context, &input.rows, &input.width, &input.transform,
+                          &layer.precision, &layer.outputs, &layer.is_residual, &values, &coefficients, &packed, &out))
+        return NULL;
+    if (bind_input(&input, &values, &coefficients) && bind_layer(&layer, input.width, &packed) &&
+        check_matrix("out", &out, input.rows, layer.outputs))
+        RUN(context, linear, &input, &layer, out.buf);
+    return finish(4, (Py_buffer *[]){&values, &coefficients, &packed, &out});
+}
+
+static PyObject *attend(PyObject *self, PyObject *args) {
+    Context *context;
+    int precision, tokens, heads, head_dim;
+    Py_buffer qkv, out;
+    if (!PyArg_ParseTuple(args, "O&iiiiy*w*", parse_context, &context, &precision, &tokens, &heads, &head_dim, &qkv, &out))
+        return NULL;
+    Attention attention = {precision, tokens, heads, head_dim, qkv.buf};
+    if (check_precision(precision, INT16) && check_range("tokens", tokens, 1, TOKENS_MAX) &&
+        check_range("heads", heads, 1, WIDTH_MAX) && check_range("head_dim", head_dim, 1, WIDTH_MAX / heads) &&
+        check_matrix("qkv", &qkv, tokens, 3 * heads * head_dim) && check_matrix("out", &out, tokens, heads * head_dim))
+        RUN(context, attend, &attention, out.buf);
+    return finish(2, (Py_buffer *[]){&qkv, &out});
+}
+
+static void destroy_context(Context *context) {
+    if (context->pool) pool_destroy(context->pool);
+    pthread_mutex_destroy(&context->in_use);
+    free(context);
+}
+
+static void destroy_capsule(PyObject *capsule) { destroy_context(PyCapsule_GetPointer(capsule, CAPSULE)); }
+
+static PyObject *create_context(PyObject *self, PyObject *args) {
+    int index, threads;
+    if (!PyArg_ParseTuple(args, "ii", &index, &threads)) return NULL;
+    if (!supported_kernel(index)) return PyErr_Format(PyExc_ValueError, "this CPU has no kernel %d", index);
+    Context *context = malloc(sizeof *context);
+    if (!context) return PyErr_NoMemory();
+    context->kernel = supported_kernel(index);
+    context->pool = pool_create(threads);
+    pthread_mutex_init(&context->in_use, NULL);
+    PyObject *capsule = context->pool ? PyCapsule_New(context, CAPSULE, destroy_capsule) : PyErr_NoMemory();
+    if (!capsule) destroy_context(context);
+    return capsule;
+}
+
+static PyObject *list_kernels(PyObject *self, PyObject *unused) {
+    PyObject *names = PyList_New(0);
+    for (int i = 0; names && supported_kernel(i); i++) {
+        PyObject *name = PyUnicode_FromString(supported_kernel(i)->name);
+        if (!name || PyList_Append(names, name)) Py_CLEAR(names);
+        Py_XDECREF(name);
+    }
+    return names;
+}
+
+static PyMethodDef functions[] = {
+    {"list_kernels", list_kernels, METH_NOARGS, NULL},
+    {"create_context", create_context, METH_VARARGS, NULL},
+    {"transform", transform, METH_VARARGS, NULL},
+    {"linear", linear, METH_VARARGS, NULL},
+    {"attend", attend, METH_VARARGS, NULL},
+    {NULL, NULL, 0, NULL},
+};
+
+static struct PyModuleDef module = {PyModuleDef_HEAD_INIT, .m_name = "_vit", .m_methods = functions};
+
+PyMODINIT_FUNC PyInit__vit(void) { return PyModule_Create(&module); }

@@ -1,0 +1,8 @@
+/* Instantiates `transform`, `linear` and `attend` for the kernel that includes this file. The order matters. */
+
+#include "rows.h"
+
+#include "matmul.h"
+
+#include "attention.h"
+#include "linear.h"

@@ -1,0 +1,138 @@
+/* Floating-point functions of one row. Unless noted, `count` is a multiple of PANEL. */
+
+/* Adding 1.5 * 2^23 rounds a float to an integer and leaves that integer in the low bits. */
+#define ROUNDER 12582912.0f
+/* Polynomials are evaluated on several vectors at once to hide their latency. */
+enum { BATCH = 4 };
+
+/* Every kernel keeps PANEL partial sums and folds them in halves, whatever its vector width. */
+INLINE float fold_sum(const Floats *partial) {
+#if LANES == 8
+    Floats sum = partial[0] + partial[1];
+    sum += swap_lanes(sum, 4);
+#else
+    Floats sum = (partial[0] + partial[2]) + (partial[1] + partial[3]);
+#endif
+    sum += swap_lanes(sum, 2);
+    return sum[0] + sum[1];
+}
+
+INLINE float fold_maximum(const Floats *partial) {
+    Floats top = partial[0];
+    UNROLLED(j, PANEL_VECTORS - 1) top = maximum(top, partial[j + 1]);
+    UNROLLED(step, 3) if (1 << step < LANES) top = maximum(top, swap_lanes(top, 1 << step));
+    return top[0];
+}
+
+INLINE float sum_values(const float *row, int count) {
+    Floats sums[PANEL_VECTORS] = {{0}};
+    for (const float *x = row; x < row + count; x += PANEL) UNROLLED(j, PANEL_VECTORS) sums[j] += load(x + j * LANES);
+    return fold_sum(sums);
+}
+
+INLINE float sum_squares(const float *row, int count) {
+    Floats sums[PANEL_VECTORS] = {{0}};
+    for (const float *x = row; x < row + count; x += PANEL)
+        UNROLLED(j, PANEL_VECTORS) sums[j] += load(x + j * LANES) * load(x + j * LANES);
+    return fold_sum(sums);
+}
+
+INLINE float find_magnitude(const float *row, int count) {
+    Floats top[PANEL_VECTORS] = {{0}};
+    for (const float *x = row; x < row + count; x += PANEL)
+        UNROLLED(j, PANEL_VECTORS) top[j] = maximum(top[j], absolute(load(x + j * LANES)));
+    return fold_maximum(top);
+}
+
+INLINE void subtract_maximum(float *row, int count) {
+    Floats top[PANEL_VECTORS];
+    UNROLLED(j, PANEL_VECTORS) top[j] = load(row);
+    for (const float *x = row; x < row + count; x += PANEL)
+        UNROLLED(j, PANEL_VECTORS) top[j] = maximum(top[j], load(x + j * LANES));
+    float largest = fold_maximum(top);
+    for (float *x = row; x < row + count; x += LANES) store(x, load(x) - largest);
+}
+
+INLINE void clear_padding(float *row, int width, int count) {
+    if (count > width) memset(row + width, 0, sizeof(float) * (count - width));
+}
+
+INLINE void copy_padded(float *row, const float *from, int width, int count) {
+    memcpy(row, from, sizeof(float) * width);
+    clear_padding(row, width, count);
+}
+
+/* Evaluate a polynomial, highest power first, on BATCH vectors. */
+INLINE void evaluate(const float *coefficients, const Floats *x, Floats *y) {
+    UNROLLED(j, BATCH) y[j] = broadcast(coefficients[0]);
+    UNROLLED(i, COEFFICIENTS - 1) UNROLLED(j, BATCH) y[j] = y[j] * x[j] + coefficients[i + 1];
+}
+
+/* Replace each x by 2^x. `count` is a multiple of BATCH * LANES. Clamping x avoids overflow and slow subnormals. */
+FUNCTION void exponentiate(float *row, int count) {
+    static const float series[] = {0.0013276495f, 0.009675549f, 0.055507135f, 0.2402212f, 0.69314694f, 1.0000001f};
+    for (float *x = row; x < row + count; x += BATCH * LANES) {
+        Floats whole[BATCH], fraction[BATCH], power[BATCH];
+        UNROLLED(j, BATCH) {
+            Floats clamped = minimum(maximum(load(x + j * LANES), broadcast(-40)), broadcast(40));
+            whole[j] = clamped + ROUNDER;
+            fraction[j] = clamped - (whole[j] - ROUNDER);
+        }
+        evaluate(series, fraction, power);
+        UNROLLED(j, BATCH) store(x + j * LANES, (Floats)((Words)power[j] + ((Words)whole[j] << 23)));
+    }
+}
+
+/* Replace each x of a group by x / (1 + 2^(x p(x^2))). Every supported activation has this form. */
+INLINE void activate(float *restrict group, const float *restrict coefficients) {
+    float powers[GROUP];
+    for (int at = 0; at < GROUP; at += BATCH * LANES) {
+        Floats x[BATCH], squares[BATCH], slopes[BATCH];
+        UNROLLED(j, BATCH) x[j] = load(group + at + j * LANES);
+        UNROLLED(j, BATCH) squares[j] = minimum(x[j] * x[j], broadcast(36));
+        evaluate(coefficients, squares, slopes);
+        UNROLLED(j, BATCH) store(powers + at + j * LANES, x[j] * slopes[j]);
+    }
+    exponentiate(powers, GROUP);
+    for (int at = 0; at < GROUP; at += LANES) store(group + at, load(group + at) / (load(powers + at) + 1.0f));
+}
+
+/* Apply LayerNorm, without gain or bias, to `width` values that are padded to `count`. */
+INLINE void normalize(float *row, int width, int count, float epsilon) {
+    float mean = sum_values(row, count) / (float)width;
+    for (float *x = row; x < row + count; x += LANES) store(x, load(x) - mean);
+    clear_padding(row, width, count);
+    float factor = 1 / __builtin_sqrtf(sum_squares(row, count) / (float)width + epsilon);
+    for (float *x = row; x < row + count; x += LANES) store(x, load(x) * factor);
+}
+
+/* Apply the unnormalized Walsh-Hadamard transform to a group, which spreads an outlier over all its channels. */
+INLINE void rotate(float *group) {
+    enum { VECTORS = GROUP / LANES };
+    Floats v[VECTORS];
+    UNROLLED(i, VECTORS) {
+        v[i] = load(group + i * LANES);
+        UNROLLED(step, 3) if (1 << step < LANES) {
+            Words signs = (Words)lane_numbers() >> step << 31;
+            v[i] = swap_lanes(v[i], 1 << step) + (Floats)((Words)v[i] ^ signs);
+        }
+    }
+    UNROLLED(step, 5) UNROLLED(i, VECTORS) if (i & 1 << step) {
+        Floats first = v[i ^ 1 << step];
+        v[i ^ 1 << step] = first + v[i];
+        v[i] = first - v[i];
+    }
+    UNROLLED(i, VECTORS) store(group + i * LANES, v[i]);
+}
+
+/* Compute one row of `input`, padded to whole groups. */
+FUNCTION void read_row(const Input *input, ptrdiff_t index, float *restrict row) {
+    int width = input->width, count = round_up(width, GROUP), kind = input->transform;
+    const float *values = input->values + index * width * (kind == GATE ? 2 : 1);
+    copy_padded(row, values, width, count);
+    if (kind == NORMALIZE) normalize(row, width, count, input->coefficients[0]);
+    if (kind == ACTIVATE || kind == GATE)
+        for (int at = 0; at < count; at += GROUP) activate(row + at, input->coefficients);
+    if (kind == GATE)
+        for (int i = 0; i < width; i++) row[i] *= values[width + i];
+}

@@ -1,0 +1,121 @@
+"""Opens a checkpoint in the native runtime, packing its weights on first use."""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from ...protocol.errors import InvalidValue
+from .calibration import draw_images
+from .checkpoint import Checkpoint
+from .kernels import Kernel, open_kernel
+from .layers import Bytes, Floats
+from .packed_file import DamagedFile, PackedFile
+from .packing import pack_model
+from .plan import Plan
+from .recipes import FLOAT32, Recipe
+from .reference import sum_rows
+from .tower import NativeTower
+
+logger = logging.getLogger(__name__)
+
+_Emit = Callable[[Bytes], None]
+
+
+class NeedsFloat(InvalidValue):
+    """The model amplifies rounding errors too much for the lossless recipe."""
+
+    def __init__(self, reason: str = "INT16 is not lossless for this model") -> None:
+        super().__init__(reason)
+
+
+def load_tower(
+    directory: Path,
+    size: tuple[int, int],
+    recipe: Recipe,
+    cache_directory: Path,
+    weights_id: str,
+    threads: int = 1,
+    *,
+    allow_float: bool = True,
+) -> NativeTower:
+    """Return the vision tower in `directory` for images of `size` (height, width).
+
+    Packed weights are cached in `cache_directory` under `weights_id`, which must change whenever the checkpoint does.
+    A damaged file is packed again. If the directory is not writable or the disk is full, the weights stay in memory.
+
+    Raises:
+        InvalidValue: If the checkpoint is invalid or exceeds the runtime's limits.
+        NeedsFloat: If the model fails the recipe's accuracy probe and `allow_float` is false.
+    """
+    checkpoint, kernel = Checkpoint(directory), open_kernel(threads)
+    plan = recipe.make_plan(checkpoint.shape, *size)
+    file = PackedFile(cache_directory, plan, f"{weights_id} {recipe.fingerprint}")
+    try:
+        return NativeTower(plan, _open_sections(file, partial(_pack, checkpoint, plan, recipe, kernel)), kernel)
+    except NeedsFloat as error:
+        if not allow_float:
+            raise
+        logger.info("%s; using float32", error)
+    finally:
+        _release_free_memory()
+    return load_tower(directory, size, FLOAT32, cache_directory, weights_id, threads)
+
+
+def _open_sections(file: PackedFile, pack: Callable[[_Emit], None]) -> list[Bytes]:
+    rejection = file.path.with_suffix(".rejected")  # Remembers a failed probe, which takes seconds.
+    try:
+        if rejection.exists():
+            raise NeedsFloat
+        return file.map_sections()
+    except FileNotFoundError:
+        logger.info("packing the weights into %s", file.path)
+    except (DamagedFile, OSError) as error:
+        logger.warning("packing the weights again: %s", error)
+    try:
+        with file.lock():
+            with suppress(DamagedFile, OSError):  # Another process may have packed it in the meantime.
+                return file.map_sections()
+            with file.write() as append:
+                pack(append)
+            return file.map_sections()
+    except NeedsFloat:
+        with suppress(OSError):
+            rejection.touch()
+        raise
+    except (DamagedFile, OSError) as error:
+        logger.warning("cannot store %s, so the weights are packed in memory at every start: %s", file.path, error)
+    sections: list[Bytes] = []
+    pack(sections.append)
+    return sections
+
+
+def _pack(checkpoint: Checkpoint, plan: Plan, recipe: Recipe, kernel: Kernel, emit: _Emit) -> None:
+    images = draw_images(plan.height, plan.width) * np.float32(recipe.pixel_range)
+    with np.errstate(all="ignore"):
+        features = pack_model(checkpoint, plan, images, kernel, emit)
+        if recipe.probe_error_max is not None:
+            exact_plan = FLOAT32.make_plan(plan.shape, plan.height, plan.width)
+            exact = pack_model(checkpoint, exact_plan, images, kernel, lambda section: None)
+            if not _measure_worst_distance(features, exact) <= recipe.probe_error_max:
+                raise NeedsFloat
+    if not np.isfinite(features).all():
+        raise InvalidValue("its weights overflow float32: the features of a test image are not finite")
+
+
+def _measure_worst_distance(features: Floats, exact: Floats) -> float:
+    """Return the largest cosine distance between corresponding tokens."""
+    a, b = features.astype(np.float64), exact.astype(np.float64)
+    return float(1 - (sum_rows(a * b) / np.sqrt(sum_rows(a * a) * sum_rows(b * b))).min())
+
+
+def _release_free_memory() -> None:
+    """Return packing's temporary arrays to the system. glibc would keep them for the life of the process."""
+    with suppress(AttributeError, OSError):
+        ctypes.CDLL(None).malloc_trim(0)

@@ -1,0 +1,85 @@
+"""Stores packed weights in a file that is written atomically, verified when opened and memory-mapped.
+
+The file has a header, the plan's sections, and an XXH3-128 checksum of both. Header and sections are padded to whole
+cache lines. The reader derives all sizes from the plan it expects and none from the file.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import mmap
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from hashlib import sha256
+from itertools import accumulate
+from pathlib import Path
+
+import msgspec
+import numpy as np
+from xxhash import xxh3_128
+
+from .layers import CACHE_LINE_BYTES, Bytes, round_up
+from .plan import Plan
+
+_MAGIC = b"edgecache packed vit 1\n".ljust(32, b"\0")
+_CHECKSUM_BYTES = 16
+
+
+class DamagedFile(Exception):
+    """A packed file is truncated, is corrupt or belongs to another model."""
+
+
+class PackedFile:
+    """The file in `directory` for one plan and `source`, a string that identifies the weights and the recipe."""
+
+    def __init__(self, directory: Path, plan: Plan, source: str) -> None:
+        key = sha256(msgspec.json.encode([source, plan])).digest()
+        self.path = directory / f"{key[:16].hex()}.vit"
+        self._header = _MAGIC + key
+        self._sizes = plan.list_section_bytes()
+
+    def map_sections(self) -> list[Bytes]:
+        """Return read-only views of the sections. Raises `DamagedFile` or `OSError`."""
+        *starts, end = accumulate((round_up(size, CACHE_LINE_BYTES) for size in self._sizes), initial=len(self._header))
+        with self.path.open("rb") as file:
+            if (size := os.fstat(file.fileno()).st_size) != end + _CHECKSUM_BYTES:
+                raise DamagedFile(f"{self.path} has {size} bytes, expected {end + _CHECKSUM_BYTES}")
+            content = memoryview(mmap.mmap(file.fileno(), size, access=mmap.ACCESS_READ))
+        if content[: len(self._header)] != self._header:
+            raise DamagedFile(f"{self.path} does not belong to this model")
+        if content[end:] != xxh3_128(content[:end]).digest():
+            raise DamagedFile(f"{self.path} does not match its checksum")
+        return [np.frombuffer(content, np.uint8, size, start) for start, size in zip(starts, self._sizes, strict=True)]
+
+    @contextmanager
+    def lock(self) -> Iterator[None]:
+        """Wait until no other process is packing this file, and exclude them in turn."""
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        with self.path.with_suffix(".lock").open("ab") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            yield
+
+    @contextmanager
+    def write(self) -> Iterator[Callable[[Bytes], None]]:
+        """Yield a function that appends a section, and publish the file if the block succeeds. Requires `lock`."""
+        partial, checksum = (
+            self.path.with_suffix(".partial"),
+            xxh3_128(),
+        )  # A fixed name leaves no litter after crashes.
+        try:
+            with partial.open("wb") as file:
+
+                def append(section: Bytes) -> None:
+                    for part in (section.data, bytes(-len(section) % CACHE_LINE_BYTES)):
+                        checksum.update(part)
+                        file.write(part)
+
+                append(np.frombuffer(self._header, np.uint8))
+                yield append
+                file.write(checksum.digest())
+                file.flush()
+                os.fsync(file.fileno())
+            partial.replace(self.path)
+        finally:
+            partial.unlink(missing_ok=True)

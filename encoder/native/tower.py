@@ -1,0 +1,88 @@
+"""The forward pass. Python regains control after every layer, so a signal handler can cancel a pass by raising."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from ...protocol.errors import InvalidValue
+from .kernels import Kernel
+from .layers import CACHE_LINE_BYTES, Bytes, Floats, Transform
+from .plan import Plan
+
+
+class NativeTower:
+    """Maps pixels (batch, 3, height, width) to transformers' `last_hidden_state` (batch, tokens, dim)."""
+
+    def __init__(self, plan: Plan, sections: Sequence[Bytes], kernel: Kernel) -> None:
+        self.plan, self.sections = plan, sections
+        self.shape = (plan.tokens, plan.shape.dim)
+        self._kernel = kernel
+        self._layers = plan.list_layers()
+
+    @property
+    def runtime(self) -> str:
+        """A description such as "native int8+int16 (avx2)"."""
+        precisions = sorted({precision for block in self.plan.blocks for precision in block})
+        return f"native {'+'.join(precision.name.lower() for precision in precisions)} ({self._kernel.name})"
+
+    def __call__(self, pixels: Floats) -> Floats:
+        if pixels.shape[1:] != (3, self.plan.height, self.plan.width):
+            raise InvalidValue(
+                f"pixels of shape {pixels.shape}, expected (batch, 3, {self.plan.height}, {self.plan.width})"
+            )
+        if not np.isfinite(pixels).all():  # Quantization would turn them into plausible numbers.
+            raise InvalidValue("pixels must be finite")
+        constants, *weights = self.sections
+        features = allocate(len(pixels), *self.shape)
+        for image, tokens in zip(pixels, features, strict=True):
+            steps = walk_layers(self.plan, constants, self._kernel, image, tokens)
+            for (values, out), layer, packed in zip(steps, self._layers, weights, strict=True):
+                self._kernel.linear(layer, packed, values, out)
+        return features
+
+
+def walk_layers(
+    plan: Plan, constants: Bytes, kernel: Kernel, image: Floats, tokens: Floats
+) -> Iterator[tuple[Floats, Floats]]:
+    """Encode `image` into `tokens`, yielding the input and output of each linear layer for the caller to apply.
+
+    Packing uses this to see a layer's inputs before it quantizes the layer's weights.
+    """
+    shape, (rows, columns), side = plan.shape, plan.grid, plan.shape.patch_side
+    first_norm, last_norm, embeddings = np.split(constants.view(np.float32).reshape(-1, shape.dim), [2, 4])
+
+    def normalize(gain: Floats, bias: Floats) -> None:
+        kernel.transform(Transform.norm(shape.norm_eps), tokens, tokens)
+        tokens[:] *= gain
+        tokens[:] += bias
+
+    patches = image[:, : rows * side, : columns * side].reshape(3, rows, side, columns, side).transpose(1, 3, 0, 2, 4)
+    tokens[:] = embeddings
+    yield np.ascontiguousarray(patches, np.float32).reshape(rows * columns, -1), tokens[shape.extra_tokens :]
+    if shape.norms_first:
+        normalize(*first_norm)
+
+    # Attention and the MLP take turns with one buffer, which halves the cache footprint.
+    buffer = allocate(plan.tokens * max(4 * shape.dim, plan.hidden_width))
+    mixed = buffer[: tokens.size].reshape(plan.tokens, -1)
+    qkv = buffer[tokens.size : 4 * tokens.size].reshape(plan.tokens, -1)
+    hidden = buffer[: plan.tokens * plan.hidden_width].reshape(plan.tokens, -1)
+    for block in plan.blocks:
+        yield tokens, qkv
+        kernel.attend(block.attention, shape.heads, qkv, mixed)
+        yield mixed, tokens
+        yield tokens, hidden
+        yield hidden, tokens
+    if shape.norms_last:
+        normalize(*last_norm)
+
+
+def allocate(*shape: int) -> Floats:
+    """Return an uninitialized array that starts on a cache line, so that threads do not write to the same line."""
+    size_bytes = 4 * math.prod(shape)
+    memory = np.empty(size_bytes + CACHE_LINE_BYTES, np.uint8)
+    start = -memory.ctypes.data % CACHE_LINE_BYTES
+    return memory[start : start + size_bytes].view(np.float32).reshape(shape)
