@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
-import logging
 import os
 import re
 import time
@@ -19,11 +18,13 @@ import numpy as np
 
 from ...protocol.errors import InvalidValue
 from ...protocol.input_tensor import InputTensor
+from .hashing import Unhashable, hash_value
 from .model_cache import AdaptiveTimeout
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
+    from ...protocol.features import Features
     from .model_cache import ModelCache
 
 ENCODER: Final = "llama.cpp"
@@ -31,8 +32,8 @@ ENCODER: Final = "llama.cpp"
 _FILE_ID: Final = re.compile(rb"[0-9a-f]{64}")
 # Options that affect only execution. Any other option may change the features.
 _EXECUTION_OPTIONS: Final = {"use_gpu", "print_timings", "n_threads", "warmup", "batch_max_tokens"}
-
-_log = logging.getLogger(__name__)
+# Callbacks and device handles, whose addresses differ between processes.
+_POINTER_TYPES: Final = (ctypes.c_void_p, ctypes._Pointer, ctypes.CFUNCTYPE(None).__mro__[1])
 
 
 def patch_handler(handler: Any, cache: ModelCache) -> None:
@@ -47,14 +48,15 @@ def patch_handler(handler: Any, cache: ModelCache) -> None:
     if isinstance(library, MtmdProxy):
         library = library.library
     if not hasattr(library, "mtmd_helper_post_decode_callback"):
-        _log.warning(
-            "%s encodes every image: this llama-cpp-python cannot accept cached features; use 0.3.38",
-            type(handler).__name__,
+        cache.statistics.record_bypass(
+            f"{type(handler).__name__} encodes every image: "
+            "this llama-cpp-python cannot accept cached features; use 0.3.38"
         )
     elif handler.mtmd_ctx is not None:
         raise InvalidValue("this chat handler has already loaded its model; call `cached` before the first chat")
     else:
         handler._mtmd_cpp = MtmdProxy(library, cache)
+    handler._edgecache = cache
 
 
 class MtmdProxy:
@@ -80,23 +82,30 @@ class MtmdProxy:
         chosen = {
             name: getattr(options, name)
             for name, kind, *_ in options._fields_
-            if kind in (ctypes.c_bool, ctypes.c_int) and name not in _EXECUTION_OPTIONS
+            if name not in _EXECUTION_OPTIONS and not issubclass(kind, _POINTER_TYPES)
         }
-        hasher = hashlib.sha256(f"{llama_cpp.__version__} {self._width} {chosen}\0".encode())
         with open(os.fsdecode(file), "rb") as tower:
-            hasher.update(hashlib.file_digest(tower, "sha256").digest())
-        self._version = hasher.hexdigest()
+            weights = hashlib.file_digest(tower, "sha256").digest()
+        try:
+            self._version = hash_value([llama_cpp.__version__, self._width, chosen, weights]).hex()
+        except Unhashable as reason:
+            self._version = ""
+            self._cache.statistics.record_bypass(str(reason))
         return self.library.mtmd_init_from_file(file, model, options)
 
     def mtmd_tokenize(self, context: Any, chunks: Any, text: Any, bitmaps: Any, count: int) -> int:
         """Tokenize a prompt into `chunks`, prefetch the features of its image tiles and return llama.cpp's status."""
         status: int = self.library.mtmd_tokenize(context, chunks, text, bitmaps, count)
         self._digests, self._features = {}, {}
-        if status == 0 and count and self._cache.probe_node():
+        if status == 0 and count and self._version and self._cache.probe_node():
             self._digests, tokens = self._hash_tiles(chunks, Counter(map(self.library.mtmd_bitmap_get_id, bitmaps)))
             digests = list(dict.fromkeys(self._digests.values()))
+            started = time.perf_counter()
             found = self._cache.get(digests, ENCODER, self._version, self._timeout.timeout_s(tokens))
             self._features = {digest: features.array for digest, features in found.items()}
+            if found:
+                saved_s = sum(map(_read_compute_s, found.values())) - (time.perf_counter() - started)
+                self._cache.statistics.record_hits(len(found), saved_s)
         return status
 
     def _hash_tiles(self, chunks: Any, occurrences: Counter[bytes | None]) -> tuple[dict[int, bytes], int]:
@@ -119,7 +128,7 @@ class MtmdProxy:
                 image_tiles = all_tiles[start : start + count]
                 sizes = [self.library.mtmd_input_chunk_get_n_tokens(tile) for tile in image_tiles]
                 for index, tile in enumerate(image_tiles):
-                    digests[tile] = hashlib.sha256(f"{name.decode()} {index} {sizes}".encode()).digest()
+                    digests[tile] = hash_value([name, index, sizes])
                 total_tokens += sum(sizes)
         return digests, total_tokens
 
@@ -140,12 +149,21 @@ class MtmdProxy:
             started = time.perf_counter()
             if status := self.library.mtmd_encode_chunk(context, chunk):
                 return status
-            self._timeout.record(shape[0], time.perf_counter() - started)
+            compute_s = time.perf_counter() - started
+            self._timeout.record(shape[0], compute_s)
+            self._cache.statistics.record_misses(1)
             values = np.ctypeslib.as_array(self.library.mtmd_get_output_embd(context), shape).copy()
             self._features[digest] = values
-            self._cache.put({digest: InputTensor.from_array(values)}, ENCODER, self._version, {})
+            note = {"compute_us": str(round(compute_s * 1e6))}
+            self._cache.put({digest: InputTensor.from_array(values)}, ENCODER, self._version, note)
         pointer = np.ascontiguousarray(values).ctypes.data_as(ctypes.POINTER(ctypes.c_float))
         null_callback = self.library.mtmd_helper_post_decode_callback()
         return self.library.mtmd_helper_decode_image_chunk(
             context, model, chunk, pointer, start, sequence, batch, end, null_callback, None
         )
+
+
+def _read_compute_s(features: Features) -> float:
+    """Return the time that a cached tile took to encode."""
+    text = str(features.note.get("compute_us"))
+    return float(text) / 1e6 if text.isdecimal() else 0.0

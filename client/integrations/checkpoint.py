@@ -9,42 +9,83 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
+from transformers import PretrainedConfig
 
-from .tower import UncacheableModel, serialize_config
+from .hashing import Unhashable, hash_value, sort_keys
 
-# Language model weights do not affect image features. All other weights are hashed, including unfamiliar ones.
-_LANGUAGE_WEIGHTS: Final = re.compile(r"language_model|text_model|lm_head|embed_tokens|^model\.(layers|norm)\.")
-_VISION_WEIGHTS: Final = re.compile(r"visual|vision|image|projector|connector")
+# The language model's layers do not affect image features. All other weights are hashed, including unfamiliar ones and
+# the token embeddings, in which some models look up image tokens.
+_LANGUAGE_WEIGHTS: Final = re.compile(r"language_model|text_model|lm_head|^model\.(layers|norm)\.")
+_VISION_WEIGHTS: Final = re.compile(r"visual|vision|image|projector|connector|embed")
+# vLLM normalizes pixels inside some towers, so the processor's settings count, as does a checkpoint's own code.
+_SETTINGS_FILES: Final = ("*processor_config.json", "*quant*.json", "*.safetensors.index.json", "*.py")
+_MODEL_SETTINGS: Final = (
+    "code_revision",
+    "dtype",
+    "hf_image_processor_config",
+    "model_class_overrides",
+    "model_impl",
+    "quantization",
+    "quantization_config",
+)
+# Multimodal settings that only size caches and queues. Any other setting may change the features.
+_CAPACITY_SETTINGS: Final = re.compile(
+    r"limit_per_prompt|skip_mm_profiling|mm_encoder_only|.*_(cache|ipc|hasher)(_.*)?"
+)
+_PROVENANCE_KEYS: Final = {"_name_or_path", "transformers_version"}
 
 
 def fingerprint_checkpoint(vllm_config: Any, release: str) -> str:
-    """Return a hex SHA-256 of the vision weights, the model configuration and the vLLM `release`.
+    """Return a hex SHA-256 of the vision weights, the settings that affect their output and the vLLM `release`.
 
-    Raises `UncacheableModel` if the weights are not available as local safetensors files.
+    Raises `Unhashable` if the weights are not available as local safetensors files, or a setting is unsupported.
     """
     model, load = vllm_config.model_config, vllm_config.load_config
     load_format = str(getattr(load.load_format, "value", load.load_format))
     if load_format not in ("auto", "hf", "safetensors"):
-        raise UncacheableModel(f"its weights are loaded as {load_format}")
-    files = sorted(_find_checkpoint(model, load).glob("*.safetensors"))
+        raise Unhashable(f"its weights are loaded as {load_format}")
+    if getattr(model, "model_weights", None):
+        raise Unhashable("its weights are loaded from outside the model's directory")
+    folder = _find_checkpoint(model, load)
+    files = sorted(folder.glob("*.safetensors"))
     if not files:
-        raise UncacheableModel(f"{model.model} has no safetensors files")
-    hasher = hashlib.sha256(
-        f"{release} {model.dtype} {model.quantization} {serialize_config(model.hf_config)}\0".encode()
-    )
+        raise Unhashable(f"{model.model} has no safetensors files")
+    hasher = hashlib.sha256(hash_value([release, _describe_settings(model, folder)], reduce=_describe_config))
     for file in files:
         data = np.memmap(file, np.uint8, "r")
         data_start = 8 + int(data[:8].view("<u8")[0])
         for name, entry in sorted(json.loads(bytes(data[8:data_start])).items()):
             if name != "__metadata__" and (_VISION_WEIGHTS.search(name) or not _LANGUAGE_WEIGHTS.search(name)):
                 start, end = entry["data_offsets"]
-                hasher.update(f"{name} {entry['dtype']} {entry['shape']}\0".encode())
-                hasher.update(data[data_start + start : data_start + end].data)
+                weight = data[data_start + start : data_start + end]
+                hasher.update(hash_value([name, entry["dtype"], entry["shape"], weight]))
     return hasher.hexdigest()
 
 
+def _describe_settings(model: Any, folder: Path) -> object:
+    """Return everything besides the weights that determines the output of the vision tower."""
+    settings = {name: getattr(model, name, None) for name in _MODEL_SETTINGS}
+    multimodal = getattr(getattr(model, "multimodal_config", None), "__dict__", {})
+    multimodal = {name: value for name, value in multimodal.items() if not _CAPACITY_SETTINGS.fullmatch(name)}
+    if scales := multimodal.get("mm_encoder_fp8_scale_path"):
+        multimodal["mm_encoder_fp8_scale_path"] = Path(scales).read_bytes()
+    files = {path.name: path.read_bytes() for pattern in _SETTINGS_FILES for path in folder.glob(pattern)}
+    return sort_keys([model.hf_config, settings, multimodal, files])
+
+
+def _describe_config(value: Any) -> object:
+    """Describe a transformers configuration for the hasher."""
+    return sort_keys(_drop_provenance(value.to_dict())) if isinstance(value, PretrainedConfig) else NotImplemented
+
+
+def _drop_provenance(value: Any) -> Any:
+    if not isinstance(value, dict):
+        return value
+    return {name: _drop_provenance(inner) for name, inner in value.items() if name not in _PROVENANCE_KEYS}
+
+
 def _find_checkpoint(model: Any, load: Any) -> Path:
-    """Return the local directory of the model's checkpoint. Raises `UncacheableModel` if there is none."""
+    """Return the local directory of the model's checkpoint. Raises `Unhashable` if there is none."""
     if (folder := Path(model.model)).is_dir():
         return folder
     from huggingface_hub import snapshot_download
@@ -54,4 +95,4 @@ def _find_checkpoint(model: Any, load: Any) -> Path:
             snapshot_download(model.model, revision=model.revision, cache_dir=load.download_dir, local_files_only=True)
         )
     except (OSError, ValueError) as error:
-        raise UncacheableModel(f"the files of {model.model} were not found: {error}") from None
+        raise Unhashable(f"the files of {model.model} were not found: {error}") from None

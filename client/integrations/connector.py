@@ -7,20 +7,18 @@ request, reports only those it holds, and sends them to the workers with the ste
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import time
+import weakref
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-import torch
-
 from ...protocol.errors import InvalidValue
 from ..sync import SyncClient
 from .checkpoint import fingerprint_checkpoint
+from .hashing import Unhashable, hash_value, sort_keys
 from .model_cache import TIMEOUT_S, ModelCache
-from .tower import UncacheableModel, hash_tensor
 
 try:
     import vllm
@@ -82,8 +80,10 @@ class EdgecacheConnector(ECConnectorBase):  # type: ignore[misc]
         if role is ECConnectorRole.SCHEDULER:
             try:
                 self._version = fingerprint_checkpoint(vllm_config, vllm.__version__)
-            except UncacheableModel as reason:
+            except (OSError, Unhashable) as reason:
                 _log.warning("the vision tower runs for every image: %s", reason)
+            if not hasattr(ECConnectorBase, "reset"):
+                _forward_resets(self)
         self._threads = ThreadPoolExecutor(4, "edgecache vllm")
         self._fetches: dict[str, _Fetch] = {}
         self._reserved: dict[str, Tensor] = {}
@@ -92,6 +92,14 @@ class EdgecacheConnector(ECConnectorBase):  # type: ignore[misc]
         self._encoded_tokens = 0  # Image tokens encoded in this step.
         self._previous_step = (0.0, 0)  # The previous step's start time and encoded tokens.
         self._token_s: float | None = None  # Encoding time per token.
+
+    def reset(self) -> None:
+        """Stop sharing features, because vLLM resets its encoder cache when it has loaded new weights."""
+        if self._version:
+            _log.warning("vLLM reset its encoder cache, so its weights may have changed; restart it to share features")
+        self._version = ""
+        self._fetches.clear()
+        self._step.keep.clear()
 
     # Scheduler side. These methods never block.
 
@@ -164,12 +172,7 @@ class EdgecacheConnector(ECConnectorBase):  # type: ignore[misc]
         """Hash an image and fetch its features on a worker thread. Return None on a miss, error or shape mismatch."""
         try:
             # Hash the pixels, because vLLM's identifier depends on the model's path and on how the image was sent.
-            hasher = hashlib.sha256()
-            for name, value in sorted(feature.data.get_data().items()):
-                hasher.update(
-                    name.encode() + (hash_tensor(value) if isinstance(value, torch.Tensor) else str(value).encode())
-                )
-            digest = fetch.digest = hasher.digest()
+            digest = fetch.digest = hash_value(sort_keys(dict(feature.data.get_data())))
             if not self._cache.probe_node():
                 return None
             found = self._cache.get([digest], self._encoder, self._version, timeout_s).get(digest)
@@ -179,6 +182,9 @@ class EdgecacheConnector(ECConnectorBase):  # type: ignore[misc]
             widths = getattr(self._vllm_config.ec_transfer_config, "mm_encoder_output_widths", {})
             expected = (feature.mm_position.get_num_embeds(), widths.get(feature.modality, features.shape[1]))
             return features if features.shape == expected else None
+        except Unhashable as reason:
+            self._cache.statistics.record_bypass(str(reason))
+            return None
         except Exception:  # An exception would crash the engine.
             _log.exception("failed to fetch an image's features")
             return None
@@ -203,6 +209,20 @@ class EdgecacheConnector(ECConnectorBase):  # type: ignore[misc]
     def shutdown(self) -> None:
         """Cancel pending fetches and shut down the thread pool without waiting."""
         self._threads.shutdown(wait=False, cancel_futures=True)
+
+
+def _forward_resets(connector: EdgecacheConnector) -> None:
+    """Call `connector.reset` when the scheduler resets its encoder cache, which vLLM 0.32 does not do itself."""
+    from vllm.v1.core.encoder_cache_manager import EncoderCacheManager
+
+    original, reference = EncoderCacheManager.reset, weakref.ref(connector)
+
+    def reset(manager: Any) -> None:
+        if (alive := reference()) is not None:
+            alive.reset()
+        original(manager)
+
+    EncoderCacheManager.reset = reset
 
 
 def _is_cacheable(feature: Any) -> bool:

@@ -8,22 +8,25 @@ a few model types call `put`. For the others, the features are intercepted where
 
 from __future__ import annotations
 
-import dataclasses
-import hashlib
 import inspect
-import json
-import logging
 import math
+import os
+import threading
 import time
-from typing import TYPE_CHECKING, Any, Final
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
+import msgspec
 import numpy as np
 
 from ...protocol.errors import InvalidValue
 from ...protocol.input_tensor import FloatType, InputTensor
+from .hashing import Unhashable, hash_value
+from .mlx_keys import ImageKey, TowerFingerprint, install_image_keys
 from .model_cache import AdaptiveTimeout, ModelCache
 
 if TYPE_CHECKING:
+    from ...protocol.features import Features
     from ..sync import SyncClient
 
 # The method of each model type that merges `image_features` into the prompt. Qwen3-VL is excluded because mlx-vlm omits
@@ -36,13 +39,11 @@ _MERGE_METHODS: Final = {
     "smolvlm": "_prepare_inputs_for_multimodal",
 }
 
-_log = logging.getLogger(__name__)
-
 
 def vision_cache(model: Any, *, client: SyncClient | None = None, exact: bool = True) -> VisionCache:
     """Return a cluster-wide feature cache to pass as mlx-vlm's `vision_cache=` argument.
 
-    If no node is reachable, the model works as before. Create a new cache whenever the weights change.
+    If no node is reachable, the model works as before.
 
     Args:
         model: A model returned by `mlx_vlm.load`.
@@ -57,104 +58,146 @@ def vision_cache(model: Any, *, client: SyncClient | None = None, exact: bool = 
     return VisionCache(model, ModelCache(client, exact=exact))
 
 
+class _Layout(NamedTuple):
+    """How the rows of a cache entry divide into the arrays that mlx-vlm expects."""
+
+    container: Literal["array", "list", "tuple"]
+    shapes: list[list[int]]
+    compute_s: float
+
+
 class VisionCache:
     """Implements mlx-vlm's vision cache interface. Create one with `vision_cache`."""
 
     def __init__(self, model: Any, cache: ModelCache) -> None:
         model_type = model.config.model_type
-        self._encoder, self._version = f"mlx-vlm:{model_type}", _fingerprint_model(model)
-        self._cache = cache
-        self._missed_key, self._missed_at = "", 0.0
+        self._encoder, self._fingerprint = f"mlx-vlm:{model_type}", TowerFingerprint(model)
+        self._edgecache = cache
+        self._salt = os.urandom(16)
+        self._missed_key: object = None
+        self._missed_at = 0.0
         self._timeout = AdaptiveTimeout()  # Every call counts as size 1.
-        self._captured_features: Any = None
-        self._is_supported = (
-            model_type in _MERGE_METHODS or hasattr(model, "encode_image") or hasattr(model, "encode_images")
-        )
+        self._disabled_reason: str | None = None
+        try:
+            self._build_key = install_image_keys()
+        except Unhashable as reason:
+            self._disabled_reason = str(reason)
+            return
         if model_type in _MERGE_METHODS:
             self._install_hooks(model, _MERGE_METHODS[model_type])
-        elif not self._is_supported:
-            _log.warning(
-                "%s runs its vision tower for every image; supported model types: %s",
-                model_type,
-                ", ".join(_MERGE_METHODS),
+        elif not hasattr(model, "encode_image") and not hasattr(model, "encode_images"):
+            self._disabled_reason = (
+                f"{model_type} runs its vision tower for every image; supported model types: "
+                + ", ".join(_MERGE_METHODS)
             )
 
-    def get(self, key: str) -> Any:
-        """Return the cached features for mlx-vlm's image `key` as an MLX array, or None on a miss."""
-        import mlx.core as mx
-
-        digest = _hash_key(key)
-        if self._is_supported and self._cache.probe_node():
-            found = self._cache.get([digest], self._encoder, self._version, self._timeout.timeout_s(1)).get(digest)
-            if found is not None:
-                shape = [int(side) for side in str(found.note.get("shape")).split() if side.isdecimal()]
-                if math.prod(shape) == found.array.size:
-                    return mx.array(found.array).astype(getattr(mx, found.dtype)).reshape(shape)
+    def get(self, key: object) -> Any:
+        """Return the cached array or list of arrays for mlx-vlm's image `key`, or None on a miss."""
+        cache, started = self._edgecache, time.monotonic()
+        self._missed_key = None
+        if (address := self._locate(key)) is None:
+            return None
+        digest, version = address
+        found = cache.get([digest], self._encoder, version, self._timeout.timeout_s(1)).get(digest)
+        if found is not None and (layout := _read_layout(found)) is not None:
+            cache.statistics.record_hits(1, layout.compute_s - (time.monotonic() - started))
+            return _split_rows(found, layout)
+        cache.statistics.record_misses(1)
         self._missed_key, self._missed_at = key, time.monotonic()
         return None
 
-    def put(self, key: str, features: Any) -> None:
-        """Store the vision tower's output under `key` in the background."""
-        import mlx.core as mx
-
-        if not isinstance(features, mx.array):  # Lists with one array per image are not cached.
+    def put(self, key: object, features: Any) -> None:
+        """Store the vision tower's output, an array or a list of arrays, under `key` in the background."""
+        if (address := self._locate(key)) is None:
             return
-        rows = features.reshape(-1, features.shape[-1])
-        if rows.dtype == mx.bfloat16:  # NumPy has no bfloat16.
-            tensor = InputTensor.from_array(np.array(rows.view(mx.uint16)), FloatType.BFLOAT16)
-        else:
-            tensor = InputTensor.from_array(np.array(rows))
+        container: Any = type(features).__name__ if type(features) in (list, tuple) else "array"
+        arrays = [features] if container == "array" else features
+        if (rows := _join_rows(arrays)) is None:
+            self._edgecache.statistics.record_bypass("the features are not float arrays of one width and dtype")
+            return
+        compute_s = 0.0
         if key == self._missed_key:
-            self._timeout.record(1, time.monotonic() - self._missed_at)
-        metadata = {"shape": " ".join(map(str, features.shape))}
-        self._cache.put({_hash_key(key): tensor}, self._encoder, self._version, metadata)
+            compute_s = time.monotonic() - self._missed_at
+            self._timeout.record(1, compute_s)
+        layout = _Layout(container, [array.shape for array in arrays], compute_s)
+        digest, version = address
+        self._edgecache.put({digest: rows}, self._encoder, version, {"layout": msgspec.json.encode(layout).decode()})
+
+    def _locate(self, key: object) -> tuple[bytes, str] | None:
+        """Return the digest and encoder version for `key`, or record why the cache is bypassed and return None."""
+        try:
+            if self._disabled_reason:
+                raise Unhashable(self._disabled_reason)
+            if not self._edgecache.probe_node():
+                return None
+            # A key that we did not build may mean other images elsewhere, so it is private to this cache.
+            digest = key.digest if isinstance(key, ImageKey) else hash_value([self._salt, key])
+            if digest is None:
+                raise Unhashable("an image input has an unsupported type")
+            return digest, self._fingerprint.compute()
+        except Unhashable as reason:
+            self._edgecache.statistics.record_bypass(str(reason))
+            return None
 
     def _install_hooks(self, model: Any, merge_method: str) -> None:
         """Patch `model` so that, after a miss, the features passed to `merge_method` are stored in the cache."""
-        from mlx_vlm.vision_cache import processed_image_key
-
         embed, merge = model.get_input_embeddings, getattr(model, merge_method)
         signature = inspect.signature(merge)
+        captured = threading.local()
 
         def capture_and_merge(*args: Any, **kwargs: Any) -> Any:
-            self._captured_features = signature.bind(*args, **kwargs).arguments["image_features"]
+            captured.features = signature.bind(*args, **kwargs).arguments["image_features"]
             return merge(*args, **kwargs)
 
-        def embed_and_store(input_ids: Any, pixel_values: Any = None, **kwargs: Any) -> Any:
-            missed_key, self._missed_key = self._missed_key, ""
-            self._captured_features = None
-            embeddings = embed(input_ids, pixel_values, **kwargs)
-            # The call that missed may have been aborted, so verify that these are the same images.
-            if (
-                missed_key
-                and self._captured_features is not None
-                and processed_image_key(pixel_values, **kwargs) == missed_key
-            ):
-                self._missed_key = missed_key
-                self.put(missed_key, self._captured_features)
-            self._missed_key, self._captured_features = "", None
+        def embed_and_store(input_ids: Any = None, pixel_values: Any = None, *args: Any, **kwargs: Any) -> Any:
+            captured.features = None
+            embeddings = embed(input_ids, pixel_values, *args, **kwargs)
+            is_computed = captured.features is not None and kwargs.get("cached_image_features") is None
+            if is_computed and self._missed_key is not None:
+                key = self._build_key(pixel_values, **kwargs)
+                if key == self._missed_key:  # The call that missed may have been aborted.
+                    self.put(key, captured.features)
+            self._missed_key = captured.features = None
             return embeddings
 
+        vars(capture_and_merge).update(_edgecache_original=merge, __signature__=signature)
+        vars(embed_and_store).update(_edgecache_original=embed)
         setattr(model, merge_method, capture_and_merge)
         model.get_input_embeddings = embed_and_store
 
 
-def _hash_key(key: str) -> bytes:
-    """Return the cache digest for an mlx-vlm image key."""
-    return hashlib.sha256(key.encode()).digest()
-
-
-def _fingerprint_model(model: Any) -> str:
-    """Return a hex SHA-256 of the mlx-vlm release, the model's configuration and its in-memory vision weights."""
+def _join_rows(arrays: Any) -> InputTensor | None:
+    """Concatenate arrays of shape (..., width) into (rows, width). Return None if they are incompatible."""
     import mlx.core as mx
-    import mlx_vlm
-    from mlx.utils import tree_flatten
 
-    options = {name: value for name, value in dataclasses.asdict(model.config).items() if name != "text_config"}
-    text = json.dumps(options, sort_keys=True, default=str)
-    hasher = hashlib.sha256(f"{mlx_vlm.__version__} {type(model).__module__} {text}\0".encode())
-    for name, weight in sorted(tree_flatten(model.parameters())):
-        if not name.startswith("language_model."):
-            hasher.update(f"{name} {weight.dtype} {weight.shape}\0".encode())
-            hasher.update(np.array(weight.reshape(-1).view(mx.uint8)).data)
-    return hasher.hexdigest()
+    if not all(isinstance(array, mx.array) and array.ndim and array.size for array in arrays):
+        return None
+    if len({(str(array.dtype), array.shape[-1]) for array in arrays}) != 1:
+        return None
+    rows = mx.concatenate([array.reshape(-1, array.shape[-1]) for array in arrays])
+    with suppress(InvalidValue):
+        if rows.dtype == mx.bfloat16:  # NumPy has no bfloat16.
+            return InputTensor.from_array(np.array(rows.view(mx.uint16)), FloatType.BFLOAT16)
+        if (values := np.array(rows)).dtype in (np.float16, np.float32):
+            return InputTensor.from_array(values)
+    return None
+
+
+def _read_layout(features: Features) -> _Layout | None:
+    """Return an entry's layout, or None if it is missing or does not match the entry."""
+    try:
+        layout = msgspec.json.decode(str(features.note.get("layout")), type=_Layout)
+    except msgspec.DecodeError:
+        return None
+    return layout if sum(map(math.prod, layout.shapes)) == features.array.size else None
+
+
+def _split_rows(features: Features, layout: _Layout) -> Any:
+    import mlx.core as mx
+
+    pieces = np.split(features.array.reshape(-1), np.cumsum([math.prod(shape) for shape in layout.shapes])[:-1])
+    arrays = [
+        mx.array(piece).astype(getattr(mx, features.dtype)).reshape(shape)
+        for piece, shape in zip(pieces, layout.shapes, strict=True)
+    ]
+    return {"array": arrays[0], "list": arrays, "tuple": tuple(arrays)}[layout.container]

@@ -22,7 +22,7 @@ from tests.system.nodes import Nodes
 ROOT = Path(__file__).parents[2]
 SIDE, PATCH = 56, 14
 PROGRAM = """
-import json, sys
+import json, os, sys
 from PIL import Image
 from vllm import LLM, SamplingParams
 
@@ -37,7 +37,10 @@ if __name__ == "__main__":
         },
     )
     said = []
-    for question in ("what is this?", "and which colour?"):
+    for question in ("what is this?", "and which colour?", "and after a reset?"):
+        if "reset" in question:
+            print("RESET", file=open(os.environ["ENCODED"], "a"), flush=True)
+            llm.llm_engine.reset_encoder_cache()
         given = {"prompt": f"<image>{question}", "multi_modal_data": {"image": Image.open(photo).convert("RGB")}}
         [answer] = llm.generate([given], SamplingParams(temperature=0, max_tokens=8, ignore_eos=True), use_tqdm=False)
         said.append(list(answer.outputs[0].token_ids))
@@ -106,6 +109,7 @@ def test_a_second_engine_encodes_nothing_that_the_first_has_seen(nodes: Nodes, t
         run = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
         assert "\nSAID " in run.stdout, run.stdout[-5000:] + run.stderr[-5000:]
         said.append(json.loads(run.stdout.partition("\nSAID ")[2].splitlines()[0]))
-        counts.append(len(encoded.read_text().splitlines()))
-    assert counts == [1, 1]
+        counts.append([part.count("\n") for part in encoded.read_text().split("RESET\n")])
+        encoded.write_text("")
+    assert counts == [[1, 1], [0, 1]]  # Each engine's encodes before and after the reset.
     assert said[0] == said[1]

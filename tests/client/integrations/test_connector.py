@@ -7,6 +7,7 @@ import pickle
 import sys
 import time
 from enum import Enum
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 import pytest
@@ -18,6 +19,7 @@ from tests.client.integrations.shelf import Shelf, settled
 from tests.client.integrations.tiny_vlms import tiny
 
 WIDTH, TOKENS = 8, 4
+MANAGER = "vllm.v1.core.encoder_cache_manager"
 
 
 class Role(Enum):
@@ -51,7 +53,8 @@ def vllm(monkeypatch):
     """A stand-in for vLLM 0.32, and the connector beside it."""
     place = "vllm.distributed.ec_transfer.ec_connector.base"
     names = [place.rsplit(".", up)[0] for up in range(4, -1, -1)]
-    modules = {name: ModuleType(name) for name in [*names[:-1], place, "vllm.platforms"]}
+    modules = {name: ModuleType(name) for name in [*names[:-1], place, "vllm.platforms", MANAGER]}
+    modules[MANAGER].EncoderCacheManager = type("EncoderCacheManager", (), {"reset": lambda self: None})
     modules["vllm"].__version__ = "0.32.0"
     modules["vllm.platforms"].current_platform = SimpleNamespace(device_type="cpu")
     vars(modules[place]).update(ECConnectorBase=Base, ECConnectorMetadata=Metadata, ECConnectorRole=Role)
@@ -138,6 +141,59 @@ def test_different_weights_do_not_share_features(vllm, model, monkeypatch) -> No
     assert Engine(model, shelf, monkeypatch).answer(picture(1)) == 1
     save_file(tiny("llava", seed=8).state_dict(), f"{model.model}/model.safetensors")
     assert Engine(model, shelf, monkeypatch).answer(picture(1)) == 1
+
+
+@pytest.mark.parametrize(
+    ("change", "encodes"),
+    [
+        (lambda model: Path(model.model, "preprocessor_config.json").write_text('{"image_mean": 0}'), 1),
+        (lambda model: Path(model.model, "modeling.py").write_text("scale = 2"), 1),
+        (lambda model: setattr(model, "hf_image_processor_config", {"image_std": 2}), 1),
+        (lambda model: setattr(model, "quantization_config", {"ignore": ["visual"]}), 1),
+        (lambda model: setattr(model, "quantization_config", object()), 1),
+        (lambda model: setattr(model, "multimodal_config", SimpleNamespace(mm_device_do_normalize=True)), 1),
+        (lambda model: setattr(model.hf_config.text_config, "rms_norm_eps", 0.5), 1),
+        (lambda model: setattr(model, "multimodal_config", SimpleNamespace(mm_processor_cache_gb=1)), 0),
+        (lambda model: setattr(model.hf_config, "name_or_path", "elsewhere"), 0),
+    ],
+)
+def test_settings_that_affect_features_are_in_the_key(vllm, model, monkeypatch, change, encodes) -> None:
+    shelf = Shelf()
+    Engine(model, shelf, monkeypatch).answer(picture(1))
+    change(model)
+    assert Engine(model, shelf, monkeypatch).answer(picture(1)) == encodes
+
+
+def picture_with(name: str, **inputs):
+    feature = picture(1, name)
+    data = feature.data.get_data() | inputs
+    feature.data.get_data = lambda: data
+    return feature
+
+
+def test_nested_tensors_are_hashed_in_full(vllm, model, monkeypatch) -> None:
+    shelf, blank, written = Shelf(), torch.ones(99, 99), torch.ones(99, 99)
+    written[50, 50] = 0
+    assert str([blank]) == str([written])
+    for page, encodes in ((blank, 1), (written, 1), (blank, 0)):
+        assert Engine(model, shelf, monkeypatch).answer(picture_with("page", slices=[page])) == encodes
+
+
+def test_unknown_input_bypasses_the_cache_with_one_warning(vllm, model, monkeypatch, caplog) -> None:
+    shelf = Shelf()
+    assert Engine(model, shelf, monkeypatch).answer(picture_with("odd", extra=object())) == 1
+    assert not shelf.held
+    assert caplog.text.count("cannot hash a value of type object") == 1
+
+
+def test_sharing_stops_when_vllm_resets_its_encoder_cache(vllm, model, monkeypatch) -> None:
+    shelf = Shelf()
+    Engine(model, shelf, monkeypatch).answer(picture(1))
+    engine = Engine(model, shelf, monkeypatch)
+    engine.scheduler.ensure_cache_available(SimpleNamespace(mm_features=[picture(1)]), 0)
+    vllm[MANAGER].EncoderCacheManager().reset()
+    assert engine.answer(picture(1), picture(2)) == 2
+    assert len(shelf.held) == 1
 
 
 def test_features_of_the_wrong_shape_are_a_miss(vllm, model, monkeypatch) -> None:

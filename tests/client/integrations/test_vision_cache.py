@@ -67,8 +67,7 @@ def mlx(monkeypatch: pytest.MonkeyPatch) -> None:
     types = {"bfloat16": np.dtype(ml_dtypes.bfloat16), "float32": np.float32, "uint16": np.uint16, "uint8": np.uint8}
     modules: dict[str, dict[str, Any]] = {
         "mlx": {},
-        "mlx.core": {"array": Array, **types},
-        "mlx.utils": {"tree_flatten": lambda tree: tree},
+        "mlx.core": {"array": Array, "concatenate": np.concatenate, **types},
         "mlx_vlm": {"__version__": "0.7.12"},
         "mlx_vlm.vision_cache": {"processed_image_key": key_of},
     }
@@ -81,10 +80,14 @@ def mlx(monkeypatch: pytest.MonkeyPatch) -> None:
             setattr(sys.modules[parent], own, module)
 
 
+def build_key(pixels: Any, **inputs: Any) -> str:
+    return sys.modules["mlx_vlm.vision_cache"].processed_image_key(pixels, **inputs)
+
+
 def answer(model: Model, pixels: Any, cache: VisionCache | None = None) -> Any:
     """As mlx-vlm's `generate`."""
     given = {}
-    if cache is not None and (cached := cache.get(key_of(pixels))) is not None:
+    if cache is not None and (cached := cache.get(build_key(pixels))) is not None:
         given["cached_image_features"] = cached
     said = model.get_input_embeddings([7], pixels, **given)
     settled()
@@ -136,11 +139,70 @@ def test_put_preserves_the_shape() -> None:
     features = Array(np.arange(24, dtype=np.float32).reshape(1, 4, 6))
     assert cache.get("processed:1") is None
     cache.put("processed:1", features)
-    cache.put("processed:2", [features, features])
+    cache.put("processed:2", [features, features[0, 1:]])
+    cache.put("processed:3", [features, features[..., 1:]])
     settled()
     assert (cache.get("processed:1") == features).all()
     assert cache.get("processed:1").shape == (1, 4, 6)
-    assert cache.get("processed:2") is None
+    assert [array.tolist() for array in cache.get("processed:2")] == [features.tolist(), features[0, 1:].tolist()]
+    assert cache.get("processed:3") is None
+    assert edgecache.vision_cache(model, client=shelf).get("processed:1") is None
+
+
+def test_inputs_that_mlx_vlm_omits_are_in_the_key() -> None:
+    cache = edgecache.vision_cache(Model(), client=Shelf())
+    wide, tall = (build_key(CAT, spatial_shapes=Array(shape)) for shape in ([1, 4], [4, 1]))
+    assert wide == tall == key_of(CAT)
+    cache.put(wide, Array(CAT))
+    settled()
+    assert cache.get(tall) is None
+    assert cache.get(build_key(CAT, spatial_shapes=Array([1, 4]), token_type_ids=Array([0]), top_k=3)) is not None
+
+
+def test_release_that_keys_by_path_is_bypassed(caplog: pytest.LogCaptureFixture) -> None:
+    del sys.modules["mlx_vlm.vision_cache"].processed_image_key
+    cache = edgecache.vision_cache(Model(), client=Shelf())
+    for key in ("frame.jpg", ["frame.jpg"]):
+        cache.put(key, Array(CAT))
+        settled()
+        assert cache.get(key) is None
+    assert caplog.text.count("identifies images by path") == 1
+
+
+class Layer(dict):
+    """Like an MLX module, a dict of arrays and children with further attributes."""
+
+    parameters = encode_image = None
+
+
+@pytest.mark.parametrize(
+    ("change", "is_hit"),
+    [
+        (lambda model: model["language_model"].fill(2), True),
+        (lambda model: model["tower"]["_buffer"].fill(2), False),
+        (lambda model: model["tower"].update(activation=Layer()), False),
+        (lambda model: setattr(model["tower"], "eps", 0.1), False),
+        (lambda model: setattr(model, "encode_image", lambda pixels: pixels), False),
+        (lambda model: model.config.text_config.update(width=2), False),
+    ],
+)
+def test_changes_to_a_live_tower_cause_a_miss(change: Any, is_hit: bool) -> None:
+    model = type("Model", (Layer,), {"__module__": Model.__module__, "config": Config("gemma4")})()
+    model.update(tower=Layer(_buffer=Array([1.0])), language_model=Array([1.0]))
+    cache = edgecache.vision_cache(model, client=Shelf())
+    cache.put(build_key(CAT), Array(CAT))
+    settled()
+    change(model)
+    assert (cache.get(build_key(CAT)) is not None) == is_hit
+
+
+def test_model_can_have_a_second_cache() -> None:
+    model = Model()
+    for _ in range(2):
+        cache = edgecache.vision_cache(model, client=Shelf())
+        answer(model, CAT, cache)
+        answer(model, CAT, cache)
+    assert model.runs == 2
 
 
 def test_unsupported_model_is_reported(caplog: pytest.LogCaptureFixture) -> None:
