@@ -279,6 +279,10 @@ class Inputs(Struct):
     model: Annotated[str | None, Meta(description="An encoder's NAME or NAME@VERSION (default: the node's own)")] = None
     encoding_format: Annotated[Literal["float", "base64"] | None, Meta(description="The default is float")] = None
     dimensions: Annotated[int | None, Meta(description="If given, it must equal the encoder's dimension")] = None
+    truncate_prompt_tokens: Annotated[
+        int | None, Meta(description="Truncate texts to this many tokens, or with -1 to the model's limit")
+    ] = None
+    truncation_side: Annotated[Literal["right"] | None, Meta(description="Truncation always drops the end")] = None
     pooling: Annotated[
         Literal["mean", "model"] | None,
         Meta(description="The mean token, or the model's pooled output (default: model for presets, otherwise mean)"),

@@ -9,6 +9,7 @@ import asyncio
 import base64
 import binascii
 import re
+import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -22,11 +23,13 @@ from aiohttp import web
 from ...common.tasks import offload_if_large
 from ...protocol import api
 from ...protocol.errors import ImageError, InvalidValue
-from ...protocol.keys import check_names, digest_of
-from ...protocol.texts import wrap_text
+from ...protocol.keys import EncoderIdentity, check_names, digest_of
+from ...protocol.pooling import pool_payload, resolve_pooling
+from ...protocol.texts import NO_TRUNCATION, TRUNCATE_TO_FIT, TRUNCATION_TOKENS_MAX, wrap_text
 from ..lookup.vectors import normalize
 from .bodies import check_json, defer_continue, parse_json
 from .encoder_selection import EncoderSelector
+from .problems import Problem
 from .query import FeatureQuery, deadline
 
 if TYPE_CHECKING:
@@ -41,12 +44,16 @@ BYTES_MAX = 64 * 1024 * 1024
 CONCURRENCY_MAX = 8
 
 _DATA_URL = re.compile(r"data:([^,]{0,200}),", re.IGNORECASE)
+# Unquoting allocates an object per escape, so it is done in chunks that never split one.
+_PERCENT_CHUNK = re.compile(r".{1,65536}[^%]*", re.DOTALL)
 # A URL or an image file name. Embedding it as text would be useless.
 _URL_OR_FILE_NAME = re.compile(
     r"[a-z][a-z0-9+.-]{1,20}://\S+|\S{1,4096}\.(?:jpe?g|png|webp|gif|bmp|tiff?|hei[cf]|avif)", re.IGNORECASE
 )
 # A base64-encoded JPEG, PNG, WebP or GIF without the data URL prefix.
 _BARE_IMAGE = re.compile(r"/9j/|iVBORw0KGgo|UklGR|R0lGOD")
+# The fields of an input object that describe its content instead of holding any.
+_LABEL_FIELDS = ("type", "detail", "id", "uuid")
 _TOKEN_IDS_ERROR = (
     "token IDs are not supported, because they differ between models. Send the text instead. In LangChain, use "
     "OpenAIEmbeddings(check_embedding_ctx_length=False)"
@@ -66,15 +73,25 @@ class EmbeddingsApi:
         return [
             web.post("/v1/embeddings", self.embed, expect_handler=defer_continue),
             web.get("/v1/models", self.models),
+            web.get("/v1/models/{model:.+}", self.model),
         ]
 
     async def models(self, request: web.Request) -> web.StreamResponse:
         """List the encoders that `embed` can use, starting with this node's own."""
+        names = dict.fromkeys(encoder.name for encoder in await self._list_encoders())
+        return web.json_response({"object": "list", "data": list(map(_describe_model, names))})
+
+    async def model(self, request: web.Request) -> web.StreamResponse:
+        """Describe one encoder, given as NAME or NAME@VERSION."""
+        name = request.match_info["model"]
+        if not any(name in (known.name, f"{known.name}@{known.version}") for known in await self._list_encoders()):
+            raise Problem(404, f"unknown model {name!a:.200}; GET /v1/models lists the available ones")
+        return web.json_response(_describe_model(name))
+
+    async def _list_encoders(self) -> list[EncoderIdentity]:
         own = await self._selector.wait_for_own_encoder()
         known = [identity for identity in self._node.versions.registry.known() if not identity.is_declared]
-        names = dict.fromkeys([*([own.name] if own is not None else []), *(identity.name for identity in known)])
-        models = [{"id": name, "object": "model", "created": 0, "owned_by": "edgecache"} for name in names]
-        return web.json_response({"object": "list", "data": models})
+        return known if own is None else [own, *known]
 
     async def embed(self, request: web.Request) -> web.StreamResponse:
         """Respond with a unit-length embedding for each image or text in the request."""
@@ -89,30 +106,33 @@ class EmbeddingsApi:
             vectors: list[NDArray[np.float32]] = []
             while files:
                 batch, files = files[:CONCURRENCY_MAX], files[CONCURRENCY_MAX:]
-                embed = partial(self._embed_one, request, query, options.dimensions)
-                vectors += await asyncio.gather(*map(embed, range(len(vectors), len(vectors) + len(batch)), batch))
+                embed = partial(self._embed_one, request, query, options)
+                results = await asyncio.gather(*map(embed, range(len(vectors), len(vectors) + len(batch)), batch))
+                vectors += [vector for vector, _ in results]
+                options.model = options.model or results[0][1].name
         size = sum(vector.nbytes for vector in vectors)
         serialized = await offload_if_large(4 * size, _serialize_response, vectors, options)
         return web.Response(body=serialized, content_type="application/json")
 
     async def _embed_one(
-        self, request: web.Request, query: FeatureQuery, dimensions: int | None, index: int, file: bytes
-    ) -> NDArray[np.float32]:
-        """Return the normalized mean token of the image or text in `file`, encoding it on a miss.
-
-        `index` identifies the input in error messages. Raises `InvalidValue` if the input is invalid, or if
-        `dimensions` is given and differs from the encoder's.
-        """
+        self, request: web.Request, query: FeatureQuery, options: api.Inputs, index: int, file: bytes
+    ) -> tuple[NDArray[np.float32], EncoderIdentity]:
+        """Return the unit-length embedding of `file` and its encoder. `index` identifies the input in errors."""
         try:
             found = await self._features.get_or_encode(
                 request, file, await offload_if_large(len(file), digest_of, file), query
             )
         except ImageError as error:
             raise InvalidValue(f"input {index}: {error}") from error
-        payload = found.payload
-        if dimensions not in (None, payload.dim):
-            raise InvalidValue(f"dimensions {dimensions}: {payload.key.encoder.name} produces {payload.dim}")
-        return normalize(await offload_if_large(payload.nbytes, payload.mean))
+        payload, encoder = found.payload, found.payload.key.encoder
+        if options.dimensions not in (None, payload.dim):
+            raise InvalidValue(f"dimensions {options.dimensions}: {encoder.name} produces {payload.dim}")
+        pooling = resolve_pooling(encoder, payload.tokens, options.pooling)
+        return normalize(await offload_if_large(payload.nbytes, pool_payload, payload, pooling)), encoder
+
+
+def _describe_model(name: str) -> dict[str, object]:
+    return {"id": name, "object": "model", "created": 0, "owned_by": "edgecache"}
 
 
 def _parse_request(body: bytes) -> tuple[api.Inputs, list[bytes]]:
@@ -123,34 +143,45 @@ def _parse_request(body: bytes) -> tuple[api.Inputs, list[bytes]]:
     options = parse_json(body, api.Inputs, '; expected {"input": "data:image/jpeg;base64,..."} or a text input')
     value, messages = options.input, options.messages
     options.input = options.messages = None
+    truncation = options.truncate_prompt_tokens
+    if truncation is not None and truncation != TRUNCATE_TO_FIT and not 1 <= truncation <= TRUNCATION_TOKENS_MAX:
+        raise InvalidValue(
+            f"truncate_prompt_tokens {truncation}: expected 1 to {TRUNCATION_TOKENS_MAX}, or -1 for the model's limit"
+        )
     if messages is not None:
-        return options, [_parse_messages(messages)]
+        if value:  # OpenAI's client requires `input`, so callers that use `messages` send an empty one.
+            raise InvalidValue("the request has both input and messages; send only one of them")
+        return options, [_parse_input("messages", _extract_content(messages), truncation)]
     inputs = value if isinstance(value, list) else [value]
     if not 1 <= len(inputs) <= api.EMBEDDING_INPUTS_MAX:
         raise InvalidValue(f"input: a list of {len(inputs)}, expected 1 to {api.EMBEDDING_INPUTS_MAX}")
     if isinstance(inputs[0], int):
         raise InvalidValue(f"input: {_TOKEN_IDS_ERROR}")
-    return options, [_parse_input(f"input {index}", item) for index, item in enumerate(inputs)]
+    return options, [_parse_input(f"input {index}", item, truncation) for index, item in enumerate(inputs)]
 
 
-def _parse_messages(messages: Sequence[Any]) -> bytes:
+def _extract_content(messages: Sequence[Any]) -> Any:
     """Return the only image or text in a chat conversation. Raises `InvalidValue` unless there is exactly one."""
     parts: list[Any] = []
     for message in messages:
-        content = message.get("content") if isinstance(message, Mapping) else None
+        content = None
+        if isinstance(message, Mapping):
+            _check_single_content("messages", message, ("role", "name"))
+            content = message.get("content")
         parts += content if isinstance(content, list) else [content]
     if len(parts) != 1:
         raise InvalidValue(f"messages: {len(parts)} images and texts, expected one. Send each separately.")
-    return _parse_input("messages", parts[0])
+    return parts[0]
 
 
-def _parse_input(location: str, value: Any) -> bytes:
+def _parse_input(location: str, value: Any, truncation: int | None) -> bytes:
     """Convert a text or data URL, optionally wrapped in an object, to file contents for the encoder.
 
     Raises `InvalidValue`, naming the input as `location`, for any other value.
     """
     if isinstance(value, Mapping):
-        if isinstance(image := value.get("image_url", value.get("image")), Mapping):
+        _check_single_content(location, value, _LABEL_FIELDS)
+        if isinstance(image := value.get("image_url") or value.get("image"), Mapping):
             image = image.get("url")
         if isinstance(image, str):
             return _decode_data_url(location, image)
@@ -161,7 +192,25 @@ def _parse_input(location: str, value: Any) -> bytes:
         raise InvalidValue(f"{location}: expected a text, or an image as data:image/jpeg;base64,...")
     if _DATA_URL.match(value) or _URL_OR_FILE_NAME.fullmatch(value.strip()) or _BARE_IMAGE.match(value):
         return _decode_data_url(location, value)
-    return wrap_text(value)
+    if truncation is None and _may_have_stale_entry(value):
+        truncation = NO_TRUNCATION  # An explicit value gives the text a new key.
+    return wrap_text(value, truncation)
+
+
+def _check_single_content(location: str, value: Mapping[str, Any], labels: Sequence[str]) -> None:
+    """Raise `InvalidValue` if several fields other than `labels` have content, since only one would be embedded."""
+    fields = [name for name, content in value.items() if content and name not in labels]
+    if len(fields) > 1:
+        raise InvalidValue(
+            f"{location}: has both {fields[0]!a:.40} and {fields[1]!a:.40}, expected one image or text. "
+            "Send each as a separate input."
+        )
+
+
+def _may_have_stale_entry(text: str) -> bool:
+    """Return whether earlier releases, whose entries are still served, may have mistokenized `text` for SigLIP."""
+    is_plain = re.sub(r"[\t\n\r]", "", text).isprintable() and unicodedata.is_normalized("NFKC", text)
+    return not is_plain or any(mark in text for mark in "/<>▁")
 
 
 def _decode_data_url(location: str, url: str) -> bytes:
@@ -173,11 +222,9 @@ def _decode_data_url(location: str, url: str) -> bytes:
         raise InvalidValue(f"{location}: {url[:40]!a}: expected an image as data:image/jpeg;base64,...; {reason}")
     data = url[prefix.end() :].strip()
     if not prefix[1].lower().endswith(";base64"):
-        return unquote_to_bytes(data)
+        return b"".join(unquote_to_bytes(chunk[0]) for chunk in _PERCENT_CHUNK.finditer(data))
     try:
-        return base64.b64decode(
-            "".join(data.split()) if any(blank in data for blank in "\r\n ") else data, validate=True
-        )
+        return base64.b64decode(data.encode("ascii").translate(None, b" \t\r\n"), validate=True)
     except (binascii.Error, ValueError) as error:
         raise InvalidValue(f"{location}: invalid base64: {error}") from None
 

@@ -105,6 +105,10 @@ def document() -> _Json:
                 "listModels", "List the encoders (OpenAI-compatible)", _ok_json("The list", _OBJECT),
                 errors=_openai_errors,
             ),
+            "/v1/models/{model}": _get_path(
+                "getModel", "Describe one encoder (OpenAI-compatible)", _ok_json("The encoder", _OBJECT), (401, 404),
+                errors=_openai_errors,
+            ) | {"parameters": [{"name": "model", "in": "path", "required": True, "schema": {"type": "string"}}]},
             "/v1/invalidations": {
                 "post": _operation(
                     "invalidate", "Make a version current, clear an encoder, or delete images",

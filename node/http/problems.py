@@ -130,7 +130,7 @@ async def handle_errors(request: web.Request, handler: Handler) -> web.StreamRes
         if problem is None:
             _log.exception("%s %s failed", request.method, redact_for_log(request.path))
             problem = Problem(500, "internal error; see this node's log")
-        response = problem.to_openai_response() if request.path in OPENAI_PATHS else problem.to_response()
+        response = problem.to_openai_response() if request.path.startswith(OPENAI_PATHS) else problem.to_response()
         if not request.content.is_eof():  # The connection cannot be reused while part of the body is outstanding.
             response.force_close()
         return response

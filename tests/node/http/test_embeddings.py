@@ -55,6 +55,8 @@ async def refusal(client: Client, status: int = 400, **body: Any) -> str:
         {"input": f"data:;base64,{IN_BASE64[:8]}\n{IN_BASE64[8:]}", "model": "edgecache/tiny@1"},
         {"input": "data:image/jpeg,%FF%D8%FF%20a%20photograph"},
         {"input": [{"image": URL}]},
+        {"input": [{"image_url": None, "image": URL, "text": ""}], "truncate_prompt_tokens": 5},
+        {"input": [], "messages": [{"content": URL}]},
         {"input": [{"type": "image_url", "image_url": {"url": URL}}]},
         {"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": URL}}]}]},
     ],
@@ -63,6 +65,11 @@ async def test_common_image_input_formats_are_accepted(client: Client, body: dic
     (vector,) = await vectors(client, **body)
     assert np.allclose(vector, vector_of(PHOTO), atol=0.01)
     assert np.linalg.norm(vector) == pytest.approx(1, abs=1e-6)
+
+
+async def test_long_percent_encoded_image_is_decoded_intact(client: Client, node: FakeNode) -> None:
+    await vectors(client, input="data:," + "%FF" * 50_000)
+    assert node.encoder.images == [b"\xff" * 50_000]
 
 
 async def test_base64_and_float_encodings_match(client: Client) -> None:
@@ -116,6 +123,15 @@ async def test_encoder_error_names_the_input_index(client: Client, node: FakeNod
         ({"input": URL, "dimensions": 3}, "dimensions 3: edgecache/tiny produces 8"),
         ({"input": URL, "encoding_format": "int8"}, "encoding_format"),
         ({"messages": [{"content": [URL, "a cat"]}]}, "messages: 2 images and texts, expected one"),
+        ({"input": [{"image": URL, "text": "a cat"}]}, "input 0: has both 'image' and 'text'"),
+        ({"input": {"image": [URL], "text": "a cat"}}, "has both"),
+        ({"input": {"image": URL, "image_url": URL}}, "has both"),
+        ({"input": {"text": "a cat", "video": URL}}, "has both 'text' and 'video'"),
+        ({"messages": [{"role": "user", "content": "a cat", "images": [URL]}]}, "has both 'content' and 'images'"),
+        ({"input": URL, "messages": [{"content": "a cat"}]}, "both input and messages"),
+        *(({"input": "a", "truncate_prompt_tokens": count}, f"{count}: expected 1 to") for count in (-2, 0, 10**9)),
+        ({"input": "a", "truncation_side": "left"}, "truncation_side"),
+        ({"input": URL, "pooling": "model"}, "do not include a pooled output"),
         ({"input": URL, "model": "\n"}, "encoder name"),
     ],
 )
@@ -131,6 +147,32 @@ async def test_raw_image_body_error_includes_an_example(client: Client) -> None:
 
 async def test_unknown_model_returns_404(client: Client) -> None:
     assert "text-embedding-3-small" in await refusal(client, 404, input=URL, model="text-embedding-3-small")
+
+
+async def test_truncated_and_formerly_mistokenized_texts_have_their_own_keys(client: Client, node: FakeNode) -> None:
+    await vectors(client, input="a cat", truncate_prompt_tokens=-1)
+    await vectors(client, input="a cat")
+    await vectors(client, input="cat/dog")
+    assert node.encoder.images == [wrap_text("a cat", -1), b"edgecache text\0a cat", wrap_text("cat/dog", 0)]
+
+
+async def test_presets_default_to_the_models_pooled_output(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("edgecache.protocol.pooling.PRESET_NAMES", ["edgecache/tiny"])
+    first = features_of(PHOTO)[0]
+    assert np.allclose(await vectors(client, input=URL), first / np.linalg.norm(first), atol=0.01)
+    assert np.allclose(await vectors(client, input=URL, pooling="mean"), vector_of(PHOTO), atol=0.01)
+
+
+async def test_response_names_the_default_model(client: Client) -> None:
+    assert (await (await client.post("/v1/embeddings", json={"input": URL})).json())["model"] == "edgecache/tiny"
+
+
+async def test_single_model_can_be_retrieved(client: Client) -> None:
+    for name in ("edgecache/tiny", "edgecache%2Ftiny", "edgecache/tiny@1"):
+        assert (await (await client.get(f"/v1/models/{name}")).json())["id"] == name.replace("%2F", "/")
+    response = await client.get("/v1/models/other")
+    assert response.status == 404
+    assert "unknown model 'other'" in (await response.json())["error"]["message"]
 
 
 async def test_models_endpoint_lists_encoders(client: Client) -> None:
