@@ -28,7 +28,7 @@ IS_RECENT = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## */\1\t/' | expand -t 12
 
-$(VENV)/encodes: pyproject.toml setup.py $(wildcard protocol/_*.[ch]) Makefile
+$(VENV)/encodes: pyproject.toml setup.py $(wildcard protocol/_*.[ch] encoder/native/*.[ch]) Makefile
 	$(IS_RECENT)
 	$(PYTHON) -m venv $(VENV)
 	$(INSTALL) '$(TORCH)+cpu' || $(INSTALL) '$(TORCH)' --index-url $(TORCH_INDEX)
@@ -79,6 +79,7 @@ format: $(VENV)/ready  ## format the code and sort imports
 
 bench: $(VENV)/ready  ## run the benchmarks and update docs/benchmarks.md (CIFAR10=FILE.npz adds edgecache/tiny)
 	$(if $(CIFAR10),$(BIN)/python -m tests.bench.encoders tiny --images $(CIFAR10) --keep $(VENV)/bench-tiny)
+	$(BIN)/python -m tests.bench.miss
 	$(BIN)/python -m tests.bench $(ARGS)
 
 bench-restart: $(VENV)/ready  ## measure the hit ratio across a restart (ARGS=--kill uses SIGKILL)
@@ -88,4 +89,4 @@ agreement: $(VENV)/ready  ## compare the simulator with five real nodes
 	$(BIN)/python -m tests.bench.agreement $(ARGS)
 
 clean:  ## remove .venv and build artifacts
-	rm -rf $(VENV) build dist *.egg-info protocol/*.so .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) build dist *.egg-info protocol/*.so encoder/native/*.so .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -18,6 +18,10 @@ def describe_encoder(spec: str) -> Description | None:
         InvalidValue: If the spec is malformed or refers to a missing file.
     """
     parsed = Spec.parse(spec)
+    if parsed.kind is Kind.PRESET:
+        from .presets import PRESETS
+
+        return PRESETS[parsed.source].description
     if parsed.kind is Kind.PROFILE:
         from .shortcuts import profile
 

@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Sequence
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ..protocol.errors import ImageError, InvalidValue
 from ..protocol.keys import EncoderIdentity
+from .devices import AUTO, CPU, resolve_device
 from .runtimes import require_extra
 from .spec import Kind, Spec
+
+if TYPE_CHECKING:
+    from .models.torch_encoder import ModuleEncoder
+    from .presets import ProgressCallback
+
+_log = logging.getLogger(__name__)
 
 
 class Encoder(Protocol):
@@ -34,21 +43,52 @@ class Encoder(Protocol):
         """Return float32 features (tokens, dim) for each image file, or an `ImageError` in place of a bad image."""
 
 
-def load(text: str, threads: int = 1) -> Encoder:
-    """Load the encoder named by the spec `text`, using `threads` inference threads.
+def load(text: str, threads: int = 1, device: str = CPU, on_progress: ProgressCallback | None = None) -> Encoder:
+    """Load the encoder named by the spec `text` on its fastest runtime, using `threads` inference threads.
 
-    Raises `InvalidValue` for permanent failures, which a retry cannot fix.
+    `device` is a value of `--device`, and `on_progress` follows the download of a preset.
+
+    Raises:
+        InvalidValue: For permanent failures, which a retry cannot fix.
+        EncoderUnavailable: If a download fails or the device is unavailable.
     """
+    spec = Spec.parse(text)
+    spec.check_device(device)
+    if spec.kind is Kind.PRESET:
+        return _load_preset(spec.source, threads, on_progress)
+    # The bundled model is too small to be worth a GPU context, so it moves only on request.
+    target = resolve_device(device) if device != AUTO or spec.kind in (Kind.HUGGINGFACE, Kind.VIT) else CPU
+    if target != CPU:
+        encoder = cast("ModuleEncoder", load_reference(text, threads))
+        try:
+            encoder.move_to(target)
+            return encoder
+        except InvalidValue as error:
+            if device != AUTO:
+                raise
+            _log.warning("using the CPU: %s", error)
+    return _load_native(spec, threads) or load_reference(text, threads)
+
+
+def load_reference(text: str, threads: int = 1) -> Encoder:
+    """Like `load`, but run a Hugging Face model in torch float32 on the CPU, to tune, export or compare it."""
     spec = Spec.parse(text)
     match spec.kind:
         case Kind.TINY:
             with require_extra("encoder"):
                 from .models import tiny
             return tiny.load()
+        case Kind.PRESET:
+            return _load_preset(spec.source, threads)
         case Kind.HUGGINGFACE:
             with require_extra("hf"):
-                from .models import huggingface
-            return huggingface.load_projected(spec.source) if spec.is_projected else huggingface.load(spec.source)
+                from .models import backbone, hub, huggingface
+            if spec.is_projected:
+                return huggingface.load_projected(spec.source)
+            model = hub.resolve_model(spec.source)
+            if model.is_known_vit and not spec.is_pooled:
+                return huggingface.load(spec.source)
+            return backbone.load(model, is_pooled=spec.is_pooled)
         case Kind.VIT:
             with require_extra("encoder"):
                 from .models import vit_file
@@ -60,14 +100,28 @@ def load(text: str, threads: int = 1) -> Encoder:
         case Kind.PROFILE:
             with require_extra("onnx"):
                 from .shortcuts import profile_loader
-            return profile_loader.load(spec.source, threads, load)
+            return profile_loader.load(spec.source, threads, load_reference)
         case Kind.MODULE:
             return _load_from_factory(spec.source)
 
 
-def load_reference(text: str, threads: int = 1) -> Encoder:
-    """Like `load`, but run a Hugging Face model in torch float32 on the CPU, to tune, export or compare it."""
-    return load(text, threads)
+def _load_preset(name: str, threads: int, on_progress: ProgressCallback | None = None) -> Encoder:
+    with require_extra("pictures"):
+        from .models import preset_encoder
+        from .presets import PRESETS
+    return preset_encoder.load(PRESETS[name], threads, on_progress)
+
+
+def _load_native(spec: Spec, threads: int) -> Encoder | None:
+    """Return a Hugging Face model on the native runtime, or None if `spec` needs another runtime."""
+    if spec.kind is not Kind.HUGGINGFACE or spec.is_projected or spec.is_pooled:
+        return None
+    if not all(map(find_spec, ("torch", "transformers"))):  # Let the fallback report this before any download.
+        return None
+    with require_extra("hf"):
+        from .models import hub, runtime_choice
+    model = hub.resolve_model(spec.source)
+    return runtime_choice.load_native(model, threads) if model.is_known_vit else None
 
 
 def _load_from_factory(source: str) -> Encoder:

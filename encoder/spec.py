@@ -10,11 +10,17 @@ from pathlib import Path
 from ..common.command_line import suggest_closest
 from ..protocol.errors import InvalidValue
 from ..protocol.keys import EncoderIdentity
+from ..protocol.pooling import PRESET_NAMES
 from .description import Description, compute_fingerprint
 from .images.preprocessing import Preprocessing
 
 TINY = "edgecache/tiny"
-SPEC_SYNTAX = f"{TINY}, hf:ID-or-directory, vit:FILE, onnx:FILE, PROFILE.toml or module:python.path:factory"
+SPEC_SYNTAX = (
+    f"{', '.join(PRESET_NAMES)}, {TINY}, hf:ID-or-directory, vit:FILE, onnx:FILE, PROFILE.toml or "
+    "module:python.path:factory"
+)
+POOLED_SUFFIX = "?output=pooled"
+"""Suffix of a model ID that selects the model's pooled output instead of its tokens."""
 PROJECTED_SUFFIX = "?output=projected"
 """Suffix of a model ID that selects the joint image-text embedding space."""
 PROFILE_SUFFIX = ".toml"
@@ -30,6 +36,7 @@ class Kind(StrEnum):
     """The source of an encoder, determined by the spec's prefix or file extension."""
 
     TINY = TINY
+    PRESET = "preset"
     HUGGINGFACE = "hf"
     VIT = "vit"
     ONNX = "onnx"
@@ -41,26 +48,35 @@ class Kind(StrEnum):
 class Spec:
     """A parsed encoder spec.
 
-    `source` is a model ID, a path or `python.path:factory`. It is empty for the bundled encoder.
+    `source` is a preset name, a model ID, a path or `python.path:factory`. It is empty for the bundled encoder.
     """
 
     kind: Kind
     source: str = ""
     is_projected: bool = False
+    is_pooled: bool = False
+
+    def check_device(self, device: str) -> None:
+        """Raise `InvalidValue` if `device` is a GPU and this kind of encoder cannot be moved to one."""
+        if device not in ("auto", "cpu") and self.kind not in (Kind.TINY, Kind.HUGGINGFACE, Kind.VIT):
+            raise InvalidValue(f"--device {device} does not apply to {self.kind} encoders. Use --encoder hf:MODEL.")
 
     @classmethod
     def parse(cls, text: str) -> Spec:
         """Parse a spec. Raises `InvalidValue` unless `text` has one of the forms in `SPEC_SYNTAX`."""
         if text == TINY:
             return cls(Kind.TINY)
+        if text in PRESET_NAMES:
+            return cls(Kind.PRESET, text)
         if text.lower().endswith(PROFILE_SUFFIX) and text.isprintable():
             return cls(Kind.PROFILE, text)
         kind, _, source = text.partition(":")
         if source and text.isprintable():
             if kind == Kind.HUGGINGFACE and "?" in source:
-                if not source.endswith(PROJECTED_SUFFIX) or source == PROJECTED_SUFFIX:
-                    raise InvalidValue(f"encoder {text!a}: the only supported suffix is {PROJECTED_SUFFIX}")
-                return cls(Kind(kind), source.removesuffix(PROJECTED_SUFFIX), is_projected=True)
+                name = source.rpartition("?")[0]
+                if not name or (suffix := source.removeprefix(name)) not in (PROJECTED_SUFFIX, POOLED_SUFFIX):
+                    raise InvalidValue(f"encoder {text!a}: the suffix must be {PROJECTED_SUFFIX} or {POOLED_SUFFIX}")
+                return cls(Kind(kind), name, is_projected=suffix == PROJECTED_SUFFIX, is_pooled=suffix == POOLED_SUFFIX)
             if kind in (Kind.HUGGINGFACE, Kind.VIT, Kind.ONNX):
                 return cls(Kind(kind), source)
             if kind == Kind.MODULE and all(source.partition(":")):
@@ -70,7 +86,7 @@ class Spec:
 
 def _suggest_spec(text: str) -> str:
     """Return a "did you mean" hint for a typo or a bare path, model ID or Hub URL, or "" if none applies."""
-    if near := suggest_closest(text, [TINY]):
+    if near := suggest_closest(text, [TINY] if "/" in text else [TINY, *PRESET_NAMES]):
         return near
     name = text.removeprefix("https://huggingface.co/")
     kind = {".onnx": Kind.ONNX, ".safetensors": Kind.VIT}.get(Path(name).suffix)

@@ -31,6 +31,7 @@ _RENAMED = {
     "memory": "memory_bytes",
     "disk": "disk_bytes",
     "max_age": "max_age_s",
+    "encoder_idle": "encoder_idle_s",
     "seed": "seeds",
     "convert": "conversions",
     "host_name": "host_names",
@@ -105,6 +106,12 @@ class Config:
     """The age at which features are deleted, or None for no limit (`docs/retention.md`)."""
     strict_width: bool = False
     """Refuse a put whose width differs from that of its encoder's other features, instead of warning."""
+    device: str = "auto"
+    """Where the encoder runs: `auto`, `cpu`, `cuda` or `mps`."""
+    encoder_threads: int | None = None
+    """The number of inference threads. Defaults to all cores but one, up to 4."""
+    encoder_idle_s: float | None = None
+    """How long the model stays loaded without a request, or None for no limit."""
 
     def peer_candidates(self, http_port: int) -> list[Address]:
         """Return the addresses on which to try listening for peers, in order of preference."""
@@ -218,8 +225,14 @@ def build_parser() -> argparse.ArgumentParser:
         "encoder's other features (default: accept it with a warning)")  # fmt: skip
     add("--eviction", metavar="POLICY", help="eviction policy of the memory tier: one of "
         f"{', '.join(POLICIES)} (default: {DEFAULT_POLICY})")  # fmt: skip
-    add("--encoder", metavar="SPEC", help="edgecache/tiny, hf:ID-or-directory, vit:FILE, onnx:FILE, PROFILE.toml or "
-        "module:python.path:factory (default: edgecache/tiny if torch is installed)")  # fmt: skip
+    add("--encoder", metavar="SPEC", help="model to run on a miss: dinov2-small (recommended), siglip-base, "
+        "edgecache/tiny, hf:ID-or-directory, vit:FILE, onnx:FILE, PROFILE.toml or module:python.path:factory "
+        "(default: edgecache/tiny if torch is installed)")  # fmt: skip
+    add("--device", metavar="auto|cpu|cuda|mps", help="where hf: and vit: encoders run; auto uses a GPU if torch finds "
+        "one (default: auto)")  # fmt: skip
+    add("--encoder-threads", metavar="N", help="inference threads (default: all cores but one, at most 4)")
+    add("--encoder-idle", metavar="DURATION", help="unload the model after this long without a miss, such as 10m; the "
+        "next miss reloads it (default: off)")  # fmt: skip
     add("--no-encoder", action="store_true", default=None, help="run no encoder: only store, serve and share features")
     add("--delegate", metavar="auto|never|always", help="when to delegate encoding to another member. auto: if this "
         "node cannot encode or, with a cluster key, if another would finish sooner; always: like auto, but no key is "

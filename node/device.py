@@ -17,6 +17,7 @@ from ..common.network.cluster_key import ClusterKey
 from ..common.network.routes import has_route
 from ..common.network.tcp import TcpNetwork
 from ..common.stats import Stats
+from ..encoder.devices import AUTO, resolve_device
 from ..encoder.worker.worker import EncoderWorker
 from .config import Config, default_disk_bytes
 from .eviction.policies import POLICIES
@@ -64,6 +65,7 @@ async def build_machine(
 ) -> Machine:
     """Create the network, storage and encoder for a node. Raises `InvalidValue` for an unusable file or cloud URL."""
     stats = Stats()
+    encoder = await _create_encoder(config)
     network = _create_network(keys, identity.id, stats)
     conversions = await asyncio.to_thread(_load_conversions, config)
     cloud = await _create_cloud(config, settings, identity, network)
@@ -78,7 +80,7 @@ async def build_machine(
         network=network,
         own_addresses=partial(get_local_addresses, host),
         discovery=None if config.no_mdns else MdnsDiscovery(host, random.Random()),
-        encoder=_create_encoder(config),
+        encoder=encoder,
         address_book=AddressBook(_data_path(identity, "peers.json") if config.role == "edge" else None),
         seed=identity.boot,
         stats=stats,
@@ -199,20 +201,29 @@ def _create_node_remote(
     return NodeBackend(network, address, hello, PartialTransfers.for_memory_size(settings.memory_bytes))
 
 
-def _create_encoder(config: Config) -> EncoderWorker | None:
-    """Create the configured or default encoder worker. Return None if it is disabled or lacks dependencies."""
+async def _create_encoder(config: Config) -> EncoderWorker | None:
+    """Create the encoder worker, if there is one. Raises `EncoderUnavailable` if the configured GPU is missing."""
     if config.no_encoder:
         return None
-    if config.encoder is not None:
-        return EncoderWorker(config.encoder)
-    missing = [package for package in ("torch", "PIL", "safetensors") if importlib.util.find_spec(package) is None]
+    worker = None
+    if spec := config.encoder or _choose_default_encoder():
+        worker = EncoderWorker(spec, threads=config.encoder_threads, device=config.device, idle_s=config.encoder_idle_s)
+    if config.device != AUTO:
+        await asyncio.to_thread(resolve_device, config.device)
+    return worker
+
+
+def _choose_default_encoder() -> str | None:
+    """Return the bundled encoder's spec if its dependencies are installed, and log how to get a better model."""
+    missing = [package for package in ("torch", "PIL") if importlib.util.find_spec(package) is None]
     if missing:
         _log.warning(
-            "no encoder: %s is not installed (pip install 'edgecache[encoder]' "
-            "--extra-index-url https://download.pytorch.org/whl/cpu, which has torch without CUDA)", missing[0],
+            "no encoder: %s is not installed. To encode images, use --encoder dinov2-small, which needs only "
+            "pip install '.[pictures]'", missing[0],
         )  # fmt: skip
         return None
-    return EncoderWorker(TINY)
+    _log.info("using %s, a test model that sees 32 x 32 pixels. For photographs, use --encoder dinov2-small", TINY)
+    return TINY
 
 
 def _data_path(identity: Identity, name: str) -> Path | None:

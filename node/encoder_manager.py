@@ -82,7 +82,14 @@ class EncoderManager:
         """The state of the node's own encoder, for `/readyz`."""
         if self._load_error is not None:
             return f"degraded: {self._load_error}"
+        if self._own is not None and (state := self._own.status["state"]).startswith("failed: "):
+            return f"degraded: {state.removeprefix('failed: ')}"
         return "none" if self._own is None else "known" if self._versions.registry.own is not None else "loading"
+
+    @property
+    def status(self) -> dict[str, str] | None:
+        """The state, runtime and device of the node's own encoder, or None if it has none."""
+        return None if self._own is None else self._own.status
 
     async def load(self) -> None:
         """Start the node's own encoder after a short delay, and wait until its identity is known."""

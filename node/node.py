@@ -490,6 +490,7 @@ class Node:
             is_secured=settings.is_secured,
             listens=settings.peer_listen,
             has_mdns=self._machine.discovery is not None,
+            encoder_status=self._encoders.status,
         )
 
     async def members(self) -> list[dict[str, Any]]:

@@ -6,6 +6,7 @@ import math
 import os
 import re
 from collections.abc import Callable
+from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,8 @@ Address = tuple[str, int]
 
 HTTP_PORT = 7440
 PEER_PORT = 7441
+DEVICES = ("auto", "cpu", "cuda", "mps")
+ENCODER_THREADS_MAX = 64
 ROLES = ("edge", "cloud")
 LOG_FORMATS = ("text", "json")
 ADMISSIONS = ("always", "second-use")
@@ -109,7 +112,7 @@ def _parse_name(value: object) -> str:
     return text
 
 
-def _parse_max_age(value: object) -> float | None:
+def _parse_duration(value: object) -> float | None:
     """Parse a duration such as `7d` into seconds, or `off` into None."""
     text = str(value).strip()
     if text == "off":
@@ -142,9 +145,9 @@ def _parse_delegate(value: object) -> DelegationPolicy:
     return DelegationPolicy(value)
 
 
-def _parse_role(value: object) -> str:
-    if value not in ROLES:
-        raise InvalidValue(f"{value!a}: expected {' or '.join(ROLES)}{suggest_closest(value, ROLES)}")
+def _parse_choice(choices: tuple[str, ...], value: object) -> str:
+    if value not in choices:
+        raise InvalidValue(f"{value!a}: expected {' or '.join(choices)}{suggest_closest(value, choices)}")
     return str(value)
 
 
@@ -224,11 +227,11 @@ def _parse_host_name(text: str) -> str:
     return name
 
 
-def _parse_replicas(value: object) -> int:
-    """Parse an integer from 1 to `REPLICAS_MAX`."""
+def _parse_count(maximum: int, value: object) -> int:
+    """Parse an integer from 1 to `maximum`."""
     text = str(value)
-    if not (text.isascii() and text.isdigit() and len(text) <= 4 and 1 <= int(text) <= REPLICAS_MAX):
-        raise InvalidValue(f"{value!a}: expected a number from 1 to {REPLICAS_MAX}")
+    if not (text.isascii() and text.isdigit() and len(text) <= 4 and 1 <= int(text) <= maximum):
+        raise InvalidValue(f"{value!a}: expected a number from 1 to {maximum}")
     return int(text)
 
 
@@ -312,21 +315,24 @@ PARSERS: dict[str, Callable[[object], Any]] = {
     "memory": _parse_memory_size,
     "disk": _parse_disk_size,
     "disk_admit": _parse_disk_admit,
-    "max_age": _parse_max_age,
+    "max_age": _parse_duration,
     "strict_width": _parse_bool,
     "eviction": _parse_eviction,
     "encoder": _parse_text,
+    "device": partial(_parse_choice, DEVICES),
+    "encoder_threads": partial(_parse_count, ENCODER_THREADS_MAX),
+    "encoder_idle": _parse_duration,
     "no_encoder": _parse_bool,
     "delegate": _parse_delegate,
     "convert": _parse_paths,
     "cloud": _parse_cloud_url,
-    "role": _parse_role,
+    "role": partial(_parse_choice, ROLES),
     "cluster": _parse_name,
     "cluster_key": _parse_path,
     "insecure": _parse_bool,
     "seed": _parse_seeds,
     "no_mdns": _parse_bool,
-    "replicas": _parse_replicas,
+    "replicas": partial(_parse_count, REPLICAS_MAX),
     "energy": _parse_energy,
     "share_with": _parse_group,
     "no_shared_memory": _parse_bool,

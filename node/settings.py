@@ -32,6 +32,10 @@ class LocalEncoder(Encoder, Protocol):
     def known(self) -> _EncoderDescription | None:
         """The encoder's identity and output shape, or None if the model must be loaded to determine them."""
 
+    @property
+    def status(self) -> dict[str, str]:
+        """The fields of `api.EncoderStatus`."""
+
     async def start(self) -> None:
         """Start loading the model in the background."""
 

@@ -49,6 +49,7 @@ def describe_cluster(
     is_secured: bool,
     listens: Address,
     has_mdns: bool,
+    encoder_status: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
     """Return the body of GET /v1/cluster (`api.ClusterInfo`).
 
@@ -64,6 +65,7 @@ def describe_cluster(
             "mdns": has_mdns,
             "protocol": messages.PROTOCOL_VERSION,
             "encoder": versions.registry.display_name(own) if own is not None else None,
+            "encoder_status": encoder_status,
         },
         "members": [
             local_member,

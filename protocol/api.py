@@ -82,6 +82,14 @@ class MemberInfo(Struct, frozen=True):
     boot: Annotated[str, Meta(description="An ID that changes each time the member starts")] = ""
 
 
+class EncoderStatus(Struct, frozen=True):
+    """What the node's own encoder is doing. `runtime` and `device` are empty until it has loaded."""
+
+    state: Annotated[str, Meta(description="Starts with downloading, loading, ready, unloaded or failed")] = ""
+    runtime: str = ""
+    device: str = ""
+
+
 class NodeInfo(MemberInfo, frozen=True):
     """The responding node and its configuration. Older releases omit `listens` and `mdns`."""
 
@@ -91,6 +99,7 @@ class NodeInfo(MemberInfo, frozen=True):
     mdns: Annotated[bool, Meta(description="Whether the node announces itself over mDNS")] = True
     protocol: int = 0
     encoder: Annotated[str | None, Meta(description="The NAME@VERSION of the node's own encoder")] = None
+    encoder_status: EncoderStatus | None = None
 
 
 class RingInfo(Struct, frozen=True):

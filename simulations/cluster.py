@@ -56,6 +56,10 @@ class ModeledEncoder:
         self._shape = (tokens, dim)
 
     @property
+    def status(self) -> dict[str, str]:
+        return {"state": "ready"}
+
+    @property
     def is_finishing(self) -> bool:
         """Always False, because cancellation takes effect immediately."""
         return False

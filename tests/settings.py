@@ -29,7 +29,7 @@ GROUPS = {
         "cloud",
         "role",
     ),
-    "Encoding": ("encoder", "no_encoder", "delegate", "convert", "energy"),
+    "Encoding": ("encoder", "no_encoder", "device", "encoder_threads", "encoder_idle", "delegate", "convert", "energy"),
     "Files and logs": ("config", "access_log", "log_format"),
 }
 _MIB = 1024**2
@@ -39,6 +39,8 @@ LIMITS = {
     "memory": f"{setting_values.MEMORY_BYTES_MIN // _MIB}MiB to {setting_values.MEMORY_BYTES_MAX // _MIB**2}TiB",
     "disk": f"0, or at least {setting_values.DISK_BYTES_MIN // _MIB}MiB",
     "max_age": f"{setting_values.AGE_S_MIN}s to {setting_values.AGE_DAYS_MAX}d",
+    "encoder_idle": f"{setting_values.AGE_S_MIN}s to {setting_values.AGE_DAYS_MAX}d",
+    "encoder_threads": f"1 to {setting_values.ENCODER_THREADS_MAX}",
     "replicas": f"1 to {setting_values.REPLICAS_MAX}",
     "access_log": "a name that ends in .csv",
 }
@@ -46,7 +48,7 @@ MORE = {
     "retention": ("max_age",),
     "networks": ("advertise", "seed"), "running": ("cluster_key",), "memory": ("memory", "share_with"),
     "disk": ("disk", "disk_admit"), "eviction": ("eviction",), "cloud": ("cloud", "role"),
-    "encoders": ("encoder", "delegate", "convert"), "waiting": ("energy",), "simulations": ("access_log",),
+    "encoders": ("encoder", "device", "delegate", "convert"), "waiting": ("energy",), "simulations": ("access_log",),
 }  # fmt: skip
 
 

@@ -22,7 +22,7 @@ def test_referenced_files_exist(page: Path) -> None:
 
 def test_readme_lists_every_page() -> None:
     readme = (ROOT / "README.md").read_text()
-    assert [page.name for page in PAGES[2:] if f"`docs/{page.name}`" not in readme.partition("## More")[2]] == []
+    assert [page.name for page in PAGES[2:] if f"docs/{page.name}" not in readme.partition("## More")[2]] == []
 
 
 def test_architecture_lists_every_package() -> None:

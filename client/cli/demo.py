@@ -1,6 +1,6 @@
 """Start three local nodes that discover each other over mDNS and serve each other's features.
 
-The demo uses real processes, mDNS on loopback and the bundled encoder. It stores one replica of each entry instead of
+The demo uses real processes, mDNS on loopback and dinov2-small. It stores one replica of each entry instead of
 the default two, so at least one node has to fetch each image's features from a peer.
 """
 
@@ -15,14 +15,20 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
 from ...common.command_line import OneLineParser
+from ...encoder.models.preset_download import fetch_preset, show_progress
+from ...encoder.presets import PRESETS
+from ...encoder.spec import TINY
+from ...protocol.errors import EdgeCacheError
 from ...protocol.features import Features
 from ...protocol.keys import digest_of
+from ...protocol.pooling import DINOV2_SMALL
 from ..client import Client
 
 NAMES = ("demo-1", "demo-2", "demo-3")
@@ -56,20 +62,36 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 2
     try:
         return asyncio.run(
-            _run_demo({path.name: path.read_bytes() for path in images}, keep_serving=not arguments.exit)
+            _run_demo(
+                {path.name: path.read_bytes() for path in images}, _choose_encoder(), keep_serving=not arguments.exit
+            )
         )
     except (KeyboardInterrupt, asyncio.CancelledError):
         return 0
 
 
-async def _run_demo(images: Mapping[str, bytes], *, keep_serving: bool) -> int:
+def _choose_encoder() -> str:
+    """Download the preset and return its name, or fall back to the bundled model."""
+    try:
+        with show_progress(DINOV2_SMALL) as on_progress:
+            fetch_preset(PRESETS[DINOV2_SMALL], on_progress)
+    except EdgeCacheError as error:
+        print(f"{DINOV2_SMALL} is unavailable: {error}")
+        if find_spec("torch") is None:
+            raise SystemExit(f"The bundled {TINY} needs torch: pip install '.[encoder]'") from None
+        print(f"Using the bundled {TINY} instead.")
+        return TINY
+    return DINOV2_SMALL
+
+
+async def _run_demo(images: Mapping[str, bytes], encoder: str, *, keep_serving: bool) -> int:
     """Start the nodes, request every image from each node, print the results and return the exit status."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # Otherwise the nodes would be orphaned.
     async with contextlib.AsyncExitStack() as stack:
-        print(f"Starting {len(NAMES)} nodes ...", flush=True)
-        urls = await stack.enter_async_context(_run_nodes())
+        print(f"Starting {len(NAMES)} nodes with {encoder} ...", flush=True)
+        urls = await stack.enter_async_context(_run_nodes(encoder))
         clients = [await stack.enter_async_context(Client(url)) for url in urls]
         await _wait_for_cluster(clients)
         print(f"The nodes found each other over mDNS. {NAMES[0]} encodes; the others receive only the digest.\n")
@@ -85,7 +107,7 @@ async def _run_demo(images: Mapping[str, bytes], *, keep_serving: bool) -> int:
 
 
 @contextlib.asynccontextmanager
-async def _run_nodes() -> AsyncIterator[list[str]]:
+async def _run_nodes(encoder: str) -> AsyncIterator[list[str]]:
     """Run the nodes in a private cluster with temporary data directories, and yield their URLs."""
     cluster = f"demo-{secrets.token_hex(4)}"
     with tempfile.TemporaryDirectory(prefix="edgecache-demo-") as data:
@@ -94,7 +116,8 @@ async def _run_nodes() -> AsyncIterator[list[str]]:
             for index, name in enumerate(NAMES):
                 address = FIRST_ADDRESS if index == 0 and await _is_free(FIRST_ADDRESS) else "127.0.0.1:0"
                 flags = ("--listen", address, "--peer-listen", "127.0.0.1:0", "--data-dir", f"{data}/{name}")
-                processes.append(await _spawn("--name", name, "--cluster", cluster, "--replicas", "1", *flags))
+                model = ("--encoder", encoder) if index == 0 else ("--no-encoder",)
+                processes.append(await _spawn("--name", name, "--cluster", cluster, "--replicas", "1", *flags, *model))
             yield [await _read_ready_url(process) for process in processes]
         finally:
             for process in processes:

@@ -95,7 +95,16 @@ def format_status(cluster: Mapping[str, Any], stats: Mapping[str, Any]) -> list[
         f"{stats['items']} features, "
         f"{stats['evictions']} evicted" + (f" ({reasons})" if reasons else ""),
         *_format_lower_tiers(stats.get("tiers", {})),
+        *_format_encoder(node),
     ]
+
+
+def _format_encoder(node: Mapping[str, Any]) -> list[str]:
+    """Return a status line for the node's own encoder, if it reports one."""
+    if not (status := node.get("encoder_status")):
+        return []
+    runtime = " on ".join(filter(None, (status.get("runtime"), status.get("device"))))
+    return [escape_unprintable("encoder   " + ", ".join(filter(None, (node["encoder"], runtime, status["state"]))))]
 
 
 def _format_lower_tiers(tiers: Mapping[str, Any]) -> list[str]:

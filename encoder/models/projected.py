@@ -6,7 +6,6 @@ towers and their projection heads use transformers' implementation.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,26 +14,23 @@ import torch
 import transformers
 from numpy.typing import NDArray
 
-from ...protocol.errors import ImageError, InvalidValue
-from ...protocol.texts import is_text
+from ...protocol.errors import InvalidValue
 from ..description import Description
 from ..images.preprocessing import Preprocessing
-from .checkpoint import read_config
-from .image_encoder import ImageEncoder
-from .tokenizer import TOKENIZER as TOKENIZER
-from .tokenizer import TOKENIZER_CONFIG as TOKENIZER_CONFIG
+from ..native.checkpoint import read_config
 from .tokenizer import TextTokenizer
-from .torch_encoder import check_finite_weights
+from .torch_encoder import ModuleEncoder, check_finite_weights
 
 FAMILIES = ("clip", "siglip")
 _LISTED_NAMES_MAX = 5  # Tensor names listed in one error message.
 
 
-class Projector:
+class Projector(torch.nn.Module):
     """Embeds images and text in a shared space using a model's two towers."""
 
     def __init__(self, directory: Path) -> None:
         """Load the model and tokenizer in `directory`. Raises `InvalidValue` if either is unusable."""
+        super().__init__()
         transformers.utils.logging.set_verbosity_error()  # type: ignore[no-untyped-call]
         transformers.utils.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
         try:
@@ -43,6 +39,7 @@ class Projector:
                 raise InvalidValue(
                     f"a model of type {str(family)!a} has no text tower: expected {expected}, or no ?output="
                 )
+            self.model: Any
             self.model, loading = transformers.AutoModel.from_pretrained(
                 directory, use_safetensors=True, trust_remote_code=False, dtype=torch.float32, output_loading_info=True
             )
@@ -61,39 +58,27 @@ class Projector:
         self.side = int(self.model.config.vision_config.image_size)
         self._tokenizer = TextTokenizer(directory, str(family), int(text.max_position_embeddings))
 
-    def embed_image(self, pixels: NDArray[np.float32]) -> NDArray[np.float32]:
+    def forward(self, pixels: torch.Tensor) -> torch.Tensor:
         """Return the embedding (1, 1, dim) of preprocessed pixels (1, 3, side, side)."""
-        with torch.inference_mode():
-            return _extract_embedding(self.model.get_image_features(pixel_values=torch.from_numpy(pixels)))
+        embedding: torch.Tensor = self.model.get_image_features(pixel_values=pixels).pooler_output[:, None]
+        return embedding
 
     def embed_text(self, file: bytes) -> NDArray[np.float32]:
-        """Return the embedding (1, 1, dim) of a wrapped text. Raises `ImageTooLarge` if it is too long."""
-        tokens = self._tokenizer.encode_file(file)
+        """Return the embedding (1, dim) of a wrapped text. Raises `ImageTooLarge` if it is too long."""
+        tokens = torch.tensor([self._tokenizer.encode_file(file)], device=self.model.device)
         with torch.inference_mode():
-            return _extract_embedding(self.model.get_text_features(input_ids=torch.tensor([tokens])))
+            embedding: NDArray[np.float32] = self.model.get_text_features(input_ids=tokens).pooler_output.cpu().numpy()
+        return embedding
 
 
-class ProjectedEncoder(ImageEncoder):
+class ProjectedEncoder(ModuleEncoder):
     """Encodes each image or text as a single embedding."""
 
+    runtime = "transformers float32"
+
     def __init__(self, description: Description, preprocessing: Preprocessing, projector: Projector) -> None:
-        super().__init__(description, preprocessing, projector.embed_image)
+        super().__init__(description, preprocessing, projector)
         self._projector = projector
 
-    def encode_batch(self, images: Sequence[bytes]) -> list[NDArray[np.float32] | ImageError]:
-        """Return a float32 embedding (1, dim) for each image or text, or an `ImageError` in place of a bad input."""
-        embeddings = iter(super().encode_batch([file for file in images if not is_text(file)]))
-        return [self._encode_text(file) if is_text(file) else next(embeddings) for file in images]
-
-    def _encode_text(self, file: bytes) -> NDArray[np.float32] | ImageError:
-        try:
-            vector: NDArray[np.float32] = self._projector.embed_text(file)[0]
-        except ImageError as error:
-            return error
-        return vector
-
-
-def _extract_embedding(output: Any) -> NDArray[np.float32]:
-    """Return the pooled output of a transformers model as float32 (batch, 1, dim)."""
-    vector: NDArray[np.float32] = output.pooler_output.float().numpy()[:, None]
-    return vector
+    def encode_text(self, file: bytes) -> NDArray[np.float32]:
+        return self._projector.embed_text(file)

@@ -63,6 +63,10 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     export.set_defaults(run=_run_export, extra="tune")
 
+    download = commands.add_parser("download", help="download and prepare a model, so that a node can start offline")
+    download.add_argument("encoder", metavar="SPEC", help="dinov2-small, siglip-base or hf:ID")
+    download.set_defaults(run=_run_download, extra="pictures")
+
     fit = commands.add_parser("fit", help="fit a linear map from one encoder's features to another's, for --convert")
     fit.add_argument("--from", dest="source", required=True, metavar="SPEC", help="encoder of the features you have")
     fit.add_argument("--to", dest="target", required=True, metavar="SPEC", help="encoder of the features you want")
@@ -223,6 +227,16 @@ def _check_outputs(options: argparse.Namespace) -> None:
     for name in ("out", "json", "plot"):
         if isinstance(path := getattr(options, name, None), Path):
             outputs.check_writable(path)
+
+
+def _run_download(options: argparse.Namespace) -> None:
+    from ..load import load
+    from ..models.preset_download import show_progress
+
+    print(f"Preparing {options.encoder} ...", flush=True)
+    with show_progress(options.encoder) as on_progress:
+        encoder = load(options.encoder, on_progress=on_progress)
+    print(f"{encoder.identity} is ready for offline use.")
 
 
 def _run_fit(options: argparse.Namespace) -> None:

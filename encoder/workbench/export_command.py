@@ -13,7 +13,7 @@ from torch import nn
 
 from ...protocol.errors import InvalidValue
 from ..images.image_set import ImageSet
-from ..load import load
+from ..load import load_reference
 from ..models.onnx_file import METADATA_KEY, FileMetadata
 from ..models.torch_encoder import TorchEncoder
 from ..runtimes import Array, Graph, Runtime, open_graph
@@ -86,7 +86,7 @@ def _compare_models(module: nn.Module, graph: Graph, pixels: Array, name: str, f
 
 def load_torch_encoder(spec: str) -> TorchEncoder:
     """Load the encoder named by `spec`. Raises `InvalidValue` unless it is a torch model."""
-    encoder = load(spec)
+    encoder = load_reference(spec)
     if not isinstance(encoder, TorchEncoder):
         raise InvalidValue(
             f"encoder {spec!a}: expected edgecache/tiny, hf:ID-or-directory or vit:FILE, which torch runs"

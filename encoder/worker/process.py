@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import accumulate
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,6 +23,8 @@ from ...protocol.errors import (
     UnsupportedImage,
 )
 from ...protocol.keys import EncoderIdentity
+from ...protocol.pooling import get_text_shape
+from ...protocol.texts import is_text
 from ..description import Description
 from . import wire
 
@@ -57,6 +62,9 @@ class WorkerProcess:
         self._stdin, self._stdout = process.stdin, process.stdout
         self._exit = asyncio.create_task(process.wait())
         self._logging = asyncio.create_task(_log_lines(process.stderr))
+        self._text_shape = (0, 0)
+        self.runtime = self.device = ""
+        """What the encoder runs on. These are empty until it has loaded, or if it does not report them."""
 
     @property
     def id(self) -> int:
@@ -64,8 +72,8 @@ class WorkerProcess:
         return self._process.pid
 
     @classmethod
-    async def spawn(cls, spec: str, threads: int) -> WorkerProcess:
-        """Start a worker that loads `spec` and uses `threads` inference threads."""
+    async def spawn(cls, spec: str, threads: int, device: str = "cpu") -> WorkerProcess:
+        """Start a worker that loads `spec` on `device` and uses `threads` inference threads."""
         environment = os.environ | {
             "OMP_NUM_THREADS": str(threads),
             # With one core busy, spin-waiting threads took 1,531 ms per image instead of 150.
@@ -74,7 +82,7 @@ class WorkerProcess:
         try:
             process = await asyncio.create_subprocess_exec(
                 sys.executable,
-                *("-P", "-m", "edgecache.encoder.worker.worker_main", spec, str(threads)),
+                *("-P", "-m", "edgecache.encoder.worker.worker_main", spec, str(threads), device),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.PIPE,
@@ -88,15 +96,20 @@ class WorkerProcess:
             raise WorkerFailed(f"the worker failed to start: {error}") from error
         return cls(process)
 
-    async def load(self) -> Description:
+    async def load(self, on_download: Callable[[wire.Downloading], None] = lambda _: None) -> Description:
         """Wait until the encoder is loaded, and return its description."""
         message, _ = await self._receive(LOAD_TIMEOUT_S)
+        while isinstance(message, wire.Downloading):
+            on_download(message)
+            message, _ = await self._receive(LOAD_TIMEOUT_S)
         if not isinstance(message, wire.Ready) or message.tokens < 1 or message.dim < 1:
             raise WorkerFailed(f"the worker sent an invalid handshake: {_abbreviate(message)}")
         try:
             identity = EncoderIdentity(message.name, message.version, message.fingerprint)
         except EdgeCacheError as error:
             raise WorkerFailed(str(error), is_final=True) from error
+        self.runtime, self.device = _escape_unprintable(message.runtime), _escape_unprintable(message.device)
+        self._text_shape = get_text_shape(identity, (message.tokens, message.dim))
         return Description(identity, (message.tokens, message.dim))
 
     async def encode(self, images: Sequence[bytes], shape: tuple[int, int]) -> list[Outcome] | None:
@@ -111,10 +124,11 @@ class WorkerProcess:
             return None
         if not isinstance(message, wire.Encoded) or len(message.faults) != len(images):
             raise WorkerFailed(f"the worker responded to {len(images)} images with {_abbreviate(message)}")
-        succeeded = sum(fault is None for fault in message.faults)
-        if len(body) != succeeded * shape[0] * shape[1] * 4:
-            raise WorkerFailed(f"the worker sent {len(body)} bytes for {succeeded} features of shape {shape}")
-        features = iter(np.frombuffer(body, dtype="<f4").reshape(succeeded, *shape))
+        succeeded = [image for image, fault in zip(images, message.faults, strict=True) if fault is None]
+        rows = [(self._text_shape if is_text(image) else shape)[0] for image in succeeded]
+        if len(body) != sum(rows) * shape[1] * 4:
+            raise WorkerFailed(f"the worker sent {len(body)} bytes for {len(rows)} features of shape {shape}")
+        features = iter(np.split(np.frombuffer(body, dtype="<f4").reshape(-1, shape[1]), list(accumulate(rows))))
         return [
             _reject_non_finite(next(features)) if fault is None else _decode_error(fault) for fault in message.faults
         ]
@@ -137,7 +151,8 @@ class WorkerProcess:
     async def kill(self) -> None:
         """Kill the process and wait for it to exit. The worker holds no state that needs saving."""
         if self._process.returncode is None:
-            self._process.kill()
+            with suppress(ProcessLookupError):
+                os.killpg(self.id, signal.SIGKILL)  # The worker leads its own group, which may include a runtime trial.
         await self._exit
         self._stdin.close()
         # The worker's children may outlive it and keep its standard error open.

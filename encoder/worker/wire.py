@@ -28,6 +28,15 @@ class Ready(msgspec.Struct, frozen=True, tag="ready"):
     fingerprint: bytes
     tokens: int
     dim: int
+    runtime: str = ""
+    device: str = ""
+
+
+class Downloading(msgspec.Struct, frozen=True, tag="downloading"):
+    """Reports progress before `Ready`. Each report restarts the load timeout, to allow for slow links."""
+
+    done_bytes: int
+    total_bytes: int
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed"):
@@ -60,7 +69,7 @@ class Encoded(msgspec.Struct, frozen=True, tag="encoded"):
     faults: list[Fault | None]
 
 
-Message = Ready | Failed | Encode | Stopped | Encoded
+Message = Ready | Downloading | Failed | Encode | Stopped | Encoded
 
 _decoder = msgspec.msgpack.Decoder(Message)
 

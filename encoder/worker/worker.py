@@ -7,6 +7,7 @@ import logging
 import math
 import os
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -16,6 +17,8 @@ from ...protocol.errors import DeadlyImage, EncoderUnavailable, ImageTooLarge, I
 from ...protocol.keys import digest_of
 from ..describe import describe_encoder
 from ..description import Description
+from ..spec import Spec
+from . import wire
 from .batching import Batcher
 from .process import Outcome, WorkerFailed, WorkerProcess
 from .quarantine import Quarantine
@@ -38,6 +41,7 @@ LOAD_MIN_S = 2.0  # A lower bound on the load time. Retrying sooner is pointless
 # After an image crashes the worker, other requests wait for the restart unless it is delayed by more than this.
 RESTART_WAIT_MAX_S = 5.0
 
+PROGRESS_LOG_INTERVAL_S = 2.0
 FAST_CANCEL_FRACTION = 0.1  # Cancellation counts as immediate if it takes at most this fraction of a batch.
 
 _log = logging.getLogger(__name__)
@@ -53,15 +57,23 @@ class EncoderWorker:
     The encoder's description is exposed as an attribute, which is None until it has been determined.
     """
 
-    def __init__(self, spec: str, *, threads: int | None = None) -> None:
+    def __init__(
+        self, spec: str, *, threads: int | None = None, device: str = "auto", idle_s: float | None = None
+    ) -> None:
         """Configure the worker without starting it. `threads` defaults to all cores but one, up to 4.
 
-        Raises `InvalidValue` if `spec` or `threads` is invalid.
+        After `idle_s` seconds without a request, the process exits until the next one. Raises `InvalidValue` if
+        `spec`, `threads` or `device` is invalid.
         """
         if threads is not None and threads < 1:
             raise InvalidValue(f"{threads} encoder threads, at least 1 required")
         self.known: Description | None = describe_encoder(spec)
+        Spec.parse(spec).check_device(device)
         self._spec = spec
+        self._device = device
+        self._idle_s = idle_s
+        self._status = {"state": "loading", "runtime": "", "device": ""}
+        self._progress_logged_at = -math.inf
         self._threads = threads if threads is not None else max(1, min(THREADS_MAX, len(os.sched_getaffinity(0)) - 1))
         self._queue: Batcher[_Request] = Batcher(
             target_s=BATCH_TARGET_S, images_max=BATCH_IMAGES_MAX, bytes_max=BATCH_BYTES_MAX
@@ -87,6 +99,11 @@ class EncoderWorker:
     def process_id(self) -> int | None:
         """The worker's process ID for resource measurements, or None if it is not running."""
         return self._process_id
+
+    @property
+    def status(self) -> dict[str, str]:
+        """The encoder's `state`, `runtime` and `device`, as `edgecache status` shows them."""
+        return self._status | ({"state": f"failed: {self._failure.reason}"} if self._failure is not None else {})
 
     @property
     def is_finishing(self) -> bool:
@@ -163,6 +180,7 @@ class EncoderWorker:
         while True:
             try:
                 await self._run_one_process()
+                await self._stay_unloaded()
             except WorkerFailed as failed:
                 during_batch = bool(self._in_flight) and not failed.is_final
                 if during_batch:
@@ -174,6 +192,31 @@ class EncoderWorker:
                 self._failure = None
                 self._load_finished.clear()
 
+    async def _stay_unloaded(self) -> None:
+        """Wait for the next request after an idle worker has exited."""
+        _log.info("encoder %s: unloaded after %g s without a request", self._spec, self._idle_s)
+        self._status["state"] = "unloaded"
+        self._restarts = RestartLimiter()  # Planned loads must not delay the recovery from a later crash.
+        while not (self._queue or self._isolated):
+            self._arrived.clear()
+            await self._arrived.wait()
+
+    async def _wait_for_work(self, process: WorkerProcess) -> bool:
+        """Return True once a request is queued, or False if the idle timeout expires first."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._idle_s):
+                while not (self._queue or self._isolated):
+                    self._arrived.clear()
+                    await process.wait_for(self._arrived)
+        return bool(self._queue or self._isolated)
+
+    def _on_download(self, progress: wire.Downloading) -> None:
+        state = f"downloading, {progress.done_bytes / 1e6:.0f} of {progress.total_bytes / 1e6:.0f} MB"
+        self._status["state"] = state if progress.done_bytes < progress.total_bytes else "loading"
+        if (now := asyncio.get_running_loop().time()) >= self._progress_logged_at + PROGRESS_LOG_INTERVAL_S:
+            self._progress_logged_at = now
+            _log.info("encoder %s: %s", self._spec, state)
+
     def _on_supervisor_done(self, _task: asyncio.Task[None]) -> None:
         """Fail all pending requests, whether the supervisor ended through `close`, a permanent failure or a bug."""
         self._failure = self._failure or _Failure("the encoder is closed", BACKOFF_MAX_S)
@@ -181,24 +224,26 @@ class EncoderWorker:
         self._fail_requests(self._failure)
 
     async def _run_one_process(self) -> None:
-        """Spawn a worker, wait for it to load and send it batches until it raises `WorkerFailed`."""
+        """Spawn a worker, wait for it to load and send it batches until it is idle or raises `WorkerFailed`."""
         loop = asyncio.get_running_loop()
-        process = await WorkerProcess.spawn(self._spec, self._threads)
+        self._status["state"] = "loading"
+        self._last_batch_s = 0.0
+        process = await WorkerProcess.spawn(self._spec, self._threads, self._device)
         self._process_id = process.id
         try:
             started = loop.time()
             try:
-                description = await process.load()
+                description = await process.load(self._on_download)
             finally:
                 self._restarts.record_load(loop.time(), loop.time() - started)
             if self.known is not None and description != self.known:
                 raise WorkerFailed("its weights have changed since the node started: restart the node", is_final=True)
             self.known = description
             self._load_finished.set()
-            while True:
-                while not (self._queue or self._isolated):
-                    self._arrived.clear()
-                    await process.wait_for(self._arrived)
+            self._status = {"state": "ready", "runtime": process.runtime, "device": process.device}
+            if process.runtime:
+                _log.info("encoder %s: loaded, %s on %s", self._spec, process.runtime, process.device)
+            while await self._wait_for_work(process):
                 started = loop.time()
                 self._in_flight = self._take_batch(started)
                 if (outcomes := await self._run_batch(process, description.shape)) is not None:

@@ -1,6 +1,6 @@
 """The worker process, which loads an encoder and serves requests over standard input and output.
 
-    python -m edgecache.encoder.worker.worker_main SPEC [THREADS]
+    python -m edgecache.encoder.worker.worker_main SPEC [THREADS [DEVICE]]
 
 A forward pass can hold the GIL for seconds, run out of memory or crash in native code. A separate process protects the
 node's heartbeats and cache hits from all three.
@@ -9,11 +9,14 @@ node's heartbeats and cache hits from all three.
 from __future__ import annotations
 
 import ctypes
+import logging
 import os
 import signal
 import sys
+import threading
 import traceback
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import BinaryIO
@@ -21,10 +24,13 @@ from typing import BinaryIO
 import numpy as np
 
 from ...protocol.errors import EdgeCacheError, ImageError, InvalidValue
+from ...protocol.pooling import get_text_shape
+from ...protocol.texts import is_text
 from ..load import Encoder, load
 from . import wire
 
 REASON_CHARS_MAX = 1000
+LABEL_CHARS_MAX = 80
 
 # Give the node's heartbeats and cache hits priority. With five workers loading on two cores, worst-case event loop lag
 # was 13 to 18 ms with this setting and 15 to 33 ms without. It costs nothing when a core is idle.
@@ -62,8 +68,12 @@ def main() -> int:
     _raise_oom_score()
     canceler = _CancelHandler()
     frames_in, frames_out = sys.stdin.buffer, _claim_stdout()
+    logging.basicConfig(format="%(message)s")  # The node adds the time when it forwards these lines.
+    logging.getLogger("edgecache").setLevel(logging.INFO)
     try:
-        encoder = load(sys.argv[1], int(sys.argv[2]) if len(sys.argv) > 2 else 1)
+        threads = int(sys.argv[2]) if len(sys.argv) > 2 else 1
+        device = sys.argv[3] if len(sys.argv) > 3 else "cpu"
+        encoder = load(sys.argv[1], threads, device, partial(_report_download, frames_out, threading.Lock()))
         wire.write(frames_out, _make_ready_message(encoder))
         while (frame := wire.read(frames_in)) is not None:
             _handle_request(encoder, canceler, frames_out, *frame)
@@ -71,7 +81,7 @@ def main() -> int:
         return 0
     except Exception as error:
         # The process may be in a bad state, so report the error and let the node start a fresh one.
-        if not isinstance(error, InvalidValue) or sys.argv[1].startswith("module:"):  # Probably a bug.
+        if not isinstance(error, EdgeCacheError) or sys.argv[1].startswith("module:"):  # Probably a bug.
             traceback.print_exc()
         reason = str(error) if isinstance(error, EdgeCacheError) else f"{type(error).__name__}: {error}"
         is_final = isinstance(error, InvalidValue | ImportError)
@@ -82,7 +92,13 @@ def main() -> int:
 
 def _make_ready_message(encoder: Encoder) -> wire.Ready:
     identity = encoder.identity
-    return wire.Ready(identity.name, identity.version, identity.fingerprint, *encoder.shape)
+    runtime, device = (str(getattr(encoder, name, ""))[:LABEL_CHARS_MAX] for name in ("runtime", "device"))
+    return wire.Ready(identity.name, identity.version, identity.fingerprint, *encoder.shape, runtime, device)
+
+
+def _report_download(frames_out: BinaryIO, lock: threading.Lock, done_bytes: int, total_bytes: int) -> None:
+    with lock:  # The Hub client may report from its own threads.
+        wire.write(frames_out, wire.Downloading(done_bytes, total_bytes))
 
 
 def _handle_request(
@@ -106,14 +122,15 @@ def _handle_request(
         return
     faults: list[wire.Fault | None] = []
     features: list[memoryview] = []
-    for outcome in outcomes:
+    for image, outcome in zip(images, outcomes, strict=True):
         if isinstance(outcome, ImageError):
             faults.append(wire.Fault(type(outcome).__name__, str(outcome)[:REASON_CHARS_MAX]))
             continue
-        if outcome.shape != encoder.shape or outcome.dtype != np.float32:
+        shape = get_text_shape(encoder.identity, encoder.shape) if is_text(image) else encoder.shape
+        if outcome.shape != shape or outcome.dtype != np.float32:
             raise InvalidValue(
                 f"encoder {encoder.identity}: features of shape {outcome.shape} and type {outcome.dtype}, "
-                f"expected {encoder.shape} and float32"
+                f"expected {shape} and float32"
             )
         faults.append(None)
         features.append(np.ascontiguousarray(outcome, dtype="<f4").data)

@@ -17,6 +17,7 @@ from ...protocol.keys import (
     EncoderIdentity,
 )
 from ...protocol.messages import HOLDS, RUNS, DimensionRecord
+from ...protocol.pooling import get_text_shape
 from .errors import DimensionMismatch
 from .feature_dimensions import UNKNOWN, FeatureDimensions
 
@@ -77,8 +78,10 @@ class EncoderRegistry:
 
     def has_expected_shape(self, payload: Payload) -> bool:
         """Return whether `payload` has its encoder's shape. Only the local encoder's shape can be checked."""
-        is_own = self.own_shape is not None and payload.key.encoder == self.own
-        return not is_own or (payload.tokens, payload.dim) == self.own_shape
+        encoder, shape = payload.key.encoder, (payload.tokens, payload.dim)
+        if self.own_shape is None or encoder != self.own:
+            return True
+        return shape == self.own_shape or shape == get_text_shape(encoder, self.own_shape)
 
     def register(self, identity: EncoderIdentity) -> bool:
         """Add or revive `identity` and return whether anything changed.

@@ -199,6 +199,10 @@ class DeviceEncoder:
         return self.model.description
 
     @property
+    def status(self) -> dict[str, str]:
+        return {"state": "ready"}
+
+    @property
     def is_finishing(self) -> bool:
         """Always False, because cancellation is immediate, as it is between the operations of a torch model."""
         return False

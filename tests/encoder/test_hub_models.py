@@ -17,7 +17,7 @@ from edgecache.encoder.models import huggingface  # noqa: E402
 from edgecache.protocol.errors import EncoderUnavailable, InvalidValue  # noqa: E402
 from huggingface_hub import constants  # noqa: E402
 
-from tests.encoder.small_hub import serving  # noqa: E402
+from tests.encoder.small_hub import reach, serving  # noqa: E402
 
 OLD, NEW, CONVERTED = "0" * 39 + "1", "0" * 39 + "2", "0" * 39 + "3"
 SMALL = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
@@ -66,15 +66,6 @@ def online(hub: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[
         yield
 
 
-def reach(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the client ask the hub at `url`, and no other."""
-    template = constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(constants.ENDPOINT, url)
-    assert template.startswith(url)
-    monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
-    monkeypatch.setattr(constants, "ENDPOINT", url)
-    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
-
-
 def cached(cache: Path, model: Path, commit: str, ref: str = "main") -> Path:
     """`model` as the hub's client leaves it in the cache."""
     home = cache / "models--org--vit"
@@ -118,7 +109,7 @@ def test_error_names_missing_hub_model(source: str, says: str) -> None:
 @pytest.mark.parametrize("config", [{"model_type": "vivit"}, {"architecture": "vivit"}])  # the second is timm's
 def test_unsupported_model_is_rejected_before_weight_download(config: dict[str, str], hub: Path, cache: Path) -> None:
     (hub / "org/vit" / NEW / "config.json").write_text(json.dumps(config))
-    with pytest.raises(InvalidValue, match=r"a model of type 'vivit', expected one of vit, .* runs as onnx:FILE"):
+    with pytest.raises(InvalidValue, match=r"a model of type 'vivit', expected an image model .* runs as onnx:FILE"):
         huggingface.load("org/vit")
     assert not list(cache.rglob("*.safetensors"))
 

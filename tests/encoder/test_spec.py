@@ -52,7 +52,7 @@ def test_every_spec_kind_parses(text: str, expected: Spec) -> None:
     ],
 )
 def test_invalid_spec_error_lists_valid_forms(text: str) -> None:
-    with pytest.raises(InvalidValue, match="expected edgecache/tiny, hf:") as refused:
+    with pytest.raises(InvalidValue, match="expected dinov2-small, siglip-base, edgecache/tiny, hf:") as refused:
         describe_encoder(text)
     assert str(refused.value).isprintable()
 

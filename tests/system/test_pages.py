@@ -20,6 +20,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from edgecache.encoder.load import load
 from safetensors.numpy import save_file
 
 from tests.system import warm
@@ -157,7 +158,12 @@ COMMANDS = {page: [block for block in _blocks(page) if not block.language] for p
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if COMMANDS[page]], ids=lambda page: page.stem)
-def test_documented_commands_run(page: Path, running: Running, folder: Path) -> None:
+def test_documented_commands_run(page: Path, running: Running, folder: Path, request: pytest.FixtureRequest) -> None:
+    if page.stem == "README":  # It starts with the preset, whereas the manual uses the bundled model.
+        load("dinov2-small")  # Download outside the page's timeout.
+        nodes = request.getfixturevalue("nodes")
+        nodes.start("--name", "camera-1", "--no-mdns", "--encoder", "dinov2-small")
+        running = replace(running, nodes=nodes)
     steps = [step for block in COMMANDS[page] for step in _steps(block)]
     script = "".join(f"{'' if step.prints else 'failed='}\n{step.commands}\nended\n" for step in steps)
     told = _run(["bash", "-c", _SHELL + script], running, folder).split("\036")

@@ -14,6 +14,7 @@ transformers: Any = pytest.importorskip("transformers")
 
 import safetensors.torch  # noqa: E402
 from edgecache.encoder.models import checkpoint  # noqa: E402
+from edgecache.encoder.native.checkpoint import DEFAULTS, find_weight_files, parse_shape  # noqa: E402
 from edgecache.protocol.errors import InvalidValue  # noqa: E402
 
 SMALL = {
@@ -85,8 +86,8 @@ CONFIGS: dict[str, Any] = {
 
 
 def test_config_defaults_match_transformers() -> None:
-    assert checkpoint.DEFAULTS.keys() == CONFIGS.keys()
-    for family, defaults in checkpoint.DEFAULTS.items():
+    assert DEFAULTS.keys() == CONFIGS.keys()
+    for family, defaults in DEFAULTS.items():
         theirs = CONFIGS[family]().to_dict()
         assert {name: theirs[name] for name in defaults if name in theirs} == {
             name: value for name, value in defaults.items() if name in theirs
@@ -97,26 +98,26 @@ def test_config_defaults_match_transformers() -> None:
 def test_minimal_config_loads(kind: str, tmp_path: Path) -> None:
     saved(kind, tmp_path)
     config = json.loads((tmp_path / "config.json").read_text())
-    expected = checkpoint.parse_shape(config)
+    expected = parse_shape(config)
     vision = config.get("vision_config", config)
     usual = CONFIGS[config["model_type"]]().to_dict()
     for name in [name for name, value in vision.items() if name != "model_type" and usual.get(name) == value]:
         del vision[name]
     assert "initializer_range" not in vision
-    assert checkpoint.parse_shape(config) == expected
+    assert parse_shape(config) == expected
     if "vision_config" in config:  # as CLIP's were written in 2022
         older = {"model_type": config["model_type"], "vision_config": None, "vision_config_dict": vision}
-        assert checkpoint.parse_shape(older) == expected
+        assert parse_shape(older) == expected
         with pytest.raises(InvalidValue, match="differ in patch_size: remove"):
-            checkpoint.parse_shape(older | {"vision_config": vision | {"patch_size": 4}})
+            parse_shape(older | {"vision_config": vision | {"patch_size": 4}})
 
 
 def test_weights_under_another_librarys_names_are_ignored(tmp_path: Path) -> None:
     saved("clip", tmp_path)
-    own = checkpoint.find_weight_files(tmp_path)
+    own = find_weight_files(tmp_path)
     others = tmp_path / "open_clip_model.safetensors"
     safetensors.torch.save_file({"visual.conv1.weight": torch.ones(1)}, others)
-    assert checkpoint.find_weight_files(tmp_path) == own == [tmp_path / "model.safetensors"]
+    assert find_weight_files(tmp_path) == own == [tmp_path / "model.safetensors"]
     checkpoint.load(tmp_path)
     others.rename(tmp_path / "adapter_model.safetensors")  # that would change the features
     with pytest.raises(InvalidValue, match=r"unexpected tensors for clip: visual\.conv1\.weight"):
@@ -133,7 +134,7 @@ def respoiled(directory: Path, change: Callable[[dict[str, torch.Tensor]], objec
     ("change", "says"),
     [
         (lambda w: w.pop("encoder.layer.1.output.dense.weight"), r"lack blocks\.1\.mlp\.2\.weight"),
-        (lambda w: w.pop("encoder.layer.0.attention.attention.key.bias"), r"lack blocks\.0\.attention\.query_key_val"),
+        (lambda w: w.pop("encoder.layer.0.attention.attention.key.bias"), r"lack blocks\.0\.k\.bias"),
         (
             lambda w: w.update({"encoder.layer.0.gate.weight": torch.ones(1)}),
             r"unexpected tensors for vit: encoder\.layer\.0\.gate",
@@ -150,7 +151,7 @@ def respoiled(directory: Path, change: Callable[[dict[str, torch.Tensor]], objec
         ),
         (
             lambda w: w.update({"embeddings.position_embeddings": torch.ones(3)}),
-            "invalid tensor shapes for a vit model",
+            "1 positions, expected",
         ),
     ],
 )

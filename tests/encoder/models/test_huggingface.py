@@ -19,7 +19,7 @@ transformers = pytest.importorskip("transformers")
 
 import safetensors.torch  # noqa: E402
 from edgecache.encoder.images.preprocessing import parse_preprocessing, preprocess_image  # noqa: E402
-from edgecache.encoder.models import huggingface  # noqa: E402
+from edgecache.encoder.models import hub, huggingface  # noqa: E402
 from edgecache.protocol.errors import EncoderUnavailable, InvalidValue, UndecodableImage  # noqa: E402
 from huggingface_hub.errors import LocalEntryNotFoundError  # noqa: E402
 
@@ -270,7 +270,7 @@ def test_unreachable_hub_is_retryable(monkeypatch: pytest.MonkeyPatch) -> None:
     def unreachable(_source: str, local_files_only: bool = False, **_options: object) -> str:
         raise LocalEntryNotFoundError("not cached") if local_files_only else ConnectionError("no route")
 
-    monkeypatch.setattr(huggingface, "snapshot_download", unreachable)
+    monkeypatch.setattr(hub, "snapshot_download", unreachable)
     with pytest.raises(EncoderUnavailable, match=r"not in the cache, and the hub cannot be reached: no route"):
         huggingface.load("somebody/some-model")
 
@@ -283,7 +283,7 @@ def test_cached_model_loads_without_hub_request(clip: Path, monkeypatch: pytest.
         assert local_files_only
         return str(snapshot)
 
-    monkeypatch.setattr(huggingface, "snapshot_download", cached)
+    monkeypatch.setattr(hub, "snapshot_download", cached)
     assert str(huggingface.load("somebody/some-model").identity) == f"hf:somebody/some-model@{commit}"
 
 

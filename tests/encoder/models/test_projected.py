@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 transformers = pytest.importorskip("transformers")
 
 from edgecache.encoder.images.preprocessing import parse_preprocessing, preprocess_image  # noqa: E402
-from edgecache.encoder.load import load  # noqa: E402
+from edgecache.encoder.load import load_reference as load  # noqa: E402
 from edgecache.protocol.errors import ImageError, ImageTooLarge, InvalidValue  # noqa: E402
 from edgecache.protocol.texts import wrap_text  # noqa: E402
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors  # noqa: E402
@@ -120,5 +120,5 @@ def test_model_without_text_tower_is_rejected(tmp_path: Path) -> None:
     saved("clip", tmp_path)
     with pytest.raises(InvalidValue, match="it lacks tokenizer"):
         load(f"hf:{tmp_path}?output=projected")
-    with pytest.raises(InvalidValue, match=r"the only supported suffix is \?output=projected"):
-        load(f"hf:{tmp_path}?output=pooled")
+    with pytest.raises(InvalidValue, match=r"the suffix must be \?output=projected"):
+        load(f"hf:{tmp_path}?output=logits")

@@ -263,7 +263,7 @@ async def test_permanent_failure_is_not_retried() -> None:
 
 
 def test_invalid_spec_and_thread_count_fail_immediately() -> None:
-    with pytest.raises(InvalidValue, match="expected edgecache/tiny"):
+    with pytest.raises(InvalidValue, match="expected dinov2-small, siglip-base, edgecache/tiny"):
         EncoderWorker("tensorrt:model.plan")
     with pytest.raises(InvalidValue, match="0 encoder threads, at least 1"):
         EncoderWorker("edgecache/tiny", threads=0)
@@ -417,3 +417,29 @@ async def test_starts_without_working_directory(tmp_path: Path, monkeypatch: pyt
 async def test_ctrl_c_does_not_reach_worker(obedient: EncoderWorker) -> None:
     pid = await pid_of(obedient)
     assert os.getpgid(pid) != os.getpgid(0)
+
+
+async def test_idle_worker_exits_and_the_next_request_reloads_it() -> None:
+    encoder = EncoderWorker("module:obedient:Encoder", idle_s=0.01)
+    try:
+        await encoder.encode(b"sleep 0.05")  # A busy worker is not idle.
+        for _ in range(2):
+            pid = await pid_of(encoder)
+            while encoder.status["state"] != "unloaded":  # noqa: ASYNC110
+                await asyncio.sleep(0.005)
+            assert (await encoder.describe()).shape == (2, 3)
+            assert not is_running(pid)
+            assert encoder.process_id is None
+    finally:
+        await encoder.close()
+
+
+async def test_request_that_arrives_during_unloading_is_served() -> None:
+    encoder = EncoderWorker("module:obedient:Encoder", idle_s=0)
+    try:
+        first = await pid_of(encoder)
+        while encoder.process_id is not None:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        assert await pid_of(encoder) != first
+    finally:
+        await encoder.close()

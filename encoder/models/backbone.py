@@ -1,0 +1,159 @@
+"""Runs any vision backbone with the model code and image processor of transformers or timm."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+import transformers
+from PIL import Image
+from safetensors.torch import load_file
+from torch import Tensor, nn
+
+from ...protocol.errors import ImageTooLarge, InvalidValue
+from ..description import Description
+from ..images.preprocessing import Preprocessing
+from ..native.checkpoint import read_config
+from ..runtimes import Array, require_extra
+from ..spec import POOLED_SUFFIX
+from .hub import Model, is_timm_config
+from .torch_encoder import ModuleEncoder, check_finite_weights
+
+# Image processors resize the shorter side before they crop, so their memory use grows with the aspect ratio.
+ASPECT_RATIO_MAX = 100
+
+_Transform = Callable[[Image.Image], Array]
+"""Maps an RGB image to pixels (3, height, width)."""
+
+
+class BackboneEncoder(ModuleEncoder):
+    """An encoder whose library also prepares the pixels."""
+
+    def __init__(
+        self, description: Description, preprocessing: Preprocessing, tower: _TransformersTower | _TimmTower
+    ) -> None:
+        super().__init__(description, preprocessing, tower)
+        self.runtime = tower.runtime
+        self._transform: _Transform = tower.transform
+
+    def prepare_pixels(self, image: Image.Image) -> Array:
+        if max(image.size) > ASPECT_RATIO_MAX * min(image.size):
+            raise ImageTooLarge(
+                f"image is {image.width} × {image.height}; the aspect ratio limit is {ASPECT_RATIO_MAX}:1. Crop it."
+            )
+        return self._transform(image)
+
+
+def load(model: Model, *, is_pooled: bool = False) -> BackboneEncoder:
+    """Load a backbone whose features are its last hidden state, or its pooled output as a single token.
+
+    Raises `InvalidValue` unless the model maps every image deterministically to features of one shape.
+    """
+    if adapters := sorted(model.directory.glob("adapter_*")):
+        raise InvalidValue(f"{adapters[0].name} belongs to an adapter: merge it into the model first")
+    tower_type = _TimmTower if is_timm_config(read_config(model.directory)) else _TransformersTower
+    try:
+        tower = tower_type(model.directory, is_pooled).eval()
+        check_finite_weights(tower)
+        (height, width), shape = _probe_shapes(tower)
+    except InvalidValue:
+        raise
+    except Exception as error:  # Both libraries raise arbitrary exceptions for files and models they cannot use.
+        raise InvalidValue(f"cannot run {model.name} as an image encoder: {type(error).__name__}: {error}") from error
+    # Only the JPEG decoder uses this, to keep enough resolution for whatever crop the library takes.
+    decoding = Preprocessing(height, width, (0, 0, 0), (1, 1, 1), shorter_side=2 * max(height, width))
+    weights = [path for path in model.directory.glob("*.safetensors") if not path.name.startswith("open_clip_")]
+    digests = model.hash_files([*weights, *model.processor_files])
+    return BackboneEncoder(
+        model.describe(digests, decoding, shape, POOLED_SUFFIX if is_pooled else ""), decoding, tower
+    )
+
+
+def _probe_shapes(tower: _TransformersTower | _TimmTower) -> tuple[tuple[int, int], tuple[int, int]]:
+    """Return the input's (height, width) and the features' (tokens, dim), after checking that they are cacheable."""
+    wide, tall = (
+        tower.transform(Image.radial_gradient("L").resize(size).convert("RGB")) for size in [(96, 64), (48, 80)]
+    )
+    if wide.shape != tall.shape:
+        raise InvalidValue("its image processor keeps the aspect ratio: give it a fixed height and width")
+    with torch.inference_mode():
+        first, second = (tower(torch.from_numpy(wide[None])) for _ in range(2))
+    if not torch.allclose(first, second, rtol=1e-4, atol=1e-5):
+        raise InvalidValue("it gives different features for the same image, so they cannot be cached")
+    _, height, width = wide.shape
+    _, tokens, dim = first.shape
+    return (height, width), (tokens, dim)
+
+
+class _TransformersTower(nn.Module):
+    runtime = "transformers float32"
+
+    def __init__(self, directory: Path, is_pooled: bool) -> None:
+        super().__init__()
+        transformers.utils.logging.set_verbosity_error()  # type: ignore[no-untyped-call]
+        transformers.utils.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+        # Pillow's backend gives the same pixels whether or not a device has torchvision.
+        self._processor = transformers.AutoImageProcessor.from_pretrained(
+            directory, trust_remote_code=False, use_fast=False
+        )
+        model, loading = transformers.AutoModel.from_pretrained(
+            directory, use_safetensors=True, trust_remote_code=False, dtype=torch.float32, output_loading_info=True
+        )
+        # transformers would silently initialize these weights at random. Classifiers are saved without a pooler.
+        random = sorted(map(str, [*loading["missing_keys"], *loading["mismatched_keys"]]))
+        if used := [name for name in random if is_pooled or not name.startswith("pooler.")]:
+            raise InvalidValue(f"its weights lack {len(used)} tensors, such as {used[0]}")
+        self.model: Any = getattr(model, "vision_model", model)
+        self._output = "pooler_output" if is_pooled else "last_hidden_state"
+
+    def transform(self, image: Image.Image) -> Array:
+        return np.asarray(self._processor(images=image, return_tensors="pt")["pixel_values"][0].numpy(), np.float32)
+
+    def forward(self, pixels: Tensor) -> Tensor:
+        if (output := self.model(pixel_values=pixels).get(self._output)) is None:
+            raise InvalidValue(f"the model has no {self._output}")
+        return _to_tokens(output.flatten(1) if self._output == "pooler_output" else output)
+
+
+class _TimmTower(nn.Module):
+    runtime = "timm float32"
+
+    def __init__(self, directory: Path, is_pooled: bool) -> None:
+        super().__init__()
+        with require_extra("timm"):
+            import timm
+        config = read_config(directory)
+        if ":" in config["architecture"] or not timm.is_model(config["architecture"]):
+            raise InvalidValue(f"timm {timm.__version__} has no architecture {config['architecture']!a}")
+        # Passing `pretrained` and `checkpoint_path` keeps `model_args` from making timm open other files.
+        self.model: Any = timm.create_model(
+            config["architecture"],
+            pretrained=False,
+            checkpoint_path="",
+            pretrained_cfg=config["pretrained_cfg"],
+            **{"num_classes": config.get("num_classes"), **config.get("model_args", {})},
+        )
+        self.model.load_state_dict(load_file(directory / "model.safetensors"))
+        self._processor = timm.data.create_transform(**timm.data.resolve_model_data_config(self.model))
+        self._is_pooled = is_pooled
+
+    def transform(self, image: Image.Image) -> Array:
+        return np.asarray(self._processor(image).numpy(), np.float32)
+
+    def forward(self, pixels: Tensor) -> Tensor:
+        output = self.model.forward_features(pixels)
+        if self._is_pooled:
+            output = self.model.forward_head(output, pre_logits=True)
+        elif output.ndim == 4 and output.shape[1] != self.model.num_features == output.shape[3]:  # Channels last: Swin.
+            output = output.flatten(1, 2)
+        return _to_tokens(output)
+
+
+def _to_tokens(output: Tensor) -> Tensor:
+    """Convert a grid (batch, dim, rows, columns) or a vector (batch, dim) to (batch, tokens, dim), row by row."""
+    if output.ndim == 4:
+        return output.flatten(2).transpose(1, 2)
+    return output[:, None] if output.ndim == 2 else output

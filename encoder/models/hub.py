@@ -1,0 +1,216 @@
+"""Locates or downloads the model of an `hf:` spec and derives its identity, without importing torch."""
+
+from __future__ import annotations
+
+import errno
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from huggingface_hub import HfApi, snapshot_download
+from huggingface_hub.errors import (
+    GatedRepoError,
+    HFValidationError,
+    LocalEntryNotFoundError,
+    OfflineModeIsEnabled,
+    RepositoryNotFoundError,
+    RevisionNotFoundError,
+)
+
+from ...protocol.errors import EncoderUnavailable, InvalidValue
+from ...protocol.keys import ENCODER_NAME_CHARS_MAX, EncoderIdentity
+from ..description import Description, compute_fingerprint
+from ..images.preprocessing import Preprocessing
+from ..native import checkpoint
+from ..runtimes import require_extra
+from .model_files import hash_file
+
+# Other weight formats (.bin, .pt) are pickles, which can execute code, so they are never downloaded or opened. Remote
+# code (trust_remote_code) is disabled too: transformers would prompt on standard input, which carries the node's
+# frames.
+_ALLOW_PATTERNS = ["*.json", "*.safetensors"]
+# Skip pipeline components, exports and LAION's duplicate OpenCLIP weights (10 GB for the largest model).
+_IGNORE_PATTERNS = ["*/*", "open_clip_*"]
+_WEIGHTS = "safetensors"
+_CONFIG = "config.json"
+_PREPROCESSOR_CONFIG = "preprocessor_config.json"
+_PROCESSOR_CONFIG = "processor_config.json"
+_UNSUPPORTED_WEIGHT_SUFFIXES = (".bin", ".ckpt", ".gguf", ".h5", ".msgpack", ".npz", ".onnx", ".pkl", ".pt", ".pth")
+
+
+@dataclass(frozen=True, slots=True)
+class Model:
+    """A complete model on disk. `version` is its Hub commit, or "local"."""
+
+    directory: Path
+    name: str
+    version: str
+
+    @property
+    def is_known_vit(self) -> bool:
+        """Whether edgecache has its own implementation of the architecture."""
+        return str(checkpoint.read_config(self.directory).get("model_type")) in checkpoint.DEFAULTS
+
+    @property
+    def processor_files(self) -> list[Path]:
+        """The files that configure the image processor."""
+        return [path for name in (_PREPROCESSOR_CONFIG, _PROCESSOR_CONFIG) if (path := self.directory / name).exists()]
+
+    def hash_files(self, paths: Iterable[Path]) -> list[tuple[str, bytes]]:
+        """Return the names and digests of `paths` and `config.json`, sorted by name."""
+        return [(path.name, hash_file(path)) for path in sorted([*paths, self.directory / _CONFIG])]
+
+    def describe(
+        self, digests: list[tuple[str, bytes]], preprocessing: Preprocessing, shape: tuple[int, int], output: str = ""
+    ) -> Description:
+        """Return the description, given the result of `hash_files`. `output` is the spec's suffix, if any."""
+        if output:
+            digests = [*digests, ("output", sha256(output.encode()).digest())]
+        name = ("hf:" + re.sub(r"[^!-?A-~]", "-", self.name))[: ENCODER_NAME_CHARS_MAX - len(output)] + output
+        return Description(
+            EncoderIdentity(name, self.version, compute_fingerprint(digests, preprocessing, shape)), shape
+        )
+
+
+def is_timm_config(config: Mapping[str, Any]) -> bool:
+    """Return whether timm wrote this `config.json`."""
+    return "architecture" in config and "pretrained_cfg" in config
+
+
+def resolve_model(source: str) -> Model:
+    """Locate or download a model, given a directory, ORG/NAME or ORG/NAME@REVISION.
+
+    Raises:
+        InvalidValue: If `source` does not contain a usable model.
+        EncoderUnavailable: If a download is needed and fails.
+    """
+    if Path(source).is_dir():
+        directory = Path(source).resolve()
+        if missing := _find_missing(directory):
+            raise InvalidValue(_explain_missing(str(directory), missing, [path.name for path in directory.iterdir()]))
+        return Model(directory, directory.name, "local")
+    repository, at, revision = source.partition("@")
+    if at and not revision:
+        raise InvalidValue(f"{source!a}: expected a branch, tag or commit after the @")
+    try:
+        directory = _fetch_snapshot(repository, revision or None)
+    except HFValidationError as error:
+        raise InvalidValue(f"neither a directory nor a model ID: {error}") from error
+    except GatedRepoError as error:
+        raise InvalidValue(f"{repository} is gated: accept its terms on the hub, and set HF_TOKEN") from error
+    except RepositoryNotFoundError as error:
+        raise InvalidValue("no such directory, and no such model on the hub; a private one needs HF_TOKEN") from error
+    except RevisionNotFoundError as error:
+        raise InvalidValue(f"{repository} has no branch, tag or commit {revision!a} on the hub") from error
+    return Model(directory, repository, directory.name)
+
+
+def _fetch_snapshot(repository: str, revision: str | None) -> Path:
+    """Return the directory of a Hub snapshot, downloading files only if the cached copy is missing or incomplete."""
+    fetch = partial(snapshot_download, repository, allow_patterns=_ALLOW_PATTERNS, ignore_patterns=_IGNORE_PATTERNS)
+    label = f"{repository} at revision {revision or 'main'}"
+    cached: Path | None = None
+    try:
+        # Do not check for updates. Devices must start offline, and a push to the repository must not change a fleet's
+        # encoder.
+        cached = Path(fetch(revision=revision, local_files_only=True))
+        if not _find_missing(cached):
+            return cached
+    except LocalEntryNotFoundError as error:
+        if path := getattr(error, "snapshot_path", None):  # The snapshot is partially cached.
+            cached = Path(path)
+    try:
+        # If another program downloaded only the weights, try to fetch the rest from the same commit first.
+        can_resume = cached is not None and _is_on_hub(repository, cached.name) and any(cached.glob("*.safetensors"))
+        for candidate in [cached.name, revision] if cached is not None and can_resume else [revision]:
+            _check_family(Path(fetch(revision=candidate, allow_patterns=[_CONFIG])))
+            directory = Path(fetch(revision=candidate))
+            if not (missing := _find_missing(directory)):
+                return directory
+        names = HfApi().list_repo_files(repository, revision=directory.name)
+    except (InvalidValue, RepositoryNotFoundError, RevisionNotFoundError):
+        raise
+    except Exception as error:  # The Hub's HTTP client, and hence its exceptions, differ between major versions.
+        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):
+            raise EncoderUnavailable(f"cannot store {label}: {error}. Free some space or set HF_HOME.") from error
+        if cached is None:
+            raise EncoderUnavailable(
+                f"no such directory, not in the cache, and the hub cannot be reached: {error}"
+            ) from error
+        if not (missing := _find_missing(cached)):
+            return cached
+        problem = _explain_missing(
+            f"{label} in the cache", missing, [path.name for path in cached.iterdir()], repository
+        )
+        if isinstance(error, OfflineModeIsEnabled):
+            raise InvalidValue(f"{problem}; HF_HUB_OFFLINE prevents downloading the rest") from error
+        raise EncoderUnavailable(f"{problem}; the hub cannot be reached: {error}") from error
+    raise InvalidValue(_explain_missing(label, missing, names, repository))
+
+
+def _check_family(directory: Path) -> None:
+    """Raise `InvalidValue` if `config.json` names an unsupported model, to avoid downloading gigabytes of weights."""
+    if not (directory / _CONFIG).exists():
+        return
+    config = checkpoint.read_config(directory)
+    family = str(config.get("model_type", config.get("architecture")))
+    if family in checkpoint.DEFAULTS or is_timm_config(config):
+        return
+    with require_extra("hf"):
+        from transformers import CONFIG_MAPPING, IMAGE_PROCESSOR_MAPPING
+    if (
+        family not in CONFIG_MAPPING
+        or CONFIG_MAPPING[family] not in IMAGE_PROCESSOR_MAPPING
+        or hasattr(CONFIG_MAPPING[family], "num_frames")
+    ):
+        raise InvalidValue(
+            f"a model of type {family!a}, expected an image model that transformers or timm implements: "
+            "any other model runs as onnx:FILE after exporting it"
+        )
+
+
+def _is_on_hub(repository: str, commit: str) -> bool:
+    """Return whether the Hub still has `commit`. Unlike a download, this fails fast if the Hub is unreachable."""
+    try:
+        HfApi().model_info(repository, revision=commit)
+    except RevisionNotFoundError:
+        return False
+    return True
+
+
+def _find_missing(directory: Path) -> str:
+    """Return the name of the first required model component missing from `directory`, or "" if it is complete."""
+    if not any(directory.glob("*.safetensors")):
+        return _WEIGHTS
+    if missing := checkpoint.find_missing_shards(directory):
+        return ", ".join(missing)
+    if not (directory / _CONFIG).exists():
+        return _CONFIG
+    if (directory / _PREPROCESSOR_CONFIG).exists() or is_timm_config(checkpoint.read_config(directory)):
+        return ""
+    try:  # transformers 5 stores all processor settings in one file.
+        processor = msgspec.json.decode((directory / _PROCESSOR_CONFIG).read_bytes(), type=dict[str, Any])
+    except (OSError, msgspec.MsgspecError):
+        processor = {}
+    return "" if "image_processor" in processor else _PREPROCESSOR_CONFIG
+
+
+def _explain_missing(label: str, missing: str, names: list[str], repository: str = "") -> str:
+    """Return an error message and remedy for a model that has the files `names` but lacks `missing`."""
+    if missing == _PREPROCESSOR_CONFIG:
+        return f"{label} lacks {missing}, which defines the preprocessing: copy it from the base model"
+    if missing != _WEIGHTS:
+        return f"{label} lacks {missing}"
+    unsupported = (
+        ", ".join(sorted(name for name in names if name.endswith(_UNSUPPORTED_WEIGHT_SUFFIXES))) or "no weights"
+    )
+    where = f"a revision that has them, as in hf:{repository}@refs/pr/N, or " if repository else ""
+    return (
+        f"{label} has {unsupported}, expected safetensors (pickles are never read): "
+        f"use {where}a directory written by transformers' save_pretrained"
+    )

@@ -1,0 +1,18 @@
+"""Hashes model files and locates the cache for what is derived from them."""
+
+from __future__ import annotations
+
+import os
+from hashlib import file_digest
+from pathlib import Path
+
+
+def hash_file(path: Path) -> bytes:
+    """Return the file's SHA-256."""
+    with path.open("rb") as file:
+        return file_digest(file, "sha256").digest()
+
+
+def get_cache_directory() -> Path:
+    """Return the directory for packed weights and runtime choices. Everything in it can be rebuilt offline."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "edgecache", "models")

@@ -1,0 +1,98 @@
+"""Tests for choosing between the native runtime and torch."""
+
+import subprocess
+import sys
+
+import msgspec
+import pytest
+from edgecache.encoder.load import load, load_reference
+from edgecache.encoder.models import runtime_choice
+from edgecache.encoder.models.agreement import compute_worst_cosine
+from edgecache.encoder.models.model_files import get_cache_directory
+from edgecache.encoder.models.runtime_trial import run_trial
+from edgecache.encoder.native import kernels
+
+from tests.encoder.models.test_huggingface import changed_config, photograph, saved
+
+
+class Trials:
+    """Runs trials in this process and overrides their timing."""
+
+    def __init__(self):
+        self.count, self.overrides = 0, {"speedup": 1.5}
+
+    def __call__(self, directory):
+        self.count += 1
+        return msgspec.structs.replace(run_trial(directory), **self.overrides)
+
+
+@pytest.fixture(autouse=True)
+def _isolate(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    if not kernels.is_accelerated():
+        pytest.skip("needs the C extension")
+
+
+@pytest.fixture
+def trials(monkeypatch):
+    monkeypatch.setattr(runtime_choice, "_run_trial", trials := Trials())
+    return trials
+
+
+@pytest.fixture
+def spec(tmp_path):
+    return f"hf:{saved('vit', tmp_path / 'vit')}"
+
+
+@pytest.mark.parametrize("kind", ["clip", "siglip", "dinov2", "dinov2 with registers", "vit", "deit"])
+def test_native_runtime_keeps_identity_and_features(kind, tmp_path, trials):
+    directory = saved(kind, tmp_path / "model")
+    changed_config(directory, "preprocessor_config.json", image_std=[1, 1, 1])  # Integers, not floats.
+    reference, files = load_reference(f"hf:{directory}"), [photograph()[1]]
+    for encoder in (load(f"hf:{directory}"), load(f"hf:{directory}")):
+        assert encoder.runtime.startswith("native")
+        assert (encoder.identity, encoder.shape) == (reference.identity, reference.shape)
+        assert compute_worst_cosine(*encoder.encode_batch(files), *reference.encode_batch(files)) >= 0.9999
+    assert trials.count == 1
+
+
+def test_later_loads_do_not_import_torch(spec, trials):
+    load(spec)
+    program = f"import sys; from edgecache.encoder.load import load; load({spec!r}); assert 'torch' not in sys.modules"
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize(
+    ("result", "reason"),
+    [({"worst_cosine": 0.9998}, "0.99980"), ({"worst_cosine": None}, "not lossless"), ({"speedup": 0.8}, "0.80 times")],
+)
+def test_inaccurate_or_slow_runtime_falls_back_to_torch(result, reason, spec, trials, caplog):
+    trials.overrides |= result
+    assert load(spec).runtime == "torch float32"
+    assert reason in caplog.text
+
+
+def test_stalled_trial_falls_back_to_torch(spec, monkeypatch, caplog):
+    monkeypatch.setattr(runtime_choice, "TRIAL_TIMEOUT_S", 0)
+    assert load(spec).runtime == "torch float32"
+    assert "did not finish" in caplog.text
+
+
+def test_damaged_or_outdated_trial_is_repeated(spec, trials, tmp_path):
+    identity = load(spec).identity
+    (path,) = get_cache_directory().glob("*.trial")
+    path.write_bytes(path.read_bytes().replace(b"0.5", b"0.4"))
+    assert load(spec).identity == identity
+    changed_config(tmp_path / "vit", "preprocessor_config.json", resample=3)
+    assert load(spec).identity == load_reference(spec).identity != identity
+    assert trials.count == 3
+
+
+def test_unwritable_cache_is_only_logged(spec, trials, tmp_path, caplog):
+    (tmp_path / "cache").touch()
+    assert load(spec).runtime.startswith("native")
+    assert "the next start will compare the runtimes again" in caplog.text
+
+
+def test_trial_runs_in_a_subprocess(spec, tmp_path):
+    assert runtime_choice._run_trial(tmp_path / "vit").worst_cosine >= 0.9999
