@@ -20,7 +20,6 @@ from ..common.stats import Stats
 from ..encoder.devices import AUTO, resolve_device
 from ..encoder.worker.worker import EncoderWorker
 from .config import Config, default_disk_bytes
-from .eviction.policies import POLICIES
 from .identity import Identity
 from .machine import Machine
 from .setting_values import DISK_BYTES_MIN, cloud_node_address
@@ -47,10 +46,8 @@ if TYPE_CHECKING:
 TINY = "edgecache/tiny"
 DISK_DIRECTORY = "features"
 WRITES_DIRECTORY = "writes"
-# Hot disk entries are also in memory, which reports their accesses to the disk tier. S3-FIFO filters one-hit wonders.
-DISK_POLICY = "s3-fifo"
-# The disk index lives in memory and is limited to an eighth of the memory tier's size.
-INDEX_SHARE = 8
+# The disk index may use half of `--memory`. The memory tier shrinks as the index grows.
+INDEX_SHARE = 2
 ENTRIES_MIN = 1024
 
 _log = logging.getLogger(__name__)
@@ -133,7 +130,6 @@ def _create_disk(config: Config, identity: Identity, memory_bytes: int) -> DiskS
     return DiskStore(
         lambda: RealDirectory(path),
         capacity_bytes,
-        lambda: POLICIES[DISK_POLICY](capacity_bytes),
         threads=ThreadedExecutor(READS_MAX),
         entries_max=max(ENTRIES_MIN, memory_bytes // INDEX_SHARE // ENTRY_MEMORY_BYTES),
     )

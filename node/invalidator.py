@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 
 BROADCAST_TIMEOUT_S = 2.0
+SWEEP_WAIT_S = 2.0
 
 _log = logging.getLogger(__name__)
 
@@ -81,6 +82,9 @@ class Invalidator:
             self._cloud.resume()
         digests = [encoder.digest for encoder in encoders][: messages.KEYS_MAX]
         await asyncio.gather(self._sender.clear_legacy(digests), self._persistence.save_writes())
+        with suppress(TimeoutError):  # The encoder keeps its dimension until its last entry has been deleted.
+            async with asyncio.timeout(SWEEP_WAIT_S):
+                await self._store.sweeps.wait()
         return dropped
 
     # -- current versions -------------------------------------------------------------------------------------------

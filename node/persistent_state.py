@@ -123,7 +123,7 @@ class PersistentState:
         if len(self._store.disk.tier):
             await self.has_caught_up.wait()
         await self._sweep.check_disk()
-        await self._store.enable_disk_reads()
+        self._store.enable_disk_reads()
         self.is_restored.set()
         if loaded := await warm_memory(self._store):
             _log.info("loaded %d features from disk into memory", loaded)
@@ -145,8 +145,8 @@ class PersistentState:
         return self._write_log is None or await self._write_log.save(self._flush_store)
 
     async def _flush_store(self) -> bool:
-        """Flush the disk tier, if there is one. Return False if that fails or the disk has not been checked yet."""
-        return self._store.disk is None or (self._sweep.is_disk_checked and await self._store.flush())
+        """Flush the disk tier, if there is one. Return False if that fails or invalid entries may remain."""
+        return self._store.disk is None or (self._sweep.is_settled and await self._store.flush())
 
     async def save(self) -> None:
         """Save the changes that are due."""

@@ -23,7 +23,6 @@ from typing import Any
 import numpy as np
 
 from ..common.tasks import TaskSet
-from ..node.eviction.lru import LRU
 from ..node.lookup.inconclusive import InconclusiveMiss
 from ..node.lookup.results import FoundFeatures
 from ..node.members.membership import MemberState
@@ -91,7 +90,6 @@ class SoakRunner:
         disk = DiskStore(
             lambda: self._directories.setdefault(index, MemoryDirectory()),
             DISK_BYTES,
-            LRU,
             threads=InlineExecutor(),
             entries_max=10_000,
             now=asyncio.get_running_loop().time,

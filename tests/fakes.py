@@ -269,6 +269,9 @@ class FakeTier:
     async def flush(self, key: bytes | None = None) -> bool:
         return self.is_durable and (key is None or key in self.entries)
 
+    def size_of(self, key):
+        return len(self.entries.get(key, b""))
+
     def label_of(self, key):
         return read_label(self.entries[key]) if key in self.entries else None
 
@@ -278,10 +281,24 @@ class FakeTier:
     def touch(self, key: bytes) -> None:
         self.touched.append(key)
 
-    def ranked_keys(self) -> list[bytes]:
-        return list(self.entries)
+    index_bytes = 0
 
-    def recent_accesses(self) -> Iterator[bytes]:
+    def encoder_digests(self):
+        return list(dict.fromkeys(key[32:] for key in self.entries))
+
+    def scan(self, encoders=None, select=None):
+        yield list(self.entries)
+
+    def get_nowait(self, key):
+        return None
+
+    async def wait_for_backlog(self):
+        pass
+
+    async def ranked_keys(self):
+        return self.scan()
+
+    async def recent_accesses(self):
         return iter(())
 
     async def close(self) -> None:

@@ -18,7 +18,7 @@ FREQUENCY_MAX = 3
 
 
 # A full set in the ghost table drops ghosts early. With this many rows per ghost, 0.4% are lost.
-_ROWS_PER_GHOST = 4
+ROWS_PER_GHOST = 4
 
 _FREQUENCY_BITS = 2
 
@@ -84,7 +84,7 @@ class S3FIFO(Generic[Key]):
         resident = len(small) + len(main)
         if resident > self._peak_entries:
             self._peak_entries = resident
-            self._ghosts.reserve(_ROWS_PER_GHOST * GHOST_SHARE * resident)
+            self._ghosts.reserve(ROWS_PER_GHOST * GHOST_SHARE * resident)
         while True:
             if small and (self._main_size <= self._main_max or not main):
                 key, value = small.popitem(False)

@@ -23,9 +23,9 @@ import xxhash
 from ...protocol import fingerprints as codes
 from ...protocol.datagrams import DirectoryUpdate
 from ...protocol.errors import RemoteProtocolError
-from ...protocol.messages import Keys
+from ...protocol.messages import HOLDINGS_MAX, Keys
 from .fingerprint_set import FingerprintSet
-from .journal import Journal, boot_of
+from .journal import INCOMPLETE, Journal, boot_of
 
 if TYPE_CHECKING:
     from .ring import NodeId
@@ -33,16 +33,19 @@ if TYPE_CHECKING:
 
 TRACKED_MAX = 64
 ENTRIES_MAX = 4_000_000
+# Older releases truncate their lists without marking them, so a nearly full list counts as partial too.
+COMPLETE_KEYS_MAX = HOLDINGS_MAX * 15 // 16
 
 
 class _PeerKeyList:
     """The local replica of a peer's key list, with its version."""
 
-    __slots__ = ("keys", "version")
+    __slots__ = ("is_partial", "keys", "version")
 
     def __init__(self) -> None:
         self.keys = FingerprintSet()
         self.version = 0
+        self.is_partial = False
 
 
 class Directory:
@@ -53,7 +56,7 @@ class Directory:
         self.entries = 0
         """The total number of keys in all tracked lists."""
         self.changes = 0
-        """Incremented whenever a list is first received or is dropped."""
+        """Incremented whenever a list is first received, is dropped, or becomes partial or complete."""
         self._me = me
         self._key_lists: dict[NodeId, _PeerKeyList] = {}
         self._over_capacity: dict[NodeId, None] = {}
@@ -72,6 +75,10 @@ class Directory:
         """Return the locally known version of the key list of `node`, or 0 if the list is unknown."""
         key_list = self._key_lists.get(node)
         return key_list.version if key_list is not None else 0
+
+    def partial_peers(self) -> list[NodeId]:
+        """Return the peers that may store unlisted keys, because their lists are truncated or do not fit here."""
+        return [*(node for node, key_list in self._key_lists.items() if key_list.is_partial), *self._over_capacity]
 
     def fingerprints(self, node: NodeId) -> array[int]:
         """Return the sorted fingerprints in the key list of `node`. The caller must not modify the array."""
@@ -156,7 +163,7 @@ class Directory:
             return
         if self._admit_or_drop(node, len(added)):
             self.entries += key_list.keys.update(added, removed)
-            key_list.version = until
+            self._set_version(key_list, until)
 
     def _apply_snapshot(self, node: NodeId, snapshot: array[int], version: int) -> None:
         """Replace the key list of `node` with `snapshot`, unless the replica is already at `version` or newer."""
@@ -167,7 +174,13 @@ class Directory:
             self.changes += not key_list.version
             self.entries += len(snapshot) - len(key_list.keys)
             key_list.keys.replace(snapshot)
-            key_list.version = version
+            self._set_version(key_list, version)
+
+    def _set_version(self, key_list: _PeerKeyList, version: int) -> None:
+        """Record that `key_list` has been updated to `version`."""
+        is_partial = INCOMPLETE in key_list.keys or len(key_list.keys) > COMPLETE_KEYS_MAX
+        self.changes += is_partial != key_list.is_partial
+        key_list.version, key_list.is_partial = version, is_partial
 
     def _admit_or_drop(self, node: NodeId, count: int) -> bool:
         """Return whether `count` more keys fit in the directory. If they do not, stop tracking `node`."""

@@ -45,11 +45,12 @@ class DirectorySync:
         self._tracked: list[NodeId] = []  # The peers whose lists this node tracks.
         self._tracked_version = -1
         self._unsynced: list[NodeId] = []
+        self._unsynced_or_partial: list[NodeId] = []
         self._unsynced_versions = (-1, -1)
         self._probe_attempts: dict[NodeId, int] = {}  # The number of extra probes sent to each peer in `_unsynced`.
 
     def unsynced_peers(self) -> Sequence[NodeId]:
-        """Return the tracked peers whose key lists have not been received yet."""
+        """Return the peers that may store any key, because their lists are partial or have not been received yet."""
         versions = self._membership.version, self.directory.changes
         if versions != self._unsynced_versions:
             size, directory = self._membership.size, self.directory
@@ -65,8 +66,9 @@ class DirectorySync:
             self._probe_attempts = {
                 node: self._probe_attempts[node] for node in self._unsynced if node in self._probe_attempts
             }
+            self._unsynced_or_partial = self._unsynced + directory.partial_peers()
             self._unsynced_versions = versions
-        return self._unsynced
+        return self._unsynced_or_partial
 
     def take_probe_targets(self) -> list[NodeId]:
         """Return the next batch of unsynced peers to probe, and count an attempt for each.

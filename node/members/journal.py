@@ -3,6 +3,9 @@
 A peer that is slightly behind receives a delta with the net change of each key. A peer that is far behind, or has no
 replica, receives a snapshot. The upper bits of a version identify the boot, so versions from different boots cannot be
 confused.
+
+A list that omits keys, because it is full or the disk has not been listed yet, contains the fingerprint `INCOMPLETE`.
+Peers then ask this node before they report a miss. Older releases take the marker for an ordinary key.
 """
 
 from __future__ import annotations
@@ -17,12 +20,13 @@ from ...protocol.datagrams import Changes
 from ...protocol.messages import Keys
 from .fingerprint_set import FingerprintSet
 
+INCOMPLETE = 0
 _COUNT_BITS = 40
 # Each log entry takes 5 bytes. A peer that has missed more changes receives a snapshot.
 LOG_MAX = messages.CHANGES_MAX
 # Dirty keys are checked in batches of up to this size. A key that is put repeatedly, or moves from memory to disk,
 # produces no log entry.
-DIRTY_MAX = 1024
+DIRTY_MAX = 256
 DATAGRAM_CHANGES_MAX = messages.CHANGES_BYTES_MAX // fingerprints.FINGERPRINT_BYTES
 # The packed snapshot is reused until 1/16 of the list has changed. Sending a small delta afterward is cheaper than
 # repacking 0.1 MB for each of 32 peers at startup.
@@ -39,6 +43,8 @@ class Journal:
 
     def __init__(self, boot: str, is_stored: Callable[[bytes], bool]) -> None:
         """Create an empty journal. `is_stored(key)` must return whether this node currently stores a packed key."""
+        self.has_overflowed = False
+        """Whether a key was left out since the last `begin_listing`."""
         self._is_stored = is_stored
         self._dirty: dict[bytes, None] = {}
         self._fingerprints = FingerprintSet()
@@ -57,6 +63,17 @@ class Journal:
         if len(self._dirty) >= DIRTY_MAX:
             self.flush()
 
+    def begin_listing(self) -> None:
+        """Mark the list as incomplete until the caller has passed every stored key to `mark_dirty`."""
+        self.has_overflowed = False
+        self._add(INCOMPLETE)
+
+    def finish_listing(self) -> None:
+        """Mark the list as complete, unless some keys did not fit."""
+        self.flush()
+        if not self.has_overflowed and self._fingerprints.discard(INCOMPLETE):
+            self._append(INCOMPLETE, 0)
+
     def record_miss(self, key: bytes) -> None:
         """Recheck `key` if it is still listed although a peer's request for it missed."""
         if fingerprints.fingerprint(key) in self._fingerprints:
@@ -71,10 +88,13 @@ class Journal:
         for key in dirty:
             fingerprint = fingerprints.fingerprint(key)
             if not self._is_stored(key):
-                if self._fingerprints.discard(fingerprint):
+                if fingerprint != INCOMPLETE and self._fingerprints.discard(fingerprint):
                     self._append(fingerprint, 0)
-            elif len(self._fingerprints) < messages.HOLDINGS_MAX and self._fingerprints.add(fingerprint):
-                self._append(fingerprint, 1)
+            elif len(self._fingerprints) < messages.HOLDINGS_MAX - 1:
+                self._add(fingerprint)
+            elif not self.has_overflowed and fingerprint not in self._fingerprints:
+                self.has_overflowed = True
+                self._add(INCOMPLETE)
         return self._boot + self._count
 
     def changes(self, since: int) -> Changes | None:
@@ -125,6 +145,10 @@ class Journal:
             return self._log[start:], ()
         last = dict(zip(self._log[start:], self._added[start:], strict=True))
         return [fp for fp, added in last.items() if added], [fp for fp, added in last.items() if not added]
+
+    def _add(self, fingerprint: int) -> None:
+        if self._fingerprints.add(fingerprint):
+            self._append(fingerprint, 1)
 
     def _append(self, fingerprint: int, added: int) -> None:
         """Log an addition (`added` is 1) or removal (0), first dropping the older half of the log if it is full."""

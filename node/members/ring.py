@@ -64,7 +64,7 @@ class Ring:
 
     def holders(self, key: bytes) -> tuple[NodeId, ...]:
         """Return the `replicas` distinct nodes that should store `key`, owner first, or all if there are fewer."""
-        return self._cached_holders(key)
+        return self.nodes if len(self.nodes) == 1 else self._cached_holders(key)
 
     def walk(self, key: bytes) -> Iterator[NodeId]:
         """Iterate over the preference list of `key`: every node once, in ring order, starting with the owner."""
@@ -106,9 +106,13 @@ class _Points:
         self._positions = array("L", [position for position, _ in points])
         self._nodes = [str(node) for _, node in points]
         self._position_of = ring.hashi
+        self._members = tuple(virtual_nodes)
 
     def walk(self, key: bytes) -> Iterator[NodeId]:
         """Yield every node once, starting at the first point after the hash of `key`."""
+        if len(self._members) == 1:
+            yield self._members[0]
+            return
         first = bisect(self._positions, self._position_of(key.hex()))
         seen: set[NodeId] = set()
         for index in chain(range(first, len(self._nodes)), range(first)):
@@ -116,6 +120,8 @@ class _Points:
             if node not in seen:
                 seen.add(node)
                 yield node
+                if len(seen) == len(self._members):
+                    return
 
 
 # A flapping member alternates between the same two rings. Simulated nodes also share this cache: separate rings for 250

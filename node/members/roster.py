@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from ...common.discovery.candidates import PeerCandidate
 from ...common.network.base import format_address
+from ...common.tasks import TaskSet
 from ...protocol import messages
 from .bootstrapper import PeerBootstrapper
 from .directory import Directory
@@ -23,6 +24,7 @@ from .directory_sync import DirectorySync
 from .gossip import Gossip
 from .isolation_detector import IsolationDetector
 from .journal import Journal
+from .key_lister import list_keys_forever
 from .link_pool import LinkPool
 from .membership import Membership, MemberState
 from .rumor_queue import RumorQueue
@@ -121,6 +123,8 @@ class Roster:
         """Schedules a dial to a discovered address."""
         self.journal = Journal(boot, store.__contains__)
         store.add_change_listener(self.journal.mark_dirty)
+        self._store = store
+        self._tasks: TaskSet[None] = TaskSet()
         self.directory = Directory(me, self.journal)
         self.directory_sync = DirectorySync(self.directory, self.membership, self.links)
         self.isolation = IsolationDetector(self.membership)
@@ -145,6 +149,7 @@ class Roster:
     async def listen(self, address: Address) -> None:
         """Start the membership protocol on `address`. Raises `OSError` if the port is in use."""
         await self._swim.start(self._network, address)
+        self._tasks.start(list_keys_forever(self.journal, self._store))
 
     def announce(self) -> None:
         """Start gossiping that this node is alive. Call this once it is listening."""
@@ -179,6 +184,7 @@ class Roster:
     async def close(self) -> None:
         """Stop the membership protocol and close all outbound connections."""
         self._swim.close()
+        await self._tasks.close()
         await self.sync.close()
         await self.directory_sync.close()
         await self._bootstrapper.close()

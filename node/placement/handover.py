@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -23,7 +24,7 @@ async def hand_over(store: TieredStore, ring: Ring, peers: Peers, deadline: floa
     `ring` must exclude this node. Entries without any other replica go first, memory before disk. An unresponsive
     replica is replaced by the next node on the ring. Transfers stop at `deadline`.
     """
-    keys, accepted = store.keys(), 0
+    keys, accepted = chain.from_iterable(store.scan_keys()), 0
     under_replicated: list[tuple[NodeId, bytes]] = []
 
     async def put(waiting: Iterator[tuple[NodeId, bytes]]) -> None:
@@ -41,10 +42,7 @@ async def hand_over(store: TieredStore, ring: Ring, peers: Peers, deadline: floa
         waiting = iter(copies)
         await asyncio.gather(*(put(waiting) for _ in range(PUTS_IN_FLIGHT)))
 
-    for at in range(0, len(keys), BATCH_KEYS):
-        if now() >= deadline:
-            break
-        batch = keys[at : at + BATCH_KEYS]
+    while now() < deadline and (batch := list(islice(keys, BATCH_KEYS))):
         ring, stored = await _query_replicas(batch, ring, peers)
         unreplicated: list[tuple[NodeId, bytes]] = []
         for key in batch:

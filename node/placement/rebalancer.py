@@ -31,9 +31,10 @@ if TYPE_CHECKING:
 
 # A fifth of a busy Wi-Fi link. A 10 GB node that joins seven others receives its share in 20 minutes.
 BYTES_PER_S = 2_000_000
-# A batch takes 5 ms, after which the event loop can serve requests.
-BATCH_KEYS = 128
-PAUSE_S = 0.05
+# Small entries are pipelined in windows, so that a round trip per entry does not limit the rate.
+WINDOW_PUTS = 32
+WINDOW_S = 0.03  # A window holds as many bytes as the rate limit allows in this time.
+BATCH_INTERVAL_S = 0.05  # Planning a batch of 128 keys takes 5 ms.
 QUERY_TIMEOUT_S = 2.0
 HINT_RETRY_S = 10.0  # Gives a slow or stopped replica time to recover.
 PUT_TIMEOUT_S = 5.0
@@ -85,12 +86,12 @@ class Rebalancer:
         """Transfer all keys affected by a ring `change`, stopping early if the ring changes again."""
         moved_before, is_complete = self._stats.moved, True
         try:
-            keys = self._store.ranked_keys()
-            for at in range(0, len(keys), BATCH_KEYS):
+            for keys in await self._store.ranked_keys() if len(change.after.nodes) > 1 else ():
                 if not self._rings.is_current(change):
                     return
-                is_complete &= await self._transfer_batch(keys[at : at + BATCH_KEYS], change.before, change.after)
-                await asyncio.sleep(PAUSE_S)
+                resume_at = self._now() + BATCH_INTERVAL_S
+                is_complete &= await self._transfer_batch(keys, change.before, change.after)
+                await asyncio.sleep(max(0.0, resume_at - self._now()) if keys else 0.0)
             if self._rings.is_current(change):
                 if is_complete:
                     self._rings.finish(change)
@@ -157,17 +158,27 @@ class Rebalancer:
             for key in assigned:
                 if key not in stored:
                     wanted.setdefault(key, []).append(node)
+        window: list[tuple[NodeId, Payload]] = []
         for key in [key for key in keys if key in wanted]:
-            payload = await self._store.read(key)
-            if payload is None:  # The entry was evicted in the meantime.
+            if (payload := await self._store.read(key)) is None:  # The entry was evicted in the meantime.
                 continue
             for node in wanted[key]:
-                if await selector.put(node, payload, 0.0, PUT_TIMEOUT_S):
-                    self._stats.moved += 1
-                else:
-                    self._backlog.add(node, key)
-                await asyncio.sleep(payload.nbytes / BYTES_PER_S)
+                window.append((node, payload))
+                if len(window) >= WINDOW_PUTS or sum(each.nbytes for _, each in window) >= WINDOW_S * BYTES_PER_S:
+                    await self._send_window(window)
+                    window = []
+        await self._send_window(window)
         return is_complete
+
+    async def _send_window(self, window: list[tuple[NodeId, Payload]]) -> None:
+        """Send payloads concurrently, add the failures to the backlog, and pause to stay within `BYTES_PER_S`."""
+        puts = (self._peer_selector.put(node, payload, 0.0, PUT_TIMEOUT_S) for node, payload in window)
+        for (node, payload), is_stored in zip(window, await asyncio.gather(*puts), strict=True):
+            if is_stored:
+                self._stats.moved += 1
+            else:
+                self._backlog.add(node, payload.key.packed)
+        await asyncio.sleep(sum(payload.nbytes for _, payload in window) / BYTES_PER_S)
 
     def _targets(self, key: bytes, before: Ring, after: Ring) -> list[NodeId]:
         """Return the nodes to which this node must send `key` when the ring changes from `before` to `after`."""

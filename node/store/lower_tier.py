@@ -14,7 +14,7 @@ from ...protocol.keys import DIGEST_BYTES
 
 if TYPE_CHECKING:
     from ...protocol.payload import Payload
-    from .tier import Tier
+    from .tier import Bytes, Tier
 
 # Each tier has its own concurrency limit, so a hung cloud cannot block disk reads. 16 reads keep an edge device's disk
 # busy, and a 1 Gbit/s WAN with 20 ms of latency holds 16 payloads of 151 KB in flight.
@@ -117,6 +117,18 @@ class LowerTier(Generic[_TierT]):
         counters.hits += 1
         counters.bytes_out += payload.nbytes
         return promote(payload, now() - started)
+
+    def accept(self, key: bytes, data: Bytes | None) -> Payload | None:
+        """Validate and count the result of a non-blocking read. If this returns None, `get` deals with the cause."""
+        try:
+            payload = None if data is None else payloads.parse(data, key)
+        except CorruptPayload:
+            return None
+        if payload is None or not self._is_servable(payload):
+            return None
+        self.counters.hits += 1
+        self.counters.bytes_out += payload.nbytes
+        return payload
 
     def is_inconclusive(self, key: bytes) -> bool:
         """Return whether a miss on `key` is inconclusive because its read is still running or would be shed."""

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
@@ -11,6 +14,15 @@ if TYPE_CHECKING:
     from .cloud.queue import Write
 
 Bytes = bytes | bytearray | memoryview
+LabelFilter: TypeAlias = Callable[[NDArray[np.uint64], NDArray[np.uint32]], NDArray[np.bool_]]
+"""Maps columns of write stamps and creation times to a mask."""
+
+SCAN_KEYS = 128
+
+
+def in_batches(keys: list[bytes]) -> Iterator[list[bytes]]:
+    """Split `keys` into batches that can be processed without stalling the event loop."""
+    return (keys[at : at + SCAN_KEYS] for at in range(0, len(keys), SCAN_KEYS))
 
 
 class Tier(Protocol):
@@ -152,11 +164,14 @@ class DiskTier(Tier, Protocol):
     def count_of(self, encoder: bytes) -> int:
         """Return the number of entries for an encoder digest."""
 
+    def size_of(self, key: bytes) -> int:
+        """Return the size of a payload without any I/O, or 0 if there is no such entry."""
+
     def label_of(self, key: bytes) -> Label | None:
         """Return the label of an entry without any I/O, or None if there is no such entry."""
 
     on_drop: Callable[[bytes], None] | None
-    """Called with the key of each entry that is lost, other than by `remove`."""
+    """Called with the key of each entry that is evicted or lost. It may also be called once a `remove` is applied."""
 
     @property
     def last_error(self) -> str | None:
@@ -180,11 +195,29 @@ class DiskTier(Tier, Protocol):
     def touch(self, key: bytes) -> None:
         """Record an access to `key` in any tier. Unknown keys are ignored."""
 
-    def ranked_keys(self) -> list[bytes]:
-        """Return the keys, most valuable first."""
+    @property
+    def index_bytes(self) -> int:
+        """The memory used by the index."""
 
-    def recent_accesses(self) -> Iterator[bytes]:
-        """Iterate over the keys of recent accesses, oldest first, including those from before a restart."""
+    def encoder_digests(self) -> list[bytes]:
+        """Return the digests of the encoders that have entries."""
+
+    def scan(
+        self, encoders: Collection[bytes] | None = None, select: LabelFilter | None = None
+    ) -> Iterator[list[bytes]]:
+        """Yield batches that include every matching key that stays stored. Other keys and repeats may occur too."""
+
+    def get_nowait(self, key: bytes) -> Bytes | None:
+        """Return the data for `key` if that needs no waiting. Otherwise return None, and leave any error to `get`."""
+
+    async def wait_for_backlog(self) -> None:
+        """Wait if many writes are pending. Bulk operations call this between batches."""
+
+    async def ranked_keys(self) -> Iterator[list[bytes]]:
+        """Return the keys in batches, most valuable first."""
+
+    async def recent_accesses(self) -> Iterator[list[bytes]]:
+        """Return the keys of recent accesses in batches, oldest first, including those from before a restart."""
 
     async def flush(self, key: bytes | None = None) -> bool:
         """Wait until all earlier puts and deletes are synced.

@@ -15,14 +15,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ...protocol.keys import DIGEST_BYTES
+from ...protocol.errors import CorruptPayload
+from ...protocol.payload import parse
 from ..eviction.policy import NO_HINTS, EvictionHints
 from .lower_tier import LowerTier
+from .sweeps import Sweep, SweepRunner
+from .tier import in_batches
 
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
@@ -35,8 +38,10 @@ if TYPE_CHECKING:
 # that entries arriving faster than they can be written do not delay all other writes.
 QUEUED_BYTES_MAX = 64 * 1024 * 1024
 
-# Yield to other requests after deleting this many of an encoder's entries. A 1 TB disk may hold six million.
-DELETE_BATCH_SIZE = 500
+# At startup, this many entries of an encoder are read in search of one that may be served.
+SAMPLES_MAX = 256
+# The eviction hint for the cost of a read from the page cache.
+CACHED_READ_S = 0.0001
 
 # Demotion at shutdown takes several rounds, because each round may evict other hot entries from disk.
 DEMOTE_ROUNDS_MAX = 4
@@ -45,9 +50,6 @@ DEMOTE_ROUNDS_MAX = 4
 ACCESS_BATCH_SIZE = 1000
 # Accesses beyond one batch per second are queued. Above this limit (9 MB), the oldest are dropped.
 PENDING_ACCESSES_MAX = 65_536
-
-# At startup, every key on disk is reported as a change. A batch of this size takes the journal about 1 ms.
-CHANGE_BATCH_SIZE = 500
 
 # Garbage collection can stall an SD card for a few hundred milliseconds.
 DISK_TIMEOUT_S = 0.5
@@ -65,6 +67,16 @@ def count_of(memory: MemoryStore, disk: DiskTier | None, encoder: bytes) -> int:
 def _notify_listeners(listeners: Iterable[Callable[[bytes], None]], key: bytes) -> None:
     for listener in listeners:
         listener(key)
+
+
+def _merge_tiers(in_memory: list[bytes], on_disk: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
+    """Yield the keys `in_memory` in batches, and then the batches `on_disk` without those keys."""
+    seen: set[bytes] = set()
+    for keys in in_batches(in_memory):
+        seen.update(keys)
+        yield keys
+    for keys in on_disk:
+        yield [key for key in keys if key not in seen]
 
 
 async def _await_or_default(request: Awaitable[_T], default: _U) -> _T | _U:
@@ -101,7 +113,10 @@ class TieredStore:
         self.memory = memory
         self._hour = hour
         self._doorkeeper = doorkeeper
-        self.disk = LowerTier(disk, is_servable) if disk is not None else None
+        self.sweeps = SweepRunner(self.wait_for_disk)
+        self._sweeps_hiding_shared_memory = 0
+        self._is_servable = is_servable
+        self.disk = LowerTier(disk, self._is_servable_from_disk) if disk is not None else None
         self.cloud = LowerTier(cloud, is_servable_from_cloud or is_servable) if cloud is not None else None
         self._cloud = cloud
         self._disk_readable = asyncio.Event()
@@ -110,12 +125,13 @@ class TieredStore:
         self._pending_accesses: dict[bytes, None] = {}  # Memory accesses not yet reported to the disk.
         # Bind these directly so that this class adds no overhead to a memory hit.
         self.get, self.peek, self.peek_many = memory.get, memory.peek, memory.peek_many
-        if self.disk is not None:
+        if disk is not None:
+            memory.add_overhead(lambda: disk.index_bytes)
             memory.on_evict = self._demote
             memory.accesses.on_flush = lambda keys: self._pending_accesses.update(dict.fromkeys(keys))
 
     def add_change_listener(self, listener: Callable[[bytes], None]) -> None:
-        """Register `listener` to be called with each key after it is added or removed."""
+        """Register `listener` to be called with each key that is added or removed, except those loaded at startup."""
         if (previous := self._on_change) is not None:
             listener = partial(_notify_listeners, (previous, listener))
         self._on_change = self.memory.on_change = listener
@@ -131,7 +147,7 @@ class TieredStore:
         """Stop serving lookups from disk until `enable_disk_reads` is called."""
         self._disk_readable.clear()
 
-    async def wait_disk_readable(self, timeout_s: float) -> bool:
+    async def wait_disk_readable(self, timeout_s: float | None) -> bool:
         """Wait until disk reads are enabled. Returns False on timeout."""
         try:
             await asyncio.wait_for(self._disk_readable.wait(), timeout_s)
@@ -139,14 +155,14 @@ class TieredStore:
             return False
         return True
 
-    async def enable_disk_reads(self) -> None:
-        """Start serving lookups from disk, and report its keys to the change listeners."""
+    def enable_disk_reads(self) -> None:
+        """Start serving lookups from disk."""
         self._disk_readable.set()
-        if self.disk is not None and self._on_change is not None:
-            for number, key in enumerate(self.disk.tier):
-                self._on_change(key)
-                if number % CHANGE_BATCH_SIZE == 0:
-                    await asyncio.sleep(0)
+
+    async def wait_for_disk(self) -> None:
+        """Wait if the disk has many pending writes. Bulk operations call this between batches."""
+        if self.disk is not None:
+            await self.disk.tier.wait_for_backlog()
 
     @property
     def used_bytes(self) -> int:
@@ -181,12 +197,25 @@ class TieredStore:
 
     def is_on_disk(self, key: bytes) -> bool:
         """Return whether `key` is on disk and disk reads are enabled."""
-        return self.disk is not None and self.is_disk_readable and key in self.disk.tier
+        return self.disk is not None and self.is_disk_readable and key in self.disk.tier and not self.is_hidden(key)
+
+    def is_hidden(self, key: bytes) -> bool:
+        """Return whether `key` is still stored, but a sweep is going to delete it."""
+        return bool(self.sweeps.active) and (label := self.label_of(key)) is not None and self.sweeps.hides(key, label)
+
+    def _is_servable_from_disk(self, payload: Payload) -> bool:
+        return self._is_servable(payload) and not self.is_hidden(payload.key.packed)
+
+    def size_of(self, key: bytes) -> int:
+        """Return the size of a payload without any I/O, or 0 if there is no such entry."""
+        if (cached := self.memory.peek(key)) is not None:
+            return cached.nbytes
+        return 0 if self.disk is None else self.disk.tier.size_of(key)
 
     def label_of(self, key: bytes) -> Label | None:
-        """Return the label of an entry in memory or on disk without any I/O, or None if there is no such entry."""
-        if (cached := self.memory.peek(key)) is not None:
-            return cached.label
+        """Return the label of a local entry, even a hidden one, or None if there is no such entry. This does no I/O."""
+        if (label := self.memory.label_of(key)) is not None:
+            return label
         return None if self.disk is None else self.disk.tier.label_of(key)
 
     def is_disk_miss_inconclusive(self, key: bytes) -> bool:
@@ -213,12 +242,25 @@ class TieredStore:
 
     # Reads and promotion
 
+    def get_from_disk_nowait(self, key: bytes, hints: EvictionHints = NO_HINTS, promote: bool = True) -> Payload | None:
+        """Return a disk hit from the page cache without blocking, or None if `get_from_disk` must decide."""
+        if self.disk is None or not self.is_disk_readable:
+            return None
+        if (payload := self.disk.accept(key, self.disk.tier.get_nowait(key))) is None:
+            return None
+        if promote:
+            return self._promote_from_disk(hints, payload, CACHED_READ_S)
+        self.disk.tier.touch(key)
+        return payload
+
     async def get_from_disk(
         self, key: bytes, timeout_s: float = DISK_TIMEOUT_S, hints: EvictionHints = NO_HINTS
     ) -> Payload | None:
         """Read `key` from disk and promote it to memory. Returns None on a miss, an error or a timeout."""
         if self.disk is None or not self.is_on_disk(key):
             return None
+        if (payload := self.get_from_disk_nowait(key, hints)) is not None:
+            return payload
         payload = await self.disk.get(key, timeout_s, partial(self._promote_from_disk, hints))
         return payload or self.memory.peek(key)  # A put cancels the read that it overtakes.
 
@@ -300,6 +342,10 @@ class TieredStore:
             is_durable: Write to disk even if the `Doorkeeper` would defer the write.
         """
         key = payload.key.packed
+        if self.sweeps.active:
+            if self.is_hidden(key):
+                self._remove_local(key, "forgotten")
+            self.sweeps.exempt(key, payload.label)
         cached = self.memory.peek(key)
         if cached is not None and cached.checksum == payload.checksum:
             self.memory.touch(key)  # The lower tiers already have the same bytes.
@@ -326,6 +372,8 @@ class TieredStore:
         assert self.disk is not None
         is_admitted = self._doorkeeper is None or payload.key.packed in self._pending_accesses
         if is_admitted and payload.key.packed not in self.disk.tier:
+            if self.sweeps.hides(payload.key.packed, payload.label):
+                return
             self.disk.counters.demotions += 1
             # Copy the data. A queued view would pin the arena slot, so the eviction would free nothing and cause
             # another.
@@ -391,13 +439,17 @@ class TieredStore:
         The memory tier counts the removal under `reason`. The cloud is shared, so only the node that received the
         client's request calls `remove_from_cloud`.
         """
+        was_present = self._remove_local(key, reason)
+        self.cancel_transfers_for(key)
+        return was_present
+
+    def _remove_local(self, key: bytes, reason: str) -> bool:
         was_present = self.memory.remove(key, reason)
         if self.disk is not None:
             self.disk.invalidate_reads(key)
             was_present |= self.disk.tier.remove(key)
             if self._on_change is not None:
                 self._on_change(key)
-        self.cancel_transfers_for(key)
         return was_present
 
     def remove_image(self, digest: bytes) -> int:
@@ -443,53 +495,113 @@ class TieredStore:
         The disk index has only encoder digests, so only encoders in `known` are deleted there. `is_servable` rejects
         the remaining entries when they are read.
         """
-        outdated = {identity.digest for identity in known if not is_current(identity)}
-        stale = {payload.key.packed: None for payload in self.memory if not is_current(payload.key.encoder)}
-        if self.disk is not None:
-            stale.update((key, None) for key in self.disk.tier if key[DIGEST_BYTES:] in outdated)
-        return sum(self.remove(key, "version") for key in stale)
+        identities = (*known, *self.memory.identities.values())
+        outdated = frozenset(identity.digest for identity in identities if not is_current(identity))
+        return self.sweep(Sweep(encoders=outdated, reason="version"))
 
     async def remove_encoder(self, encoder: bytes) -> int:
         """Delete all local entries for an encoder digest and return their number."""
-        deleted = 0
-        for number, key in enumerate([key for key in self.keys() if key[DIGEST_BYTES:] == encoder], start=1):
-            deleted += self.remove(key)
-            if number % DELETE_BATCH_SIZE == 0:
-                await asyncio.sleep(0)
-        return deleted
+        return self.sweep(Sweep(encoders=frozenset([encoder]), must_finish=True))
+
+    def sweep(self, sweep: Sweep) -> int:
+        """Hide the entries that `sweep` selects, start deleting them and return their number.
+
+        If the sweep continues in the background, the number is estimated from the entry counts of its encoders.
+        """
+        estimate = sum(map(self.count_of, sweep.encoders or ()))
+        is_needed = estimate or sweep.encoders is None
+        self.sweeps.start(sweep, self._sweep_steps(sweep) if is_needed else iter(()))
+        self.memory.hide_from_clients(self._sweeps_hiding_shared_memory > 0)
+        return sweep.dropped if sweep.done.is_set() else max(sweep.dropped, estimate)
+
+    def _sweep_steps(self, sweep: Sweep) -> Iterator[int]:
+        """Sweep the memory tier and then the disk. Hidden entries never move between them, so none can escape."""
+        if sweep.encoders is None or any(map(self.memory.count_of, sweep.encoders)):
+            self.memory.hidden_by.append(sweep.selects)
+            self._sweeps_hiding_shared_memory += sweep.hides_shared_memory
+            yield from (self._sweep_batch(sweep, keys) for keys in in_batches(self.memory.keys()))
+            self.memory.hidden_by.remove(sweep.selects)
+            self._sweeps_hiding_shared_memory -= sweep.hides_shared_memory
+            self.memory.hide_from_clients(self._sweeps_hiding_shared_memory > 0)
+        if self.disk is not None:
+            yield from (self._sweep_batch(sweep, keys) for keys in self.disk.tier.scan(sweep.encoders, sweep.prefilter))
+
+    def _sweep_batch(self, sweep: Sweep, keys: list[bytes]) -> int:
+        for key in keys:
+            if (label := self.label_of(key)) is not None and sweep.selects(key, label):
+                sweep.dropped += self.remove(key, sweep.reason)
+        return len(keys)
 
     # Whole-store operations
 
     def keys(self) -> list[bytes]:
-        """Return all local keys, starting with those in memory."""
-        keys = {payload.key.packed: None for payload in self.memory}
-        if self.disk is not None:
-            keys.update(dict.fromkeys(self.disk.tier))
-        return list(keys)
+        """Return all local keys, starting with those in memory. This blocks, so a node uses `scan_keys` instead."""
+        keys = dict.fromkeys(chain(self.memory.keys(), self.disk.tier if self.disk is not None else ()))
+        return [key for key in keys if not self.is_hidden(key)]
 
-    def ranked_keys(self) -> list[bytes]:
-        """Return all local keys, most valuable first."""
-        keys = dict.fromkeys(self.memory.ranked_keys())
-        if self.disk is not None:
-            keys.update(dict.fromkeys(self.disk.tier.ranked_keys()))
-        return list(keys)
+    def scan_keys(self, encoder: bytes | None = None) -> Iterator[list[bytes]]:
+        """Yield all local keys, or those of an encoder digest, in small batches that start with the memory tier.
+
+        The store may change between batches. Batches may be empty, repeat keys or include keys that were just deleted.
+        """
+        on_disk = () if self.disk is None else self.disk.tier.scan(None if encoder is None else [encoder])
+        for keys in _merge_tiers(self.memory.keys(), on_disk):
+            yield keys if encoder is None else [key for key in keys if key.endswith(encoder)]
+
+    async def ranked_keys(self) -> Iterator[list[bytes]]:
+        """Return all local keys in small batches, most valuable first."""
+        in_memory = self.memory.ranked_keys()
+        return _merge_tiers(in_memory, () if self.disk is None else await self.disk.tier.ranked_keys())
 
     async def read(self, key: bytes) -> Payload | None:
         """Return a payload from memory or disk, or None, without recording an access or promoting it."""
         if (cached := self.memory.peek(key)) is not None or self.disk is None or key not in self.disk.tier:
             return cached
-        return await self.disk.get(key, DISK_TIMEOUT_S, lambda payload, elapsed_s: payload)
+        if (payload := self.disk.accept(key, self.disk.tier.get_nowait(key))) is None:
+            return await self.disk.get(key, DISK_TIMEOUT_S, lambda payload, elapsed_s: payload)
+        return payload
+
+    async def read_many(self, keys: Sequence[bytes]) -> list[memoryview | None]:
+        """Return the serialized payload or None for each key, without parsing, promoting or recording accesses."""
+        found: list[memoryview | None] = []
+        for key in keys:
+            if (cached := self.memory.peek(key)) is not None:
+                found.append(cached.data)
+            else:
+                found.append(
+                    await self._read_record(key) if self.is_disk_readable and not self.is_hidden(key) else None
+                )
+        return found
+
+    async def _read_record(self, key: bytes) -> memoryview | None:
+        if self.disk is None:
+            return None
+        if (data := self.disk.tier.get_nowait(key)) is None:
+            with contextlib.suppress(CorruptPayload, OSError):
+                data = await self.disk.tier.get(key)
+        return None if data is None else memoryview(data)
 
     async def sample_per_encoder(self) -> AsyncIterator[Payload]:
         """Yield one payload per encoder on disk. After a restart, these may be the only record of an encoder."""
-        seen: set[bytes] = set()
-        for key in self.disk.tier if self.disk is not None else ():
-            if key[DIGEST_BYTES:] not in seen and (payload := await self.read(key)) is not None:
-                seen.add(key[DIGEST_BYTES:])
+        for encoder in self.disk.tier.encoder_digests() if self.disk is not None else ():
+            if (payload := await self._sample(encoder)) is not None:
                 yield payload
+
+    async def _sample(self, encoder: bytes) -> Payload | None:
+        """Return a payload of an encoder on disk. After `SAMPLES_MAX` invalid ones, settle for any that is intact."""
+        assert self.disk is not None
+        keys = (key for keys in self.disk.tier.scan([encoder]) for key in keys if key.endswith(encoder))
+        for key in islice(keys, SAMPLES_MAX):
+            if (payload := await self.read(key)) is not None:
+                return payload
+        for key in keys:
+            with contextlib.suppress(CorruptPayload):
+                return parse(await self._read_record(key) or b"", key)
+        return None
 
     async def close(self) -> None:
         """Flush pending writes and close the disk and cloud tiers."""
+        await self.sweeps.close()
         for _, lower in self.lower_tiers:
             await lower.close()
 

@@ -7,12 +7,13 @@ therefore idle half the time, and a request waits for at most one such read.
 from __future__ import annotations
 
 import asyncio
+from itertools import chain
 from typing import TYPE_CHECKING
+
+from .tier import SCAN_KEYS
 
 if TYPE_CHECKING:
     from .tiered_store import TieredStore
-
-REPLAY_BATCH_SIZE = 256
 
 
 async def warm_memory(store: TieredStore) -> int:
@@ -23,7 +24,9 @@ async def warm_memory(store: TieredStore) -> int:
     loop = asyncio.get_running_loop()
     await disk.ready()
     loaded = 0
-    for key in disk.ranked_keys():
+    for count, key in enumerate(chain.from_iterable(await disk.ranked_keys()), start=1):
+        if count % SCAN_KEYS == 0:
+            await asyncio.sleep(0)
         if key in memory or key not in disk:
             continue
         started = loop.time()
@@ -37,8 +40,8 @@ async def warm_memory(store: TieredStore) -> int:
         if memory.evictions > evictions:  # No hole was large enough. Loading more would evict more valuable entries.
             break
         await asyncio.sleep(loop.time() - started)
-    for count, key in enumerate(disk.recent_accesses()):
-        memory.touch(key)
-        if count % REPLAY_BATCH_SIZE == 0:
-            await asyncio.sleep(0)
+    for keys in await disk.recent_accesses():
+        for key in keys:
+            memory.touch(key)
+        await asyncio.sleep(0)
     return loaded

@@ -65,6 +65,11 @@ class Retention:
             return True
         return self.now() - created_s >= self.max_age_s - 2 * self.sweep_every_s
 
+    def oldest_valid_s(self) -> float:
+        """Return a creation time after which no entry has expired yet. Requires an age limit."""
+        assert self.max_age_s is not None
+        return max(self._valid_from_s, self.now() - self.max_age_s + 2 * self.sweep_every_s)
+
     def is_postdated(self, created_s: int) -> bool:
         """Return whether an entry claims to be from the future, so that its age is unknown."""
         return self.max_age_s is not None and created_s > self.now() + self.sweep_every_s

@@ -5,17 +5,23 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from ...protocol.keys import DIGEST_BYTES
-from .write_order import is_clear
+import numpy as np
+
+from ...protocol.keys import DIGEST_BYTES, FeatureKey
+from ..store.sweeps import Sweep
+from .stamps import WRITER_MASK
+from .write_order import clear_name, is_clear
 
 if TYPE_CHECKING:
+    from ...protocol.payload import Label
+    from ..store.tier import DiskTier
     from ..store.tiered_store import TieredStore
     from .admission import ValidityChecker
 
-SLICE_KEYS = 500
+TOMBSTONE_BYTES = 56  # A row of 44 bytes, and an allowance for the heap fragmentation that growing buckets cause.
+EXPIRY_SWEEPS_MAX = 8  # Sweeps overlap, so that a long one on disk does not delay expiry in memory.
 CLOCK_CHECK_S = 1.0  # How soon expiry notices that the clock has jumped.
 
 _log = logging.getLogger(__name__)
@@ -26,11 +32,19 @@ class Sweeper:
 
     def __init__(self, validity: ValidityChecker, store: TieredStore) -> None:
         self.is_disk_checked = store.disk is None
-        """Whether the entries that the previous process left on disk have been validated."""
+        """Whether the entries that the previous process left on disk have been validated or hidden."""
         self._validity = validity
         self._order = validity.order
         self._store = store
         self._distrusted_below = 0
+        self._startup_sweep: Sweep | None = None
+        store.memory.add_overhead(lambda: TOMBSTONE_BYTES * (len(self._order.tombstones) + len(self._order.outbox)))
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether all entries that discarded tombstones may have superseded are deleted, rather than just hidden."""
+        sweeps = self._store.sweeps.active
+        return self.is_disk_checked and not any(sweep.must_finish or sweep is self._startup_sweep for sweep in sweeps)
 
     def drop_outdated(self) -> int:
         """Drop the entries of outdated encoder versions, and return their number."""
@@ -38,6 +52,13 @@ class Sweeper:
 
     def drop_superseded(self, name: bytes) -> int:
         """Drop the entries under `name` that are older than their tombstones, and return their number."""
+        if is_clear(name):
+            stamp = self._order.tombstones.get(name)
+            in_memory = [
+                each.digest for each in self._store.memory.identities.values() if clear_name(each.name) == name
+            ]
+            encoders = frozenset([*in_memory, *self._order.encoders_under(name)])
+            return self._store.sweep(Sweep(lambda key, label: label.stamp < stamp, encoders))
         return sum(self._store.remove(key) for key in self._keys_under(name) if self._is_superseded(key))
 
     def highest_stamp(self, name: bytes) -> int:
@@ -52,7 +73,7 @@ class Sweeper:
         """
         self._distrusted_below = max(self._distrusted_below, below)
         self._store.cancel_transfers()
-        self._drop_below(below, self._store.keys())
+        self._drop_below(below, exempt=set())
 
     async def check_disk(self) -> None:
         """Drop the invalid entries that the previous process left on disk, and restore lost tombstones of puts.
@@ -64,45 +85,81 @@ class Sweeper:
         if disk.last_error is not None and not len(disk):
             return
         if self._distrusted_below:  # Entries in memory arrived later.
-            self._drop_below(self._distrusted_below, [key for key in disk if key not in self._store.memory])
+            self._drop_below(self._distrusted_below, exempt=set(self._store.memory.keys()))
         self.drop_outdated()
-        for number, key in enumerate(disk, start=1):
-            if (label := disk.label_of(key)) is None:
-                continue
-            stamp = order.stamp_of_packed(key)
-            is_expired = retention.is_expired(label.created_s) or retention.is_postdated(label.created_s)
-            if label.stamp < stamp or is_expired:
-                self._store.remove(key, "expired" if is_expired else "forgotten")
-            elif label.stamp > max(stamp, order.horizon) and not order.progress.applied.covers(label.stamp):
-                order.add_to_outbox(order.record([(key, label.stamp)]))  # A power cut lost this put's tombstone.
-            if number % SLICE_KEYS == 0:
-                await asyncio.sleep(0)
+        for encoder in self._validity.versions.registry.known():
+            order.stamp_of(FeatureKey(bytes(DIGEST_BYTES), encoder))  # Clears count only for encoders seen here.
+        if retention.max_age_s is not None:
+            self._expire(includes_postdated=True)
+        if len(order.tombstones):
+            self._startup_sweep = Sweep(
+                lambda key, label: label.stamp < order.stamp_of_packed(key), hides_shared_memory=False
+            )
+            self._store.sweep(self._startup_sweep)
+        await self._restore_tombstones(disk)
         self.is_disk_checked = True
+
+    async def _restore_tombstones(self, disk: DiskTier) -> None:
+        """Record the tombstones of stored puts that a power cut has lost."""
+        order, applied = self._order, self._order.progress.applied
+        known = np.full(WRITER_MASK + 1, max(applied.floor, order.horizon), np.uint64)
+        for stamp in applied:
+            known[stamp & WRITER_MASK] = max(stamp, applied.floor, order.horizon)
+        for keys in disk.scan(select=lambda stamps, _: stamps > known[stamps & np.uint64(WRITER_MASK)]):
+            for key in keys:
+                if (label := disk.label_of(key)) is None or applied.covers(label.stamp):
+                    continue
+                if label.stamp > max(order.stamp_of_packed(key), order.horizon) and not self._store.is_hidden(key):
+                    order.add_to_outbox(order.record([(key, label.stamp)]))
+            await asyncio.sleep(0)
 
     async def expire_forever(self) -> None:
         """Drop entries before they reach the age limit. Returns immediately if there is no limit."""
         retention, swept_at = self._validity.retention, -math.inf
+        running: list[Sweep] = []
         while retention.max_age_s is not None:
             await asyncio.sleep(min(retention.sweep_every_s / 2, CLOCK_CHECK_S))
             if retention.now() - swept_at < retention.sweep_every_s:
                 continue
             swept_at = retention.now()
-            for number, key in enumerate(self._store.keys(), start=1):
-                if (label := self._store.label_of(key)) is not None and retention.is_expired(label.created_s):
-                    self._store.remove(key, "expired")
-                if number % SLICE_KEYS == 0:
-                    await asyncio.sleep(0)
+            if len(running := [sweep for sweep in running if not sweep.done.is_set()]) >= EXPIRY_SWEEPS_MAX:
+                await running[0].done.wait()
+            running.append(self._expire())
+
+    def _expire(self, *, includes_postdated: bool = False) -> Sweep:
+        """Start a sweep of the entries that have expired by now and, optionally, of those dated in the future."""
+        retention = self._validity.retention
+        oldest_s = retention.oldest_valid_s()
+        newest_s = retention.now() + retention.sweep_every_s if includes_postdated else math.inf
+
+        def is_expired(key: bytes, label: Label) -> bool:
+            return retention.is_expired(label.created_s) or (
+                includes_postdated and retention.is_postdated(label.created_s)
+            )
+
+        sweep = Sweep(
+            is_expired,
+            prefilter=lambda _, created_s: (created_s <= oldest_s) | (created_s > newest_s),
+            reason="expired",
+            hides_shared_memory=False,  # Entries expire early enough for the sweep to reach them.
+        )
+        self._store.sweep(sweep)
+        return sweep
 
     async def trim(self) -> None:
-        """Bring the tombstone table back within its limit."""
+        """Bring the tombstone table back within its limit. A tombstone must outlive the entries that it hides."""
         while self._order.needs_trim:
+            await self._wait_for_deletes()
             for _ in self._order.trim():
                 await asyncio.sleep(0)
+                await self._wait_for_deletes()
+
+    async def _wait_for_deletes(self) -> None:
+        while sweep := next((each for each in self._store.sweeps.active if each.reason == "forgotten"), None):
+            await sweep.done.wait()
 
     def _keys_under(self, name: bytes) -> list[bytes]:
-        """Return the keys that a tombstone for `name` could cover: one key, an image's keys, or all for a clear."""
-        if is_clear(name):
-            return self._store.keys()
+        """Return the keys that a tombstone for a key or an image could cover."""
         return self._store.keys_of_image(name) if len(name) == DIGEST_BYTES else [name]
 
     def _is_superseded(self, key: bytes) -> bool:
@@ -112,12 +169,23 @@ class Sweeper:
         label = self._store.label_of(key)
         return label is not None and label.stamp < self._order.stamp_of_packed(key)
 
-    def _drop_below(self, stamp: int, keys: Iterable[bytes]) -> None:
-        """Drop the `keys` whose write stamp is below `stamp`, and log a warning if there were any."""
-        older = [key for key in keys if (label := self._store.label_of(key)) is not None and label.stamp < stamp]
-        if dropped := sum(map(self._store.remove, older)):
-            _log.warning(
-                "%d stored features are not trusted and were dropped: while this node was away, it missed deletes or "
-                "overwrites whose tombstones the cluster has since discarded",
-                dropped,
+    def _drop_below(self, stamp: int, exempt: set[bytes]) -> None:
+        """Drop the entries whose write stamp is below `stamp`, and log a warning if there were any."""
+        self._store.sweep(
+            Sweep(
+                lambda key, label: label.stamp < stamp,
+                prefilter=lambda stamps, _: stamps < stamp,
+                must_finish=True,
+                exempt=exempt,
+                on_done=_warn_of_distrust,
             )
+        )
+
+
+def _warn_of_distrust(dropped: int) -> None:
+    if dropped:
+        _log.warning(
+            "%d stored features are not trusted and were dropped: while this node was away, it missed deletes or "
+            "overwrites whose tombstones the cluster has since discarded",
+            dropped,
+        )

@@ -109,6 +109,10 @@ class WriteOrder:
         get, cleared = self.tombstones.get, self._clear_names.get(key[DIGEST_BYTES:])
         return max(get(key), get(key[:DIGEST_BYTES]), get(cleared) if cleared else 0)
 
+    def encoders_under(self, name: bytes) -> list[bytes]:
+        """Return the digests of the encoders that a clear of `name` covers, among those that `stamp_of` has seen."""
+        return [encoder for encoder, cleared in self._clear_names.items() if cleared == name]
+
     def allows(self, payload: Payload) -> bool:
         """Return whether no known write supersedes `payload`."""
         return payload.stamp >= self.stamp_of(payload.key)

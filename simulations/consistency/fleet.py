@@ -8,7 +8,6 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
-from ...node.eviction.lru import LRU
 from ...node.store.cloud.cloud_tier import CloudTier
 from ...node.store.cloud.object_backend import ObjectBackend
 from ...node.store.cloud.queue import REMOVALS_MAX, WriteQueue
@@ -71,7 +70,7 @@ class Fleet:
 
     def _create_disk(self, index: int) -> DiskStore:
         directory, now = self.directories[index, "features"], asyncio.get_running_loop().time
-        disk = DiskStore(lambda: directory, DISK_BYTES, LRU, threads=InlineExecutor(), entries_max=10_000, now=now)
+        disk = DiskStore(lambda: directory, DISK_BYTES, threads=InlineExecutor(), entries_max=10_000, now=now)
         disk.start()
         return disk
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 
+from ...node.store.tier import LabelFilter, in_batches
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import Label, read_label
 from .devices import DeviceProfile
@@ -41,6 +42,10 @@ class PayloadTable:
             return None
         self.touch(key)
         return b"".join(parts)
+
+    def size_of(self, key: bytes) -> int:
+        """Return the size of a payload without any I/O, or 0 if there is no such entry."""
+        return sum(map(len, self._parts.get(key, ())))
 
     def label_of(self, key: bytes) -> Label | None:
         """Return the label from the payload's header without counting an access, or None if `key` is absent."""
@@ -88,6 +93,7 @@ class ModeledDisk:
         self.capacity_bytes = capacity_bytes
         self.queued_bytes = 0
         self.evictions = 0
+        self.index_bytes = 0
         self.written_bytes = 0
         self.last_error: str | None = None
         self.on_drop: Callable[[bytes], None] | None = None
@@ -171,13 +177,33 @@ class ModeledDisk:
         """Mark `key` as recently used."""
         self._payloads.touch(key)
 
-    def ranked_keys(self) -> list[bytes]:
-        """Return the keys from most to least recently used."""
-        return list(self._payloads)[::-1]
+    def size_of(self, key: bytes) -> int:
+        """Return the size of a payload without any I/O, or 0 if there is no such entry."""
+        return self._payloads.size_of(key)
 
-    def recent_accesses(self) -> Iterator[bytes]:
-        """Iterate over the keys from least to most recently used."""
-        return iter(list(self._payloads))
+    def encoder_digests(self) -> list[bytes]:
+        """Return the digests of the encoders that have entries."""
+        return list(dict.fromkeys(key[DIGEST_BYTES:] for key in self._payloads))
+
+    def scan(
+        self, encoders: Collection[bytes] | None = None, select: LabelFilter | None = None
+    ) -> Iterator[list[bytes]]:
+        """Return all keys in batches. The filters are only hints."""
+        return in_batches(list(self._payloads))
+
+    def get_nowait(self, key: bytes) -> None:
+        """Return None, because the page cache is not modeled."""
+
+    async def wait_for_backlog(self) -> None:
+        """Return immediately, because writes are applied at once."""
+
+    async def ranked_keys(self) -> Iterator[list[bytes]]:
+        """Return the keys in batches, from most to least recently used."""
+        return in_batches(list(self._payloads)[::-1])
+
+    async def recent_accesses(self) -> Iterator[list[bytes]]:
+        """Return the keys in batches, from least to most recently used."""
+        return self.scan()
 
     async def flush(self, key: bytes | None = None) -> bool:
         """Wait for pending writes. Return False if `key` is given and is not stored."""

@@ -30,6 +30,11 @@ class MemoryFile:
         self._directory.raise_read_error()
         return bytes(self.content[offset : offset + nbytes])
 
+    def read_nowait(self, nbytes: int, offset: int) -> memoryview | None:
+        """Treat a file as page-cached while it has unsynced writes, so that simulations take both read paths."""
+        is_cached = self.unsynced and self._directory.read_error is None
+        return memoryview(self.read(nbytes, offset)) if is_cached else None
+
     def write(self, parts: Sequence[bytes | memoryview], offset: int) -> None:
         """Write the concatenated `parts` at `offset`. The data is not durable until `sync` is called."""
         self._directory.raise_write_error()

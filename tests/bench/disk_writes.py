@@ -12,7 +12,6 @@ import argparse
 import asyncio
 import logging
 
-from edgecache.node.eviction.s3_fifo import S3FIFO
 from edgecache.node.store.disk.disk_store import DiskStore
 from edgecache.node.store.disk.executors import InlineExecutor
 from edgecache.protocol.keys import FeatureKey, digest_of
@@ -32,7 +31,6 @@ async def _written(seconds: int, again_every: int, *, spares_disk: bool) -> int:
         made = DiskStore(
             MemoryDirectory,
             DISK_BYTES,
-            lambda: S3FIFO(DISK_BYTES),
             threads=InlineExecutor(),
             entries_max=100_000,
             now=now,

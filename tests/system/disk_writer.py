@@ -12,7 +12,6 @@ import sys
 from hashlib import sha512
 from pathlib import Path
 
-from edgecache.node.eviction.lru import LRU
 from edgecache.node.store.disk.disk_store import READS_MAX, DiskStore
 from edgecache.node.store.disk.executors import ThreadedExecutor
 from edgecache.node.store.disk.files import RealDirectory
@@ -42,7 +41,7 @@ def generation_of(number: int, found: memoryview) -> int | None:
 def store_in(path: Path) -> DiskStore:
     """Create a store in `path` without starting it."""
     return DiskStore(
-        lambda: RealDirectory(path), CAPACITY_BYTES, LRU, threads=ThreadedExecutor(READS_MAX), entries_max=10_000
+        lambda: RealDirectory(path), CAPACITY_BYTES, threads=ThreadedExecutor(READS_MAX), entries_max=10_000
     )
 
 

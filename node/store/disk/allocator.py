@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from .index import DiskIndex, Entry
+from .index import DiskIndex
 from .records import HEADER_BYTES
 from .segments import SegmentFiles, Write
 from .slots import Segment, SlotLocation, slot_bytes_for
@@ -14,6 +15,9 @@ from .slots import Segment, SlotLocation, slot_bytes_for
 if TYPE_CHECKING:
     from .executors import DiskExecutor
 
+
+EVICTIONS_PER_YIELD = 64  # One large entry may displace thousands of small ones.
+MOVES_PER_SYNC = 1024
 
 GROW = "grow"
 """The action reported to `on_error` when a segment cannot be created."""
@@ -57,13 +61,12 @@ class SlotAllocator:
         self._stats = stats
         self._on_error = on_error
         self._on_deleted = on_deleted
+        self._eviction_steps = 0
         self.quarantined_bytes = files.quarantined_bytes()
         """The size of the quarantined segment file."""
 
-    async def allocate(
-        self, key: bytes, data_bytes: int, writes: Sequence[Write], *, can_grow: bool
-    ) -> SlotLocation | None:
-        """Reserve a slot for `key`, creating a segment, draining one or evicting entries if none is free.
+    async def allocate(self, data_bytes: int, writes: Sequence[Write], *, can_grow: bool) -> SlotLocation | None:
+        """Reserve a slot, creating a segment, draining one or evicting entries if none is free.
 
         Segments targeted by the current batch, `writes`, are never drained. Unless `can_grow` is set, a segment is
         created only after one has been drained. Returns None if no slot is available and there is nothing left to
@@ -72,8 +75,8 @@ class SlotAllocator:
         slots = self._index.slots
         slot_bytes = slot_bytes_for(HEADER_BYTES + data_bytes)
         while True:
-            if self._index.has_space:
-                if (location := slots.reserve(slot_bytes, key)) is not None:
+            if len(self._index.entries) + len(writes) < self._index.limits.entries_max:
+                if (location := slots.reserve(slot_bytes)) is not None:
                     return location
                 segment = slots.next_segment(slot_bytes, self.quarantined_bytes)
                 if segment is not None and can_grow:
@@ -84,10 +87,13 @@ class SlotAllocator:
                 ) is not None and await self._drain(drainable):
                     can_grow = True  # Deleting the drained segment freed disk space.
                     continue
-                if (location := slots.reserve_larger(slot_bytes, key)) is not None:
+                if (location := slots.reserve_larger(slot_bytes)) is not None:
                     return location
             if not self._index.evict():
                 return None
+            self._eviction_steps += 1
+            if self._eviction_steps % EVICTIONS_PER_YIELD == 0:
+                await asyncio.sleep(0)
 
     async def _create(self, segment: Segment) -> bool:
         """Create a segment file, or skip its number if the name is taken. Returns False on a disk error."""
@@ -104,45 +110,48 @@ class SlotAllocator:
 
     async def _drain(self, number: int) -> bool:
         """Move a segment's entries to other segments and delete it. Returns False on a disk error."""
-        slots = self._index.slots
-        moved: list[tuple[bytes, Entry, SlotLocation]] = []
-        writes: list[Write] = []
-        to_sync: set[int] = set()
+        rows = self._index.rows_in(number)
         try:
-            for location, key in slots.occupants(number):
-                entry = self._index.entries.get(key)
-                if entry is None:
-                    continue
-                if entry.location != location:  # The replacement must be durable before this old record is deleted.
-                    to_sync.add(entry.location.segment)
-                    continue
-                data = await self._threads.write(self._files.read, location, key, entry.sequence, entry.data_bytes)
+            for at in range(0, len(rows), MOVES_PER_SYNC):
+                await self._move_out(number, rows[at : at + MOVES_PER_SYNC].tolist())
+            # A replacement must be durable before its old record is deleted.
+            await self._threads.write(self._files.sync, self._index.segments_replacing(number))
+        except OSError as error:
+            self._on_error("be written to", error)
+            return False
+        return await self._delete(number)
+
+    async def _move_out(self, number: int, rows: list[int]) -> None:
+        """Durably move the entries in `rows` out of segment `number`. Raises `OSError` on failure."""
+        slots, entries = self._index.slots, self._index.entries
+        writes: list[Write] = []
+        try:
+            for row in rows:
+                key, entry = entries.key_at(row), entries.entry_at(row)
+                data = await self._threads.write(self._files.read, key, entry)
                 if data is None:
                     self._stats.corrupt += 1
                     self._index.drop(key)
                     continue
-                target = slots.reserve(slots.layout(number).slot_bytes, key, exclude=number)
+                target = slots.reserve(slots.layout(number).slot_bytes, exclude=number)
                 assert target is not None, "find_drainable counted the free slots"
-                moved.append((key, entry, target))
                 writes.append(Write(target, entry.sequence, key, data))
-            reused = self._index.cancel_erasure(target for _, _, target in moved)
+            reused = self._index.cancel_erasure(write.location for write in writes)
             await self._threads.write(self._files.write, writes, (), reused)
-            await self._threads.write(self._files.sync, to_sync | {target.segment for _, _, target in moved})
-        except OSError as error:
-            self._on_error("be written to", error)
-            self._index.release(target for _, _, target in moved)
-            return False
-        for key, _, target in moved:
-            self._index.move(key, target)
-        self._stats.moved += len(moved)
-        return await self._delete(number)
+            await self._threads.write(self._files.sync, {write.location.segment for write in writes})
+        except OSError:
+            self._index.release(write.location for write in writes)
+            raise
+        for write in writes:
+            self._index.move(write.key, write.location)
+        self._stats.moved += len(writes)
 
     async def _delete(self, number: int) -> bool:
         """Zero a drained segment and delete it. Returns False on a disk error.
 
         Unlinking alone would leave copies that no later delete can reach.
         """
-        used = [location for location, _ in self._index.slots.occupants(number)]
+        used = self._index.slots.occupied(number)
         used += [location for location in self._index.to_zero if location.segment == number]
         try:
             await self._threads.write(self._files.zero, used)

@@ -3,7 +3,7 @@
     put     Queues the entry, which is immediately visible to reads.
     batch   After 0.1 s or 8 MiB, slots are allocated, evicting if necessary, and one thread writes the entries.
     sync    After 2 s, or immediately on `flush`, the entries are made durable.
-    get     Performs one read on a thread pool. An entry that fails its checksum is deleted.
+    get     Performs one read on a thread pool, unless it is page-cached. A corrupt entry is deleted.
 
 Written entries survive kill -9, and synced entries survive a power cut. Updates are copy-on-write: the old record
 remains until its replacement is synced, so a restart finds one or the other. A delete is written with the next batch
@@ -25,29 +25,36 @@ import contextlib
 import errno
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import xxhash
 
+from ....common.tasks import INLINE_BYTES_MAX
 from ....protocol.errors import CorruptPayload
+from ....protocol.keys import DIGEST_BYTES
 from ....protocol.payload import Label, read_label
+from ..tier import LabelFilter, in_batches
 from .allocator import GROW, DiskStats, SlotAllocator
+from .entry_table import Entry
 from .history import ACCESS_BYTES_MAX
-from .index import DiskIndex, Entry
+from .index import DiskIndex, IndexLimits
 from .queue import PutQueue
 from .records import HEADER_BYTES
-from .segments import ScannedRecord, SegmentFiles, Write, is_disk_full, select_newest
-from .slots import SEGMENT_HEADER_BYTES, Segment, SlotLocation, segment_bytes_for, slot_bytes_for
+from .recovery import recover
+from .segments import SegmentFiles, Write, is_disk_full
+from .slots import SEGMENT_HEADER_BYTES, segment_bytes_for, slot_bytes_for
 
 if TYPE_CHECKING:
-    from ...eviction.policy import EvictionPolicy
     from .executors import DiskExecutor
     from .files import Directory
 
 BATCH_S = 0.1
 BATCH_BYTES = 8 * 1024 * 1024
+BATCH_WRITES = 256  # The bookkeeping for a batch blocks the event loop.
+BACKLOG_MAX = 2048  # Bulk operations pause while more writes than this are queued, or more slots await zeroing.
 SYNC_S = 2.0
 ZERO_BYTES = 2 * 1024 * 1024  # Freed slots zeroed per batch. A durable put may have to wait for this much.
 QUEUE_BYTES_MAX = 32 * 1024 * 1024
@@ -67,7 +74,6 @@ class DiskStore:
         self,
         open_directory: Callable[[], Directory],
         capacity_bytes: int,
-        policy: Callable[[], EvictionPolicy[bytes]],
         *,
         threads: DiskExecutor,
         entries_max: int,
@@ -88,9 +94,13 @@ class DiskStore:
         self._files: SegmentFiles | None = None
         self._allocator: SlotAllocator | None = None
         history_bytes = capacity_bytes // HISTORY_SHARE
-        self._index = DiskIndex(
-            capacity_bytes - history_bytes, policy(), entries_max, accesses_max=history_bytes // (2 * ACCESS_BYTES_MAX)
-        )
+        accesses_max = history_bytes // (2 * ACCESS_BYTES_MAX)
+        self._limits = IndexLimits(capacity_bytes - history_bytes, entries_max, accesses_max)
+        self._index = DiskIndex(self._limits._replace(entries_max=0))  # A placeholder until the disk has been read.
+        self.on_drop: Callable[[bytes], None] | None = None
+        """Called with each key that is evicted or lost, and once a queued delete is applied."""
+        self._counts: Counter[bytes] = Counter()  # Entries by encoder digest, taking queued writes into account.
+        self._has_progressed = asyncio.Event()
         self._read_limit = asyncio.Semaphore(READS_MAX)
         self._queue = PutQueue()
         self._dirty: dict[int, None] = {}  # Segments modified since the last sync.
@@ -128,29 +138,24 @@ class DiskStore:
     async def _load(self) -> None:
         """Rebuild the index from the segment files, or set `last_error` if they cannot be opened."""
         try:
-            scan = await self._threads.write(_scan_directory, self._open_directory, self._index.slots.capacity_bytes)
+            files, self._index = await self._threads.write(recover, self._open_directory, self._limits)
         except OSError as error:
             self._record_failure("be opened", error)
             return
         self._allocator = SlotAllocator(
-            self._index, scan.files, self._threads, self.stats,
+            self._index, files, self._threads, self.stats,
             on_error=self._record_failure, on_deleted=lambda segment: self._dirty.pop(segment, None),
         )  # fmt: skip
-        for _ in chain(self._index.load(scan.segments, scan.live, scan.stale), self._index.replay(scan.accesses)):
-            await asyncio.sleep(0)
-        self._files = scan.files
+        self._files, self.last_error = files, None
+        self._index.on_drop, self._counts = self._on_index_drop, self._index.entries.counts.copy()
         _log.info("Loaded %d entries (%d bytes) from disk.", len(self), self.used_bytes)
 
     # Queries that need no I/O
 
     @property
-    def on_drop(self) -> Callable[[bytes], None] | None:
-        """The callback that receives each key dropped from the index."""
-        return self._index.on_drop
-
-    @on_drop.setter
-    def on_drop(self, callback: Callable[[bytes], None] | None) -> None:
-        self._index.on_drop = callback
+    def index_bytes(self) -> int:
+        """The memory used by the index."""
+        return self._index.nbytes
 
     @property
     def used_bytes(self) -> int:
@@ -183,36 +188,53 @@ class DiskStore:
 
     def __contains__(self, key: object) -> bool:
         put = self._queue.get(key)
-        return put.data is not None if put is not None else key in self._index.entries
+        return put.data is not None if put is not None else isinstance(key, bytes) and self._index.entries.find(key) > 0
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter([key for key in dict.fromkeys([*self._index.entries, *self._queue]) if key in self])
+        return iter([key for key in dict.fromkeys(chain.from_iterable(self.scan())) if key in self])
+
+    def scan(
+        self, encoders: Collection[bytes] | None = None, select: LabelFilter | None = None
+    ) -> Iterator[list[bytes]]:
+        """Yield batches that include every matching key that stays stored. Other keys and repeats may occur too."""
+        yield from in_batches(list(self._queue))
+        yield from self._index.entries.scan(encoders, select)
+
+    def encoder_digests(self) -> list[bytes]:
+        """Return the digests of the encoders that have entries."""
+        return list(self._counts)
 
     def count_of(self, encoder: bytes) -> int:
         """Return the number of entries for an encoder digest, taking queued writes into account."""
-        queued = [key for key in self._queue if key.endswith(encoder)]
-        changes = sum((key in self) - (key in self._index.entries) for key in queued)
-        return self._index.count_of(encoder) + changes
+        return self._counts[encoder]
 
     def keys_of_image(self, digest: bytes) -> list[bytes]:
         """Return the stored and queued keys for an image digest."""
-        queued = [key for key in self._queue if key.startswith(digest)]  # The queue holds only a batch or two.
-        return [key for key in dict.fromkeys([*self._index.keys_of_image(digest), *queued]) if key in self]
+        return [key for encoder in self._counts if (key := digest + encoder) in self]
+
+    def size_of(self, key: bytes) -> int:
+        """Return the size of a payload without any I/O, or 0 if there is no such entry."""
+        if (put := self._queue.get(key)) is not None:
+            return put.nbytes
+        entry = self._index.entries.get(key)
+        return 0 if entry is None else entry.data_bytes
 
     def label_of(self, key: bytes) -> Label | None:
         """Return the label of an entry without any I/O, or None if there is no such entry."""
         if (put := self._queue.get(key)) is not None:
             return None if put.data is None else read_label(put.data)
-        entry = self._index.entries.get(key)
-        return None if entry is None else entry.label
+        row = self._index.entries.find(key)
+        return self._index.entries.label_at(row) if row else None
 
-    def ranked_keys(self) -> list[bytes]:
-        """Return the keys on disk, most valuable first."""
-        return self._index.ranked_keys()
+    async def ranked_keys(self) -> Iterator[list[bytes]]:
+        """Return the keys on disk in batches, most valuable first."""
+        index = self._index
+        return index.entries.keys_at(await self._threads.read(index.ranked_rows, index.history.copy()))
 
-    def recent_accesses(self) -> Iterator[bytes]:
-        """Iterate over the keys of recent accesses, oldest first."""
-        return self._index.recent_accesses()
+    async def recent_accesses(self) -> Iterator[list[bytes]]:
+        """Return the keys of recent accesses in batches, oldest first."""
+        index = self._index
+        return index.entries.keys_at(await self._threads.read(index.accessed_rows, index.history.copy()))
 
     def touch(self, key: bytes) -> None:
         """Record an access to `key` in any tier. Unknown keys are ignored."""
@@ -221,6 +243,17 @@ class DiskStore:
         self._index.touch(key, self._now())
 
     # Reads
+
+    def get_nowait(self, key: bytes) -> memoryview | None:
+        """Return the verified data for `key` if it is small and queued or page-cached. Otherwise return None."""
+        if (put := self._queue.get(key)) is not None:
+            return put.data
+        entry = self._index.entries.get(key)
+        if entry is None or self._files is None or entry.data_bytes > INLINE_BYTES_MAX:
+            return None
+        if (data := self._files.read(key, entry, may_block=False)) is not None:
+            self.stats.read_bytes += len(data)
+        return data
 
     async def get(self, key: bytes) -> memoryview | None:
         """Return the verified data for `key`, or None on a miss. Call `touch` to record the access.
@@ -237,14 +270,12 @@ class DiskStore:
                 return None
             try:
                 async with self._read_limit:
-                    data = await self._threads.read(
-                        self._files.read, entry.location, key, entry.sequence, entry.data_bytes
-                    )
+                    data = await self._threads.read(self._files.read, key, entry)
             except OSError as error:
                 if error.errno != errno.EIO:
                     raise
                 data = None  # Treat a bad block as corruption.
-            if self._index.entries.get(key) is not entry or key in self._queue:
+            if self._index.entries.get(key) != entry or key in self._queue:
                 continue  # The slot may have been overwritten during the read.
             if data is None:
                 self.stats.corrupt += 1
@@ -285,6 +316,12 @@ class DiskStore:
         largest = max(self.capacity_bytes // ENTRY_SHARE_MAX, segment_bytes_for(self.capacity_bytes))
         return SEGMENT_HEADER_BYTES + slot_bytes_for(HEADER_BYTES + data_bytes) <= largest
 
+    async def wait_for_backlog(self) -> None:
+        """Wait if many writes are pending. Bulk operations call this between batches."""
+        while self._is_backlogged and self._task is not None and not self._task.done():
+            self._has_progressed.clear()
+            await _wait_for_event(self._has_progressed, SYNC_S)
+
     async def flush(self, key: bytes | None = None) -> bool:
         """Wait until all earlier puts and deletes are synced.
 
@@ -316,10 +353,23 @@ class DiskStore:
 
     def _enqueue(self, key: bytes, data: memoryview | None) -> None:
         """Queue a put, or a delete if `data` is None, and wake the writer."""
+        self._count(key, (data is not None) - (key in self))
         self._queue.add(key, data)
         self._work.set()
-        if self._queue.nbytes >= BATCH_BYTES:
+        if self._is_backlogged:
             self._urgent.set()
+
+    def _count(self, key: bytes, change: int) -> None:
+        encoder = key[DIGEST_BYTES:]
+        self._counts[encoder] += change
+        if not self._counts[encoder]:
+            del self._counts[encoder]
+
+    def _on_index_drop(self, key: bytes) -> None:
+        if key not in self._queue:  # A queued write has already been counted.
+            self._count(key, -1)
+        if self.on_drop is not None:
+            self.on_drop(key)
 
     # Background writer
 
@@ -335,15 +385,18 @@ class DiskStore:
                     break
             while self._has_writes:
                 await self._write_batch()
+                if self._queue and self._now() - self._synced_at >= SYNC_S:  # The queue may never become empty.
+                    await self._sync(self._synced_number)
             # Read this while the queue is empty. A put that is superseded during zeroing would count as written.
             written = self._queue.completed_number
             if self._has_slots_to_zero:
                 await self._zero_freed_slots()
-            if self._dirty and (self._urgent.is_set() or self._now() - self._synced_at >= SYNC_S):
+            if self._dirty and (self._flush_waiters or self._is_closing or self._now() - self._synced_at >= SYNC_S):
                 await self._sync(written)
             elif not self._dirty:
                 self._synced_number = written
             self._wake_flush_waiters()
+            self._has_progressed.set()
             if self._files is not None and (self._is_closing or self._now() - self._saved_at >= SAVE_HISTORY_S):
                 await self._save_history()
 
@@ -351,7 +404,7 @@ class DiskStore:
         """Persist the access history if it has changed."""
         assert self._files is not None
         self._saved_at = self._now()
-        packed = self._index.history.pack()
+        packed = await self._threads.write(self._index.history.copy().pack)
         if (digest := xxhash.xxh3_64_digest(packed)) == self._history_digest:
             return  # Let the disk of an idle node sleep.
         try:
@@ -374,6 +427,13 @@ class DiskStore:
         return bool(self._index.to_zero) and (self.last_error is None or self._is_full)
 
     @property
+    def _is_backlogged(self) -> bool:
+        """Whether the writer should run without pausing, and bulk operations should wait for it."""
+        if len(self._queue) > BACKLOG_MAX or self._queue.nbytes >= BATCH_BYTES:
+            return True
+        return len(self._index.to_zero) > BACKLOG_MAX and self._has_slots_to_zero
+
+    @property
     def _has_work(self) -> bool:
         """Whether anything remains to be written, zeroed or synced."""
         return bool(self._dirty or self._has_writes or self._has_slots_to_zero)
@@ -386,7 +446,7 @@ class DiskStore:
             await _wait_for_event(self._work, max(0.0, due - self._now()))
         if not (self._flush_waiters or self._is_closing):
             self._urgent.clear()
-            if self._queue.nbytes < BATCH_BYTES:
+            if not self._is_backlogged:
                 await _wait_for_event(self._urgent, BATCH_S)
 
     async def _write_batch(self) -> None:
@@ -396,19 +456,21 @@ class DiskStore:
         """
         assert self._files is not None
         assert self._allocator is not None
-        pending = self._queue.peek_batch(min(BATCH_BYTES, self.capacity_bytes // 8))
+        pending = self._queue.peek_batch(
+            min(BATCH_BYTES, self.capacity_bytes // 8), min(BATCH_WRITES, self._limits.entries_max)
+        )
         batch: list[tuple[bytes, Entry]] = []
         writes: list[Write] = []
         for key, put in pending:
             if put.data is not None:
-                location = await self._allocator.allocate(key, len(put.data), writes, can_grow=not self._is_full)
+                location = await self._allocator.allocate(len(put.data), writes, can_grow=not self._is_full)
             else:
                 location = None
             if put.data is None or location is None:
                 self._index.drop(key)  # The old entry must not be served after the new one was acknowledged.
                 self.stats.dropped += put.data is not None
                 continue
-            entry = Entry(location, len(put.data), self._index.next_sequence(), *read_label(put.data))
+            entry = Entry(location, len(put.data), self._index.next_sequence(), read_label(put.data))
             batch.append((key, entry))
             writes.append(Write(location, entry.sequence, key, put.data))
         reused = self._index.cancel_erasure(write.location for write in writes)
@@ -425,13 +487,17 @@ class DiskStore:
             for key, _ in batch:
                 self._index.drop(key)
             self.stats.dropped += len(batch)
+            batch = []
         else:
             for key, entry in batch:
                 self._index.admit(key, entry, self._now())
+        stored = dict(batch)
         for key, put in pending:
             if put.was_accessed:
                 self._index.touch(key, self._now())
             self._queue.mark_done(key, put)
+            if put.data is not None and key not in stored:
+                self._on_index_drop(key)
 
     async def _zero_freed_slots(self) -> None:
         """Zero about `ZERO_BYTES` of freed slots without syncing. A failure sets `last_error` and keeps the backlog."""
@@ -452,17 +518,15 @@ class DiskStore:
         """
         assert self._files is not None
         dirty, self._dirty = self._dirty, {}
-        unsynced, replaced = self._index.begin_sync()
         self._synced_at = self._now()
         try:
             await self._threads.write(self._files.sync, dirty)
         except OSError as error:
             self._record_failure("be synced", error)
             # The kernel may have dropped data that it could not write, and reports that only once.
-            for key, entry in unsynced.items():
-                if self._index.entries.get(key) is entry:
-                    self._index.drop(key)
-        self._index.release(replaced)
+            self._index.finish_sync(has_failed=True)
+        else:
+            self._index.finish_sync(has_failed=False)
         self._synced_number = written
         self.stats.syncs += 1
 
@@ -489,7 +553,6 @@ class DiskStore:
         """Reopen or probe a failed disk, and clear `last_error` on success."""
         self._retry_at = self._now() + RETRY_S
         if self._files is None:
-            self.last_error = None
             await self._load()
         else:
             try:
@@ -506,34 +569,9 @@ class DiskStore:
         sizes = self.used_bytes, self.file_bytes, self.capacity_bytes
         assert sizes[0] <= sizes[1] <= sizes[2], sizes
         self._queue.check()
+        assert self._counts == Counter(key[DIGEST_BYTES:] for key in self)
         if not self._queue:
             self._index.check()
-
-
-class _ScanResult(NamedTuple):
-    """The contents of a directory at startup. `stale` slots need erasing, and `accesses` holds sequence numbers."""
-
-    files: SegmentFiles
-    segments: list[Segment]
-    live: list[ScannedRecord]
-    stale: list[SlotLocation]
-    accesses: list[int]
-
-
-def _scan_directory(open_directory: Callable[[], Directory], capacity_bytes: int) -> _ScanResult:
-    """Open the directory and read its segments, record headers and access history. Raises `OSError` on failure.
-
-    Segments beyond `capacity_bytes` are deleted, and corrupt ones are quarantined.
-    """
-    directory = open_directory()
-    try:
-        files = SegmentFiles(directory)
-        segments, records, remnants = files.load(capacity_bytes)
-        live, stale = select_newest(records, files)
-        return _ScanResult(files, segments, live, stale + remnants, files.load_history())
-    except BaseException:
-        directory.close()
-        raise
 
 
 async def _wait_for_event(event: asyncio.Event, timeout_s: float | None) -> None:

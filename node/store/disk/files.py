@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Protocol
 
 LOCK_FILE = "lock"
+_NOWAIT = getattr(os, "RWF_NOWAIT", 0)
 
 
 class File(Protocol):
@@ -24,6 +25,9 @@ class File(Protocol):
 
     def read(self, nbytes: int, offset: int) -> bytes:
         """Read `nbytes` at `offset`. The result is shorter only at the end of the file."""
+
+    def read_nowait(self, nbytes: int, offset: int) -> memoryview | None:
+        """Read `nbytes` at `offset` if all of them are in the page cache. This never blocks or raises."""
 
     def write(self, parts: Sequence[bytes | memoryview], offset: int) -> None:
         """Write `parts` consecutively, starting at `offset`."""
@@ -77,6 +81,14 @@ class _RealFile:
         ):
             pieces.append(piece)
         return b"".join(pieces)
+
+    def read_nowait(self, nbytes: int, offset: int) -> memoryview | None:
+        buffer = bytearray(nbytes)
+        try:
+            is_complete = _NOWAIT and os.preadv(self._descriptor, [buffer], offset, _NOWAIT) == nbytes
+        except OSError:  # The pages are not cached, or the file system does not support the flag.
+            return None
+        return memoryview(buffer) if is_complete else None
 
     def write(self, parts: Sequence[bytes | memoryview], offset: int) -> None:
         written = os.pwritev(self._descriptor, parts, offset)

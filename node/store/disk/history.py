@@ -39,6 +39,13 @@ class AccessHistory:
     def __len__(self) -> int:
         return len(self._accesses)
 
+    def copy(self) -> AccessHistory:
+        """Return a snapshot that another thread can process."""
+        return AccessHistory(self._accesses, self.accesses_max)
+
+    def sequences(self) -> npt.NDArray[np.uint64]:
+        return np.array(self._accesses, np.int64).view(np.uint64)
+
     def record(self, sequence: int, now: float) -> None:
         """Record an access to the entry with this sequence number, at most once per `COALESCE_WINDOW_S` window."""
         if now - self._window_start >= COALESCE_WINDOW_S:

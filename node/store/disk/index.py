@@ -7,53 +7,40 @@ the background. This includes evicted entries, because a later delete could no l
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 import numpy as np
 
-from ....protocol.keys import DIGEST_BYTES
-from ....protocol.payload import Label
-from .history import ACCESSES_MAX, AccessHistory
-from .slots import Segment, SlotLocation, SlotTable
+from .columns import Rows
+from .entry_table import ROW_BYTES, Entry, EntryTable
+from .eviction_queues import GHOST_ROW_BYTES, QUEUE_ROW_BYTES, EvictionQueues
+from .history import AccessHistory
+from .slots import SLOT_BYTES_MIN, SlotLocation, SlotTable
 
-if TYPE_CHECKING:
-    from ...eviction.policy import EvictionPolicy
-    from .segments import ScannedRecord
-
-# Memory per entry: key, entry, slot, dictionary, and S3-FIFO's own record (726 measured; 599 with LRU).
-# That figure does not include the two integers of the label.
-ENTRY_MEMORY_BYTES = 750
-# Entries or accesses loaded between yields at startup. A batch takes 5 ms, and a full disk takes a second or more.
-LOAD_BATCH_SIZE = 1000
+_INDEX_ROW_BYTES = ROW_BYTES + QUEUE_ROW_BYTES + 1  # The slot table has one byte per slot.
+ENTRY_MEMORY_BYTES = _INDEX_ROW_BYTES + GHOST_ROW_BYTES
+"""The memory per entry of a large, full store."""
 
 
-@dataclass(slots=True, eq=False)
-class Entry:
-    """The location and metadata of a key's record."""
+class IndexLimits(NamedTuple):
+    """The bounds on the total size of the segments, the number of entries and the length of the access history."""
 
-    location: SlotLocation
-    data_bytes: int
-    sequence: int
-    stamp: int = 0
-    created_s: int = 0
-
-    @property
-    def label(self) -> Label:
-        return Label(self.stamp, self.created_s)
+    capacity_bytes: int
+    entries_max: int
+    accesses_max: int
 
 
 class DiskIndex:
-    """Maps up to `entries_max` keys to slots in segments that total at most `capacity_bytes`."""
+    """Maps keys to slots, and tracks which slots must be erased."""
 
-    def __init__(
-        self, capacity_bytes: int, policy: EvictionPolicy[bytes], entries_max: int, accesses_max: int = ACCESSES_MAX
-    ) -> None:
-        self.entries: dict[bytes, Entry] = {}
-        self.slots = SlotTable(capacity_bytes)
-        self.history = AccessHistory(accesses_max=accesses_max)
+    def __init__(self, limits: IndexLimits, rows_min: int = 0) -> None:
+        """Create an empty index that can load `rows_min` records, even if that exceeds the limit."""
+        self.limits = limits
+        rows_max = max(rows_min, min(limits.entries_max, limits.capacity_bytes // SLOT_BYTES_MIN))
+        self.entries = entries = EntryTable(rows_max)
+        self.slots = slots = SlotTable(limits.capacity_bytes)
+        self.history = AccessHistory(accesses_max=limits.accesses_max)
         self.evictions = 0
         self.on_drop: Callable[[bytes], None] | None = None
         """Called with each key that is evicted or dropped."""
@@ -61,86 +48,83 @@ class DiskIndex:
         """Free slots whose headers must still be wiped."""
         self.to_zero: dict[SlotLocation, None] = {}
         """Free slots that still contain data."""
-        self._policy = policy
-        self._entries_max = entries_max
+        self._queues = EvictionQueues(
+            limits.capacity_bytes, rows_max, lambda row: slots.layout(entries.segments[row]).slot_bytes, entries.key_at
+        )
         self._sequence = 0
-        self._encoders: Counter[bytes] = Counter()  # Entry counts by encoder digest.
-        # Entries written since the last sync, and the records that they supersede.
-        self._unsynced: dict[bytes, Entry] = {}
-        self._replaced: dict[bytes, list[SlotLocation]] = {}
+        self._synced_sequence = 0
+        self._replaced: dict[bytes, list[SlotLocation]] = {}  # Records whose replacements are not synced yet.
 
-    def load(
-        self, segments: Iterable[Segment], live: Iterable[ScannedRecord], stale: Iterable[SlotLocation]
-    ) -> Iterator[None]:
-        """Index the `live` records (one per key, oldest first) and schedule the `stale` slots for erasure.
-
-        Yields after every `LOAD_BATCH_SIZE` records. Do not write to the store until the generator is exhausted.
-        """
-        for segment in segments:
-            self.slots.add(segment)
-        for number, (location, (key, sequence, data_bytes, _), label) in enumerate(live, start=1):
-            self.slots.occupy(location, key)
-            self.entries[key] = Entry(location, data_bytes, sequence, *label)
-            self._encoders[key[DIGEST_BYTES:]] += 1
-            self._policy.admit(key, self.slots.layout(location.segment).slot_bytes)
-            self._sequence = max(self._sequence, sequence)
-            if number % LOAD_BATCH_SIZE == 0:
-                yield
-        self.to_erase.extend(stale)
-        self.to_zero.update(dict.fromkeys(self.to_erase))
-        while len(self.entries) > self._entries_max:
+    def finish_loading(self, accesses: Iterable[int]) -> None:
+        """Queue the loaded entries by age, replay the saved `accesses` and evict any excess."""
+        if not len(self.entries):
+            return
+        rows = self._rows_by_age()
+        accessed = self._find_accessed(rows, AccessHistory(accesses, self.limits.accesses_max))
+        sequences = np.asarray(self.entries.sequences)[accessed]
+        self.history = AccessHistory(sequences.tolist(), self.limits.accesses_max)
+        hits = accessed[1:][sequences[1:] <= np.maximum.accumulate(sequences)[:-1]]  # A new maximum is a write.
+        numbers, slot_bytes = np.array([segment[:2] for segment in self.slots.segments()], np.uint32).T
+        self._queues.load(rows, slot_bytes[np.searchsorted(numbers, np.asarray(self.entries.segments)[rows])], hits)
+        self._sequence = self._synced_sequence = self.entries.sequences[rows[-1]]
+        while len(self.entries) > self.limits.entries_max:
             self.evict()
-
-    def replay(self, accesses: Iterable[int]) -> Iterator[None]:
-        """Replay saved accesses, given as sequence numbers, into the eviction policy. Yields between batches."""
-        by_sequence = {entry.sequence: key for key, entry in self.entries.items()}
-        live = (sequence for sequence in accesses if sequence in by_sequence)
-        self.history = AccessHistory(live, self.history.accesses_max)
-        for number, sequence in enumerate(tuple(self.history), start=1):
-            self._policy.hit(by_sequence[sequence])
-            if number % LOAD_BATCH_SIZE == 0:
-                yield
 
     # Queries
 
     @property
-    def has_space(self) -> bool:
-        """Whether the number of entries is below the limit."""
-        return len(self.entries) < self._entries_max
+    def nbytes(self) -> int:
+        """The memory used by the index. Freed rows are reused, but are not returned to the OS."""
+        return self.entries.end * _INDEX_ROW_BYTES + self._queues.ghost_bytes
 
     def is_synced(self, key: bytes) -> bool:
         """Return whether `key` is on disk and synced."""
-        return key in self.entries and key not in self._unsynced
+        row = self.entries.find(key)
+        return row > 0 and self.entries.sequences[row] <= self._synced_sequence
 
-    def count_of(self, encoder: bytes) -> int:
-        """Return the number of entries for an encoder digest."""
-        return self._encoders[encoder]
+    def rows_in(self, segment: int) -> Rows:
+        """Return the rows of the entries in a segment."""
+        return self.entries.rows(np.asarray(self.entries.segments[: self.entries.end]) == segment)
 
-    def keys_of_image(self, digest: bytes) -> list[bytes]:
-        """Return the keys for an image digest across all encoders."""
-        return [key for encoder in self._encoders if (key := digest + encoder) in self.entries]
+    def segments_replacing(self, segment: int) -> set[int]:
+        """Return the segments that hold unsynced replacements for records in `segment`."""
+        keys = (key for key, old in self._replaced.items() if any(location.segment == segment for location in old))
+        return {self.entries.segments[self.entries.find(key)] for key in keys}
 
-    def ranked_keys(self) -> list[bytes]:
-        """Return the keys by descending access score, with newer entries first among ties."""
-        # Use numpy because this blocks requests. It takes 0.1 s for the 178,000 entries that a 1 GiB node may have.
-        keys = list(self.entries)
-        sequences = np.fromiter((entry.sequence for entry in self.entries.values()), np.int64, len(keys))
-        order = np.lexsort((sequences, self.history.score(sequences)))
-        return [keys[at] for at in order[::-1].tolist()]
+    # Rankings. These may run on another thread, where concurrent updates only make the order less accurate.
 
-    def recent_accesses(self) -> Iterator[bytes]:
-        """Iterate over the keys of recent accesses, oldest first."""
-        by_sequence = {entry.sequence: key for key, entry in self.entries.items()}
-        return (by_sequence[sequence] for sequence in tuple(self.history) if sequence in by_sequence)
+    def ranked_rows(self, history: AccessHistory) -> Rows:
+        """Return the rows by descending access score, with newer entries first among ties."""
+        rows = self._rows_by_age()
+        is_accessed = np.zeros(self.entries.end, np.bool_)
+        is_accessed[self._find_accessed(rows, history)] = True
+        accessed = rows[is_accessed[rows]]
+        scores = history.score(np.asarray(self.entries.sequences)[accessed].view(np.int64))
+        return np.concatenate([rows[~is_accessed[rows]], accessed[np.argsort(scores, kind="stable")]])[::-1]
+
+    def accessed_rows(self, history: AccessHistory) -> Rows:
+        """Return the row of each access in `history` whose entry still exists, oldest first."""
+        return self._find_accessed(self._rows_by_age(), history)
+
+    def _rows_by_age(self) -> Rows:
+        rows = self.entries.rows()
+        return rows[np.argsort(np.asarray(self.entries.sequences)[rows], kind="stable")]
+
+    def _find_accessed(self, rows_by_age: Rows, history: AccessHistory) -> Rows:
+        if not len(rows_by_age):
+            return rows_by_age
+        sequences, wanted = np.asarray(self.entries.sequences), history.sequences()
+        nearest = rows_by_age.take(np.searchsorted(sequences[rows_by_age], wanted), mode="clip")
+        found: Rows = nearest[sequences[nearest] == wanted]
+        return found
 
     # Updates
 
     def touch(self, key: bytes, now: float) -> None:
         """Record an access to `key` in any tier. Unknown keys are ignored."""
-        entry = self.entries.get(key)
-        if entry is not None:
-            self._policy.hit(key)
-            self.history.record(entry.sequence, now)
+        if row := self.entries.find(key):
+            self._queues.hit(row)
+            self.history.record(self.entries.sequences[row], now)
 
     def next_sequence(self) -> int:
         """Allocate and return the next record sequence number."""
@@ -149,42 +133,46 @@ class DiskIndex:
 
     def admit(self, key: bytes, entry: Entry, now: float) -> None:
         """Index a newly written record. Any previous record keeps its slot until the next sync."""
-        old = self.entries.get(key)
-        if old is None:
-            self._encoders[key[DIGEST_BYTES:]] += 1
+        if row := self.entries.find(key):
+            self._queues.remove(row)
+            self._replaced.setdefault(key, []).append(self.entries.location_at(row))
         else:
-            self._policy.remove(key)
-            self._replaced.setdefault(key, []).append(old.location)
-        self.entries[key] = self._unsynced[key] = entry
-        self._policy.admit(key, self.slots.layout(entry.location.segment).slot_bytes)
+            row = self.entries.add(key)
+        self.entries.update(row, entry)
+        self._queues.admit(row)
         self.history.record(entry.sequence, now)
 
     def move(self, key: bytes, location: SlotLocation) -> None:
-        """Point `key` at its synced copy in `location` and free the old slot."""
-        old = self.entries[key]
-        self.entries[key] = Entry(location, old.data_bytes, old.sequence, *old.label)
+        """Point `key` at its synced copy in `location`, a slot of the same size, and free the old slot."""
+        row = self.entries.find(key)
+        old = self.entries.entry_at(row)
+        self.entries.update(row, old._replace(location=location))
         self.release([old.location])
-        self._unsynced.pop(key, None)
 
     def evict(self) -> bool:
-        """Evict the policy's next victim. Returns False if the index is empty."""
-        if not len(self._policy):
+        """Do a bounded amount of eviction work, which usually frees one entry. Returns False if the index is empty."""
+        if not len(self.entries):
             return False
-        key = self._policy.evict()
-        self._remove_entry(key)
-        self.evictions += 1
+        if row := self._queues.try_evict():
+            self._remove_entry(self.entries.key_at(row), row)
+            self.evictions += 1
         return True
 
     def drop(self, key: bytes) -> None:
         """Remove `key` if it is present, schedule the erasure of its slots and call `on_drop`."""
-        if key in self.entries:
-            self._policy.remove(key)
-            self._remove_entry(key)
+        if row := self.entries.find(key):
+            self._queues.remove(row)
+            self._remove_entry(key, row)
 
     def release(self, locations: Iterable[SlotLocation]) -> None:
         """Free these slots, and schedule their erasure."""
-        for location in locations:
+        freed = list(locations)
+        for location in freed:
             self.slots.free(location)
+        self.schedule_erasure(freed)
+
+    def schedule_erasure(self, locations: Iterable[SlotLocation]) -> None:
+        for location in locations:
             self.to_erase.append(location)
             self.to_zero[location] = None
 
@@ -219,37 +207,29 @@ class DiskIndex:
         for key, locations in list(self._replaced.items()):
             self._replaced[key] = [location for location in locations if location.segment != number]
 
-    def begin_sync(self) -> tuple[dict[bytes, Entry], list[SlotLocation]]:
-        """Return and reset (unsynced entries by key, superseded slots). Pass the slots to `release` after the sync."""
-        unsynced, self._unsynced = self._unsynced, {}
-        replaced, self._replaced = self._replaced, {}
-        return unsynced, [location for locations in replaced.values() for location in locations]
+    def finish_sync(self, *, has_failed: bool) -> None:
+        """Free the superseded records after a sync. If the sync failed, drop the entries that it should have saved."""
+        if has_failed:
+            is_unsynced = np.asarray(self.entries.sequences[: self.entries.end]) > self._synced_sequence
+            for row in self.entries.rows(is_unsynced).tolist():
+                self.drop(self.entries.key_at(row))
+        self.release(location for locations in self._replaced.values() for location in locations)
+        self._replaced, self._synced_sequence = {}, self._sequence
 
-    def _remove_entry(self, key: bytes) -> None:
-        """Remove `key`, free all its slots and call `on_drop`. The caller updates the policy."""
-        encoder = key[DIGEST_BYTES:]
-        self._encoders[encoder] -= 1
-        if not self._encoders[encoder]:
-            del self._encoders[encoder]
-        self.release([self.entries.pop(key).location, *self._replaced.pop(key, ())])
-        self._unsynced.pop(key, None)
+    def _remove_entry(self, key: bytes, row: int) -> None:
+        """Remove `key`, free all its slots and call `on_drop`. The caller updates the eviction queues."""
+        self.release([self.entries.location_at(row), *self._replaced.pop(key, ())])
+        self.entries.remove(row)
         if self.on_drop is not None:
             self.on_drop(key)
 
-    def check(self, writing: int = 0) -> None:
-        """Assert the index invariants, allowing for `writing` slots reserved by writes in flight."""
-        assert len(self._policy) == len(self.entries) <= self._entries_max
-        self._policy.check()
+    def check(self) -> None:
+        """Assert the index invariants. No write may be in flight."""
+        rows = self.entries.rows().tolist()
+        assert len(rows) <= self.limits.entries_max
+        self.entries.check()
+        self._queues.check(rows)
         self.slots.check()
-        occupied = {
-            location: key for segment in self.slots.segments() for location, key in self.slots.occupants(segment.number)
-        }
-        assert self._encoders == Counter(key[DIGEST_BYTES:] for key in self.entries)
-        assert all(occupied[entry.location] == key for key, entry in self.entries.items())
-        replaced = sum(map(len, self._replaced.values()))
-        assert len(occupied) == len(self.entries) + replaced + writing, (
-            len(occupied),
-            len(self.entries),
-            replaced,
-            writing,
-        )
+        occupied = [location for segment in self.slots.segments() for location in self.slots.occupied(segment.number)]
+        replaced = [location for locations in self._replaced.values() for location in locations]
+        assert occupied == sorted([*map(self.entries.location_at, rows), *replaced])

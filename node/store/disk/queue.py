@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import islice
 
 
 @dataclass(slots=True, eq=False)
@@ -52,11 +53,11 @@ class PutQueue:
         self._puts[key] = put = PendingWrite(data, self.last_number)
         self.nbytes += put.nbytes
 
-    def peek_batch(self, bytes_max: int) -> list[tuple[bytes, PendingWrite]]:
+    def peek_batch(self, bytes_max: int, writes_max: int | None = None) -> list[tuple[bytes, PendingWrite]]:
         """Return the oldest writes, up to `bytes_max`, without removing them. The first write may exceed the limit."""
         batch: list[tuple[bytes, PendingWrite]] = []
         batch_bytes = 0
-        for key, put in self._puts.items():
+        for key, put in islice(self._puts.items(), writes_max):
             batch_bytes += put.nbytes
             if batch and batch_bytes > bytes_max:
                 break

@@ -10,11 +10,15 @@ there is no on-disk index that could disagree with them.
 from __future__ import annotations
 
 import struct
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+import numpy as np
 import xxhash
+from numpy.typing import NDArray
 
 from ....protocol.keys import PACKED_KEY_BYTES
+from ....protocol.payload import LABEL_BYTES
+from ....protocol.payload import MAGIC as PAYLOAD_MAGIC
 
 HEADER_BYTES = 96
 ERASED_HEADER = bytes(HEADER_BYTES)
@@ -22,6 +26,14 @@ ERASED_HEADER = bytes(HEADER_BYTES)
 _HEADER = struct.Struct("<4sIQQ64s")
 _CHECKSUM = struct.Struct("<Q")
 _MAGIC = b"ECR1"
+
+PREFIX_BYTES = HEADER_BYTES + LABEL_BYTES
+# A record header, followed by the part of the payload header that holds the label.
+_PREFIX: np.dtype[Any] = np.dtype([
+    ("magic", "S4"), ("data_bytes", "<u4"), ("sequence", "<u8"), ("data_checksum", "<u8"), ("digest", "V32"),
+    ("encoder", "V32"), ("checksum", "<u8"),
+    ("payload_magic", "S4"), ("format", "V40"), ("stamp", "<u8"), ("type_and_note", "V8"), ("created_s", "<u4"),
+])  # fmt: skip
 
 
 class Header(NamedTuple):
@@ -50,7 +62,19 @@ def read_header(record: bytes | memoryview) -> Header | None:
     return Header(key, sequence, data_bytes, checksum)
 
 
-def read_data(record: bytes, key: bytes, sequence: int) -> memoryview | None:
+def read_prefixes(prefixes: NDArray[np.uint8], slot_bytes: int) -> tuple[NDArray[np.bool_], NDArray[Any]]:
+    """Parse the first `PREFIX_BYTES` of many slots. Return a mask of the valid headers, and their fields and labels."""
+    fields = prefixes.view(_PREFIX)[:, 0]
+    checked = prefixes[:, : _HEADER.size].view(f"V{_HEADER.size}")[:, 0]
+    is_valid = (fields["magic"] == _MAGIC) & (fields["data_bytes"] <= slot_bytes - HEADER_BYTES)
+    is_valid &= np.fromiter(map(xxhash.xxh3_64_intdigest, checked.tolist()), np.uint64) == fields["checksum"]
+    records = prefixes[is_valid].view(_PREFIX)[:, 0]
+    has_no_label = records["payload_magic"] != PAYLOAD_MAGIC
+    records["stamp"][has_no_label] = records["created_s"][has_no_label] = 0
+    return is_valid, records
+
+
+def read_data(record: bytes | memoryview, key: bytes, sequence: int) -> memoryview | None:
     """Return the data in `record`, or None if its key, sequence number, size or checksum does not match."""
     header = read_header(record)
     if header is None or header.key != key or header.sequence != sequence:
@@ -63,3 +87,4 @@ def read_data(record: bytes, key: bytes, sequence: int) -> memoryview | None:
 
 assert _HEADER.size + _CHECKSUM.size == HEADER_BYTES
 assert PACKED_KEY_BYTES == 64
+assert _PREFIX.itemsize == PREFIX_BYTES

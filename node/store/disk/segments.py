@@ -12,14 +12,16 @@ import logging
 import re
 import struct
 from collections.abc import Container, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+import numpy as np
 import xxhash
+from numpy.typing import NDArray
 
-from ....protocol.payload import LABEL_BYTES, Label, read_label
+from .entry_table import WINDOW_ROWS, Entry
 from .files import Directory, File
 from .history import ACCESS_BYTES_MAX, ACCESSES_MAX, unpack_history
-from .records import ERASED_HEADER, HEADER_BYTES, Header, pack_header, read_data, read_header
+from .records import ERASED_HEADER, HEADER_BYTES, PREFIX_BYTES, pack_header, read_data, read_prefixes
 from .slots import SEGMENT_HEADER_BYTES, SLOT_BYTES_MIN, Segment, SlotLocation
 
 _HEADER = struct.Struct("<8sIIQ")
@@ -29,10 +31,10 @@ _NAME = re.compile(r"segment-([0-9a-f]{8})", re.ASCII)
 _CORRUPT = "segment.corrupt"
 _PROBE = "probe"
 _HISTORY, _NEW_HISTORY = "history", "history.new"
-# Small records share pages, so their segments are scanned in one read. Otherwise only the headers are read.
+# Small records share pages, so their segments are read in full. Otherwise only the headers are read.
 _SCAN_WHOLE_SLOT_BYTES_MAX = 8192
-_SCANNED_BYTES = HEADER_BYTES + LABEL_BYTES
-_EMPTY = bytes(_SCANNED_BYTES)
+_SCAN_CHUNK_BYTES = 1024 * 1024
+_RUN_RECORDS_MAX = 256  # A record has three parts, and pwritev accepts 1,024.
 _ZERO_CHUNK_BYTES = 1024 * 1024
 
 _log = logging.getLogger(__name__)
@@ -47,12 +49,12 @@ class Write(NamedTuple):
     data: memoryview
 
 
-class ScannedRecord(NamedTuple):
-    """A valid header found in a slot."""
+class SegmentScan(NamedTuple):
+    """The `slots` of a segment that hold `records`, and the slots that have data but no valid header."""
 
-    location: SlotLocation
-    header: Header
-    label: Label
+    slots: NDArray[np.intp]
+    records: NDArray[Any]
+    remnants: NDArray[np.intp]
 
 
 class SegmentFiles:
@@ -66,13 +68,8 @@ class SegmentFiles:
 
     # Startup
 
-    def load(self, capacity_bytes: int) -> tuple[list[Segment], list[ScannedRecord], list[SlotLocation]]:
-        """Open the newest segments that fit in `capacity_bytes`, quarantine corrupt ones and delete the rest.
-
-        Returns the segments, their records, and the free slots that still contain data.
-        """
-        records: list[ScannedRecord] = []
-        remnants: list[SlotLocation] = []
+    def open_segments(self, capacity_bytes: int) -> list[Segment]:
+        """Open the newest segments that fit in `capacity_bytes`, quarantine corrupt ones and delete the rest."""
         total_bytes = self.quarantined_bytes()
         for name in reversed(self._directory.names()):
             match = _NAME.fullmatch(name)
@@ -82,7 +79,6 @@ class SegmentFiles:
                 continue
             try:
                 segment, file = self._open_segment(name, int(match[1], 16))
-                slots = list(_scan(segment, file))
             except (OSError, ValueError) as error:
                 if isinstance(error, OSError) and error.errno != errno.EIO:
                     raise  # The file may be intact if the process only lacks permission or descriptors.
@@ -93,9 +89,18 @@ class SegmentFiles:
                 continue
             total_bytes += segment.nbytes
             self._handles[segment.number] = segment, file
-            records.extend(slot for slot in slots if isinstance(slot, ScannedRecord))
-            remnants.extend(slot for slot in slots if isinstance(slot, SlotLocation))
-        return [segment for segment, _ in self._handles.values()], records, remnants
+        return sorted(segment for segment, _ in self._handles.values())
+
+    def scan(self, segment: Segment) -> SegmentScan | None:
+        """Read the record headers of an open segment. If it has a bad block, quarantine it and return None."""
+        try:
+            return _scan(*self._handles[segment.number])
+        except (OSError, ValueError) as error:
+            if isinstance(error, OSError) and error.errno != errno.EIO:
+                raise
+            del self._handles[segment.number]
+            self._quarantine(_segment_file_name(segment.number), error)
+            return None
 
     def quarantined_bytes(self) -> int:
         """Return the size of the quarantined segment file, or 0 if there is none."""
@@ -192,35 +197,59 @@ class SegmentFiles:
 
         Records in `reused` slots are padded with zeros, since the previous record may have been longer.
         """
-        for location, sequence, key, data in writes:
-            segment, file = self._handles[location.segment]
-            padding = [bytes(segment.slot_bytes - HEADER_BYTES - len(data))] if location in reused else []
-            self._write(file, [pack_header(key, sequence, data), data, *padding], segment.offset(location.slot))
+        by_location = {write.location: write for write in writes}
+        for run in self._runs(by_location):
+            segment, file = self._handles[run[0].segment]
+            parts: list[bytes | memoryview] = []
+            for location, sequence, key, data in map(by_location.__getitem__, run):
+                parts += pack_header(key, sequence, data), data
+                if location in reused or location != run[-1]:
+                    parts.append(bytes(segment.slot_bytes - HEADER_BYTES - len(data)))
+            self._write(file, parts, segment.offset(run[0].slot))
         for location in erase:
             if (handle := self._handles.get(location.segment)) is not None:
                 segment, file = handle
                 self._write(file, [ERASED_HEADER], segment.offset(location.slot))
 
     def zero(self, locations: Iterable[SlotLocation]) -> None:
-        """Overwrite whole slots, from back to front so that `load` notices an interrupted run. Raises OSError."""
+        """Overwrite whole slots, from back to front so that `scan` notices an interrupted run. Raises OSError."""
         for location in locations:
             segment, file = self._handles[location.segment]
             for at in reversed(range(0, segment.slot_bytes, _ZERO_CHUNK_BYTES)):
                 zeros = bytes(min(_ZERO_CHUNK_BYTES, segment.slot_bytes - at))
                 self._write(file, [zeros], segment.offset(location.slot) + at)
 
+    def _runs(self, locations: Iterable[SlotLocation]) -> Iterator[list[SlotLocation]]:
+        """Group adjacent small slots. After each system call, this thread may wait milliseconds to regain the GIL."""
+        run: list[SlotLocation] = []
+        for location in sorted(locations):
+            is_small = self._handles[location.segment][0].slot_bytes <= _SCAN_WHOLE_SLOT_BYTES_MAX
+            if run and not (
+                is_small and run[-1] == (location.segment, location.slot - 1) and len(run) < _RUN_RECORDS_MAX
+            ):
+                yield run
+                run = []
+            run.append(location)
+        if run:
+            yield run
+
     def _write(self, file: File, parts: Sequence[bytes | memoryview], offset: int) -> None:
         """Write `parts` at `offset` and update `written_bytes`."""
         file.write(parts, offset)
         self.written_bytes += sum(map(len, parts))
 
-    def read(self, location: SlotLocation, key: bytes, sequence: int, data_bytes: int) -> memoryview | None:
-        """Return a record's data, or None if it is corrupt or its slot was reused. Raises `OSError` on failure."""
-        handle = self._handles.get(location.segment)
+    def read(self, key: bytes, entry: Entry, *, may_block: bool = True) -> memoryview | None:
+        """Return a record's data, or None if it is corrupt or its slot was reused. Raises `OSError` on failure.
+
+        Unless `may_block` is set, this also returns None if the record is not in the page cache.
+        """
+        handle = self._handles.get(entry.location.segment)
         if handle is None:
             return None
         segment, file = handle
-        return read_data(file.read(HEADER_BYTES + data_bytes, segment.offset(location.slot)), key, sequence)
+        extent = HEADER_BYTES + entry.data_bytes, segment.offset(entry.location.slot)
+        record = file.read(*extent) if may_block else file.read_nowait(*extent)
+        return None if record is None else read_data(record, key, entry.sequence)
 
     def sync(self, numbers: Iterable[int]) -> None:
         """Make all writes to these segments durable. Raises `OSError` on failure."""
@@ -234,47 +263,34 @@ class SegmentFiles:
         self._directory.close()
 
 
-def select_newest(
-    records: Iterable[ScannedRecord], files: SegmentFiles
-) -> tuple[list[ScannedRecord], list[SlotLocation]]:
-    """Return the newest record for each key in sequence order, and the locations of all other records.
-
-    A crash after an overwrite or a move can leave two records for a key. The newer one wins if its data is intact. A
-    key's only record is not verified until it is read.
-    """
-    live: dict[bytes, ScannedRecord] = {}
-    stale: list[SlotLocation] = []
-    for record in sorted(records, key=lambda record: (record.header.sequence, record.location)):
-        key, sequence, data_bytes, _ = record.header
-        older = live.get(key)
-        if older is None:
-            live[key] = record
-        elif files.read(record.location, key, sequence, data_bytes) is not None:
-            stale.append(older.location)
-            live[key] = record
-        else:  # The write was torn after its header.
-            stale.append(record.location)
-    return sorted(live.values(), key=lambda record: record.header.sequence), stale
-
-
 def is_disk_full(error: OSError) -> bool:
     """Return whether `error` indicates a full disk or quota, which leaves existing data usable."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
-def _scan(segment: Segment, file: File) -> Iterator[ScannedRecord | SlotLocation]:
-    """Yield each record, and the location of each slot that has data but no valid header."""
-    if segment.slot_bytes <= _SCAN_WHOLE_SLOT_BYTES_MAX:
-        whole = memoryview(file.read(segment.nbytes, 0))
-        pieces = (whole[segment.offset(slot) :][:_SCANNED_BYTES] for slot in range(segment.slots))
-    else:
-        pieces = (memoryview(file.read(_SCANNED_BYTES, segment.offset(slot))) for slot in range(segment.slots))
-    for slot, piece in enumerate(pieces):
-        header = read_header(piece)
-        if header is not None and header.data_bytes <= segment.slot_bytes - HEADER_BYTES:
-            yield ScannedRecord(SlotLocation(segment.number, slot), header, read_label(piece[HEADER_BYTES:]))
-        elif bytes(piece) != _EMPTY:
-            yield SlotLocation(segment.number, slot)
+def _scan(segment: Segment, file: File) -> SegmentScan:
+    """Parse the start of every slot. Raises `ValueError` if the file is truncated or has no slots."""
+    parts = []
+    for start in range(0, segment.slots, WINDOW_ROWS):
+        prefixes = _read_slot_prefixes(segment, file, start, min(WINDOW_ROWS, segment.slots - start))
+        is_valid, records = read_prefixes(prefixes, segment.slot_bytes)
+        empty = np.flatnonzero(~is_valid)
+        parts.append(SegmentScan(start + np.flatnonzero(is_valid), records, start + empty[prefixes[empty].any(axis=1)]))
+    if not parts:
+        raise ValueError("the segment has no slots")
+    return parts[0] if len(parts) == 1 else SegmentScan(*map(np.concatenate, zip(*parts, strict=True)))
+
+
+def _read_slot_prefixes(segment: Segment, file: File, start: int, count: int) -> NDArray[np.uint8]:
+    """Return the first bytes of `count` consecutive slots, with shape (count, PREFIX_BYTES)."""
+    prefixes = np.empty((count, PREFIX_BYTES), np.uint8)
+    is_small = segment.slot_bytes <= _SCAN_WHOLE_SLOT_BYTES_MAX
+    step, width = (_SCAN_CHUNK_BYTES // segment.slot_bytes, segment.slot_bytes) if is_small else (1, PREFIX_BYTES)
+    for at in range(0, count, step):
+        slots = min(step, count - at)
+        chunk = np.frombuffer(file.read(slots * width, segment.offset(start + at)), np.uint8)
+        prefixes[at : at + slots] = chunk.reshape(slots, width)[:, :PREFIX_BYTES]
+    return prefixes
 
 
 def _segment_file_name(number: int) -> str:

@@ -10,9 +10,13 @@ drains a segment whose entries fit into free slots elsewhere (`find_drainable`).
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from array import array
+from collections.abc import Container
 from dataclasses import dataclass
 from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
 
 _PAGE_BYTES = 4096
 SEGMENT_HEADER_BYTES = _PAGE_BYTES
@@ -53,13 +57,13 @@ class Segment(NamedTuple):
 @dataclass(slots=True)
 class _SegmentState:
     layout: Segment
-    keys: list[bytes | None]
-    free: list[int]
+    is_used: bytearray
+    free: array[int]
 
     @property
     def used(self) -> int:
         """The number of occupied slots."""
-        return len(self.keys) - len(self.free)
+        return len(self.is_used) - len(self.free)
 
 
 def slot_bytes_for(record_bytes: int) -> int:
@@ -102,10 +106,17 @@ class SlotTable:
         """Return the layout of segment `number`."""
         return self._segments[number].layout
 
-    def add(self, layout: Segment) -> None:
-        """Add a new segment with all slots free."""
-        self._segments[layout.number] = _SegmentState(layout, [None] * layout.slots, list(range(layout.slots))[::-1])
-        self._with_free_slots.setdefault(layout.slot_bytes, {})[layout.number] = None
+    def add(self, layout: Segment, occupied: NDArray[np.intp] | None = None) -> None:
+        """Add a segment whose slots are free, except for those in `occupied`."""
+        is_used = np.zeros(layout.slots, np.bool_)
+        if occupied is not None:
+            is_used[occupied] = True
+            self.occupied_bytes += len(occupied) * layout.slot_bytes
+        free = array("I", np.flatnonzero(~is_used)[::-1].astype(np.uint32).tobytes())
+        self._segments[layout.number] = _SegmentState(layout, bytearray(is_used.tobytes()), free)
+        with_free_slots = self._with_free_slots.setdefault(layout.slot_bytes, {})
+        if free:
+            with_free_slots[layout.number] = None
         self.allocated_bytes += layout.nbytes
         self._next = max(self._next, layout.number + 1)
 
@@ -151,56 +162,49 @@ class SlotTable:
 
     # Slots
 
-    def reserve(self, slot_bytes: int, key: bytes, *, exclude: int | None = None) -> SlotLocation | None:
-        """Reserve a slot of exactly this size for `key`, or return None if none is free outside segment `exclude`."""
+    def reserve(self, slot_bytes: int, *, exclude: int | None = None) -> SlotLocation | None:
+        """Reserve a slot of exactly this size, or return None if none is free outside segment `exclude`."""
         for number in self._with_free_slots.get(slot_bytes, ()):
             if number != exclude:
-                location = SlotLocation(number, self._segments[number].free[-1])
-                self.occupy(location, key)
-                return location
+                return self._occupy(self._segments[number])
         return None
 
-    def reserve_larger(self, slot_bytes: int, key: bytes) -> SlotLocation | None:
-        """Reserve a slot up to 1/8 larger than `slot_bytes` for `key`, or return None if none is free."""
+    def reserve_larger(self, slot_bytes: int) -> SlotLocation | None:
+        """Reserve a slot up to 1/8 larger than `slot_bytes`, or return None if none is free."""
         sizes = [size for size, numbers in self._with_free_slots.items() if numbers and slot_bytes < size]
         if not sizes or min(sizes) > slot_bytes * _OVERSIZE_RATIO_MAX:
             return None
-        return self.reserve(min(sizes), key)
+        return self.reserve(min(sizes))
 
-    def occupy(self, location: SlotLocation, key: bytes) -> None:
-        """Mark a free slot as holding `key`."""
-        segment = self._segments[location.segment]
-        assert segment.keys[location.slot] is None, location
-        if segment.free[-1] == location.slot:
-            segment.free.pop()
-        else:  # This happens only during loading.
-            segment.free.remove(location.slot)
-        segment.keys[location.slot] = key
+    def _occupy(self, segment: _SegmentState) -> SlotLocation:
+        slot = segment.free.pop()
+        segment.is_used[slot] = True
         self.occupied_bytes += segment.layout.slot_bytes
         if not segment.free:
-            self._with_free_slots[segment.layout.slot_bytes].pop(location.segment, None)
+            segment.free = array("I")  # Popping does not release memory.
+            del self._with_free_slots[segment.layout.slot_bytes][segment.layout.number]
+        return SlotLocation(segment.layout.number, slot)
 
     def free(self, location: SlotLocation) -> None:
         """Free a slot, unless its segment has been deleted."""
         segment = self._segments.get(location.segment)
         if segment is None:
             return
-        assert segment.keys[location.slot] is not None, location
-        segment.keys[location.slot] = None
+        assert segment.is_used[location.slot], location
+        segment.is_used[location.slot] = False
         self.occupied_bytes -= segment.layout.slot_bytes
         segment.free.append(location.slot)
         self._with_free_slots[segment.layout.slot_bytes][location.segment] = None
 
-    def occupants(self, number: int) -> Iterator[tuple[SlotLocation, bytes]]:
-        """Yield the location and key of each occupied slot in a segment."""
-        for slot, key in enumerate(tuple(self._segments[number].keys)):
-            if key is not None:
-                yield SlotLocation(number, slot), key
+    def occupied(self, number: int) -> list[SlotLocation]:
+        """Return the occupied slots of a segment."""
+        is_used = np.frombuffer(self._segments[number].is_used, np.bool_)
+        return [SlotLocation(number, slot) for slot in np.flatnonzero(is_used).tolist()]
 
     def check(self) -> None:
         """Assert that the bookkeeping is consistent."""
         assert self.allocated_bytes == sum(segment.layout.nbytes for segment in self._segments.values())
         assert self.occupied_bytes == sum(state.used * state.layout.slot_bytes for state in self._segments.values())
         for number, segment in self._segments.items():
-            assert sorted(segment.free) == [slot for slot, key in enumerate(segment.keys) if key is None]
+            assert sorted(segment.free) == [slot for slot, is_used in enumerate(segment.is_used) if not is_used]
             assert (number in self._with_free_slots[segment.layout.slot_bytes]) == bool(segment.free)

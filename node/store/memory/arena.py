@@ -19,6 +19,7 @@ from ....protocol.shared_memory import ENTRY_BYTES as INDEX_BYTES
 from ....protocol.shared_memory import align_size, pack_pin
 from .address_space import MADV_REMOVE, map_private
 from .extents import ExtentAllocator
+from .untracking import untrack
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -140,6 +141,11 @@ class Arena:
         if self._shared is not None:
             self._shared.remove(payload.key.packed)
 
+    def hide_from_clients(self, is_hidden: bool) -> None:
+        """Make the shared index appear empty, or visible again."""
+        if self._shared is not None:
+            self._shared.set_hidden(is_hidden)
+
     def trim(self, resident_max: int) -> None:
         """Release unused pages to the OS until at most `resident_max` bytes are resident."""
         self._collect()
@@ -196,7 +202,9 @@ class Arena:
             self._keys[slot.start] = payload.key.packed
         if self._shared is not None:
             self._shared.add(payload, slot.start)
-        return payload.with_buffer(slot)
+        stored = payload.with_buffer(slot)
+        untrack(stored)
+        return stored
 
     def _collect(self) -> None:
         """Free released slots that no client has pinned. This must run on the store's thread."""

@@ -15,7 +15,8 @@ from ...eviction.policy import NO_HINTS, SupportsCounters, SupportsRanking, Supp
 from .access_buffer import AccessBuffer
 
 if TYPE_CHECKING:
-    from ....protocol.payload import Payload
+    from ....protocol.keys import EncoderIdentity
+    from ....protocol.payload import Label, Payload
     from ...eviction.policy import EvictionHints, EvictionPolicy
 
 # Heap overhead per entry for the Payload object, memoryview, key and policy record.
@@ -64,6 +65,9 @@ class Allocator(Protocol):
     def release(self, payload: Payload) -> None:
         """Notify the allocator that the store has dropped `payload`."""
 
+    def hide_from_clients(self, is_hidden: bool) -> None:
+        """Suspend or resume direct reads by shared-memory clients."""
+
     def trim(self, resident_max: int) -> None:
         """Release unused memory to the OS until at most `resident_max` bytes are resident."""
 
@@ -85,9 +89,15 @@ class MemoryStore:
         """Called with each evicted payload."""
         self.on_change: Callable[[bytes], None] | None = None
         """Called with each key after it is added or removed."""
+        self.hidden_by: list[Callable[[bytes, Label], bool]] = []
+        """The rules of running sweeps. Reads treat the entries that they select as absent."""
+        self.identities: dict[bytes, EncoderIdentity] = {}
+        """The encoders that have entries, by digest."""
+        self._overheads: list[Callable[[], int]] = []
         self._policy = policy
         self._wants_sketches = isinstance(policy, SupportsSketches)
         self._allocator = allocator if allocator is not None else HeapAllocator()
+        self.hide_from_clients = self._allocator.hide_from_clients
         self._payloads: dict[bytes, Payload] = {}
         self.accesses = AccessBuffer(policy, self._payloads)
         """The buffer in which readers record their accesses."""
@@ -100,7 +110,7 @@ class MemoryStore:
         return len(self._payloads)
 
     def __contains__(self, key: bytes) -> bool:
-        return key in self._payloads
+        return self.peek(key) is not None
 
     def __iter__(self) -> Iterator[Payload]:
         return iter(tuple(self._payloads.values()))
@@ -125,6 +135,15 @@ class MemoryStore:
         """The fraction of the capacity used by entries."""
         return self.used_bytes / self.capacity_bytes
 
+    def add_overhead(self, measure: Callable[[], int]) -> None:
+        """Charge an index to this tier's budget. `MemoryResizer` polls `measure` for the index's size in bytes."""
+        self._overheads.append(measure)
+
+    @property
+    def overhead_bytes(self) -> int:
+        """The total size of the indexes that share this tier's budget."""
+        return sum(measure() for measure in self._overheads)
+
     def policy_counters(self) -> Mapping[str, Any]:
         """Return the eviction policy's counters, if it has any."""
         return self._policy.counters() if isinstance(self._policy, SupportsCounters) else {}
@@ -136,18 +155,33 @@ class MemoryStore:
 
     def get(self, key: bytes) -> Payload | None:
         """Return the payload for `key` and record the access, or return None on a miss."""
-        payload = self._payloads.get(key)
+        payload = self.peek(key) if self.hidden_by else self._payloads.get(key)
         if payload is not None:
             self.accesses.record_unchecked((key,))
         return payload
 
     def peek(self, key: bytes) -> Payload | None:
         """Return the payload for `key`, or None, without recording an access."""
-        return self._payloads.get(key)
+        payload = self._payloads.get(key)
+        if self.hidden_by and payload is not None and self._is_hidden(key, payload.label):
+            return None
+        return payload
+
+    def _is_hidden(self, key: bytes, label: Label) -> bool:
+        return any(rule(key, label) for rule in self.hidden_by)
+
+    def label_of(self, key: bytes) -> Label | None:
+        """Return the label of an entry, even a hidden one, or None if there is no such entry."""
+        payload = self._payloads.get(key)
+        return None if payload is None else payload.label
+
+    def keys(self) -> list[bytes]:
+        """Return all keys, including hidden ones."""
+        return list(self._payloads)
 
     def peek_many(self, keys: Iterable[bytes]) -> list[Payload | None]:
         """Return the payload or None for each key, without recording accesses."""
-        return list(map(self._payloads.get, keys))
+        return list(map(self.peek if self.hidden_by else self._payloads.get, keys))
 
     def touch(self, key: bytes) -> None:
         """Report an access to the eviction policy only, bypassing `accesses.on_flush`. Unknown keys are ignored."""
@@ -173,6 +207,7 @@ class MemoryStore:
         self._payloads[key] = stored
         self._payload_bytes += size
         self._encoders[key[DIGEST_BYTES:]] += 1
+        self.identities[key[DIGEST_BYTES:]] = stored.key.encoder
         self._policy.admit(key, size + self._allocator.entry_bytes, hints)
         self._refill_reserve()
         if self.on_change is not None:
@@ -340,7 +375,7 @@ class MemoryStore:
         encoder = key[DIGEST_BYTES:]
         self._encoders[encoder] -= 1
         if not self._encoders[encoder]:
-            del self._encoders[encoder]
+            del self._encoders[encoder], self.identities[encoder]
         if self.on_change is not None:
             self.on_change(key)
         return payload
@@ -401,6 +436,9 @@ class HeapAllocator:
     def release(self, payload: Payload) -> None:
         """Subtract the size of `payload` from `used_bytes`."""
         self.used_bytes -= payload.nbytes
+
+    def hide_from_clients(self, is_hidden: bool) -> None:
+        """Do nothing, because clients cannot map the heap."""
 
     def trim(self, resident_max: int) -> None:
         """Do nothing, because this allocator holds no unused memory."""

@@ -9,6 +9,11 @@ from collections.abc import Callable
 from .memory_store import MemoryStore
 from .pressure import MemoryReading, PressureController
 
+# Indexes may use this share of the configured size on top of it. Beyond that, the store shrinks to make space for them.
+OVERHEAD_FREE_SHARE = 1 / 16
+OVERHEAD_STEPS = 64
+PAYLOAD_SHARE_MIN = 1 / 8
+
 _log = logging.getLogger(__name__)
 
 
@@ -60,9 +65,16 @@ class MemoryResizer:
             _log.info(
                 "Memory capacity is now %d of the configured %d bytes.", capacity_bytes, pressure.configured_bytes
             )
-        if capacity_bytes != memory.capacity_bytes:
-            self._resize(capacity_bytes, "pressure")
+        budget_bytes = self._budget_after_overhead()
+        if min(capacity_bytes, budget_bytes) != memory.capacity_bytes:
+            self._resize(min(capacity_bytes, budget_bytes), "pressure" if capacity_bytes < budget_bytes else "capacity")
         await self._shrink_to_fit()  # Payloads that were being sent last time may have been released.
+
+    def _budget_after_overhead(self) -> int:
+        """Return the part of the configured size that the indexes leave for entries."""
+        configured = self.pressure.configured_bytes
+        excess = max(0, self._memory.overhead_bytes - int(OVERHEAD_FREE_SHARE * configured))
+        return max(int(PAYLOAD_SHARE_MIN * configured), configured - excess + excess % (configured // OVERHEAD_STEPS))
 
     def _resize(self, capacity_bytes: int, reason: str) -> None:
         """Set the store's capacity and call `on_resized`. The evictions that follow are counted under `reason`."""

@@ -12,6 +12,8 @@ import time
 from array import array
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from ....protocol import atomics
 from ....protocol.atomics import WORD_BYTES
 from ....protocol.shared_memory import (
@@ -42,6 +44,7 @@ if TYPE_CHECKING:
 # length two. The chain heads use 0.2% of the capacity.
 _BYTES_PER_CHAIN = 4096
 _ENTRIES_PER_CHAIN = 4
+_HEADS_WORD = CHAINS_AT // WORD_BYTES
 # A 32-bit process has too little address space.
 _IS_SUPPORTED = sys.platform == "linux" and hasattr(os, "memfd_create") and sys.maxsize > 2**32
 
@@ -65,6 +68,7 @@ class SharedMemory:
         self._map = mmap.mmap(self._descriptor, self.arena_offset)
         self._load, self._store = atomics.make_word_reader(self._map), atomics.make_word_writer(self._map)
         self._chains = chains
+        self._hidden_heads: array[int] | None = None
         self._entries_offset = entries_at
         self._free = array("Q")  # Entry numbers available for reuse.
         self._next_entry = 1  # The first entry number that has never been used.
@@ -102,6 +106,27 @@ class SharedMemory:
 
     # Index
 
+    def set_hidden(self, is_hidden: bool) -> None:
+        """Move the chain heads to private memory, so that clients find nothing and ask the node, or move them back."""
+        heads = np.frombuffer(self._map, np.uint64, self._chains, CHAINS_AT)
+        if is_hidden and self._hidden_heads is None:
+            self._hidden_heads = array("Q", heads.tobytes())
+            heads[:] = 0
+        elif not is_hidden and self._hidden_heads is not None:
+            heads[:] = np.frombuffer(self._hidden_heads, np.uint64)
+            self._hidden_heads = None
+
+    def _load_link(self, link: int) -> int:
+        if self._hidden_heads is not None and link - _HEADS_WORD < self._chains:
+            return self._hidden_heads[link - _HEADS_WORD]
+        return self._load(link)
+
+    def _store_link(self, link: int, number: int) -> None:
+        if self._hidden_heads is not None and link - _HEADS_WORD < self._chains:
+            self._hidden_heads[link - _HEADS_WORD] = number
+        else:
+            self._store(link, number)
+
     def add(self, payload: Payload, start: int) -> None:
         """Publish `payload` at arena offset `start`. It is skipped if the index or its hash chain is full."""
         packed = payload.key.packed
@@ -121,7 +146,7 @@ class SharedMemory:
         self._store(word, seq + 1)
         if is_new:
             self._store(word + NEXT_WORD, 0)
-            self._store(link, number)
+            self._store_link(link, number)
 
     def remove(self, packed: bytes) -> None:
         """Remove a key from the index. Call this before its slot is overwritten."""
@@ -129,7 +154,7 @@ class SharedMemory:
         if number:
             word = self._word_of(number)
             self._store(word, self._load(word) | 1)
-            self._store(link, self._load(word + NEXT_WORD))  # A client on this entry can still follow the chain.
+            self._store_link(link, self._load(word + NEXT_WORD))  # A client on this entry can still follow the chain.
             self._free.append(number)
 
     def key_of(self, access: int) -> bytes | None:
@@ -148,9 +173,9 @@ class SharedMemory:
         If the key is absent, the entry number is 0 and the link is the end of the chain. Both are 0 if that chain is
         full.
         """
-        link = CHAINS_AT // WORD_BYTES + chain_index(packed, self._chains)
+        link = _HEADS_WORD + chain_index(packed, self._chains)
         for _ in range(CHAIN_MAX):
-            if not (number := self._load(link)):
+            if not (number := self._load_link(link)):
                 return link, 0
             word = self._word_of(number)
             if self._map[word * WORD_BYTES + KEY_AT : (word + ENTRY_WORDS) * WORD_BYTES] == packed:
@@ -175,7 +200,7 @@ class SharedMemory:
         """Assert that the index has exactly these packed keys, each with its start in the arena."""
         found = {}
         for chain in range(self._chains):
-            number = self._load(CHAINS_AT // WORD_BYTES + chain)
+            number = self._load_link(_HEADS_WORD + chain)
             while number:
                 word = self._word_of(number)
                 assert not self._load(word) & 1

@@ -128,7 +128,7 @@ async def test_disk_serves_nothing_while_reads_are_disabled(harness: Harness) ->
     assert key not in harness.tiers
     assert await harness.tiers.get_from_disk(key) is None
     harness.tiers.put(payload(2))
-    await harness.tiers.enable_disk_reads()
+    harness.tiers.enable_disk_reads()
     assert await harness.tiers.get_from_disk(key) is not None
     assert payload(2).key.packed in harness.disk.entries, "it was written to all the while"
 

@@ -8,7 +8,6 @@ import logging
 import random
 
 import pytest
-from edgecache.node.eviction.lru import LRU
 from edgecache.node.store.disk import disk_store
 from edgecache.node.store.disk.disk_store import DiskStore
 from edgecache.node.store.disk.executors import InlineExecutor
@@ -215,7 +214,7 @@ async def test_a_directory_that_cannot_be_opened_is_tried_again(caplog: pytest.L
         return directory
 
     store = DiskStore(
-        open_directory, 16 * MIB, LRU, threads=InlineExecutor(), entries_max=10, now=asyncio.get_running_loop().time
+        open_directory, 16 * MIB, threads=InlineExecutor(), entries_max=10, now=asyncio.get_running_loop().time
     )
     store.start()
     await store.ready()

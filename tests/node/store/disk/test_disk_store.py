@@ -8,8 +8,7 @@ from hashlib import sha512
 from typing import Any
 
 import pytest
-from edgecache.node.eviction.lru import LRU
-from edgecache.node.store.disk import disk_store, index
+from edgecache.node.store.disk import disk_store
 from edgecache.node.store.disk.disk_store import DiskStore
 from edgecache.node.store.disk.executors import InlineExecutor
 from edgecache.protocol.errors import CorruptPayload
@@ -32,7 +31,6 @@ def start_store(directory: MemoryDirectory, capacity_bytes: int = 16 * MIB, **se
     store = DiskStore(
         lambda: directory,
         capacity_bytes,
-        settings.pop("policy", LRU),
         threads=InlineExecutor(),
         entries_max=settings.pop("entries_max", 100_000),
         now=asyncio.get_running_loop().time,
@@ -173,22 +171,17 @@ async def test_written_entries_survive_kill_9() -> None:
 
 
 @in_virtual_time
-async def test_loading_yields_to_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_store_is_empty_and_rejects_writes_while_loading() -> None:
     directory = MemoryDirectory()
     store = await open_store(directory)
     for number in range(100):
         store.put(key(number), data(number, 964))
     await store.close()
-    monkeypatch.setattr(index, "LOAD_BATCH_SIZE", 5)
     again = start_store(directory.after_process_crash())
-    loading, turns = asyncio.ensure_future(again.ready()), 0
-    while not loading.done():
-        await asyncio.sleep(0)
-        turns += 1
-        if turns == 100 // 5:  # The entries are loaded, but their accesses have not been replayed.
-            assert not again.put(key(1000), data(1000))
-            assert await again.get(key(1)) is None
-    assert turns > 2 * 100 // 5
+    await asyncio.sleep(0)
+    assert not again.put(key(1000), data(1000))
+    assert await again.get(key(1)) is None
+    await again.ready()
     assert await again.get(key(1)) == data(1, 964)
     again.check()
     await again.close()
@@ -236,6 +229,8 @@ async def test_segments_of_unused_size_are_reclaimed() -> None:
         store.put(key(number), data(number, 964))
         if number % 500 == 0:
             await wait_until_written(store)
+            for recent in 2 * list(range(number - 499, number + 1)):  # S3-FIFO keeps entries that have two hits.
+                store.touch(key(recent))
     await store.flush()
     store.check()
     small = sum(key(number) in store for number in range(1000, 13_000))
@@ -309,11 +304,11 @@ async def test_the_number_of_entries_is_bounded() -> None:
     for number in range(50):
         store.put(key(number), data(number, 500))
         await wait_until_written(store)
-    assert list(store) == [key(number) for number in range(30, 50)]
+    assert set(store) == {key(number) for number in range(30, 50)}
     store.check()
     await store.close()
     again = await open_store(directory.after_process_crash(), entries_max=5)
-    assert list(again) == [key(number) for number in range(45, 50)]
+    assert set(again) == {key(number) for number in range(45, 50)}
     await again.close()
 
 
@@ -348,10 +343,9 @@ async def test_the_order_of_evictions_survives_a_restart() -> None:
     order = []
     for which in (store, again):
         gone = []
-        while which._index.entries:
-            before = list(which._index.entries)
-            which._index.evict()
-            gone += [one for one in before if one not in which._index.entries]
+        which.on_drop = gone.append
+        while which._index.evict():
+            pass
         order.append(gone)
     assert order[0] == order[1]
 
@@ -367,7 +361,7 @@ async def test_history_is_saved_periodically() -> None:
     store.touch(key(0))
     await asyncio.sleep(disk_store.SAVE_HISTORY_S + 1)
     again = await open_store(directory.after_process_crash())
-    assert again.ranked_keys()[0] == key(0)
+    assert next(await again.ranked_keys())[0] == key(0)
     await store.close()
 
 

@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from edgecache.node.eviction.lru import LRU
 from edgecache.node.store.disk.disk_store import READS_MAX, DiskStore
 from edgecache.node.store.disk.executors import ThreadedExecutor
 from edgecache.node.store.disk.files import RealDirectory
@@ -20,7 +19,7 @@ from .test_disk_store import MIB, data, get_if_intact, key
 
 async def opened(path: Path, capacity_bytes: int = 16 * MIB) -> DiskStore:
     store = DiskStore(
-        lambda: RealDirectory(path), capacity_bytes, LRU, threads=ThreadedExecutor(READS_MAX), entries_max=10_000
+        lambda: RealDirectory(path), capacity_bytes, threads=ThreadedExecutor(READS_MAX), entries_max=10_000
     )
     store.start()
     await store.ready()

@@ -63,26 +63,26 @@ def test_a_record_larger_than_a_segment_has_one_of_its_own() -> None:
 def test_a_slightly_larger_slot_is_used_before_evicting() -> None:
     slots = SlotTable(MIB)
     slots.add(Segment(0, 4096, MIB))
-    assert slots.reserve_larger(3600, b"far too small") is None
-    assert slots.reserve_larger(4096, b"not larger") is None
-    assert slots.reserve_larger(3700, b"key") == SlotLocation(0, 0)
+    assert slots.reserve_larger(3600) is None
+    assert slots.reserve_larger(4096) is None
+    assert slots.reserve_larger(3700) == SlotLocation(0, 0)
 
 
 def test_freed_slot_is_reused() -> None:
     slots = SlotTable(MIB)
     slots.add(Segment(0, 256 * 1024, MIB))  # three slots, for the header takes a page
-    places = [slots.reserve(256 * 1024, b"%d" % n) for n in range(4)]
+    places = [slots.reserve(256 * 1024) for n in range(4)]
     assert places[:3] == [SlotLocation(0, 0), SlotLocation(0, 1), SlotLocation(0, 2)]
     assert places[3] is None
     slots.free(SlotLocation(0, 1))
-    assert slots.reserve(256 * 1024, b"again") == SlotLocation(0, 1)
+    assert slots.reserve(256 * 1024) == SlotLocation(0, 1)
 
 
 def test_a_segment_is_drained_once_its_entries_fit_elsewhere() -> None:
     slots = SlotTable(2 * MIB)
     for number in range(2):
         slots.add(Segment(number, 256 * 1024, MIB))
-    places = [slots.reserve(256 * 1024, b"%d" % n) for n in range(6)]
+    places = [slots.reserve(256 * 1024) for n in range(6)]
     for place in places[:2]:
         assert place is not None
         slots.free(place)
@@ -100,7 +100,7 @@ def test_invariants_hold_after_random_operations() -> None:
     for step in range(3000):
         size = rng.choice((1024, 65536, 98304))
         if rng.random() < 0.55:
-            place = slots.reserve(size, b"%d" % step)
+            place = slots.reserve(size)
             if place is not None:
                 held.append(place)
             elif (segment := slots.next_segment(size)) is not None:

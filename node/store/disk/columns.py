@@ -1,0 +1,22 @@
+"""Fixed-length integer columns that use memory only for the pages that have been written."""
+
+from __future__ import annotations
+
+import mmap
+import struct
+from typing import Literal, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+Rows: TypeAlias = NDArray[np.uint32]
+
+
+def reserve_bytes(nbytes: int) -> mmap.mmap:
+    """Return zeroed memory that never moves, so that a table grows without copying and threads can read it."""
+    return mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE)
+
+
+def reserve_column(typecode: Literal["B", "I", "Q"], length: int) -> memoryview:
+    """Return a column of zeros. Index it for single values, and wrap it in `np.asarray` for bulk operations."""
+    return memoryview(reserve_bytes(length * struct.calcsize(typecode))).cast(typecode)

@@ -1,0 +1,217 @@
+"""A chained hash table of disk entries, stored in columns with no Python object per entry.
+
+An entry keeps its row number until it is removed. Row 0 is never used and means "none". Keys are stored in full, as an
+image digest and an interned encoder digest, so lookups and scans are exact and need no I/O.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+from itertools import count
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ....protocol.keys import DIGEST_BYTES
+from ....protocol.payload import Label
+from ..tier import SCAN_KEYS
+from .columns import Rows, reserve_bytes, reserve_column
+from .slots import SlotLocation
+
+if TYPE_CHECKING:
+    from ..tier import LabelFilter
+
+ROW_BYTES = 74  # The columns and half a bucket.
+WINDOW_ROWS = 16_384  # A bulk operation on this many rows holds the GIL for a few milliseconds at most.
+
+
+class Entry(NamedTuple):
+    """The location and metadata of a key's record."""
+
+    location: SlotLocation
+    data_bytes: int
+    sequence: int
+    label: Label
+
+
+class EntryTable:
+    """Maps up to `rows_max` packed keys to entries."""
+
+    def __init__(self, rows_max: int) -> None:
+        self.rows_max = rows_max
+        self.end = 1
+        """The first row that has never been used."""
+        length = rows_max + 1
+        self.segments = reserve_column("I", length)
+        self.sequences = reserve_column("Q", length)
+        self._slots = reserve_column("I", length)
+        self._data_bytes = reserve_column("I", length)
+        self._stamps = reserve_column("Q", length)
+        self._created_s = reserve_column("I", length)
+        self._digests = reserve_bytes(length * DIGEST_BYTES)
+        self._encoder_ids = reserve_column("I", length)  # 0 for a free row
+        self._next = reserve_column("I", length)  # Links a hash chain or the free list.
+        self._buckets = reserve_column("I", rows_max // 2 | 1)
+        self._free = 0
+        self._length = 0
+        self._ids: dict[bytes, int] = {}
+        self._encoders: dict[int, bytes] = {}
+        self._unused_ids = count(1)
+        self.counts: Counter[bytes] = Counter()
+        """Entry counts by encoder digest."""
+
+    def __len__(self) -> int:
+        return self._length
+
+    # Single entries
+
+    def find(self, key: bytes) -> int:
+        """Return the row of `key`, or 0."""
+        if (encoder_id := self._ids.get(key[DIGEST_BYTES:])) is None:
+            return 0
+        digest = key[:DIGEST_BYTES]
+        row = self._buckets[self._bucket_of(digest, encoder_id)]
+        while row:
+            at = row * DIGEST_BYTES
+            if self._digests[at : at + DIGEST_BYTES] == digest and self._encoder_ids[row] == encoder_id:
+                break
+            row = self._next[row]
+        return row
+
+    def get(self, key: bytes) -> Entry | None:
+        return self.entry_at(row) if (row := self.find(key)) else None
+
+    def key_at(self, row: int) -> bytes:
+        return self._digest_at(row) + self._encoders[self._encoder_ids[row]]
+
+    def label_at(self, row: int) -> Label:
+        return Label(self._stamps[row], self._created_s[row])
+
+    def location_at(self, row: int) -> SlotLocation:
+        return SlotLocation(self.segments[row], self._slots[row])
+
+    def entry_at(self, row: int) -> Entry:
+        return Entry(self.location_at(row), self._data_bytes[row], self.sequences[row], self.label_at(row))
+
+    def add(self, key: bytes) -> int:
+        """Allocate and return a row for a new key. The caller must `update` it."""
+        if row := self._free:
+            self._free = self._next[row]
+        else:
+            row, self.end = self.end, self.end + 1
+        digest = self._digests[row * DIGEST_BYTES : (row + 1) * DIGEST_BYTES] = key[:DIGEST_BYTES]
+        encoder_id = self._encoder_ids[row] = self._intern(key[DIGEST_BYTES:], 1)
+        bucket = self._bucket_of(digest, encoder_id)
+        self._next[row], self._buckets[bucket] = self._buckets[bucket], row
+        return row
+
+    def update(self, row: int, entry: Entry) -> None:
+        self.segments[row], self._slots[row] = entry.location
+        self._data_bytes[row], self.sequences[row] = entry.data_bytes, entry.sequence
+        self._stamps[row], self._created_s[row] = entry.label
+
+    def remove(self, row: int) -> None:
+        encoder_id = self._encoder_ids[row]
+        links, at = self._buckets, self._bucket_of(self._digest_at(row), encoder_id)
+        while links[at] != row:
+            links, at = self._next, links[at]
+        links[at] = self._next[row]
+        self._encoder_ids[row], self._next[row], self._free = 0, self._free, row
+        self._length -= 1
+        encoder = self._encoders[encoder_id]
+        self.counts[encoder] -= 1
+        if not self.counts[encoder]:
+            del self.counts[encoder], self._ids[encoder], self._encoders[encoder_id]
+
+    # Many entries
+
+    def rows(self, mask: NDArray[np.bool_] | None = None) -> Rows:
+        """Return the occupied rows, or those selected by `mask`, which has `end` items."""
+        is_used = np.asarray(self._encoder_ids[: self.end]) != 0
+        return np.flatnonzero(is_used if mask is None else is_used & mask).astype(np.uint32)
+
+    def keys_at(self, rows: Rows) -> Iterator[list[bytes]]:
+        """Yield the keys in `rows` in batches, skipping rows that have been freed in the meantime."""
+        for at in range(0, len(rows), SCAN_KEYS):
+            yield [self.key_at(row) for row in rows[at : at + SCAN_KEYS].tolist() if self._encoder_ids[row]]
+
+    def scan(self, encoders: Collection[bytes] | None, select: LabelFilter | None) -> Iterator[list[bytes]]:
+        """Yield batches of matching keys, at least one for each window. The table may change between batches."""
+        for start in range(1, self.end, WINDOW_ROWS):
+            window = slice(start, min(start + WINDOW_ROWS, self.end))
+            ids = np.asarray(self._encoder_ids[window])
+            mask = ids != 0 if encoders is None else np.isin(ids, [self._ids.get(each, -1) for each in encoders])
+            if select is not None:
+                mask &= select(np.asarray(self._stamps[window]), np.asarray(self._created_s[window]))
+            rows = (start + np.flatnonzero(mask)).astype(np.uint32)
+            yield from self.keys_at(rows) if len(rows) else [[]]
+
+    def append_records(self, segment: int, slots: NDArray[np.intp], records: NDArray[Any]) -> None:
+        """Add the `records` that a scan found in a segment. They cannot be looked up until `build_chains` is called."""
+        window = slice(self.end, self.end + len(records))
+        self.end = window.stop
+        encoders = records["encoder"]
+        if encoders.tobytes() == encoders[:1].tobytes() * len(records):
+            ids = [self._intern(encoder, len(records)) for encoder in encoders[:1].tolist()]
+        else:
+            names = encoders.tolist()
+            interned = {encoder: self._intern(encoder, entries) for encoder, entries in Counter(names).items()}
+            ids = list(map(interned.__getitem__, names))
+        self._digests[window.start * DIGEST_BYTES : window.stop * DIGEST_BYTES] = records["digest"].tobytes()
+        for column, values in (
+            (self._encoder_ids, ids),
+            (self.segments, segment),
+            (self._slots, slots),
+            (self._data_bytes, records["data_bytes"]),
+            (self.sequences, records["sequence"]),
+            (self._stamps, records["stamp"]),
+            (self._created_s, records["created_s"]),
+        ):
+            np.asarray(column)[window] = values
+
+    def build_chains(self) -> list[list[int]]:
+        """Hash all appended rows. Return the groups of rows that share a key, of which the caller must keep one."""
+        digests = np.frombuffer(self._digests, f"V{DIGEST_BYTES}")
+        heads, links = np.asarray(self._buckets), np.asarray(self._next)
+        hashes = np.zeros(self.end, np.int64)
+        for start in range(1, self.end, WINDOW_ROWS):
+            window = slice(start, min(start + WINDOW_ROWS, self.end))
+            hashes[window] = np.fromiter(map(hash, digests[window].tolist()), np.int64)
+            hashes[window] ^= np.asarray(self._encoder_ids[window])
+            rows, buckets = np.arange(window.start, window.stop), hashes[window] % len(heads)
+            while len(rows):  # Each round pushes one row onto every contested chain.
+                links[rows] = heads[buckets]
+                heads[buckets] = rows
+                has_lost = heads[buckets] != rows
+                rows, buckets = rows[has_lost], buckets[has_lost]
+        ordered = np.sort(hashes[1:])
+        groups: dict[bytes, list[int]] = {}
+        if len(repeated := ordered[1:][ordered[1:] == ordered[:-1]]):
+            is_repeated = repeated.take(np.searchsorted(repeated, hashes), mode="clip") == hashes
+            for row in self.rows(is_repeated).tolist():
+                groups.setdefault(self.key_at(row), []).append(row)
+        return [group for group in groups.values() if len(group) > 1]
+
+    def check(self) -> None:
+        """Assert that every row can be found and is counted."""
+        keys = {row: self.key_at(row) for row in self.rows().tolist()}
+        assert len(keys) == self._length
+        assert all(self.find(key) == row for row, key in keys.items())
+        assert self.counts == Counter(key[DIGEST_BYTES:] for key in keys.values())
+
+    def _digest_at(self, row: int) -> bytes:
+        return self._digests[row * DIGEST_BYTES : (row + 1) * DIGEST_BYTES]
+
+    def _bucket_of(self, digest: bytes, encoder_id: int) -> int:
+        return (hash(digest) ^ encoder_id) % len(self._buckets)  # Users may invent digests, so they are not uniform.
+
+    def _intern(self, encoder: bytes, entries: int) -> int:
+        """Count new `entries` of an encoder digest and return its ID."""
+        if encoder not in self._ids:
+            self._ids[encoder] = next(self._unused_ids)
+            self._encoders[self._ids[encoder]] = encoder
+        self.counts[encoder] += entries
+        self._length += entries
+        return self._ids[encoder]
