@@ -22,7 +22,7 @@ from ..protocol.keys import (
 )
 from ..protocol.namespaces import Namespace
 from ..protocol.texts import wrap_text
-from . import environment, responses, tensors
+from . import bulk, environment, responses, tensors
 from .arguments import (
     Digest,
     DigestT,
@@ -35,16 +35,19 @@ from .arguments import (
     normalize_version,
     parse_digests,
 )
+from .bulk import Progress
 from .errors import Refused
 from .execution import ON_LOOP, Executor
 from .images.snapshot import ImageLike, take_snapshot
 from .models import BatchResult, FeatureLocation, RequestOptions
 from .options import OptionResolver, WarningLog
 from .pipeline import RequestPipeline
+from .puts import FILL_HEADERS, PutBatch, PutRequest
 from .read_through import ReadThroughEncoder
-from .requests import FILL_HEADERS, JSON_HEADERS, GetManyRequest, GetRequest, LocateRequest, PutRequest, features_path
+from .requests import JSON_HEADERS, GetManyRequest, GetRequest, LocateRequest, features_path
 from .similarity import Similar, rank_candidates
 from .transports.http import HttpTransport
+from .transports.socket import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
 from .transports.urls import list_members
 from .video.key_frames import KeyFrameStore
 from .video.reuse import PROMISE
@@ -60,7 +63,6 @@ if TYPE_CHECKING:
     from ..common.network.cluster_key import ClusterKey
     from .tensors import FeaturesLike
 
-DEFAULT_TIMEOUT_S = 30.0
 # Each stream holds up to 64 MiB of features. The least recently used stream is evicted.
 STREAMS_MAX = 64
 
@@ -175,6 +177,44 @@ class Client:
             return await self._read_through.encode_on_node(snapshot, options, executor)
         return await self._read_through.encode_locally(snapshot, options, encode, executor)
 
+    async def encode_many(
+        self,
+        images: Iterable[ImageLike],
+        *,
+        encode: Encode | None = None,
+        encoder: str | None = None,
+        version: str | int | None = None,
+        min_fidelity: float | None = None,
+        exact: bool = False,
+        progress: Progress | None = None,
+    ) -> list[Features | Exception]:
+        """Return a list in input order with each image's features, or the exception that `encode` raised for it.
+
+        Your `encode` function receives one image at a time, whereas a node receives several concurrently. `progress`
+        is called with the number of images that have just finished.
+
+        Raises:
+            NoNodeAnswers: If there is no `encode` function and no node responds.
+        """
+        options = self._options.resolve(encoder, version, min_fidelity, exact)
+        return await self._encode_many(images, encode, options, progress, ON_LOOP)
+
+    async def _encode_many(
+        self,
+        images: Iterable[ImageLike],
+        encode: Encode | None,
+        options: RequestOptions,
+        progress: Progress | None,
+        executor: Executor,
+    ) -> list[Features | Exception]:
+        check_callable(encode)
+        if encode is not None or self._encode is not None:
+            encode_one = partial(self._encode_image, encode=encode, options=options, executor=executor)
+            return await bulk.encode_in_turn(images, encode_one, progress)
+        snapshot = partial(take_snapshot, for_node=True, executor=executor)
+        upload = partial(self._read_through.encode_on_node, options=options, executor=ON_LOOP)
+        return await bulk.encode_concurrently(images, snapshot, upload, executor, progress)
+
     async def get(
         self,
         digest: Digest,
@@ -256,7 +296,50 @@ class Client:
             NoNodeAnswers: If no node responds.
         """
         request = self._build_put(digest, array, encoder, version, note, durable=durable, exact=exact, fill=fill)
+        await ON_LOOP.compute(request.input_bytes, request.prepare)
         return (await self._pipeline.run(request)).copies
+
+    async def put_many(
+        self,
+        items: Mapping[DigestT, FeaturesLike] | Iterable[tuple[Digest, FeaturesLike]],
+        *,
+        encoder: str | None = None,
+        version: str | int | None = None,
+        durable: bool = False,
+        exact: bool = False,
+        fill: bool = False,
+        progress: Progress | None = None,
+    ) -> list[int | Exception]:
+        """Store a mapping or any iterable of (digest, features) pairs, in batches. The options are those of `put`.
+
+        Returns a list in input order with each item's number of copies, or the `InvalidValue` or `Refused` that `put`
+        would raise. `progress` is called with the number of items that have just finished, so `tqdm.update` fits.
+
+        Raises:
+            NoNodeAnswers: If no node responds. Earlier items remain stored.
+        """
+        return await self._put_many(items, encoder, version, progress, ON_LOOP, durable=durable, exact=exact, fill=fill)
+
+    async def _put_many(
+        self,
+        items: object,
+        encoder: str | None,
+        version: str | int | None,
+        progress: Progress | None,
+        executor: Executor,
+        **flags: bool,
+    ) -> list[int | Exception]:
+        self._options.resolve(encoder, version)  # A bad option is the call's error, not each item's.
+
+        def build(digest: Digest, array: FeaturesLike) -> PutRequest:
+            return self._build_put(digest, array, encoder, version, None, **flags)
+
+        async def send(batch: PutBatch) -> list[int | Exception]:
+            if (queue := self._read_through.write_behind) is not None and queue.pending:
+                await executor.wait(queue.flush())  # A generator of items may itself have called `encode`.
+            return await self._pipeline.run_with(executor, batch, strict=False)
+
+        return await bulk.put_all(items, build, send, executor, progress)
 
     def _build_put(
         self,

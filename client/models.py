@@ -43,17 +43,18 @@ class RequestOptions:
             query["min_fidelity"] = f"{self.min_fidelity:.9f}"
         return {name: value for name, value in query.items() if value is not None}
 
-    def lookup_message(self, digest: bytes) -> messages.ClientGet:
-        """Build the socket message that looks up `digest` in a node's memory."""
-        min_fidelity = -1.0 if self.min_fidelity is None else self.min_fidelity
-        return messages.ClientGet(
-            storage_digest(digest, self.namespace), self.encoder or "", self.version or "", min_fidelity
-        )
+    def lookup_message(
+        self, digest: bytes, all_tiers: bool = False, no_wait: bool = False, locate: bool = False
+    ) -> messages.ClientGet:
+        """Build the socket message that looks up `digest` in a node's memory or in `all_tiers`."""
+        min_fidelity = -1.0 if self.min_fidelity is None else float(self.min_fidelity)
+        fields = storage_digest(digest, self.namespace), self.encoder or "", self.version or "", min_fidelity
+        return messages.ClientLookup(*fields, no_wait, locate) if all_tiers else messages.ClientGet(*fields)
 
     def batch_lookup_message(self, digests: Sequence[bytes]) -> messages.ClientBatchGet:
         """Build the socket message for a batch lookup. It has no fidelity field, so the client filters the response."""
         stored_digests = [storage_digest(digest, self.namespace) for digest in digests]
-        return messages.ClientBatchGet(stored_digests, self.encoder or "", self.version or "")
+        return messages.ClientBatchGet(stored_digests, self.encoder or "", self.version or "", self.reuse is None)
 
     def headers(self) -> dict[str, str]:
         """Return the HTTP header that carries the namespace, if there is one."""

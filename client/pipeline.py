@@ -16,7 +16,8 @@ from ..common.tasks import offload_if_large
 from ..protocol.notes import EMPTY_NOTE
 from .errors import NoNodeAnswers
 from .execution import Executor, InlineExecutor
-from .requests import GetRequest, PutRequest
+from .puts import PutRequest
+from .requests import GetRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -49,49 +50,52 @@ class RequestPipeline:
             NoNodeAnswers: If no node responds, and either `strict` is set or the pipeline does not fail open.
             Refused: If a node rejects the request.
         """
-        if (transport := self._http.socket) is not None:
-            memory = transport.memory
-            if memory is not None and await offload_if_large(
-                request.estimate_read_bytes(memory), request.read_memory, memory
-            ):
-                return request.result
-            for message, handle in request.socket_exchanges(transport):
-                response = await transport.send(message)
-                decoded_bytes = 0 if response is None else 4 * len(response[1])  # int8 becomes float32.
-                if await offload_if_large(decoded_bytes, handle, transport, response):
+        try:
+            if (transport := self._http.socket) is not None:
+                memory = transport.memory
+                if memory is not None and await offload_if_large(
+                    request.estimate_read_bytes(memory), request.read_memory, memory
+                ):
                     return request.result
-        return await self._finish_over_http(request, strict=strict)
+                self._http.refresh_if_due()
+                for message, blob, handle in request.socket_exchanges(transport):
+                    response = await transport.send(message, blob)
+                    decoded_bytes = 0 if response is None else 4 * len(response[1])  # int8 becomes float32.
+                    if await offload_if_large(decoded_bytes, handle, transport, response):
+                        return request.result
+            await request.send_http(self._http)
+        except NoNodeAnswers:
+            if strict or not self._fail_open:
+                raise
+        return request.result
 
     def run_blocking(
-        self, request: Request[_T], run_on_loop: Callable[[Coroutine[Any, Any, _T]], _T], strict: bool = False
+        self, request: Request[_T], run_on_loop: Callable[[Coroutine[Any, Any, None]], None], strict: bool = False
     ) -> _T:
         """Run `request` on the calling thread, with the same result and errors as `run`.
 
         Only HTTP needs the event loop. `run_on_loop` must run a coroutine there and wait for its result.
         """
-        if (transport := self._http.socket) is not None:
-            memory = transport.memory  # Read it once: another thread clears it when the node exits.
-            if memory is not None and request.read_memory(memory):
-                return request.result
-            for message, handle in request.socket_exchanges(transport):
-                if handle(transport, transport.send_blocking(message)):
+        try:
+            if (transport := self._http.socket) is not None:
+                memory = transport.memory  # Read it once: another thread clears it when the node exits.
+                if memory is not None and request.read_memory(memory):
                     return request.result
-        return run_on_loop(self._finish_over_http(request, strict=strict))
+                self._http.refresh_if_due()
+                for message, blob, handle in request.socket_exchanges(transport):
+                    if handle(transport, transport.send_blocking(message, blob)):
+                        return request.result
+            run_on_loop(request.send_http(self._http))
+        except NoNodeAnswers:
+            if strict or not self._fail_open:
+                raise
+        return request.result
 
     async def run_with(self, executor: Executor, request: Request[_T], *, strict: bool = True) -> _T:
         """Run `request` on the thread that `executor` stands for."""
         if isinstance(executor, InlineExecutor):
             return self.run_blocking(request, executor.run_on_loop, strict)
         return await self.run(request, strict=strict)
-
-    async def _finish_over_http(self, request: Request[_T], *, strict: bool) -> _T:
-        """Send whatever remains of `request` over HTTP and return its result. `strict` disables failing open."""
-        try:
-            await request.send_http(self._http)
-        except NoNodeAnswers:
-            if strict or not self._fail_open:
-                raise
-        return request.result
 
     async def get(self, digest: bytes, options: RequestOptions, *, no_wait: bool = False) -> Features | None:
         """Run a `GetRequest` without failing open, and return the features or None on a miss."""
@@ -107,4 +111,6 @@ class RequestPipeline:
         fill: bool = False,
     ) -> None:
         """Run a `PutRequest` without failing open."""
-        await self.run(PutRequest(digest, tensor, options, note=note, fill=fill), strict=True)
+        request = PutRequest(digest, tensor, options, note=note, fill=fill)
+        await offload_if_large(request.input_bytes, request.prepare)
+        await self.run(request, strict=True)

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import secrets
+import time
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -16,7 +17,9 @@ from ..protocol.features import Features, Source
 from ..protocol.keys import DIGEST_BYTES, UNNAMED, VERSION_USUAL, EncoderIdentity, FeatureKey, without_fingerprint
 from . import tensors
 from .errors import InconclusiveMiss, NoNodeAnswers, Refused
-from .requests import EncodeRequest, GetRequest, PutRequest, SharedMemoryProbe
+from .execution import InlineExecutor
+from .puts import PutRequest
+from .requests import EncodeRequest, GetRequest, SharedMemoryProbe
 
 if TYPE_CHECKING:
     from ..protocol.input_tensor import InputTensor
@@ -27,10 +30,13 @@ if TYPE_CHECKING:
     from .models import RequestOptions
     from .options import WarningLog
     from .pipeline import RequestPipeline
+    from .write_behind import WriteBehind
 
 # On a LAN, uploading an image up to this size costs less than first checking whether it is cached.
 EAGER_UPLOAD_BYTES_MAX = 64 * 1024
 TRACKED_FUNCTIONS_MAX = 64
+# A slower model waits for its put, which then adds a few percent at most.
+WRITE_BEHIND_MODEL_MAX_S = 0.05
 
 # The output of an unnamed function gets a random identity, so that two processes never share it by mistake.
 _ANONYMOUS_ENCODER = EncoderIdentity(UNNAMED, "0", secrets.token_bytes(DIGEST_BYTES))
@@ -43,6 +49,8 @@ class ReadThroughEncoder:
         self._pipeline = pipeline
         self._warnings = warnings
         self._nodes_read_tiff = True
+        self.write_behind: WriteBehind | None = None
+        """The queue for the output of fast models. Only the sync client has one."""
         # The dimensions that each `encode` function has produced. A different model may use the same encoder name.
         self._dimensions: dict[tuple[str | None, str | None, object], set[int]] = {}
 
@@ -88,6 +96,9 @@ class ReadThroughEncoder:
             return _wrap_output(tensor, note, FeatureKey(image.digest, _ANONYMOUS_ENCODER))
         function = options.encoder, options.version, getattr(encode, "__code__", type(encode))
         hit, is_reachable = None, True
+        queue = self.write_behind if isinstance(executor, InlineExecutor) else None
+        if queue is not None and image.digest in queue.pending:
+            await executor.wait(queue.flush())
         try:
             hit = await self._pipeline.run_with(executor, GetRequest(image.digest, options, no_wait=True))
         except (Refused, InconclusiveMiss):
@@ -96,7 +107,12 @@ class ReadThroughEncoder:
             is_reachable = False
         if hit is not None and (function not in self._dimensions or hit.shape[1] in self._dimensions[function]):
             return hit
+        started = time.monotonic()
         tensor, note = tensors.convert_encoder_output(await _call_encoder(encode, image, executor))
+        # A function's first output waits for the node, which may reject it or has to choose the version.
+        is_routine = hit is None and options.version is not None and tensor.dim in self._dimensions.get(function, ())
+        if not is_routine or time.monotonic() - started > WRITE_BEHIND_MODEL_MAX_S:
+            queue = None
         if function in self._dimensions or len(self._dimensions) < TRACKED_FUNCTIONS_MAX:
             self._dimensions.setdefault(function, set()).add(tensor.dim)
         version = options.version
@@ -105,7 +121,9 @@ class ReadThroughEncoder:
             request = PutRequest(
                 image.digest, tensor, options, note=note, exact=exact, fill=hit is None, warnings=self._warnings
             )
-            version = await self._try_store(request, executor) or version
+            await executor.compute(request.input_bytes, request.prepare)
+            if queue is None or not queue.offer(image.digest, request):
+                version = await self._try_store(request, executor) or version
         version = VERSION_USUAL if version is None else without_fingerprint(version)
         return _wrap_output(tensor, note, FeatureKey(image.digest, EncoderIdentity.declared(options.encoder, version)))
 
@@ -114,9 +132,7 @@ class ReadThroughEncoder:
         try:
             return (await self._pipeline.run_with(executor, request)).version
         except Refused as error:  # For example, two different encoders share a name.
-            self._warnings.warn_once(
-                f"the output of encode= for {request.options.encoder} was not cached", error.detail
-            )
+            request.warn_not_cached(error)
         except NoNodeAnswers:
             pass
         return None

@@ -4,30 +4,22 @@ from __future__ import annotations
 
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import KW_ONLY, dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 
-from ..common.logs import escape_unprintable
-from ..common.tasks import offload_if_large
+from ..protocol import messages
 from ..protocol import payload as payloads
-from ..protocol.api import Stored
-from ..protocol.errors import InvalidValue
 from ..protocol.features import Features
+from ..protocol.frames import Buffer
 from ..protocol.http import (
     BATCH_BYTES_MAX,
-    FILL_HEADER,
-    UNBOUND,
-    UNBOUND_KEY,
-    UNBOUND_OPEN_KEY,
     VERSION_2,
     BatchMediaType,
     MediaType,
 )
 from ..protocol.messages import Message
-from ..protocol.names import is_name
-from ..protocol.tensor_files import npy_header
 from . import responses
 from .arguments import Digest, DigestT, batches, digest_bytes, parse_digests
 from .errors import InconclusiveMiss, Refused
@@ -36,13 +28,9 @@ from .transports.payload_decoder import SocketResponse
 from .transports.socket import SocketTransport
 
 if TYPE_CHECKING:
-    from ..protocol.input_tensor import InputTensor
-    from ..protocol.notes import Note
-    from .options import WarningLog
     from .transports.http import HttpTransport
     from .transports.shared_memory import SharedMemoryTransport
 
-FILL_HEADERS = {FILL_HEADER: "true"}
 JSON_HEADERS = {"Content-Type": "application/json"}
 _NO_WAIT_HEADERS = {"Prefer": "wait=0"}  # Do not wait for unresponsive nodes (RFC 7240, section 4.3).
 _ACCEPT_PAYLOAD = {"Accept": MediaType.PAYLOAD + VERSION_2}
@@ -50,8 +38,8 @@ _RESPONSE_BYTES_MAX = 2 * payloads.PAYLOAD_BYTES_MAX
 
 _T = TypeVar("_T")
 
-Exchange: TypeAlias = tuple[Message, Callable[[SocketTransport, SocketResponse | None], bool]]
-"""A socket message and the handler of its response, which is None if the connection failed.
+Exchange: TypeAlias = tuple[Message, Sequence[Buffer], Callable[[SocketTransport, SocketResponse | None], bool]]
+"""A socket message, its blob and the handler of its response, which is None if the connection failed.
 
 The handler returns whether the request is complete.
 """
@@ -90,13 +78,14 @@ class GetRequest(Request[Features | None]):
     With `no_wait`, the node does not wait for unresponsive peers, which suits a caller that can encode the image.
     """
 
-    __slots__ = ("_copy", "_digest", "_generation", "_no_wait", "_options")
+    __slots__ = ("_copy", "_digest", "_generation", "_is_miss", "_no_wait", "_options")
 
     def __init__(self, digest: Digest, options: RequestOptions, copy: bool = True, no_wait: bool = False) -> None:
         self._digest = digest_bytes(digest)
         self._options = options
         self._copy = copy
         self._no_wait = no_wait
+        self._is_miss = False
         self.result = None
 
     def estimate_read_bytes(self, memory: SharedMemoryTransport) -> int:
@@ -111,26 +100,32 @@ class GetRequest(Request[Features | None]):
 
     def socket_exchanges(self, transport: SocketTransport) -> Iterable[Exchange]:
         self._generation = transport.generation
-        return ((self._options.lookup_message(self._digest), self._handle_response),)
+        message = self._options.lookup_message(self._digest, transport.serves_all_tiers, self._no_wait)
+        return ((message, (), self._handle_response),)
 
     def _handle_response(self, transport: SocketTransport, response: SocketResponse | None) -> bool:
-        """Decode a socket response into `result`, and return whether it was a hit."""
+        """Decode a socket response into `result`, and return whether the request is complete."""
+        if transport.serves_all_tiers and _is_definite_miss(response):
+            self._is_miss = True
+            return self._options.reuse is None
         self.result = transport.decoder.decode(response, self._digest, self._options, copy=self._copy)
-        if self.result is None:
-            return False  # The socket covers only the node's memory, so a miss is inconclusive.
-        transport.record_encoder(self._options, self.result, self._generation)
+        if response is None or self.result is None:
+            return False
+        if isinstance(response[0], messages.Found):  # Other hits may come from a fallback encoder.
+            transport.record_encoder(self._options, self.result, self._generation)
         return True
 
     async def send_http(self, http: HttpTransport) -> None:
         digest, options = self._digest, self._options
-        self.result = await http.request(
-            "GET",
-            features_path(digest),
-            lambda response: responses.parse_optional_features(response, digest, options),
-            query=options.query(),
-            headers=_ACCEPT_PAYLOAD | options.headers() | (_NO_WAIT_HEADERS if self._no_wait else {}),
-            bytes_max=_RESPONSE_BYTES_MAX,
-        )
+        if not self._is_miss:
+            self.result = await http.request(
+                "GET",
+                features_path(digest),
+                lambda response: responses.parse_optional_features(response, digest, options),
+                query=options.query(),
+                headers=_ACCEPT_PAYLOAD | options.headers() | (_NO_WAIT_HEADERS if self._no_wait else {}),
+                bytes_max=_RESPONSE_BYTES_MAX,
+            )
         if self.result is None and options.reuse is not None:
             self.result = await _follow_link(http, digest, options)
 
@@ -145,7 +140,10 @@ class SharedMemoryProbe(GetRequest):
 
     def socket_exchanges(self, transport: SocketTransport) -> Iterable[Exchange]:
         memory = transport.memory
-        return () if memory is None or memory.is_resolved(self._options) else super().socket_exchanges(transport)
+        if memory is None or memory.is_resolved(self._options):
+            return ()
+        self._generation = transport.generation
+        return ((self._options.lookup_message(self._digest), (), self._handle_response),)
 
     async def send_http(self, http: HttpTransport) -> None:
         """Send nothing, which leaves the result a miss."""
@@ -154,7 +152,7 @@ class SharedMemoryProbe(GetRequest):
 class GetManyRequest(Request[BatchResult[DigestT]]):
     """Looks up several images. Each transport sees only the digests that the previous ones missed."""
 
-    __slots__ = ("_copy", "_digests", "_distinct_count", "_hits", "_keys", "_options")
+    __slots__ = ("_copy", "_digests", "_distinct_count", "_hits", "_keys", "_misses", "_options")
 
     def __init__(self, digests: Iterable[DigestT], options: RequestOptions, copy: bool = True) -> None:
         self._keys: list[DigestT]  # The digests as the caller spelled them.
@@ -162,6 +160,7 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
         self._options = options
         self._copy = copy
         self._hits: BatchResult[Any] = BatchResult()  # Keyed by raw digest.
+        self._misses: set[bytes] = set()  # Definite misses that the socket reported.
         self._distinct_count = 0  # Computed on demand, so that a batch of hits does not pay for it.
 
     def estimate_read_bytes(self, memory: SharedMemoryTransport) -> int:
@@ -175,7 +174,11 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
 
     def socket_exchanges(self, transport: SocketTransport) -> Iterator[Exchange]:
         for batch in batches(self._missing_digests()):
-            yield self._options.batch_lookup_message(batch), partial(self._handle_response, batch, transport.generation)
+            yield (
+                self._options.batch_lookup_message(batch),
+                (),
+                partial(self._handle_response, batch, transport.generation),
+            )
 
     def _handle_response(
         self, batch: list[bytes], generation: int, transport: SocketTransport, response: SocketResponse | None
@@ -184,6 +187,9 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
         if hits := transport.decoder.decode_batch(response, batch, self._options, copy=self._copy):
             transport.record_encoder(self._options, next(iter(hits.values())), generation)
             self._hits.update(hits)
+        if len(hits) < len(batch) and response is not None and isinstance(response[0], messages.Batch):
+            sizes = zip(batch, response[0].sizes, strict=False)
+            self._misses.update(digest for digest, size in sizes if size == messages.NOWHERE)
         return self._finish_if_complete()
 
     async def send_http(self, http: HttpTransport) -> None:
@@ -234,13 +240,13 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
                 self._hits.unanswered |= {digest}
 
     def _missing_digests(self) -> list[bytes]:
-        """Return the distinct digests that have not been found yet."""
+        """Return the distinct digests that are neither hits nor definite misses yet."""
         hits = self._hits
-        return [digest for digest in dict.fromkeys(self._digests) if digest not in hits]
+        return [digest for digest in dict.fromkeys(self._digests) if digest not in hits and digest not in self._misses]
 
     def _finish_if_complete(self) -> bool:
-        """Set `result` and return True if every digest has been found."""
-        count = len(self._hits)
+        """Set `result` and return True if every digest is a hit or a definite miss."""
+        count = len(self._hits) + len(self._misses)
         if count < len(self._digests):
             self._distinct_count = self._distinct_count or len(set(self._digests))
             if count < self._distinct_count:
@@ -268,71 +274,22 @@ class LocateRequest(Request[FeatureLocation | None]):
         self._options = options
         self.result = None
 
+    def socket_exchanges(self, transport: SocketTransport) -> Iterable[Exchange]:
+        if not transport.serves_all_tiers:
+            return ()
+        return ((self._options.lookup_message(self._digest, all_tiers=True, locate=True), (), self._handle_response),)
+
+    def _handle_response(self, _transport: SocketTransport, response: SocketResponse | None) -> bool:
+        if response is not None and isinstance(place := response[0], messages.Located):
+            self.result = FeatureLocation(place.source, place.node, place.encoder)
+            return True
+        return _is_definite_miss(response)
+
     async def send_http(self, http: HttpTransport) -> None:
         path, options = features_path(self._digest), self._options
         self.result = await http.request(
             "HEAD", path, responses.parse_location, query=options.query(), headers=options.headers()
         )
-
-
-@dataclass
-class PutRequest(Request[Stored]):
-    """Stores the features of one image. See `Client.put` for the flags."""
-
-    digest: Digest
-    tensor: InputTensor
-    options: RequestOptions
-    _: KW_ONLY
-    note: Note
-    durable: bool = False
-    exact: bool = False
-    fill: bool = False
-    fidelity: float = 1.0
-    """The fidelity of `tensor` itself, which is below 1 if it was read from the cache in a lossy format."""
-    warnings: WarningLog | None = None
-    """Where to log a warning in the node's response."""
-
-    def __post_init__(self) -> None:
-        self._path = features_path(digest_bytes(self.digest))
-        self.result = Stored(copies=0)
-
-    async def send_http(self, http: HttpTransport) -> None:
-        is_named = isinstance(self.digest, str) and is_name(self.digest)
-        key = UNBOUND_KEY if is_named else UNBOUND_OPEN_KEY
-        tensor = self.tensor
-        payload = await offload_if_large(
-            tensor.values.nbytes, payloads.encode, tensor, key, exact=self.exact, note=self.note
-        )
-        if self.fidelity < 1.0:
-            payload = payload.with_fidelity(payloads.combine_fidelities(self.fidelity, payload.fidelity))
-        headers = {"Content-Type": UNBOUND} | (FILL_HEADERS if self.fill and not is_named else {})
-        try:
-            await self._upload(http, payload.data, headers, {})
-        except Refused as error:
-            if error.status != 415:
-                raise
-            await self._upload_as_npy(http)
-
-    async def _upload_as_npy(self, http: HttpTransport) -> None:
-        """Upload float32 values to a first-release node, which quantizes them itself unless 8 bits lose too much."""
-        if self.note:
-            raise InvalidValue(
-                f"note {', '.join(self.note)[:200]}: the node runs an older release that cannot store notes; upgrade it"
-            ) from None
-        body = npy_header(self.tensor.values.shape) + self.tensor.array().astype("<f4", copy=False).tobytes()
-        await self._upload(http, body, {"Content-Type": MediaType.NPY}, {"min_fidelity": "1"} if self.exact else {})
-
-    async def _upload(
-        self, http: HttpTransport, body: bytes | memoryview, headers: dict[str, str], query: dict[str, str]
-    ) -> None:
-        """PUT `body` with additional `headers` and `query` parameters, and set `result` from the response."""
-        query = self.options.query() | ({"durable": "true"} if self.durable else {}) | query
-        headers = headers | self.options.headers()
-        self.result = await http.request(
-            "PUT", self._path, responses.parse_stored, query=query, headers=headers, body=body
-        )
-        if self.result.warning and self.warnings is not None:
-            self.warnings.warn_once(f"put as {self.options.encoder}", escape_unprintable(self.result.warning))
 
 
 @dataclass
@@ -354,6 +311,14 @@ class EncodeRequest(Request[Features]):
             bytes_max=_RESPONSE_BYTES_MAX,
             is_quick=False,
         )
+
+
+def _is_definite_miss(response: SocketResponse | None) -> bool:
+    """Return whether the response to a ClientLookup is a miss. Raises `InconclusiveMiss` if the node cannot tell."""
+    message = response and response[0]
+    if isinstance(message, messages.Inconclusive):
+        raise InconclusiveMiss(message.detail)
+    return isinstance(message, messages.Missing)
 
 
 async def _follow_link(http: HttpTransport, digest: bytes, options: RequestOptions) -> Features | None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Collection, Coroutine, Iterable, Mapping
@@ -18,6 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .arguments import Digest, DigestT, Encode
+from .bulk import Progress
 from .client import DEFAULT_TIMEOUT_S, Client
 from .execution import InlineExecutor, WaitingCaller, run_inline
 from .models import BatchResult, FeatureLocation
@@ -27,6 +29,7 @@ from .video import watch as watches
 from .video.reuse import PROMISE
 from .video.sampling import FPS
 from .video.sync import Stream, Watch
+from .write_behind import WriteBehind
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -43,7 +46,7 @@ _T = TypeVar("_T")
 CLOSE_TIMEOUT_S = 1.0
 
 _restart_lock = threading.Lock()
-_pid = os.getpid()  # Cached to avoid a system call per request.
+_pid = _importer_pid = os.getpid()  # Cached to avoid a system call per request.
 
 
 def _refresh_pid() -> None:
@@ -54,6 +57,14 @@ def _refresh_pid() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_refresh_pid)
+
+
+def _is_worker_process() -> bool:
+    """Return whether this is a child process, which may exit without the cleanup that flushes deferred writes."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    return _pid != _importer_pid or (
+        multiprocessing is not None and multiprocessing.current_process().name != "MainProcess"
+    )
 
 
 class SyncClient:
@@ -95,11 +106,16 @@ class SyncClient:
         self._lock = threading.Lock()  # Guards `_is_closed`, so that no call starts after `close`.
         self._client = self._client_factory()
         self._loop = asyncio.new_event_loop()
+        self._writes = WriteBehind(self._client._pipeline, self._loop)
+        if not _is_worker_process():
+            self._client._read_through.write_behind = self._writes
         self._thread = threading.Thread(target=self._loop.run_forever, name="edgecache client", daemon=True)
         self._thread.start()
         self._pid = _pid
         # If `close` is never called, clean up quietly on garbage collection or at exit.
-        self._finalizer = weakref.finalize(self, _close_abandoned, self._client, self._loop, self._thread, self._pid)
+        self._finalizer = weakref.finalize(
+            self, _close_abandoned, self._client, self._writes, self._loop, self._thread, self._pid
+        )
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle only the constructor arguments, so that a spawned data loader worker gets its own client."""
@@ -114,7 +130,7 @@ class SyncClient:
         self.close()
 
     def close(self) -> None:
-        """Close all connections, cancel other threads' calls and stop the background thread. This is idempotent."""
+        """Flush deferred writes, cancel other threads' calls and close all connections. This is idempotent."""
         if threading.current_thread() is self._thread:
             raise RuntimeError("a SyncClient cannot be closed by its own encode= coroutine")
         with self._lock:
@@ -128,7 +144,8 @@ class SyncClient:
         self._loop.close()
 
     async def _shut_down(self) -> None:
-        """Cancel the calls in flight and close the async client."""
+        """Flush deferred writes, cancel the calls in flight and close the async client."""
+        await self._writes.close()
         in_flight = asyncio.all_tasks() - {asyncio.current_task()}
         for call in in_flight:
             call.cancel()
@@ -145,10 +162,32 @@ class SyncClient:
         min_fidelity: float | None = None,
         exact: bool = False,
     ) -> Features:
-        """Return the features of `image`, encoding it on a miss. See `Client.encode`."""
-        client = self._get_client()
+        """Return the features of `image`, encoding it on a miss. See `Client.encode`.
+
+        The output of a fast `encode` function is stored a few milliseconds after this call returns. This client always
+        reads its own writes, and its other methods, including `close`, wait for them.
+        """
+        client = self._get_client(flush=False)
         options = client._options.resolve(encoder, version, min_fidelity, exact)
         return run_inline(client._encode_image(image, encode, options, InlineExecutor(self._run_on_loop)))
+
+    def encode_many(
+        self,
+        images: Iterable[ImageLike],
+        *,
+        encode: Encode | None = None,
+        encoder: str | None = None,
+        version: str | int | None = None,
+        min_fidelity: float | None = None,
+        exact: bool = False,
+        progress: Progress | None = None,
+    ) -> list[Features | Exception]:
+        """Return each image's features or error, once all are stored. See `Client.encode_many`."""
+        client = self._get_client()
+        options = client._options.resolve(encoder, version, min_fidelity, exact)
+        results = run_inline(client._encode_many(images, encode, options, progress, InlineExecutor(self._run_on_loop)))
+        self._get_client()
+        return results
 
     def get(
         self,
@@ -197,7 +236,25 @@ class SyncClient:
         """Store features and return the number of nodes that now hold them. See `Client.put`."""
         client = self._get_client()
         request = client._build_put(digest, array, encoder, version, note, durable=durable, exact=exact, fill=fill)
+        request.prepare()
         return client._pipeline.run_blocking(request, self._run_on_loop).copies
+
+    def put_many(
+        self,
+        items: Mapping[DigestT, FeaturesLike] | Iterable[tuple[Digest, FeaturesLike]],
+        *,
+        encoder: str | None = None,
+        version: str | int | None = None,
+        durable: bool = False,
+        exact: bool = False,
+        fill: bool = False,
+        progress: Progress | None = None,
+    ) -> list[int | Exception]:
+        """Store many features and return each item's number of copies or error. See `Client.put_many`."""
+        put_many, executor = self._get_client()._put_many, InlineExecutor(self._run_on_loop)
+        return run_inline(
+            put_many(items, encoder, version, progress, executor, durable=durable, exact=exact, fill=fill)
+        )
 
     def link(
         self,
@@ -293,8 +350,11 @@ class SyncClient:
         """Return the counters of each responding node in `urls`. See `Client.stats_of`."""
         return self._run_on_loop(self._get_client().stats_of(urls))
 
-    def _get_client(self) -> Client:
-        """Return this process's async client, starting a new one after a fork. Raises `RuntimeError` after `close`."""
+    def _get_client(self, flush: bool = True) -> Client:
+        """Return this process's async client, starting a new one after a fork. Raises `RuntimeError` after `close`.
+
+        With `flush`, first wait for deferred writes, so that the next request is ordered after them.
+        """
         if self._is_closed:
             raise RuntimeError("this client is closed")
         if self._pid != _pid:
@@ -302,6 +362,8 @@ class SyncClient:
                 if self._pid != _pid and not self._is_closed:
                     self._inherited.append((self._client, self._loop))
                     self._start()
+        if flush and self._writes.pending:
+            self._run_on_loop(self._writes.flush())
         return self._client
 
     def _run_on_loop(self, call: Coroutine[Any, Any, _T]) -> _T:
@@ -332,12 +394,15 @@ def _again(args: tuple[Any, ...], kwargs: dict[str, Any]) -> SyncClient:
     return SyncClient(*args, **kwargs)
 
 
-def _close_abandoned(client: Client, loop: asyncio.AbstractEventLoop, thread: threading.Thread, pid: int) -> None:
+def _close_abandoned(
+    client: Client, writes: WriteBehind, loop: asyncio.AbstractEventLoop, thread: threading.Thread, pid: int
+) -> None:
     """Close the connections and stop the loop of a `SyncClient` that was garbage collected or left open at exit."""
     if pid != os.getpid() or not thread.is_alive():
         return
 
     async def end() -> None:
+        await writes.close()
         await client.close()
         loop.stop()
 

@@ -21,6 +21,7 @@ from ..common.network.partial_transfers import PartialTransfers
 from ..common.tasks import TaskSet
 from ..protocol import messages
 from . import status
+from .client_api import ClientApi, http_admits
 from .encoder_manager import EncoderManager
 from .eviction.policies import POLICIES
 from .invalidator import Invalidator
@@ -144,7 +145,7 @@ class Node:
             cluster=settings.cluster,
             http=settings.http,
             capacity_bytes=ring_capacity_bytes,
-            abilities=settings.abilities,
+            abilities=settings.abilities | messages.CLIENT_CALLS,
             advertise=settings.advertise,
         )
         self.roster = Roster(
@@ -259,7 +260,14 @@ class Node:
         self.invalidate, self.clear = self._invalidator.invalidate, self._invalidator.clear
 
         # Handlers for peer and client connections.
-        self.client_handler = ClientHandler(self.lookup, self.versions, self._introduction.hello, machine.access_log)
+        self.client_handler = ClientHandler(
+            self.lookup,
+            self.versions,
+            self._introduction.hello,
+            machine.access_log,
+            api=ClientApi(self, machine.access_log),
+            admits=partial(http_admits, settings.http[0], settings.is_secured),
+        )
         self.shared_memory_server = None
         if machine.shared is not None:
             self.versions.revision.on_change = machine.shared.bump_generation
@@ -526,6 +534,7 @@ class Node:
     async def leave(self) -> None:
         """Shut down gracefully: hand over features that would be lost, notify the members and stop."""
         self._is_leaving = True
+        await self.client_handler.drain()  # A put acknowledged after the handover would be lost.
         await self.rebalancer.close()
         if self._machine.discovery is not None:
             await self._machine.discovery.stop()
@@ -545,6 +554,7 @@ class Node:
     async def stop(self) -> None:
         """Stop immediately without notifying the members, which see this as a crash."""
         self._is_leaving = True
+        await self.client_handler.drain(0)
         await self.rebalancer.close()
         await self._prefetcher.close()
         await self.lookup.close()

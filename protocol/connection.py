@@ -15,17 +15,19 @@ import msgspec
 
 from .compression import AdaptiveCompressor, BandwidthMeter
 from .errors import RemoteProtocolError
-from .frames import DATA, Buffer, Frame, FrameReader, FrameWriter, allocate_uninitialized
+from .frames import CHUNK_BYTES, DATA, Buffer, Frame, FrameReader, FrameWriter, allocate_uninitialized
 from .messages import (
     ABORT,
     MESSAGES,
     PAYLOAD_2,
     PROTOCOL_VERSION,
+    PUT_BYTES_MAX,
     REQUESTS,
     RESPONSES,
     WITH_BLOB,
     ZSTD,
     Cancel,
+    ClientPut,
     Encoded,
     Found,
     Hello,
@@ -130,6 +132,7 @@ class Connection:
         self._progress_at = now
         self._arriving: dict[int, _PartialMessage] = {}
         self._arriving_bytes = 0
+        self._arriving_bytes_max = ARRIVING_BYTES_MAX
         self._is_direct_read = False  # Whether the last `buffer()` pointed into a blob.
         self._deadlines: dict[int, float] = {}  # Dialer: the deadline of each stream.
         self._pending_responses: set[int] = set()  # Listener: streams that await a response.
@@ -173,6 +176,13 @@ class Connection:
     def requests_in_flight(self) -> int:
         """The number of requests that await a response."""
         return len(self._deadlines) if self._is_dialer else len(self._pending_responses)
+
+    def limit_to_client_puts(self) -> None:
+        """Allow only `PUT_BYTES_MAX` of partial requests. Both sides of a client's connection call this."""
+        if self._is_dialer:
+            self._writer.in_flight_bytes_max = PUT_BYTES_MAX
+        else:
+            self._arriving_bytes_max = PUT_BYTES_MAX + CHUNK_BYTES  # The sender does not count single frames.
 
     # -- out ----------------------------------------------------------------------------------------------------
 
@@ -296,6 +306,8 @@ class Connection:
             raise RemoteProtocolError(f"message of kind {kind}: protocol {PROTOCOL_VERSION} has none")
         if piece_bytes > blob_bytes or (blob_bytes and kind not in WITH_BLOB):
             raise RemoteProtocolError(f"{MESSAGES[kind].__name__} with {piece_bytes} bytes of a blob of {blob_bytes}")
+        if kind == ClientPut.kind and blob_bytes > PUT_BYTES_MAX:
+            raise RemoteProtocolError(f"ClientPut of {blob_bytes} bytes; the limit is {PUT_BYTES_MAX}. Use HTTP.")
         message = decode(kind, head)
         if self._peer is None:
             return self._handshake(message)
@@ -352,8 +364,8 @@ class Connection:
             raise RemoteProtocolError(f"response on stream {stream}, which has no request")
         if wanted:
             arriving_bytes = self._arriving_bytes + blob_bytes
-            if arriving_bytes > ARRIVING_BYTES_MAX:
-                raise RemoteProtocolError(f"{arriving_bytes} bytes in flight, at most {ARRIVING_BYTES_MAX}")
+            if arriving_bytes > self._arriving_bytes_max:
+                raise RemoteProtocolError(f"{arriving_bytes} bytes in flight, at most {self._arriving_bytes_max}")
             self._arriving_bytes = arriving_bytes
         blob = None
         if wanted:

@@ -18,7 +18,7 @@ PROTOCOL_VERSION: Final = 1
 
 KEYS_MAX = 512  # Per BatchGet, Has or Drop. Each takes 66 bytes, and a message head is limited to 65,535.
 MEMBERS_MAX = 1024
-NOT_STORED, DID_NOT_FIT = -1, -2  # Sentinels in Batch.sizes.
+NOT_STORED, DID_NOT_FIT, NOWHERE = -1, -2, -3  # Sentinels in Batch.sizes.
 ENCODERS_MAX = 64
 INCARNATION_MAX = 2**53
 # Capability flags in Hello.abilities.
@@ -31,6 +31,7 @@ CLIENT_GETS: Final = 32  # Serves clients (ClientGet, ClientBatchGet).
 ACTIVITY: Final = 64  # Reports its counters (GetActivity).
 SIMILARITY: Final = 128  # Supports similarity search (FindSimilar).
 ORDERED: Final = 256  # Orders puts as well as deletes (Apply, GetTombstones, Put.previous).
+CLIENT_CALLS: Final = 512  # Serves clients from all tiers and accepts their puts (ClientLookup, ClientPut).
 
 # Names and addresses of nodes end up in tables, logs and calls to connect, so they are checked when they arrive.
 Id = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[!-~]*\Z")]
@@ -593,6 +594,79 @@ class ClientBatchGet(Message, frozen=True, array_like=True):
     digests: list[Annotated[bytes, Meta(min_length=32, max_length=32)]]
     encoder: EncoderField = ""
     version: EncoderField = ""
+    conclusive: bool = False
+    """Whether to report the size NOWHERE for images that no tier or peer can hold. Older nodes ignore this."""
+
+
+# -- client lookups in all tiers, and puts: only to nodes with the ability CLIENT_CALLS ---------------------------
+
+# The limits of one ClientPut. Larger features use HTTP, which budgets the memory of request bodies.
+PUT_ITEMS_MAX = 32
+PUT_BYTES_MAX = 1024 * 1024
+
+
+class ClientLookup(ClientGet, frozen=True, array_like=True):
+    """A ClientGet that searches every tier. Response: Found (in memory), Located, Missing, Inconclusive or Declined."""
+
+    kind = 62
+
+    no_wait: bool = False
+    """Whether to give up at once on unresponsive nodes."""
+    locate: bool = False
+    """Whether to respond with only the location of the features, regardless of their fidelity."""
+
+
+class Located(Message, frozen=True, array_like=True):
+    """A hit and its origin. For `locate`, it has the `encoder` as NAME@VERSION; otherwise the blob is the payload."""
+
+    kind = 63
+
+    source: str
+    node: str
+    encoder: str = ""
+    converted_from: str | None = None
+
+
+class Inconclusive(Message, frozen=True, array_like=True):
+    """The features were not found, but a node that may hold them did not respond."""
+
+    kind = 64
+
+    detail: str
+
+
+class Declined(Message, frozen=True, array_like=True):
+    """Tells the client to repeat its request over HTTP."""
+
+    kind = 65
+
+
+class PutItem(msgspec.Struct, frozen=True, array_like=True):
+    """The image digest and payload size of one entry in a ClientPut."""
+
+    digest: Annotated[bytes, Meta(min_length=32, max_length=32)]
+    size: Annotated[int, Meta(ge=1, le=PUT_BYTES_MAX)]
+    fill: bool = False
+
+
+class ClientPut(Message, frozen=True, array_like=True):
+    """Stores the concatenated unbound payloads in the blob (`http.UNBOUND`). Response: ClientStored or Declined."""
+
+    kind = 66
+
+    items: Annotated[list[PutItem], Meta(min_length=1, max_length=PUT_ITEMS_MAX)]
+    encoder: EncoderField = ""
+    version: EncoderField = ""
+
+
+class ClientStored(Message, frozen=True, array_like=True):
+    """The number of copies of each item after replication. The client repeats those with 0 over HTTP."""
+
+    kind = 67
+
+    copies: list[Annotated[int, Meta(ge=0)]]
+    version: str
+    warning: str = ""
 
 
 # -- member counters for the dashboard: only to nodes with the ability ACTIVITY ---------------------------
@@ -660,6 +734,7 @@ MESSAGES: Final[dict[int, type[Message]]] = {
         Ping, Ack, GetState, State, Leave, TombstoneChecksums, TombstonePartition, GetKeys, Keys,
         GetEstimate, EncodeEstimate, Encode, Encoded, NotEncoded, ClientGet, ClientBatchGet,
         GetActivity, Activity, FindSimilar, SimilarResult, Apply, GetTombstones, Tombstones,
+        ClientLookup, Located, Inconclusive, Declined, ClientPut, ClientStored,
     )
 }  # fmt: skip
 
@@ -686,6 +761,8 @@ REQUESTS: Final = frozenset(
         Encode,
         ClientGet,
         ClientBatchGet,
+        ClientLookup,
+        ClientPut,
         GetActivity,
         FindSimilar,
         Apply,
@@ -713,6 +790,10 @@ RESPONSES: Final = frozenset(
         EncodeEstimate,
         Encoded,
         NotEncoded,
+        Located,
+        Inconclusive,
+        Declined,
+        ClientStored,
         Activity,
         SimilarResult,
         Tombstones,
@@ -721,9 +802,9 @@ RESPONSES: Final = frozenset(
 CLOUD_NODE_REQUESTS: Final = frozenset(
     m.kind for m in (Get, BatchGet, Has, Put, Drop, Ping, GetState, ClientGet, ClientBatchGet)
 )
-CLIENT_REQUESTS: Final = frozenset(m.kind for m in (ClientGet, ClientBatchGet))
+CLIENT_REQUESTS: Final = frozenset(m.kind for m in (ClientGet, ClientBatchGet, ClientLookup, ClientPut))
 WITH_BLOB: Final = frozenset(
-    m.kind for m in (Found, Difference, Batch, Put, Keys, Encode, Encoded, FindSimilar, Tombstones)
+    m.kind for m in (Found, Difference, Batch, Put, Keys, Encode, Encoded, FindSimilar, Tombstones, Located, ClientPut)
 )
 
 _encoder = msgspec.msgpack.Encoder()

@@ -11,11 +11,13 @@ from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from errno import ECONNREFUSED
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import aiohttp
 from yarl import URL
 
+from ...common.tasks import TaskSet
 from ...protocol.errors import CorruptPayload, EdgeCacheError, InvalidValue
 from ...protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
 from ..errors import NO_DETAILS, NoNodeAnswers, Refused
@@ -144,6 +146,7 @@ class HttpTransport:
         self.socket: SocketTransport | None = None
         """The socket transport to the current node, if one is open."""
         self._open_task: asyncio.Task[None] | None = None
+        self._refreshes: TaskSet[None] = TaskSet()
         self._loop: asyncio.AbstractEventLoop | None = None
 
     @property
@@ -153,7 +156,8 @@ class HttpTransport:
 
     async def close(self) -> None:
         """Close all connections; a later request opens new ones."""
-        self._close_socket()
+        self._close_socket(cancel=True)
+        await self._refreshes.close()
         session, self._session = self._session, None
         if session is not None:
             await session.close()
@@ -379,7 +383,26 @@ class HttpTransport:
         if now < self._next_refresh_at or now >= deadline:
             return
         self._next_refresh_at = now + REFRESH_INTERVAL_S
-        timeout_s = min(CONNECT_TIMEOUT_S, deadline - now)
+        await self._refresh(url, min(CONNECT_TIMEOUT_S, deadline - now))
+
+    def refresh_if_due(self) -> None:
+        """Update the member list in the background, since socket requests do not. Any thread may call this."""
+        if (loop := self._loop) is not None and (now := loop.time()) >= self._next_refresh_at:
+            self._next_refresh_at = now + REFRESH_INTERVAL_S
+            with suppress(RuntimeError):  # The loop has closed.
+                loop.call_soon_threadsafe(self._start_refresh)
+
+    def _start_refresh(self) -> None:
+        if self.socket is not None:
+            self._refreshes.start(self._refresh(self._urls[0], CONNECT_TIMEOUT_S))
+
+    def _mark_hung(self, url: str) -> None:
+        """Skip the node at `url` for a while. A short timeout is weaker evidence, as in `_check_health`."""
+        assert self._loop is not None
+        self._down_until[url] = self._loop.time() + COOLDOWN_S * min(1.0, self._timeout_s / 2 / CONNECT_TIMEOUT_S)
+
+    async def _refresh(self, url: str, timeout_s: float) -> None:
+        """Fetch the member list from `url`, and open the socket transport unless it already leads to that node."""
         try:
             response = await self._send("GET", URL(f"{url}/v1/cluster"), {}, None, timeout_s, CLUSTER_BYTES_MAX)
             cluster = response.json()
@@ -390,7 +413,8 @@ class HttpTransport:
         if self.socket is None or self.socket.endpoint != endpoint:
             self._close_socket()
             if endpoint is not None:
-                self._open_task = asyncio.ensure_future(self._open_socket(SocketTransport(endpoint, self._keys)))
+                transport = SocketTransport(endpoint, self._keys, self._timeout_s, partial(self._mark_hung, url))
+                self._open_task = asyncio.ensure_future(self._open_socket(transport))
         configured = [] if self._configured_url is None else [self._configured_url]
         self._urls = list(dict.fromkeys([url, *others, *configured]))[:NODES_MAX]
 
@@ -403,13 +427,13 @@ class HttpTransport:
             self.socket = transport
             await transport.attach()
 
-    def _close_socket(self) -> None:
+    def _close_socket(self, *, cancel: bool = False) -> None:
         """Close the socket transport and cancel any attempt to open one."""
         if self._open_task is not None:
             self._open_task.cancel()
         transport, self.socket, self._open_task = self.socket, None, None
         if transport is not None:
-            transport.close()
+            transport.close(cancel=cancel)
 
     async def _discover(self, deadline: float) -> None:
         """Run a single-flight search for nodes.

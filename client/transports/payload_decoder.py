@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from ..models import RequestOptions
 
 TEMPLATES_MAX = 64
+_SOURCES = frozenset(Source)
 
 SocketResponse = tuple[messages.Message, memoryview]
 """A response message and the binary data that follows it."""
@@ -46,7 +47,7 @@ class PayloadDecoder:
 
     def __init__(self, node: str, schedule: Callable[[Callable[[], None]], object]) -> None:
         """Create a decoder for the node named `node`. `schedule` is passed to `BufferPool`."""
-        self._node = node
+        self._in_memory = messages.Located(Source.MEMORY, node)
         self._buffers = BufferPool(schedule)
         self._templates: dict[tuple[str | None, str | None], _PayloadTemplate] = {}
         """Keyed by the requested encoder name and version."""
@@ -60,10 +61,14 @@ class PayloadDecoder:
 
         With `copy=False`, decoding is deferred until the values are used.
         """
-        if response is None or not isinstance(response[0], messages.Found):
+        if response is None or not isinstance(response[0], messages.Found | messages.Located):
             return None
-        decoded = self._decode_native(response[1], [len(response[1])], [digest], options) if copy else []
-        return decoded[0] if decoded else self._try_verify(response[1], digest, options)
+        message, blob = response
+        origin = message if isinstance(message, messages.Located) else self._in_memory
+        if origin.source not in _SOURCES:
+            return None
+        decoded = self._decode_native(blob, [len(blob)], [digest], options, origin) if copy else []
+        return decoded[0] if decoded else self._try_verify(blob, digest, options, origin)
 
     def decode_batch(
         self, response: SocketResponse | None, digests: Sequence[bytes], options: RequestOptions, *, copy: bool = True
@@ -77,16 +82,21 @@ class PayloadDecoder:
             digests = [digest for digest, size in zip(digests, sizes, strict=True) if size > 0]
             sizes = [size for size in sizes if size > 0]
         while sizes:
-            if decoded := self._decode_native(blob, sizes, digests, options) if copy else []:
+            if decoded := self._decode_native(blob, sizes, digests, options, self._in_memory) if copy else []:
                 hits.update(zip(digests, decoded, strict=False))
-            elif (features := self._try_verify(blob[: sizes[0]], digests[0], options)) is not None:
+            elif (features := self._try_verify(blob[: sizes[0]], digests[0], options, self._in_memory)) is not None:
                 hits[digests[0]] = features
             consumed = len(decoded) or 1
             blob, sizes, digests = blob[sum(sizes[:consumed]) :], sizes[consumed:], digests[consumed:]
         return hits
 
     def _decode_native(
-        self, blob: memoryview, sizes: list[int], digests: Sequence[bytes], options: RequestOptions
+        self,
+        blob: memoryview,
+        sizes: list[int],
+        digests: Sequence[bytes],
+        options: RequestOptions,
+        origin: messages.Located,
     ) -> list[Features]:
         """Verify and decode the leading payloads in `blob` with the C extension. The result may be partial or empty."""
         template = self._templates.get((options.encoder, options.version))
@@ -104,7 +114,7 @@ class PayloadDecoder:
         )
         valid_count = native.read_payloads(blob, b"".join(stored_digests), template.header, min_fidelity, values)
         values.setflags(write=False)
-        load_metadata = partial(self._parse_metadata, blob, digests, options)
+        load_metadata = partial(self._parse_metadata, blob, digests, options, origin)
         return list(wrap_batch(values[:valid_count], load_metadata))
 
     def _parse_metadata(
@@ -112,22 +122,30 @@ class PayloadDecoder:
         blob: memoryview,
         digests: Sequence[bytes],
         options: RequestOptions,
+        origin: messages.Located,
         _array: NDArray[np.float32],
         index: int,
     ) -> Features:
         """Parse payload number `index` in `blob` to supply the metadata of features that are already decoded."""
         size = len(blob) // len(digests)
         return verify_payload(
-            blob[index * size : (index + 1) * size], digests[index], options, Source.MEMORY, self._node
+            blob[index * size : (index + 1) * size],
+            digests[index],
+            options,
+            origin.source,
+            origin.node,
+            origin.converted_from,
         )
 
-    def _try_verify(self, data: memoryview, digest: bytes, options: RequestOptions) -> Features | None:
+    def _try_verify(
+        self, data: memoryview, digest: bytes, options: RequestOptions, origin: messages.Located
+    ) -> Features | None:
         """Verify a payload in Python and return its features, or None if it is invalid.
 
         If the C extension can decode such a payload, its header becomes the template for later ones.
         """
         try:
-            features = verify_payload(data, digest, options, Source.MEMORY, self._node)
+            features = verify_payload(data, digest, options, origin.source, origin.node, origin.converted_from)
         except CorruptPayload:
             return None
         payload = features._values

@@ -1,6 +1,6 @@
-"""The socket transport, which queries one node's memory over the peer protocol at a tenth of the cost of HTTP.
+"""The socket transport, which sends lookups and puts to one node at a tenth of the cost of HTTP.
 
-The pipeline falls back to HTTP after a miss or a failure, so this transport may fail at any time.
+The pipeline falls back to HTTP after a failure, so this transport may fail at any time.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet
 
 import msgspec
@@ -24,28 +24,29 @@ from ...common.network.base import Address
 from ...common.network.link import Link, dial
 from ...common.network.local import HAS_ABSTRACT_SOCKETS, MEMORY_SUFFIX, ClientDialer, unix_address
 from ...protocol import messages
-from ...protocol.connection import Connection, HandshakeCompleted, ResponseReceived
+from ...protocol.connection import Connection, Event, ResponseReceived
 from ...protocol.errors import RemoteProtocolError
-from ...protocol.frames import allocate_uninitialized
+from ...protocol.frames import Buffer, allocate_uninitialized
+from ..errors import NoNodeAnswers
 from . import shared_memory
 from .buffer_pool import create_scheduler
 from .payload_decoder import PayloadDecoder, SocketResponse
 from .shared_memory import SharedMemoryTransport
 from .urls import parse_membership
+from .watchdog import PROBE, NodeHung, RequestExpired, Watchdog, check_interval_s
 
 if TYPE_CHECKING:
     from ...common.network.cluster_key import ClusterKey
     from ...protocol.features import Features
     from ..models import RequestOptions
 
-# A healthy node serves memory hits immediately. If it hangs, the HTTP transport fails over to another node.
-RESPONSE_TIMEOUT_S = 0.5
+DEFAULT_TIMEOUT_S = 30.0
+WAITING_REQUESTS_MAX = 32  # Further async lookups and puts queue in the client.
 OPEN_TIMEOUT_S = 2.0
 IDLE_TIMEOUT_S = 60.0  # The node may have closed a connection that was idle for longer.
 IDLE_CONNECTIONS_MAX = 8  # Each thread with a request in flight needs its own connection.
 SUPPORTS_TLS = hasattr(os, "memfd_create")  # TLS certificates must never be written to disk.
-_WRITE_BYTES = 512 * 1024
-_T = TypeVar("_T")
+_WRITE_BYTES = 2 * messages.PUT_BYTES_MAX  # This exceeds any request.
 
 _NODE_FIELDS = ("id", "boot", "name", "peer", "cluster", "secured")
 
@@ -104,6 +105,7 @@ class BlockingConnection:
         address: Address,
         sockets: ClientDialer,
         receive_into: Callable[[int], memoryview] = allocate_uninitialized,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
     ) -> None:
         """Connect to `address` and complete the handshake. `receive_into` allocates buffers for response payloads.
 
@@ -111,7 +113,8 @@ class BlockingConnection:
             OSError: If the connection fails or times out.
             RemoteProtocolError: If the handshake fails or a different node responds.
         """
-        self._socket = sockets.connect_blocking(address, RESPONSE_TIMEOUT_S)
+        self._timeout_s = timeout_s
+        self._socket = sockets.connect_blocking(address, check_interval_s(timeout_s))
         try:
             self._connection = Connection(
                 _build_hello(endpoint, sockets.id),
@@ -121,38 +124,60 @@ class BlockingConnection:
                 zero_copy_kinds=messages.WITH_BLOB,
             )
             self._flush()
-            endpoint.verify_hello(self._receive(HandshakeCompleted).hello)
+            while self._connection.peer is None:
+                self._receive()
+            endpoint.verify_hello(self._connection.peer)
         except BaseException:
             self._socket.close()
             raise
         self.last_used_at = time.monotonic()
 
-    def send(self, request: messages.Message) -> SocketResponse:
-        """Send `request` and wait for its response. Close the connection after `OSError` or `RemoteProtocolError`."""
-        self._connection.send_request(request, math.inf)
+    def send(
+        self, request: messages.Message, blob: Sequence[Buffer] = (), is_canceled: Callable[[], bool] = bool
+    ) -> SocketResponse:
+        """Send `request` and wait for its response while the node answers probes. Close the connection after an error.
+
+        Raises:
+            OSError: If the connection fails, the node hangs or `is_canceled` returns True.
+            RemoteProtocolError: If the node violates the protocol.
+            RequestExpired: If the timeout passes.
+        """
+        stream = self._connection.send_request(request, math.inf, blob, sum(map(len, blob)))
         self._flush()
-        event = self._receive(ResponseReceived)
-        self.last_used_at = time.monotonic()
-        assert event.response is not None  # The request has no deadline, so it cannot expire.
-        return event.response, event.blob
+        watchdog, has_received = None, False
+        while True:
+            try:
+                events = self._receive()
+            except (TimeoutError, BlockingIOError):  # The kernel's own timeout raises the latter.
+                if is_canceled():
+                    raise ConnectionAbortedError from None
+                watchdog = watchdog or Watchdog(request, self._timeout_s)
+                watchdog.check(has_received)
+                has_received = False
+                self._connection.send_request(PROBE, math.inf)
+                self._flush()
+                continue
+            has_received = True
+            for event in events:
+                if isinstance(event, ResponseReceived) and event.stream == stream:
+                    assert event.response is not None  # The request has no deadline, so it cannot expire.
+                    return event.response, event.blob
 
     def close(self) -> None:
         self._socket.close()
 
     def _flush(self) -> None:
         """Write the protocol's pending output to the socket."""
-        for buffer in self._connection.data_to_send(_WRITE_BYTES):
-            self._socket.sendall(buffer)
+        buffers = self._connection.data_to_send(_WRITE_BYTES)
+        self._socket.sendall(b"".join(buffers))  # Copying is cheaper than waking the node for each buffer.
 
-    def _receive(self, kind: type[_T]) -> _T:
-        """Read from the socket until the protocol emits an event of type `kind`, and return that event."""
-        while True:
-            count = self._socket.recv_into(self._connection.buffer())
-            if not count:
-                raise ConnectionResetError("the node has closed the connection")
-            for event in self._connection.receive(time.monotonic(), count):
-                if isinstance(event, kind):
-                    return event
+    def _receive(self) -> list[Event]:
+        """Read from the socket once and return the resulting events."""
+        count = self._socket.recv_into(self._connection.buffer())
+        if not count:
+            raise ConnectionResetError("the node has closed the connection")
+        self.last_used_at = time.monotonic()
+        return self._connection.receive(self.last_used_at, count)
 
 
 _attached_transports: WeakSet[SocketTransport] = WeakSet()
@@ -178,9 +203,25 @@ class SocketTransport:
     It also owns the mapping of that node's shared memory.
     """
 
-    def __init__(self, endpoint: Endpoint, keys: Sequence[ClusterKey] = ()) -> None:
-        """Create an unopened transport. `keys` authenticate it to a secured node on another machine."""
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        keys: Sequence[ClusterKey] = (),
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+        on_hung: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Create an unopened transport. `keys` authenticate it to a secured node on another machine.
+
+        `on_hung` is called when the node hangs during a put, which must then not be repeated on that node.
+        """
         self.endpoint = endpoint
+        self.serves_all_tiers = False
+        """Whether the node accepts ClientLookup and ClientPut. Older nodes serve only their memory."""
+        self._timeout_s = timeout_s
+        self._on_hung = on_hung
+        self._loop = asyncio.get_running_loop()
+        self._slots = asyncio.Semaphore(WAITING_REQUESTS_MAX)
+        self._is_closed = self._is_canceled = False
         self._sockets = ClientDialer(keys if endpoint.node.secured else ())
         self.is_broken = False
         """Whether a request has failed. The node may have restarted, so the transport must be replaced."""
@@ -235,49 +276,101 @@ class SocketTransport:
             self._memory_socket.close()
         self.memory = self._memory_socket = None
 
-    def send_blocking(self, request: messages.Message) -> SocketResponse | None:
+    def send_blocking(self, request: messages.Message, blob: Sequence[Buffer] = ()) -> SocketResponse | None:
         """Send `request` on a pooled connection and block for the response. This method is thread-safe.
 
-        On failure, it returns None and marks the transport as broken.
+        On failure, it returns None and marks the transport as broken. Raises `NoNodeAnswers` on a timeout.
         """
         if self.is_broken:
             return None
         try:
             connection = self._acquire_connection()
             try:
-                response = connection.send(request)
+                response = connection.send(request, blob, lambda: self._is_canceled)
             except BaseException:  # After an interrupt, the next request would receive this response.
                 connection.close()
                 raise
-        except (OSError, RemoteProtocolError):
-            self.is_broken = True
+        except (OSError, RemoteProtocolError, RequestExpired) as error:
+            self._record_failure(request, error)
             return None
-        if len(self._idle) < IDLE_CONNECTIONS_MAX:
+        if len(self._idle) < IDLE_CONNECTIONS_MAX and not self._is_closed:
             self._idle.append(connection)
         else:
             connection.close()
         return response
 
-    async def send(self, request: messages.Message) -> SocketResponse | None:
-        """Send `request` and await the response. On failure, return None and mark the transport as broken."""
-        if self.is_broken:
-            return None
+    async def send(self, request: messages.Message, blob: Sequence[Buffer] = ()) -> SocketResponse | None:
+        """Send `request` and await the response. Failures are reported as in `send_blocking`."""
+        if asyncio.get_running_loop() is not self._loop:
+            return None  # The HTTP transport explains the mistake.
+        queued_at = self._loop.time()
+        async with self._slots:
+            if self.is_broken:
+                return None
+            try:
+                if (remaining_s := self._timeout_s - (self._loop.time() - queued_at)) <= 0:
+                    raise RequestExpired
+                return await self._exchange(request, blob, remaining_s)
+            except (OSError, RemoteProtocolError, RequestExpired) as error:
+                self._record_failure(request, error)
+                return None
+            finally:
+                if self._is_closed:
+                    self.close(cancel=False)
+
+    async def _exchange(self, request: messages.Message, blob: Sequence[Buffer], timeout_s: float) -> SocketResponse:
+        """Do on the event loop what `BlockingConnection.send` does."""
+        interval_s = check_interval_s(timeout_s)
+        if self._link is None or self._link.lost.is_set():
+            async with asyncio.timeout(interval_s):
+                await self._ensure_connected()
+        link = self._link
+        assert link is not None
+        connection, watchdog = link.protocol.connection, Watchdog(request, timeout_s)
+        failure: Exception = ConnectionResetError()
+        timer: asyncio.TimerHandle
+
+        def check(received_at: float) -> None:
+            nonlocal timer, failure
+            try:
+                watchdog.check(connection.last_received_at > received_at)
+            except (NodeHung, RequestExpired) as error:
+                failure = error
+                waiting.reschedule(0)
+                return
+            connection.send_request(PROBE, math.inf)
+            link.protocol.flush()
+            timer = self._loop.call_later(interval_s, check, connection.last_received_at)
+
+        timer = self._loop.call_later(interval_s, check, connection.last_received_at)
         event = None
-        with contextlib.suppress(OSError, RemoteProtocolError):  # OSError includes TimeoutError.
-            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                link = await self._ensure_connected()
-            event = await link.request(request, RESPONSE_TIMEOUT_S)
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(None) as waiting:
+                    event = await link.request(request, math.inf, blob, sum(map(len, blob)))
+        finally:
+            timer.cancel()
         if event is None or event.response is None:
-            self.is_broken = True
-            return None
+            raise failure
         return event.response, event.blob
 
-    def close(self) -> None:
-        """Close the async connection and all idle blocking connections, and release the shared memory."""
+    def _record_failure(self, request: messages.Message, error: Exception) -> None:
+        """Mark the transport as broken, or raise `NoNodeAnswers` if `request` merely ran out of time."""
+        if isinstance(error, RequestExpired):
+            raise NoNodeAnswers(f"{self.endpoint.node.name} did not respond within {self._timeout_s:g} s") from None
+        self.is_broken = True
+        if isinstance(error, NodeHung) and isinstance(request, messages.ClientPut):
+            self._on_hung()
+
+    def close(self, *, cancel: bool = True) -> None:
+        """Close the connections and release the shared memory. Without `cancel`, requests in flight finish first."""
+        self._is_closed = self.is_broken = True
+        self._is_canceled |= cancel
         self._detach()
-        while self._idle:
-            self._idle.pop().close()
-        if self._link is not None:
+        with contextlib.suppress(IndexError):  # Other threads also take connections.
+            while True:
+                self._idle.pop().close()
+        if self._link is not None and (cancel or not self._link.is_busy):
             self._link.protocol.close()
 
     def _acquire_connection(self) -> BlockingConnection:
@@ -290,7 +383,7 @@ class SocketTransport:
             if time.monotonic() - connection.last_used_at < IDLE_TIMEOUT_S:
                 return connection
             connection.close()
-        return BlockingConnection(self.endpoint, self._address, self._sockets, self.decoder.allocate)
+        return BlockingConnection(self.endpoint, self._address, self._sockets, self.decoder.allocate, self._timeout_s)
 
     async def _ensure_connected(self) -> Link:
         """Return the event loop's connection, reconnecting if it has been lost."""
@@ -316,6 +409,8 @@ class SocketTransport:
         except RemoteProtocolError:
             link.protocol.close()
             raise
+        link.protocol.connection.limit_to_client_puts()
+        self.serves_all_tiers = bool(link.hello.abilities & messages.CLIENT_CALLS)
         return link
 
 

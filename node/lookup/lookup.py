@@ -240,6 +240,18 @@ class Lookup:
                 return found
         raise ConcurrentWrite
 
+    def is_certain_miss(self, packed: bytes) -> bool:
+        """Return whether `get` would miss without consulting a peer, the cloud or a conversion."""
+        store = self._store
+        return not (
+            self._has_conversions
+            or packed in store
+            or store.is_disk_miss_inconclusive(packed)
+            or not store.is_missing_from_cloud(packed)
+            or self._selector.possible_holders(packed)
+            or self.isolation_error()
+        )
+
     def memory_reader(self, access_log: AccessLog | None = None) -> MemoryReader[Any]:
         """Create a reader through which a fast path serves memory hits without calling `get`."""
         return MemoryReader(self._store, self._versions, self._stats, self._feed, access_log)
@@ -454,13 +466,17 @@ class Lookup:
         """
         return await retry_until_deadline(partial(self._locate_once, key, scope), wait_s, self._now)
 
+    def locate_locally(self, packed: bytes) -> tuple[Source, str] | None:
+        """Return the local tier that holds a key and this node's name, or None."""
+        if self._store.peek(packed) is not None:
+            return Source.MEMORY, self._name
+        return (Source.DISK, self._name) if self._store.is_on_disk(packed) else None
+
     async def _locate_once(self, key: FeatureKey, scope: LookupScope) -> tuple[Source, str] | None:
         """Return the tier and node name that hold `key`, or None. Raises `InconclusiveMiss` without retrying."""
         packed = key.packed
-        if self._store.peek(packed) is not None:
-            return Source.MEMORY, self._name
-        if self._store.is_on_disk(packed):
-            return Source.DISK, self._name
+        if (place := self.locate_locally(packed)) is not None:
+            return place
         miss_error = self._reader.disk_miss_error(key)
         if scope is not LookupScope.LOCAL:
             miss_error = miss_error or self.isolation_error()

@@ -73,6 +73,22 @@ class MemoryReader(Generic[_ParsedT]):
             for key in keys:
                 self._feed.report_later(stream, key)
         if self._access_log is not None:
+            self.log_requests(keys)
+
+    def record_misses(self, keys: Sequence[bytes], stream: str | None = None) -> None:
+        """Record definite misses in the counters and the access log and, with `stream`, in the prefetcher."""
+        self._stats.requests += len(keys)
+        self._stats.misses += len(keys)
+        if stream is not None:
+            for key in keys:
+                self._feed.report_later(stream, key)
+        if self._access_log is not None:
+            self.log_requests(keys)
+            self._access_log.record_misses([key[:DIGEST_BYTES] for key in keys])
+
+    def log_requests(self, keys: Sequence[bytes]) -> None:
+        """Record requests in the access log, if there is one."""
+        if self._access_log is not None:
             self._access_log.record_requests([key[:DIGEST_BYTES] for key in keys])
 
     def record_shared_hits(self, count: int, recent_keys: Sequence[bytes]) -> None:

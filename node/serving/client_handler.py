@@ -1,23 +1,25 @@
-"""Serves memory hits to clients on the LAN in one round trip over the binary protocol.
+"""Serves clients in one round trip over the binary protocol, on the Unix socket and the peer port.
 
-Clients use HTTP for everything else: features stored elsewhere, images to encode, and encoder names that this node
-cannot resolve alone.
+Memory hits, disk hits in the page cache and certain misses are answered without a task. Other lookups and all puts go
+to `node/client_api.py`.
 """
 
 from __future__ import annotations
 
+import asyncio
 from itertools import compress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ...common.network.peer_protocol import PeerProtocol
+from ...common.tasks import TaskSet
 from ...protocol import messages
 from ...protocol.compatibility import adapt_payload, supports_all_payloads
 from ...protocol.connection import HandshakeCompleted, RequestReceived
 from ...protocol.errors import EdgeCacheError, RemoteProtocolError
-from ...protocol.frames import CHUNK_BYTES, HEADER, HEADER_BYTES, PLAIN, SHORT_BYTES_MAX
-from ...protocol.keys import DIGEST_BYTES
+from ...protocol.frames import CHUNK_BYTES, HEADER, HEADER_BYTES, PLAIN, SHORT_BYTES_MAX, FrameWriter
+from ...protocol.keys import DIGEST_BYTES, EncoderIdentity, FeatureKey
 from ..lookup.memory_reader import LOCAL_STREAM, MemoryReader
-from .response import PeerResponse, build_batch_response
+from .response import DECLINED, MISSING, PeerResponse, build_batch_response
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -25,12 +27,16 @@ if TYPE_CHECKING:
     from ...protocol.connection import Event
     from ...protocol.frames import Buffer
     from ...protocol.messages import Hello
+    from ...protocol.payload import Payload
     from ..access_log import AccessLog
     from ..lookup.lookup import Lookup
     from ..validity.versions import Versions
 
 CLIENTS_MAX = 256  # Leaves some connections free for peers.
-_MISSING = PeerResponse(messages.Missing())
+# Requests that wait, and the bytes of their puts. Further requests are declined, and HTTP applies backpressure.
+IN_FLIGHT_MAX = 256
+IN_FLIGHT_BYTES_MAX = 16 * 1024 * 1024
+DRAIN_TIMEOUT_S = 5.0
 _FOUND = messages.Found()
 _FOUND_HEAD = messages.encode(_FOUND)
 STREAM_AT, STREAM_END = 8, 12  # The position of the stream ID in a frame.
@@ -38,86 +44,190 @@ DIGEST_AT = HEADER_BYTES + 3  # The digest is the first field of a lookup reques
 DIGEST_END = DIGEST_AT + DIGEST_BYTES
 
 
-class ClientHandler:
-    """Handles client lookups in the memory tier and tracks client connections.
+class WaitingRequests(Protocol):
+    """Handles the requests that cannot be answered at once."""
 
-    Misses reach the access log when the client retries them over HTTP. Any user on this device can connect to the local
-    socket, so it accepts only lookups.
-    """
+    async def look_up(self, request: messages.ClientLookup, stream: str) -> PeerResponse: ...
+
+    async def put(self, request: messages.ClientPut, blob: memoryview, stream: str) -> PeerResponse: ...
+
+
+class ClientHandler:
+    """Handles client requests and tracks client connections. All clients on one host share a stream."""
 
     def __init__(
-        self, lookup: Lookup, versions: Versions, hello: Callable[[], Hello], access_log: AccessLog | None = None
+        self,
+        lookup: Lookup,
+        versions: Versions,
+        hello: Callable[[], Hello],
+        access_log: AccessLog | None = None,
+        *,
+        api: WaitingRequests | None = None,
+        admits: Callable[[str | None], bool] = lambda local_host: False,
     ) -> None:
-        # A parsed request is the encoder digest and the minimum fidelity.
-        self._memory: MemoryReader[tuple[bytes, float]] = lookup.memory_reader(access_log)
+        """Serve memory hits to every client, and everything else to those that `admits` accepts.
+
+        `admits` receives the local address of a TCP connection, or None for the Unix socket.
+        """
+        self._memory: MemoryReader[tuple[EncoderIdentity, messages.ClientGet]] = lookup.memory_reader(access_log)
+        self._lookup = lookup
         self._versions = versions
         self._hello = hello
+        self._api = api
+        self._admits = admits
         self._protocols: dict[PeerProtocol, None] = {}  # Oldest first.
+        self._tasks: TaskSet[None] = TaskSet()
+        self._in_flight_bytes = 0
 
-    def respond(self, client: Hello, host: str, request: messages.ClientGet | messages.ClientBatchGet) -> PeerResponse:
-        """Return a response with the requested payloads that are in memory. All clients on `host` share one stream."""
+    def handle(self, protocol: PeerProtocol, event: RequestReceived) -> None:
+        """Respond to one of `CLIENT_REQUESTS`, now or from a task."""
+        request, client = event.request, protocol.connection.peer
+        host = protocol.remote_host if protocol.remote[1] else LOCAL_STREAM
+        assert client is not None
+        is_admitted = self._is_admitted(protocol) and supports_all_payloads(client)
+        response = None
+        if isinstance(request, messages.ClientGet | messages.ClientBatchGet):
+            response = self.respond(client, host, request, is_admitted)
+        if response is None and is_admitted and self._api is not None and self._has_capacity(len(event.blob)):
+            self._in_flight_bytes += len(event.blob)
+            self._tasks.start(self._respond_later(self._api, protocol, event, host))
+        else:
+            protocol.connection.send_response(event.stream, *(response or DECLINED))
+
+    def respond(
+        self, client: Hello, host: str, request: messages.ClientGet | messages.ClientBatchGet, is_admitted: bool = False
+    ) -> PeerResponse | None:
+        """Return the response to a lookup, or None if it is a ClientLookup that has to wait."""
         encoder = self._resolve_encoder(request.encoder, request.version)
         if isinstance(request, messages.ClientBatchGet):
-            return self._respond_to_batch(client, request.digests, encoder)
-        if encoder is None:
-            return _MISSING
-        self._cache_request(request, encoder)
-        key = request.digest + encoder
-        payload = self._memory.peek(key)
-        if payload is None or payload.fidelity < request.min_fidelity:
-            return _MISSING
-        self._memory.record_hits((key,), host)
-        converted = adapt_payload(payload, client)
-        return _MISSING if converted is None else PeerResponse(_FOUND, (converted.sendable,), converted.nbytes)
+            return self._respond_to_batch(client, request, encoder, is_admitted)
+        response = None
+        if encoder is not None:
+            self._cache_request(request, encoder)
+            response = self._read_memory(client, host, request.digest + encoder.digest, request)
+            if response is None and is_admitted:
+                response = self._read_without_waiting(host, FeatureKey(request.digest, encoder), request)
+        return response if isinstance(request, messages.ClientLookup) else response or MISSING
 
     def try_fast_path(self, protocol: PeerProtocol, frame: bytes) -> Sequence[Buffer]:
         """Return the raw response to `frame`, or an empty sequence to fall back to regular parsing.
 
-        This fast path applies to a memory hit for a single lookup whose options match an earlier request.
+        This fast path applies to a single lookup that need not wait and whose options match an earlier request.
         """
         parsed, client = self._memory.get_parsed(_frame_template(frame)), protocol.connection.peer
         stream = int.from_bytes(frame[STREAM_AT:STREAM_END], "little")
         if parsed is None or not stream or client is None or not supports_all_payloads(client):
             return ()
-        encoder, min_fidelity = parsed
-        key = frame[DIGEST_AT:DIGEST_END] + encoder
-        payload = self._memory.peek(key)
-        if payload is None or payload.fidelity < min_fidelity or (size := len(payload.buffer)) > CHUNK_BYTES:
+        (encoder, request), digest = parsed, frame[DIGEST_AT:DIGEST_END]
+        key, host = digest + encoder.digest, protocol.remote[0] if protocol.remote[1] else LOCAL_STREAM
+        if (payload := self._peek(key, request)) is not None:
+            if (size := len(payload.buffer)) > CHUNK_BYTES:
+                return ()
+            self._memory.record_hits((key,), host)
+            return _serialize(stream, _FOUND, (payload.buffer,), size, _FOUND_HEAD)
+        if not self._is_admitted(protocol):
             return ()
-        self._memory.record_hits((key,), protocol.remote_host if protocol.remote[1] else LOCAL_STREAM)
-        head = HEADER.pack(len(_FOUND_HEAD) + size, _FOUND.kind, PLAIN, len(_FOUND_HEAD), stream, size) + _FOUND_HEAD
-        return (
-            (b"".join((head, payload.sendable)),) if size <= SHORT_BYTES_MAX else (head, memoryview(payload.sendable))
-        )
+        response = self._read_without_waiting(host, FeatureKey(digest, encoder), request)
+        return () if response is None else _serialize(stream, *response, messages.encode(response.message))
 
-    def _cache_request(self, request: messages.ClientGet, encoder: bytes) -> None:
+    def _read_memory(self, client: Hello, host: str, key: bytes, request: messages.ClientGet) -> PeerResponse | None:
+        """Return a memory hit in a format that `client` reads, or None."""
+        if (payload := self._peek(key, request)) is None:
+            return None
+        self._memory.record_hits((key,), host)
+        converted = adapt_payload(payload, client)
+        return None if converted is None else PeerResponse(_FOUND, (converted.sendable,), converted.nbytes)
+
+    def _peek(self, key: bytes, request: messages.ClientGet) -> Payload | None:
+        """Return the payload in memory if `request` asks for it."""
+        payload = None if type(request) is messages.ClientLookup and request.locate else self._memory.peek(key)
+        return payload if payload is not None and payload.fidelity >= request.min_fidelity else None
+
+    def _read_without_waiting(self, host: str, key: FeatureKey, request: messages.ClientGet) -> PeerResponse | None:
+        """Return a local entry's location, a disk hit in the page cache or a certain miss. Otherwise return None."""
+        if not isinstance(request, messages.ClientLookup):
+            return None
+        if (place := self._lookup.locate_locally(key.packed)) is None:
+            # Without an encoder name, unnamed features may still match.
+            if not request.encoder or not self._lookup.is_certain_miss(key.packed):
+                return None
+            if not request.locate:
+                self._memory.record_misses((key.packed,), host)
+            return MISSING
+        if request.locate:
+            return PeerResponse(messages.Located(*place, self._versions.registry.display_name(key.encoder)))
+        return None
+
+    async def _respond_later(
+        self, api: WaitingRequests, protocol: PeerProtocol, event: RequestReceived, host: str
+    ) -> None:
+        """Pass a lookup or a put to `api` and send its response."""
+        try:
+            if isinstance(event.request, messages.ClientPut):
+                response = await api.put(event.request, event.blob, host)
+            else:
+                assert isinstance(event.request, messages.ClientLookup)
+                response = await api.look_up(event.request, host)
+        except RemoteProtocolError as error:
+            protocol.close_with_error(error)
+            return
+        finally:
+            self._in_flight_bytes -= len(event.blob)
+        protocol.connection.send_response(event.stream, *response)
+        protocol.flush()
+
+    def _is_admitted(self, protocol: PeerProtocol) -> bool:
+        return self._api is not None and self._admits(protocol.local_host if protocol.remote[1] else None)
+
+    def _has_capacity(self, nbytes: int) -> bool:
+        return len(self._tasks) < IN_FLIGHT_MAX and self._in_flight_bytes + nbytes <= IN_FLIGHT_BYTES_MAX
+
+    async def drain(self, timeout_s: float = DRAIN_TIMEOUT_S) -> None:
+        """Decline everything but memory hits from now on, and give the requests in flight `timeout_s` to finish."""
+        self._api = None
+        if self._tasks:
+            await asyncio.wait(list(self._tasks), timeout=timeout_s)
+            await self._tasks.close()
+
+    def _cache_request(self, request: messages.ClientGet, encoder: EncoderIdentity) -> None:
         """Cache the resolved encoder, so that later requests with the same options take the fast path."""
         head = messages.encode(request)
         frame = HEADER.pack(len(head), request.kind, PLAIN, len(head), 0, 0) + head
-        self._memory.cache_parsed(_frame_template(frame), (encoder, request.min_fidelity))
+        self._memory.cache_parsed(_frame_template(frame), (encoder, request))
 
-    def _resolve_encoder(self, name: str, version: str) -> bytes | None:
-        """Return the digest of the named encoder, or None if this node cannot resolve it alone."""
+    def _resolve_encoder(self, name: str, version: str) -> EncoderIdentity | None:
+        """Return the named encoder, or None if this node cannot resolve it alone."""
         if not name and self._versions.registry.own is None:
             return None
         try:
-            return self._versions.resolver.resolve(name or None, version or None).digest
+            return self._versions.resolver.resolve(name or None, version or None)
         except EdgeCacheError:
             return None
 
-    def _respond_to_batch(self, client: Hello, digests: Sequence[bytes], encoder: bytes | None) -> PeerResponse:
-        """Respond with the payloads of `digests` that are in memory, and record the hits.
+    def _respond_to_batch(
+        self, client: Hello, request: messages.ClientBatchGet, encoder: EncoderIdentity | None, is_admitted: bool
+    ) -> PeerResponse:
+        """Respond with the requested payloads that are in memory, and record the hits and the certain misses.
 
-        If `encoder` is None, all of them miss. Raises `RemoteProtocolError` for more than `KEYS_MAX` digests.
+        Raises `RemoteProtocolError` for more than `KEYS_MAX` digests.
         """
+        digests = request.digests
         if len(digests) > messages.KEYS_MAX:
             raise RemoteProtocolError(f"{len(digests)} digests in one request; the limit is {messages.KEYS_MAX}")
         if encoder is None:
             return build_batch_response(client, [None] * len(digests))
-        keys = [digest + encoder for digest in digests]
+        keys = [digest + encoder.digest for digest in digests]
         payloads = self._memory.peek_many(keys)
-        self._memory.record_hits(keys if all(payloads) else list(compress(keys, payloads)))
-        return build_batch_response(client, payloads)
+        is_complete = all(payloads)
+        self._memory.record_hits(keys if is_complete else list(compress(keys, payloads)))
+        response = build_batch_response(client, payloads)
+        if not is_complete and is_admitted and request.conclusive and request.encoder:
+            assert isinstance(response.message, messages.Batch)
+            for index, key in enumerate(keys):
+                if payloads[index] is None and self._lookup.is_certain_miss(key):
+                    response.message.sizes[index] = messages.NOWHERE
+                    self._memory.record_misses((key,))
+        return response
 
     # -- clients on this device -----------------------------------------------------------------------------------
 
@@ -139,23 +249,19 @@ class ClientHandler:
 
     def add_connection(self, protocol: PeerProtocol) -> None:
         """Track a client connection. Above `CLIENTS_MAX`, close the oldest one, whose client can reconnect."""
+        protocol.connection.limit_to_client_puts()
         self._protocols[protocol] = None
         if len(self._protocols) > CLIENTS_MAX:
             next(iter(self._protocols)).close()
 
     def _on_event(self, protocol: PeerProtocol, event: Event) -> None:
-        """Respond to a lookup on the local socket. Raises `RemoteProtocolError` for any other request."""
+        """Respond to a client on the local socket. Raises `RemoteProtocolError` for any other request."""
         if isinstance(event, HandshakeCompleted):
             return
         assert isinstance(event, RequestReceived)
         if event.request.kind not in messages.CLIENT_REQUESTS:
-            raise RemoteProtocolError(
-                f"{type(event.request).__name__}: this socket only accepts ClientGet and ClientBatchGet"
-            )
-        assert protocol.connection.peer is not None
-        assert isinstance(event.request, messages.ClientGet | messages.ClientBatchGet)
-        message, blob, blob_bytes = self.respond(protocol.connection.peer, LOCAL_STREAM, event.request)
-        protocol.connection.send_response(event.stream, message, blob, blob_bytes)
+            raise RemoteProtocolError(f"{type(event.request).__name__}: this socket only accepts client requests")
+        self.handle(protocol, event)
 
     def remove_connection(self, protocol: PeerProtocol) -> None:
         """Stop tracking a closed connection. Unknown connections are ignored."""
@@ -163,6 +269,17 @@ class ClientHandler:
 
     def _on_lost(self, protocol: PeerProtocol, _reason: str) -> None:
         self.remove_connection(protocol)
+
+
+def _serialize(stream: int, message: messages.Message, blob: Sequence[Any], size: int, head: bytes) -> Sequence[Buffer]:
+    """Return the frames of a response. `head` is the encoded `message`."""
+    if size > CHUNK_BYTES:
+        writer = FrameWriter(size)
+        writer.send(message.kind, stream, head, blob, size)
+        return writer.take(2 * size)
+    head_bytes = len(head)
+    head = HEADER.pack(head_bytes + size, message.kind, PLAIN, head_bytes, stream, size) + head
+    return (b"".join((head, *blob)),) if size <= SHORT_BYTES_MAX else (head, memoryview(blob[0]))
 
 
 def _frame_template(frame: bytes) -> bytes:

@@ -109,22 +109,16 @@ class InboundConnections:
             if is_client(peer):
                 self._clients.add_connection(protocol)
             self._on_handshake(protocol, peer)
+        elif isinstance(event, RequestReceived) and event.request.kind in messages.CLIENT_REQUESTS:
+            self._clients.handle(protocol, event)
         elif isinstance(event, RequestReceived):
-            response = self._dispatch(protocol, peer, event)
+            response = self._responder.respond(peer, event.request, event.blob)
             if not isinstance(response, PeerResponse):
                 self._respond_later(protocol, event.stream, response)
                 return
             protocol.connection.send_response(event.stream, response.message, response.blob, response.blob_bytes)
             if isinstance(event.request, messages.Leave):
                 self._on_leave(peer)
-
-    def _dispatch(
-        self, protocol: PeerProtocol, peer: Hello, event: RequestReceived
-    ) -> PeerResponse | Coroutine[Any, Any, PeerResponse]:
-        """Route a request to the client handler or the peer responder, and return its response or coroutine."""
-        if isinstance(event.request, messages.ClientGet | messages.ClientBatchGet):
-            return self._clients.respond(peer, protocol.remote_host, event.request)
-        return self._responder.respond(peer, event.request, event.blob)
 
     def _respond_later(self, protocol: PeerProtocol, stream: int, response: Coroutine[Any, Any, PeerResponse]) -> None:
         """Await `response` in the background and send it. Reject the request if the peer's send buffer is full."""

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from ...protocol.frames import Buffer
     from ...protocol.messages import Hello, Message
     from ...protocol.payload import Payload
+    from ..lookup.results import FoundFeatures
 
 
 class PeerResponse(NamedTuple):
@@ -21,6 +22,17 @@ class PeerResponse(NamedTuple):
     message: Message
     blob: Sequence[Buffer] = ()
     blob_bytes: int = 0
+
+
+MISSING = PeerResponse(messages.Missing())
+DECLINED = PeerResponse(messages.Declined())
+
+
+def build_located_response(found: FoundFeatures) -> PeerResponse:
+    """Build the response to a client's lookup from its result."""
+    converted_from = None if found.converted_from is None else str(found.converted_from)
+    message = messages.Located(found.source, found.node, "", converted_from)
+    return PeerResponse(message, (found.payload.sendable,), found.payload.nbytes)
 
 
 def build_batch_response(

@@ -10,19 +10,22 @@ import sys
 
 import numpy as np
 import pytest
-from edgecache import Client, InvalidValue, SyncClient
+from edgecache import Client, InvalidValue, Refused, SyncClient
 from edgecache.client.transports.http import HttpTransport
 from edgecache.client.transports.socket import SocketTransport
+from edgecache.protocol import messages
 
 from tests.system.nodes import Nodes as Processes
 
 ENCODER = {"encoder": "mine", "version": "1"}
 VALUES = np.random.default_rng(0).standard_normal((16, 64), np.float32)
 # The round trips of a call, by the fastest transport available. Shared memory needs none.
-HIT = {"shared memory": [], "socket": ["socket"], "http": ["http"]}
-MISS = {"shared memory": ["socket", "http"], "socket": ["socket", "http"], "http": ["http"]}
+HIT = {"shared memory": [], "socket": ["socket"], "older node": ["socket"], "http": ["http"]}
+MISS = {"shared memory": ["socket"], "socket": ["socket"], "older node": ["socket", "http"], "http": ["http"]}
+PUT = MISS | {"older node": ["http"]}
 
 batch_only = pytest.mark.parametrize("method", ["get_many"])
+single_only = pytest.mark.parametrize("method", ["get"])
 
 
 class Caller:
@@ -49,6 +52,10 @@ class Caller:
         if self.method == "get":
             return await self.call("get", digest, **options)
         return (await self.call("get_many", [digest], **options)).get(digest)
+
+    def undecided_miss(self, transport: str) -> list[str]:
+        """Return the round trips of a miss that the node cannot rule out at once. Only batches then need HTTP."""
+        return ["socket", "http"] if self.method == "get_many" and transport != "http" else MISS[transport]
 
     def spy(self, function, transport: str):
         def record(*args, **kwargs):
@@ -97,6 +104,10 @@ async def caller(request, url, transport, method, namespace, monkeypatch):
             (SocketTransport.open if transport == "http" else SocketTransport.attach).__name__,
             unavailable,
         )
+    if transport == "older node":  # It neither announces the ability nor reads the last field of a batch.
+        batch_get = messages.ClientBatchGet
+        monkeypatch.setattr(messages, "CLIENT_CALLS", 0)
+        monkeypatch.setattr(messages, "ClientBatchGet", lambda *fields: batch_get(*fields[:3]))
     client = request.param(url, namespace=namespace, **ENCODER)
     caller = Caller(client, method)
     for owner, function in (
@@ -133,7 +144,7 @@ async def test_miss_queries_each_transport_once(caller, transport) -> None:
     assert await caller.read(os.urandom(32)) is None
     assert caller.round_trips == MISS[transport]
     assert await caller.read(await caller.store(), encoder="other") is None
-    assert caller.round_trips == MISS[transport]
+    assert caller.round_trips == caller.undecided_miss(transport)
 
 
 async def test_fidelity_options_exclude_lossy_entries(caller, transport) -> None:
@@ -143,7 +154,7 @@ async def test_fidelity_options_exclude_lossy_entries(caller, transport) -> None
             assert np.array_equal((await caller.read(lossless, **options)).array, VALUES)
             assert caller.round_trips == HIT[transport]
             assert await caller.read(lossy, **options) is None
-            assert caller.round_trips == MISS[transport]
+            assert caller.round_trips == caller.undecided_miss(transport)
     assert await caller.read(lossy, min_fidelity=0.9) is not None
     assert caller.round_trips == HIT[transport]
 
@@ -156,7 +167,7 @@ async def test_reuse_follows_a_link_only_after_a_miss(caller, transport) -> None
     assert await caller.read(later) is None
     assert await caller.read(later, reuse=0.99) is None
     assert (await caller.read(later, reuse=0.9)).reused_from == earlier.hex()
-    assert caller.round_trips == [*MISS[transport], "http"]
+    assert caller.round_trips == [*caller.undecided_miss(transport), "http"]
 
 
 async def test_invalid_arguments_are_rejected_even_on_a_hit(caller) -> None:
@@ -196,14 +207,84 @@ async def test_large_batch_is_split(caller, transport) -> None:
     assert sorted(caller.round_trips) == sorted(2 * MISS[transport])
 
 
-@pytest.mark.parametrize("method", ["get"])
-async def test_put_and_has_use_http(caller) -> None:
+@single_only
+@pytest.mark.parametrize("namespace", [None, "a-namespace-secret"])
+async def test_put_and_has_take_one_round_trip(caller, transport) -> None:
     digest = os.urandom(32)
-    await caller.call("put", digest, VALUES)
-    assert caller.round_trips == ["http"]
-    assert await caller.call("has", digest)
-    assert caller.round_trips == ["http"]
-    assert not await caller.call("has", os.urandom(32))
+    for name, args, expected in (("has", (), False), ("put", (VALUES,), 1), ("has", (), True)):
+        for _ in range(2):  # The node serves a repeated request on its fast path.
+            assert await caller.call(name, digest, *args) == expected
+            assert caller.round_trips == PUT[transport]
+    place = await caller.call("held", digest)
+    assert (place.source, place.encoder) == ("memory", "mine@1")
+
+
+@single_only
+@pytest.mark.parametrize("namespace", [None, "a-namespace-secret"])
+async def test_names_and_namespaces_stay_hidden_from_similarity_search(caller, namespace) -> None:
+    for digest, is_open in ((os.urandom(32), namespace is None), ("name:private", False)):
+        await caller.call("put", digest, VALUES)
+        assert (await caller.read(digest, copy=False))._values.is_open == is_open
+
+
+@single_only
+async def test_put_above_the_socket_limit_uses_http(caller, transport) -> None:
+    for tokens, round_trips in ((4095, PUT[transport]), (4096, ["http"])):
+        values = np.random.default_rng(tokens).standard_normal((tokens, 64), np.float32)
+        await caller.call("put", "name:large", values, exact=True)
+        assert caller.round_trips == round_trips
+        assert np.array_equal((await caller.read("name:large")).array, values)
+
+
+@single_only
+async def test_rejected_put_has_the_same_error_on_every_transport(caller) -> None:
+    await caller.call("invalidate", "retired", "2", now=True)
+    with pytest.raises(Refused, match="2 is current") as raised:
+        await caller.call("put", os.urandom(32), VALUES, encoder="retired", version="1")
+    [error] = await caller.call("put_many", {os.urandom(32): VALUES}, encoder="retired", version="1")
+    assert (error.status, error.detail) == (409, raised.value.detail)
+
+
+@single_only
+async def test_put_many_batches_items_and_reports_errors_in_place(caller, transport) -> None:
+    digests, buffer, counts = [os.urandom(32) for _ in range(33)], VALUES.copy(), []
+
+    def items():
+        yield from (("no digest", VALUES), (digests[0], VALUES * np.nan), None)
+        for number, digest in enumerate([*digests, digests[-1]]):
+            buffer[0, 0] = number
+            yield digest, buffer
+
+    results = await caller.call("put_many", items(), exact=True, progress=counts.append)
+    assert [type(error) for error in results[:3]] == [InvalidValue] * 3
+    assert (results[3:], sum(counts)) == ([1] * 34, 37)
+    assert caller.round_trips == (["socket"] * 3 if PUT[transport] == ["socket"] else ["http"] * 34)
+    assert [hit.array[0, 0] for hit in (await caller.call("get_many", digests)).values()] == [*range(32), 33]
+
+
+@single_only
+async def test_encode_many_computes_each_miss_once(caller, tmp_path) -> None:
+    first, second, seen, counts = os.urandom(40), os.urandom(40), [], []
+
+    def embed(image):
+        seen.append(image)
+        return VALUES * (1 / len(image))
+
+    images = [first, second, second, b"", tmp_path / "missing.jpg"]
+    results = await caller.call("encode_many", images, encode=embed, progress=counts.append)
+    assert [hit.source for hit in results[:3]] == ["encoder", "encoder", "memory"]
+    assert [type(error) for error in results[3:]] == [ZeroDivisionError, FileNotFoundError]
+    assert (seen, sum(counts)) == ([first, second, b""], 5)
+
+
+@single_only
+@pytest.mark.parametrize("transport", ["socket"])
+@pytest.mark.parametrize("name", ["put_many", "encode_many"])
+async def test_bulk_calls_reject_bad_arguments_up_front(caller, name) -> None:
+    assert await caller.call(name, []) == []
+    for items, options in (("photo.jpg", {}), (7, {}), ([], {"progress": True}), ([], {"encoder": "a b"})):
+        with pytest.raises(InvalidValue):
+            await caller.call(name, items, **options)
 
 
 def test_all_reads_accept_the_same_options() -> None:

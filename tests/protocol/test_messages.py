@@ -84,6 +84,12 @@ from hypothesis import strategies as st
 
 HELLO = Hello(1, "home", "0a" * 16, "0b" * 16, "Küche", "192.168.0.7", 7441, "fe80::1%eth0", 7440, 2**30, ZSTD)
 EXAMPLES: list[Message] = [
+    messages.ClientLookup(bytes(32), "mine", "1", 0.5, True, True),
+    messages.Located("peer", "camera-1", "mine@2", "mine@1"),
+    messages.Inconclusive("camera-2 did not respond"),
+    messages.Declined(),
+    messages.ClientPut([messages.PutItem(bytes(32), 964, True)], "mine", "1"),
+    messages.ClientStored([2, 0], "1"),
     HELLO,
     Refused("no room"),
     Cancel(),
@@ -157,6 +163,7 @@ def test_messages_are_classified_as_request_response_or_control() -> None:
     } == REQUESTS & RESPONSES  # sent unasked, or answered in kind
     assert set(MESSAGES) - REQUESTS - RESPONSES == {Hello.kind, Cancel.kind, Pace.kind}
     with_blob = (Found, Difference, Batch, Put, Keys, Encode, Encoded, FindSimilar, Tombstones)
+    with_blob += (messages.Located, messages.ClientPut)
     assert {message.kind for message in with_blob} == WITH_BLOB
 
 

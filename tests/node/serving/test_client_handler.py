@@ -14,6 +14,7 @@ from edgecache.node.serving import client_handler as module
 from edgecache.node.serving.client_handler import ClientHandler, is_client
 from edgecache.node.validity.versions import Versions
 from edgecache.protocol import messages, payload
+from edgecache.protocol.connection import Connection
 from edgecache.protocol.frames import FrameWriter
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
@@ -89,6 +90,8 @@ def test_connection_limit_closes_the_oldest_client(monkeypatch) -> None:
     closed = []
 
     class Protocol:
+        connection = Connection(PROGRAM, 0.0, is_dialer=False)
+
         def close(self) -> None:
             closed.append(self)
 

@@ -1,0 +1,187 @@
+"""The requests that store features, singly or in batches."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import KW_ONLY, dataclass
+from typing import TYPE_CHECKING
+
+from ..common.logs import escape_unprintable
+from ..protocol import messages
+from ..protocol import payload as payloads
+from ..protocol.api import Stored
+from ..protocol.errors import InvalidValue
+from ..protocol.http import (
+    FILL_HEADER,
+    UNBOUND,
+    UNBOUND_KEY,
+    UNBOUND_OPEN_KEY,
+    MediaType,
+)
+from ..protocol.names import is_name
+from ..protocol.namespaces import storage_digest
+from ..protocol.tensor_files import npy_header
+from . import responses
+from .arguments import Digest, digest_bytes
+from .errors import Refused
+from .models import RequestOptions
+from .requests import Exchange, Request, features_path
+from .transports.payload_decoder import SocketResponse
+from .transports.socket import SocketTransport
+
+if TYPE_CHECKING:
+    from ..protocol.input_tensor import InputTensor
+    from ..protocol.notes import Note
+    from .options import WarningLog
+    from .transports.http import HttpTransport
+
+FILL_HEADERS = {FILL_HEADER: "true"}
+
+
+@dataclass
+class PutRequest(Request[Stored]):
+    """Stores the features of one image. Call `prepare` before running it. See `Client.put` for the flags."""
+
+    digest: Digest
+    tensor: InputTensor
+    options: RequestOptions
+    _: KW_ONLY
+    note: Note
+    durable: bool = False
+    exact: bool = False
+    fill: bool = False
+    fidelity: float = 1.0
+    """The fidelity of `tensor` itself, which is below 1 if it was read from the cache in a lossy format."""
+    warnings: WarningLog | None = None
+    """Where to log a warning in the node's response."""
+
+    def __post_init__(self) -> None:
+        self._digest = digest_bytes(self.digest)
+        self.input_bytes = self.tensor.values.nbytes
+        self.result = Stored(copies=0)
+
+    def prepare(self) -> None:
+        """Quantize the features into `body`. Raises `InvalidValue` if they cannot be stored."""
+        is_named, namespace = isinstance(self.digest, str) and is_name(self.digest), self.options.namespace
+        key = UNBOUND_KEY if is_named or namespace is not None else UNBOUND_OPEN_KEY
+        payload = payloads.encode(self.tensor, key, exact=self.exact, note=self.note)
+        if self.fidelity < 1.0:
+            payload = payload.with_fidelity(payloads.combine_fidelities(self.fidelity, payload.fidelity))
+        self.body = payload.data
+        self.item = messages.PutItem(
+            storage_digest(self._digest, namespace), len(self.body), bool(self.fill) and not is_named
+        )
+
+    def socket_exchanges(self, transport: SocketTransport) -> Iterable[Exchange]:
+        return _build_exchanges((self,), transport, lambda _, response: _record_response((self,), response))
+
+    async def send_http(self, http: HttpTransport) -> None:
+        try:
+            await self._upload(
+                http, self.body, {"Content-Type": UNBOUND} | (FILL_HEADERS if self.item.fill else {}), {}
+            )
+        except Refused as error:
+            if error.status != 415:
+                raise
+            await self._upload_as_npy(http)
+
+    async def _upload_as_npy(self, http: HttpTransport) -> None:
+        """Upload float32 values to a first-release node, which quantizes them itself unless 8 bits lose too much."""
+        if self.note:
+            raise InvalidValue(
+                f"note {', '.join(self.note)[:200]}: the node runs an older release that cannot store notes; upgrade it"
+            ) from None
+        body = npy_header(self.tensor.values.shape) + self.tensor.array().astype("<f4", copy=False).tobytes()
+        await self._upload(http, body, {"Content-Type": MediaType.NPY}, {"min_fidelity": "1"} if self.exact else {})
+
+    async def _upload(
+        self, http: HttpTransport, body: bytes | memoryview, headers: dict[str, str], query: dict[str, str]
+    ) -> None:
+        """PUT `body` with additional `headers` and `query` parameters, and set `result` from the response."""
+        query = self.options.query() | ({"durable": "true"} if self.durable else {}) | query
+        headers = headers | self.options.headers()
+        path = features_path(self._digest)
+        self.complete(await http.request("PUT", path, responses.parse_stored, query=query, headers=headers, body=body))
+
+    def warn_not_cached(self, error: Exception) -> None:
+        """Log that the node rejected the output of an `encode` function."""
+        if self.warnings is not None:
+            detail = error.detail if isinstance(error, Refused) else str(error)
+            self.warnings.warn_once(f"the output of encode= for {self.options.encoder} was not cached", detail)
+
+    def complete(self, result: Stored) -> None:
+        """Set `result` and log its warning."""
+        self.result = result
+        if self.result.warning and self.warnings is not None:
+            self.warnings.warn_once(f"put as {self.options.encoder}", escape_unprintable(self.result.warning))
+
+
+class PutBatch(Request[list[int | Exception]]):
+    """Stores prepared puts in one round trip. The result has the copy count or the error of each."""
+
+    def __init__(self) -> None:
+        self.requests: list[PutRequest] = []
+        self.result = []
+        self._digests: set[bytes] = set()
+        self._nbytes = 0
+
+    def accepts(self, request: PutRequest) -> bool:
+        """Return whether `request` fits. The node stores a batch concurrently, so a repeated digest does not."""
+        return not self.requests or (
+            len(self.requests) < messages.PUT_ITEMS_MAX
+            and self._nbytes + request.item.size <= messages.PUT_BYTES_MAX
+            and request.options == self.requests[0].options
+            and request.item.digest not in self._digests
+        )
+
+    def add(self, request: PutRequest) -> None:
+        self.requests.append(request)
+        self.result.append(0)
+        self._digests.add(request.item.digest)
+        self._nbytes += request.item.size
+
+    def socket_exchanges(self, transport: SocketTransport) -> Iterable[Exchange]:
+        return _build_exchanges(self.requests, transport, self._handle_response)
+
+    def _handle_response(self, _transport: SocketTransport, response: SocketResponse | None) -> bool:
+        is_complete = _record_response(self.requests, response)
+        self.result = [request.result.copies for request in self.requests]
+        return is_complete
+
+    async def send_http(self, http: HttpTransport) -> None:
+        unsent = [index for index, copies in enumerate(self.result) if not copies]
+        errors = await asyncio.gather(
+            *(self.requests[index].send_http(http) for index in unsent), return_exceptions=True
+        )
+        for index, error in zip(unsent, errors, strict=True):
+            self.result[index] = (
+                error if isinstance(error, Refused | InvalidValue) else self.requests[index].result.copies
+            )
+        for error in errors:
+            if error is not None and not isinstance(error, Refused | InvalidValue):
+                raise error
+
+
+def _build_exchanges(
+    requests: Sequence[PutRequest],
+    transport: SocketTransport,
+    handle: Callable[[SocketTransport, SocketResponse | None], bool],
+) -> Iterable[Exchange]:
+    """Return the exchange that stores `requests`, which share their options, or none if they need HTTP."""
+    first = requests[0]
+    if not transport.serves_all_tiers or first.durable or first.item.size > messages.PUT_BYTES_MAX:
+        return ()
+    items = [request.item for request in requests]
+    message = messages.ClientPut(items, first.options.encoder or "", first.options.version or "")
+    return ((message, [request.body for request in requests], handle),)
+
+
+def _record_response(requests: Sequence[PutRequest], response: SocketResponse | None) -> bool:
+    """Set the result of each request from a socket response, and return whether all were stored."""
+    stored = response and response[0]
+    if not isinstance(stored, messages.ClientStored) or len(stored.copies) != len(requests):
+        return False
+    for request, copies in zip(requests, stored.copies, strict=True):
+        request.complete(Stored(copies=copies, version=stored.version, warning=stored.warning))
+    return all(stored.copies)

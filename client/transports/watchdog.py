@@ -1,0 +1,53 @@
+"""Tells a node that is working on a socket request from one that hangs."""
+
+from __future__ import annotations
+
+from ...protocol import messages
+
+CHECK_INTERVAL_S = 0.5
+_CHECK_INTERVAL_MIN_S = 0.02
+# A repeated put could be overtaken by its original, so a put waits as long for a silent node as HTTP does.
+PUT_SILENCE_MAX_S = 3.0
+PROBE = messages.ClientBatchGet([])
+"""A request that a live node answers at once and does not count."""
+
+
+def check_interval_s(timeout_s: float) -> float:
+    """Return how often to check on a request, leaving half of its timeout for failover."""
+    return max(_CHECK_INTERVAL_MIN_S, min(CHECK_INTERVAL_S, timeout_s / 4))
+
+
+class NodeHung(TimeoutError):
+    """The node answers neither a request nor probes."""
+
+
+class RequestExpired(Exception):
+    """The node is alive, but did not finish the request within the client's timeout."""
+
+
+class Watchdog:
+    """Follows one overdue request. It counts checks rather than time, so a stalled client does not blame the node."""
+
+    def __init__(self, request: messages.Message, timeout_s: float) -> None:
+        interval_s = check_interval_s(timeout_s)
+        self._checks_left = timeout_s / interval_s
+        self._silent_checks = 0
+        self._silent_checks_max = 1.0  # Lookups in memory never wait.
+        if isinstance(request, messages.ClientPut):
+            self._silent_checks_max = max(2, min(PUT_SILENCE_MAX_S, timeout_s / 2) / interval_s)
+        elif isinstance(request, messages.ClientLookup):
+            self._silent_checks_max = 2
+
+    def check(self, has_received: bool) -> None:
+        """Record whether any data arrived in the last interval. Unless this raises, send `PROBE` and keep waiting.
+
+        Raises:
+            NodeHung: If the node has been silent for too long.
+            RequestExpired: If the timeout has passed.
+        """
+        self._checks_left -= 1
+        self._silent_checks = 0 if has_received else self._silent_checks + 1
+        if self._silent_checks >= self._silent_checks_max:
+            raise NodeHung
+        if self._checks_left <= 0:
+            raise RequestExpired
