@@ -23,6 +23,8 @@ from .http.uploads import store_upload
 from .serving.response import DECLINED, MISSING, PeerResponse, build_located_response
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from ..protocol.keys import EncoderIdentity
     from .access_log import AccessLog
     from .http.node_api import NodeApi
@@ -50,9 +52,12 @@ def http_admits(http_host: str, is_secured: bool, local_host: str | None) -> boo
 class ClientApi:
     """Handles the client requests that may wait for the disk, peers or the cloud."""
 
-    def __init__(self, node: NodeApi, access_log: AccessLog | None) -> None:
+    def __init__(
+        self, node: NodeApi, wait_for_disk: Callable[[], Awaitable[None]], access_log: AccessLog | None
+    ) -> None:
         self._node = node
         self._selector = EncoderSelector(node)
+        self._wait_for_disk = wait_for_disk
         self._access_log = access_log
 
     async def look_up(self, request: messages.ClientLookup, stream: str) -> PeerResponse:
@@ -89,6 +94,7 @@ class ClientApi:
         if len(items) == 1:
             results = [await self._store(request, items[0], blob, stream)]
         else:
+            await self._wait_for_disk()  # A bulk load would otherwise overflow the disk's write queue.
             bodies = ((item, blob[end - item.size : end]) for item, end in zip(items, ends, strict=True))
             results = await asyncio.gather(*(self._store(request, *body, stream) for body in bodies))
         copies, versions, warnings = zip(*results, strict=True)

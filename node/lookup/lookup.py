@@ -240,6 +240,18 @@ class Lookup:
                 return found
         raise ConcurrentWrite
 
+    def get_from_disk_nowait(self, key: FeatureKey, min_fidelity: float, stream: str) -> FoundFeatures | None:
+        """Return and count a disk hit that needs no waiting. After None, the caller must use `get`."""
+        packed = key.packed
+        if self._store.peek(packed) is not None:
+            return None
+        payload = self._store.get_from_disk_nowait(packed, self._streams.eviction_hints(stream))
+        if payload is None or payload.fidelity < min_fidelity:
+            return None
+        self._stats.requests += 1
+        self._feed.report_later(stream, packed)
+        return self._record_result(FoundFeatures(payload, Source.DISK, self._name))
+
     def is_certain_miss(self, packed: bytes) -> bool:
         """Return whether `get` would miss without consulting a peer, the cloud or a conversion."""
         store = self._store

@@ -19,7 +19,7 @@ from ...protocol.errors import EdgeCacheError, RemoteProtocolError
 from ...protocol.frames import CHUNK_BYTES, HEADER, HEADER_BYTES, PLAIN, SHORT_BYTES_MAX, FrameWriter
 from ...protocol.keys import DIGEST_BYTES, EncoderIdentity, FeatureKey
 from ..lookup.memory_reader import LOCAL_STREAM, MemoryReader
-from .response import DECLINED, MISSING, PeerResponse, build_batch_response
+from .response import DECLINED, MISSING, PeerResponse, build_batch_response, build_located_response
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -156,7 +156,10 @@ class ClientHandler:
             return MISSING
         if request.locate:
             return PeerResponse(messages.Located(*place, self._versions.registry.display_name(key.encoder)))
-        return None
+        if (found := self._lookup.get_from_disk_nowait(key, request.min_fidelity, host)) is None:
+            return None
+        self._memory.log_requests((key.packed,))
+        return build_located_response(found)
 
     async def _respond_later(
         self, api: WaitingRequests, protocol: PeerProtocol, event: RequestReceived, host: str
