@@ -36,6 +36,7 @@ from .arguments import (
     parse_digests,
 )
 from .bulk import Progress
+from .defaults import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
 from .errors import Refused
 from .execution import ON_LOOP, Executor
 from .images.snapshot import ImageLike, take_snapshot
@@ -47,7 +48,6 @@ from .read_through import ReadThroughEncoder
 from .requests import JSON_HEADERS, GetManyRequest, GetRequest, LocateRequest, features_path
 from .similarity import Similar, rank_candidates
 from .transports.http import HttpTransport
-from .transports.socket import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
 from .transports.urls import list_members
 from .video.key_frames import KeyFrameStore
 from .video.reuse import PROMISE

@@ -7,50 +7,57 @@ responds. The `key` and `completion` subcommands do not need a node.
 from __future__ import annotations
 
 import argparse
-import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from importlib import import_module
 
 from ...common.command_line import OneLineParser, discard_stdout
 from ...protocol.errors import EdgeCacheError, InvalidValue
-from ...protocol.tensor_files import InvalidTensor
 from .. import environment
-from ..client import DEFAULT_TIMEOUT_S, Client
+from ..defaults import DEFAULT_TIMEOUT_S, DEFAULT_URL, PROMISE
 from ..errors import NoNodeAnswers
 from ..images.files import Unreadable, are_all_missing
-from ..transports.http import DEFAULT_URL
-from ..video.reuse import PROMISE
 from ..video.sampling import FPS
-from . import commands
-from . import digests as client_digests
-from . import encode as client_encode
-from . import similar as client_similar
 from .completion import generate_script
 from .formatting import INTERRUPTED, NO_NODE, NOT_FOUND, SUCCESS, USAGE_ERROR, fail
-from .watch import watch as watch_command
 
 _IMAGE_HELP = "an image file, a directory of images, or - for standard input"
 _DIGEST_HELP = "a SHA-256 digest, a file, a directory, name:NAME, or - to read a list from standard input"
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Run one subcommand and return its exit status. Raises `SystemExit(2)` if the arguments cannot be parsed."""
+def main(
+    argv: Sequence[str] | None = None, import_guard: Callable[[], AbstractContextManager[None]] = nullcontext
+) -> int:
+    """Run one subcommand and return its exit status. Raises `SystemExit(2)` if the arguments cannot be parsed.
+
+    The subcommand is imported on demand, within `import_guard`, so that `--help` loads neither numpy nor aiohttp.
+    """
     try:
         arguments = _build_parser().parse_args(argv)
+        if isinstance(arguments.run, str):  # MODULE.FUNCTION
+            module, _, function = arguments.run.partition(".")
+            with import_guard():
+                import_module("..client", __package__)
+                arguments.run = getattr(import_module(f".{module}", __package__), function)
         if arguments.is_local:
             status: int = arguments.run(arguments)
         else:
+            import asyncio
+
             status = asyncio.run(_run(arguments))
         sys.stdout.flush()
         return status
     except NoNodeAnswers as error:
         return fail(NO_NODE, str(error))
-    except (InvalidValue, InvalidTensor) as error:
+    except InvalidValue as error:
         return fail(USAGE_ERROR, str(error))
     except Unreadable as error:
         return fail(USAGE_ERROR if are_all_missing([error.path]) else NOT_FOUND, f"{error.path}: {error}")
     except EdgeCacheError as error:
-        return fail(NOT_FOUND, str(error))
+        from ...protocol.tensor_files import InvalidTensor
+
+        return fail(USAGE_ERROR if isinstance(error, InvalidTensor) else NOT_FOUND, str(error))
     except BrokenPipeError:  # `edgecache peers | head -1`
         discard_stdout()
         return NOT_FOUND
@@ -101,9 +108,7 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     subparsers = parser.add_subparsers(required=True, metavar="COMMAND")
 
-    def add_command(
-        name: str, run: Callable[..., Awaitable[int]], summary: str, *parents: OneLineParser
-    ) -> OneLineParser:
+    def add_command(name: str, run: str, summary: str, *parents: OneLineParser) -> OneLineParser:
         subparser: OneLineParser = subparsers.add_parser(
             name, help=summary, description=summary, parents=[_build_common_options(), *parents]
         )
@@ -116,7 +121,7 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     put = add_command(
         "put",
-        client_encode.put,
+        "encode.put",
         "encode images, cache their features and print their digests",
         encoder_options,
         exact_option,
@@ -129,7 +134,7 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     put.add_argument("--name", metavar="NAME", help="also store the features of one IMAGE under name:NAME")
     summary = "write the features of images to files, encoding them on a cache miss"
-    encode = add_command("encode", client_encode.encode, summary, encoder_options, exact_option)
+    encode = add_command("encode", "encode.encode", summary, encoder_options, exact_option)
     encode.add_argument("images", nargs="+", metavar="IMAGE", help=_IMAGE_HELP)
     encode.add_argument(
         "-o",
@@ -138,7 +143,7 @@ def _build_parser() -> argparse.ArgumentParser:
         metavar="DIR|FILE",
         help="directory for NAME.npy (default: .); for one image also FILE.npy, FILE.safetensors, or - to print npy",
     )
-    get = add_command("get", client_digests.get, "look up features by digest and describe them", encoder_options)
+    get = add_command("get", "digests.get", "look up features by digest and describe them", encoder_options)
     get.add_argument("digests", nargs="+", metavar="DIGEST", help=_DIGEST_HELP)
     get.add_argument(
         "-o",
@@ -146,10 +151,10 @@ def _build_parser() -> argparse.ArgumentParser:
         metavar="FILE",
         help="output file, or - for standard output: npy for one DIGEST, safetensors for several or for *.safetensors",
     )
-    has = add_command("has", client_digests.has, "check whether features are cached", encoder_options)
+    has = add_command("has", "digests.has", "check whether features are cached", encoder_options)
     has.add_argument("digests", nargs="+", metavar="DIGEST", help=_DIGEST_HELP)
     similar = add_command(
-        "similar", client_similar.similar, "find the cached images most similar to an image or text", encoder_options
+        "similar", "similar.similar", "find the cached images most similar to an image or text", encoder_options
     )
     similar.add_argument(
         "image", nargs="?", metavar="IMAGE", help="a file, a DIGEST or name:NAME, or - for standard input"
@@ -161,13 +166,13 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     rm = add_command(
         "rm",
-        client_digests.rm,
+        "digests.rm",
         "delete features from every node, for all encoders unless --encoder is given",
         encoder_options,
     )
     rm.add_argument("digests", nargs="+", metavar="DIGEST", help=_DIGEST_HELP)
     invalidate = add_command(
-        "invalidate", commands.invalidate, "make an encoder version current and delete older features"
+        "invalidate", "commands.invalidate", "make an encoder version current and delete older features"
     )
     invalidate.add_argument("--encoder", required=True, metavar="NAME", help="encoder name")
     invalidate.add_argument("--version", metavar="V", help="version to make current (default: the current version)")
@@ -177,12 +182,12 @@ def _build_parser() -> argparse.ArgumentParser:
     invalidate.add_argument(
         "--new", action="store_true", help="accept an unknown encoder name that resembles a known one"
     )
-    clear = add_command("clear", commands.clear, "delete all features of an encoder from every device and the cloud")
+    clear = add_command("clear", "commands.clear", "delete all features of an encoder from every device and the cloud")
     clear.add_argument("--encoder", required=True, metavar="NAME", help="encoder name; all versions are cleared")
     clear.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
     clear.add_argument("--new", action="store_true", help="accept an unknown encoder name that resembles a known one")
     watch = add_command(
-        "watch", watch_command, "get features for the frames of a video, camera or directory", encoder_options
+        "watch", "watch.watch", "get features for the frames of a video, camera or directory", encoder_options
     )
     watch.add_argument(
         "source", metavar="SOURCE", help="a file, a directory, /dev/video0, rtsp://, rtmp://, http(s)://"
@@ -203,22 +208,22 @@ def _build_parser() -> argparse.ArgumentParser:
         "--links", action="store_true", help="let clients that pass reuse= look up a reused frame by its own digest"
     )
     watch.add_argument("--plot", metavar="FILE.png", help="plot the reused, encoded and fetched frames on exit")
-    add_command("status", commands.status, "show the node's status and counters")
-    add_command("peers", commands.peers, "list the cluster members")
-    top = add_command("top", commands.top, "show each member's activity, live on a terminal and otherwise once")
+    add_command("status", "commands.status", "show the node's status and counters")
+    add_command("peers", "commands.peers", "list the cluster members")
+    top = add_command("top", "commands.top", "show each member's activity, live on a terminal and otherwise once")
     top.add_argument("--interval", type=float, default=1.0, metavar="SECONDS", help="refresh interval (default: 1)")
-    bench = add_command("bench", commands.bench, "measure the latency of encoding, memory hits and peer hits")
+    bench = add_command("bench", "commands.bench", "measure the latency of encoding, memory hits and peer hits")
     bench.add_argument("--count", type=int, default=50, metavar="N", help="images to encode per tier (default: 50)")
-    add_command("doctor", commands.doctor, "diagnose discovery and connection problems")
+    add_command("doctor", "commands.doctor", "diagnose discovery and connection problems")
 
     summary = "create or rotate a cluster key, or print its token"
     key_parser = subparsers.add_parser("key", help=summary, description=summary, parents=[_build_common_options()])
     keys = key_parser.add_subparsers(required=True, metavar="COMMAND")
     for name, run, summary in (
-        ("new", commands.key_new, "write a new key to FILE, to be copied to every device in the cluster"),
-        ("rotate", commands.key_rotate, "add a new key to FILE, keeping the previous key valid"),
-        ("retire", commands.key_retire, "remove the previous key from FILE once every device has the new one"),
-        ("token", commands.key_token, "print the bearer token for HTTP requests from other machines"),
+        ("new", "commands.key_new", "write a new key to FILE, to be copied to every device in the cluster"),
+        ("rotate", "commands.key_rotate", "add a new key to FILE, keeping the previous key valid"),
+        ("retire", "commands.key_retire", "remove the previous key from FILE once every device has the new one"),
+        ("token", "commands.key_token", "print the bearer token for HTTP requests from other machines"),
     ):
         key = keys.add_parser(name, help=summary, description=summary, parents=[_build_common_options()])
         key.add_argument("file", metavar="FILE")
@@ -232,6 +237,8 @@ def _build_parser() -> argparse.ArgumentParser:
 
 async def _run(arguments: argparse.Namespace) -> int:
     """Create a client from the parsed options, run the selected subcommand with it and return the exit status."""
+    from ..client import Client
+
     if not arguments.timeout > 0:
         raise InvalidValue(f"timeout {arguments.timeout}: expected a positive number of seconds")
     namespace = None if arguments.namespace is None else environment.read_secret(arguments.namespace)

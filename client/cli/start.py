@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from ...common.interrupts import exit_on_interrupt
-
-if TYPE_CHECKING:
-    pass
 
 
 def client_main() -> int:
@@ -17,4 +12,4 @@ def client_main() -> int:
 
         command_line.prepare_streams()
         from .main import main
-    return main()
+    return main(import_guard=exit_on_interrupt)

@@ -20,6 +20,7 @@ from yarl import URL
 from ...common.tasks import TaskSet
 from ...protocol.errors import CorruptPayload, EdgeCacheError, InvalidValue
 from ...protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
+from ..defaults import DEFAULT_URL as DEFAULT_URL
 from ..errors import NO_DETAILS, NoNodeAnswers, Refused
 from .socket import Endpoint, SocketTransport
 from .urls import HTTP_PORT, list_member_urls, normalize_url
@@ -27,7 +28,6 @@ from .urls import HTTP_PORT, list_member_urls, normalize_url
 if TYPE_CHECKING:
     from ...common.network.cluster_key import ClusterKey
 
-DEFAULT_URL = f"http://127.0.0.1:{HTTP_PORT}"
 _PORT_HINT = f"nodes serve HTTP on port {HTTP_PORT} unless --listen sets another"
 
 CONNECT_TIMEOUT_S = 1.0

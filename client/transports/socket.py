@@ -27,6 +27,7 @@ from ...protocol import messages
 from ...protocol.connection import Connection, Event, ResponseReceived
 from ...protocol.errors import RemoteProtocolError
 from ...protocol.frames import Buffer, allocate_uninitialized
+from ..defaults import DEFAULT_TIMEOUT_S
 from ..errors import NoNodeAnswers
 from . import shared_memory
 from .buffer_pool import create_scheduler
@@ -40,7 +41,6 @@ if TYPE_CHECKING:
     from ...protocol.features import Features
     from ..models import RequestOptions
 
-DEFAULT_TIMEOUT_S = 30.0
 WAITING_REQUESTS_MAX = 32  # Further async lookups and puts queue in the client.
 OPEN_TIMEOUT_S = 2.0
 IDLE_TIMEOUT_S = 60.0  # The node may have closed a connection that was idle for longer.

@@ -10,8 +10,7 @@ from yarl import URL
 
 from ...protocol.api import ClusterInfo, parse_cluster
 from ...protocol.errors import InvalidValue
-
-HTTP_PORT = 7440
+from ..defaults import HTTP_PORT as HTTP_PORT
 
 
 def parse_membership(body: Any, **required: tuple[str, ...]) -> ClusterInfo:

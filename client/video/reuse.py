@@ -20,9 +20,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...protocol.errors import InvalidValue
+from ..defaults import PROMISE as PROMISE
 from .distance import Thumbnail, ThumbnailBatch
 
-PROMISE = 0.99
 KEY_FRAMES = 32
 _KEYS_BYTES_MAX = 64 << 20  # Bounds the key frames' features. Only one array of 4,096 × 4,096 fits.
 # The first reusable frame is always checked, because some encoders never produce similar enough features (plain DINOv2

@@ -483,3 +483,11 @@ async def test_a_namespace_is_read_from_a_file(run: Run, photo: Path, tmp_path: 
         "edgecache: namespace of 5 characters: expected 16 to 128 visible ASCII characters\n",
     )
     assert "No such file" in (await run("has", DIGEST, "--namespace", tmp_path / "none"))[2]
+
+
+def test_help_loads_neither_numpy_nor_aiohttp() -> None:
+    program = "from edgecache.client.cli.start import client_main; client_main()"
+    command = [sys.executable, "-X", "importtime", "-c", program, "--help"]
+    imported = subprocess.run(command, capture_output=True, text=True, check=True).stderr.split()
+    assert "edgecache.client.cli.main" in imported
+    assert not {"numpy", "aiohttp"} & set(imported)

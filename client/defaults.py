@@ -1,0 +1,6 @@
+"""Defaults that `edgecache --help` shows. This module must not import numpy or aiohttp."""
+
+HTTP_PORT = 7440
+DEFAULT_URL = f"http://127.0.0.1:{HTTP_PORT}"
+DEFAULT_TIMEOUT_S = 30.0
+PROMISE = 0.99
