@@ -19,13 +19,13 @@ from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-from . import codec, images, latency, programs, report, servers, transport
+from . import codec, images, latency, operations, programs, report, servers, transport
 from .report import Table
 from .rounds import ROUND_S, ROUNDS
 
 DOCUMENT = Path(__file__).parents[2] / "docs" / "benchmarks.md"
-SECTIONS = ("programs", "latency", "peers", "http", "codec")
-ON_THE_PAGE = SECTIONS[:2]
+SECTIONS = ("operations", "programs", "latency", "peers", "http", "codec")
+ON_THE_PAGE = SECTIONS[:3]
 
 
 async def _sections(options: argparse.Namespace) -> list[str]:
@@ -33,7 +33,8 @@ async def _sections(options: argparse.Namespace) -> list[str]:
         return await asyncio.to_thread(programs.gets, options.rounds, options.round_s)
 
     measure: dict[str, tuple[str, Callable[[], Awaitable[list[Table]]]]] = {
-        "programs": ("Programs", programs_),
+        "operations": ("Operations", lambda: asyncio.to_thread(operations.compare, options.images)),
+        "programs": ("Memory hits in a tight loop", programs_),
         "peers": ("Peer protocol", lambda: transport.over_peers(options.rounds, options.round_s)),
         "http": ("HTTP", lambda: transport.over_http(options.rounds, options.round_s)),
         "codec": ("Codec", lambda: _codec(options.images)),

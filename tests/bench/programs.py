@@ -29,7 +29,7 @@ def gets(rounds: int, round_s: float) -> list[Table]:
         host, port = node.http
         theirs = redis.Redis(*other.address)
         with SyncClient(f"http://{host}:{port}") as ours:
-            _until_memory_is_read(ours)
+            wait_for_shared_memory(ours)
             for tokens, dim in SHAPES:
                 here.append(_compared(theirs, ours, tokens, dim, rounds, round_s))
         with _on_another_device(), SyncClient(f"http://{host}:{port}") as ours:
@@ -53,7 +53,7 @@ def _on_another_device() -> Iterator[None]:
         direct.HAS_ABSTRACT_SOCKETS = True
 
 
-def _until_memory_is_read(ours: SyncClient) -> None:
+def wait_for_shared_memory(ours: SyncClient) -> None:
     """Wait until the client has found its quickest way, as it does after its first answer."""
     ours.put(bytes(32), np.ones((1, 4), np.float32), encoder="first", version="1")
     ends_at = time.monotonic() + 10

@@ -47,7 +47,8 @@ def seconds(value: float) -> str:
 
 def provenance(command: str, date: str, servers: Mapping[str, str]) -> str:
     """Machine, versions, date and command."""
-    packages = {name: _version(name) for name in ("numpy", "uvloop", "aiohttp", "msgspec", "lz4", "torch")}
+    names = "numpy", "uvloop", "aiohttp", "msgspec", "lz4", "torch", "redis", "hiredis", "diskcache"
+    packages = {name: _version(name) for name in names}
     versions = {"Python": platform.python_version(), **packages, **servers}
     return (
         f"{date}, `{command}`, on {processor()}, {len(os.sched_getaffinity(0))} cores, "
