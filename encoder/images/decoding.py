@@ -1,4 +1,7 @@
-"""Decodes image files to upright RGB images, enforcing size limits before any pixels are allocated."""
+"""Decodes image files to upright RGB images, enforcing size limits before any pixels are allocated.
+
+Importing this module disables Pillow's own pixel limit for the whole process.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,9 @@ from PIL import Image, PngImagePlugin
 from PIL.Image import Resampling
 
 from ...protocol.errors import ImageError, ImageTooLarge, UndecodableImage
+from .avif import read_crop
 from .colors import convert_to_rgb
+from .deep_png import stretch_narrow_png
 from .draft import PIXELS_MAX, configure_draft
 from .formats import open_image
 from .metadata import strip_metadata
@@ -46,7 +51,10 @@ def _decode_once(data: bytes, side_min: int | None) -> Image.Image:
         image = open_image(data, PIXELS_MAX)  # Reads only the header.
         exact_size = configure_draft(image, data, side_min)
         image.load()
+        stretch_narrow_png(image, data)
         rgb = convert_to_rgb(image)
+        if image.format == "AVIF" and (crop := read_crop(data, image.size)) is not None:
+            rgb = rgb.crop(crop)
         if exact_size is not None:
             rgb = rgb.resize((int(exact_size[0]), int(exact_size[1])), Resampling.BICUBIC, box=(0, 0, *exact_size))
         return apply_orientation(image, rgb)

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 from PIL import features
 
 from ...protocol.errors import UndecodableImage, UnsupportedImage
+from .avif import repair_alpha
+from .boxes import iter_boxes
 
 if TYPE_CHECKING:
     from PIL.ImageFile import ImageFile
@@ -49,7 +51,7 @@ def _open_avif(data: bytes) -> ImageFile:
         raise UnsupportedImage(_format_missing_decoder("AVIF", "Pillow 11.3 or later with AVIF built in", data))
     from PIL.AvifImagePlugin import AvifImageFile
 
-    return AvifImageFile(io.BytesIO(data))
+    return AvifImageFile(io.BytesIO(repair_alpha(data)))
 
 
 def _open_heic(data: bytes) -> ImageFile:
@@ -84,16 +86,8 @@ def _parse_boxes(data: bytes) -> dict[bytes, bytes]:
     Raises `UndecodableImage` for a truncated file, because libheif would silently fill the missing area with green.
     """
     found: dict[bytes, bytes] = {}
-    start = 0
-    while start + 8 <= len(data):
-        size, kind = int.from_bytes(data[start : start + 4], "big"), data[start + 4 : start + 8]
-        if size == 1:
-            size = int.from_bytes(data[start + 8 : start + 16], "big")
-        end = start + size if size else len(data)
-        if end > len(data) and kind in (b"meta", b"mdat"):
-            raise UndecodableImage(f"image of {len(data)} bytes is truncated: expected at least {end} bytes")
-        found.setdefault(kind, data[start:end] if kind == b"meta" else b"")
-        if end < start + 8:  # Not a box. Cameras append proprietary data after the last one.
-            break
-        start = end
+    for kind, span in iter_boxes(data, slice(0, len(data))):
+        if span.stop > len(data) and kind in (b"meta", b"mdat"):
+            raise UndecodableImage(f"image of {len(data)} bytes is truncated: expected at least {span.stop} bytes")
+        found.setdefault(kind, data[span] if kind == b"meta" else b"")
     return found

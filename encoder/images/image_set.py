@@ -27,7 +27,7 @@ class ImageSet:
 
     @classmethod
     def read(cls, path: Path, preprocessing: Preprocessing, count_max: int, part: str = "test") -> ImageSet:
-        """Load up to `count_max` evenly spaced images. Raises `InvalidValue` if none can be decoded.
+        """Load up to `count_max` evenly spaced images, skipping bad ones. Raises `InvalidValue` if none is left.
 
         For the split named by `part`, an npz archive must contain PART_jpeg (the concatenated files), PART_off (image i
         spans off[i] to off[i + 1]) and PART_y (the labels).

@@ -18,8 +18,8 @@ from .tiff import BITS, PHOTOMETRIC, SAMPLE_FORMAT, UNSIGNED, WHITE_IS_ZERO, get
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-# A rounding lookup table. Pillow's conversion clips at 255, which turns all but the darkest pixels white.
-_UINT16_TO_UINT8 = ((np.arange(1 << 16) + 128) // 257).astype(np.uint8)
+NARROW_FRACTION = 0.25
+"""Samples of more than 8 bits that span less than this part of their range (64 gray levels) are stretched."""
 
 # Candidate white levels by Pillow mode. The first whose upper half contains the maximum sample is used.
 _WHITE_LEVELS = {"I": (255, 65_535), "F": (1, 255, 65_535)}
@@ -30,12 +30,7 @@ _STRIP_PIXELS = 1 << 20
 
 
 def convert_to_gray(image: Image.Image) -> Image.Image:
-    """Convert an image of mode I;16, I or F to 8-bit grayscale. Infinities and NaNs become black.
-
-    A 16-bit PNG is always interpreted as full range, so that features already cached for such files remain valid.
-    """
-    if image.format == "PNG":
-        return Image.fromarray(_UINT16_TO_UINT8[np.asarray(image)])
+    """Convert an image of mode I;16, I or F to 8-bit grayscale. Infinities and NaNs become black."""
     tags = get_tiff_tags(image)
     white_levels = _WHITE_LEVELS.get(image.mode)
     if white_levels is None:
@@ -50,20 +45,35 @@ def convert_to_gray(image: Image.Image) -> Image.Image:
 def _scale_to_uint8(
     image: Image.Image, white_levels: tuple[int, ...], dtype: np.dtype[Any] | None
 ) -> NDArray[np.uint8]:
-    """Scale the samples to uint8 (height, width), using a matching white level or else min-max normalization."""
-    black, white = np.inf, -np.inf
-    for _, samples in _iter_strips(image, dtype):
-        finite = samples[np.isfinite(samples)]
-        if finite.size:
-            black, white = min(black, float(finite.min())), max(white, float(finite.max()))
-    if black >= 0 and (fitting := [end for end in white_levels if end / 2 < white <= end]):
-        black, white = 0, fitting[0]
+    """Scale the samples to uint8 (height, width)."""
+    black, white = _choose_range(image, white_levels, dtype)
     levels = np.zeros((image.height, image.width), np.uint8)
     if white > black:  # A constant image stays black.
         for top, samples in _iter_strips(image, dtype):
             scaled = (samples.astype(np.float64) - black) * 255 / (white - black) + 0.5
             levels[top : top + len(samples)] = np.where(np.isfinite(samples), scaled, 0)
     return levels
+
+
+def _choose_range(
+    image: Image.Image, white_levels: tuple[int, ...], dtype: np.dtype[Any] | None
+) -> tuple[float, float]:
+    """Return the samples that map to black and white: a conventional range, or else the minimum and maximum."""
+    if image.format == "HEIF":  # A photograph, which the decoder has scaled to 16 bits. A dark one must stay dark.
+        return 0, _WHITE_OF_16_BITS
+    low, high = np.inf, -np.inf
+    for _, samples in _iter_strips(image, dtype):
+        finite = samples[np.isfinite(samples)]
+        if finite.size:
+            low, high = min(low, float(finite.min())), max(high, float(finite.max()))
+    fitting = [_WHITE_OF_16_BITS] if image.format == "PNG" else [end for end in white_levels if end / 2 < high <= end]
+    if low < 0 or not fitting:
+        return low, high
+    is_narrow = fitting[0] >= _WHITE_OF_12_BITS and 0 < high - low < NARROW_FRACTION * fitting[0]
+    # Multiples of 257 are 8-bit samples saved as 16 bits, which convert back without loss.
+    if is_narrow and any((samples[np.isfinite(samples)] % 257).any() for _, samples in _iter_strips(image, dtype)):
+        return low, high
+    return 0, fitting[0]
 
 
 def _iter_strips(image: Image.Image, dtype: np.dtype[Any] | None) -> Iterator[tuple[int, NDArray[Any]]]:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import io
+import struct
+import zlib
 from typing import Any
 
 import numpy as np
@@ -24,6 +27,7 @@ def levels(file: bytes) -> list[int]:
     [
         (np.array([0, 257, 128 * 257, 65535], np.uint16), [0, 1, 128, 255]),
         (np.array([7300, 7750, 8200], np.uint16), [0, 128, 255]),  # a thermal camera's counts
+        (np.array([33000, 33010, 33020], np.uint16), [0, 128, 255]),  # centikelvins
         (np.array([0, 1, 128, 255], np.int32), [0, 1, 128, 255]),
         (np.array([0, 257, 65535], np.int32), [0, 1, 255]),
         (np.array([-100, 0, 100], np.int32), [0, 128, 255]),
@@ -41,9 +45,46 @@ def test_samples_use_conventional_range_or_min_max(numbers: Any, expected: list[
     assert levels(saved(Image.fromarray(numbers[None]), "TIFF")) == expected
 
 
-def test_a_16_bit_png_is_never_stretched() -> None:
-    counts = Image.fromarray(np.array([[7300, 8200]], np.uint16))
-    assert levels(saved(counts)) == [28, 32]
+def png_of_16_bits(row: list[list[int]]) -> bytes:
+    """Return a PNG with one row of pixels of one to four channels. Pillow writes only grayscale at this depth."""
+    header = struct.pack(">IIBB3x", len(row), 1, 16, (0, 4, 2, 6)[len(row[0]) - 1])
+    chunks = b"IHDR" + header, b"IDAT" + zlib.compress(b"\0" + np.array(row, ">u2").tobytes()), b"IEND"
+    return b"\x89PNG\r\n\x1a\n" + b"".join((len(c) - 4).to_bytes(4) + c + zlib.crc32(c).to_bytes(4) for c in chunks)
+
+
+@pytest.mark.parametrize(("colors", "alpha"), [(1, []), (1, [65535]), (3, []), (3, [65535])])
+@pytest.mark.parametrize(
+    ("samples", "expected"),
+    [
+        ([7300, 7310, 7320], [0, 128, 255]),
+        ([40000, 40010, 40020], [0, 128, 255]),
+        ([0, 16383], [0, 255]),
+        ([0, 16384], [0, 64]),
+        ([257, 20 * 257], [1, 20]),  # A dark 8-bit image saved as 16 bits.
+        ([7200, 7200], [28, 28]),
+    ],
+)
+def test_16_bit_png_is_stretched_if_narrow(
+    colors: int, alpha: list[int], samples: list[int], expected: list[int]
+) -> None:
+    assert levels(png_of_16_bits([[sample] * colors + alpha for sample in samples])) == expected
+
+
+def test_stretching_preserves_hue_and_alpha() -> None:
+    file = png_of_16_bits([[1000, 1100, 1255, 65535], [1000, 1000, 1000, 0]])
+    assert pixels_of(file).tolist() == [[[0, 100, 255], [255, 255, 255]]]
+
+
+def test_full_range_png_rounds_to_the_nearest_level() -> None:
+    samples = np.arange(1 << 16)
+    assert levels(saved(Image.fromarray(samples.astype(np.uint16)[None]))) == ((samples + 128) // 257).tolist()
+
+
+def test_dark_10_bit_heic_stays_dark() -> None:
+    dark = np.tile(np.arange(64, dtype="<u2"), (64, 1))
+    file = io.BytesIO()
+    pytest.importorskip("pillow_heif").from_bytes("I;16", (64, 64), (dark * 257).tobytes()).save(file, quality=-1)
+    assert levels(file.getvalue()) == dark[0].tolist()
 
 
 def test_strips_share_one_range(monkeypatch: pytest.MonkeyPatch) -> None:
