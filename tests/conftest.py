@@ -1,4 +1,4 @@
-"""What all tests share: quick commands, one thread to compute with, and properties drawn the same way on each run."""
+"""Settings for all tests: no telemetry, one compute thread, cached bytecode and repeatable property tests."""
 
 from __future__ import annotations
 
@@ -8,14 +8,17 @@ import sys
 
 from hypothesis import settings
 
-# Several tests run at once: threads that wait for a core which another test has take many times as long.
+# Tests may import these runtimes before `edgecache.encoder` has opted out.
+os.environ.update(ORT_DISABLE_TELEMETRY="1", OPENVINO_TELEMETRY_OPTOUT="1", HF_HUB_DISABLE_TELEMETRY="1")
+
+# Tests run in parallel, and thread pools that compete for cores are many times slower.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-# Tests start hundreds of commands, and each would compile all of edgecache if the environment forbids to keep bytecode.
+# Tests start hundreds of commands, and each would compile all of edgecache without a bytecode cache.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# A shell has what it runs in the background ignore Ctrl-C, and so would the commands that are interrupted in tests.
+# Background jobs of a shell ignore SIGINT, and the commands that tests interrupt would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
