@@ -24,6 +24,7 @@ from ...common.objectstore.pack import PackIndex, PackWriter
 from ...common.objectstore.pack_reader import read_index
 from ...protocol import payload as payloads
 from ...protocol.errors import CorruptPayload, EdgeCacheError, ImageError, InvalidValue
+from ...protocol.http import UPLOAD_IMAGE_BYTES_MAX
 from ...protocol.keys import EncoderIdentity, OpenKey, digest_of
 from ..images.image_set import SUFFIXES
 from ..load import Encoder, load
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 BATCH_IMAGES = 8
 BATCH_BYTES_MAX = 64 * 1024 * 1024
 # Larger image files are reported as failures without being read.
-IMAGE_BYTES_MAX = 32 * 1024 * 1024
+IMAGE_BYTES_MAX = UPLOAD_IMAGE_BYTES_MAX
 UPLOAD_ATTEMPTS = 4
 UPLOAD_PAUSE_S = 1.0
 FAILURES_LISTED_MAX = 20
@@ -111,6 +112,8 @@ class LibraryBuilder:
 
     async def build(self, images: Sequence[Path]) -> BuildStats:
         """Encode and upload the images that are not yet stored, and return the counters.
+
+        Unreadable, oversized and undecodable files are counted as failures and do not stop the build.
 
         Raises:
             InvalidValue: If the encoder spec is invalid.

@@ -28,6 +28,7 @@ from edgecache.encoder.workbench.library import BuildStats, LibraryBuilder, Work
 from edgecache.encoder.workbench.library_command import show_progress
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import EdgeCacheError, ImageError, InvalidValue, UndecodableImage
+from edgecache.protocol.http import UPLOAD_IMAGE_BYTES_MAX
 from edgecache.protocol.keys import EncoderIdentity, digest_of
 from numpy.typing import NDArray
 
@@ -308,3 +309,7 @@ def test_a_dask_cluster_builds_a_library_too(
         arguments = [str(directory), "--to", f"file://{tmp_path}/bucket", "--dask", cluster.scheduler_address, "--json"]
         assert cli.main(["library", "build", *arguments]) == 0
     assert json.loads(capsys.readouterr().out)["encoded"] == 20
+
+
+def test_size_limit_matches_nodes() -> None:
+    assert library.IMAGE_BYTES_MAX == UPLOAD_IMAGE_BYTES_MAX
