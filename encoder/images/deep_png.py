@@ -37,6 +37,7 @@ def _read_stacked_colors(high: ImageFile, data: bytes, raw_mode: str, low_bands:
     samples = np.empty((3, high.height, high.width, 2), np.uint8)
     for index, band in enumerate(low_bands):
         samples[index, ..., 0], samples[index, ..., 1] = low.getchannel(band), high.getchannel(index)
+    low.close()
     stacked = Image.fromarray(samples.view("<u2").reshape(-1, high.width))
     stacked.format = high.format
     return stacked

@@ -1,7 +1,8 @@
 """Loads `onnx:FILE` specs with ONNX Runtime, without importing torch.
 
 Files written by `edgecache-encoder export` embed their identity and preprocessing. Other files need a
-`preprocessor_config.json` in the same or the parent directory, which matches the layout of exports on the Hub.
+`preprocessor_config.json` in the same or the parent directory, which matches the layout of exports on the Hub. A sealed
+float32 export has the original model's fingerprint. Any other file's fingerprint covers its name and bytes.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from ..images.preprocessing import Preprocessing, parse_preprocessing
 from ..runtimes import Array
 from ..runtimes.onnx_graph import OnnxGraph
 from .image_encoder import ImageEncoder
+from .onnx_seal import SEAL_KEY, read_seal
 
 METADATA_KEY = "edgecache"
 _CONFIG = "preprocessor_config.json"
@@ -39,6 +41,7 @@ def load(source: str, threads: int) -> ImageEncoder:
     path = Path(source)
     try:
         graph, digest = OnnxGraph.from_file(path, threads)
+        original = read_seal(path, digest) if SEAL_KEY in graph.metadata else None
     except OSError as error:
         raise InvalidValue(f"{path} cannot be read: {error.strerror}") from error
     metadata = _parse_metadata(graph.metadata)
@@ -52,7 +55,7 @@ def load(source: str, threads: int) -> ImageEncoder:
         return (result if result.ndim == 3 else result[:, None]).astype(np.float32, copy=False)
 
     shape = _probe_shape(tower, graph, preprocessing)
-    fingerprint = compute_fingerprint([(path.name, digest)], preprocessing, shape)
+    fingerprint = original or compute_fingerprint([(path.name, digest)], preprocessing, shape)
     name = metadata.name if metadata else "onnx:" + re.sub(r"[^!-?A-~]", "-", path.stem)
     identity = EncoderIdentity(name[:ENCODER_NAME_CHARS_MAX], metadata.version if metadata else "local", fingerprint)
     return ImageEncoder(Description(identity, shape), preprocessing, tower)

@@ -31,6 +31,9 @@ class OnnxGraph:
         options.log_severity_level = 3
         # Spin-waiting would take CPU time from other processes.
         options.add_session_config_entry("session.intra_op.allow_spinning", "0")
+        # Without VNNI, x86 saturates on INT8 weights beyond ±64, which older exports and third-party files have. This
+        # selects an exact kernel for such weights, so that the file gives the same features as on other CPUs.
+        options.add_session_config_entry("session.x64quantprecision", "1")
         available = onnxruntime.get_available_providers()
         try:
             self._session: Any = onnxruntime.InferenceSession(

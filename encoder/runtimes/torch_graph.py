@@ -9,7 +9,7 @@ from .graph import Array
 
 
 class TorchGraph:
-    """Adapts a torch module to the `Graph` interface. It uses torch's process-wide thread pool."""
+    """Adapts a torch module to the `Graph` interface. It sets eval mode and uses torch's global thread pool."""
 
     def __init__(self, module: nn.Module, *, is_bfloat16: bool = False) -> None:
         self._module = module.eval()

@@ -23,7 +23,7 @@ RIDGES = (1e-3, 1e-2, 0.1, 1.0, 10.0)
 
 Large penalties suit nearly lossless shortcuts such as merging, where a strong correction does harm. With 15 tokens
 merged per block, a ViT-S/14 has a cosine similarity of 0.9915 without a bridge, 0.9896 with 1e-3 and 0.9917 with 10
-(fitted on 96 images, evaluated on 75 others).
+(fitted on 96 CIFAR-10 images, evaluated on 75 others).
 """
 DISABLING_RIDGE = 1e6
 CONTEXT_RIDGES = (DISABLING_RIDGE, 0.1, 1.0, 10.0, 100.0)

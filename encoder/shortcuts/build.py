@@ -14,6 +14,7 @@ from ..models.vit import VisionTransformer
 from ..runtimes import Array, Graph, Runtime, open_graph
 from ..runtimes.torch_graph import TorchGraph
 from .bridge import BridgeFitter, fit_bridge
+from .calibration import make_synthetic_images
 from .detail import measure_detail_bits
 from .exits import (
     CascadeFirstPass,
@@ -28,7 +29,7 @@ from .exits import (
 )
 from .export import export_onnx, verify_export
 from .options import Options, Precision
-from .quantization import quantize_dynamic_int8, quantize_static_int8
+from .quantization import quantize_int8
 from .reduced import ReducedVit
 from .shortcuts import Shortcuts, SlimOptions
 from .slim import slim_model
@@ -36,6 +37,8 @@ from .towers import EXIT_HEAD, MAIN, SMALL, STAGE, Tower, assemble_tower, select
 
 CALIBRATION_IMAGES = 32
 """The number of images used to calibrate activation ranges."""
+SMOOTHING_IMAGES = 4
+"""The number of images from which dynamic quantization estimates the magnitude of each channel."""
 _CHUNK = 64  # The batch size while fitting.
 
 
@@ -76,7 +79,7 @@ def build(
     Raises:
         InvalidValue: If the options do not suit the model, or need images and none were given.
     """
-    needs_images = options.needs_fitting or options.precision in (Precision.INT8_STATIC, Precision.INT8_BFLOAT16)
+    needs_images = options.needs_fitting or options.precision.is_static
     if needs_images and images is None:
         raise InvalidValue(f"{options}: fitting requires sample images, but none were given")
     target = None
@@ -90,7 +93,7 @@ def build(
         }
         return BuildResult(options, {}, assemble_tower(options, graphs), tried)
     side = model.shape.image_side
-    examples = images if images is not None else np.zeros((1, 3, side, side), np.float32)
+    examples = images if images is not None else make_synthetic_images(side, side)
     files = _export_modules(options, modules, examples, batch)
     graphs = {
         name: open_graph(options.runtime, file, threads, is_bfloat16=options.precision.is_bfloat16)
@@ -262,7 +265,7 @@ def _export_modules(
     """Export each module to ONNX, quantize it if `options` says so, and return the files by graph name."""
     files: dict[str, bytes] = {}
     calibration: dict[str, list[tuple[Array, ...]]] = {name: [] for name in modules}
-    count = CALIBRATION_IMAGES if options.precision in (Precision.INT8_STATIC, Precision.INT8_BFLOAT16) else 1
+    count = CALIBRATION_IMAGES if options.precision.is_static else SMOOTHING_IMAGES
     for name, inputs in _iter_graph_inputs(modules, _split_batches(examples[:count], batch)):
         calibration[name].append(inputs)
     for name, module in modules.items():
@@ -271,10 +274,8 @@ def _export_modules(
         if isinstance(module, Stage):
             outputs = ["sureness", "tokens", "sizes", "where"][: len(TorchGraph(module).run(*inputs))]
         file = export_onnx(module, [torch.from_numpy(array) for array in inputs], outputs)
-        if options.precision is Precision.INT8:
-            file = quantize_dynamic_int8(file)
-        elif options.precision in (Precision.INT8_STATIC, Precision.INT8_BFLOAT16):
-            file = quantize_static_int8(file, calibration[name])
+        if options.precision is Precision.INT8 or options.precision.is_static:
+            file = quantize_int8(file, calibration[name], is_static=options.precision.is_static)
         files[name] = file
     return files
 

@@ -181,6 +181,7 @@ def calibrate_thresholds(
 ) -> list[float]:
     """Return the lowest confidence threshold per exit at which the exiting images meet the `required` fidelity.
 
+    The requirement applies to the mean over the images that take an exit, so single images and tokens may fall short.
     `confidence` and `scores` cover every image at every exit. An exit that no image should take gets the unreachable
     threshold 2.0.
     """

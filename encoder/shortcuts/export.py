@@ -24,7 +24,8 @@ def export_onnx(
 ) -> bytes:
     """Trace `module` on `inputs` and return the serialized ONNX model. Requires the `tune` extra.
 
-    Input shapes are fixed, because graphs that merge or prune tokens work only with the traced shapes.
+    Input shapes are fixed, because graphs that merge or prune tokens work only with the traced shapes. The module is
+    left in eval mode, and Python warnings are suppressed process-wide during tracing.
     """
     with require_extra("tune"):
         import onnx

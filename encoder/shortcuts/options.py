@@ -25,6 +25,11 @@ class Precision(StrEnum):
     """Like `INT8_STATIC`, with the remaining operations in bfloat16."""
 
     @property
+    def is_static(self) -> bool:
+        """Whether activation ranges are calibrated in advance."""
+        return self in (Precision.INT8_STATIC, Precision.INT8_BFLOAT16)
+
+    @property
     def is_bfloat16(self) -> bool:
         """Whether unquantized operations run in bfloat16."""
         return self in (Precision.BFLOAT16, Precision.INT8_BFLOAT16)
@@ -87,6 +92,16 @@ class Options:
     def is_full_model(self) -> bool:
         """Whether the encoder uses no shortcuts and differs from the baseline only in runtime and precision."""
         return self.shortcuts == Shortcuts() and self.slim == SlimOptions() and not self.exits and not self.small_side
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the encoder computes the baseline's function in float32, and so differs only by rounding."""
+        return self.is_full_model and self.precision is Precision.FLOAT32
+
+    @property
+    def depends_on_cpu(self) -> bool:
+        """Whether the runtime may saturate or substitute another precision, depending on the CPU's instructions."""
+        return self.runtime is not Runtime.ONNX and self.precision is not Precision.FLOAT32
 
     def serialize(self) -> bytes:
         """Return a canonical serialization of the options for the encoder's fingerprint."""

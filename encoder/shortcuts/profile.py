@@ -1,9 +1,9 @@
 """Profiles: TOML files in which `edgecache-encoder tune` records how to run an encoder on a type of device.
 
 A profile lists the baseline encoder, the options, the preprocessing and the adjacent ONNX graphs with their SHA-256
-digests. Its measurements are informational. A profiled encoder has its own identity, so features of different fidelity
-have different cache keys. Its fingerprint covers the baseline fingerprint, the options and every graph. Its version is
-the baseline version plus the first eight hex digits of that fingerprint.
+digests. A lossless profile has the baseline's identity. Any other has its own, so features of different fidelity have
+different cache keys. Its fingerprint covers the baseline fingerprint, the options, every graph and, where it affects
+the features, the kind of CPU. Its version is the baseline version plus the first eight hex digits of that fingerprint.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from ...protocol.errors import InvalidValue
 from ...protocol.keys import DIGEST_BYTES, EncoderIdentity
 from ..description import Description
 from ..images.preprocessing import Preprocessing
+from ..runtimes.processor import describe_arithmetic, get_processor_name
 from .options import Options
 
 FORMAT = 1
@@ -54,17 +55,35 @@ class Profile(msgspec.Struct, frozen=True):
     options: Options
     graphs: tuple[GraphFile, ...] = ()
     measured: dict[str, Any] = {}
+    lossless: str = ""
+    """The `content_digest` at which the profile was verified as lossless. Editing the profile voids the claim."""
+    per_cpu: bool = False
+    """Whether the identity covers the kind of CPU. Profiles of earlier releases lack this field and `lossless`."""
 
     @property
     def description(self) -> Description:
-        """The identity and feature shape of the optimized encoder."""
+        """The identity and feature shape of the optimized encoder on this device."""
+        origin, digest = self.encoder, self.content_digest
+        if self.options.is_exact and self.lossless == digest.hex():
+            return Description(EncoderIdentity(origin.name, origin.version, decode_hex(origin.fingerprint)), self.shape)
+        if self.per_cpu or (self.options.depends_on_cpu and self._was_tuned_on_another_cpu):
+            digest = sha256(digest + describe_arithmetic().encode()).digest()
+        return Description(EncoderIdentity(origin.name, f"{origin.version}+{digest.hex()[:8]}", digest), self.shape)
+
+    @property
+    def _was_tuned_on_another_cpu(self) -> bool:
+        """An older profile keeps its identity, and so its stored entries, on the CPU model that it was tuned on."""
+        return "device" in self.measured and not str(self.measured["device"]).startswith(f"{get_processor_name()},")
+
+    @property
+    def content_digest(self) -> bytes:
+        """The SHA-256 digest of everything in the profile that determines its features."""
         digest = sha256(b"edgecache profile\0" + bytes.fromhex(self.encoder.fingerprint))
         digest.update(self.options.serialize())
         digest.update(b"\0%s\0%d %d" % (self.preprocessing.describe().encode(), *self.shape))
         for graph in self.graphs:
             digest.update(b"\0%s\0%s" % (graph.name.encode(), graph.sha256.encode()))
-        version = f"{self.encoder.version}+{digest.hexdigest()[:8]}"
-        return Description(EncoderIdentity(self.encoder.name, version, digest.digest()), self.shape)
+        return digest.digest()
 
 
 def read(path: Path) -> Profile:
@@ -123,14 +142,18 @@ def check_digest(path: Path, graph: GraphFile, digest: bytes) -> None:
         )
 
 
-def write(path: Path, profile: Profile, files: dict[str, bytes]) -> Profile:
-    """Write the ONNX `files` and then the profile. Return the profile with its graph references filled in."""
+def write(path: Path, profile: Profile, files: dict[str, bytes], *, is_lossless: bool = False) -> Profile:
+    """Write the ONNX `files` and then the profile. Return the profile with its graph references filled in.
+
+    Existing files are overwritten. Set `is_lossless` only after verifying the features against the baseline's.
+    """
     graphs = []
     for name, data in files.items():
         file = f"{path.stem}.{name}.onnx"
         (path.parent / file).write_bytes(data)
         graphs.append(GraphFile(name, file, sha256(data).hexdigest()))
-    profile = msgspec.structs.replace(profile, graphs=tuple(graphs))
+    profile = msgspec.structs.replace(profile, graphs=tuple(graphs), per_cpu=profile.options.depends_on_cpu)
+    profile = msgspec.structs.replace(profile, lossless=profile.content_digest.hex() if is_lossless else "")
     fields = msgspec.structs.asdict(profile) | {
         "encoder": msgspec.structs.asdict(profile.encoder),
         "graphs": [msgspec.structs.asdict(graph) for graph in graphs],

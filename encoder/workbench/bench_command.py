@@ -20,12 +20,15 @@ def bench(
     batch: int,
     cosine_min: float,
     with_memory: bool,
+    token_cosine_min: float | None = None,
     minutes: float | None = None,
 ) -> tuple[TrialRunner, dict[str, Any]]:
     """Measure all applicable configurations, most promising first. Return the trials and the benchmark conditions."""
     log: LogFunction = lambda line: print(line, file=sys.stderr, flush=True)  # noqa: E731
     workload = Workload.prepare(spec, images, count=count, threads=threads, batch=batch, log=log, minutes=minutes)
-    trials = TrialRunner(workload, cosine_min, with_memory=with_memory, minutes=minutes)
+    trials = TrialRunner(
+        workload, cosine_min, token_cosine_min=token_cosine_min, with_memory=with_memory, minutes=minutes
+    )
     installed = candidates.find_installed_runtimes()
     log(f"comparing runtimes without shortcuts: {', '.join(installed)}")
     trials.run(candidates.list_runtime_options(installed))

@@ -11,8 +11,7 @@ from ..runtimes import Runtime
 from ..shortcuts.options import PRECISIONS, Options, Precision
 from ..shortcuts.shortcuts import Shortcuts, SlimOptions
 
-# The fraction of tokens merged over the full depth, equal to 11, 8, 4 and 13 per block in a ViT-S/16. The first is the
-# largest that keeps a cosine similarity of 0.99 in docs/shortcuts.md.
+# The fraction of tokens merged over the full depth, equal to 11, 8, 4 and 13 per block in a ViT-S/16.
 MERGE_FRACTIONS = (0.65, 0.5, 0.25, 0.8)
 SIDE_FRACTIONS = (0.75, 0.5)
 HEAD_FRACTIONS = (2 / 3,)
@@ -95,11 +94,10 @@ def list_shortcuts(shape: VitShape, redundant_blocks: Sequence[int]) -> list[Opt
 
 
 def _rank(options: Options) -> int:
-    """Return a sort key that is lowest for the shortcuts with the best speedup at a cosine similarity of 0.99.
+    """Return a sort key that is lowest for the shortcuts most likely to be both fast and accurate.
 
-    In docs/shortcuts.md, token merging and channel pruning are accurate and fast. A smaller input is the fastest but
-    less accurate, early exits fall in between, and attention variants make the features unusable. A bridge costs almost
-    nothing.
+    Token merging loses the least in docs/shortcuts.md. A smaller input is the fastest but less accurate, and attention
+    variants, head pruning and low-rank factors make the features unusable. A bridge costs almost nothing.
     """
     cuts, slim = options.shortcuts, options.slim
     if cuts.attention or slim.kernels or slim.rank != 1 or slim.heads != 1:

@@ -9,6 +9,7 @@ import argparse
 import math
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -222,6 +223,13 @@ def _parse_positive_float(text: str) -> float:
     return value
 
 
+def _parse_cosine(text: str) -> float:
+    with suppress(ValueError):
+        if -1 <= (value := float(text)) <= 1:
+            return value
+    raise argparse.ArgumentTypeError(f"{text!a}: expected a number between -1 and 1")
+
+
 def _check_outputs(options: argparse.Namespace) -> None:
     """Raise `InvalidValue` if an output file is not writable, so that a long run fails before it starts."""
     for name in ("out", "json", "plot"):
@@ -265,6 +273,12 @@ def _add_measurement_arguments(command: argparse.ArgumentParser) -> None:
         help="required mean cosine similarity to the unoptimized features (default: 0.99)",
     )
     command.add_argument(
+        "--min-token-cosine",
+        type=_parse_cosine,
+        metavar="C",
+        help="required cosine similarity of the worst token (default: ten times the loss of --min-cosine, so 0.9)",
+    )
+    command.add_argument(
         "--count",
         type=_int_at_least(3),
         default=600,
@@ -285,6 +299,7 @@ def _run_bench(options: argparse.Namespace) -> None:
         threads=options.threads,
         batch=options.batch,
         cosine_min=options.min_cosine,
+        token_cosine_min=options.min_token_cosine,
         with_memory=not options.no_memory,
         minutes=options.minutes,
     )
@@ -295,6 +310,7 @@ def _run_bench(options: argparse.Namespace) -> None:
 
 
 def _run_tune(options: argparse.Namespace) -> None:
+    from .export_command import describe_sharing
     from .measure import format_table
     from .tune_command import tune
 
@@ -305,12 +321,14 @@ def _run_tune(options: argparse.Namespace) -> None:
         count=options.count,
         threads=options.threads,
         cosine_min=options.min_cosine,
+        token_cosine_min=options.min_token_cosine,
         ms_max=options.max_ms,
         minutes=options.minutes,
         runtimes=options.runtime and [Runtime(name) for name in options.runtime],
     )
     print(format_table(trials.get_results()))
-    print(f"\n{options.out}: {row.name}, {row.ms:.2f} ms, {row.speedup:.2f} × plain, cosine {row.cosine_mean:.4f}")
+    print(f"\n{options.out}: {row.name}, {row.ms:.2f} ms, {row.speedup:.2f} × plain, {row.describe_fidelity()}")
+    print(describe_sharing(options.encoder, trials.is_best_lossless))
     print(f"edgecache-node --encoder {options.out}")
     _write_reports(options, trials.get_results(), conditions)
     if trials.was_interrupted:

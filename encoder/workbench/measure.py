@@ -15,7 +15,6 @@ from typing import Any
 import msgspec
 import numpy as np
 import torch
-import torch.nn.functional as F
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
@@ -23,8 +22,10 @@ from ..images.image_set import ImageSet
 from ..models.torch_encoder import TorchEncoder
 from ..models.vit import VisionTransformer
 from ..runtimes import Array
+from ..runtimes.processor import get_processor_name
 from ..shortcuts import profile as profiles
 from ..shortcuts.build import BuildResult
+from ..shortcuts.fidelity import TokenFidelity
 from ..shortcuts.profile import Origin, Profile
 from ..shortcuts.towers import Tower
 from ..worker.worker import EncoderWorker
@@ -59,6 +60,13 @@ class Measurement:
     """The time from starting a worker to receiving its first features."""
     millijoules: float | None = None
     """CPU package energy per image, if the device has an energy counter."""
+    cosine_token_min: float = 1.0
+    """The cosine similarity of the worst token of any image."""
+    inaccurate_tokens: float = 0.0
+    """The fraction of tokens with a cosine similarity below 0.99."""
+
+    def describe_fidelity(self) -> str:
+        return f"cosine {self.cosine_mean:.4f}, worst token {self.cosine_token_min:.4f}"
 
 
 def time_towers(
@@ -107,16 +115,18 @@ def add_fidelity(
     row: Measurement, features: Array, baseline: Array, labels: NDArray[np.int64] | None, classify: Classifier | None
 ) -> Measurement:
     """Return `row` with the cosine similarities of `features` to `baseline`, and top-1 accuracy given labels."""
-    a, b = torch.from_numpy(features), torch.from_numpy(baseline)
-    per_image = F.cosine_similarity(a.flatten(1), b.flatten(1))
+    tokens = TokenFidelity.measure(features, baseline)
+    images = TokenFidelity.measure(features.reshape(len(features), -1), baseline.reshape(len(baseline), -1))
     top1 = None
     if labels is not None and classify is not None:
-        top1 = float((classify(a.mean(dim=1)) == torch.from_numpy(labels)).double().mean())
+        top1 = float((classify(torch.from_numpy(features).mean(dim=1)) == torch.from_numpy(labels)).double().mean())
     return replace(
         row,
-        cosine_mean=float(per_image.mean()),
-        cosine_min=float(per_image.min()),
-        cosine_token=float(F.cosine_similarity(a, b, dim=-1).mean()),
+        cosine_mean=images.mean,
+        cosine_min=images.worst,
+        cosine_token=tokens.mean,
+        cosine_token_min=tokens.worst,
+        inaccurate_tokens=tokens.inaccurate_share,
         top1=top1,
     )
 
@@ -179,17 +189,6 @@ def describe_conditions(encoder: TorchEncoder, images: int, *, threads: int, bat
     }
 
 
-def get_processor_name() -> str:
-    """Return the CPU model name, falling back to the architecture."""
-    try:
-        for line in Path("/proc/cpuinfo").read_text().splitlines():
-            if line.startswith("model name"):
-                return line.partition(":")[2].strip()
-    except OSError:
-        pass
-    return platform.processor() or platform.machine()
-
-
 def make_origin(spec: str, encoder: TorchEncoder) -> Origin:
     """Return the record that identifies `encoder` as a profile's baseline."""
     identity = encoder.identity
@@ -241,6 +240,8 @@ def format_table(rows: Sequence[Measurement]) -> str:
         ("cosine mean", lambda row: f"{row.cosine_mean:.4f}"),
         ("min", lambda row: f"{row.cosine_min:.4f}"),
         ("token", lambda row: f"{row.cosine_token:.4f}"),
+        ("worst token", lambda row: f"{row.cosine_token_min:.4f}"),
+        ("below 0.99", lambda row: f"{row.inaccurate_tokens:.1%}"),
         ("top-1", lambda row: "no labels" if row.top1 is None else f"{row.top1:.2%}"),
         ("MB", lambda row: f"{row.megabytes:.1f}"),
         ("peak MB", lambda row: "not measured" if row.peak_megabytes is None else f"{row.peak_megabytes:.0f}"),

@@ -12,6 +12,7 @@ import numpy as np
 from ...protocol.errors import InvalidValue
 from ..runtimes import Array
 from ..shortcuts.build import BuildResult
+from ..shortcuts.fidelity import LOSSLESS_COSINE, default_token_cosine
 from ..shortcuts.options import Options
 from ..shortcuts.towers import Tower
 from . import candidates, measure
@@ -35,15 +36,17 @@ class TrialRunner:
 
     workload: Workload
     cosine_min: float
+    token_cosine_min: float | None = field(default=None, kw_only=True)
+    """The minimum for the worst token. None derives it from `cosine_min`, which applies to the mean."""
     with_memory: bool = False
     with_screening: bool = False
-    """Whether to discard configurations that fall well short of `cosine_min` on a small sample."""
+    """Whether to discard configurations that are clearly inaccurate on a small sample."""
     minutes: float | None = None
     clock: Callable[[], float] = time.perf_counter
     rows: list[Measurement] = field(default_factory=list)
     options: list[Options] = field(default_factory=list)
     best: tuple[int, BuildResult] | None = None
-    """The row index and build of the fastest configuration that meets `cosine_min` and can be saved as a profile."""
+    """The row index and build of the fastest configuration that is accurate enough and can be saved as a profile."""
     is_over: bool = False
     was_interrupted: bool = False
 
@@ -55,7 +58,7 @@ class TrialRunner:
     def run(self, configurations: Iterable[Options], until: float = 1.0) -> None:
         """Measure `configurations` in order until the fraction `until` of the time budget has elapsed.
 
-        The first call measures the baseline before anything else.
+        The first call measures the baseline before anything else. Configurations that cannot be built are skipped.
         """
         queue = list(configurations)
         if not self.rows:
@@ -77,17 +80,29 @@ class TrialRunner:
             self._log_progress(completed + 1, len(queue), (self.clock() - began_at) / (completed + 1))
 
     def find_fastest_runtime(self) -> Options:
-        """Return the fastest configuration without shortcuts that meets `cosine_min`. The baseline always qualifies."""
+        """Return the fastest configuration without shortcuts that is accurate enough. The baseline always qualifies."""
         kept = [
             (row.ms, number)
             for number, (row, options) in enumerate(zip(self.rows, self.options, strict=True))
-            if options.is_full_model and (number == 0 or row.cosine_mean >= self.cosine_min)
+            if options.is_full_model and (number == 0 or self._is_accurate(row))
         ]
         return self.options[min(kept)[1]]
 
     def get_results(self) -> list[Measurement]:
         """Return all measurements with their speedups filled in."""
         return measure.add_speedups(self.rows, [options.is_full_model for options in self.options])
+
+    @property
+    def is_best_lossless(self) -> bool:
+        """Whether the best configuration may share the baseline's identity."""
+        assert self.best is not None
+        index, built = self.best
+        return index == 0 or (built.options.is_exact and self.rows[index].cosine_token_min >= LOSSLESS_COSINE)
+
+    def _is_accurate(self, row: Measurement, margin: float = 0.0) -> bool:
+        """Judge the mean and the worst token. `margin` relaxes only the mean: more images cannot raise a minimum."""
+        token_min = default_token_cosine(self.cosine_min) if self.token_cosine_min is None else self.token_cosine_min
+        return row.cosine_mean >= self.cosine_min - margin and row.cosine_token_min >= token_min
 
     def _run_trial(self, options: Options) -> None:
         """Build, measure and record one configuration, unless it fails screening."""
@@ -99,8 +114,8 @@ class TrialRunner:
             row = measure.add_fidelity(
                 Measurement("", 0.0), sample_features, workload.eval_baseline[: len(sample)], None, None
             )
-            if row.cosine_mean < self.cosine_min - SCREENING_MARGIN:
-                workload.log(f"  {'':9}  cosine {row.cosine_mean:.4f}  {built.options}: below --min-cosine")
+            if not self._is_accurate(row, SCREENING_MARGIN):
+                workload.log(f"  {'':9}  {row.describe_fidelity()}  {built.options}: not accurate enough")
                 return
         ms, timed = self._measure_latency(built)
         features = measure.compute_features(built.tower, workload.eval_set.pixels, workload.batch)
@@ -120,7 +135,7 @@ class TrialRunner:
         """Store and log a result, and update the best configuration and the timing reference."""
         self.rows.append(row)
         self.options.append(built.options)
-        is_accurate = row.cosine_mean >= self.cosine_min or len(self.rows) == 1
+        is_accurate = self._is_accurate(row) or len(self.rows) == 1
         if built.options.is_full_model and is_accurate and (self._reference is None or row.ms < self._reference[1]):
             self._reference = built.tower, row.ms
         is_best = is_accurate and is_savable and (self.best is None or row.ms < self.rows[self.best[0]].ms)
@@ -128,7 +143,7 @@ class TrialRunner:
             self.best = len(self.rows) - 1, built
         speed = f"{self.rows[0].ms / row.ms:5.2f} × plain"
         mark = "  <- the fastest so far" if is_best and len(self.rows) > 1 else ""
-        self.workload.log(f"  {row.ms:8.2f} ms  {speed}  cosine {row.cosine_mean:.4f}  {row.name}{mark}")
+        self.workload.log(f"  {row.ms:8.2f} ms  {speed}  {row.describe_fidelity()}  {row.name}{mark}")
 
     def _measure_latency(self, built: BuildResult) -> tuple[float, Array]:
         """Return the milliseconds per image, corrected for background load, and the images used for timing."""

@@ -33,10 +33,13 @@ def tune(
     threads: int,
     cosine_min: float,
     ms_max: float | None,
+    token_cosine_min: float | None = None,
     minutes: float | None = None,
     runtimes: list[Runtime] | None = None,
 ) -> tuple[Measurement, TrialRunner, dict[str, object]]:
-    """Find the fastest configuration that meets `cosine_min` and write its profile to `out`.
+    """Find the fastest configuration that is accurate enough and write its profile to `out`.
+
+    `cosine_min` applies to the mean and `token_cosine_min` to the worst token. The baseline always qualifies.
 
     Returns its measurement, all trials and the benchmark conditions. Raises `InvalidValue` if an argument is invalid or
     the best latency exceeds `ms_max`.
@@ -52,7 +55,7 @@ def tune(
             raise InvalidValue(f"runtime {runtime} is not installed: pip install 'edgecache[{runtime}]'")
     chosen = [runtime for runtime in installed if runtimes is None or runtime in runtimes]
     workload = Workload.prepare(spec, images, count=count, threads=threads, batch=1, log=log, minutes=minutes)
-    trials = TrialRunner(workload, cosine_min, with_screening=True, minutes=minutes)
+    trials = TrialRunner(workload, cosine_min, token_cosine_min=token_cosine_min, with_screening=True, minutes=minutes)
     log(f"comparing runtimes without shortcuts: {', '.join(chosen)}")
     trials.run(candidates.list_runtime_options(chosen), until=RUNTIME_SEARCH_FRACTION)
     if not trials.is_over:
@@ -73,5 +76,10 @@ def tune(
     measured = {
         name: value for name, value in asdict(row).items() if value is not None
     } | workload.describe_conditions()
-    profile.write(out, measure.make_profile(spec, workload.encoder, built, measured), built.files)
+    profile.write(
+        out,
+        measure.make_profile(spec, workload.encoder, built, measured),
+        built.files,
+        is_lossless=trials.is_best_lossless,
+    )
     return row, trials, workload.describe_conditions()

@@ -34,7 +34,10 @@ LogFunction = Callable[[str], None]
 
 @dataclass
 class Workload:
-    """A baseline encoder, separate image sets for fitting and evaluation, and their baseline features."""
+    """A baseline encoder, separate image sets for fitting and evaluation, and their baseline features.
+
+    Creating a workload encodes every image and sets torch's global thread count.
+    """
 
     spec: str
     encoder: TorchEncoder
@@ -98,7 +101,7 @@ class Workload:
         return sorted(range(len(self.block_similarity)), key=lambda block: -self.block_similarity[block])
 
     def build(self, options: Options, cosine_min: float) -> BuildResult:
-        """Build the tower for `options` on the fitting images, calibrating any thresholds to `cosine_min`."""
+        """Build the tower for `options` on the fitting images, calibrating any thresholds to a mean of `cosine_min`."""
         return build(
             self.model,
             options,

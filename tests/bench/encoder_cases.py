@@ -1,4 +1,4 @@
-"""What there is to measure of an encoder: each technique, what its source says of it, and how it is made here."""
+"""The techniques that `encoders.py` can measure, each with the result that its paper reports."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from edgecache.encoder.experimental.gates import GatedVit, find_redundant_blocks
 from edgecache.encoder.experimental.sampling import MixedResolutionVit
 from edgecache.encoder.models.vit import VisionTransformer
 from edgecache.encoder.runtimes import Runtime
+from edgecache.encoder.runtimes.torch_graph import TorchGraph
 from edgecache.encoder.shortcuts import factors, hybrid, structured_pruning, weight_compression
-from edgecache.encoder.shortcuts.build import BuildResult, build, fit_modules
+from edgecache.encoder.shortcuts.build import build
 from edgecache.encoder.shortcuts.exits import FidelityTarget
 from edgecache.encoder.shortcuts.options import PRECISIONS, Options
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts, SlimOptions
 from edgecache.encoder.shortcuts.slim import FITTED_TOKENS
-from edgecache.encoder.shortcuts.towers import MAIN
+from edgecache.encoder.shortcuts.towers import SingleGraphTower, Tower
 from edgecache.encoder.workbench import candidates
 from edgecache.encoder.workbench.distill import Distiller, Recipe, create_student
 from edgecache.encoder.workbench.workload import Workload
@@ -104,7 +105,7 @@ def on(best: Options, work: Workload) -> list[Case]:
     ]
     late = candidates.list_exit_placements(shape.depth)[-1]
     exits = "1.8 × (LGViT, Xu et al., 2023, trained)"
-    cases += [Case("early exit", exits, replace(cut(), exits=late), asked=asked) for asked in LEAVING]
+    cases += [Case("early exit", exits, replace(cut(), exits=late), asked=asked) for asked in (NEAR, *LEAVING)]
     skip = "20 % less at no loss, trained (BlockDrop, Wu et al., 2018)"
     agreeing = find_redundant_blocks(work.block_similarity)
     for blocks in sorted(
@@ -342,38 +343,12 @@ def _vit(model: torch.nn.Module) -> VisionTransformer:
     return model
 
 
-Made = tuple[Options, dict[str, bytes], dict[str, torch.nn.Module]]
-"""The options with the thresholds that were found, and the graphs' files, or for torch its modules."""
-
-
-class Maker:
-    """Makes cases. Of those that differ only in what is asked of early leavers, the first is fitted for all."""
-
-    def __init__(self, work: Workload, cosine_min: float) -> None:
-        self._work, self._cosine_min = work, cosine_min
-        self._last: tuple[Options, BuildResult] | None = None
-
-    def made(self, case: Case) -> Made:
-        """What a case is measured by; InvalidValue where it cannot be made."""
-        work = self._work
-        if case.make is not None:
-            return case.options, {}, {MAIN: case.make(work)}
-        asked = case.asked or FidelityTarget(self._cosine_min)
-        if self._last and self._last[0] == case.options and not case.options.small_side:
-            built = self._last[1]
-            if built.exit_calibration is not None:
-                return (
-                    replace(built.options, exit_sureness=built.exit_calibration.compute_thresholds(asked)),
-                    built.files,
-                    {},
-                )
-        model, images, plain = work.model, work.fit_set.pixels, work.fit_baseline
-        if case.change is not None:
-            tokens = model.shape.extra_tokens + model.shape.grid_side**2
-            model = case.change(model, torch.from_numpy(images[: max(1, FITTED_TOKENS // tokens)]))
-        if case.options.runtime is Runtime.TORCH:
-            options, modules, _ = fit_modules(model, case.options, images, torch.from_numpy(plain), asked)
-            return options, {}, modules
-        built = build(model, case.options, images, threads=1, required=asked, baseline=plain)
-        self._last = (case.options, built)
-        return built.options, built.files, {}
+def build_tower(case: Case, work: Workload) -> Tower:
+    """Fit and build a case. Raises `InvalidValue` if it does not suit the model."""
+    if case.make is not None:
+        return SingleGraphTower(TorchGraph(case.make(work)))
+    model, images = work.model, work.fit_set.pixels
+    if case.change is not None:
+        tokens = model.shape.extra_tokens + model.shape.grid_side**2
+        model = case.change(model, torch.from_numpy(images[: max(1, FITTED_TOKENS // tokens)]))
+    return build(model, case.options, images, required=case.asked, baseline=work.fit_baseline).tower

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
@@ -62,11 +63,7 @@ def test_mismatched_export_is_rejected(model: VisionTransformer, onnx_file: byte
 def test_int8_is_smaller_and_accurate(
     runtime: Runtime, is_static: bool, model: VisionTransformer, onnx_file: bytes
 ) -> None:
-    small = (
-        quantization.quantize_static_int8(onnx_file, pictures(8))
-        if is_static
-        else quantization.quantize_dynamic_int8(onnx_file)
-    )
+    small = quantization.quantize_int8(onnx_file, pictures(8), is_static=is_static)
     assert len(small) < 0.65 * len(onnx_file)
     graph = open_graph(runtime, small, 1)
     for picture in pictures(3):
@@ -75,7 +72,7 @@ def test_int8_is_smaller_and_accurate(
 
 
 def test_int8_file_uses_only_standard_operators(onnx_file: bytes) -> None:
-    graph = onnx.load_from_string(quantization.quantize_dynamic_int8(onnx_file))
+    graph = onnx.load_from_string(quantization.quantize_int8(onnx_file, pictures(2)))
     assert [(one.domain, one.version) for one in graph.opset_import] == [("", OPSET)]
     assert {node.domain for node in graph.graph.node} == {""}
     assert not [node for node in graph.graph.node if node.op_type == "Constant"]
@@ -125,3 +122,13 @@ def test_a_gpu_is_used_if_there_is_one(provider: str, model: VisionTransformer, 
     graph = OnnxGraph(onnx_file, 1)
     assert provider in graph.providers
     verify_export(model, graph, list(pictures(1)[0]))
+
+
+@pytest.mark.parametrize("module", ["runtimes", "load", "workbench.cli"])
+def test_telemetry_is_disabled_before_a_runtime_is_imported(module: str) -> None:
+    program = (
+        f"import os, sys, edgecache.encoder.{module}; assert not {{'onnxruntime', 'openvino'}} & set(sys.modules);"
+        "assert os.environ['ORT_DISABLE_TELEMETRY'] == os.environ['OPENVINO_TELEMETRY_OPTOUT'] == '1'"
+    )
+    environment = {name: value for name, value in os.environ.items() if "TELEMETRY" not in name}
+    subprocess.run([sys.executable, "-c", program], env=environment, check=True)

@@ -69,10 +69,10 @@ def test_features_match_original_model(tiny_file: Path) -> None:
     assert np.abs(made - expected).max() < 1e-4
 
 
-def test_export_keeps_name_but_changes_identity(tiny_file: Path) -> None:
+def test_unsealed_export_keeps_its_own_identity(tiny_file: Path) -> None:
     identity, origin = load(f"onnx:{tiny_file}").identity, tiny.load().identity
     assert str(identity) == str(origin)
-    assert identity.digest != origin.digest  # other kernels, other last bits: features of the two never mix
+    assert identity.digest != origin.digest
 
 
 async def test_runs_on_node_without_torch(tiny_file: Path) -> None:

@@ -13,7 +13,7 @@ from edgecache.encoder.describe import describe_encoder
 from edgecache.encoder.load import load
 from edgecache.encoder.models import tiny
 from edgecache.encoder.models.vit import VisionTransformer
-from edgecache.encoder.runtimes import Array, Runtime
+from edgecache.encoder.runtimes import Array, Runtime, processor
 from edgecache.encoder.shortcuts import profile as profiles
 from edgecache.encoder.shortcuts.build import build
 from edgecache.encoder.shortcuts.options import Options, Precision
@@ -154,3 +154,40 @@ def test_non_profile_file_is_rejected(tmp_path: Path) -> None:
             describe_encoder(str(tmp_path / "p.toml"))
     with pytest.raises(InvalidValue, match=r"gone\.toml"):
         describe_encoder(str(tmp_path / "gone.toml"))
+
+
+def test_only_a_verified_unedited_profile_has_the_baseline_identity(tmp_path: Path) -> None:
+    path, older = tmp_path / "fast.toml", Profile(profiles.FORMAT, ORIGIN, (64, 192), TINY_PREPROCESSING, Options())
+    assert older.description.identity.version == "1+9d21ac6e"  # As in earlier releases.
+    profiles.write(path, older, {}, is_lossless=True)
+    assert load(str(path)).identity == PLAIN.identity
+    text = path.read_text()
+    for before, after in (("merge = 0", "merge = 2"), ("shorter_side = 32", "shorter_side = 36")):
+        path.write_text(text.replace(before, after))
+        assert load(str(path)).identity != PLAIN.identity
+
+
+@pytest.mark.parametrize(
+    ("options", "depends_on_cpu"),
+    [
+        (Options(Runtime.ONNX, Precision.INT8), False),
+        (Options(Runtime.OPENVINO), False),
+        (Options(Runtime.OPENVINO, Precision.INT8_STATIC), True),
+        (Options(Runtime.OPENVINO, Precision.BFLOAT16), True),
+    ],
+)
+def test_identity_covers_the_cpu_where_features_depend_on_it(
+    options: Options, depends_on_cpu: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(processor, "CPUINFO", tmp_path / "cpuinfo")
+    older = Profile(profiles.FORMAT, ORIGIN, (64, 192), TINY_PREPROCESSING, options, measured={"device": "A, 2 cores"})
+    newer = profiles.write(tmp_path / "fast.toml", older, {})
+
+    def fingerprint(profile: Profile, name: str, flags: str) -> bytes:
+        processor.CPUINFO.write_text(f"model name\t: {name}\nflags\t: {flags}\n")
+        return profile.description.identity.fingerprint
+
+    assert fingerprint(older, "A", "avx2") == older.content_digest
+    assert fingerprint(newer, "A", "avx2") == fingerprint(newer, "B", "sha_ni avx2")
+    for profile in (older, newer):
+        assert (fingerprint(profile, "A", "avx2") != fingerprint(profile, "C", "avx2 amx_bf16")) == depends_on_cpu

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import onnx
 import pytest
 from edgecache.encoder.load import load
 from edgecache.encoder.workbench import cli
@@ -23,10 +24,13 @@ def test_exported_file_loads_as_encoder(precision: str, tmp_path: Path, capsys: 
     assert f"edgecache/tiny@{version}, differs by" in said
     encoder = load(f"onnx:{out}")
     assert (str(encoder.identity), encoder.shape) == (f"edgecache/tiny@{version}", (64, 192))
+    is_shared = encoder.identity == load("edgecache/tiny").identity
+    assert is_shared == ("lossless" in said) == (precision == "float32")
     plain, file = json.loads(rows.read_bytes())["results"]
     assert (plain["name"], plain["speedup"], plain["cosine_min"]) == ("torch float32", 1.0, 1.0)
     assert file["name"] == f"onnx {precision}"
     assert file["cosine_mean"] > 0.99
+    assert file["cosine_token_min"] > 0.98
     assert file["megabytes"] == out.stat().st_size / 1e6
 
 
@@ -48,3 +52,15 @@ def test_export_error_prints_one_line(
     assert line.startswith("edgecache-encoder: ")
     assert says in line
     assert not (tmp_path / "m.onnx").exists()
+
+
+def test_lossless_export_keeps_identity_when_renamed_but_not_when_edited(tmp_path: Path) -> None:
+    plain = load("edgecache/tiny").identity
+    assert cli.main(["export", "--out", str(tmp_path / "tiny.onnx")]) == 0
+    out = (tmp_path / "tiny.onnx").rename(tmp_path / "renamed.onnx")
+    assert load(f"onnx:{out}").identity == plain
+    model = onnx.load(out)
+    weight = model.graph.initializer[0]
+    weight.raw_data = bytes(len(weight.raw_data))
+    onnx.save(model, out)
+    assert load(f"onnx:{out}").identity != plain

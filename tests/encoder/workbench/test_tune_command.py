@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
+from edgecache.encoder.describe import describe_encoder
 from edgecache.encoder.models.vit import VitShape
 from edgecache.encoder.runtimes import Runtime
 from edgecache.encoder.shortcuts import profile
@@ -119,3 +120,18 @@ def test_the_bundled_model_has_candidates_of_every_kind(monkeypatch: pytest.Monk
         2,
         4,
     }
+
+
+@pytest.mark.parametrize(("token_cosine", "merge"), [("-1", 2), ("0.9999", 0)])
+def test_worst_token_rejects_a_shortcut_that_the_mean_accepts(
+    token_cosine: str, merge: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def each_faster_than_the_last(self: trials.TrialRunner, _: BuildResult) -> tuple[float, object]:
+        return 10.0 - len(self.rows), self.workload.eval_set.pixels
+
+    monkeypatch.setattr(trials.TrialRunner, "_measure_latency", each_faster_than_the_last)
+    out = tmp_path / "fast.toml"
+    limits = ["--min-cosine", "0.98", "--min-token-cosine", token_cosine]
+    assert cli.main(["tune", "--images", str(PHOTOS), "--out", str(out), *limits]) == 0
+    assert profile.read(out).options == Options(Runtime.ONNX, shortcuts=Shortcuts(merge=merge))
+    assert (describe_encoder(str(out)) == describe_encoder("edgecache/tiny")) == (merge == 0)
