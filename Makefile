@@ -8,7 +8,6 @@ PREFIX ?= $(HOME)/.edgecache
 ARGS ?=
 SEEDS ?= 200
 MINUTES ?= 60
-CIFAR10 ?=
 
 # The CPU build of torch, pinned: on Linux the package index's own torch brings several GB of CUDA libraries that an edge
 # device has no use for, on Arm too. `+cpu` names the build that lacks them; where pip is not set up to find it, it comes from
@@ -77,8 +76,7 @@ format: $(VENV)/ready  ## format the code and sort imports
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-bench: $(VENV)/ready  ## run the benchmarks and update docs/benchmarks.md (CIFAR10=FILE.npz adds edgecache/tiny)
-	$(if $(CIFAR10),$(BIN)/python -m tests.bench.encoders tiny --images $(CIFAR10) --keep $(VENV)/bench-tiny)
+bench: $(VENV)/ready  ## run the benchmarks and update docs/benchmarks.md
 	$(BIN)/python -m tests.bench.miss
 	$(BIN)/python -m tests.bench $(ARGS)
 

@@ -36,7 +36,8 @@ def _read_stacked_colors(high: ImageFile, data: bytes, raw_mode: str, low_bands:
     low.tile = [tile._replace(args=raw_mode) for tile in low.tile]
     samples = np.empty((3, high.height, high.width, 2), np.uint8)
     for index, band in enumerate(low_bands):
-        samples[index, ..., 0], samples[index, ..., 1] = low.getchannel(band), high.getchannel(index)
+        samples[index, ..., 0] = np.asarray(low.getchannel(band))
+        samples[index, ..., 1] = np.asarray(high.getchannel(index))
     low.close()
     stacked = Image.fromarray(samples.view("<u2").reshape(-1, high.width))
     stacked.format = high.format

@@ -24,7 +24,6 @@ from ...common.objectstore.pack import PackIndex, PackWriter
 from ...common.objectstore.pack_reader import read_index
 from ...protocol import payload as payloads
 from ...protocol.errors import CorruptPayload, EdgeCacheError, ImageError, InvalidValue
-from ...protocol.http import UPLOAD_IMAGE_BYTES_MAX
 from ...protocol.keys import EncoderIdentity, OpenKey, digest_of
 from ..images.image_set import SUFFIXES
 from ..load import Encoder, load
@@ -34,8 +33,8 @@ if TYPE_CHECKING:
 
 BATCH_IMAGES = 8
 BATCH_BYTES_MAX = 64 * 1024 * 1024
-# Larger image files are reported as failures without being read.
-IMAGE_BYTES_MAX = UPLOAD_IMAGE_BYTES_MAX
+# The same as a node's upload limit. Larger image files are reported as failures without being read.
+IMAGE_BYTES_MAX = 256 * 1024 * 1024
 UPLOAD_ATTEMPTS = 4
 UPLOAD_PAUSE_S = 1.0
 FAILURES_LISTED_MAX = 20

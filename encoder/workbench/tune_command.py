@@ -12,12 +12,16 @@ from dataclasses import asdict
 from pathlib import Path
 
 from ...protocol.errors import InvalidValue
+from ..load import load
+from ..models.image_encoder import ImageEncoder
+from ..models.torch_encoder import TorchEncoder
 from ..runtimes import Runtime
 from ..shortcuts import profile
+from ..shortcuts.towers import Tower
 from ..spec import PROFILE_SUFFIX
 from . import candidates, measure
 from .measure import Measurement
-from .trials import TrialRunner
+from .trials import TIMING_BUDGET_S, TrialRunner
 from .workload import LogFunction, Workload
 
 RUNTIME_SEARCH_FRACTION = 0.4
@@ -82,4 +86,20 @@ def tune(
         built.files,
         is_lossless=trials.is_best_lossless,
     )
+    if not trials.was_interrupted:
+        _compare_with_untuned(workload, built.tower)
     return row, trials, workload.describe_conditions()
+
+
+def _compare_with_untuned(workload: Workload, tuned: Tower) -> None:
+    """Log how `tuned` compares with the native runtime, if a node would use that rather than the trials' baseline."""
+    untuned = load(workload.spec, workload.threads)
+    if isinstance(untuned, TorchEncoder) or not isinstance(untuned, ImageEncoder):
+        return
+    towers: dict[str, Tower] = {"tuned": tuned, "untuned": lambda pixels: untuned.run_tower(pixels[0])}
+    ms = measure.time_towers(towers, workload.eval_set.pixels[:4], seconds_max=TIMING_BUDGET_S)
+    speedup = ms["untuned"] / ms["tuned"]
+    advice = "" if speedup > 1 else "; use that instead"
+    workload.log(
+        f"the profile runs at {speedup:.2f} × the speed of --encoder {workload.spec} ({untuned.runtime}){advice}"
+    )

@@ -53,9 +53,7 @@ def main() -> None:
     work = load_workload(options.encoder, options.images)
     plain = work.build(Options(), 1.0).tower
     plain_ms = measure.time_towers({"": plain}, work.eval_set.pixels[:TIMED_IMAGES], clock=time.process_time)[""]
-    print(
-        f"`{options.encoder}` on {get_processor_name()} ({describe_arithmetic()}). Torch float32 takes {plain_ms:.0f} ms.\n"
-    )
+    print(f"`{options.encoder}` on {get_processor_name()} ({describe_arithmetic()}). Torch takes {plain_ms:.0f} ms.\n")
     print("| Configuration | Speedup | Mean token | Worst token | Below 0.99 | Pooled |\n" + "|---" * 6 + "|")
     for case in select_cases(work, options.only):
         if time.monotonic() > deadline:
