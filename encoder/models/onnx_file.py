@@ -58,7 +58,9 @@ def load(source: str, threads: int) -> ImageEncoder:
     fingerprint = original or compute_fingerprint([(path.name, digest)], preprocessing, shape)
     name = metadata.name if metadata else "onnx:" + re.sub(r"[^!-?A-~]", "-", path.stem)
     identity = EncoderIdentity(name[:ENCODER_NAME_CHARS_MAX], metadata.version if metadata else "local", fingerprint)
-    return ImageEncoder(Description(identity, shape), preprocessing, tower)
+    encoder = ImageEncoder(Description(identity, shape), preprocessing, tower)
+    encoder.runtime, encoder.device = "onnx", "cpu" if graph.providers[0] == "CPUExecutionProvider" else "cuda"
+    return encoder
 
 
 def _parse_metadata(properties: dict[str, str]) -> FileMetadata | None:

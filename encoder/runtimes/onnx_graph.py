@@ -15,6 +15,8 @@ from .graph import Array
 
 # Prefer a GPU if this onnxruntime build supports one, and fall back to the CPU.
 _PROVIDERS = ("TensorrtExecutionProvider", "CUDAExecutionProvider", "CPUExecutionProvider")
+# NVIDIA libraries otherwise round float32 to 10 bits of mantissa, which a lossless export was not verified with.
+os.environ.setdefault("NVIDIA_TF32_OVERRIDE", "0")
 
 
 class OnnxGraph:

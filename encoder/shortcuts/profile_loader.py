@@ -27,7 +27,9 @@ def load(source: str, threads: int, load_baseline: Callable[[str], object]) -> I
         if profile.options.runtime is Runtime.TORCH
         else _load_exported_tower(profile, path, threads)
     )
-    return ImageEncoder(profile.description, profile.preprocessing, tower)
+    encoder = ImageEncoder(profile.description, profile.preprocessing, tower)
+    encoder.runtime = f"{profile.options.runtime} {profile.options.precision}"
+    return encoder
 
 
 def _load_exported_tower(profile: Profile, path: Path, threads: int) -> Tower:

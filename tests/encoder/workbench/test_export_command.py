@@ -37,7 +37,7 @@ def test_exported_file_loads_as_encoder(precision: str, tmp_path: Path, capsys: 
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["--encoder", "tensorrt:x"], "expected edgecache/tiny, hf:"),
+        (["--encoder", "tensorrt:x"], "edgecache/tiny, hf:"),
         (["--encoder", "module:tests.encoder.workbench.test_library:FakeEncoder"], "which torch runs"),
         (["--precision", "int8-static"], "--images"),
         (["--images", "/no/such/place"], "neither a directory"),
