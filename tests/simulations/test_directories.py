@@ -8,6 +8,8 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
+import pytest
+from edgecache.node.members import directory, key_lister
 from edgecache.node.members.journal import DATAGRAM_CHANGES_MAX
 from edgecache.node.node import Node
 from edgecache.protocol import messages
@@ -167,5 +169,28 @@ def test_new_node_queries_peers_without_synced_directory() -> None:
             found = await newcomer.lookup.get_many([m.key for m in made])
             assert [(m.source, m.node) for m in found.values()] == [(Source.PEER, "n2")]
             await cluster.wait_until(lambda: not newcomer.peers.unsynced_peers(), 30.0)
+
+    run(day())
+
+
+@pytest.mark.parametrize("limit", ["the sender's list", "the receiver's directory"])
+def test_truncated_key_list_causes_no_false_miss(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+    is_sender = limit == "the sender's list"
+    monkeypatch.setattr(*((messages, "HOLDINGS_MAX") if is_sender else (directory, "ENTRIES_MAX")), 20)
+
+    async def day() -> None:
+        async with Cluster(5) as cluster:
+            holder, reader = cluster.nodes[:2]
+            await asyncio.sleep(25.0)
+            _hold(holder, range(60))
+            await asyncio.sleep(15.0)
+            for number in range(51):  # Only unlisted keys remain.
+                holder.store.remove(_features(number).key.packed)
+            await asyncio.sleep(10.0)
+            assert list(reader.peers.unsynced_peers()) == [holder.id]
+            assert all([await reader.lookup.get(_features(number).key) for number in range(51, 60)])
+            if is_sender:
+                await cluster.wait_until(cluster.directories_converged, 2 * key_lister.RECHECK_S)
+                assert not reader.peers.unsynced_peers()
 
     run(day())

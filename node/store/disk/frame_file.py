@@ -15,6 +15,7 @@ import xxhash
 from .files import File
 
 _HEADER = struct.Struct("<IQ")
+_READ_AHEAD_BYTES = 256 * 1024
 
 
 class FrameFile:
@@ -31,11 +32,19 @@ class FrameFile:
 
     def read(self) -> Iterator[bytes]:
         """Yield frame bodies up to the first invalid frame. Exhaust this before appending to an existing file."""
+        buffer, buffer_at = b"", 0
+
+        def read(nbytes: int, offset: int) -> bytes:
+            nonlocal buffer, buffer_at
+            if offset + nbytes > buffer_at + len(buffer):
+                buffer, buffer_at = self._file.read(max(nbytes, _READ_AHEAD_BYTES), offset), offset
+            return buffer[offset - buffer_at : offset - buffer_at + nbytes]
+
         while self.free_bytes >= _HEADER.size:
-            length, checksum = _HEADER.unpack(self._file.read(_HEADER.size, self._end))
+            length, checksum = _HEADER.unpack(read(_HEADER.size, self._end))
             if not 0 < length <= self.free_bytes - _HEADER.size:
                 return
-            body = self._file.read(length, self._end + _HEADER.size)
+            body = read(length, self._end + _HEADER.size)
             if xxhash.xxh3_64_intdigest(body, self._checksum) != checksum:
                 return
             self._end, self._checksum = self._end + frame_bytes(body), checksum

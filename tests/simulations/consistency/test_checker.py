@@ -3,6 +3,8 @@
 import pytest
 from edgecache.node.lookup import coordinator
 from edgecache.node.members.write_sync import WriteSync
+from edgecache.node.store import sweeps, tier
+from edgecache.node.store.disk import entry_table
 from edgecache.node.store.disk.segments import SegmentFiles
 from edgecache.node.validity.sweeper import Sweeper
 from edgecache.simulations.consistency.checker import check_history
@@ -13,6 +15,15 @@ from edgecache.simulations.world import InvariantViolation
 def test_random_history_keeps_the_guarantees(seed):
     events = check_history(seed, rounds=2)
     assert min(events["ordered put"], events["ordered delete"], events["checked read"]) > 20
+
+
+@pytest.mark.parametrize("seed", [2, 8, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(10, 22))])
+def test_guarantees_hold_while_sweeps_are_slow(monkeypatch, seed):
+    monkeypatch.setattr(tier, "SCAN_KEYS", 1)
+    monkeypatch.setattr(entry_table, "SCAN_KEYS", 1)
+    monkeypatch.setattr(sweeps, "SLICE_KEYS", 1)
+    monkeypatch.setattr(sweeps, "PAUSE_S", 0.2)
+    check_history(seed, rounds=2)
 
 
 def test_seed_determines_the_history():

@@ -221,6 +221,8 @@ async def test_a_directory_that_cannot_be_opened_is_tried_again(caplog: pytest.L
     assert store.last_error == "the disk store cannot be opened: Permission denied"
     assert not store.put(key(1), data(1))
     assert not await store.flush()
+    await asyncio.sleep(3 * disk_store.RETRY_S)
+    assert caplog.text.count("degraded") == 1
     failing = False
     await asyncio.sleep(disk_store.RETRY_S + 1)
     assert store.last_error is None

@@ -141,3 +141,15 @@ async def test_other_tasks_run_while_the_store_shrinks() -> None:
     await device.resizing.configure(MIB)
     counting.cancel()
     assert turns > 4
+
+
+@pytest.mark.parametrize(("index_mib", "capacity_mib"), [(0.5, 8), (4.5, 4), (100, 1)])
+@in_virtual_time
+async def test_indexes_take_their_memory_from_the_store(index_mib: float, capacity_mib: int) -> None:
+    device = Device()
+    device.fill()
+    device.memory.add_overhead(lambda: int(index_mib * MIB))
+    watching = asyncio.ensure_future(device.resizing.watch())
+    await asyncio.sleep(3)
+    assert device.memory.resident_bytes <= device.memory.capacity_bytes == capacity_mib * MIB
+    watching.cancel()

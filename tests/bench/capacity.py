@@ -1,0 +1,172 @@
+"""Fills a node through the public API, kills it, restarts it, and reads, searches and invalidates the entries.
+
+    python -m tests.bench.capacity 10000 100000 1000000
+
+The embeddings are seeded random vectors of shape (1, 768), so each read can be verified. Search recall on real features
+is measured by `tests.bench.similar`. The disk is in the page cache.
+"""
+
+import argparse
+import hashlib
+import random
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import numpy as np
+from edgecache import SyncClient
+from numpy.typing import NDArray
+
+from .stall_probe import map_gaps
+
+ENCODER = "bench"
+BATCH = 1000
+READS = 2000
+QUERIES = 10
+WRITE_BEHIND_S = 3.0
+TIMEOUT_S = 900.0
+FLAGS = [
+    "--memory=256MiB",
+    "--disk=4GiB",
+    "--no-encoder",
+    "--no-mdns",
+    "--listen=127.0.0.1:0",
+    "--peer-listen=127.0.0.1:0",
+]
+
+
+def digest(number: int) -> str:
+    return hashlib.sha256(b"%d" % number).hexdigest()
+
+
+def embedding(number: int) -> NDArray[np.float32]:
+    return np.random.default_rng(number).standard_normal((1, 768), np.float32)
+
+
+def polls() -> Iterator[None]:
+    deadline = time.monotonic() + TIMEOUT_S
+    while time.monotonic() < deadline:
+        yield
+        time.sleep(0.5)
+    raise TimeoutError(f"The node did not finish within {TIMEOUT_S:.0f} s.")
+
+
+class Run:
+    """One data directory and its measurements."""
+
+    program = "tests.bench.stall_probe"
+
+    def __init__(self, directory: Path, entries: int) -> None:
+        self.directory, self.entries = directory, entries
+        self.results: dict[str, str] = {}
+        self.gaps = map_gaps(directory / "gaps")
+        self.sample = random.Random(0).sample(range(entries), min(entries, READS))
+
+    def record(self, name: str, value: str) -> None:
+        self.results[name] = value
+        print(f"{self.entries:,}: {name}: {value}", file=sys.stderr)
+
+    def record_stall(self, phase: str) -> None:
+        self.record(f"Longest stall, {phase} (CPU time)", f"{1e3 * self.gaps[0]:.0f} ms ({1e3 * self.gaps[1]:.0f} ms)")
+        self.gaps[0] = self.gaps[1] = 0.0
+
+    @contextmanager
+    def node(self, phase: str) -> Iterator[SyncClient]:
+        """Start the node, and end it with SIGKILL."""
+        command = [sys.executable, "-m", self.program, f"{self.directory}/gaps", f"--data-dir={self.directory}/data"]
+        with subprocess.Popen([*command, *FLAGS], stdout=subprocess.PIPE, text=True) as process:
+            try:
+                assert process.stdout is not None
+                with SyncClient(
+                    process.stdout.readline().split(" ready at ")[1].split()[0], timeout_s=TIMEOUT_S
+                ) as cache:
+                    yield cache
+                peak_kib = int(Path(f"/proc/{process.pid}/status").read_text().split("VmHWM:")[1].split()[0])
+                self.record(f"Peak RSS, {phase}", f"{peak_kib / 1024:.0f} MiB")
+            finally:
+                process.kill()
+
+    def measure(self) -> dict[str, str]:
+        started = time.monotonic()
+        with self.node("before the kill") as cache:
+            cache.stats()
+            empty_s = time.monotonic() - started
+            self.fill(cache)
+        started = time.monotonic()
+        with self.node("after the restart") as cache:
+            assert cache.get(digest(0), encoder=ENCODER) is not None
+            restart_s = time.monotonic() - started
+            self.record("Restart to first hit (× an empty start)", f"{restart_s:.1f} s ({restart_s / empty_s:.1f}×)")
+            self.read(cache)
+            self.search(cache)
+            self.invalidate(cache)
+        return self.results
+
+    def fill(self, cache: SyncClient) -> None:
+        elapsed_s = 0.0
+        for first in range(0, self.entries, BATCH):
+            items = {digest(number): embedding(number) for number in range(first, min(first + BATCH, self.entries))}
+            started = time.monotonic()
+            assert set(cache.put_many(items, encoder=ENCODER)) == {1}
+            elapsed_s += time.monotonic() - started
+        time.sleep(WRITE_BEHIND_S)
+        self.record("`put_many`", f"{self.entries / elapsed_s:,.0f}/s")
+        self.record_stall("filling")
+
+    def read(self, cache: SyncClient) -> None:
+        self.record("Entries after `kill -9`", f"{cache.stats()['tiers']['disk']['entries']:,}")
+        latencies_s, hits = [], 0
+        for number in self.sample:
+            started = time.monotonic()
+            found = cache.get(digest(number), encoder=ENCODER)
+            latencies_s.append(time.monotonic() - started)
+            if found is not None:
+                np.testing.assert_allclose(np.asarray(found), embedding(number), atol=0.1)
+                hits += 1
+        self.record("Random reads that hit", f"{hits:,} of {len(self.sample):,}")
+        self.record("Median read, right after the restart", f"{1e6 * np.median(latencies_s):.0f} µs")
+        self.record_stall("restarting and reading")
+
+    def search(self, cache: SyncClient) -> None:
+        """Store noisy copies of some entries, and search for the originals."""
+        originals = {self.entries + number: number for number in self.sample[:QUERIES]}
+        for copy, original in originals.items():
+            cache.put(digest(copy), embedding(original) + embedding(copy) / 2, encoder=ENCODER)
+        started = time.monotonic()
+        next(_ for _ in polls() if not cache.similar(digest(0), encoder=ENCODER).unread)
+        self.record("First complete `similar`", f"{time.monotonic() - started:.1f} s")
+        started, found = time.monotonic(), 0
+        for copy, original in originals.items():
+            found += digest(original) in [match.digest for match in cache.similar(digest(copy), encoder=ENCODER)]
+        self.record("Later `similar`", f"{1e3 * (time.monotonic() - started) / len(originals):.0f} ms")
+        self.record("Near-duplicates found", f"{found} of {len(originals)}")
+        self.record_stall("searching")
+
+    def invalidate(self, cache: SyncClient) -> None:
+        started = time.monotonic()
+        cache.invalidate(ENCODER, "next")
+        self.record("`invalidate` returns", f"{1e3 * (time.monotonic() - started):.0f} ms")
+        next(_ for _ in polls() if not cache.stats()["tiers"]["disk"]["entries"])
+        self.record("Its sweep ends", f"{time.monotonic() - started:.1f} s")
+        self.record_stall("invalidating")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("entries", type=int, nargs="*", default=[10_000, 100_000])
+    sizes, columns = parser.parse_args().entries, []
+    for entries in sizes:
+        with tempfile.TemporaryDirectory() as directory:
+            columns.append(Run(Path(directory), entries).measure())
+    print("| Entries |", " | ".join(f"{entries:,}" for entries in sizes), "|")
+    print("|---" * (len(sizes) + 1) + "|")
+    for name in columns[0]:
+        print(f"| {name} |", " | ".join(column[name] for column in columns), "|")
+
+
+if __name__ == "__main__":
+    main()
