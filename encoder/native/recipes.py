@@ -41,6 +41,13 @@ _INT16 = (16, 16, 16, 16, 16)
 _INT8 = (8, 16, 8, 8, 8)
 
 FLOAT32 = Recipe((_FLOAT32,))
-LOSSLESS = Recipe((_INT16,), probe_error_max=5e-6)
-DINOV2_SMALL = Recipe((_INT16, _INT8))
+
+# The worst tokens amplify errors from the first steps. The probe is 100 times as strict as the target of 1e-4, because
+# the worst token of a set of photographs was up to 25 times as far from float32 as that of the calibration images.
+LOSSLESS = Recipe((_FLOAT32, (16, 32, 16, 16, 16), _INT16), probe_error_max=1e-6)
+
+# The last block's two attention layers are the most sensitive of the 48, and cause a seventh of the INT8 error.
+DINOV2_SMALL = Recipe((_INT8,) * 11 + ((16, 16, 16, 8, 8),))
+
+# The mean token cosine is 0.994 in INT8 alone, 0.9980 with six blocks in INT16, and 0.9988 with eight.
 SIGLIP_BASE = Recipe((_INT16,) * 8 + (_INT8,), pixel_range=1)

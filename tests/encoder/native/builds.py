@@ -1,0 +1,61 @@
+"""Builds the C kernels for other CPUs or with sanitizers, and calls them in another process."""
+
+from __future__ import annotations
+
+import shutil
+import struct
+import subprocess
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+SOURCES = Path(__file__).parents[3] / "encoder" / "native" / "c"
+SERVER = Path(__file__).with_name("serve_kernel.c")
+FLAGS = ["-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math", "-fno-strict-aliasing", "-pthread"]
+
+
+def require(program: str) -> str:
+    return shutil.which(program) or pytest.skip(f"{program} is not installed")
+
+
+def find_library(compiler: str, name: str) -> str:
+    path = subprocess.check_output([require(compiler), f"-print-file-name={name}"], text=True).strip()
+    return path if Path(path).is_absolute() else pytest.skip(f"{compiler} has no {name}")
+
+
+def build(compiler: str, main: Path, out: Path, *flags: str) -> Path:
+    sources = [path for path in SOURCES.glob("*.c") if path.name != "module.c"]
+    subprocess.run([require(compiler), *FLAGS, *flags, f"-I{SOURCES}", main, *sources, "-o", out], check=True)
+    return out
+
+
+class RemoteKernel:
+    """The client of `serve_kernel.c`."""
+
+    def __init__(self, process: subprocess.Popen) -> None:
+        self._process = process
+        self.name = process.stdout.readline().decode().strip()
+
+    def transform(self, transform, values, out) -> None:
+        self._call(0, (*out.shape, transform.kind, 0, 0, 0), values, transform.coefficients, out)
+
+    def linear(self, layer, packed, values, out) -> None:
+        numbers = (len(values), layer.inputs, layer.transform.kind, layer.precision, layer.outputs, layer.is_residual)
+        self._call(1, numbers, values, layer.transform.coefficients, packed, out)
+
+    def attend(self, precision, heads, qkv, out) -> None:
+        self._call(2, (precision, len(qkv), heads, out.shape[1] // heads, 0, 0), qkv, out)
+
+    def _call(self, operation, numbers, *buffers) -> None:
+        self._process.stdin.write(struct.pack("<8i", operation, len(buffers), *numbers))
+        self._process.stdin.writelines(struct.pack("<i", buffer.nbytes) + buffer.tobytes() for buffer in buffers)
+        self._process.stdin.flush()
+        assert self._process.stdout.readinto(buffers[-1]) == buffers[-1].nbytes
+
+
+@contextmanager
+def serve(*command):
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        yield RemoteKernel(process)
+    assert process.returncode == 0

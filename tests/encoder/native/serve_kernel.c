@@ -1,0 +1,35 @@
+/* Runs kernel calls from standard input, so that tests can use an emulated CPU without a Python built for it.
+
+   A call is eight integers (operation, buffer count, six arguments) and length-prefixed buffers, in the order of
+   `_vit.pyi`. The response is the last buffer. */
+
+#include <stdio.h>
+#include <stdlib.h>
+
+#include "kernel.h"
+
+int main(int argc, char **argv) {
+    const Kernel *kernel = supported_kernel(atoi(argv[1]));
+    Pool *pool = pool_create(3);
+    puts(kernel->name);
+    int32_t call[8], *n = call + 2, size = 0;
+    while (!fflush(stdout) && fread(call, sizeof call, 1, stdin)) {
+        void *buffers[4] = {0}, *out = NULL;
+        for (int i = 0; i < call[1]; i++)
+            if (!fread(&size, sizeof size, 1, stdin) || !fread(out = buffers[i] = malloc(size), size, 1, stdin)) return 1;
+        Input input = {n[0], n[1], n[2], buffers[0], buffers[1]};
+        if (call[0] == 0) {
+            kernel->transform(pool, &input, out);
+        } else if (call[0] == 1) {
+            Linear layer = {.precision = n[3], .outputs = n[4], .is_residual = n[5]};
+            point_at_arrays(&layer, input.width, buffers[2]);
+            kernel->linear(pool, &input, &layer, out);
+        } else {
+            kernel->attend(pool, &(Attention){n[0], n[1], n[2], n[3], buffers[0]}, out);
+        }
+        fwrite(out, size, 1, stdout);
+        for (int i = 0; i < call[1]; i++) free(buffers[i]);
+    }
+    pool_destroy(pool);
+    return 0;
+}

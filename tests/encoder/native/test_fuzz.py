@@ -1,0 +1,51 @@
+"""Runs the fuzzer briefly, and for longer under the sanitizers."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import sysconfig
+
+import pytest
+from edgecache.encoder.native import kernels
+
+from tests.encoder.native import builds, fuzz
+from tests.encoder.native.models import digest_model, save_model
+
+pytestmark = pytest.mark.skipif(kernels.NAMES == ("numpy",), reason="the C extension is not built")
+
+
+def test_damaged_files_are_repaired_or_rejected(tmp_path):
+    assert fuzz.fuzz_files(tmp_path, 8).keys() == {"loaded", "rejected"}
+
+
+def test_arbitrary_calls_run_or_are_refused():
+    assert fuzz.fuzz_calls(60).keys() == {"ran", "refused"}
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_fuzzing_finds_no_memory_errors_or_undefined_behavior(tmp_path):
+    environment = {
+        "LD_PRELOAD": builds.find_library("gcc", "libasan.so"),
+        "ASAN_OPTIONS": "detect_leaks=0",
+        "PYTHONMALLOC": "malloc",
+    }
+    flags = ["-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-shared", "-fPIC"]
+    extension = builds.build(
+        "gcc", builds.SOURCES / "module.c", tmp_path / "_vit.so", *flags, "-I" + sysconfig.get_path("include")
+    )
+    command = [sys.executable, "-m", fuzz.__name__, tmp_path, "100", extension]
+    outcomes = json.loads(subprocess.check_output(command, env=os.environ | environment, cwd=builds.SOURCES.parents[2]))
+    assert all(outcomes[name] > 100 for name in ("loaded", "rejected", "ran", "refused"))
+
+
+@pytest.mark.soak
+def test_threads_do_not_race(tmp_path):
+    builds.find_library("gcc", "libtsan.so")
+    server = builds.build("gcc", builds.SERVER, tmp_path / "serve", "-O1", "-g", "-fsanitize=thread")
+    model = save_model(tmp_path, dim=200)
+    with builds.serve(server, "0") as kernel:
+        assert digest_model(model, kernel) == digest_model(model, kernels.open_kernel())

@@ -1,0 +1,127 @@
+"""Every kernel returns the reference's bits, on this CPU and on emulated Arm CPUs."""
+
+from __future__ import annotations
+
+import math
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+from edgecache.encoder.native import kernels, recipes
+from edgecache.encoder.native.layers import TOKENS_MAX, WIDTH_MAX, Linear, Precision, Transform, TransformKind
+from edgecache.encoder.native.packing import pack_layer
+from edgecache.encoder.native.reference import NumpyKernel, rotate
+from edgecache.protocol.errors import InvalidValue
+
+from tests.encoder.native import builds
+from tests.encoder.native.models import digest_model, noise, save_model
+
+pytestmark = pytest.mark.xdist_group("native-kernels")
+
+# Raspberry Pi 4 and 5. Each has the index of a kernel and the name that dispatch must give it.
+EMULATED = [("cortex-a72", 0, "neon"), ("cortex-a76", 0, "neon-dotprod"), ("cortex-a72", 1, "portable")]
+LOCAL = [("local", threads, name) for name in kernels.NAMES for threads in ((1,) if name == "numpy" else (1, 2, 7))]
+TRANSFORMS = [Transform(), Transform.norm(1e-6), Transform.activation("gelu"), Transform.activation("swiglu")]
+needs_extension = pytest.mark.skipif(kernels.NAMES == ("numpy",), reason="the C extension is not built")
+
+
+@pytest.fixture(scope="module")
+def arm_server(tmp_path_factory):
+    builds.find_library("aarch64-linux-gnu-gcc", "libc.a")
+    return builds.build(
+        "aarch64-linux-gnu-gcc", builds.SERVER, tmp_path_factory.mktemp("arm") / "serve", "-O3", "-static"
+    )
+
+
+@pytest.fixture(scope="module", params=LOCAL + EMULATED, ids=lambda case: "-".join(map(str, case)))
+def kernel(request):
+    cpu, number, name = request.param
+    if cpu == "local":
+        yield kernels.open_kernel(number, name)
+        return
+    with builds.serve(
+        builds.require("qemu-aarch64"), "-cpu", cpu, request.getfixturevalue("arm_server"), str(number)
+    ) as remote:
+        assert remote.name == name
+        yield remote
+
+
+def compare(kernel, operation, *arguments, shape):
+    actual, expected = noise("out", *shape), noise("out", *shape)
+    getattr(kernel, operation)(*arguments, actual)
+    getattr(NumpyKernel(), operation)(*arguments, expected)
+    np.testing.assert_array_equal(actual.view(np.uint32), expected.view(np.uint32))
+    return actual
+
+
+def test_packed_bytes_and_features_are_pinned(kernel, tmp_path):
+    # If the digest changes, so do the presets' features, and the version must change with it.
+    assert (recipes.ARITHMETIC_VERSION, digest_model(save_model(tmp_path), kernel)) == (1, "503aec6b467c9915")
+
+
+@pytest.mark.parametrize("precision", Precision)
+def test_linear_layers_match_the_reference(kernel, precision):
+    for rows, inputs, outputs in [(1, 1, 1), (4, 128, 16), (19, 300, 53)]:
+        for index, transform in enumerate(TRANSFORMS):
+            layer = Linear(inputs, outputs, precision, transform, is_residual=index % 2 == 1)
+            values = 9 * noise(index, rows, inputs * (2 if transform.kind is TransformKind.GATE else 1))
+            values[1:2] = 0
+            values[2:3, 0] = 1e6
+            values[3:4] *= 1e-30
+            packed = pack_layer(layer, noise("weight", outputs, inputs), noise("bias", outputs))
+            compare(kernel, "linear", layer, packed, values, shape=(rows, outputs))
+
+
+@pytest.mark.parametrize("precision", [Precision.INT8, Precision.INT16])
+def test_largest_integer_sums_do_not_overflow(kernel, precision):
+    patterns = [[1], [-1], [1, -1], [1, 0, 0, 0, -1, 0, 0, 0], [1, 0, 0, 0, 1, 0, 0, 0], [1] * 4 + [0] * 124]
+    values = np.array([np.tile(pattern, WIDTH_MAX // len(pattern)) for pattern in patterns], np.float32)
+    if precision is Precision.INT8:
+        values = rotate(values)  # The layer's own rotation restores the patterns.
+    layer = Linear(WIDTH_MAX, 6, precision, Transform())
+    actual = compare(kernel, "linear", layer, pack_layer(layer, values, np.zeros(6, np.float32)), values, shape=(6, 6))
+    np.testing.assert_allclose(actual, values @ values.T, rtol=0.02)
+
+
+@pytest.mark.parametrize("precision", [Precision.INT16, Precision.FLOAT32])
+def test_attention_matches_the_reference(kernel, precision):
+    for tokens, heads, head_dim, gain in [(1, 1, 1, 1), (16, 2, 64, 0), (37, 3, 72, 1), (130, 1, 5, 30)]:
+        qkv = gain * noise(tokens, tokens, 3 * heads * head_dim)
+        compare(kernel, "attend", precision, heads, qkv, shape=(tokens, heads * head_dim))
+
+
+@pytest.mark.parametrize(
+    ("name", "exact"),
+    [
+        ("gelu", lambda x: x * math.erfc(-x / math.sqrt(2)) / 2),
+        ("gelu_tanh", lambda x: x * (1 + math.tanh(math.sqrt(2 / math.pi) * (x + 0.044715 * x**3))) / 2),
+        ("quick_gelu", lambda x: x / (1 + math.exp(-1.702 * x))),
+    ],
+)
+def test_activations_are_accurate(name, exact):
+    x = np.linspace(-100, 100, 8001, dtype=np.float32)[None]
+    actual = compare(kernels.open_kernel(), "transform", Transform.activation(name), x, shape=x.shape)
+    np.testing.assert_allclose(actual[0], [exact(value) for value in x[0].tolist()], atol=2e-6, rtol=3e-7)
+
+
+def test_concurrent_callers_can_share_a_kernel(tmp_path):
+    model, shared = save_model(tmp_path), kernels.open_kernel(3)
+    with ThreadPoolExecutor(3) as callers:
+        assert set(callers.map(digest_model, [model] * 3, [shared] * 3)) == {digest_model(model, shared)}
+
+
+@needs_extension
+@pytest.mark.parametrize(
+    ("rows", "inputs", "missing_bytes", "message"),
+    [(TOKENS_MAX + 1, 1, 0, "rows is 16385"), (1, WIDTH_MAX + 1, 0, "width is 32769"), (1, 1, 4, "packed has")],
+)
+def test_extension_rejects_invalid_sizes(rows, inputs, missing_bytes, message):
+    layer = Linear(inputs, 1, Precision.INT8, Transform())
+    packed = np.zeros(layer.packed_bytes - missing_bytes, np.uint8)
+    with pytest.raises(ValueError, match=message):
+        kernels.open_kernel().linear(layer, packed, noise(0, rows, inputs), noise(0, rows, 1))
+
+
+def test_unavailable_kernel_is_rejected():
+    with pytest.raises(InvalidValue, match=r"'mmx' is unavailable, expected one of .*numpy"):
+        kernels.open_kernel(name="mmx")

@@ -1,0 +1,82 @@
+"""Compares the forward pass with transformers, and tests its input checks and cancellation."""
+
+from __future__ import annotations
+
+import signal
+
+import numpy as np
+import pytest
+import torch
+from edgecache.encoder.native import recipes
+from edgecache.encoder.native.load import load_tower
+from edgecache.protocol.errors import InvalidValue
+
+from tests.encoder.models.test_checkpoint import MODELS, saved
+from tests.encoder.native.models import MIXED, SIZE, noise, save_model
+
+pytestmark = pytest.mark.usefixtures("one_thread")
+
+
+def measure_distance(model, directory, recipe, size=(32, 32)):
+    pixels = noise(0, 2, 3, *size)
+    features = torch.from_numpy(load_tower(directory, size, recipe, directory, "id")(pixels))
+    with torch.inference_mode():
+        expected = model(pixel_values=torch.from_numpy(pixels)).last_hidden_state
+    return float(((features - expected).norm(dim=-1) / expected.norm(dim=-1)).max())
+
+
+@pytest.mark.parametrize("kind", MODELS)
+def test_tokens_match_transformers(kind, tmp_path):
+    model = saved(kind, tmp_path)
+    assert measure_distance(model, tmp_path, recipes.FLOAT32) < 1e-5
+    assert measure_distance(model, tmp_path, recipes.LOSSLESS) < 5e-4
+    assert measure_distance(model, tmp_path, recipes.DINOV2_SMALL) < 0.05
+
+
+@pytest.mark.parametrize("kind", ["dinov2", "dinov2 with registers"])
+@pytest.mark.parametrize("size", [(56, 56), (24, 16), (19, 50)])
+def test_resized_positions_match_transformers(kind, size, tmp_path):
+    assert measure_distance(saved(kind, tmp_path), tmp_path, recipes.FLOAT32, size) < 1e-5
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
+def test_other_weight_types_load(dtype, tmp_path):
+    model = saved("vit", tmp_path).to(dtype)
+    model.save_pretrained(tmp_path)
+    assert measure_distance(model.float(), tmp_path, recipes.FLOAT32) < 1e-5
+
+
+@pytest.fixture
+def tower(tmp_path):
+    return load_tower(save_model(tmp_path), SIZE, MIXED, tmp_path, "id", threads=2)
+
+
+def test_invalid_pixels_are_rejected(tower):
+    with pytest.raises(InvalidValue, match=r"expected \(batch, 3, 20, 28\)"):
+        tower(noise(0, 1, 3, 28, 20))
+    with pytest.raises(InvalidValue, match="finite"):
+        tower(np.full((1, 3, *SIZE), np.nan, np.float32))
+
+
+def test_signal_cancels_a_pass_without_affecting_the_next(tower):
+    pixels = noise(0, 1, 3, *SIZE)
+    expected = tower(pixels)
+
+    def cancel(number, frame):
+        if frame.f_code.co_name == "linear":
+            signal.setitimer(signal.ITIMER_PROF, 0)
+            raise InterruptedError
+
+    def encode_forever():
+        while True:
+            tower(-pixels)
+
+    previous = signal.signal(signal.SIGPROF, cancel)
+    try:
+        signal.setitimer(signal.ITIMER_PROF, 0.001, 0.001)
+        with pytest.raises(InterruptedError):
+            encode_forever()
+    finally:
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        signal.signal(signal.SIGPROF, previous)
+    assert np.array_equal(tower(pixels), expected)
