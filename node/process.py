@@ -24,11 +24,10 @@ from ..common.network.cluster_key import ClusterKey, read_keys
 from ..common.network.sockets import bind_sockets
 from ..common.resources import raise_descriptor_limit, trim_heap_periodically, tune_allocator
 from ..protocol.errors import EdgeCacheError, InvalidValue
-from ..protocol.http import BODY_BYTES_MAX
 from .config import Config, default_memory_bytes
 from .device import build_machine
 from .http.app import http_app
-from .http.bodies import BODY_BYTES_SMALL
+from .http.request_memory import choose_limits, usable_ram_bytes
 from .http.server import http_runner
 from .identity import Identity, IdentityLock, claim
 from .node import Node
@@ -97,9 +96,16 @@ async def _serve(
     try:
         node = await _start_node(config, keys, identity_lock, http_port, access_log)
         names = [config.listen[0], *config.host_names]
-        body_bytes_max = min(BODY_BYTES_MAX, max(BODY_BYTES_SMALL, node.store.capacity_bytes))
+        limits = choose_limits(usable_ram_bytes(), node.store.memory.capacity_bytes, node.store.capacity_bytes)
         tokens = [key.token for key in keys]
-        app = http_app(node, body_bytes_max=body_bytes_max, host_names=names, tokens=tokens, access_log=access_log)
+        app = http_app(
+            node,
+            body_bytes_max=limits.body_bytes,
+            bodies_bytes_max=limits.budget_bytes,
+            host_names=names,
+            tokens=tokens,
+            access_log=access_log,
+        )
         runner = http_runner(app)
         await runner.setup()
         for sock in sockets:

@@ -9,13 +9,13 @@ from aiohttp import web
 
 from ...protocol.http import BODY_BYTES_MAX
 from .access_guard import AccessGuard
-from .bodies import BODIES_BYTES_MAX
 from .embeddings import EmbeddingsApi
 from .fast_path import FAST_PATH, HttpFastPath
 from .features import FeaturesApi
 from .load_shedding import IN_FLIGHT_MAX, LoadShedder
 from .metrics import Metrics
 from .problems import handle_errors, on_response_prepare
+from .request_memory import BUDGET_BYTES_MAX
 from .similar import SimilarApi
 from .status_api import StatusApi
 from .writes import WritesApi
@@ -29,7 +29,7 @@ def http_app(
     node: NodeApi,
     *,
     body_bytes_max: int = BODY_BYTES_MAX,
-    bodies_bytes_max: int = BODIES_BYTES_MAX,
+    bodies_bytes_max: int = BUDGET_BYTES_MAX,
     in_flight_max: int = IN_FLIGHT_MAX,
     host_names: Iterable[str] = (),
     tokens: Sequence[str] = (),
@@ -39,7 +39,7 @@ def http_app(
 
     Args:
         body_bytes_max: The size limit of one image or tensor.
-        bodies_bytes_max: The limit on the total size of request bodies in memory.
+        bodies_bytes_max: The limit on the total size of request bodies in memory. A larger body is processed alone.
         in_flight_max: The maximum number of concurrent requests.
         host_names: Host headers to accept in addition to the node's name, the machine's names and IP addresses.
         tokens: If given, requests from other machines must carry one of these bearer tokens.

@@ -3,27 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import io
+import re
 from codecs import BOM_UTF8
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, TypeVar
+from itertools import islice
+from typing import TypeVar
 
 import msgspec
 from aiohttp import HttpVersion11, hdrs, web
 
-from ...protocol.http import BODY_BYTES_MAX, UPLOAD_IMAGE_BYTES_MAX
+from ...protocol.http import BODY_BYTES_MAX
 from .problems import Problem
+from .request_memory import BUDGET_BYTES_MAX, SMALL_SHARE, MemoryBudget
 
-if TYPE_CHECKING:
-    pass
-BODY_BYTES_SMALL = UPLOAD_IMAGE_BYTES_MAX
 # 1,024 digests of 71 characters take 76 kB.
 JSON_BYTES_MAX = 256 * 1024
-# The memory budget for all bodies together. When it is exhausted, requests wait before their bodies are read.
-BODIES_BYTES_MAX = 256 * 1024 * 1024
-# A body of unknown length reserves memory in steps of this size.
-RESERVE_STEP_BYTES = 32 * 1024 * 1024
-RESERVE_TIMEOUT_S = 5.0
+# Parsing turns the three bytes of "[]," into 80. The largest valid request has about 8 values for each of 2,048 inputs,
+# and punctuation in their texts counts too.
+JSON_VALUES_MAX = 131_072
+# One emoji makes Python store a whole string, and each copy of it, with four bytes per character.
+WIDE_STRING_BYTES_MAX = 1024 * 1024
 # A body must arrive within this time or average 4.5 Mbit/s, which cuts off a client that trickles bytes.
 BODY_TIMEOUT_S = 60.0
 BODY_BYTES_PER_S = 32 * 1024 * 1024 / 60
@@ -31,17 +32,30 @@ BODY_BYTES_PER_S = 32 * 1024 * 1024 / 60
 # These types are uninformative (curl --data-binary and urllib send the form type), so the content is sniffed.
 GENERIC_TYPES = frozenset({"", "application/octet-stream", "application/x-www-form-urlencoded"})
 
+_JSON_STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
+_NARROW_TEXT = re.compile(rb"(?:[^\\\x80-\xff]++|\\u00|\\[^u])*+")  # .NET escapes the + in base64.
 _JSON_TYPES = GENERIC_TYPES | {"application/json"}
+_T = TypeVar("_T")
 _Struct = TypeVar("_Struct", bound=msgspec.Struct)
 
 
 class BodyReader:
     """Reads request bodies of up to `bytes_max` each, within a shared memory budget of `total_bytes_max`."""
 
-    def __init__(self, bytes_max: int = BODY_BYTES_MAX, total_bytes_max: int = BODIES_BYTES_MAX) -> None:
+    def __init__(self, bytes_max: int = BODY_BYTES_MAX, total_bytes_max: int = BUDGET_BYTES_MAX) -> None:
         self.bytes_max = bytes_max
-        self._free_bytes = self._budget_bytes = max(total_bytes_max, bytes_max)
-        self._freed = asyncio.Condition()
+        self._small_bytes_max = int(total_bytes_max * SMALL_SHARE)
+        self._small, self._large = MemoryBudget(total_bytes_max // 4), MemoryBudget(total_bytes_max)
+
+    @asynccontextmanager
+    async def reserve(self, size: int) -> AsyncIterator[None]:
+        """Hold `size` bytes of the budget, waiting if necessary. Raises `Problem` (429) if the node is too busy."""
+        budget = self._small if size <= self._small_bytes_max else self._large
+        await budget.acquire(size)
+        try:
+            yield
+        finally:
+            budget.release(size)
 
     @asynccontextmanager
     async def read(self, request: web.Request, bytes_max: int = BODY_BYTES_MAX) -> AsyncIterator[bytes]:
@@ -53,50 +67,72 @@ class BodyReader:
         """
         bytes_max = min(self.bytes_max, bytes_max)
         check_length(request, bytes_max)
-        reserved = RESERVE_STEP_BYTES if request.content_length is None else request.content_length
-        reserved = min(reserved, bytes_max)
-        await self._reserve(reserved)
+        if request.content_length is not None:
+            async with self.reserve(request.content_length):
+                yield await _read_body(request, bytes_max)
+            return
+        # A chunked body that outgrows a small reservation takes the maximum until its size is known. Growing in steps
+        # would deadlock uploads that each hold a part of the budget.
+        budget, held = self._small, min(bytes_max, self._small_bytes_max, JSON_BYTES_MAX)
 
-        async def reserve_up_to(size: int) -> None:
-            nonlocal reserved
-            while size > reserved:
-                step = min(RESERVE_STEP_BYTES, bytes_max - reserved)
-                await self._reserve(step)
-                reserved += step
+        async def grow(size: int) -> None:
+            nonlocal budget, held
+            if size > held:
+                budget.release(held)
+                budget, held = self._large, 0
+                await budget.acquire(bytes_max)
+                held = bytes_max
 
+        await budget.acquire(held)
         try:
-            yield await _read_body(request, bytes_max, reserve_up_to)
+            body = await _read_body(request, bytes_max, grow)
+            budget.release(held - len(body))
+            held = len(body)
+            yield body
         finally:
-            async with self._freed:
-                self._free_bytes += reserved
-                self._freed.notify_all()
+            budget.release(held)
 
-    async def _reserve(self, size: int) -> None:
-        """Reserve `size` bytes of the budget, waiting if necessary. Raises `Problem` (429) on timeout."""
+    async def shield(self, work: Awaitable[_T], size: int) -> _T:
+        """Await `work`, which holds `size` bytes of a body. If it outlives its request, they remain in the budget."""
+        if size <= JSON_BYTES_MAX:  # The length of the encoder's queue bounds these.
+            return await work
+        task = asyncio.ensure_future(work)
         try:
-            async with asyncio.timeout(RESERVE_TIMEOUT_S), self._freed:
-                await self._freed.wait_for(lambda: self._free_bytes >= size)
-                self._free_bytes -= size
-        except TimeoutError:
-            reserved = self._budget_bytes - self._free_bytes
-            detail = f"Cannot buffer {size} bytes: other uploads use {reserved} of {self._budget_bytes}. Retry later."
-            raise Problem(429, detail, headers={"Retry-After": "1"}) from None
+            return await asyncio.shield(task)
+        except asyncio.CancelledError:
+            self._large.charge_until(task, size)
+            raise
 
-
-async def read_json(request: web.Request, struct_type: type[_Struct]) -> _Struct:
-    """Read the JSON body as a `struct_type`. Raises `Problem` (400, 413 or 415) if the body is unacceptable."""
-    check_json(request)
-    check_length(request, JSON_BYTES_MAX)
-    return parse_json(await _read_body(request, JSON_BYTES_MAX), struct_type)
+    async def read_json(self, request: web.Request, struct_type: type[_Struct]) -> _Struct:
+        """Read a small JSON body as a `struct_type`. Raises `Problem` as `read` and `parse_json` do."""
+        check_json(request)
+        async with self.read(request, JSON_BYTES_MAX) as body:
+            return parse_json(body, struct_type)
 
 
 def parse_json(body: bytes, struct_type: type[_Struct], hint: str = "") -> _Struct:
-    """Decode `body` as a `struct_type`. Raises `Problem` (400), with `hint` appended, if it is invalid."""
+    """Decode `body` as a `struct_type`.
+
+    Raises `Problem`: 400, with `hint` appended, if it is invalid, or 413 if parsing would take too much memory.
+    """
+    _check_expansion(body)
     try:
         # Some editors and .NET write a byte order mark.
-        return msgspec.json.decode(body.removeprefix(BOM_UTF8), type=struct_type)
+        return msgspec.json.decode(memoryview(body)[len(BOM_UTF8) * body.startswith(BOM_UTF8) :], type=struct_type)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Problem(400, f"body: {error}{hint}") from None
+
+
+def _check_expansion(body: bytes) -> None:
+    """Raise `Problem` (413) if the JSON in `body` could grow to many times its size when it is parsed."""
+    if len(body) > JSON_BYTES_MAX and (values := sum(map(body.count, b",[{"))) > JSON_VALUES_MAX:
+        raise Problem(413, f"The JSON body has {values} commas and brackets; the limit is {JSON_VALUES_MAX}.")
+    if len(body) <= WIDE_STRING_BYTES_MAX or (body.isascii() and b"\\u" not in body):
+        return
+    for string in islice(_JSON_STRING.finditer(body), 2 * JSON_VALUES_MAX + 2):
+        start, end = string.span()
+        if end - start > WIDE_STRING_BYTES_MAX and not _NARROW_TEXT.fullmatch(body, start, end):
+            raise Problem(413, f"A non-ASCII string has {end - start} bytes; the limit is {WIDE_STRING_BYTES_MAX}.")
 
 
 def check_json(request: web.Request) -> None:
@@ -140,7 +176,8 @@ async def _read_body(
     if hdrs.EXPECT in request.headers and request.version >= HttpVersion11:
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         request.writer.output_size = 0  # Keep aiohttp from counting this as part of the final response.
-    chunks, size, timeout_s = [], 0, BODY_TIMEOUT_S
+    body = io.BytesIO()  # Unlike joining chunks, this never holds the body twice.
+    size, timeout_s = 0, BODY_TIMEOUT_S
     try:
         async with asyncio.timeout(timeout_s) as timeout:
             started = asyncio.get_running_loop().time()
@@ -152,9 +189,9 @@ async def _read_body(
                     await on_progress(size)
                 timeout_s = max(BODY_TIMEOUT_S, size / BODY_BYTES_PER_S)
                 timeout.reschedule(started + timeout_s)
-                chunks.append(chunk)
+                body.write(chunk)
     except TimeoutError:
         if not timeout.expired():
             raise
         raise Problem(408, f"the body did not arrive within {timeout_s:.0f} s") from None
-    return b"".join(chunks)
+    return body.getvalue()

@@ -174,7 +174,10 @@ class HttpFastPath:
         metadata = {"encoder": request.encoder_name, "missing": "[]"}
         if not request.is_decoded:
             metadata |= origin_metadata(dict.fromkeys(digests, (Source.MEMORY, self._node.name)))
-        size, parts = serialize_batch(cast(dict[str, "Payload"], payloads), metadata, request.media_type)
+        try:
+            size, parts = serialize_batch(cast(dict[str, "Payload"], payloads), metadata, request.media_type)
+        except Problem:  # The slow path reports that the batch is too large.
+            return None
         if size > BATCH_BYTES_MAX:
             return None
         self._memory.record_hits(list(dict.fromkeys(keys)))

@@ -24,7 +24,7 @@ from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_dige
 from ...protocol.texts import is_text
 from ..lookup.batch import InconclusiveBatch
 from ..lookup.results import FoundFeatures, LookupScope
-from .bodies import BODIES_BYTES_MAX, BodyReader, content_type, defer_continue, read_json
+from .bodies import BodyReader, content_type, defer_continue
 from .encoder_selection import EncoderSelector, find_first
 from .image_checks import check_image_body, check_image_type
 from .problems import Problem
@@ -38,6 +38,7 @@ from .query import (
     parse_path_digest,
     stream_name,
 )
+from .request_memory import BUDGET_BYTES_MAX
 from .responses import (
     body_size,
     convert_for_client,
@@ -68,7 +69,7 @@ class FeaturesApi:
         self,
         node: NodeApi,
         body_bytes_max: int = BODY_BYTES_MAX,
-        bodies_bytes_max: int = BODIES_BYTES_MAX,
+        bodies_bytes_max: int = BUDGET_BYTES_MAX,
         access_log: AccessLog | None = None,
     ) -> None:
         self._node = node
@@ -183,6 +184,7 @@ class FeaturesApi:
             found = await self.get_or_encode(request, image, digest, query)
             if query.durable:
                 await self.make_durable(found.payload)
+        del image  # It no longer counts against the budget, and the client may read the response slowly.
         return await _send_features(
             request, found, digest, media_type, started, self.encoder_header(found.payload.key.encoder)
         )
@@ -196,7 +198,7 @@ class FeaturesApi:
         encoder = await self.selector.resolve_for_image(query)
         key = FeatureKey(query.storage_digest(digest), encoder) if is_text(image) else query.key(digest, encoder)
         try:
-            found = await self._node.lookup.get(
+            lookup = self._node.lookup.get(
                 key,
                 image,
                 scope=query.scope,
@@ -204,6 +206,7 @@ class FeaturesApi:
                 stream=stream_name(request, query),
                 allow_conversion=not query.durable,
             )
+            found = await self.bodies.shield(lookup, len(image))
         except InvalidValue as error:  # The client's input has been validated, so this is a server error.
             raise RuntimeError(f"the encoder produced invalid features: {error}") from error
         if found is None:
@@ -214,7 +217,7 @@ class FeaturesApi:
         """Respond with one safetensors file that contains the features of all requested images that were found."""
         query, media_type = FeatureQuery.from_request(request), negotiate_media_type(request, BatchMediaType)
         async with deadline(query):
-            requested = dict.fromkeys((await read_json(request, api.Digests)).digests)
+            requested = dict.fromkeys((await self.bodies.read_json(request, api.Digests)).digests)
             digests = {name: parse_digest(name) for name in requested}
             started = time.perf_counter()
             self._log_requests(query, digests.values())

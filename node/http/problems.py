@@ -133,7 +133,16 @@ async def handle_errors(request: web.Request, handler: Handler) -> web.StreamRes
         response = problem.to_openai_response() if request.path.startswith(OPENAI_PATHS) else problem.to_response()
         if not request.content.is_eof():  # The connection cannot be reused while part of the body is outstanding.
             response.force_close()
+        _drop_tracebacks(error)
         return response
+
+
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """Break the cycles between exceptions and frames, which would keep a failed request's body until a full GC."""
+    if error is not None and error.__traceback__ is not None:
+        error.__traceback__ = None
+        _drop_tracebacks(error.__cause__)
+        _drop_tracebacks(error.__context__)
 
 
 def add_common_headers(response: web.StreamResponse) -> None:

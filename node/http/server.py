@@ -23,6 +23,8 @@ FIRST_REQUEST_TIMEOUT_S = 10.0
 KEEPALIVE_TIMEOUT_S = 30.0
 # The grace period for in-flight requests at shutdown.
 SHUTDOWN_TIMEOUT_S = 5.0
+# aiohttp pauses a connection once it has buffered twice this much of a body.
+READ_BUFFER_BYTES = 64 * 1024
 # Parser errors quote the malformed input, so they are truncated to this length.
 QUOTED_CHARS_MAX = 200
 
@@ -51,7 +53,13 @@ def http_runner(app: web.Application, connections_max: int | None = None) -> web
 
 def _handler_options() -> dict[str, Any]:
     """Return the keyword arguments for aiohttp's `RequestHandler`."""
-    return {"access_log": None, "logger": _log, "keepalive_timeout": KEEPALIVE_TIMEOUT_S}
+    return {
+        "access_log": None,
+        "logger": _log,
+        "keepalive_timeout": KEEPALIVE_TIMEOUT_S,
+        "read_bufsize": READ_BUFFER_BYTES,
+        "auto_decompress": False,  # Compressed bodies are rejected, so they must not be inflated first.
+    }
 
 
 def _warn_disabled(feature: str, missing: list[str]) -> None:

@@ -17,7 +17,7 @@ from ...protocol.keys import FeatureKey, check_names, format_digest, parse_diges
 from ...protocol.names import is_name
 from ..lookup.inconclusive import InconclusiveMiss
 from ..validity.errors import AmbiguousEncoder, UnknownEncoder
-from .bodies import content_type, defer_continue, read_json
+from .bodies import content_type, defer_continue
 from .encoder_selection import EncoderCandidates
 from .problems import Problem
 from .query import (
@@ -139,7 +139,7 @@ class WritesApi:
         """Make an encoder version current, clear an encoder or delete a list of images, depending on the body."""
         query = FeatureQuery.from_request(request)
         async with deadline(query):
-            body = await read_json(request, api.Invalidation)
+            body = await self._features.bodies.read_json(request, api.Invalidation)
             if body.clear:
                 return await self._clear(request, query, body)
             if body.digests is not None and body.encoder is None and body.version is None:

@@ -93,14 +93,14 @@ async def test_oversized_batch_error_states_the_limit(client: Client, monkeypatc
 async def test_exhausted_body_budget_returns_429_with_retry_after(
     node: FakeNode, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edgecache.node.http.bodies.RESERVE_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("edgecache.node.http.request_memory.RESERVE_TIMEOUT_S", 0.01)
     client = await serve(node, body_bytes_max=len(PHOTO), bodies_bytes_max=len(PHOTO))
     node.encoder.gate.clear()
     first = asyncio.create_task(client.post("/v1/features", data=PHOTO))
     await node.encoder.called.wait()
     second = await client.post("/v1/features", data=PHOTO)
     assert second.headers["Retry-After"] == "1"
-    assert f"Cannot buffer {len(PHOTO)} bytes: other uploads use {len(PHOTO)}" in await problem(second, 429)
+    assert f"Cannot buffer {len(PHOTO)} bytes: other requests use {len(PHOTO)}" in await problem(second, 429)
     node.encoder.gate.set()
     assert (await first).status == 200
 

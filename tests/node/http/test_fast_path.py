@@ -252,3 +252,12 @@ async def test_idle_connection_closes_after_its_last_hit(way: Open, monkeypatch:
     writer.write(get().encode())
     assert (await reader.read()).startswith(b"HTTP/1.1 200 OK")  # and then the end
     writer.close()
+
+
+async def test_oversized_batch_is_rejected_without_a_traceback(
+    way: Open, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("edgecache.node.http.responses.BATCH_BYTES_MAX", 127)
+    here = await way()
+    assert b" 413 " in await here.exchange(batch(DIGEST).encode(), END.encode())
+    assert "fast path failed" not in caplog.text
