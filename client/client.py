@@ -21,6 +21,7 @@ from ..protocol.keys import (
     check_names,
 )
 from ..protocol.namespaces import Namespace
+from ..protocol.pooling import Pooling
 from ..protocol.texts import wrap_text
 from . import bulk, environment, responses, tensors
 from .arguments import (
@@ -46,7 +47,7 @@ from .pipeline import RequestPipeline
 from .puts import FILL_HEADERS, PutBatch, PutRequest
 from .read_through import ReadThroughEncoder
 from .requests import JSON_HEADERS, GetManyRequest, GetRequest, LocateRequest, features_path
-from .similarity import Similar, rank_candidates
+from .similarity import Similar, rank_candidates, warn_if_partial
 from .transports.http import HttpTransport
 from .transports.urls import list_members
 from .video.key_frames import KeyFrameStore
@@ -409,6 +410,7 @@ class Client:
         *,
         text: str | None = None,
         among: Iterable[DigestT] | None = None,
+        pooling: Pooling | None = None,
         encoder: str | None = None,
         version: str | int | None = None,
     ) -> Similar:
@@ -420,6 +422,9 @@ class Client:
         `among` restricts the search to those digests or names, which this process then compares itself. It is required
         in a namespace, because nodes cannot list a namespace's contents.
 
+        `pooling` compares the `"mean"` of the tokens or the `"model"`'s pooled output, the default for presets.
+        A partial result logs a warning, which is also its `warning` attribute.
+
         Raises:
             Refused: If the node rejects the request, or no node holds the features of `image`.
             NoNodeAnswers: If no node responds.
@@ -428,19 +433,21 @@ class Client:
         if subject is None or (image is not None and text is not None):
             raise InvalidValue("similar: pass either an image or text=, but not both")
         if among is not None:
-            return await self._similar_among(subject, among, k, encoder, version)
+            return await self._similar_among(subject, among, k, pooling, encoder, version)
         if not is_digest_or_name(subject):
             subject = (await self.encode(subject, encoder=encoder, version=version)).key.digest
         options = self._options.for_read(encoder, version)
         path = f"{features_path(digest_bytes(subject))}/similar"
-        query = options.query() | {"k": str(k)}
-        return await self._http.request("GET", path, responses.parse_similar, query=query, headers=options.headers())
+        query = options.query() | {"k": str(k)} | ({} if pooling is None else {"pooling": str(pooling)})
+        matches = await self._http.request("GET", path, responses.parse_similar, query=query, headers=options.headers())
+        return warn_if_partial(matches)
 
     async def _similar_among(
         self,
         image: ImageLike | Digest,
         among: Iterable[DigestT],
         k: int,
+        pooling: Pooling | None,
         encoder: str | None,
         version: str | int | None,
     ) -> Similar:
@@ -455,7 +462,7 @@ class Client:
             raise Refused(404, f"no node holds features for {image if isinstance(image, str) else image.hex()}")
         encoder, version = get_encoder_arguments(query)
         fetch = partial(self.get_many, encoder=encoder, version=version, copy=False)
-        return await rank_candidates(query, dict(zip(digests, spellings, strict=True)), k, fetch)
+        return await rank_candidates(query, dict(zip(digests, spellings, strict=True)), k, fetch, pooling)
 
     async def forget(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
         """Delete an image's features from every node, and return whether any node had them.

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from heapq import nlargest
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from ..protocol.coverage import describe_gaps
 from ..protocol.names import is_name
+from ..protocol.pooling import Pooling, pool_array, resolve_pooling
 from .arguments import batches
 
 if TYPE_CHECKING:
@@ -22,6 +25,8 @@ if TYPE_CHECKING:
 
 # Batches are small because a large model's features take 4 MB per image.
 RANKING_BATCH_SIZE = 32
+
+log = logging.getLogger(__name__)
 
 
 class SimilarMatch(NamedTuple):
@@ -39,9 +44,21 @@ class Similar(list[SimilarMatch]):
     unread: int = 0
     """The number of images skipped because a node is still loading their features. Retry to include them."""
     asked: int = 0
-    """The number of other members that the node queried."""
+    """The number of other members that should have taken part."""
     answered: int = 0
     """The number of members that responded in time. Members that run older releases never respond."""
+
+    @property
+    def warning(self) -> str:
+        """Why the matches may be incomplete, or an empty string if every image was searched."""
+        return describe_gaps(self.compared, self.unread, self.asked, self.answered)
+
+
+def warn_if_partial(matches: Similar) -> Similar:
+    """Log the warning of `matches`, if any, and return them."""
+    if matches.warning:
+        log.warning("similar: %s", matches.warning)
+    return matches
 
 
 async def rank_candidates(
@@ -49,35 +66,37 @@ async def rank_candidates(
     candidates: Mapping[bytes, Digest],
     k: int,
     fetch: Callable[[list[bytes]], Awaitable[BatchResult[bytes]]],
+    pooling: Pooling | None,
 ) -> Similar:
     """Return the `k` candidates most similar to `query`, excluding the query image itself.
 
     `candidates` maps each raw digest to the caller's spelling of it, and `fetch` loads the features of a batch.
     """
+    pooling = resolve_pooling(query.key.encoder, query.shape[0], pooling)
     matches, cosines = Similar(), dict[bytes, float]()
     for batch in batches([digest for digest in candidates if digest != query.key.digest], RANKING_BATCH_SIZE):
         hits = await fetch(batch)
         matches.unread += len(hits.unanswered)
-        cosines |= await asyncio.to_thread(compute_cosines, query, hits)
+        cosines |= await asyncio.to_thread(compute_cosines, query, hits, pooling)
     matches.compared = len(cosines)
     for digest in nlargest(k, cosines, key=cosines.__getitem__):
         spelling = candidates[digest]
         label = spelling if isinstance(spelling, str) and is_name(spelling) else digest.hex()
         matches.append(SimilarMatch(label, cosines[digest]))
-    return matches
+    return warn_if_partial(matches)
 
 
-def compute_cosines(query: Features, others: Mapping[bytes, Features]) -> dict[bytes, float]:
-    """Return the cosine similarity of `query` to each of `others`, using mean-pooled tokens as nodes do.
+def compute_cosines(query: Features, others: Mapping[bytes, Features], pooling: Pooling) -> dict[bytes, float]:
+    """Return the cosine similarity of `query` to each of `others`.
 
     Features with a different encoder or dimension are omitted. (Unnamed features may have any dimension.)
     """
-    embedding, space = _mean_pool(query), (query.key.encoder, query.shape[1])
+    embedding, space = _embed(query, pooling), (query.key.encoder, query.shape[1])
     comparable = {digest: other for digest, other in others.items() if (other.key.encoder, other.shape[1]) == space}
-    return {digest: float(np.clip(embedding @ _mean_pool(other), -1, 1)) for digest, other in comparable.items()}
+    return {digest: float(np.clip(embedding @ _embed(other, pooling), -1, 1)) for digest, other in comparable.items()}
 
 
-def _mean_pool(features: Features) -> NDArray[np.float64]:
-    """Return the L2-normalized mean of the tokens, with shape (dim,)."""
-    mean: NDArray[np.float64] = features.array.mean(axis=0, dtype=np.float64)
-    return mean / (np.linalg.norm(mean) or 1.0)
+def _embed(features: Features, pooling: Pooling) -> NDArray[np.float64]:
+    """Return the L2-normalized embedding, with shape (dim,)."""
+    pooled = pool_array(features.array, pooling).astype(np.float64)
+    return pooled / (np.linalg.norm(pooled) or 1.0)

@@ -18,6 +18,7 @@ from concurrent.futures import CancelledError
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ..protocol.pooling import Pooling
 from .arguments import Digest, DigestT, Encode
 from .bulk import Progress
 from .client import DEFAULT_TIMEOUT_S, Client
@@ -288,12 +289,15 @@ class SyncClient:
         *,
         text: str | None = None,
         among: Iterable[DigestT] | None = None,
+        pooling: Pooling | None = None,
         encoder: str | None = None,
         version: str | int | None = None,
     ) -> Similar:
         """Return the `k` cached images most similar to `image` or `text`. See `Client.similar`."""
         return self._run_on_loop(
-            self._get_client().similar(image, k, text=text, among=among, encoder=encoder, version=version)
+            self._get_client().similar(
+                image, k, text=text, among=among, pooling=pooling, encoder=encoder, version=version
+            )
         )
 
     def forget(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:

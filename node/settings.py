@@ -88,6 +88,7 @@ class Settings:
         | messages.CLIENT_GETS
         | messages.ACTIVITY
         | messages.SIMILARITY
+        | messages.POOLING
         | messages.ORDERED
     )
     """The capability flags that this node announces in its Hello."""

@@ -244,10 +244,11 @@ class Similar(Struct, kw_only=True):
     version: EncoderVersion = ""
     node: str = ""
     compared: Annotated[Count, Meta(description="The number of images compared, across all nodes")]
-    unread: Annotated[Count, Meta(description="The number of images skipped because they are still being indexed")]
-    asked: Annotated[Count, Meta(description="The number of other members queried")] = 0
+    unread: Annotated[Count, Meta(description="The number of images skipped because they are not indexed or read")]
+    asked: Annotated[Count, Meta(description="The number of other members to search")] = 0
     answered: Annotated[Count, Meta(description="The number of members that responded in time")] = 0
     similar: list[SimilarImage]
+    warning: Annotated[str, Meta(description="Why the results may be incomplete, or empty")] = ""
 
 
 class Invalidation(Struct, forbid_unknown_fields=True):

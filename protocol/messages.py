@@ -6,7 +6,7 @@ serialized as MessagePack arrays, so a new field must be appended and have a def
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -32,6 +32,7 @@ ACTIVITY: Final = 64  # Reports its counters (GetActivity).
 SIMILARITY: Final = 128  # Supports similarity search (FindSimilar).
 ORDERED: Final = 256  # Orders puts as well as deletes (Apply, GetTombstones, Put.previous).
 CLIENT_CALLS: Final = 512  # Serves clients from all tiers and accepts their puts (ClientLookup, ClientPut).
+POOLING: Final = 4096  # Honors FindSimilar.pooling.
 
 # Names and addresses of nodes end up in tables, logs and calls to connect, so they are checked when they arrive.
 Id = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[!-~]*\Z")]
@@ -703,13 +704,14 @@ SIMILAR_RESULTS_MAX: Final = 1000
 
 
 class FindSimilar(Message, frozen=True, array_like=True):
-    """Requests the images most similar to `key`. The blob is its float32 mean token. Response: SimilarResult."""
+    """Requests the images most similar to `key`. The blob is its float32 embedding. Response: SimilarResult."""
 
     kind = 80
 
     key: Annotated[bytes, Meta(min_length=64, max_length=64)]
     count: Annotated[int, Meta(ge=1, le=SIMILAR_RESULTS_MAX)]
     left_ms: DurationMs
+    pooling: Literal["mean", "model"] = "mean"
 
 
 class SimilarResult(Message, frozen=True, array_like=True):

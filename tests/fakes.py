@@ -99,7 +99,7 @@ class FakePeers:
         return messages.Applied(1, 0 if previous is None else payload.stamp)
 
     async def find_similar(
-        self, node: str, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float
+        self, node: str, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float, pooling: str
     ) -> messages.SimilarResult | None:
         return None
 

@@ -160,6 +160,11 @@ def _build_parser() -> argparse.ArgumentParser:
         "image", nargs="?", metavar="IMAGE", help="a file, a DIGEST or name:NAME, or - for standard input"
     )
     similar.add_argument("--text", nargs="+", metavar="TEXT", help="search by description instead of by IMAGE")
+    similar.add_argument(
+        "--pooling",
+        choices=("mean", "model"),
+        help="compare mean tokens or the model's pooled output (default: model for presets, otherwise mean)",
+    )
     similar.add_argument("-k", dest="count", type=int, default=10, metavar="N", help="number of results (default: 10)")
     similar.add_argument(
         "--names", action="append", default=[], metavar="DIR", help="print the names of matching files in DIR"

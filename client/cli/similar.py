@@ -9,11 +9,14 @@ import os
 import sys
 import time
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import is_digest
 from ...protocol.names import is_name
+from .. import similarity
+from ..arguments import digest_bytes
 from ..images.files import Unreadable, are_all_missing, find_images, is_file
 from .concurrency import RetryPolicy
 from .encode import attribute_errors_to
@@ -43,18 +46,28 @@ async def similar(cache: Client, arguments: argparse.Namespace) -> int:
     folders = arguments.names
     # Nodes cannot list a namespace, so the client supplies the candidates.
     among = await _find_paths(folders) if folders and arguments.namespace is not None else None
-    results = await RetryPolicy(cache).run(lambda: cache.similar(query, arguments.count, text=text, among=among))
+    search = partial(cache.similar, query, arguments.count, text=text, among=among, pooling=arguments.pooling)
+    similarity.log.disabled = True  # The warning is printed below the results instead.
+    try:
+        results = await RetryPolicy(cache).run(search)
+    finally:
+        similarity.log.disabled = False
+    own_digest = "" if query is None else digest_bytes(query).hex()
     if not folders and image is not None and is_file(image) and sys.stdout.isatty():
         folders = [os.path.dirname(image) or "."]  # The results are probably in the same directory.
     if (names := among) is None:
-        digests = {result.digest for result in results}
+        digests = {result.digest for result in results} | {own_digest}
         names = await _find_paths(folders, digests, math.inf if arguments.names else NAME_SEARCH_TIMEOUT_S)
+    # Byte-identical files share the query's digest, which a node never returns.
+    if copies := _exclude_file(names.get(own_digest, []), image or ""):
+        names[own_digest] = copies
+        results[:] = [similarity.SimilarMatch(own_digest, 1.0), *results][: arguments.count]
     if arguments.json:
         rows = [
             {"digest": f"sha256:{result.digest}", "cosine": result.cosine, "names": names.get(result.digest, [])}
             for result in results
         ]
-        counts = {name: getattr(results, name) for name in ("compared", "unread", "asked", "answered")}
+        counts = {name: getattr(results, name) for name in ("compared", "unread", "asked", "answered", "warning")}
         print(json.dumps({"similar": rows, **counts}))
     else:
         for result in results:
@@ -65,16 +78,15 @@ async def similar(cache: Client, arguments: argparse.Namespace) -> int:
             )
         if not arguments.names and sys.stdout.isatty() and any(result.digest not in names for result in results):
             fail(SUCCESS, "nodes do not store file names; pass --names DIR to find these images in a directory")
-    if results.unread:
-        fail(
-            SUCCESS,
-            f"compared with {results.compared:,} images; {results.unread:,} are not indexed yet, so try again later",
-        )
-    if results.answered < results.asked:
-        fail(SUCCESS, f"{results.answered} of {results.asked} other members responded; the results may be incomplete")
+    if results.warning:
+        fail(SUCCESS, results.warning)
     if not results:
-        return fail(NOT_FOUND, "no node has other images for this encoder")
+        return fail(NOT_FOUND, "found no other images for this encoder")
     return SUCCESS
+
+
+def _exclude_file(paths: Sequence[str], file: str) -> list[str]:
+    return [path for path in paths if os.path.realpath(path) != os.path.realpath(file)]
 
 
 async def _ensure_encoded(cache: Client, path: str) -> bytes:

@@ -165,6 +165,11 @@ async def defer_continue(request: web.Request) -> web.StreamResponse | None:
     return None
 
 
+def transfer_timeout_s(size: int) -> float:
+    """Return the time that a client may take to send or receive `size` bytes."""
+    return max(BODY_TIMEOUT_S, size / BODY_BYTES_PER_S)
+
+
 async def _read_body(
     request: web.Request, bytes_max: int, on_progress: Callable[[int], Awaitable[None]] | None = None
 ) -> bytes:
@@ -187,7 +192,7 @@ async def _read_body(
                     raise Problem(413, f"The body exceeds the limit of {bytes_max} bytes.")
                 if on_progress is not None:
                     await on_progress(size)
-                timeout_s = max(BODY_TIMEOUT_S, size / BODY_BYTES_PER_S)
+                timeout_s = transfer_timeout_s(size)
                 timeout.reschedule(started + timeout_s)
                 body.write(chunk)
     except TimeoutError:

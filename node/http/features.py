@@ -6,9 +6,11 @@ Each handler parses the query (`query.py`), reads the body (`bodies.py`), perfor
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
@@ -24,7 +26,7 @@ from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_dige
 from ...protocol.texts import is_text
 from ..lookup.batch import InconclusiveBatch
 from ..lookup.results import FoundFeatures, LookupScope
-from .bodies import BodyReader, content_type, defer_continue
+from .bodies import BodyReader, content_type, defer_continue, transfer_timeout_s
 from .encoder_selection import EncoderSelector, find_first
 from .image_checks import check_image_body, check_image_type
 from .problems import Problem
@@ -60,6 +62,8 @@ if TYPE_CHECKING:
 
 # Copying a small batch takes less time than writing its parts one by one.
 JOINED_BYTES_MAX = 256 * 1024
+# A batch is not copied as a body is, so it may load this many times the body limit.
+BATCH_BODIES_MAX = 2
 
 
 class FeaturesApi:
@@ -215,6 +219,10 @@ class FeaturesApi:
 
     async def batch_get(self, request: web.Request) -> web.StreamResponse:
         """Respond with one safetensors file that contains the features of all requested images that were found."""
+        async with AsyncExitStack() as reservation:
+            return await self._send_batch(request, reservation)
+
+    async def _send_batch(self, request: web.Request, reservation: AsyncExitStack) -> web.StreamResponse:
         query, media_type = FeatureQuery.from_request(request), negotiate_media_type(request, BatchMediaType)
         async with deadline(query):
             requested = dict.fromkeys((await self.bodies.read_json(request, api.Digests)).digests)
@@ -222,6 +230,8 @@ class FeaturesApi:
             started = time.perf_counter()
             self._log_requests(query, digests.values())
             candidates = await self.selector.find_candidates(query)
+            if needed_bytes := self._estimate_batch_bytes(candidates.encoders, digests.values(), query):
+                await reservation.enter_async_context(self.bodies.reserve(needed_bytes))
             found, inconclusive = await self._find_many(
                 candidates.encoders, digests, query, stream_name(request, query)
             )
@@ -249,9 +259,29 @@ class FeaturesApi:
         response = web.StreamResponse(headers=headers)
         response.content_length = size
         await response.prepare(request)
-        for part in parts:
-            await response.write(part)
+        try:
+            async with asyncio.timeout(None) as timeout:
+                for part in parts:
+                    timeout.reschedule(asyncio.get_running_loop().time() + transfer_timeout_s(len(part)))
+                    await response.write(part)
+        except TimeoutError:  # A client that stops reading must not keep its reservation.
+            if request.transport is not None:
+                request.transport.abort()
         return response
+
+    def _estimate_batch_bytes(
+        self, encoders: Sequence[EncoderIdentity], digests: Collection[bytes], query: FeatureQuery
+    ) -> int:
+        """Return the memory that a batch needs outside the memory tier. Raises `Problem` (413) if it cannot fit.
+
+        Entries on other nodes are assumed to be as large as the average one in memory.
+        """
+        store, bytes_max = self._node.store, BATCH_BODIES_MAX * self.bodies.bytes_max
+        images = ([digest + each.digest for each in encoders] for digest in map(query.storage_digest, digests))
+        sizes = [max(map(store.size_of, keys)) for keys in images if not any(map(store.peek, keys))]
+        if (on_disk := sum(sizes)) > bytes_max and len(digests) > 1:
+            raise Problem(413, f"The batch needs {on_disk} bytes; the limit is {bytes_max}. Request fewer images.")
+        return min(bytes_max, on_disk + sizes.count(0) * store.memory.used_bytes // max(1, len(store.memory)))
 
     # -- shared steps -------------------------------------------------------------------------------------------
 

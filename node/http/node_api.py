@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
     from ..lookup.lookup import Lookup
+    from ..store.tiered_store import TieredStore
     from ..validity.version_table import InvalidationResult
     from ..validity.versions import Versions
 
@@ -18,6 +19,7 @@ class NodeApi(Protocol):
     name: str
     id: str
     lookup: Lookup
+    store: TieredStore
     versions: Versions
 
     async def own_encoder(self) -> EncoderIdentity | None:

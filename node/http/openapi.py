@@ -84,7 +84,7 @@ def document() -> _Json:
                 "post": _operation(
                     "getManyFeatures", "Get a safetensors file with one tensor per digest; its metadata lists misses",
                     _ok("The features", {media_type.value: _BINARY for media_type in BatchMediaType}),
-                    (404, 406, 409, 413, 415, 504),
+                    (404, 406, 409, 413, 415, 429, 504),
                     body={"application/json": {"schema": _ref(api.Digests)}},
                 )
             },
@@ -113,7 +113,7 @@ def document() -> _Json:
                 "post": _operation(
                     "invalidate", "Make a version current, clear an encoder, or delete images",
                     _ok_json("The number of entries deleted", _ref(api.InvalidationResult)),
-                    (404, 413, 415, 504),
+                    (404, 413, 415, 429, 504),
                     body={"application/json": {"schema": _ref(api.Invalidation)}},
                 )
             },
@@ -228,6 +228,12 @@ _PARAMETERS: _Json = {
         "in": "query",
         "description": "Store a link to this earlier image's features. Send an empty body",
         "schema": _DIGEST_OR_NAME,
+    },
+    "pooling": {
+        "name": "pooling",
+        "in": "query",
+        "description": "Compare mean tokens, or the model's pooled output (default: model for presets, otherwise mean)",
+        "schema": {"type": "string", "enum": ["mean", "model"]},
     },
     "k": {
         "name": "k",

@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from ...protocol import api
+from ...protocol.coverage import describe_gaps
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import format_digest
+from ...protocol.pooling import resolve_pooling
 from ..lookup.similarity_index import INDEXING_WAIT_S
 from .query import PARAMETERS, FeatureQuery, deadline, parse_path_digest, parse_positive_int
 from .responses import json_response
@@ -18,7 +20,7 @@ if TYPE_CHECKING:
     from .node_api import NodeApi
 
 COUNT_DEFAULT, COUNT_MAX = 10, 1000
-SIMILAR_PARAMETERS = (*PARAMETERS, "k")
+SIMILAR_PARAMETERS = (*PARAMETERS, "k", "pooling")
 
 
 class SimilarApi:
@@ -43,8 +45,11 @@ class SimilarApi:
             )
         async with deadline(query):
             found, headers = await self._features.find(request, digest, query)
+            pooling = resolve_pooling(found.payload.key.encoder, found.payload.tokens, request.query.get("pooling"))
             wait_s = min(INDEXING_WAIT_S, query.timeout_s / 2)
-            similar = await self._node.lookup.find_similar(found.payload, count, scope=query.scope, wait_s=wait_s)
+            similar = await self._node.lookup.find_similar(
+                found.payload, count, scope=query.scope, wait_s=wait_s, pooling=pooling
+            )
         encoder = found.payload.key.encoder
         body = api.Similar(
             digest=format_digest(digest),
@@ -56,5 +61,6 @@ class SimilarApi:
             asked=similar.queried,
             answered=similar.responded,
             similar=[api.SimilarImage(format_digest(other), cosine) for other, cosine in similar.found],
+            warning=describe_gaps(similar.compared, similar.unread, similar.queried, similar.responded),
         )
         return json_response(body, headers=headers)

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 from ...common.tasks import offload_if_large
 from ...protocol.keys import DIGEST_BYTES
-from .similarity_index import INDEXING_WAIT_S, SimilarityResult
+from ...protocol.pooling import Pooling, pool_payload
+from .similarity_index import SimilarityResult
 
 if TYPE_CHECKING:
     from ...protocol.messages import SimilarResult
@@ -24,25 +25,26 @@ FANOUT_MAX = 64
 
 
 async def search_cluster(
-    similarity: SimilarityIndex, selector: PeerSelector, payload: Payload, count: int, wait_s: float = INDEXING_WAIT_S
+    similarity: SimilarityIndex, selector: PeerSelector, payload: Payload, count: int, wait_s: float, pooling: Pooling
 ) -> SimilarityResult:
     """Return up to `count` images that are most similar to `payload`, from this node and up to `FANOUT_MAX` members.
 
     `wait_s` limits the wait for local indexing and, capped at `MEMBER_TIMEOUT_S`, for each member. Members that are
-    late or run an older release are skipped, so the result is partial if its `responded` is less than `queried`. Its
+    late, unhealthy or too old are skipped, so the result is partial if its `responded` is less than `queried`. Its
     `compared` counts an image once per node that holds it.
     """
-    key, mean = payload.key.packed, await offload_if_large(payload.nbytes, payload.mean)
-    nodes = [node for node in selector.peers.peer_ids() if selector.is_available(node)][:FANOUT_MAX]
+    key, query = payload.key.packed, await offload_if_large(payload.nbytes, pool_payload, payload, pooling)
+    members = list(selector.peers.peer_ids())
+    nodes = [node for node in members if selector.is_available(node)][:FANOUT_MAX]
     member_s = min(MEMBER_TIMEOUT_S, wait_s)
 
     async def query_member(node: NodeId) -> SimilarityResult | None:
         with suppress(TimeoutError):
             async with asyncio.timeout(member_s):
-                return _parse_response(await selector.peers.find_similar(node, key, mean, count, member_s))
+                return _parse_response(await selector.peers.find_similar(node, key, query, count, member_s, pooling))
         return None
 
-    responses = await asyncio.gather(similarity.search(key, mean, count, wait_s), *map(query_member, nodes))
+    responses = await asyncio.gather(similarity.search(key, query, count, wait_s, pooling), *map(query_member, nodes))
     results = [result for result in responses if result is not None]
     found: dict[bytes, float] = {}
     for result in results:
@@ -52,7 +54,7 @@ async def search_cluster(
         sorted(found.items(), key=lambda item: (-item[1], item[0]))[:count],
         sum(result.compared for result in results),
         sum(result.unread for result in results),
-        len(nodes),
+        len(members),
         len(results) - 1,
     )
 

@@ -30,6 +30,7 @@ from ...common.tasks import offload_if_large
 from ...protocol import payload as payloads
 from ...protocol.errors import EncoderUnavailable, ImageError
 from ...protocol.features import Source
+from ...protocol.pooling import Pooling, pool_payload
 from ...protocol.texts import is_text
 from ..eviction.policy import NO_HINTS, EvictionHints
 from ..peers.stream_history import StreamHistory
@@ -511,16 +512,16 @@ class Lookup:
         return None
 
     async def find_similar(
-        self, payload: Payload, count: int, *, scope: LookupScope, wait_s: float
+        self, payload: Payload, count: int, *, scope: LookupScope, wait_s: float, pooling: Pooling = "mean"
     ) -> SimilarityResult:
         """Return up to `count` images most similar to `payload`, on this node or in the cluster depending on `scope`.
 
         The result is partial if indexing or a member takes longer than `wait_s`.
         """
         if scope is LookupScope.LOCAL:
-            mean = await offload_if_large(payload.nbytes, payload.mean)
-            return await self.similarity.search(payload.key.packed, mean, count, wait_s)
-        return await search_cluster(self.similarity, self._selector, payload, count, wait_s)
+            query = await offload_if_large(payload.nbytes, pool_payload, payload, pooling)
+            return await self.similarity.search(payload.key.packed, query, count, wait_s, pooling)
+        return await search_cluster(self.similarity, self._selector, payload, count, wait_s, pooling)
 
     async def current_stamp(self, key: FeatureKey) -> int:
         """Return the stamp of the current value of `key`, or the stamp that a fill would get.

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from ...protocol.frames import Buffer
     from ...protocol.messages import Message
     from ...protocol.payload import Payload
+    from ...protocol.pooling import Pooling
     from ..members.ring import NodeId
     from ..members.roster import Roster
     from ..validity.write_order import Write
@@ -396,17 +397,17 @@ class PeerClient:
         return response.response if response is not None and isinstance(response.response, messages.Activity) else None
 
     async def find_similar(
-        self, node: NodeId, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float
+        self, node: NodeId, key: bytes, query: NDArray[np.float32], count: int, timeout_s: float, pooling: Pooling
     ) -> messages.SimilarResult | None:
-        """Return up to `count` images on `node` that are most similar to `key`, whose mean token is `mean`.
+        """Return up to `count` images on `node` that are most similar to `key`, whose embedding is `query`.
 
         Returns None if the request fails or the peer does not support it. The caller must enforce `timeout_s`.
         """
         link = await self._trusted_link(node, timeout_s)
-        if link is None or not link.hello.abilities & messages.SIMILARITY:
+        if link is None or not link.hello.abilities & (messages.SIMILARITY if pooling == "mean" else messages.POOLING):
             return None
-        data = mean.astype("<f4", copy=False).tobytes()
-        request = messages.FindSimilar(key, count, _to_ms(timeout_s))
+        data = query.astype("<f4", copy=False).tobytes()
+        request = messages.FindSimilar(key, count, _to_ms(timeout_s), pooling)
         # The caller cancels after `timeout_s`. Doubling it here keeps a slow search from marking the whole link as
         # slow.
         response = await link.request(request, 2 * timeout_s, (data,), len(data))

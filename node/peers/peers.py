@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from ...protocol import messages
     from ...protocol.errors import EncoderUnavailable, ImageError
     from ...protocol.payload import Payload
+    from ...protocol.pooling import Pooling
     from ..members.ring import NodeId
     from ..validity.write_order import Write
     from .lease_table import LeaseBusy, LeaseGrant
@@ -106,9 +107,9 @@ class Peers(Protocol):
         """Request an estimate of how soon `node` could encode an image with the encoder whose digest is `encoder`."""
 
     async def find_similar(
-        self, node: NodeId, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float
+        self, node: NodeId, key: bytes, query: NDArray[np.float32], count: int, timeout_s: float, pooling: Pooling
     ) -> messages.SimilarResult | None:
-        """Return up to `count` images on `node` that are most similar to `key`, whose mean token is `mean`."""
+        """Return up to `count` images on `node` that are most similar to `key`, whose embedding is `query`."""
 
     async def encode(
         self,

@@ -326,9 +326,9 @@ class Responder:
             raise RemoteProtocolError(f"the similarity query ({len(blob)} bytes) is not a valid float32 vector")
         # Half of the time is reserved for the comparison and the response.
         found = await self._similarity.search(
-            request.key, mean.astype(np.float32), request.count, request.left_ms / 2000
+            request.key, mean.astype(np.float32), request.count, request.left_ms / 2000, request.pooling
         )
-        digests, cosines = [digest for digest, _ in found.found], [max(-1.0, cosine) for _, cosine in found.found]
+        digests, cosines = [digest for digest, _ in found.found], [cosine for _, cosine in found.found]
         return PeerResponse(messages.SimilarResult(b"".join(digests), cosines, found.compared, found.unread))
 
     def _handle_unstamped_delete(self, request: messages.Drop) -> PeerResponse | Coroutine[Any, Any, PeerResponse]:

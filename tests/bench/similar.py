@@ -1,70 +1,109 @@
-"""How long a node takes to find similar pictures, and what that costs it.
+"""Times similarity search over a disk tier against an exact numpy scan, in CPU time.
 
-    python -m tests.bench.similar
+    python -m tests.bench.similar [COUNT ...]
 
-Fills a memory tier with made-up features, asks once, which reads them all, and then again. `longest stall` is the
-longest time for which the event loop did nothing else, and then for as long without any question: other programs take
-the processor, too.
+The entries are blends of random vectors. `similar_recall.py` measures recall on the embeddings of real models.
 """
 
 from __future__ import annotations
 
+import os
+
+os.environ["OMP_NUM_THREADS"] = "1"  # Spinning BLAS threads would inflate the baseline's CPU time.
+
 import argparse
 import asyncio
 import time
+from pathlib import Path
 from statistics import median
+from tempfile import TemporaryDirectory
 
 import numpy as np
+from edgecache.common.resources import tune_allocator
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.lookup.similarity_index import SimilarityIndex
+from edgecache.node.store.disk.disk_store import READS_MAX, DiskStore
+from edgecache.node.store.disk.executors import ThreadedExecutor
+from edgecache.node.store.disk.files import RealDirectory
 from edgecache.node.store.memory.memory_store import MemoryStore
 from edgecache.node.store.tiered_store import TieredStore
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.keys import EncoderIdentity, OpenKey
+from edgecache.protocol.keys import EncoderIdentity, OpenKey, digest_of
 
-SHAPES = {"one vector of 512": (100_000, 1, 512), "64 × 192": (50_000, 64, 192), "196 × 768": (5_000, 196, 768)}
-AGAIN = 20
+from tests.bench.similar_recall import K, Vectors, blend
 
-
-async def measured(count: int, tokens: int, dim: int) -> str:
-    """The cells of one row."""
-    encoder, numbers = EncoderIdentity.declared("bench", "1"), np.random.default_rng(1)
-    store = TieredStore(MemoryStore(16 << 30, LRU()))
-    made = payloads.encode(numbers.normal(size=(tokens, dim)).astype("f4"), OpenKey(bytes(32), encoder))
-    for number in range(count):
-        store.put(made.with_key(OpenKey(number.to_bytes(32, "big"), encoder)))
-    likeness, stalls = SimilarityIndex(store), [0.0]
-
-    async def tick() -> None:
-        while True:
-            before = time.perf_counter()
-            await asyncio.sleep(0.001)
-            stalls.append(time.perf_counter() - before - 0.001)
-
-    ticking = asyncio.ensure_future(tick())
-    times = []
-    for _ in range(1 + AGAIN):
-        started = time.perf_counter()
-        found = await likeness.search(made.key.packed, made.mean(), 10, wait_s=600)
-        times.append(time.perf_counter() - started)
-        assert (found.compared, found.unread) == (count, 0)
-    longest = max(stalls)
-    stalls[:] = [0.0]
-    await asyncio.sleep(sum(times))
-    ticking.cancel()
-    nbytes = next(iter(likeness._indexes.values())).vectors.nbytes
-    again_ms = 1000 * median(times[1:])
-    stall = f"{1000 * longest:.0f} ms, {1000 * max(stalls):.0f} ms"
-    return f"{count:,} | {times[0]:.1f} s | {again_ms:.0f} ms | {stall} | {nbytes / 1e6:.0f} MB"
+ENCODER = EncoderIdentity.declared("bench", "1")
+DIM, QUERIES = 768, 9
 
 
-async def main() -> None:
-    print("| features | how many | first question | later ones, median | longest stall, without | memory for means |")
-    print("|---|---|---|---|---|---|")
-    for name, shape in SHAPES.items():
-        print(f"| {name} | {await measured(*shape)} |", flush=True)
+def key(row: int) -> OpenKey:
+    return OpenKey(digest_of(b"%d" % row), ENCODER)
+
+
+async def fill(directory: Path, vectors: Vectors) -> TieredStore:
+    disk = DiskStore(
+        lambda: RealDirectory(directory), 4 << 30, threads=ThreadedExecutor(READS_MAX), entries_max=2 * len(vectors)
+    )
+    disk.start()
+    await disk.ready()
+    for row, vector in enumerate(vectors):
+        payload = payloads.encode(vector[None], key(row), codec=payloads.Codec.FLOAT16)
+        assert disk.put(payload.key.packed, payload.data)
+        if row % 4096 == 0:
+            await disk.flush()
+    await disk.flush()
+    return TieredStore(MemoryStore(256 << 20, LRU()), disk=disk)
+
+
+async def time_search(index: SimilarityIndex, query: Vectors) -> tuple[float, float, set[bytes]]:
+    """Return a search's CPU time, its longest turn of the event loop and its matches."""
+    started, stall_s = time.process_time(), 0.0
+    search = asyncio.ensure_future(index.search(key(-1).packed, query, K, wait_s=3600))
+    while not search.done():
+        turn = time.thread_time()
+        await asyncio.sleep(0)
+        stall_s = max(stall_s, time.thread_time() - turn)
+    assert not search.result().unread
+    return time.process_time() - started, stall_s, {digest for digest, _ in search.result().found}
+
+
+async def measure(directory: Path, count: int) -> None:
+    rng = np.random.default_rng(1)
+    sources, far = np.split(rng.standard_normal((180 + QUERIES, DIM), np.float32), [180])
+    vectors = blend(sources, count, rng)
+    store = await fill(directory, vectors)
+    index = SimilarityIndex(store)
+    build_s, longest_s, _ = await time_search(index, far[0])
+    for kind, queries in {"near": blend(sources, QUERIES, rng), "far": far}.items():
+        searches, scans, hits = [], [], 0
+        for query in queries:
+            search_s, stall_s, found = await time_search(index, query)
+            started = time.process_time()
+            best = np.argpartition(-(vectors @ query), K)[:K]
+            scans.append(time.process_time() - started)
+            searches.append(search_s)
+            hits += sum(key(row).digest in found for row in best)
+            longest_s = max(longest_s, stall_s)
+        ours, exact = 1000 * median(searches), 1000 * median(scans)
+        print(
+            f"| {count:,} | {index.nbytes / 2**20:.0f} MiB | {build_s:.1f} s | {kind} | {ours:.0f} ms | {exact:.0f} ms "
+            f"| {exact / ours:.2f}× | {hits / K / QUERIES:.2f} | {1000 * longest_s:.0f} ms |"
+        )
+    await index.close()
+    await store.close()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.similar", description=__doc__)
+    parser.add_argument("counts", nargs="*", type=int, default=[10_000, 100_000])
+    counts = parser.parse_args().counts
+    tune_allocator()
+    print("| Entries | Index | Build | Queries | Search | Exact scan | Speedup | Recall@10 | Longest stall |")
+    print("|---" * 9 + "|")
+    for count in counts:
+        with TemporaryDirectory() as directory:
+            asyncio.run(measure(Path(directory), count))
 
 
 if __name__ == "__main__":
-    argparse.ArgumentParser(prog="python -m tests.bench.similar", description=__doc__).parse_args()
-    asyncio.run(main())
+    main()

@@ -10,7 +10,7 @@ from edgecache.node.lookup.results import LookupScope
 from edgecache.node.lookup.similarity_index import INDEXING_WAIT_S, SimilarityResult
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, OpenKey
-from edgecache.protocol.messages import ABORT, SIMILARITY
+from edgecache.protocol.messages import ABORT, POOLING, SIMILARITY
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -62,3 +62,16 @@ async def test_old_or_hung_members_are_skipped_with_little_delay() -> None:
         assert asyncio.get_running_loop().time() - started <= MEMBER_TIMEOUT_S + 0.01
         assert (names, answer.queried, answer.responded) == ([2], 3, 1)
         cluster.network.thaw("n1")
+
+
+@in_virtual_time
+async def test_members_that_only_compare_means_are_left_out_of_a_pooled_search() -> None:
+    async with Cluster(2, copies=1, encoder=lambda index: None, abilities=SIMILARITY | POOLING) as cluster:
+        cluster._abilities = SIMILARITY
+        await cluster.join()
+        await cluster.wait_until(cluster.membership_converged)
+        for at, node in enumerate(cluster.nodes):
+            node.store.put(payloads.encode(np.eye(2, dtype=np.float32), OpenKey(bytes([at]) * 32, MINE)))
+        lookup = cluster.nodes[0].lookup
+        result = await lookup.find_similar(payload(0), 10, scope=LookupScope.ANY, wait_s=10, pooling="model")
+        assert (result.found, result.queried, result.responded) == ([(b"\1" * 32, 1.0)], 2, 1)

@@ -50,13 +50,16 @@ LOADS: dict[str, tuple[str, Callable[[], bytes], int]] = {
     "truncated tensor": (PUT, lambda: npy(10_000)[:-9], 422),
     "data URL": (EMBED, lambda: data_url(base64.b64encode(bytes(30 * MIB))), 200),
     "data URL with spaces": (EMBED, lambda: data_url(b"AA " * 12 * MIB), 200),
-    "percent-encoded data URL": (EMBED, lambda: data_url(b"%00" * 12 * MIB, b"data:,"), 400),
+    "percent-encoded data URL": (EMBED, lambda: data_url(b"%00" * 12 * MIB, b"data:,"), 200),
     "wide characters": (EMBED, lambda: data_url(b"A" * 40 * MIB + "😀".encode()), 413),
     "nested lists": (EMBED, lambda: b'{"input": [%b[]]}' % (b"[]," * 12 * MIB), 413),
+    "batch from disk": (BATCH, lambda: json.dumps({"digests": STORED[::8]}).encode(), 200),
+    "oversized batch from disk": (BATCH, lambda: json.dumps({"digests": STORED}).encode(), 413),
     "oversized batch request": (BATCH, lambda: bytes(PHOTO_BYTES), 413),
     "oversized invalidation": (INVALIDATE, lambda: bytes(PHOTO_BYTES), 413),
     "invalidation": (INVALIDATE, lambda: json.dumps({"digests": ["f" * 64]}).encode().ljust(256 * 1024), 200),
 }
+QUICK_LOADS = [load for load in LOADS if load not in ("percent-encoded data URL", "exact transposed tensor")]
 
 
 @pytest.fixture(scope="module")
@@ -79,11 +82,7 @@ def send_at_once(node: RunningNode, route: str, body: bytes, clients: int, label
     method, path = route.split()
 
     def send(number: int) -> int:
-        parts: Any = (
-            [body, f"{label} {clients} {number}".encode()]
-            if route.startswith(ENCODE + "?") or route == ENCODE
-            else [body]
-        )
+        parts: Any = [body, f"{label} {clients} {number}".encode()] if route.partition("?")[0] == ENCODE else [body]
         headers = {} if "chunked" in label else {"Content_Length": str(sum(map(len, parts)))}
         return node.request(method, path.format(digest=f"{number:064x}"), parts, **headers).status
 
@@ -99,8 +98,10 @@ def send_at_once(node: RunningNode, route: str, body: bytes, clients: int, label
     return statuses
 
 
-@pytest.mark.parametrize("clients", [3, pytest.param(24, marks=pytest.mark.soak)])
-@pytest.mark.parametrize("load", LOADS)
+@pytest.mark.parametrize(
+    ("load", "clients"),
+    [*((load, 3) for load in QUICK_LOADS), *(pytest.param(load, 24, marks=pytest.mark.soak) for load in LOADS)],
+)
 def test_large_requests_stay_within_the_cap(capped: RunningNode, load: str, clients: int) -> None:
     route, make_body, status = LOADS[load]
     assert send_at_once(capped, route, make_body(), clients, load) - {429} == {status}

@@ -18,7 +18,7 @@ from edgecache.client.transports.http import HttpResponse
 from edgecache.node.lookup import similarity_index as module
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import InvalidValue
-from edgecache.protocol.keys import FeatureKey, OpenKey, digest_of, format_digest
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, OpenKey, digest_of, format_digest
 from edgecache.protocol.messages import SimilarResult
 from edgecache.protocol.texts import wrap_text
 
@@ -126,7 +126,7 @@ async def ask_all(client: Client) -> set[str]:
 
 async def test_response_counts_participating_members(run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     async def alike(
-        node: str, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float
+        node: str, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float, pooling: str
     ) -> SimilarResult | None:
         assert np.allclose(mean, features("cat").mean(axis=0))
         return SimilarResult(b"9" * 32 + digest("kitten"), [0.999, 0.95], 7, 1) if node == "b" else None
@@ -144,9 +144,10 @@ async def test_response_counts_participating_members(run: Run, node: FakeNode, m
 
 
 async def test_index_is_bounded_and_reports_skipped_entries(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "VECTORS_SHARE", 2 * 8 * 4 / (1 << 20))
+    monkeypatch.setattr(module, "MEMORY_SHARE", 150 / (1 << 20))
     told = await ask(client)
     assert (told["compared"], told["unread"]) == (2, 2)
+    assert "increase --memory" in told["warning"]
 
 
 @pytest.mark.parametrize("k", ["0", "1001", "x", "-1"])
@@ -242,3 +243,45 @@ def test_older_node_without_similarity_search_is_reported() -> None:
     )
     with pytest.raises(Refused, match="runs an older release"):
         responses.parse_similar(answer)
+
+
+async def test_client_logs_every_partial_result(
+    node: FakeNode, connect: Connect, caplog: pytest.LogCaptureFixture
+) -> None:
+    cache = await connect(node)
+    assert not (await cache.similar(digest("cat"))).warning
+    node.peers.entries = {"silent": {}}
+    for _ in range(2):
+        assert "0 of 1 other members" in (await cache.similar(digest("cat"))).warning
+    assert caplog.text.count("may be incomplete") == 2
+
+
+async def test_names_include_identical_copies_but_not_the_query_file(run: Run, tmp_path: Path) -> None:
+    for name, content in {"query": "cat", "copy": "cat", "kitten": "kitten"}.items():
+        (tmp_path / f"{name}.jpg").write_text(content)
+    _, output, _ = await run("similar", tmp_path / "query.jpg", "-k", "2", "--names", tmp_path)
+    rows = [line.split()[::2] for line in output.splitlines()]
+    assert rows == [["1.00", f"{tmp_path}/copy.jpg"], ["0.95", f"{tmp_path}/kitten.jpg"]]
+    assert "query.jpg" not in output
+
+
+@pytest.mark.parametrize(("pooling", "best"), [(None, "kitten"), ("model", "kitten"), ("mean", "dog")])
+async def test_presets_compare_the_pooled_output_by_default(
+    node: FakeNode, connect: Connect, run: Run, pooling: Any, best: str
+) -> None:
+    preset = EncoderIdentity("dinov2-small", "1", b"p" * 32)
+    for name, tokens in {"cat": [[1, 0], [0, 9]], "kitten": [[1, 0], [9, 0]], "dog": [[0, 1], [0, 9]]}.items():
+        entry = payloads.encode(np.array(tokens, np.float32), OpenKey(digest(name), preset))
+        node.versions.registry.register_payload(entry)
+        node.store.put(entry)
+    cache = await connect(node, encoder=preset.name)
+    for among in (None, [digest(name) for name in NAMES]):
+        assert (await cache.similar(digest("cat"), among=among, pooling=pooling))[0].digest == digest(best).hex()
+    flags = ["--encoder", preset.name, *(["--pooling", pooling] if pooling else [])]
+    assert digest(best).hex() in (await run("similar", digest("cat").hex(), "-k", "1", *flags))[1]
+
+
+@pytest.mark.parametrize(("pooling", "message"), [("max", "expected mean or model"), ("model", "do not include")])
+async def test_unavailable_pooling_is_rejected(client: Client, pooling: str, message: str) -> None:
+    response = await client.get(f"/v1/features/{digest('cat').hex()}/similar", params={"pooling": pooling})
+    assert (response.status, message in await response.text()) == (400, True)

@@ -170,7 +170,15 @@ def test_openapi_has_no_dangling_references() -> None:
     described = document()
     references = set(re.findall(r"'\$ref': '#/components/(\w+)/(\w+)'", str(described)))
     assert references <= {(kind, name) for kind, parts in described["components"].items() for name in parts}
-    assert set(described["components"]["parameters"]) == {"digest", "namespace", "prefer", "fill", "k", *PUT_PARAMETERS}
+    assert set(described["components"]["parameters"]) == {
+        "digest",
+        "namespace",
+        "prefer",
+        "fill",
+        "k",
+        "pooling",
+        *PUT_PARAMETERS,
+    }
     operations = [
         operation
         for item in described["paths"].values()

@@ -1,38 +1,55 @@
-"""Tests for nearest-neighbor search."""
+"""Tests for the vector table and its sign codes."""
 
 from __future__ import annotations
-
-import random
 
 import numpy as np
 import pytest
 from edgecache.node.lookup import vectors as module
 from edgecache.node.lookup.vectors import VectorTable, normalize
 
-
-def test_nearest_matches_a_naive_search(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "BLOCK_ROWS", 4)
-    rng, numbers = random.Random(7), np.random.default_rng(7)
-    vectors, plain = VectorTable(8), {}
-    for _ in range(500):
-        key = bytes([rng.randrange(40)])
-        if rng.random() < 0.4:
-            vectors.discard(key)
-            plain.pop(key, None)
-        else:
-            plain[key] = numbers.normal(size=8).astype(np.float32)
-            vectors.put(key, plain[key])
-        vectors.check()
-        wanted = numbers.normal(size=8).astype(np.float32)
-        cosines = {key: float(normalize(vector) @ normalize(wanted)) for key, vector in plain.items()}
-        expected = sorted(cosines, key=lambda key: -cosines[key])[:5]
-        found = vectors.nearest(wanted, 5)
-        assert [key for key, _ in found] == expected
-        assert [cosine for _, cosine in found] == pytest.approx([cosines[key] for key in expected], abs=1e-6)
+from tests.bench.similar_recall import build_table, finish, measure_recall
 
 
-def test_zero_vector_has_zero_similarity() -> None:
-    vectors = VectorTable(2)
-    assert vectors.nearest(np.ones(2, np.float32), 3) == []
-    vectors.put(b"zeros", np.zeros(2, np.float32))
-    assert vectors.nearest(np.ones(2, np.float32), 3) == [(b"zeros", 0.0)]
+@pytest.mark.parametrize("exact_bytes", [0, 500, 1 << 20])
+def test_table_matches_a_dict(monkeypatch: pytest.MonkeyPatch, exact_bytes: int) -> None:
+    monkeypatch.setattr(module, "BLOCK_ROWS_MAX", 8)
+    monkeypatch.setattr(module, "_TAGS", 4)  # Forces collisions.
+    rng = np.random.default_rng(7)
+    table, model = VectorTable(8, exact_bytes), {}
+    for _ in range(200):
+        digest = int(rng.integers(40)).to_bytes(32, "little")
+        vector, query = normalize(rng.standard_normal((2, 8), np.float32))
+        finish(table.discard({digest}))
+        model.pop(digest, None)
+        if rng.random() < 0.6:
+            model[digest] = vector
+            assert table.add([digest], vector[None], 1 << 20) == 1
+        expected = {digest: float(vector @ query) for digest, vector in model.items()}
+        assert len(table) == len(model)
+        assert finish(table.shortlist(query, 40)) == pytest.approx(expected, abs=1e-6 if table.is_exact else 0.15)
+
+
+@pytest.mark.parametrize("dim", [3, 192, 768, 2048])
+def test_recall_survives_a_shared_offset_and_outlier_channels(dim: int) -> None:
+    rng = np.random.default_rng(dim)
+    vectors = rng.standard_normal((5010, 48), np.float32) @ rng.standard_normal((48, dim), np.float32) + 50
+    vectors[:, 0] *= 10
+    queries, vectors = np.split(normalize(vectors), [10])
+    table = build_table(vectors)
+    assert measure_recall(table, vectors, queries)[0] >= 0.95
+
+
+def test_numpy_1_gives_the_same_shortlist(monkeypatch: pytest.MonkeyPatch) -> None:
+    vectors = normalize(np.random.default_rng(0).standard_normal((500, 64), np.float32))
+    table = build_table(vectors)
+    expected = finish(table.shortlist(vectors[0], 3))
+    monkeypatch.delattr(np, "bitwise_count", raising=False)
+    assert finish(table.shortlist(vectors[0], 3)) == expected
+
+
+@pytest.mark.parametrize("exact_bytes", [0, 1000])
+def test_zero_vector_has_zero_similarity(exact_bytes: int) -> None:
+    table, query = VectorTable(2, exact_bytes), np.array([1, 0], np.float32)
+    assert finish(table.shortlist(query, 3)) == {}
+    table.add([bytes(32)], normalize(np.zeros((1, 2), np.float32)), 1000)
+    assert finish(table.shortlist(query, 3)) == {bytes(32): 0.0}
