@@ -27,43 +27,58 @@ _COSINE_BY_DISTANCE = np.cos(np.linspace(0, np.pi, CODE_BITS + 1)).astype(np.flo
 _BITS_BY_BYTE = np.array([byte.bit_count() for byte in range(256)], np.uint8)
 
 
+class Query:
+    """A unit vector to search for, rotated once for all blocks."""
+
+    def __init__(self, vector: NDArray[np.float32]) -> None:
+        self.vector = vector
+        self.rotated = _rotate(vector[None])[0]
+
+
 class SignCodes:
     """The codes of up to `rows` vectors around the unit vector `axis`."""
 
     def __init__(self, rows: int, axis: NDArray[np.float32]) -> None:
         self._axis = axis
+        self._rotated_axis = _rotate(axis[None])[0]
         self._words = np.zeros((CODE_BITS // 64, rows), np.uint64)
         self._along, self._length, self._scale = np.zeros((3, rows), np.float32)
 
     def write(self, rows: NDArray[np.intp], vectors: NDArray[np.float32]) -> None:
         """Quantize `vectors` (count, dim) into `rows`."""
-        self._along[rows], residuals = self._split(vectors)
+        self._along[rows] = along = np.einsum("ij,j->i", vectors, self._axis)
+        residuals = _rotate(vectors - along[:, None] * self._axis)
         energy = np.einsum("ij,ij->i", residuals, residuals)
         self._words[:, rows] = _pack_signs(residuals).T
         self._length[rows] = np.sqrt(energy)
         self._scale[rows] = energy / np.maximum(np.abs(residuals).sum(axis=1), 1e-30)
 
-    def estimate(self, query: NDArray[np.float32]) -> NDArray[np.float32]:
-        """Return a rough cosine similarity of every row to the unit vector `query`."""
-        along, residual = self._split(query[None])
-        distances = _count_bits(self._words ^ _pack_signs(residual).T).sum(axis=0, dtype=np.uint16)
-        cosines: NDArray[np.float32] = (_COSINE_BY_DISTANCE * np.linalg.norm(residual)).take(distances)
+    def estimate(self, query: Query) -> NDArray[np.float32]:
+        """Return a rough cosine similarity of every row to `query`."""
+        along, residual = self._split_query(query)
+        distances = np.zeros(len(self._along), np.uint16)
+        signs = _pack_signs(residual[None])[0]
+        for first in range(0, len(signs), 3):  # The counts of three words fit in a byte, and the arrays stay in cache.
+            one, two, three = (_count_bits(self._words[at] ^ signs[at]) for at in range(first, first + 3))
+            distances += one + two + three
+        by_distance = _COSINE_BY_DISTANCE * np.linalg.norm(residual)
+        cosines: NDArray[np.float32] = by_distance.take(distances, mode="wrap")
         cosines *= self._length
         cosines += along * self._along
         return cosines
 
-    def refine(self, query: NDArray[np.float32], rows: NDArray[np.intp]) -> NDArray[np.float32]:
+    def refine(self, query: Query, rows: NDArray[np.intp]) -> NDArray[np.float32]:
         """Return a second, slower estimate for `rows`, which does not quantize `query`."""
-        along, (residual,) = self._split(query[None])
+        along, residual = self._split_query(query)
         bits = np.unpackbits(np.ascontiguousarray(self._words[:, rows].T).view(np.uint8), axis=1)
-        products = 2 * np.einsum("ij,j->i", bits, residual) - residual.sum()
+        products = 2 * np.einsum("ij,j->i", bits.astype(np.float32), residual) - residual.sum()
         cosines: NDArray[np.float32] = along * self._along[rows] + products * self._scale[rows]
         return cosines
 
-    def _split(self, vectors: NDArray[np.float32]) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
-        """Return the components along the axis (count,) and the rotated residuals (count, CODE_BITS)."""
-        along = np.einsum("ij,j->i", vectors, self._axis)
-        return along, _rotate(vectors - along[:, None] * self._axis)
+    def _split_query(self, query: Query) -> tuple[float, NDArray[np.float32]]:
+        """Return the query's component along the axis and its rotated residual (CODE_BITS,)."""
+        along = float(query.vector @ self._axis)
+        return along, query.rotated - along * self._rotated_axis
 
 
 def _rotate(vectors: NDArray[np.float32]) -> NDArray[np.float32]:

@@ -43,7 +43,7 @@ INDEXING_WAIT_S = 10.0
 DEADLINE_FACTOR = 1.8
 # Work yields to the event loop at this interval. A thread would delay requests twice as much, because it holds the GIL.
 SLICE_S = 0.002
-BATCH_SIZE = 128
+BATCH_SIZE = 64
 # Changes are indexed in rounds, because each round takes a pass over the table. If indexing falls behind by
 # `PENDING_MAX` keys, the next query scans the store again.
 ROUND_SIZE, PENDING_MAX = 8192, 65_536

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from ...protocol.keys import DIGEST_BYTES
-from .sign_codes import CODE_BYTES, SignCodes
+from .sign_codes import CODE_BYTES, Query, SignCodes
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Generator, Mapping, Sequence
@@ -29,6 +29,7 @@ REFINE_FACTOR = 16
 SHORTLIST_MIN, SHORTLIST_MAX, WIDEN_FACTOR = 192, 4096, 4
 # A row's digest, tag and occupancy flag.
 _ROW_BYTES = DIGEST_BYTES + 4 + 1
+_REFINE_ROWS = 80  # Their unpacked codes stay below the size at which malloc maps fresh pages.
 _TAGS = 1 << 20
 
 
@@ -41,11 +42,11 @@ class _ExactVectors:
     def write(self, rows: NDArray[np.intp], vectors: NDArray[np.float32]) -> None:
         self._vectors[rows] = vectors
 
-    def estimate(self, query: NDArray[np.float32]) -> NDArray[np.float32]:
-        return dot_rows(self._vectors, query)
+    def estimate(self, query: Query) -> NDArray[np.float32]:
+        return dot_rows(self._vectors, query.vector)
 
-    def refine(self, query: NDArray[np.float32], rows: NDArray[np.intp]) -> NDArray[np.float32]:
-        return dot_rows(self._vectors[rows], query)
+    def refine(self, query: Query, rows: NDArray[np.intp]) -> NDArray[np.float32]:
+        return dot_rows(self._vectors[rows], query.vector)
 
 
 class _Block:
@@ -121,17 +122,19 @@ class VectorTable:
 
     def shortlist(self, query: NDArray[np.float32], count: int) -> Generator[None, None, dict[bytes, float]]:
         """Return digests and estimated cosines of the `count` rows nearest to the unit vector `query`, best first."""
-        rough = _TopRows(REFINE_FACTOR * count)
+        prepared, rough = Query(query), _TopRows(REFINE_FACTOR * count)
         for number, block in enumerate(self._blocks):
-            cosines = block.vectors.estimate(query)
+            cosines = block.vectors.estimate(prepared)
             rows = np.flatnonzero((cosines > rough.threshold) & ~block.is_free)
             rough.add(number * BLOCK_ROWS_MAX + rows, cosines[rows])
             yield
         rough.trim()
         numbers, rows = np.divmod(rough.rows, BLOCK_ROWS_MAX)
         for number, block in enumerate(self._blocks):
-            if len(selected := np.flatnonzero(numbers == number)):
-                rough.cosines[selected] = block.vectors.refine(query, rows[selected])
+            in_block = np.flatnonzero(numbers == number)
+            for start in range(0, len(in_block), _REFINE_ROWS):
+                selected = in_block[start : start + _REFINE_ROWS]
+                rough.cosines[selected] = block.vectors.refine(prepared, rows[selected])
                 yield
         best = np.argsort(-rough.cosines)[:count]
         return {self._blocks[numbers[at]].digests[rows[at]].tobytes(): float(rough.cosines[at]) for at in best}
@@ -189,7 +192,7 @@ def dot_rows(vectors: NDArray[np.float32], query: NDArray[np.float32]) -> NDArra
 
 def normalize(vectors: NDArray[np.float32]) -> NDArray[np.float32]:
     """Scale `vectors` (..., dim) to unit length. A zero vector stays zero, so its similarity to everything is 0."""
-    wide = vectors.astype(np.float64)
-    lengths = np.sqrt(np.einsum("...i,...i->...", wide, wide))[..., None]
-    wide /= np.where(lengths > 0, lengths, 1)
-    return wide.astype(np.float32)
+    lengths = np.sqrt(np.einsum("...i,...i->...", vectors, vectors, dtype=np.float64))[..., None]
+    scaled = np.empty(vectors.shape, np.float32)
+    np.divide(vectors, np.where(lengths > 0, lengths, 1), out=scaled)
+    return scaled
