@@ -42,6 +42,7 @@ _LAZY = {
     "Refused": "client.errors",
     "Source": "protocol.features",
     "SyncClient": "client.sync",
+    "cache_info": "client.integrations.cached",
     "cached": "client.integrations.cached",
     "vision_cache": "client.integrations.vision_cache",
 }

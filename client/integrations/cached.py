@@ -1,66 +1,112 @@
-"""`cached(model)`: makes a vision-language model run its vision tower only on cache misses.
-
-In transformers, both `forward` and `generate` compute image features through the inner model's `get_image_features`.
-`cached_vision_tower.py` wraps only that method. `chat_handler.py` does the equivalent for llama-cpp-python.
-"""
+"""`cached` and `cache_info`, which dispatch on the kind of model without importing its framework."""
 
 from __future__ import annotations
 
-import logging
+import functools
 import sys
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, Unpack, overload
 
 from ...protocol.errors import InvalidValue
+from ..client import Client
+from .model_cache import ModelCache
 
 if TYPE_CHECKING:
     from ..sync import SyncClient
+    from .statistics import CacheInfo
 
-_log = logging.getLogger(__name__)
 _Model = TypeVar("_Model")
+_OMITTED: Final = object()
 
 
-def cached(model: _Model, *, client: SyncClient | None = None, exact: bool = True) -> _Model:
-    """Patch `model` in place to cache its image features, and return it.
+class _Options(TypedDict, total=False):
+    client: SyncClient | None
+    exact: bool
+    name: str | None
+    version: str | int | None
+    batched: bool
 
-    If no node is reachable, the model works as before.
+
+@overload
+def cached(model: _Model, **options: Unpack[_Options]) -> _Model: ...
+@overload
+def cached(**options: Unpack[_Options]) -> Callable[[_Model], _Model]: ...
+def cached(
+    model: Any = _OMITTED,
+    *,
+    client: SyncClient | None = None,
+    exact: bool = True,
+    name: str | None = None,
+    version: str | int | None = None,
+    batched: bool = False,
+) -> Any:
+    """Cache the results of a model or function. If no node is reachable, it works as before.
+
+    A model is patched in place and returned. A function is wrapped. Without `model`, this returns a decorator.
 
     Args:
-        model: A transformers model, or a llama-cpp-python chat handler that has not been used yet.
+        model: A torch module, a transformers pipeline, an unused llama-cpp-python chat handler or a function.
         client: The client to use. By default, the node is located as by `SyncClient()`.
-        exact: Store features losslessly, so that the model's output is unchanged. If False, they are quantized to 8
-            bits and take half the space.
+        exact: Store results losslessly. If False, floats are quantized to 8 bits.
+        name: The name of the model behind a function.
+        version: The version of the model behind a function. Change it whenever the function's results change.
+        batched: Whether the function takes a batch of independent samples.
 
     Raises:
-        InvalidValue: If `model` is neither of the above.
+        InvalidValue: If `model` is none of the above, or the options do not apply to it.
     """
-    if any(cls.__module__.startswith("llama_cpp.") for cls in type(model).__mro__):
+    if model is _OMITTED:
+        return functools.partial(cached, client=client, exact=exact, name=name, version=version, batched=batched)
+    if isinstance(client, Client | str):
+        raise InvalidValue(f"client of type {type(client).__name__}: expected a SyncClient")
+    target, label = _unwrap(model), f"model of type {type(model).__name__}"
+    if not _is_module(target) and not _comes_from(model, "llama_cpp."):
+        if not callable(model):
+            raise InvalidValue(f"{label}: expected a torch module, a pipeline, a llama.cpp chat handler or a function")
+        from .functions import cache_function
+
+        return cache_function(model, ModelCache(client, exact=exact), name=name, version=version, batched=batched)
+    if name is not None or version is not None or batched:
+        raise InvalidValue(f"{label}: it is identified by its weights; name, version and batched are for functions")
+    if _is_module(target):
+        from .modules import cache_module
+
+        cache_module(target, ModelCache(client, exact=exact))
+    else:
         from .chat_handler import patch_handler
-        from .model_cache import ModelCache
 
-        handler = getattr(model, "chat_handler", model)  # Also accept a `Llama` instance.
-        patch_handler(handler, ModelCache(client, exact=exact))
-        return model
-    transformers = sys.modules.get("transformers")  # Already imported if this is a transformers model.
-    if transformers is None or not isinstance(getattr(model, "config", None), transformers.PreTrainedConfig):
-        expected = "a vision-language model of transformers, or a chat handler of llama-cpp-python"
-        raise InvalidValue(f"model of type {type(model).__name__}: expected {expected}")
-    from .cached_vision_tower import CachedVisionTower
-    from .inputs import SPLITTERS
-    from .model_cache import ModelCache
-
-    outer: Any = model.get_base_model() if hasattr(model, "get_base_model") else model  # Unwrap any adapters.
-    inner = outer.base_model
-    if inner.config.model_type not in SPLITTERS or not type(inner).__module__.startswith("transformers.models."):
-        _log.warning(
-            "%s runs its vision tower for every image; supported model types: %s",
-            type(inner).__name__,
-            ", ".join(SPLITTERS),
-        )
-        return model
-    current = inner.get_image_features
-    original = current.make if isinstance(current, CachedVisionTower) else current
-    inner.get_image_features = CachedVisionTower(original, ModelCache(client, exact=exact))
-    if outer is not inner:
-        # Leave the outer method uncached: only users call it, and they may need all of the tower's outputs.
-        outer.get_image_features = original
+        patch_handler(target, ModelCache(client, exact=exact))
     return model
+
+
+def cache_info(model: object) -> CacheInfo:
+    """Return the hits, misses, time saved and bypass reasons of a cached model or function in this process.
+
+    Raises:
+        InvalidValue: If `model` did not come from `cached` or `vision_cache`.
+    """
+    target = _unwrap(model)
+    cache = getattr(target, "_edgecache", None)
+    if _is_module(target):
+        from .modules import find_cached_methods
+
+        cache = next((method.cache for method in find_cached_methods(target)), cache)
+    if not isinstance(cache, ModelCache):
+        raise InvalidValue(f"model of type {type(model).__name__}: it is not cached; pass it to edgecache.cached first")
+    return cache.statistics.snapshot()
+
+
+def _unwrap(model: Any) -> Any:
+    """Return the model of a pipeline, the chat handler of a `Llama`, or else `model` itself."""
+    if _comes_from(model, "transformers.pipelines."):
+        return model.model
+    return getattr(model, "chat_handler", model) if _comes_from(model, "llama_cpp.") else model
+
+
+def _is_module(model: object) -> bool:
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(model, torch.nn.Module)
+
+
+def _comes_from(model: object, prefix: str) -> bool:
+    return any(cls.__module__.startswith(prefix) for cls in type(model).__mro__)

@@ -1,89 +1,120 @@
-"""Splits the output of `get_image_features` into one tensor per image, and reassembles it.
+"""Splits the result of a batch into the results of its samples, and joins them again.
 
-The output is a tensor or a list depending on the model and the transformers release, so its layout is stored as
-metadata. Features from additional layers (deepstack) are concatenated into the same tensor.
+A layout says where the samples lie. It is made of plain lists, so that it can be cached:
+
+    ["axis", axis, length, weight]   a tensor in which a sample of that weight has that length
+    ["items"]                        a list or tuple with one tensor per sample, or per group of samples
+    ["fields", layouts]              a container whose children each hold all samples
+    ["none"]                         None
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, TypeAlias
 
 import torch
-from transformers.modeling_outputs import BaseModelOutputWithPooling
+from torch import Tensor
 
-if TYPE_CHECKING:
-    from torch import Tensor
+from .containers import take_apart
+from .inputs import Batch
 
-
-class OutputLayout(NamedTuple):
-    """The container types in which a model returns its image features."""
-
-    container: str
-    """The container of the main features: `tensor`, `list` or `tuple`."""
-    levels: int = 0
-    """The number of deepstack layers."""
-    level_container: str = "list"
-    """The container of each deepstack layer's features."""
-
-    @classmethod
-    def parse(cls, text: object) -> OutputLayout | None:
-        """Parse the string form of a layout. Return None if it is malformed."""
-        match str(text).split():
-            case [("tensor" | "list" | "tuple") as container, levels, ("tensor" | "list" | "tuple") as level]:
-                return cls(container, int(levels), level) if levels.isdecimal() else None
-        return None
-
-    def __str__(self) -> str:
-        return f"{self.container} {self.levels} {self.level_container}"
+Layout: TypeAlias = list[Any]
 
 
-@dataclass
-class ImageFeatures(BaseModelOutputWithPooling):
-    """A `get_image_features` output that all supported models accept."""
-
-    # This must be a dataclass field, because accelerate moves only fields between devices.
-    deepstack_features: Any = None
+class LayoutMismatch(Exception):
+    """The samples do not lie where they were expected, so the batch must be treated as a whole."""
 
 
-def split_output(output: Any) -> tuple[list[Tensor], OutputLayout]:
-    """Return each image's features, with shape (tokens, width), and the layout needed to reassemble `output`."""
-    images, levels = output.pooler_output, getattr(output, "deepstack_features", None) or []
-    layout = OutputLayout(_container_name(images), len(levels), _container_name(levels[0]) if levels else "list")
-    sizes = [len(tokens) for tokens in images]
-    split_levels = [torch.split(level, sizes) if isinstance(level, torch.Tensor) else level for level in levels]
-    return [
-        torch.cat(tensors, -1) if split_levels else tensors[0] for tensors in zip(images, *split_levels, strict=True)
-    ], layout
+def infer_layout(whole: Any, last: Any, batch: Batch) -> Layout:
+    """Return the layout in which `last`, the result of the last sample alone, occurs in the result of `batch`."""
+    if whole is None and last is None:
+        return ["none"]
+    candidates: list[Layout] = [["items"]]
+    if isinstance(last, Tensor):
+        candidates = [["axis", axis, length, batch.weights[-1]] for axis, length in enumerate(last.shape)]
+    for layout in candidates:
+        try:
+            if is_close(split_result(whole, layout, batch)[-1], last):
+                return layout
+        except LayoutMismatch:
+            continue
+    return ["fields", [infer_layout(a, b, batch) for a, b in _zip_children([whole, last])[1]]]
 
 
-def assemble_output(features: Sequence[Tensor], groups: Sequence[int], layout: OutputLayout) -> ImageFeatures:
-    """Rebuild the model's output from per-image `features`. `groups` gives the number of items per list entry."""
-    width = features[0].shape[-1] // (layout.levels + 1)
-    first, *levels = zip(*(torch.split(tokens, width, -1) for tokens in features), strict=True)
-    images = (
-        torch.stack(first) if layout.container == "tensor" else _concatenate_groups(first, groups, layout.container)
-    )
-    deepstack = [
-        torch.cat(level)
-        if layout.level_container == "tensor"
-        else _concatenate_groups(level, groups, layout.level_container)
-        for level in levels
-    ]
-    return ImageFeatures(pooler_output=images, deepstack_features=deepstack or None)
+def split_result(result: Any, layout: Layout, batch: Batch) -> list[Any]:
+    """Return the result of each sample in `batch`. Raises `LayoutMismatch` if `result` has another layout."""
+    count = len(batch.samples)
+    match layout:
+        case ["none"] if result is None:
+            return [None] * count
+        case ["axis", axis, length, unit] if isinstance(result, Tensor) and axis < result.ndim and length:
+            lengths = [weight * length // unit for weight in batch.weights]
+            # With unequal masks or sizes, a matching total does not show where each sample ends.
+            if sum(lengths) == result.shape[axis] and (length == 1 or unit > 1 or _have_same_metadata(batch)):
+                return list(torch.split(result, lengths, axis))
+        case ["items"] if type(result) in (list, tuple) and all(isinstance(item, Tensor) for item in result):
+            if batch.groups is None and len(result) == count:
+                return [type(result)([item]) for item in result]
+            if batch.groups is not None and len(result) == len(batch.groups) and all(item.ndim for item in result):
+                length = sum(map(len, result)) // count
+                if length and [len(item) for item in result] == [length * size for size in batch.groups]:
+                    return [type(result)([piece]) for item in result if len(item) for piece in item.split(length)]
+        case ["fields", layouts] if (parts := take_apart(result)) and len(parts[1]) == len(layouts):
+            columns = [split_result(child, inner, batch) for child, inner in zip(parts[1], layouts, strict=True)]
+            return [parts[0].build([column[index] for column in columns]) for index in range(count)]
+    raise LayoutMismatch
 
 
-def _concatenate_groups(pieces: Sequence[Tensor], groups: Sequence[int], container: str) -> Any:
-    """Concatenate consecutive `pieces` into groups of the given sizes, and return them as a list or tuple."""
-    entries = [
-        pieces[start] if end == start + 1 else torch.cat([pieces[0][:0], *pieces[start:end]])
-        for start, end in pairwise(accumulate(groups, initial=0))
-    ]
-    return tuple(entries) if container == "tuple" else entries
+def join_results(results: Sequence[Any], layout: Layout, batch: Batch) -> Any:
+    """Return the result of `batch` from those of its samples. Raises `LayoutMismatch` if they do not fit together."""
+    match layout:
+        case ["none"] if all(result is None for result in results):
+            return None
+        case ["axis", axis, _, _] if all(isinstance(result, Tensor) for result in results):
+            if len({(result.dtype, result.shape[:axis], result.shape[axis + 1 :]) for result in results}) == 1:
+                return torch.cat(list(results), axis)
+        case ["items"]:
+            container, columns = _zip_children(results)
+            if len(columns) == 1:
+                items = columns[0]
+                if batch.groups is None:
+                    return container.build([item.clone() for item in items])  # Repeated samples must not share memory.
+                bounds = pairwise(accumulate(batch.groups, initial=0))
+                return container.build([torch.cat([items[0][:0], *items[start:end]]) for start, end in bounds])
+        case ["fields", layouts]:
+            container, columns = _zip_children(results)
+            if len(columns) == len(layouts):
+                return container.build([join_results(*pair, batch) for pair in zip(columns, layouts, strict=True)])
+    raise LayoutMismatch
 
 
-def _container_name(value: object) -> str:
-    """Return `tensor`, `tuple` or `list` according to the type of `value`."""
-    return "tensor" if isinstance(value, torch.Tensor) else "tuple" if isinstance(value, tuple) else "list"
+def is_close(a: Any, b: Any) -> bool:
+    """Return whether two results differ by no more than the rounding that a different batch size causes."""
+    if isinstance(a, Tensor) and isinstance(b, Tensor):
+        if (a.shape, a.dtype) != (b.shape, b.dtype):
+            return False
+        if not a.is_floating_point():
+            return torch.equal(a, b)
+        tolerance = max(1e-4, 4 * torch.finfo(a.dtype).eps)
+        a, b = a.cpu().double(), b.cpu().double()
+        return bool(torch.dist(a, b) <= tolerance * torch.linalg.vector_norm(b) < torch.inf)
+    try:
+        return (a is None and b is None) or all(is_close(*pair) for pair in _zip_children([a, b])[1])
+    except LayoutMismatch:
+        return False
+
+
+def _zip_children(values: Sequence[Any]) -> tuple[Any, list[tuple[Any, ...]]]:
+    """Return the common structure of some containers, and their corresponding children."""
+    parts = [part for value in values if (part := take_apart(value))]
+    if len(parts) != len(values) or any((own, len(items)) != (parts[0][0], len(parts[0][1])) for own, items in parts):
+        raise LayoutMismatch
+    return parts[0][0], list(zip(*(children for _, children in parts), strict=True))
+
+
+def _have_same_metadata(batch: Batch) -> bool:
+    first = batch.samples[0]
+    names = [name for name in batch.axes if not first[name].is_floating_point()]
+    return all(torch.equal(sample[name], first[name]) for sample in batch.samples for name in names)

@@ -20,6 +20,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from tests.client.integrations.layer_calls import layer_calls
 from tests.system.nodes import Nodes
 
 from . import chat_llama
@@ -43,20 +44,12 @@ def talk(name: str, asked: list[tuple[str | None, str]], edge: int, url: str | N
     import edgecache
     import torch
     from PIL import Image
-    from torch.nn.modules.module import register_module_forward_hook
     from transformers import AutoModelForImageTextToText, AutoProcessor
 
     processor = AutoProcessor.from_pretrained(name)
     model = AutoModelForImageTextToText.from_pretrained(name, dtype=torch.float32).eval()
     if url is not None:
         edgecache.cached(model, client=edgecache.SyncClient(url))
-    crops: list[int] = []
-
-    def count(module: Any, _: Any, output: Any) -> None:
-        if module is model.base_model.vision_model:
-            crops.append(len(output.last_hidden_state))
-
-    register_module_forward_hook(count)  # a hook of the tower's own could change features, so they would not be kept
     conversation: list[dict[str, Any]] = []
     photos: list[Any] = []
     turns = []
@@ -69,9 +62,9 @@ def talk(name: str, asked: list[tuple[str | None, str]], edge: int, url: str | N
         text = processor.apply_chat_template(conversation, add_generation_prompt=True)
         given = processor(text=text, images=photos, return_tensors="pt", size={"longest_edge": edge})
         each = given["pixel_values"].shape[1] // len(photos)
-        crops.clear()
         began, used = time.perf_counter(), time.process_time()
-        words = model.generate(**given, max_new_tokens=WORDS, do_sample=False)[0, given["input_ids"].shape[1] :]
+        with layer_calls(model.base_model.vision_model) as crops:
+            words = model.generate(**given, max_new_tokens=WORDS, do_sample=False)[0, given["input_ids"].shape[1] :]
         took, used = time.perf_counter() - began, time.process_time() - used
         answer = processor.decode(words, skip_special_tokens=True)
         conversation.append({"role": "assistant", "content": [{"type": "text", "text": answer}]})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 
@@ -10,8 +11,8 @@ import pytest
 import torch
 from edgecache import SyncClient
 from edgecache.client.transports import http as of_the_client
-from torch.nn.modules.module import register_module_forward_pre_hook
 
+from tests.client.integrations.layer_calls import layer_calls
 from tests.client.integrations.shelf import settled
 from tests.client.integrations.tiny_vlms import Picture, asked, tiny
 from tests.system.nodes import Nodes
@@ -21,20 +22,16 @@ def last_word(url: str) -> tuple[list[float], int]:
     """What a model says of two pictures, and how often its tower ran for that."""
     model = tiny("qwen3_vl")
     question = asked(model, [Picture(1), Picture(2)])
-    runs = []
-    tower = model.model.visual
-    register_module_forward_pre_hook(lambda module, _: runs.append(1) if module is tower else None)
-    with SyncClient(url) as client, torch.no_grad():
+    with SyncClient(url) as client, torch.no_grad(), layer_calls(model.model.visual) as runs:
         edgecache.cached(model, client=client)
         logits = model(**question).logits[0, -1].tolist()
-        settled()
     return logits, len(runs)
 
 
 def test_the_second_device_encodes_nothing_that_the_first_has_seen(nodes: Nodes) -> None:
     one, two = nodes.start_cluster(2, "--no-encoder")
     first, runs = last_word(one.url)
-    assert runs == 1
+    assert runs == 2  # The batch, and its last image alone to test for independence.
     assert last_word(two.url) == (first, 0)
 
 
@@ -59,14 +56,36 @@ def test_cached_model_finds_the_local_node(nodes: Nodes, monkeypatch, exact: boo
     monkeypatch.setattr(of_the_client, "DEFAULT_URL", nodes.start("--no-encoder", "--no-mdns").url)
     model = tiny("llava")
     question = asked(model, [Picture(1)])
-    runs = []
-    tower = model.model.vision_tower
-    register_module_forward_pre_hook(lambda module, _: runs.append(1) if module is tower else None)
     edgecache.cached(model, exact=exact)
-    with torch.no_grad():
+    with torch.no_grad(), layer_calls(model.model.vision_tower) as runs:
         first = model(**question).logits
         settled()
         second = model(**question).logits
     assert len(runs) == 1
     assert torch.equal(first, second) == exact
     assert torch.allclose(first, second, atol=0.5)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("family", ["smolvlm", "siglip", "timm"])
+def test_real_model_runs_no_vision_tower_on_a_second_node(nodes: Nodes, family: str) -> None:
+    if family == "timm":
+        pytest.importorskip("timm")
+    reports = []
+    for node in nodes.start_cluster(2, "--no-encoder", "--memory", "64MiB"):
+        command = [sys.executable, "-m", "tests.system.real_models", family, node.url]
+        reports.append(json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout))
+    first, second = reports
+    assert first["tower_runs"] > 0
+    assert second == {"tower_runs": 0, "logits": first["logits"], "bypasses": {}}
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_architecture_sweep_gives_identical_logits(nodes: Nodes) -> None:
+    from tests.bench.architectures import ARCHITECTURES, PER_CALL, PER_IMAGE, WRONG, sweep
+
+    outcomes = sweep(list(ARCHITECTURES), nodes.start("--no-encoder", "--no-mdns", "--memory", "256MiB").url)
+    assert not outcomes[WRONG]
+    assert len(outcomes[PER_IMAGE] + outcomes[PER_CALL]) >= 69

@@ -5,23 +5,26 @@ from __future__ import annotations
 import copy
 import io
 import logging
+import pickle
 import time
 
 import edgecache
 import pytest
 import torch
-from edgecache.client.integrations import model_cache
+import transformers
+from edgecache.client.integrations import model_cache, statistics
 from torch import nn
-from torch.nn.modules.module import register_module_forward_pre_hook
 
+from tests.client.integrations.layer_calls import layer_calls
 from tests.client.integrations.shelf import Shelf, settled
-from tests.client.integrations.tiny_vlms import MODELS, Picture, asked, prepared, tiny
+from tests.client.integrations.tiny_vlms import MODELS, WORDS, Picture, asked, prepared, tiny
 
 CAT, DOG, CAR = Picture(1), Picture(2, crops=5), Picture(3)
 
 
 @pytest.fixture(autouse=True)
-def one_thread():
+def deterministic(monkeypatch):
+    monkeypatch.setattr(statistics, "WINDOW", 1000)  # Tiny models may be faster than a lookup.
     torch.set_num_threads(1)
 
 
@@ -32,18 +35,14 @@ class Watched:
         self.model = model
         self.runs = 0
         self.tower = next(part for name, part in model.base_model.named_children() if name.startswith("vis"))
-        # Of all modules: a hook of the tower's own could change its features, so they would not be kept.
-        register_module_forward_pre_hook(self._ran)
-
-    def _ran(self, module, _) -> None:
-        self.runs += module is self.tower
 
     def answer(self, given, **options):
-        """The logits of each word, so that it shows if a bit of the features is another."""
-        said = self.model.generate(
-            **given, max_new_tokens=3, do_sample=False, output_logits=True, return_dict_in_generate=True, **options
-        )
-        settled()
+        """Return the logits of each generated token, which reveal any change in the features."""
+        with layer_calls(self.tower) as calls:
+            said = self.model.generate(
+                **given, max_new_tokens=2, do_sample=False, output_logits=True, return_dict_in_generate=True, **options
+            )
+        self.runs += len(calls)
         return torch.stack(said.logits)
 
     def answers(self, questions) -> tuple[list[torch.Tensor], int]:
@@ -60,16 +59,24 @@ def test_image_is_encoded_once_across_devices(kind) -> None:
     plain, shelf = tiny(kind), Shelf()
     # A chat's second turn has the first one's picture again; then two texts at once, with one picture and with two.
     questions = [asked(plain, *texts) for texts in ([[CAT]], [[CAT, DOG]], [[CAT, DOG]], [[DOG], [CAR, CAT]])]
-    if kind == "llava_onevision":  # alone, a picture is seen in more detail
-        questions[1:] = [asked(plain, [CAT, CAT]), asked(plain, [CAT, CAT]), asked(plain, [CAT])]
     expected, runs = Watched(plain).answers(questions)
     assert runs == 4
     answers, runs = Watched(edgecache.cached(tiny(kind), client=shelf)).answers(questions)
     assert same(answers, expected)
-    assert runs == (2 if kind == "llava_onevision" else 3)
-    answers, runs = Watched(edgecache.cached(tiny(kind), client=shelf)).answers(questions)
+    second = Watched(edgecache.cached(tiny(kind), client=shelf))
+    answers, runs = second.answers(questions)
     assert same(answers, expected)
     assert runs == 0
+
+    # Independence has been established, so a new chat encodes each image or tile exactly once.
+    bird, fish = Picture(4), Picture(5, crops=5)
+    chat = [asked(plain, *texts) for texts in ([[bird]], [[bird, fish]], [[fish], [CAR, bird]])]
+    answers, runs = second.answers(chat)
+    assert same(answers, Watched(plain).answers(chat)[0])
+    # LLaVA-OneVision encodes an image in more detail when it is alone in its prompt.
+    misses = {"idefics3": 8, "internvl": 8, "smolvlm": 8, "llava_onevision": 4}.get(kind, 2)
+    assert edgecache.cache_info(second.model).misses == misses
+    assert runs == (3 if kind == "llava_onevision" else 2)
 
 
 @pytest.mark.parametrize("kind", ["llava", "qwen3_vl", "smolvlm"])
@@ -81,14 +88,23 @@ def test_beam_search_output_is_unchanged(kind) -> None:
         assert torch.equal(Watched(edgecache.cached(tiny(kind), client=shelf)).answer(question, num_beams=2), expected)
 
 
-def test_forward_uses_the_cache() -> None:
-    model = Watched(edgecache.cached(tiny("qwen2_vl"), client=Shelf()))
+@pytest.mark.parametrize("kind", ["llava", "qwen2_vl"])
+def test_forward_shares_entries_with_generate(kind) -> None:
+    plain, model = tiny(kind), Watched(edgecache.cached(tiny(kind), client=Shelf()))
+    question = asked(plain, [CAT])
+    model.answer(question)
+    with torch.no_grad(), layer_calls(model.tower) as calls:
+        assert torch.equal(model.model(**question).logits, plain(**question).logits)
+    assert not calls
+
+
+def test_language_model_is_not_part_of_the_key() -> None:
+    model = Watched(edgecache.cached(tiny("llava"), client=Shelf()))
     question = asked(model.model, [CAT])
-    with torch.no_grad():
-        first = model.model(**question).logits
-        settled()
-        assert torch.equal(model.model(**question).logits, first)
-    assert model.runs == 2  # one of them to count tokens
+    before = model.answer(question)
+    model.model.model.language_model.norm.weight.data *= 2
+    assert not torch.equal(model.answer(question), before)
+    assert model.runs == 1
 
 
 def test_different_weights_do_not_share_features() -> None:
@@ -120,18 +136,15 @@ def test_weight_change_creates_a_new_version(change) -> None:
     assert not torch.equal(after, before)
     assert not shelf.held
     plain = copy.deepcopy(model.model)
-    plain.model.get_image_features = plain.model.get_image_features.make
+    del plain.model.get_image_features
     assert torch.equal(after, Watched(plain).answer(question))
 
 
-def test_cache_key_depends_on_weight_dtype_but_not_pixel_dtype() -> None:
+def test_cache_key_depends_on_weight_dtype() -> None:
     shelf = Shelf()
     model = Watched(edgecache.cached(tiny("gemma3"), client=shelf))
     question = asked(model.model, [CAT])
     model.answer(question)
-    model.runs = 0
-    model.answer({**question, "pixel_values": question["pixel_values"].bfloat16()})
-    assert model.runs == 0
     wide = Watched(edgecache.cached(tiny("gemma3", dtype=torch.float32), client=shelf))
     wide.answer(question)
     assert wide.runs == 1
@@ -191,7 +204,7 @@ def test_slow_node_times_out_relative_to_encoding_time(monkeypatch) -> None:
     with torch.no_grad():
         model.model(**question)
     assert time.monotonic() - began < 4
-    assert model.runs == 1
+    assert edgecache.cache_info(model.model).misses == 2
     shelf.answer_s = 0.0
 
 
@@ -211,14 +224,12 @@ def test_a_tower_in_training_gets_its_gradients() -> None:
     assert not shelf.held
 
 
-def test_videos_bypass_the_cache() -> None:
-    shelf = Shelf()
-    model = edgecache.cached(tiny("qwen3_vl"), client=shelf)
+def test_video_features_keep_all_tower_outputs() -> None:
+    model = edgecache.cached(tiny("qwen3_vl"), client=Shelf())
     frames = {"pixel_values_videos": CAT.pixels(16, 3 * 2 * 14**2), "video_grid_thw": torch.tensor([[2, 2, 4]])}
     with torch.no_grad():
-        assert model.model.get_video_features(**frames).last_hidden_state is not None
-    settled()
-    assert not shelf.held
+        miss, hit = (model.model.get_video_features(**frames) for _ in range(2))
+    torch.testing.assert_close(hit, miss, rtol=0, atol=0)
 
 
 class Adapter(nn.Module):
@@ -246,15 +257,14 @@ def by_method(projector) -> None:
 
 
 @pytest.mark.parametrize("change", [by_layer, by_hook, by_method])
-def test_third_party_code_in_the_tower_bypasses_the_cache(caplog, change) -> None:
+def test_third_party_code_in_the_tower_never_gets_stale_features(change) -> None:
     shelf = Shelf()
     model = Watched(edgecache.cached(tiny("llava"), client=shelf))
     question = asked(model.model, [CAT])
     before = model.answer(question)
     change(model.model.model.multi_modal_projector)
     assert not torch.equal(model.answer(question), before)
-    assert len(shelf.held) == 1
-    assert f"it runs code from {__name__}" in caplog.text
+    assert len(shelf.held) == (1 if change is by_hook else 2)
 
 
 def test_direct_call_returns_all_tower_outputs() -> None:
@@ -296,13 +306,54 @@ def test_model_can_be_pickled() -> None:
     sent = Watched(torch.load(data, weights_only=False))
     question = asked(model, [CAT])
     assert torch.equal(sent.answer(question), Watched(model).answer(question))
-    assert (shelf.gets, sent.model.model.get_image_features._sharing._client.gets) == (1, 1)
+    assert (shelf.gets, sent.model.model.get_image_features.cache._client.gets) == (1, 1)
+
+
+def test_model_pickled_by_an_earlier_release_is_cached() -> None:
+    from edgecache.node.client.vlm.asking import Asking
+    from edgecache.node.client.vlm.tower import Towers
+
+    class OldWrapper:
+        def __reduce__(self):
+            return object.__new__, (Asking,), state
+
+    plain, saved = tiny("llava"), tiny("llava")
+    question = asked(plain, [CAT])
+    expected = Watched(plain).answer(question)
+    cache = model_cache.ModelCache(Shelf(), exact=True)
+    state = {"make": saved.model.get_image_features, "_sharing": cache, "_towers": Towers(), "_warned": set()}
+    saved.model.get_image_features = OldWrapper()
+    answers, runs = Watched(pickle.loads(pickle.dumps(saved))).answers([question] * 2)  # noqa: S301
+    assert same(answers, [expected] * 2)
+    assert runs == 1
 
 
 def test_unsupported_models_are_unchanged(caplog) -> None:
-    words = tiny("llava").model.language_model
+    words = transformers.LlamaForCausalLM(transformers.LlamaConfig(**WORDS))
     with caplog.at_level(logging.WARNING):
-        assert edgecache.cached(words) is words
-    assert "LlamaModel runs its vision tower for every image" in caplog.text
+        assert edgecache.cached(words, client=Shelf()) is words
+    assert "LlamaForCausalLM has no image encoder" in caplog.text
     with pytest.raises(edgecache.InvalidValue, match="model of type str"):
         edgecache.cached("llava")
+
+
+@pytest.mark.soak
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("option", ["load_in_4bit", "load_in_8bit"])
+def test_quantized_model_hits_from_its_first_call(tmp_path, option) -> None:
+    pytest.importorskip("bitsandbytes")
+    pytest.importorskip("accelerate")
+
+    def load():
+        options = {"device_map": "cpu", "quantization_config": transformers.BitsAndBytesConfig(**{option: True})}
+        return transformers.AutoModelForImageTextToText.from_pretrained(tmp_path, **options)
+
+    original, shelf = tiny("llava"), Shelf()
+    original.save_pretrained(tmp_path)
+    chat = [asked(original, images) for images in ([CAT], [CAT, DOG], [CAT, DOG, CAR])]
+    first, _ = Watched(edgecache.cached(load(), client=shelf)).answers(chat)
+    second = Watched(edgecache.cached(load(), client=shelf))
+    answers, runs = second.answers(chat)
+    assert torch.equal(first[0], Watched(load()).answer(chat[0]))
+    assert same(answers, first)
+    assert (runs, edgecache.cache_info(second.model).hits) == (0, 6)

@@ -1,0 +1,191 @@
+"""Serves one call of a torch module from the cache, computing only what is missing.
+
+1. Fingerprint the module, split the arguments into samples and hash each one.
+2. If the samples are known to be independent, look them up and compute only the misses.
+3. Otherwise, look up the call as a whole.
+4. On a miss, run the original call. After the first batch, test for independence and cache the verdict for all devices.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import torch
+import xxhash
+
+from .call_policy import CallPolicy
+from .fingerprint import Fingerprinter, random_state, torch_settings
+from .hashing import Unhashable, hash_value
+from .independence import find_layout
+from .inputs import Arguments, Batch
+from .model_cache import AdaptiveTimeout, ModelCache
+from .outputs import Layout, LayoutMismatch, join_results, split_result
+from .packing import CachedResult
+from .statistics import BreakEven
+
+LAYOUTS_MAX: Final = 64
+MISS: Final = object()
+
+
+@dataclass
+class MethodState:
+    """What the calls of one cached method share."""
+
+    cache: ModelCache
+    encoder: str
+    fingerprinter: Fingerprinter
+    is_portable: bool
+    """Whether results are known to be on the model's device, so that CPUs and accelerators can share them."""
+    timeout: AdaptiveTimeout = field(default_factory=AdaptiveTimeout)
+    break_even: BreakEven = field(default_factory=BreakEven)
+    layouts: dict[bytes, Layout | None] = field(default_factory=dict)
+
+
+class ModuleCall:
+    """One call. Every method raises `Unhashable` if the call turns out to be uncacheable."""
+
+    def __init__(
+        self,
+        state: MethodState,
+        policy: CallPolicy,
+        run: Callable[[Arguments], Any],
+        arguments: Arguments,
+        tensors: Sequence[torch.Tensor],
+    ) -> None:
+        self._started = time.perf_counter()
+        self._state, self._policy, self._run, self._arguments = state, policy, run, arguments
+        self._size = sum(tensor.numel() for tensor in tensors)
+        self._input_checksum = _checksum(arguments)
+        self._model = state.fingerprinter.fingerprint()
+        self._device = self._model.device or tensors[0].device
+        self._context = policy.name, torch_settings(self._device), state.is_portable or self._device.type
+        self._random_state: object = None
+        self._compute_s = 0.0
+
+        batch = policy.split(arguments)
+        self._batch = batch if batch is not None and (len(batch.samples) > 1 or batch.traits) else None
+        self._digests: list[bytes] = []
+        self._layout_digest = b""
+        if self._batch is not None:
+            self._digests = [self._hash(policy.strip(sample)) for sample in self._batch.samples]
+            axes = {
+                name: (axis, arguments[name].ndim, arguments[name].dtype) for name, axis in self._batch.axes.items()
+            }
+            self._layout_digest = self._hash(arguments | axes, "layout", self._model.version, self._batch.traits)
+        is_covered = self._batch is not None and self._batch.is_lossless
+        self._call_digest = hash_value(self._digests) if is_covered else self._hash(arguments)
+        self._deadline = time.perf_counter() + state.timeout.timeout_s(self._size)
+
+    def look_up(self) -> Any:
+        """Return the result if any of it is cached, or else `MISS`."""
+        layout = self._load_layout()
+        found = self._load(self._digests) if layout else {}
+        result, hits = MISS, []
+        if len(found) < len(set(self._digests)) or not found:
+            hits = list(self._load([self._call_digest]).values())
+        if hits:
+            result = hits[0].value
+        elif layout and found:
+            try:
+                result = self._complete(found, layout)
+                hits = [found[digest] for digest in self._digests if digest in found]
+            except LayoutMismatch:
+                self._remember_layout(None)
+        if result is MISS:
+            self._random_state = random_state(self._device)
+        lookup_s = time.perf_counter() - self._started - self._compute_s
+        self._state.break_even.record_lookup(self._size, lookup_s)
+        self._state.cache.statistics.record_hits(len(hits), sum(hit.compute_s for hit in hits) - lookup_s)
+        return result
+
+    def store(self, result: Any, started: float) -> None:
+        """Cache the result of the original call, which began at the `perf_counter` time `started`."""
+        compute_s = _elapsed_s(started, self._device)
+        self._state.timeout.record(self._size, compute_s)
+        self._state.break_even.record_compute(self._size, compute_s)
+        self._check_purity()
+        batch, layouts = self._batch, self._state.layouts
+        if batch is not None and self._layout_digest not in layouts and len(set(self._digests)) > 1:
+            verdict = find_layout(self._run_trimmed, batch, result, stress=self._policy.needs_stress_test)
+            self._check_purity()
+            self._remember_layout(verdict)
+            self._store({self._layout_digest: verdict}, 0.0)
+        results, count = {self._call_digest: result}, 1
+        if batch is not None and (layout := layouts.get(self._layout_digest)):
+            with suppress(LayoutMismatch):
+                results = dict(zip(self._digests, split_result(result, layout, batch), strict=True))
+                count = len(self._digests)
+        self._state.cache.statistics.record_misses(count)
+        self._store(results, compute_s / count)
+
+    def _complete(self, found: Mapping[bytes, CachedResult], layout: Layout) -> Any:
+        """Compute and store the samples that were not found, and return the result of the whole batch."""
+        batch = self._batch
+        assert batch is not None
+        results = {digest: hit.value for digest, hit in found.items()}
+        missing = {digest: index for index, digest in enumerate(self._digests) if digest not in found}
+        for indices, part in batch.select(list(missing.values())):
+            results |= self._compute_part(part, [self._digests[index] for index in indices], layout)
+        result = join_results([results[digest] for digest in self._digests], layout, batch)
+        self._state.cache.statistics.record_misses(sum(digest in missing for digest in self._digests))
+        return result
+
+    def _compute_part(self, part: Batch, digests: list[bytes], layout: Layout) -> dict[bytes, Any]:
+        self._random_state = random_state(self._device)
+        started = time.perf_counter()
+        result = self._run_trimmed(part.join())
+        compute_s = _elapsed_s(started, self._device)
+        self._compute_s += compute_s
+        self._state.timeout.record(self._size * len(digests) // len(self._digests), compute_s)
+        self._check_purity()
+        results = dict(zip(digests, split_result(result, layout, part), strict=True))
+        self._store(results, compute_s / len(results))
+        return results
+
+    def _check_purity(self) -> None:
+        if random_state(self._device) != self._random_state:
+            raise Unhashable("random numbers were drawn during the call")
+        if _checksum(self._arguments) != self._input_checksum:
+            raise Unhashable("the model modifies its arguments")
+        self._state.fingerprinter.verify(self._model)
+
+    def _load_layout(self) -> Layout | None:
+        if self._batch is not None and self._layout_digest not in self._state.layouts:
+            for verdict in self._load([self._layout_digest]).values():
+                self._remember_layout(verdict.value)
+        return self._state.layouts.get(self._layout_digest)
+
+    def _remember_layout(self, layout: Layout | None) -> None:
+        if len(self._state.layouts) >= LAYOUTS_MAX:
+            self._state.layouts.clear()
+        self._state.layouts[self._layout_digest] = layout
+
+    def _run_trimmed(self, arguments: Arguments) -> Any:
+        return self._policy.trim(self._run(arguments))
+
+    def _hash(self, arguments: Arguments, *labels: object) -> bytes:
+        return hash_value([self._context, labels, self._policy.normalize(arguments)])
+
+    def _load(self, digests: Sequence[bytes]) -> dict[bytes, CachedResult]:
+        state, timeout_s = self._state, self._deadline - time.perf_counter()
+        if timeout_s <= 0:
+            return {}
+        return state.cache.load([*dict.fromkeys(digests)], state.encoder, self._model.version, timeout_s, self._device)
+
+    def _store(self, results: Mapping[bytes, object], compute_s: float) -> None:
+        self._state.cache.store(results, self._state.encoder, self._model.version, compute_s, self._device)
+
+
+def _elapsed_s(started: float, device: torch.device) -> float:
+    """Return the time since `started`, including work that is still queued on an accelerator."""
+    if device.type in ("cuda", "mps", "xpu"):
+        torch.accelerator.synchronize(device)
+    return time.perf_counter() - started
+
+
+def _checksum(arguments: Arguments) -> bytes:
+    return hash_value(arguments, algorithm=xxhash.xxh3_64)

@@ -1,0 +1,22 @@
+"""Classes that exist only so that pickles from earlier releases can be loaded."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from transformers.modeling_outputs import BaseModelOutputWithPooling
+
+
+class DiscardedState:
+    """Stands in for a saved fingerprint, which is recomputed on first use."""
+
+    def __setstate__(self, state: object) -> None:
+        pass
+
+
+@dataclass
+class ImageFeatures(BaseModelOutputWithPooling):
+    """The output type that cached models used to return."""
+
+    deepstack_features: Any = None

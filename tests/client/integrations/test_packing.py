@@ -1,0 +1,76 @@
+"""Nested results survive the node's storage format exactly."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, defaultdict, namedtuple
+from dataclasses import dataclass
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+from edgecache.client.integrations import packing
+from edgecache.client.integrations.hashing import hash_value
+from edgecache.client.integrations.packing import CachedResult, PackingError, pack, unpack
+
+Point = namedtuple("Point", "x y")
+
+
+@dataclass(frozen=True, slots=True)
+class Detection:
+    box: object
+    label: str = "cat"
+
+
+RESULTS = {
+    "scalars": [None, True, 1, -0.0, float("nan"), "é", b"\0", np.float32(1), np.int8(2), np.str_("cat")],
+    "containers": {1: Point([], ()), (2, "b"): OrderedDict(a=Detection(np.ones(4)))},
+    "arrays": [np.arange(6).astype(dtype).reshape(2, 3).T for dtype in ("f4", "f2", "f8", ">f4", "i8", "?", "c8")],
+    "tensors": [torch.arange(6).to(dtype)[::2] for dtype in (torch.bfloat16, torch.float32, torch.int64, torch.bool)],
+    "degenerate": [torch.ones(0, 3), torch.tensor(2.0), np.ones((0, 2), np.int32), np.array(1.0)],
+    "not finite": [torch.tensor([torch.inf]).bfloat16(), np.array([np.nan], np.float32)],
+    "larger than a note": [torch.ones(3).bfloat16(), np.arange(200_000)],
+}
+
+
+@pytest.mark.parametrize("name", RESULTS)
+def test_result_round_trips(name):
+    packed = pack(CachedResult(RESULTS[name], 1.5))
+    assert np.isfinite(packed.features.array()).all()
+    assert packed.must_be_exact == (name == "larger than a note")
+    value, compute_s = unpack(packed)
+    assert (hash_value(value), compute_s) == (hash_value(RESULTS[name]), 1.5)
+
+
+def test_tensors_follow_the_device_of_the_model():
+    result = CachedResult(torch.ones(2), 0.0)
+    assert unpack(pack(result, torch.device("cpu")), "meta").value.is_meta
+    assert unpack(pack(result), "meta").value.is_cpu
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        object(),
+        2**70,
+        defaultdict(list),
+        np.ma.ones(2),
+        np.array([None]),
+        torch.ones(1, requires_grad=True),
+        torch.ones(2049),
+    ],
+)
+def test_unsupported_or_oversized_result_is_refused(monkeypatch, value):
+    monkeypatch.setattr(packing, "TOKENS_MAX", 2)
+    with pytest.raises(PackingError):
+        pack(CachedResult([value], 0.0))
+
+
+@pytest.mark.parametrize(
+    "tree",
+    [["container", "pathlib", "Path", [], [], []], ["array", "float16", [9999], 0], ["array", "O", [1], bytes(8)]],
+)
+def test_malformed_entry_is_refused(tree):
+    note = {"manifest": np.frombuffer(msgspec.msgpack.encode([tree, 0.0]), np.uint8)}
+    with pytest.raises(PackingError):
+        unpack(pack(CachedResult(None, 0.0))._replace(note=note))

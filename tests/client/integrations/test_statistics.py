@@ -1,0 +1,37 @@
+"""Tests for bypass accounting and the break-even decision."""
+
+import pytest
+from edgecache.client.integrations import model_cache
+from edgecache.client.integrations.statistics import REASONS_MAX, RETRY_INTERVAL, WINDOW, BreakEven, CacheStatistics
+
+from tests.client.integrations.shelf import Shelf
+
+
+def test_distinct_reasons_and_warnings_are_bounded(caplog):
+    statistics = CacheStatistics()
+    for number in range(2 * REASONS_MAX):
+        statistics.record_bypass(str(number))
+    assert statistics.snapshot().bypasses["other reasons"] == REASONS_MAX
+    assert len(caplog.records) == REASONS_MAX + 1
+
+
+def test_slow_lookups_are_bypassed_until_a_retry_is_fast():
+    break_even = BreakEven()
+    break_even.record_compute(100, 1.0)
+    for _ in range(WINDOW):
+        assert not break_even.should_bypass(100)
+        break_even.record_lookup(100, 2.0)
+    assert sum(break_even.should_bypass(100) for _ in range(RETRY_INTERVAL)) == RETRY_INTERVAL - 1
+    assert not break_even.should_bypass(1000)
+    break_even.record_lookup(100, 0.5)
+    assert not break_even.should_bypass(100)
+
+
+@pytest.mark.parametrize("bound", ["PENDING_BYTES_MAX", "PENDING_ENTRIES_MAX"])
+def test_dropped_write_is_reported(monkeypatch, bound):
+    monkeypatch.setattr(model_cache, bound, 0)
+    cache = model_cache.ModelCache(Shelf(), exact=True)
+    assert cache.probe_node()
+    cache.store({bytes(32): 1}, "model", "1", 1.0)
+    assert not cache.load([bytes(32)], "model", "1", 10.0)
+    assert list(cache.statistics.snapshot().bypasses) == ["the results exceed the buffer for pending writes"]
