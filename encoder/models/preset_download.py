@@ -6,6 +6,7 @@ import logging
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from inspect import signature
 from pathlib import Path
 from typing import Any
 
@@ -96,17 +97,22 @@ def _download(preset: Preset, path: Path, report: Callable[[int], None]) -> None
     from huggingface_hub import hf_hub_download
     from tqdm import tqdm
 
+    counts: dict[int, int] = {}  # A Xet download has one bar for the network and another for the disk.
+
     class Reporter(tqdm):  # type: ignore[misc]
         def __init__(self, **options: Any) -> None:
             super().__init__(total=options.get("total"), initial=options.get("initial", 0), disable=True)
 
         def update(self, n: float = 1) -> None:
             self.n += n
-            report(int(self.n))
+            counts[id(self)] = int(self.n)
+            report(max(counts.values()))
 
     if path.exists():
         _log.warning("%s is damaged; downloading it again", path)
         # Remove the blob as well as the link to it, or the Hub client would link the damaged blob again.
         path.resolve().unlink()
         path.unlink(missing_ok=True)
-    hf_hub_download(preset.repository, path.name, revision=preset.commit, tqdm_class=Reporter)
+    # transformers 4 requires a client older than 1.0, which can only draw its own bar.
+    hook: dict[str, Any] = {"tqdm_class": Reporter} if "tqdm_class" in signature(hf_hub_download).parameters else {}
+    hf_hub_download(preset.repository, path.name, revision=preset.commit, **hook)

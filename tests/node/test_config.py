@@ -281,3 +281,12 @@ def test_max_age_is_a_duration(text, seconds):
 def test_invalid_max_age_is_named_in_the_error(text):
     with pytest.raises(InvalidValue, match=f"--max-age: '{text}': expected"):
         load(["--max-age", text], {})
+
+
+def test_encoder_settings_are_parsed_and_bounded() -> None:
+    config = load(["--device", "mps", "--encoder-threads", "64"], {"EDGECACHE_ENCODER_IDLE": "10m"})
+    assert (config.device, config.encoder_threads, config.encoder_idle_s) == ("mps", 64, 600)
+    for flag, values in {"--device": ["gpu"], "--encoder-threads": ["0", "65"], "--encoder-idle": ["10", "1s"]}.items():
+        for value in values:
+            with pytest.raises(InvalidValue, match=f"{flag}: '{value}': expected"):
+                load([flag, value], {})

@@ -44,6 +44,12 @@ def assert_matches_transformers(source):
     )
 
 
+def test_small_resnet_matches_transformers(tmp_path):
+    save(tmp_path, "ResNet", **RESNET)
+    assert_matches_transformers(tmp_path)
+
+
+@pytest.mark.soak
 def test_resnet_50_matches_transformers():
     assert_matches_transformers("microsoft/resnet-50")
 

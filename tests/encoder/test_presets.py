@@ -1,0 +1,23 @@
+"""Tests for the presets' identities and shapes, which need no weights."""
+
+import numpy as np
+from edgecache.encoder.describe import describe_encoder
+from edgecache.node.validity.versions import Versions
+from edgecache.protocol.keys import FeatureKey
+from edgecache.protocol.payload import encode
+from edgecache.protocol.pooling import PRESET_NAMES
+
+
+def test_identities_are_stable():
+    """A change here invalidates every fleet's cache. If it is intended, increment the preset's version too."""
+    digests = {name: describe_encoder(name).identity.digest.hex()[:16] for name in PRESET_NAMES}
+    assert digests == {"dinov2-small": "fb9166d57d052695", "siglip-base": "73c02d1f84972f19"}
+
+
+def test_only_siglip_accepts_single_token_entries():
+    for name, accepted in (("dinov2-small", [257]), ("siglip-base", [1, 197])):
+        own, registry = describe_encoder(name), Versions().registry
+        registry.set_local(own.identity, own.shape)
+        key = FeatureKey(bytes(32), own.identity)
+        payloads = [encode(np.ones((tokens, own.shape[1]), np.float32), key) for tokens in (1, 2, 197, 257)]
+        assert [payload.tokens for payload in payloads if registry.has_expected_shape(payload)] == accepted
