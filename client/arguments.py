@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from binascii import a2b_hex
 from collections.abc import Callable, Iterable
 from operator import index
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, TypeVar
@@ -81,8 +82,14 @@ def parse_digests(digests: Iterable[DigestT]) -> tuple[list[DigestT], list[bytes
     if type(digests) is not list and (not isinstance(digests, Iterable) or isinstance(digests, str | bytes)):
         raise InvalidValue(f"digests {digests!a:.80}: expected a list of digests")
     keys: list[Any] = list(digests)
-    if {*map(type, keys)} == {bytes} and {*map(len, keys)} == {DIGEST_BYTES}:  # This avoids a Python call per digest.
+    types = {*map(type, keys)}  # The two usual spellings need no Python call per digest.
+    if types == {bytes} and {*map(len, keys)} == {DIGEST_BYTES}:
         return keys, keys
+    if types == {str} and {*map(len, keys)} == {2 * DIGEST_BYTES}:
+        try:
+            return keys, [*map(a2b_hex, keys)]
+        except ValueError:  # A name, or a mistake that `digest_bytes` explains.
+            pass
     return keys, [digest_bytes(key) for key in keys]
 
 

@@ -349,15 +349,16 @@ class Client:
         encoder: str | None,
         version: str | int | None,
         note: Mapping[str, object] | None,
+        copy: bool = True,
         **flags: bool,
     ) -> PutRequest:
-        """Validate the arguments of `put` and return a request that holds a private copy of `array`."""
+        """Validate the arguments of `put` and return its request. Only a blocking call may skip the `copy`."""
         fidelity = 1.0
         if isinstance(array, Features):
             encoder, version = get_encoder_arguments(array) if encoder is None else (encoder, version)
             fidelity, note, array = array.fidelity, array.entries if note is None else note, to_input_tensor(array)
         tensor, entries, options = (
-            tensors.convert_features(array),
+            tensors.convert_features(array, copy=copy),
             tensors.convert_note(note),
             self._options.resolve(encoder, version),
         )

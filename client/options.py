@@ -55,6 +55,7 @@ class OptionResolver:
         self._warnings = warnings
         self._has_local_encoder = has_local_encoder
         # Callers tend to repeat the same options, so a hit need not validate them again.
+        self._cached_resolve = lru_cache(CACHED_OPTIONS_MAX, typed=True)(self._uncached_resolve)
         self._cached_for_read = lru_cache(CACHED_OPTIONS_MAX, typed=True)(self._uncached_for_read)
 
     def resolve(
@@ -70,6 +71,19 @@ class OptionResolver:
         Raises:
             InvalidValue: If an argument is malformed or out of range.
         """
+        try:
+            return self._cached_resolve(encoder, version, min_fidelity, exact, reuse)
+        except TypeError:  # An argument is unhashable.
+            return self._uncached_resolve(encoder, version, min_fidelity, exact, reuse)
+
+    def _uncached_resolve(
+        self,
+        encoder: str | None,
+        version: str | int | None,
+        min_fidelity: float | None,
+        exact: bool,
+        reuse: float | None,
+    ) -> RequestOptions:
         version = normalize_version(version)
         if encoder is None:
             encoder, version = self.encoder, version or self.version

@@ -260,6 +260,9 @@ class GetManyRequest(Request[BatchResult[DigestT]]):
         if [*hits] == self._keys:
             self.result = hits
             return
+        if [*hits] == self._digests:
+            self.result = BatchResult(zip(self._keys, hits.values(), strict=True))
+            return
         digests = dict(zip(self._keys, self._digests, strict=True))
         self.result = BatchResult({key: hits[digest] for key, digest in digests.items() if digest in hits})
         if hits.unanswered:

@@ -236,7 +236,9 @@ class SyncClient:
     ) -> int:
         """Store features and return the number of nodes that now hold them. See `Client.put`."""
         client = self._get_client()
-        request = client._build_put(digest, array, encoder, version, note, durable=durable, exact=exact, fill=fill)
+        request = client._build_put(
+            digest, array, encoder, version, note, copy=False, durable=durable, exact=exact, fill=fill
+        )
         request.prepare()
         return client._pipeline.run_blocking(request, self._run_on_loop).copies
 

@@ -25,8 +25,11 @@ It may be a numpy array, a torch tensor on any device, nested lists, or anything
 _EXACT_INTEGER_MAX = 2**24
 
 
-def convert_features(features: FeaturesLike) -> InputTensor:
-    """Return a private copy of `features`, preserving its float type. Raises `InvalidValue` if it is not numeric."""
+def convert_features(features: FeaturesLike, *, copy: bool = True) -> InputTensor:
+    """Convert `features`, preserving its float type. Raises `InvalidValue` if it is not numeric.
+
+    Without `copy`, the result may share the caller's memory.
+    """
     if isinstance(features, InputTensor):  # It was read from a file and needs no conversion.
         return features
     array, is_bfloat16 = _to_numpy("features", features)
@@ -38,7 +41,8 @@ def convert_features(features: FeaturesLike) -> InputTensor:
         raise InvalidValue(f"features of type {array.dtype}: expected float32, float16, bfloat16 or float64")
     if array.dtype.itemsize > 8:
         array = array.astype(np.float64)
-    return InputTensor.from_model_output(np.array(array, array.dtype.newbyteorder("="), order="C"))
+    array = array.astype(array.dtype.newbyteorder("="), order="C", copy=copy or not array.flags.aligned)
+    return InputTensor.from_model_output(array)
 
 
 def convert_encoder_output(result: object) -> tuple[InputTensor, dict[str, Entry]]:
@@ -100,7 +104,7 @@ def _to_numpy(label: str, value: Any) -> tuple[NDArray[Any], bool]:
         array = np.asarray(value)
     except (TypeError, ValueError, RuntimeError) as error:  # A tensor nested in a list can also raise these.
         raise InvalidValue(f"{label}: {error}") from None
-    if array.dtype.name == "bfloat16":  # JAX uses this dtype.
+    if array.dtype.itemsize == 2 and array.dtype.name == "bfloat16":  # JAX uses this dtype. `name` is slow.
         return array.view(np.uint16), True
     return array, False
 

@@ -371,6 +371,17 @@ INLINE double encode_body(
     return largest == 0 && !is_same ? 0x1p-1022 : largest;
 }
 
+/* -- Pixels ---------------------------------------------------------------------------------------------------------- */
+
+/* Convert `count` RGB pixels to BGR. */
+static inline __attribute__((always_inline)) void swap_channels(const uint8_t *restrict rgb, uint8_t *restrict bgr, size_t count) {
+    for (size_t i = 0; i < count; i++) {
+        bgr[3 * i] = rgb[3 * i + 2];
+        bgr[3 * i + 1] = rgb[3 * i + 1];
+        bgr[3 * i + 2] = rgb[3 * i];
+    }
+}
+
 /* -- Runtime CPU dispatch  ------------------------------------------------------------------------------------------ */
 
 /* x86-64 CPUs without AVX2 are still in use. On other architectures, the compiler's baseline SIMD is used. */
@@ -414,6 +425,7 @@ FOR_EACH_PROCESSOR(
     void, convert_values, (enum codec type, const uint8_t *values, enum codec out_type, uint8_t *out, size_t count),
     (type, values, out_type, out, count)
 )
+FOR_EACH_PROCESSOR(void, swap_channels, (const uint8_t *rgb, uint8_t *bgr, size_t count), (rgb, bgr, count))
 
 static void choose_fastest(void) {
     if (!has_avx2()) return;
@@ -423,4 +435,5 @@ static void choose_fastest(void) {
     measure_channels_fastest = measure_channels_by_avx2;
     encode_body_fastest = encode_body_by_avx2;
     convert_values_fastest = convert_values_by_avx2;
+    swap_channels_fastest = swap_channels_by_avx2;
 }

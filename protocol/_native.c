@@ -239,6 +239,28 @@ static PyObject *convert(PyObject *self, PyObject *const *args, Py_ssize_t count
     Py_RETURN_NONE;
 }
 
+static PyObject *pack_bmp(PyObject *self, PyObject *const *args, Py_ssize_t count) {
+    Py_ssize_t shape[2];
+    Py_buffer view;
+    if (!check_arg_count("pack_bmp", count, 3) || !parse_integers(args + 1, 2, shape)) return NULL;
+    Py_ssize_t height = shape[0], width = shape[1];
+    if (width < 1 || width > SIDE_MAX || height < 0 || height > PY_SSIZE_T_MAX / 4 / width)
+        return PyErr_Format(PyExc_ValueError, "%zd rows of %zd pixels: out of range", height, width);
+    struct buffer_spec spec = {args[0], "pixels", PyBUF_SIMPLE, 3 * height * width};
+    if (!acquire_buffers(&spec, &view, 1)) return NULL;
+    Py_ssize_t row_bytes = (3 * width + 3) / 4 * 4;
+    PyObject *rows = PyBytes_FromStringAndSize(NULL, height * row_bytes);
+    if (rows) {
+        uint8_t *out = (uint8_t *)PyBytes_AsString(rows);
+        RUN(view.len, for (Py_ssize_t y = height; y--; out += row_bytes) {
+            swap_channels_fastest((const uint8_t *)view.buf + 3 * width * y, out, width);
+            memset(out + 3 * width, 0, row_bytes - 3 * width);
+        });
+    }
+    release(&view, 1);
+    return rows;
+}
+
 #include "_received.h"
 #include "_shared.h"
 
@@ -261,6 +283,7 @@ static PyMethodDef functions[] = {
     FUNCTION(encode, "(values, type, tokens, dim, codec, body, weights, lengths, share_max, /)",
              "Encode a payload body and return the worst token's relative squared error."),
     FUNCTION(convert, "(values, type, out, out_type, /)", "Convert values to another float type."),
+    FUNCTION(pack_bmp, "(pixels, height, width, /)", "Pack RGB pixels as BMP rows."),
     {NULL, NULL, 0, NULL},
 };
 

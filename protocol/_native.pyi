@@ -79,3 +79,6 @@ def encode(
 
 def convert(values: Buffer, type: int, out: Buffer, out_type: int, /) -> None:
     """Convert `values` from one `FloatType` to another, rounding to nearest, and write the result to `out`."""
+
+def pack_bmp(pixels: Buffer, height: int, width: int, /) -> bytes:
+    """Return contiguous RGB `pixels` as bottom-up BGR rows, each padded to a multiple of four bytes."""

@@ -93,7 +93,7 @@ static PyObject *read_shared(PyObject *self, PyObject *const *args, Py_ssize_t c
         PyErr_Format(PyExc_ValueError, "%zd keys and buffers of other sizes", keys);
     else
         RUN(keys * values, for (Py_ssize_t i = 0; i < keys; i++) {
-            struct entry meta;
+            struct entry meta = {0}; /* It stays zero if the key is absent. */
             const uint8_t *key = (const uint8_t *)views[2].buf + 64 * i;
             float *out = (float *)views[3].buf + i * values;
             if (read_one(views[0].buf, views[0].len, key, min_fidelity, tokens, dim, out, &meta)) {

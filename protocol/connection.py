@@ -202,6 +202,10 @@ class Connection:
         self._send(stream, request, blob, blob_bytes)
         return stream
 
+    def expect_response(self, stream: int) -> None:
+        """Track a request that a fast path sent by itself, so that `receive` accepts its response."""
+        self._deadlines[stream] = math.inf
+
     def cancel(self, stream: int) -> None:
         """Cancel the request on `stream`. No event will be emitted for it."""
         if self._deadlines.pop(stream, None) is None:

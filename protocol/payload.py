@@ -25,7 +25,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
 from typing import NamedTuple
@@ -188,7 +188,9 @@ class Payload:
         view[_OPEN_AT] = isinstance(key, OpenKey)
         checksum = xxhash.xxh3_64_intdigest(view[_CHECKED_FROM:])
         struct.pack_into("<Q", view, 8, checksum)
-        return replace(self, buffer=view, key=key, checksum=checksum, body_offset=body_at)
+        return Payload(
+            view, key, self.codec, self.compression, self.tokens, self.dim, self.fidelity, checksum, body_at, self.stamp
+        )
 
     def _finalize_copy(self, data: bytearray, fidelity: float) -> Payload:
         """Write `fidelity` and a new checksum into `data`, a modified copy of this payload, and wrap it."""

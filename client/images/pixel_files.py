@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
+from ...protocol import native
 from ...protocol.errors import InvalidValue
 
 if TYPE_CHECKING:
@@ -116,6 +117,8 @@ def bmp_row_bytes(width: int) -> int:
 def pack_bmp_rows(pixels: NDArray[np.uint8]) -> bytes:
     """Pack uint8 RGB `pixels` of shape (H, W, 3) as padded, bottom-up BGR rows."""
     height, width, _ = pixels.shape
+    if native.is_built and pixels.flags.c_contiguous:
+        return native.pack_bmp(pixels, height, width)
     rows = np.zeros((height, bmp_row_bytes(width)), np.uint8)
     bgr = rows[:, : 3 * width].reshape(height, width, 3)
     for band in range(3):  # This takes a third of the time of reversing the channel axis in one step.

@@ -58,6 +58,7 @@ HEARTBEAT_TIMEOUT_NS = 3_000_000_000
 RESOLVED_ENCODERS_MAX = 64
 READ_ATTEMPTS_MAX = 3
 _METADATA_BYTES = FIELDS_AT + ENTRY_METADATA.size
+_ABSENT = bytes(_METADATA_BYTES)
 
 
 class _ResolvedEncoder:
@@ -174,6 +175,8 @@ class SharedMemoryTransport:
                 return DecodedFeatures(
                     values, partial(_build_features, [digest], metadata, resolved.encoder, self._node), 0
                 )
+            if metadata == _ABSENT:
+                return None
         return self._get_slow(digest, packed, options, resolved)
 
     def view(self, digest: bytes, options: RequestOptions) -> Features | None:

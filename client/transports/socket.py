@@ -24,9 +24,9 @@ from ...common.network.base import Address
 from ...common.network.link import Link, dial
 from ...common.network.local import HAS_ABSTRACT_SOCKETS, MEMORY_SUFFIX, ClientDialer, unix_address
 from ...protocol import messages
-from ...protocol.connection import Connection, Event, ResponseReceived
+from ...protocol.connection import Connection, ResponseReceived
 from ...protocol.errors import RemoteProtocolError
-from ...protocol.frames import Buffer, allocate_uninitialized
+from ...protocol.frames import CHUNK_BYTES, HEADER, HEADER_BYTES, PLAIN, Buffer, allocate_uninitialized
 from ..defaults import DEFAULT_TIMEOUT_S
 from ..errors import NoNodeAnswers
 from . import shared_memory
@@ -47,6 +47,8 @@ IDLE_TIMEOUT_S = 60.0  # The node may have closed a connection that was idle for
 IDLE_CONNECTIONS_MAX = 8  # Each thread with a request in flight needs its own connection.
 SUPPORTS_TLS = hasattr(os, "memfd_create")  # TLS certificates must never be written to disk.
 _WRITE_BYTES = 2 * messages.PUT_BYTES_MAX  # This exceeds any request.
+_DIRECT_STREAM = 0xFFFF_FFFF
+_DIRECT_KINDS = messages.RESPONSES - {messages.Refused.kind}
 
 _NODE_FIELDS = ("id", "boot", "name", "peer", "cluster", "secured")
 
@@ -125,7 +127,9 @@ class BlockingConnection:
             )
             self._flush()
             while self._connection.peer is None:
-                self._receive()
+                if not (count := self._read(self._connection.buffer())):
+                    raise TimeoutError("the node did not complete the handshake")
+                self._connection.receive(time.monotonic(), count)
             endpoint.verify_hello(self._connection.peer)
         except BaseException:
             self._socket.close()
@@ -142,26 +146,42 @@ class BlockingConnection:
             RemoteProtocolError: If the node violates the protocol.
             RequestExpired: If the timeout passes.
         """
-        stream = self._connection.send_request(request, math.inf, blob, sum(map(len, blob)))
-        self._flush()
+        size, count = sum(map(len, blob)), None
+        stream: int | None = _DIRECT_STREAM
+        if size > CHUNK_BYTES or self._connection.requests_in_flight:
+            stream = self._connection.send_request(request, math.inf, blob, size)
+            self._flush()
+        else:  # One frame each way needs no multiplexing, which would be a third of the client's work.
+            head = messages.encode(request)
+            header = HEADER.pack(len(head) + size, request.kind, PLAIN, len(head), stream, size)
+            self._socket.sendall(b"".join((header, head, *blob)))
+            count = self._read(buffer := self._connection.buffer())
+            if (response := _parse_whole_response(buffer, count)) is not None:
+                return response
+            self._connection.expect_response(_DIRECT_STREAM)
+        return self._await_response(request, stream, count, is_canceled)
+
+    def _await_response(
+        self, request: messages.Message, stream: int | None, count: int | None, is_canceled: Callable[[], bool]
+    ) -> SocketResponse:
+        """Read until the response on `stream` is complete. `count` is the result of a first `_read`, if any."""
         watchdog, has_received = None, False
+        count = self._read(self._connection.buffer()) if count is None else count
         while True:
-            try:
-                events = self._receive()
-            except (TimeoutError, BlockingIOError):  # The kernel's own timeout raises the latter.
-                if is_canceled():
-                    raise ConnectionAbortedError from None
+            if count:
+                for event in self._connection.receive(self.last_used_at, count):
+                    if isinstance(event, ResponseReceived) and event.stream == stream:
+                        assert event.response is not None  # The request has no deadline, so it cannot expire.
+                        return event.response, event.blob
+            elif is_canceled():
+                raise ConnectionAbortedError
+            else:
                 watchdog = watchdog or Watchdog(request, self._timeout_s)
                 watchdog.check(has_received)
-                has_received = False
                 self._connection.send_request(PROBE, math.inf)
                 self._flush()
-                continue
-            has_received = True
-            for event in events:
-                if isinstance(event, ResponseReceived) and event.stream == stream:
-                    assert event.response is not None  # The request has no deadline, so it cannot expire.
-                    return event.response, event.blob
+            has_received = count > 0
+            count = self._read(self._connection.buffer())
 
     def close(self) -> None:
         self._socket.close()
@@ -171,13 +191,28 @@ class BlockingConnection:
         buffers = self._connection.data_to_send(_WRITE_BYTES)
         self._socket.sendall(b"".join(buffers))  # Copying is cheaper than waking the node for each buffer.
 
-    def _receive(self) -> list[Event]:
-        """Read from the socket once and return the resulting events."""
-        count = self._socket.recv_into(self._connection.buffer())
+    def _read(self, buffer: memoryview) -> int:
+        """Read into `buffer` and return the byte count, which is 0 if nothing arrived within the check interval."""
+        try:
+            count = self._socket.recv_into(buffer)
+        except (TimeoutError, BlockingIOError):  # The kernel's own timeout raises the latter.
+            return 0
         if not count:
             raise ConnectionResetError("the node has closed the connection")
         self.last_used_at = time.monotonic()
-        return self._connection.receive(self.last_used_at, count)
+        return count
+
+
+def _parse_whole_response(buffer: memoryview, count: int) -> SocketResponse | None:
+    """Return the response on `_DIRECT_STREAM` if the first `count` bytes are exactly that, in one plain frame."""
+    if count < HEADER_BYTES:
+        return None
+    body_bytes, kind, coding, head_bytes, stream, blob_bytes = HEADER.unpack_from(buffer)
+    is_whole = count - HEADER_BYTES == body_bytes == head_bytes + blob_bytes
+    if not is_whole or coding != PLAIN or stream != _DIRECT_STREAM or kind not in _DIRECT_KINDS:
+        return None
+    blob_at = HEADER_BYTES + head_bytes
+    return messages.decode(kind, buffer[HEADER_BYTES:blob_at]), memoryview(bytes(buffer[blob_at:count]))
 
 
 _attached_transports: WeakSet[SocketTransport] = WeakSet()

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from ...common.tasks import TaskSet, offload_if_large
+from ...common.tasks import INLINE_BYTES_MAX, TaskSet, offload_if_large
 from ...protocol.messages import KEYS_MAX, Applied
 from ...protocol.payload import Label
 from ..validity.write_order import is_clear
@@ -88,7 +88,11 @@ class WriteCoordinator:
         self._stats.puts += 1
         hints = self._streams.eviction_hints(stream)
         if not is_fill or self._order.tombstones.get(payload.key.packed):
-            return await self._run_shielded(self._put(payload, hints))
+            await self._persistence.wait_until_writable()
+            # On a lone node, a small put never suspends, so it cannot be canceled halfway.
+            is_atomic = payload.nbytes <= INLINE_BYTES_MAX and len(self._selector.rings.ring().virtual_nodes) == 1
+            write = self._put(payload, hints)
+            return await (write if is_atomic and not self._selector.peers.peer_ids() else self._run_shielded(write))
         started = self._now()
         payload = await offload_if_large(payload.nbytes, payload.with_label, self._writer.label_for_fill(payload.key))
         is_stored = self._writer.store(payload, started, is_new=True, hints=hints)
@@ -96,7 +100,6 @@ class WriteCoordinator:
 
     async def _put(self, payload: Payload, hints: EvictionHints) -> PutResult:
         """Stamp and replicate a put, retrying once if a member reports a higher write stamp."""
-        await self._persistence.wait_until_writable()
         key = payload.key.packed
         for _ in range(ATTEMPTS):
             write = self._order.issue([key], self._retention.wall())
@@ -104,9 +107,10 @@ class WriteCoordinator:
             payload = await offload_if_large(payload.nbytes, payload.with_label, label)
             notified: list[NodeId] = []
             early_responses = None
-            if not self._may_exist(key):  # With no value to protect, one round trip is enough.
+            peers = self._selector.peers.peer_ids()
+            if peers and not self._may_exist(key):  # With no value to protect, one round trip is enough.
                 holders = self._selector.holders(key)
-                notified = [node for node in self._selector.peers.peer_ids() if node not in holders]
+                notified = [node for node in peers if node not in holders]
                 early_responses = self._send(write, notified)
             # An overwrite reaches the replicas first. A node that drops the old value can then fetch the new one.
             replicas = await self._replicator.replicate(payload, self._now(), write.previous)

@@ -243,15 +243,11 @@ class Lookup:
 
     def get_from_disk_nowait(self, key: FeatureKey, min_fidelity: float, stream: str) -> FoundFeatures | None:
         """Return and count a disk hit that needs no waiting. After None, the caller must use `get`."""
-        packed = key.packed
-        if self._store.peek(packed) is not None:
-            return None
-        payload = self._store.get_from_disk_nowait(packed, self._streams.eviction_hints(stream))
-        if payload is None or payload.fidelity < min_fidelity:
+        if (found := self._reader.read_disk_nowait(key, min_fidelity, self._streams.eviction_hints(stream))) is None:
             return None
         self._stats.requests += 1
-        self._feed.report_later(stream, packed)
-        return self._record_result(FoundFeatures(payload, Source.DISK, self._name))
+        self._feed.report_later(stream, key.packed)
+        return self._record_result(found)
 
     def is_certain_miss(self, packed: bytes) -> bool:
         """Return whether `get` would miss without consulting a peer, the cloud or a conversion."""
@@ -261,7 +257,7 @@ class Lookup:
             or packed in store
             or store.is_disk_miss_inconclusive(packed)
             or not store.is_missing_from_cloud(packed)
-            or self._selector.possible_holders(packed)
+            or (len(self._selector.rings.ring().virtual_nodes) > 1 and self._selector.possible_holders(packed))
             or self.isolation_error()
         )
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from ...protocol.features import Source
 from ..eviction.policy import EvictionHints
+from ..store.doorkeeper import Doorkeeper
 from .inconclusive import InconclusiveMiss
 from .results import FoundFeatures
 from .search import CLOUD_TIMEOUT_S
@@ -46,6 +48,22 @@ class TierReader:
         if not self._store.is_on_disk(packed):
             return None
         return self._to_result(await self._store.get_from_disk(packed, hints=hints), Source.DISK, min_fidelity)
+
+    def read_disk_nowait(self, key: FeatureKey, min_fidelity: float, hints: EvictionHints) -> FoundFeatures | None:
+        """Return the features of `key` if they are only on disk and in the page cache.
+
+        Promotion costs more than such a read. Once memory is half full, only an entry's second hit promotes it, which
+        also keeps a scan from evicting hot entries.
+        """
+        store, packed = self._store, key.packed
+        if store.peek(packed) is not None or not store.is_on_disk(packed):
+            return None
+        promote = 2 * store.memory.used_bytes < store.memory.capacity_bytes or self._disk_hits.test_and_add(packed)
+        return self._to_result(store.get_from_disk_nowait(packed, hints, promote), Source.DISK, min_fidelity)
+
+    @cached_property
+    def _disk_hits(self) -> Doorkeeper:
+        return Doorkeeper()
 
     async def race_with_disk(
         self, encode: Coroutine[Any, Any, FoundFeatures], key: FeatureKey, min_fidelity: float, hints: EvictionHints

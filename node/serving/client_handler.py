@@ -147,15 +147,13 @@ class ClientHandler:
         """Return a local entry's location, a disk hit in the page cache or a certain miss. Otherwise return None."""
         if not isinstance(request, messages.ClientLookup):
             return None
-        if (place := self._lookup.locate_locally(key.packed)) is None:
-            # Without an encoder name, unnamed features may still match.
-            if not request.encoder or not self._lookup.is_certain_miss(key.packed):
-                return None
+        if request.encoder and self._lookup.is_certain_miss(key.packed):  # Without a name, unnamed features may match.
             if not request.locate:
                 self._memory.record_misses((key.packed,), host)
             return MISSING
         if request.locate:
-            return PeerResponse(messages.Located(*place, self._versions.registry.display_name(key.encoder)))
+            place = self._lookup.locate_locally(key.packed)
+            return place and PeerResponse(messages.Located(*place, self._versions.registry.display_name(key.encoder)))
         if (found := self._lookup.get_from_disk_nowait(key, request.min_fidelity, host)) is None:
             return None
         self._memory.log_requests((key.packed,))

@@ -176,7 +176,7 @@ async def test_invalid_arguments_are_rejected_even_on_a_hit(caller) -> None:
         with pytest.raises(InvalidValue, match=name):
             await caller.read(digest, **{name: value})
         assert caller.round_trips == []
-    for malformed in (digest[:-1], bytearray(digest), digest.hex()[:-1], None):
+    for malformed in (digest[:-1], bytearray(digest), digest.hex()[:-1], digest.hex()[:-2] + "  ", "é" * 64, None):
         with pytest.raises(InvalidValue, match="digest"):
             await caller.read(malformed)
         assert caller.round_trips == []

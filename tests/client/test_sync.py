@@ -199,3 +199,22 @@ async def test_garbage_collection_stops_the_background_thread(node: FakeNode, se
     gc.collect()
     await asyncio.to_thread(thread.join, 5)
     assert not thread.is_alive()
+
+
+async def test_encode_many_uploads_each_frame_of_a_reused_buffer(node: FakeNode, serve: Serve) -> None:
+    url, frame = str((await serve(node)).make_url("/")), bytearray(PHOTO)
+
+    def frames():
+        yield 7
+        for frame[-1] in range(10):
+            yield frame
+
+    async with Client(url) as cache:
+        results = [await cache.encode_many(frames())]
+    with SyncClient(url) as blocking:
+        results.append(await asyncio.to_thread(blocking.encode_many, frames()))
+    for error, *hits in results:
+        assert isinstance(error, ValueError)
+        assert [hit.key.digest for hit in hits] == [digest_of(PHOTO[:-1] + bytes([n])) for n in range(10)]
+    with SyncClient(NOWHERE) as blocking, pytest.raises(NoNodeAnswers):
+        blocking.encode_many([PHOTO])

@@ -112,3 +112,9 @@ def test_chunk_size_does_not_affect_the_file(monkeypatch: pytest.MonkeyPatch) ->
 def test_unsupported_pixels_are_rejected(height: int, width: int) -> None:
     with pytest.raises(InvalidValue, match=f"{width} × {height} pixels"):
         next(iter(iter_tiff_chunks(width, height, TIFF_FORMATS["RGB"], lambda start, end: b"")))
+
+
+@pytest.mark.parametrize("width", [1, 2, 3, 4, 31, 32, 33, 223])
+def test_contiguous_and_strided_pixels_give_the_same_bmp(width: int) -> None:
+    strided = np.random.default_rng(width).integers(0, 256, (5, width, 4), np.uint8)[:, :, :3]
+    assert encode_bmp(strided.copy()) == encode_bmp(strided)  # Only the former uses the C extension.

@@ -1,0 +1,98 @@
+"""Deferred writes of the sync client, with the timer disabled so that only a flush sends them."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+from edgecache import InvalidValue, SyncClient
+from edgecache.client import read_through, sync, write_behind
+from edgecache.protocol.keys import digest_of
+
+from tests.client.test_pipeline import ENCODER, VALUES
+from tests.client.test_pipeline import url as url
+from tests.system.nodes import until
+
+
+@pytest.fixture
+def cache(url, monkeypatch):
+    monkeypatch.setattr(write_behind, "LINGER_S", 3600)
+    monkeypatch.setattr(read_through, "WRITE_BEHIND_MODEL_MAX_S", 3600)
+    with SyncClient(url, encode=lambda image: VALUES * (1 if image else np.nan), **ENCODER) as client:
+        client.encode(os.urandom(40))  # A function's first output is never deferred.
+        yield client
+
+
+@pytest.fixture
+def other(url):
+    with SyncClient(url, **ENCODER) as client:
+        yield client
+
+
+def encode_new(cache: SyncClient) -> bytes:
+    return cache.encode(os.urandom(40)).key.digest
+
+
+def test_client_reads_its_own_writes(cache, other) -> None:
+    for read in (cache.has, cache.held, cache.get, lambda digest: cache.get_many([digest])):
+        digest = encode_new(cache)
+        assert not other.has(digest)
+        assert read(digest)
+    image = os.urandom(40)
+    assert [cache.encode(image).source for _ in range(2)] == ["encoder", "memory"]
+
+
+def test_deferred_write_does_not_overtake_later_writes(cache, other) -> None:
+    assert cache.forget(deleted := encode_new(cache))
+    cache.put(replaced := encode_new(cache), [1.0] * 64)
+    image = os.urandom(40)
+    cache.put_many((cache.encode(each).key.digest, [1.0] * 64) for each in [image])
+    cache.close()
+    assert not other.has(deleted)
+    assert other.get(replaced).shape == other.get(digest_of(image)).shape == (1, 64)
+
+
+def test_full_queue_writes_through_and_close_flushes(cache, other) -> None:
+    digests = [encode_new(cache) for _ in range(write_behind.PENDING_MAX + 1)]
+    assert list(other.get_many(digests)) == digests[-1:]
+    cache.close()
+    assert list(other.get_many(digests)) == digests
+
+
+def test_idle_client_sends_its_writes(cache, other, monkeypatch) -> None:
+    monkeypatch.setattr(write_behind, "LINGER_S", 0)
+    digest = encode_new(cache)
+    until(lambda: other.has(digest), "the write arrives")
+
+
+@pytest.mark.parametrize(
+    ("module", "limit"), [(read_through, "WRITE_BEHIND_MODEL_MAX_S"), (write_behind, "ENTRY_BYTES_MAX")]
+)
+def test_slow_models_and_large_features_write_through(cache, other, monkeypatch, module, limit) -> None:
+    monkeypatch.setattr(module, limit, -1)
+    assert other.has(encode_new(cache))
+
+
+def test_worker_process_writes_through(cache, other, url, monkeypatch) -> None:
+    monkeypatch.setattr(sync, "_importer_pid", 0)
+    with SyncClient(url, encode=lambda _: VALUES, **ENCODER) as worker:
+        assert all(other.has(encode_new(worker)) for _ in range(2))
+
+
+def test_invalid_output_raises_in_the_call(cache) -> None:
+    with pytest.raises(InvalidValue):
+        cache.encode(b"")
+
+
+def test_exit_without_close_flushes(url, other) -> None:
+    program = f"""
+import edgecache, edgecache.client.write_behind as queue, edgecache.client.sync as sync
+queue.LINGER_S = sync.CLOSE_TIMEOUT_S = 60
+cache = edgecache.SyncClient({url!r}, encode=lambda _: [1.0] * 64, **{ENCODER})
+cache.encode(b"first"), cache.encode(b"last")
+"""
+    assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stderr == b""
+    assert other.has(digest_of(b"last"))
