@@ -20,6 +20,7 @@ from .runtimes import require_extra
 from .spec import Kind, Spec
 
 if TYPE_CHECKING:
+    from .models.image_encoder import ImageEncoder
     from .models.torch_encoder import ModuleEncoder
     from .presets import ProgressCallback
 
@@ -56,6 +57,11 @@ def load(text: str, threads: int = 1, device: str = CPU, on_progress: ProgressCa
     spec.check_device(device)
     if spec.kind is Kind.PRESET:
         return _load_preset(spec.source, threads, on_progress)
+    if spec.kind is Kind.ONNX:  # ONNX Runtime selects the device itself.
+        exported = cast("ImageEncoder", load_reference(text, threads))
+        if device not in (AUTO, CPU, exported.device):
+            raise InvalidValue(f"--device {device} is not available to ONNX Runtime; onnxruntime-gpu provides cuda")
+        return exported
     # The bundled model is too small to be worth a GPU context, so it moves only on request.
     target = resolve_device(device) if device != AUTO or spec.kind in (Kind.HUGGINGFACE, Kind.VIT) else CPU
     if target != CPU:

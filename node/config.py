@@ -228,8 +228,8 @@ def build_parser() -> argparse.ArgumentParser:
     add("--encoder", metavar="SPEC", help="model to run on a miss: dinov2-small (recommended), siglip-base, "
         "edgecache/tiny, hf:ID-or-directory, vit:FILE, onnx:FILE, PROFILE.toml or module:python.path:factory "
         "(default: edgecache/tiny if torch is installed)")  # fmt: skip
-    add("--device", metavar="auto|cpu|cuda|mps", help="where hf: and vit: encoders run; auto uses a GPU if torch finds "
-        "one (default: auto)")  # fmt: skip
+    add("--device", metavar="auto|cpu|cuda|mps", help="where hf:, vit: and onnx: encoders run; auto uses a "
+        "GPU if there is one (default: auto)")  # fmt: skip
     add("--encoder-threads", metavar="N", help="inference threads (default: all cores but one, at most 4)")
     add("--encoder-idle", metavar="DURATION", help="unload the model after this long without a miss, such as 10m; the "
         "next miss reloads it (default: off)")  # fmt: skip

@@ -204,7 +204,7 @@ async def _create_encoder(config: Config) -> EncoderWorker | None:
     worker = None
     if spec := config.encoder or _choose_default_encoder():
         worker = EncoderWorker(spec, threads=config.encoder_threads, device=config.device, idle_s=config.encoder_idle_s)
-    if config.device != AUTO:
+    if config.device != AUTO and not (spec or "").startswith("onnx:"):  # ONNX files do not use torch.
         await asyncio.to_thread(resolve_device, config.device)
     return worker
 

@@ -79,6 +79,8 @@ class WorkerProcess:
             # With one core busy, spin-waiting threads took 1,531 ms per image instead of 150.
             "OMP_WAIT_POLICY": "PASSIVE",
         }
+        if device == "cpu":  # ONNX Runtime and custom encoders look for a GPU themselves.
+            environment["CUDA_VISIBLE_DEVICES"] = ""
         try:
             process = await asyncio.create_subprocess_exec(
                 sys.executable,

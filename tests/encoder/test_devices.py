@@ -1,5 +1,7 @@
 """Tests for `--device`. No GPU is needed: torch's "cpu:0" and "meta" stand in for a working and a broken one."""
 
+from types import SimpleNamespace
+
 import pytest
 from edgecache.encoder import devices
 from edgecache.encoder import load as loading
@@ -18,10 +20,17 @@ def test_auto_takes_any_gpu_and_a_missing_one_is_an_error(gpu, monkeypatch):
             devices.resolve_device(missing)
 
 
-@pytest.mark.parametrize("spec", ["dinov2-small", "onnx:model.onnx", "fast.toml", "module:a:b"])
+@pytest.mark.parametrize("spec", ["dinov2-small", "fast.toml", "module:a:b"])
 def test_gpu_is_refused_where_it_would_be_ignored(spec):
     with pytest.raises(InvalidValue, match="--device cuda does not apply"):
         loading.load(spec, device="cuda")
+
+
+def test_onnx_file_does_not_silently_stay_on_the_cpu(monkeypatch):
+    monkeypatch.setattr(loading, "load_reference", lambda *_: SimpleNamespace(device="cpu"))
+    assert loading.load("onnx:model.onnx", device="auto").device == "cpu"
+    with pytest.raises(InvalidValue, match="cuda is not available to ONNX Runtime"):
+        loading.load("onnx:model.onnx", device="cuda")
 
 
 def test_model_keeps_its_identity_on_another_device(tmp_path, monkeypatch):
