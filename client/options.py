@@ -71,6 +71,9 @@ class OptionResolver:
         Raises:
             InvalidValue: If an argument is malformed or out of range.
         """
+        version = normalize_version(version)
+        if encoder is None:
+            encoder, version = self.encoder, version or self.version
         try:
             return self._cached_resolve(encoder, version, min_fidelity, exact, reuse)
         except TypeError:  # An argument is unhashable.
@@ -79,14 +82,11 @@ class OptionResolver:
     def _uncached_resolve(
         self,
         encoder: str | None,
-        version: str | int | None,
+        version: str | None,
         min_fidelity: float | None,
         exact: bool,
         reuse: float | None,
     ) -> RequestOptions:
-        version = normalize_version(version)
-        if encoder is None:
-            encoder, version = self.encoder, version or self.version
         if exact:
             min_fidelity = 1.0
         check_names(encoder, version)

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from ..models import RequestOptions
 
 TEMPLATES_MAX = 64
-_SOURCES = frozenset(Source)
+_SOURCES = {source.value: source for source in Source}
 
 SocketResponse = tuple[messages.Message, memoryview]
 """A response message and the binary data that follows it."""
@@ -68,7 +68,10 @@ class PayloadDecoder:
         if origin.source not in _SOURCES:
             return None
         decoded = self._decode_native(blob, [len(blob)], [digest], options, origin) if copy else []
-        return decoded[0] if decoded else self._try_verify(blob, digest, options, origin)
+        if not decoded:
+            return self._try_verify(blob, digest, options, origin)
+        decoded[0].source = _SOURCES[origin.source]  # Reading it then does not parse the payload.
+        return decoded[0]
 
     def decode_batch(
         self, response: SocketResponse | None, digests: Sequence[bytes], options: RequestOptions, *, copy: bool = True
