@@ -454,10 +454,12 @@ class Node:
     # -- the HTTP API, together with the methods bound in `__init__` ------------------------------------------------
 
     async def wait_for_initial_sync(self) -> None:
-        """Wait, up to a timeout, until a member has sent the known encoders after startup."""
-        if not self.persistence.has_caught_up.is_set():
+        """Wait after startup, up to a timeout, until the encoders of the members and of the disk are known."""
+        if not (self.persistence.has_caught_up.is_set() and self.persistence.is_restored.is_set()):
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.persistence.has_caught_up.wait(), WAIT_DEFAULT_S)
+                async with asyncio.timeout(WAIT_DEFAULT_S):
+                    await self.persistence.has_caught_up.wait()
+                    await self.persistence.is_restored.wait()
 
     def is_serving(self) -> tuple[bool, Mapping[str, str]]:
         """Return whether this node accepts requests, and the status of each component."""
@@ -468,6 +470,8 @@ class Node:
 
     def _inconclusive_reason(self) -> InconclusiveMiss | None:
         """Return the reason why a miss is inconclusive if this node is starting or isolated, otherwise None."""
+        if not self.store.is_disk_readable and self.persistence.has_caught_up.is_set():
+            return InconclusiveMiss(f"the disk of {self.name} is not open yet")
         if self._settings.is_cloud:  # it has no members
             return None
         contact, now = self.roster.isolation, asyncio.get_running_loop().time()

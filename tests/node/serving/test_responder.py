@@ -13,7 +13,6 @@ from edgecache.node.serving import responder as limits
 from edgecache.node.serving import response as answers
 from edgecache.node.serving.responder import Responder
 from edgecache.node.serving.response import PeerResponse
-from edgecache.node.store import tiered_store
 from edgecache.protocol import messages, payload
 from edgecache.protocol.errors import CorruptPayload, RemoteProtocolError
 from edgecache.protocol.frames import HEAD_BYTES_MAX
@@ -256,7 +255,6 @@ def test_keys_and_images_are_deleted(room: Room) -> None:
 
 
 async def test_all_features_of_an_encoder_are_deleted(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tiered_store, "DELETE_BATCH_SIZE", 1)
     theirs = EncoderIdentity("theirs", "1", bytes(32))
     kept, _ = room.holds(b"a", b"bb")
     for image in (b"a", b"bb", b"ccc"):
