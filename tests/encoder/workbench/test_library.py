@@ -280,7 +280,7 @@ def test_usage_error_prints_one_line(tmp_path: Path, capsys: pytest.CaptureFixtu
     (tmp_path / "a.jpg").write_text("a")
     for arguments, complaint in (
         ([str(tmp_path), "--to", "ftp://host"], "expected s3://"),
-        ([str(tmp_path), "--to", "memory://", "--encoder", "what"], "expected edgecache/tiny"),
+        ([str(tmp_path), "--to", "memory://", "--encoder", "what"], "edgecache/tiny, hf:"),
         (["nowhere", "--to", "memory://"], "nowhere: no such file"),
     ):
         assert cli.main(["library", "build", *arguments]) == 1
