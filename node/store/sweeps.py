@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 SLICE_KEYS = 128
 BATCH_COST_KEYS = 16  # Even an empty batch has taken time to scan.
-PAUSE_S = 0.001  # Unlike a bare yield, a pause lets the disk threads take the GIL.
+PAUSE_S = 0.004  # About as long as a slice, so that requests and the disk threads get half of the time.
 SWEEPS_MAX = 64  # Beyond this, the oldest sweep finishes without yielding.
 EXEMPT_MAX = 65_536  # Beyond this, new entries that a rule selects are deleted along with the old ones.
 

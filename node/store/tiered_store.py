@@ -379,6 +379,18 @@ class TieredStore:
             # another.
             self._write(self.disk, payload.with_buffer(memoryview(bytes(payload.data))))
 
+    async def write_back(self) -> None:
+        """Write the entries that arrived while the disk was loading, replacing any older values on it."""
+        assert self.disk is not None
+        for keys in in_batches(self.memory.keys()):
+            for payload in filter(None, map(self.memory.peek, keys)):
+                if (label := self.disk.tier.label_of(payload.key.packed)) is not None and label < payload.label:
+                    self.disk.invalidate_reads(payload.key.packed)
+                    self.disk.tier.remove(payload.key.packed)
+                self._demote(payload)
+                await self.wait_for_disk()
+            await asyncio.sleep(0)
+
     async def demote_all(self, timeout_s: float) -> None:
         """Write memory-only entries to disk at shutdown, giving up silently after `timeout_s`.
 

@@ -84,6 +84,7 @@ class Sweeper:
         disk, order, retention = self._store.disk.tier, self._order, self._validity.retention
         if disk.last_error is not None and not len(disk):
             return
+        await self._store.write_back()  # Sweeps judge a key by its entry in memory, if it has one.
         if self._distrusted_below:  # Entries in memory arrived later.
             self._drop_below(self._distrusted_below, exempt=set(self._store.memory.keys()))
         self.drop_outdated()

@@ -118,7 +118,7 @@ class Run:
         self.record_stall("filling")
 
     def read(self, cache: SyncClient) -> None:
-        self.record("Entries after `kill -9`", f"{cache.stats()['tiers']['disk']['entries']:,}")
+        self.record("Entries after `kill -9`", f"{cache.stats()['tiers']['disk']['items']:,}")
         latencies_s, hits = [], 0
         for number in self.sample:
             started = time.monotonic()
@@ -150,7 +150,7 @@ class Run:
         started = time.monotonic()
         cache.invalidate(ENCODER, "next")
         self.record("`invalidate` returns", f"{1e3 * (time.monotonic() - started):.0f} ms")
-        next(_ for _ in polls() if not cache.stats()["tiers"]["disk"]["entries"])
+        next(_ for _ in polls() if not cache.stats()["tiers"]["disk"]["items"])
         self.record("Its sweep ends", f"{time.monotonic() - started:.1f} s")
         self.record_stall("invalidating")
 

@@ -9,13 +9,17 @@ from edgecache.node.lookup.results import FoundFeatures, LookupScope
 from edgecache.node.node import Node
 from edgecache.node.persistent_state import CATCH_UP_TIMEOUT_S
 from edgecache.node.store.disk.disk_store import DiskStore
+from edgecache.node.store.disk.executors import InlineExecutor
 from edgecache.protocol.features import Source
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
+from edgecache.simulations.consistency.checker import numbered_key
+from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.node.store.disk.test_disk_store import start_store
 
+from .consistency.helpers import files_with, get, put
 from .test_cluster import made_elsewhere
 
 IMAGES = [b"photograph %d" % number for number in range(20)]
@@ -159,3 +163,39 @@ async def test_corrupt_disk_entries_are_counted_and_reencoded() -> None:
         assert found.count(None) == counts["corrupt"] == len(IMAGES) - counts["items"] > 0
         lost = IMAGES[found.index(None)]
         assert source(await node.lookup.get(cluster.key(lost), lost)) is Source.ENCODER
+
+
+async def restart_with_slow_load(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Node:
+    """Store value 1 under key 0, and restart the node with a disk that takes 8 s to load."""
+
+    async def write(self, work, *args):
+        await asyncio.sleep(8 if work.__name__ == "recover" else 0)
+        return work(*args)
+
+    await put(fleet.cluster.nodes[0], 0, 1)
+    await asyncio.sleep(3)
+    await fleet.kill(0)
+    monkeypatch.setattr(InlineExecutor, "write", write)
+    return await fleet.cluster.restart(0)
+
+
+@in_virtual_time
+async def test_overwrite_during_the_load_replaces_the_value_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with (fleet := Fleet(1, has_cloud=False)).cluster:
+        node = await restart_with_slow_load(fleet, monkeypatch)
+        await put(node, 0, 2)
+        assert not node.store.is_disk_readable
+        await asyncio.sleep(15)
+        node.store.memory.remove(numbered_key(0).packed)
+        assert not files_with(fleet, 1)
+        assert await get(node, 0) == 2
+
+
+@in_virtual_time
+async def test_encoder_is_not_reported_unknown_during_the_load(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with (fleet := Fleet(1, has_cloud=False)).cluster:
+        node = await restart_with_slow_load(fleet, monkeypatch)
+        await node.wait_for_initial_sync()
+        assert "not open yet" in str(node.lookup.isolation_error())
+        await node.wait_for_initial_sync()
+        assert numbered_key(0).encoder in node.versions.registry.known()

@@ -25,6 +25,8 @@ ENTRY_OVERHEAD_BYTES = 700
 FRAGMENTED_SHARE = 1 / 40
 # Limit on evicted bytes still being sent: a peer that reads slowly must not empty the store.
 PINNED_SHARE_MAX = 0.5
+# The reserve may hold thousands of small entries, and evicting them all at once would stall the node.
+REFILL_EVICTIONS_MAX = 32
 # Sketch only this many tokens. For 196 × 768 features, that takes a third as long as sketching them all.
 SKETCHED_TOKENS = 16
 
@@ -343,7 +345,9 @@ class MemoryStore:
         used_max = self._resident_max(len(self._payloads)) - self._reserve_bytes
         if self._allocator.used_bytes <= used_max + self._reserve_bytes // 2:
             return
-        while len(self._payloads) > 1 and self._allocator.used_bytes > used_max and not self._is_mostly_pinned():
+        for _ in range(REFILL_EVICTIONS_MAX):
+            if len(self._payloads) <= 1 or self._allocator.used_bytes <= used_max or self._is_mostly_pinned():
+                break
             self._evict("capacity")
 
     def _is_mostly_pinned(self) -> bool:
