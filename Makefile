@@ -78,7 +78,6 @@ format: $(VENV)/ready  ## format the code and sort imports
 
 bench: $(VENV)/ready  ## run the benchmarks and update docs/benchmarks.md
 	$(BIN)/python -m tests.bench.miss
-	$(BIN)/python -m tests.bench.encoders
 	$(BIN)/python -m tests.bench $(ARGS)
 
 bench-restart: $(VENV)/ready  ## measure the hit ratio across a restart (ARGS=--kill uses SIGKILL)

@@ -15,7 +15,9 @@ import tempfile
 import time
 import warnings
 from collections import defaultdict
+from contextlib import closing
 from functools import partial
+from http.client import HTTPConnection
 from pathlib import Path
 
 import numpy as np
@@ -84,9 +86,12 @@ def load_baselines(preset, scratch):
 
 
 def request_miss(node, file):
-    response = node.request("POST", "/v1/features", file)
-    assert response.headers.get("edgecache-source") == "encoder", response.body[:500]
-    return response.array()
+    # There is no client timeout, because the first request waits for the model to load.
+    with closing(HTTPConnection(node.url.removeprefix("http://"))) as connection:
+        connection.request("POST", "/v1/features", file)
+        response = connection.getresponse()
+        assert response.getheader("EdgeCache-Source") == "encoder", response.read(500)
+        return np.load(io.BytesIO(response.read()))
 
 
 def measure(preset, files, nodes):
