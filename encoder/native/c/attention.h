@@ -1,4 +1,4 @@
-/* Attention runs as two parallel jobs: packing each head's keys and values like weights, then processing the queries. */
+/* Attention runs as two parallel jobs: packing each head's keys and values like weights, then processing queries. */
 
 enum { ATTEND_TASK_ROWS = 16 };
 
@@ -114,7 +114,8 @@ FUNCTION void attend_queries(const void *argument, int task, int thread) {
         for (int r = 0; r < TILE_ROWS; r++) totals[r] = sum_values(matrix + r * padded_tokens, padded_tokens);
         multiply_operand(attention->precision, matrix, &job->values, head, codes); /* (TILE_ROWS, padded_dim) */
         for (int r = 0; r < smaller(TILE_ROWS, tokens - first); r++) {
-            float *out = job->out + ((ptrdiff_t)(first + r) * attention->heads + head) * head_dim, inverse = 1 / totals[r];
+            float *out = job->out + ((ptrdiff_t)(first + r) * attention->heads + head) * head_dim;
+            float inverse = 1 / totals[r];
             const float *mixed = matrix + r * padded_dim;
             for (int i = 0; i < head_dim; i++) out[i] = mixed[i] * inverse;
         }

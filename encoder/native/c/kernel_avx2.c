@@ -43,7 +43,8 @@ INLINE void dot(int precision, const char *rows, ptrdiff_t stride, const char *p
         __m256i w[4];
         UNROLLED(i, 4) w[i] = load_codes(panel + 32 * i);
         UNROLLED(r, TILE_ROWS) {
-            __m256i a0 = (__m256i)broadcast_word(rows + r * stride), a1 = (__m256i)broadcast_word(rows + r * stride + 4);
+            __m256i a0 = (__m256i)broadcast_word(rows + r * stride);
+            __m256i a1 = (__m256i)broadcast_word(rows + r * stride + 4);
             UNROLLED(j, 2) {
                 Words sum = sums[r][j] + multiply_words(precision, a0, a1, w[j], w[j + 2]);
                 PIN(sum);
@@ -74,7 +75,8 @@ INLINE void measure_panel_excess(int precision, const char *panel, int bytes, Wo
     __m256i zero = _mm256_set1_epi8(precision == INT8 ? -128 : 0);
     Words sums[2] = {{0}};
     for (const char *w = panel; w < panel + PANEL * bytes; w += 8 * PANEL)
-        UNROLLED(j, 2) sums[j] += multiply_words(precision, zero, zero, load_codes(w + 32 * j), load_codes(w + 32 * j + 64));
+        UNROLLED(j, 2)
+            sums[j] += multiply_words(precision, zero, zero, load_codes(w + 32 * j), load_codes(w + 32 * j + 64));
     UNROLLED(j, 2) excess[j] = sums[j];
 }
 

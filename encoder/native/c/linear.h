@@ -20,10 +20,12 @@ FUNCTION void quantize_input(const void *argument, int task, int thread) {
     const LinearJob *job = argument;
     const float *center = job->layer->center, *gain = job->layer->gain;
     float *row = job->row_buffers + thread * job->width;
-    int first = task * QUANTIZE_TASK_ROWS, end = smaller(first + QUANTIZE_TASK_ROWS, round_up(job->input->rows, TILE_ROWS));
+    int first = task * QUANTIZE_TASK_ROWS;
+    int end = smaller(first + QUANTIZE_TASK_ROWS, round_up(job->input->rows, TILE_ROWS));
     for (int index = first; index < end; index++) {
         read_row(job->input, smaller(index, job->input->rows - 1), row); /* The last row also fills its tile. */
-        for (ptrdiff_t i = 0; i < job->width; i += LANES) store(row + i, (load(row + i) - load(center + i)) * load(gain + i));
+        for (ptrdiff_t i = 0; i < job->width; i += LANES)
+            store(row + i, (load(row + i) - load(center + i)) * load(gain + i));
         if (job->rows.precision == INT8)
             for (int at = 0; at < job->width; at += GROUP) rotate(row + at);
         quantize_row(&job->rows, index, row);
@@ -38,7 +40,8 @@ INLINE void multiply_panel(const LinearJob *job, int first, int end, int column)
     const char *panel = layer->weights + column * row_bytes;
     Words excess[WIDTH_MAX / GROUP * PANEL_VECTORS];
     for (int s = 0; s < rows->span_count && layer->precision != FLOAT32; s++)
-        measure_panel_excess(layer->precision, panel + s * PANEL * rows->span_bytes, rows->span_bytes, excess + s * PANEL_VECTORS);
+        measure_panel_excess(layer->precision, panel + s * PANEL * rows->span_bytes, rows->span_bytes,
+                             excess + s * PANEL_VECTORS);
 
     /* Each tile prefetches its share of the next panel. */
     uintptr_t upcoming = (uintptr_t)(panel + PANEL * row_bytes);

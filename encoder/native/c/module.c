@@ -91,8 +91,9 @@ static PyObject *linear(PyObject *self, PyObject *args) {
     Input input;
     Linear layer;
     Py_buffer values, coefficients, packed, out;
-    if (!PyArg_ParseTuple(args, "O&iiiiipy*y*y*w*", parse_context, &context, &input.rows, &input.width, &input.transform,
-                          &layer.precision, &layer.outputs, &layer.is_residual, &values, &coefficients, &packed, &out))
+    if (!PyArg_ParseTuple(args, "O&iiiiipy*y*y*w*", parse_context, &context, &input.rows, &input.width,
+                          &input.transform, &layer.precision, &layer.outputs, &layer.is_residual, &values,
+                          &coefficients, &packed, &out))
         return NULL;
     if (bind_input(&input, &values, &coefficients) && bind_layer(&layer, input.width, &packed) &&
         check_matrix("out", &out, input.rows, layer.outputs))
@@ -104,7 +105,8 @@ static PyObject *attend(PyObject *self, PyObject *args) {
     Context *context;
     int precision, tokens, heads, head_dim;
     Py_buffer qkv, out;
-    if (!PyArg_ParseTuple(args, "O&iiiiy*w*", parse_context, &context, &precision, &tokens, &heads, &head_dim, &qkv, &out))
+    if (!PyArg_ParseTuple(args, "O&iiiiy*w*", parse_context, &context, &precision, &tokens, &heads, &head_dim,
+                          &qkv, &out))
         return NULL;
     Attention attention = {precision, tokens, heads, head_dim, qkv.buf};
     if (check_precision(precision, INT16) && check_range("tokens", tokens, 1, TOKENS_MAX) &&

@@ -16,7 +16,8 @@ int main(int argc, char **argv) {
     while (!fflush(stdout) && fread(call, sizeof call, 1, stdin)) {
         void *buffers[4] = {0}, *out = NULL;
         for (int i = 0; i < call[1]; i++)
-            if (!fread(&size, sizeof size, 1, stdin) || !fread(out = buffers[i] = malloc(size), size, 1, stdin)) return 1;
+            if (!fread(&size, sizeof size, 1, stdin) || !fread(out = buffers[i] = malloc(size), size, 1, stdin))
+                return 1;
         Input input = {n[0], n[1], n[2], buffers[0], buffers[1]};
         if (call[0] == 0) {
             kernel->transform(pool, &input, out);
