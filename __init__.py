@@ -9,7 +9,7 @@ from . import aliases
 if TYPE_CHECKING:
     from .client.client import Client
     from .client.errors import NoNodeAnswers, Refused
-    from .client.integrations.cached import cached
+    from .client.integrations.cached import cache_info, cached
     from .client.integrations.vision_cache import vision_cache
     from .client.sync import SyncClient
     from .protocol.errors import EdgeCacheError, InvalidValue
@@ -26,6 +26,7 @@ __all__ = [
     "Refused",
     "Source",
     "SyncClient",
+    "cache_info",
     "cached",
     "vision_cache",
 ]

@@ -15,6 +15,7 @@ import re
 import sys
 import threading
 import types
+import weakref
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
@@ -142,6 +143,8 @@ class ObjectGraph:
             return "native", name, self._refer(owner) if is_method and type(owner).__name__ != "PyCapsule" else None
         if isinstance(value, MethodWrapper):
             return "wrapper", self._refer((value.module, value.name, value.replaced))
+        if cls is weakref.ref:
+            return "weak reference", self._refer(value())
         if cls in _HOLDERS:
             return cls.__name__, [self._refer(getattr(value, name)) for name in _HOLDERS[cls]]
         if isinstance(value, _INERT_TYPES) or cls.__name__ == "_tuplegetter":

@@ -53,6 +53,7 @@ MODELS = {
     "list of samples": lambda: Net(after=list),
     "batch on another axis": lambda: Net(after=lambda x: x.transpose(0, 1)),
     "attention": lambda: nn.Sequential(Net(), nn.Flatten(2), nn.TransformerEncoderLayer(16, 2, 16, batch_first=True)),
+    "recurrent": lambda: nn.Sequential(Net(), nn.Flatten(2), nn.LSTM(16, 4, batch_first=True)),
     "dinov2": lambda: transformers.Dinov2Model(transformers.Dinov2Config(**EYES)),
     "resnet": lambda: transformers.ResNetModel(transformers.ResNetConfig(hidden_sizes=[8], depths=[1])),
     "wrapped siglip": lambda: nn.Sequential(transformers.SiglipVisionModel(transformers.SiglipVisionConfig(**EYES))),
