@@ -14,11 +14,12 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
 from edgecache import SyncClient
+from edgecache.client.errors import InconclusiveMiss
 from numpy.typing import NDArray
 
 from .stall_probe import map_gaps
@@ -98,7 +99,10 @@ class Run:
             self.fill(cache)
         started = time.monotonic()
         with self.node("after the restart") as cache:
-            assert cache.get(digest(0), encoder=ENCODER) is not None
+            for _ in polls():
+                with suppress(InconclusiveMiss):  # The index is still loading.
+                    assert cache.get(digest(0), encoder=ENCODER) is not None
+                    break
             restart_s = time.monotonic() - started
             self.record("Restart to first hit (× an empty start)", f"{restart_s:.1f} s ({restart_s / empty_s:.1f}×)")
             self.read(cache)
