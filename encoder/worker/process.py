@@ -78,6 +78,8 @@ class WorkerProcess:
             "OMP_NUM_THREADS": str(threads),
             # With one core busy, spin-waiting threads took 1,531 ms per image instead of 150.
             "OMP_WAIT_POLICY": "PASSIVE",
+            # By default, numpy's idle threads spin for about 0.15 s after each product. This allows 2¹⁶ cycles.
+            "OPENBLAS_THREAD_TIMEOUT": "16",
         }
         if device == "cpu":  # ONNX Runtime and custom encoders look for a GPU themselves.
             environment["CUDA_VISIBLE_DEVICES"] = ""
