@@ -126,10 +126,14 @@ class Invalidator:
         self._versions.table.make_current(name, version, by)
         dropped = await self._apply_current(name)
         if others:
-            dropped += sum([await self._store.remove_encoder(other.digest) for other in others])
             if self._cloud is not None:
                 self._cloud.remove_encoders(others)
-            await self._links.broadcast(messages.Drop([], [other.digest for other in others]), BROADCAST_TIMEOUT_S)
+            digests = [other.digest for other in others]
+            removed, _ = await asyncio.gather(  # Peers must not keep serving these during a long local sweep.
+                self._store.remove_encoder(*digests),
+                self._links.broadcast(messages.Drop([], digests), BROADCAST_TIMEOUT_S),
+            )
+            dropped += removed
         return InvalidationResult(version, is_current=True, dropped=dropped)
 
     async def _apply_current(self, name: str) -> int:

@@ -338,10 +338,14 @@ class Responder:
         return self._delete_encoders(encoders, deleted) if encoders else PeerResponse(messages.Done(deleted))
 
     async def _delete_encoders(self, encoders: Sequence[bytes], deleted: int) -> PeerResponse:
-        """Delete all entries of `encoders`, and respond with their number plus `deleted`."""
+        """Durably delete all entries of `encoders`, and respond with their number plus `deleted`."""
+        try:
+            deleted += await self._store.remove_encoder(*encoders)
+        except OSError as error:
+            return PeerResponse(messages.Refused(str(error)))
         for encoder in encoders:
-            deleted += await self._store.remove_encoder(encoder)
-            if self._is_cloud:  # A cloud node lists only the encoders whose features it stores.
+            # A cloud node lists only the encoders whose features it stores. New ones may have arrived during the sweep.
+            if self._is_cloud and not self._store.count_of(encoder):
                 self._versions.registry.unregister(encoder)
         return PeerResponse(messages.Done(deleted))
 

@@ -23,7 +23,7 @@ SLICE_KEYS = 128
 BATCH_COST_KEYS = 16  # Even an empty batch has taken time to scan.
 PAUSE_S = 0.004  # About as long as a slice, so that requests and the disk threads get half of the time.
 SWEEPS_MAX = 64  # Beyond this, the oldest sweep finishes without yielding.
-EXEMPT_MAX = 65_536  # Beyond this, new entries that a rule selects are deleted along with the old ones.
+EXEMPT_MAX = 65_536  # Beyond this, new entries that a rule selects are refused until its sweep ends.
 
 
 @dataclass(slots=True, eq=False)
@@ -36,6 +36,9 @@ class Sweep:
     prefilter: LabelFilter | None = None
     """A vectorized test that passes at least the entries that `rule` selects, to speed up the scan."""
     reason: str = "forgotten"
+    is_memory_pending: bool = True
+    """Whether the memory tier has yet to be swept. Pass False to scan only the disk."""
+    scans_disk: bool = True
     hides_shared_memory: bool = True
     """Whether clients, which cannot check the rule, must use the socket until the memory tier has been swept."""
     must_finish: bool = False
@@ -73,11 +76,17 @@ class SweepRunner:
         """Return whether a stored entry is waiting to be deleted."""
         return any(sweep.selects(key, label) for sweep in self.active)
 
-    def exempt(self, key: bytes, label: Label) -> None:
-        """Protect a new entry from the running sweeps. The caller must have deleted any hidden predecessor."""
-        for sweep in self.active:
-            if len(sweep.exempt) < EXEMPT_MAX and sweep.selects(key, label):
-                sweep.exempt.add(key)
+    def try_exempt(self, key: bytes, label: Label) -> bool:
+        """Protect a new entry from the running sweeps, or return False if one of them has no room for it.
+
+        The caller must have deleted any hidden predecessor.
+        """
+        selecting = [sweep for sweep in self.active if sweep.selects(key, label)]
+        if any(len(sweep.exempt) >= EXEMPT_MAX for sweep in selecting):
+            return False
+        for sweep in selecting:
+            sweep.exempt.add(key)
+        return True
 
     async def wait(self) -> None:
         """Wait until no sweep is running."""
@@ -92,9 +101,10 @@ class SweepRunner:
 
     async def _run(self, sweep: Sweep) -> None:
         while sweep in self.active:
+            if not sweep.is_memory_pending:
+                await self._wait_for_disk()  # Outside the lock, so that a slow disk does not delay sweeps of memory.
             async with self._turn:
                 await asyncio.sleep(PAUSE_S)
-                await self._wait_for_disk()
                 self._advance(sweep, SLICE_KEYS)
 
     def _advance(self, sweep: Sweep, budget_keys: float) -> None:

@@ -345,7 +345,8 @@ class TieredStore:
         if self.sweeps.active:
             if self.is_hidden(key):
                 self._remove_local(key, "forgotten")
-            self.sweeps.exempt(key, payload.label)
+            if not self.sweeps.try_exempt(key, payload.label):
+                return False
         cached = self.memory.peek(key)
         if cached is not None and cached.checksum == payload.checksum:
             self.memory.touch(key)  # The lower tiers already have the same bytes.
@@ -511,9 +512,31 @@ class TieredStore:
         outdated = frozenset(identity.digest for identity in identities if not is_current(identity))
         return self.sweep(Sweep(encoders=outdated, reason="version"))
 
-    async def remove_encoder(self, encoder: bytes) -> int:
-        """Delete all local entries for an encoder digest and return their number."""
-        return self.sweep(Sweep(encoders=frozenset([encoder]), must_finish=True))
+    async def remove_encoder(self, *encoders: bytes) -> int:
+        """Delete all local entries for the encoder digests, and return their number once that is durable.
+
+        No tombstone records this delete, so a crash would undo any unfinished part. It continues if the caller is
+        canceled.
+
+        Raises:
+            OSError: If the disk could not sync the deletes.
+        """
+        self.sweep(sweep := Sweep(encoders=frozenset(encoders), must_finish=True))
+        await sweep.done.wait()
+        if self.disk is not None and not await self.disk.tier.flush():
+            raise OSError("The deletes could not be synced. Check the node's disk and try again.")
+        return sweep.dropped
+
+    def set_memory_guard(self, rule: Callable[[bytes, Label], bool], is_enabled: bool) -> None:
+        """Start or stop hiding what `rule` selects in memory. Meanwhile, shared-memory clients use the socket."""
+        if is_enabled == (rule in self.memory.hidden_by):
+            return
+        if is_enabled:
+            self.memory.hidden_by.append(rule)
+        else:
+            self.memory.hidden_by.remove(rule)
+        self._sweeps_hiding_shared_memory += 1 if is_enabled else -1
+        self.memory.hide_from_clients(self._sweeps_hiding_shared_memory > 0)
 
     def sweep(self, sweep: Sweep) -> int:
         """Hide the entries that `sweep` selects, start deleting them and return their number.
@@ -528,14 +551,15 @@ class TieredStore:
 
     def _sweep_steps(self, sweep: Sweep) -> Iterator[int]:
         """Sweep the memory tier and then the disk. Hidden entries never move between them, so none can escape."""
-        if sweep.encoders is None or any(map(self.memory.count_of, sweep.encoders)):
+        if sweep.is_memory_pending and (sweep.encoders is None or any(map(self.memory.count_of, sweep.encoders))):
             self.memory.hidden_by.append(sweep.selects)
             self._sweeps_hiding_shared_memory += sweep.hides_shared_memory
             yield from (self._sweep_batch(sweep, keys) for keys in in_batches(self.memory.keys()))
             self.memory.hidden_by.remove(sweep.selects)
             self._sweeps_hiding_shared_memory -= sweep.hides_shared_memory
             self.memory.hide_from_clients(self._sweeps_hiding_shared_memory > 0)
-        if self.disk is not None:
+        sweep.is_memory_pending = False
+        if self.disk is not None and sweep.scans_disk:
             yield from (self._sweep_batch(sweep, keys) for keys in self.disk.tier.scan(sweep.encoders, sweep.prefilter))
 
     def _sweep_batch(self, sweep: Sweep, keys: list[bytes]) -> int:

@@ -21,7 +21,11 @@ if TYPE_CHECKING:
     from .admission import ValidityChecker
 
 TOMBSTONE_BYTES = 56  # A row of 44 bytes, and an allowance for the heap fragmentation that growing buckets cause.
-EXPIRY_SWEEPS_MAX = 8  # Sweeps overlap, so that a long one on disk does not delay expiry in memory.
+EXPIRY_SWEEPS_MAX = 8  # The limit on overlapping sweeps of the disk. Memory has one sweep of its own.
+# A finished sweep proves that no entry reaches the age limit within two sweep intervals of its start. These values
+# notice a late successor at least a quarter of an interval before then.
+LATE_AFTER_INTERVALS = 1.5
+CHECKS_PER_INTERVAL = 4
 CLOCK_CHECK_S = 1.0  # How soon expiry notices that the clock has jumped.
 
 _log = logging.getLogger(__name__)
@@ -116,18 +120,28 @@ class Sweeper:
 
     async def expire_forever(self) -> None:
         """Drop entries before they reach the age limit. Returns immediately if there is no limit."""
-        retention, swept_at = self._validity.retention, -math.inf
-        running: list[Sweep] = []
+        retention = self._validity.retention
+        in_memory: Sweep | None = None
+        on_disk: list[Sweep] = []
+        memory_started_at = disk_started_at = clean_at = -math.inf
         while retention.max_age_s is not None:
-            await asyncio.sleep(min(retention.sweep_every_s / 2, CLOCK_CHECK_S))
-            if retention.now() - swept_at < retention.sweep_every_s:
-                continue
-            swept_at = retention.now()
-            if len(running := [sweep for sweep in running if not sweep.done.is_set()]) >= EXPIRY_SWEEPS_MAX:
-                await running[0].done.wait()
-            running.append(self._expire())
+            await asyncio.sleep(min(retention.sweep_every_s / CHECKS_PER_INTERVAL, CLOCK_CHECK_S))
+            now = retention.now()
+            if in_memory is None and now - memory_started_at >= retention.sweep_every_s:
+                in_memory, memory_started_at = self._expire(scans_disk=False), now
+            if in_memory is not None and in_memory.done.is_set():
+                in_memory, clean_at = None, memory_started_at
+            is_late = now - clean_at >= LATE_AFTER_INTERVALS * retention.sweep_every_s
+            self._store.set_memory_guard(self._is_expired, is_late)
+            on_disk = [sweep for sweep in on_disk if not sweep.done.is_set()]
+            if len(on_disk) < EXPIRY_SWEEPS_MAX and now - disk_started_at >= retention.sweep_every_s:
+                disk_started_at = now
+                on_disk.append(self._expire(scans_memory=False))
 
-    def _expire(self, *, includes_postdated: bool = False) -> Sweep:
+    def _is_expired(self, key: bytes, label: Label) -> bool:
+        return self._validity.retention.is_expired(label.created_s)
+
+    def _expire(self, *, includes_postdated: bool = False, scans_memory: bool = True, scans_disk: bool = True) -> Sweep:
         """Start a sweep of the entries that have expired by now and, optionally, of those dated in the future."""
         retention = self._validity.retention
         oldest_s = retention.oldest_valid_s()
@@ -142,7 +156,9 @@ class Sweeper:
             is_expired,
             prefilter=lambda _, created_s: (created_s <= oldest_s) | (created_s > newest_s),
             reason="expired",
-            hides_shared_memory=False,  # Entries expire early enough for the sweep to reach them.
+            is_memory_pending=scans_memory,
+            scans_disk=scans_disk,
+            hides_shared_memory=False,  # `expire_forever` hides it only if a sweep is late.
         )
         self._store.sweep(sweep)
         return sweep

@@ -1,11 +1,17 @@
 """Bulk deletes hide their entries immediately, delete them in slices and spare newer entries."""
 
+import asyncio
 import gc
+from unittest.mock import AsyncMock, MagicMock
 
 import numpy as np
+import pytest
 from edgecache.node.store import sweeps
 from edgecache.node.store.sweeps import Sweep
 from edgecache.node.store.tiered_store import TieredStore
+from edgecache.node.validity.retention import Retention
+from edgecache.node.validity.sweeper import Sweeper
+from edgecache.protocol.payload import Label
 from edgecache.protocol.shared_memory import CHAINS_AT
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -33,7 +39,7 @@ async def filled_store():
 async def test_entries_are_hidden_from_every_read_before_they_are_deleted():
     shared, store = await filled_store()
     heads = np.frombuffer(shared._map, np.uint64, shared._chains, CHAINS_AT)
-    assert await store.remove_encoder(MINE.digest) == len(OLD)
+    assert store.sweep(Sweep(encoders=frozenset([MINE.digest]))) == len(OLD)
     store.put(other := payload(0, encoder=OTHER))
     assert not heads.any()
     assert not any(store.get(key) or key in store or store.get_from_disk_nowait(key) for key in KEYS)
@@ -48,15 +54,15 @@ async def test_entries_are_hidden_from_every_read_before_they_are_deleted():
 
 
 @in_virtual_time
-async def test_entries_stored_during_a_sweep_survive_up_to_the_limit(monkeypatch):
+async def test_entries_stored_during_a_sweep_survive_or_are_refused(monkeypatch):
     monkeypatch.setattr(sweeps, "EXEMPT_MAX", 2)
     _, store = await filled_store()
     store.sweep(Sweep())
     new = [payload(image, seed=1) for image in (0, 499, 498)]
-    for made in new:
-        store.put(made)
+    assert [store.put(made) for made in new] == [True, True, False]
     await store.sweeps.wait()
     assert await store.read_many(store.keys()) == [made.data for made in new[:2]]
+    assert store.put(new[2])
     await store.close()
 
 
@@ -69,6 +75,70 @@ async def test_oldest_sweep_finishes_when_too_many_are_running(monkeypatch):
     assert len(store.sweeps.active) == 2
     await store.close()
     assert set(store.disk.tier) == set(KEYS[3:])
+
+
+@in_virtual_time
+async def test_remove_encoder_returns_only_when_the_deletes_are_synced():
+    _, store = await filled_store()
+    disk = store.disk.tier
+    assert await store.remove_encoder(MINE.digest) == len(OLD)
+    assert not len(disk)
+    assert disk._synced_number == disk._queue.last_number
+    disk.flush = AsyncMock(return_value=False)
+    with pytest.raises(OSError, match="could not be synced"):
+        await store.remove_encoder(MINE.digest)
+    await store.close()
+
+
+async def expiring_store():
+    """Return a store whose entries reach the age limit in 60 s, its shared chain heads and its expiry task."""
+    shared, memory = test_shared.store(MIB // 2)
+    store = TieredStore(memory, disk=await open_store(MemoryDirectory()))
+    retention = Retention(60, wall=lambda: 1_800_000_000, uptime=asyncio.get_running_loop().time)
+    label = Label(0, retention.creation_time())
+    for made in OLD:
+        store.put(made.with_label(label))
+    task = asyncio.create_task(Sweeper(MagicMock(retention=retention), store).expire_forever())
+    return store, np.frombuffer(shared._map, np.uint64, shared._chains, CHAINS_AT), task
+
+
+@in_virtual_time
+async def test_expired_entries_are_hidden_while_memory_sweeps_are_late(monkeypatch):
+    store, heads, task = await expiring_store()
+    await asyncio.sleep(1)
+    for _ in range(50):
+        await asyncio.sleep(0.1)
+        assert heads.any()
+    monkeypatch.setattr(sweeps, "PAUSE_S", 5)
+    await asyncio.sleep(2)
+    assert not heads.any()
+    assert any(store.peek_many(KEYS))
+    monkeypatch.undo()
+    await asyncio.sleep(48)
+    assert heads.any()
+    monkeypatch.setattr(sweeps, "PAUSE_S", 5)
+    await asyncio.sleep(4)
+    assert len(store.memory)
+    while len(store.memory):
+        assert not heads.any()
+        assert not any(store.peek_many(KEYS))
+        await asyncio.sleep(0.1)
+    task.cancel()
+    await store.close()
+
+
+@in_virtual_time
+async def test_memory_expires_while_disk_sweeps_are_stalled():
+    store, _, task = await expiring_store()
+    store.disk.tier.scan = lambda *_: iter([[]] * 100)
+    store.disk.tier.wait_for_backlog = asyncio.Event().wait
+    await asyncio.sleep(58)
+    assert len(store.memory)
+    await asyncio.sleep(2)
+    assert not len(store.memory)
+    assert len(store.sweeps.active) < sweeps.SWEEPS_MAX
+    task.cancel()
+    await store.close()
 
 
 def test_stored_entries_do_not_lengthen_garbage_collection():
