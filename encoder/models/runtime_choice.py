@@ -59,6 +59,10 @@ def load_native(model: Model, threads: int) -> ImageEncoder | None:
 
 
 def _load_verified(model: Model, threads: int) -> ImageEncoder:
+    """Load `model` on the native runtime if a trial, run once and saved, shows it to be lossless and faster than torch.
+
+    Raises `NeedsFloat` or `InvalidValue` with the reason otherwise.
+    """
     if not kernels.is_accelerated():
         raise InvalidValue("it needs the C extension and a CPU with AVX2 or NEON")
     digests = model.hash_files(find_weight_files(model.directory))
@@ -90,6 +94,10 @@ def _describe_software() -> list[str]:
 
 
 def _run_trial(directory: Path) -> Trial:
+    """Compare the native runtime's accuracy and speed with torch in a subprocess.
+
+    Raises `InvalidValue` if that fails.
+    """
     _log.info("comparing runtimes for this model, which is needed only once")
     command = [sys.executable, "-P", "-m", f"{__package__}.runtime_trial", str(directory)]
     try:

@@ -69,6 +69,11 @@ def load_tower(
 
 
 def _open_sections(file: PackedFile, pack: Callable[[_Emit], None]) -> list[Bytes]:
+    """Map the packed weights, calling `pack` first if the file is missing or damaged.
+
+    If the file cannot be written, the weights are packed in memory. Raises `NeedsFloat` if the recipe has failed its
+    accuracy probe, now or earlier.
+    """
     rejection = file.path.with_suffix(".rejected")  # Remembers a failed probe, which takes seconds.
     try:
         if rejection.exists():

@@ -95,7 +95,10 @@ def _rotate(vectors: NDArray[np.float32]) -> NDArray[np.float32]:
 
 @lru_cache(maxsize=4)
 def _draw_rotation(dim: int) -> tuple[NDArray[np.intp], NDArray[np.float32], NDArray[np.float32], NDArray[np.float32]]:
-    """Return the source channel and signed weight of each coordinate, and two orthogonal matrices."""
+    """Return the seeded random rotation that is applied to vectors of `dim` channels before their signs are taken.
+
+    It consists of each coordinate's source channel and signed weight, and two orthogonal matrices.
+    """
     rng = np.random.default_rng(dim)
     channels = rng.permutation(-(-dim // CODE_BITS) * CODE_BITS) % dim
     weights = rng.choice((-1, 1), len(channels)) / np.sqrt(np.bincount(channels)[channels])
