@@ -43,6 +43,11 @@ class RequestPipeline:
         self._http = http
         self._fail_open = fail_open
 
+    @property
+    def accepts_deferred_fills(self) -> bool:
+        """Whether the socket is open to a node that can take a `DeferredFills` request."""
+        return (transport := self._http.socket) is not None and transport.accepts_deferred_fills
+
     async def run(self, request: Request[_T], *, strict: bool = False) -> _T:
         """Run `request` on the event loop and return its result. Large payloads are decoded in a worker thread.
 

@@ -163,17 +163,31 @@ class PutBatch(Request[list[int | Exception]]):
                 raise error
 
 
+class DeferredFills(PutBatch):
+    """Stores fills whose calls have returned, unless their keys have been written. A dropped fill has 0 copies."""
+
+    def socket_exchanges(self, transport: SocketTransport) -> Iterable[Exchange]:
+        if not transport.accepts_deferred_fills:
+            return ()
+        return _build_exchanges(self.requests, transport, self._handle_response, deferred=True)
+
+    async def send_http(self, http: HttpTransport) -> None:
+        """Send nothing, because a fill over HTTP could replace a later write."""
+
+
 def _build_exchanges(
     requests: Sequence[PutRequest],
     transport: SocketTransport,
     handle: Callable[[SocketTransport, SocketResponse | None], bool],
+    *,
+    deferred: bool = False,
 ) -> Iterable[Exchange]:
     """Return the exchange that stores `requests`, which share their options, or none if they need HTTP."""
     first = requests[0]
     if not transport.serves_all_tiers or first.durable or first.item.size > messages.PUT_BYTES_MAX:
         return ()
     items = [request.item for request in requests]
-    message = messages.ClientPut(items, first.options.encoder or "", first.options.version or "")
+    message = messages.ClientPut(items, first.options.encoder or "", first.options.version or "", deferred)
     return ((message, [request.body for request in requests], handle),)
 
 

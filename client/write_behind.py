@@ -8,9 +8,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from ..common.tasks import TaskSet
-from ..protocol.errors import InvalidValue
-from .errors import NoNodeAnswers, Refused
-from .puts import PutBatch, PutRequest
+from ..protocol.messages import PUT_BYTES_MAX
+from .errors import NoNodeAnswers
+from .puts import DeferredFills, PutRequest
 
 if TYPE_CHECKING:
     from .pipeline import RequestPipeline
@@ -40,6 +40,8 @@ class WriteBehind:
 
     def offer(self, digest: bytes, request: PutRequest) -> bool:
         """Queue `request`, or return False if the caller must send it."""
+        if request.item.size > PUT_BYTES_MAX or not self._pipeline.accepts_deferred_fills:
+            return False
         with self._lock:
             is_full = len(self.pending) >= PENDING_MAX or request.input_bytes > ENTRY_BYTES_MAX
             if is_full or self._is_closed or digest in self.pending:
@@ -81,12 +83,13 @@ class WriteBehind:
                 await self.flush()
 
     async def _send(self, requests: list[PutRequest]) -> None:
-        batches: list[PutBatch] = []
+        batches: list[DeferredFills] = []
         for request in requests:
             if not batches or not batches[-1].accepts(request):
-                batches.append(PutBatch())
+                batches.append(DeferredFills())
             batches[-1].add(request)
         for batch in batches:
-            for request, outcome in zip(batch.requests, await self._pipeline.run(batch, strict=True), strict=True):
-                if isinstance(outcome, Refused | InvalidValue):
-                    request.warn_not_cached(outcome)
+            if not all(await self._pipeline.run(batch, strict=True)):
+                # Callers now store their own output, which can refill a deleted key, fail over and report errors.
+                with self._lock:
+                    self._is_closed = True

@@ -17,8 +17,8 @@ from ..protocol.errors import RemoteProtocolError
 from ..protocol.http import UNBOUND
 from ..protocol.keys import FeatureKey, check_names
 from .http.encoder_selection import EncoderSelector, find_first
-from .http.problems import to_problem
-from .http.query import FeatureQuery
+from .http.problems import Problem, to_problem
+from .http.query import FeatureQuery, deadline
 from .http.uploads import store_upload
 from .serving.response import DECLINED, MISSING, PeerResponse, build_located_response
 
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 _WILDCARD_HOSTS = ("", "0.0.0.0", "::")
 _NOT_STORED = 0, "", ""
+_DEFAULT_QUERY = FeatureQuery(None, None)  # Socket requests carry no timeout, so they get the default of HTTP.
 
 _log = logging.getLogger(__name__)
 
@@ -75,8 +76,9 @@ class ClientApi:
         if access_log is not None:
             access_log.record_requests([request.digest])
         try:
-            candidates = await self._selector.find_candidates(_parse_query(request.encoder, request.version))
-            _, response = await find_first(candidates.encoders, attempt, 0.0 if request.no_wait else None)
+            async with deadline(_DEFAULT_QUERY):
+                candidates = await self._selector.find_candidates(_parse_query(request.encoder, request.version))
+                _, response = await find_first(candidates.encoders, attempt, 0.0 if request.no_wait else None)
         except Exception as error:
             return _describe_failure(error)
         if response is not None:
@@ -91,12 +93,16 @@ class ClientApi:
         ends = list(accumulate(item.size for item in items))
         if ends[-1] != len(blob):
             raise RemoteProtocolError(f"ClientPut lists {ends[-1]} bytes, but its blob has {len(blob)}")
-        if len(items) == 1:
-            results = [await self._store(request, items[0], blob, stream)]
-        else:
-            await self._wait_for_disk()  # A bulk load would otherwise overflow the disk's write queue.
-            bodies = ((item, blob[end - item.size : end]) for item, end in zip(items, ends, strict=True))
-            results = await asyncio.gather(*(self._store(request, *body, stream) for body in bodies))
+        try:
+            async with deadline(_DEFAULT_QUERY):
+                if len(items) == 1:
+                    results = [await self._store(request, items[0], blob, stream)]
+                else:
+                    await self._wait_for_disk()  # A bulk load would otherwise overflow the disk's write queue.
+                    bodies = ((item, blob[end - item.size : end]) for item, end in zip(items, ends, strict=True))
+                    results = await asyncio.gather(*(self._store(request, *body, stream) for body in bodies))
+        except Problem:
+            return DECLINED
         copies, versions, warnings = zip(*results, strict=True)
         return PeerResponse(messages.ClientStored(list(copies), max(versions), max(warnings)))
 
@@ -107,8 +113,9 @@ class ClientApi:
         try:
             query = _parse_query(request.encoder, request.version)
             stored, warning = await store_upload(
-                self._node, self._selector, UNBOUND, bytes(body), item.digest, query, stream=stream, is_fill=item.fill
-            )
+                self._node, self._selector, UNBOUND, bytes(body), item.digest, query,
+                stream=stream, is_fill=item.fill, is_deferred=request.deferred,
+            )  # fmt: skip
         except Exception as error:
             if to_problem(error) is None:
                 _log.exception("a put on the socket failed")

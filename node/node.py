@@ -145,7 +145,7 @@ class Node:
             cluster=settings.cluster,
             http=settings.http,
             capacity_bytes=ring_capacity_bytes,
-            abilities=settings.abilities | messages.CLIENT_CALLS,
+            abilities=settings.abilities | messages.CLIENT_CALLS | messages.DEFERRED_FILLS,
             advertise=settings.advertise,
         )
         self.roster = Roster(

@@ -33,6 +33,7 @@ SIMILARITY: Final = 128  # Supports similarity search (FindSimilar).
 ORDERED: Final = 256  # Orders puts as well as deletes (Apply, GetTombstones, Put.previous).
 CLIENT_CALLS: Final = 512  # Serves clients from all tiers and accepts their puts (ClientLookup, ClientPut).
 POOLING: Final = 4096  # Honors FindSimilar.pooling.
+DEFERRED_FILLS: Final = 8192  # Honors ClientPut.deferred.
 
 # Names and addresses of nodes end up in tables, logs and calls to connect, so they are checked when they arrive.
 Id = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[!-~]*\Z")]
@@ -658,6 +659,8 @@ class ClientPut(Message, frozen=True, array_like=True):
     items: Annotated[list[PutItem], Meta(min_length=1, max_length=PUT_ITEMS_MAX)]
     encoder: EncoderField = ""
     version: EncoderField = ""
+    deferred: bool = False
+    """Whether the items are fills whose calls have returned. The node drops those whose keys have been written."""
 
 
 class ClientStored(Message, frozen=True, array_like=True):

@@ -252,6 +252,7 @@ class SocketTransport:
         self.endpoint = endpoint
         self.serves_all_tiers = False
         """Whether the node accepts ClientLookup and ClientPut. Older nodes serve only their memory."""
+        self.accepts_deferred_fills = False
         self._timeout_s = timeout_s
         self._on_hung = on_hung
         self._loop = asyncio.get_running_loop()
@@ -446,6 +447,7 @@ class SocketTransport:
             raise
         link.protocol.connection.limit_to_client_puts()
         self.serves_all_tiers = bool(link.hello.abilities & messages.CLIENT_CALLS)
+        self.accepts_deferred_fills = bool(link.hello.abilities & messages.DEFERRED_FILLS)
         return link
 
 

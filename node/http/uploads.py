@@ -36,6 +36,7 @@ async def store_upload(
     *,
     stream: str,
     is_fill: bool,
+    is_deferred: bool = False,
 ) -> tuple[PutResult, str | None]:
     """Validate, store and replicate uploaded features, and return the result with a warning for the user, if any.
 
@@ -53,10 +54,10 @@ async def store_upload(
         await node.refresh_encoder_usage()
         payload = await parse_upload(declared_type, body, digest, query, versions)
     warning = await node.announce_encoder(payload.key.encoder, payload.dim)
-    stored = await node.lookup.put(payload, stream=stream, is_fill=is_fill)
+    stored = await node.lookup.put(payload, stream=stream, is_fill=is_fill, is_deferred=is_deferred)
     payload = stored.payload
     versions.registry.register_payload(payload)  # The encoder may have just been removed from the registry.
-    if stored.copies == 0:
+    if stored.copies == 0 and not is_deferred:
         raise Problem(507, f"No node has space for {payload.nbytes} bytes. Increase --memory or --disk.")
     return stored, warning
 

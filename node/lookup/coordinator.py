@@ -79,12 +79,19 @@ class WriteCoordinator:
         self._stats = stats
         self._writes: TaskSet[Any] = TaskSet()
 
-    async def put(self, payload: Payload, *, stream: str | None = None, is_fill: bool = False) -> PutResult:
+    async def put(
+        self, payload: Payload, *, stream: str | None = None, is_fill: bool = False, is_deferred: bool = False
+    ) -> PutResult:
         """Store `payload` here and on its replicas, superseding all older values.
 
         `is_fill` means that the key determines the features. Unless the key has been written before, a fill goes only
         to the replicas and leaves no tombstone.
+
+        `is_deferred` marks a fill whose call has already returned, so any write to the key may be newer. The fill is
+        dropped if this node knows of one. Otherwise it gets the stamp 0, which loses to every write.
         """
+        if is_deferred and self._writer.label_for_fill(payload.key).stamp:
+            return PutResult(0, payload)
         self._stats.puts += 1
         hints = self._streams.eviction_hints(stream)
         if not is_fill or self._order.tombstones.get(payload.key.packed):

@@ -10,7 +10,7 @@ import asyncio
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ...common.network.peer_protocol import PeerProtocol
+from ...common.network.peer_protocol import PENDING_BYTES_MAX, PeerProtocol
 from ...common.tasks import TaskSet
 from ...protocol import messages
 from ...protocol.compatibility import adapt_payload, supports_all_payloads
@@ -169,6 +169,8 @@ class ClientHandler:
             else:
                 assert isinstance(event.request, messages.ClientLookup)
                 response = await api.look_up(event.request, host)
+                if protocol.connection.pending_bytes > PENDING_BYTES_MAX:
+                    response = DECLINED  # Pausing reads does not stop the lookups that have already started.
         except RemoteProtocolError as error:
             protocol.close_with_error(error)
             return

@@ -23,6 +23,7 @@ def cache(url, monkeypatch):
     monkeypatch.setattr(read_through, "WRITE_BEHIND_MODEL_MAX_S", 3600)
     with SyncClient(url, encode=lambda image: VALUES * (1 if image else np.nan), **ENCODER) as client:
         client.encode(os.urandom(40))  # A function's first output is never deferred.
+        until(lambda: client._client._pipeline.accepts_deferred_fills, "the socket is open")
         yield client
 
 
@@ -92,7 +93,33 @@ def test_exit_without_close_flushes(url, other) -> None:
 import edgecache, edgecache.client.write_behind as queue, edgecache.client.sync as sync
 queue.LINGER_S = sync.CLOSE_TIMEOUT_S = 60
 cache = edgecache.SyncClient({url!r}, encode=lambda _: [1.0] * 64, **{ENCODER})
-cache.encode(b"first"), cache.encode(b"last")
+cache.encode(b"first")
+while not cache._client._pipeline.accepts_deferred_fills:
+    cache.stats()
+cache.encode(b"last")
 """
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stderr == b""
     assert other.has(digest_of(b"last"))
+
+
+def test_deferred_write_does_not_replace_the_put_of_another_client(cache, other) -> None:
+    replaced, untouched = encode_new(cache), encode_new(cache)
+    other.put(replaced, [1.0] * 64)
+    cache.close()
+    assert other.get(replaced).shape == (1, 64)
+    assert other.has(untouched)
+
+
+def test_deferred_write_does_not_undo_a_delete_and_the_image_stays_cacheable(cache, other) -> None:
+    digest = cache.encode(image := os.urandom(40)).key.digest
+    other.forget(digest)
+    assert not cache.has(digest)
+    cache.encode(image)
+    assert other.has(digest)
+
+
+def test_older_node_gets_no_deferred_writes(cache, other) -> None:
+    queued = encode_new(cache)
+    cache._client._http.socket.accepts_deferred_fills = False
+    assert other.has(encode_new(cache))
+    assert not cache.has(queued)

@@ -161,3 +161,17 @@ async def test_concurrent_large_puts_stay_within_the_connection_limit(url, monke
         monkeypatch.delattr(HttpTransport, "request")
         puts = (client.put(os.urandom(32), values[: 3000 - 190 * n], exact=True) for n in range(16))
         assert await asyncio.gather(*puts) == [1] * 16
+
+
+def test_waiting_requests_end_at_the_deadline(nodes) -> None:
+    program = f"""
+import asyncio, edgecache.node.client_api as m
+m._DEFAULT_QUERY = m.FeatureQuery(None, None, timeout_s=0.01)
+hang, init = lambda *_: asyncio.Event().wait(), m.ClientApi.__init__
+m.EncoderSelector.wait_for_own_encoder = m.EncoderSelector.find_candidates = hang
+m.ClientApi.__init__ = lambda self, node, _, log: init(self, node, hang, log)
+{NODE}"""
+    node = nodes.start(*FLAGS, program=program)
+    for count in (1, 2):  # One item waits for the encoder, and a batch waits for the disk.
+        assert send(node.url, put_message(*[len(BODY)] * count), BODY * count) == messages.Declined()
+    assert "timed out" in send(node.url, messages.ClientLookup(bytes(32))).detail

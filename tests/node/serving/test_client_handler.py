@@ -208,3 +208,22 @@ async def test_hit_stays_within_the_python_call_budget() -> None:
     assert node.stats.requests == 32 + 32 * 32
     assert one <= CALLS_MAX[0]
     assert many <= CALLS_MAX[1]
+
+
+async def test_pipelined_lookups_are_declined_while_responses_are_unread(monkeypatch) -> None:
+    size = 100_000
+    monkeypatch.setattr(module, "PENDING_BYTES_MAX", size)
+
+    class Api:
+        async def look_up(self, request, stream):
+            return module.PeerResponse(messages.Located("disk", "n"), (bytes(size),), size)
+
+    node = FakeNode()
+    handler = ClientHandler(node.lookup, node.versions, lambda: PROGRAM, api=Api(), admits=lambda _: True)
+    protocol = handler.create_protocol()
+    protocol.connection_made(Written())
+    give(protocol, frames((0, PROGRAM)))
+    protocol.pause_writing()
+    give(protocol, frames(*((stream, messages.ClientLookup(DIGEST)) for stream in range(1, 11))))
+    await handler.drain()
+    assert size < protocol.connection.pending_bytes < 3 * size
