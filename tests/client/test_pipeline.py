@@ -104,9 +104,10 @@ async def caller(request, url, transport, method, namespace, monkeypatch):
             (SocketTransport.open if transport == "http" else SocketTransport.attach).__name__,
             unavailable,
         )
-    if transport == "older node":  # It neither announces the ability nor reads the last field of a batch.
+    if transport == "older node":  # It neither announces these abilities nor reads the last field of a batch.
         batch_get = messages.ClientBatchGet
         monkeypatch.setattr(messages, "CLIENT_CALLS", 0)
+        monkeypatch.setattr(messages, "", 0)
         monkeypatch.setattr(messages, "ClientBatchGet", lambda *fields: batch_get(*fields[:3]))
     client = request.param(url, namespace=namespace, **ENCODER)
     caller = Caller(client, method)
