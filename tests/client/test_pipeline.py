@@ -107,7 +107,7 @@ async def caller(request, url, transport, method, namespace, monkeypatch):
     if transport == "older node":  # It neither announces these abilities nor reads the last field of a batch.
         batch_get = messages.ClientBatchGet
         monkeypatch.setattr(messages, "CLIENT_CALLS", 0)
-        monkeypatch.setattr(messages, "", 0)
+        monkeypatch.setattr(messages, "DEFERRED_FILLS", 0)
         monkeypatch.setattr(messages, "ClientBatchGet", lambda *fields: batch_get(*fields[:3]))
     client = request.param(url, namespace=namespace, **ENCODER)
     caller = Caller(client, method)
