@@ -12,7 +12,7 @@ FLAGS = ["-O3", "-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math"]
 NATIVE = Extension(
     "edgecache.protocol._native",
     ["protocol/_native.c"],
-    depends=["protocol/_kernels.h", "protocol/_received.h", "protocol/_shared.h"],
+    depends=sorted(glob("protocol/*.h")),
     extra_compile_args=[*FLAGS, "-fopenmp-simd"],
     py_limited_api=True,
     optional=True,

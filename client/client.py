@@ -59,9 +59,9 @@ from .video.watch import Watch
 
 if TYPE_CHECKING:
     from types import TracebackType
-    from typing import Self
 
     from ..common.network.cluster_key import ClusterKey
+    from ..compat import Self
     from .tensors import FeaturesLike
 
 # Each stream holds up to 64 MiB of features. The least recently used stream is evicted.

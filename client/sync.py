@@ -35,8 +35,8 @@ from .write_behind import WriteBehind
 if TYPE_CHECKING:
     from pathlib import Path
     from types import TracebackType
-    from typing import Self
 
+    from ..compat import Self
     from ..protocol.features import Features
     from .images.snapshot import ImageLike
     from .tensors import FeaturesLike

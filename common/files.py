@@ -15,6 +15,8 @@ from typing import TypeVar
 
 import msgspec
 
+from . import system
+
 # The delay after a failed write. Each attempt creates and deletes a file, which wears flash storage.
 RETRY_S = 30.0
 
@@ -30,7 +32,7 @@ def read_small_file(path: Path, bytes_max: int) -> bytes | None:
     """
     try:
         # Without O_NONBLOCK, a FIFO at this path would block startup forever.
-        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK)
+        descriptor = os.open(path, os.O_RDONLY | system.O_NOFOLLOW | system.O_NONBLOCK)
     except FileNotFoundError:
         return None
     with os.fdopen(descriptor, "rb") as file:
@@ -48,28 +50,24 @@ def replace_small_file(path: Path, content: bytes) -> None:
     """
     temporary = path.with_name(path.name + ".tmp")
     temporary.unlink(missing_ok=True)
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | system.O_NOFOLLOW, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
-        temporary.rename(path)
+        temporary.replace(path)
     except OSError:
         temporary.unlink(missing_ok=True)
         raise
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(directory)  # Otherwise a power failure can undo the rename.
-    finally:
-        os.close(directory)
+    system.sync_directory(path.parent)  # Otherwise a power failure can undo the rename.
 
 
 def quarantine_file(path: Path, reason: object) -> None:
     """Rename an unusable file to `NAME.corrupt` for later inspection, and log a warning."""
     target = path.with_name(path.name + ".corrupt")
     try:
-        path.rename(target)
+        path.replace(target)
     except OSError as error:
         _log.warning("%s cannot be used (%s) and could not be renamed (%s)", path, reason, error)
     else:

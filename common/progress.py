@@ -8,7 +8,9 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Self
+from typing import Any
+
+from ..compat import Self
 
 _COUNT_FORMAT = "{l_bar}{bar}| {n:,}/{total:,} [{remaining} left, {rate_fmt}{postfix}]"
 _FRACTION_FORMAT = "{l_bar}{bar}| [{remaining} left{postfix}]"

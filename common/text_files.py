@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import codecs
 import re
-import tomllib
 from pathlib import Path
 from typing import Any
 
+from ..compat import parse_toml
 from ..protocol.errors import InvalidValue
 
 TOML_BYTES_MAX = 1 << 20
@@ -60,8 +60,8 @@ def read_toml(path: Path) -> dict[str, Any]:
         raise InvalidValue(f"{path}, line {line}: invalid character encoding; save the file as UTF-8") from None
     text = re.sub(r"\r\n?", "\n", text).translate(_SPACES)
     try:
-        return tomllib.loads(text)
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
+        return parse_toml(text)
+    except (ValueError, RecursionError) as error:
         raise InvalidValue(f"{path}: {error}{_suggest_fix(str(error), text)}") from None
 
 

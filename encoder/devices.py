@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from ..compat import python_command
 from ..protocol.errors import EncoderUnavailable
 
 AUTO, CPU = "auto", "cpu"
@@ -35,7 +36,7 @@ def _has_gpu_driver() -> bool:
 
 
 def _probe_gpu() -> str | None:
-    command = [sys.executable, "-P", "-c", _PROBE]
+    command = python_command("-c", _PROBE)
     try:
         probe = subprocess.run(command, input="", capture_output=True, text=True, timeout=PROBE_TIMEOUT_S, check=True)
     except (OSError, subprocess.SubprocessError):

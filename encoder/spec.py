@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import StrEnum
 from hashlib import sha256
 from pathlib import Path
 
 from ..common.command_line import suggest_closest
+from ..compat import StrEnum
 from ..protocol.errors import InvalidValue
 from ..protocol.keys import EncoderIdentity
 from ..protocol.pooling import PRESET_NAMES

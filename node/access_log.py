@@ -118,13 +118,13 @@ class AccessLog:
         text.truncate()
         if not data:
             return
-        descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         try:
             size = os.fstat(descriptor).st_size
             if size and size + len(data) > FILE_BYTES_MAX:
                 self._path.replace(self._rotated_path)
                 os.close(descriptor)
-                descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+                descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
                 size = 0
             data = data if size else _CSV_HEADER + data
             if os.write(descriptor, data) != len(data):

@@ -240,7 +240,7 @@ def build_parser() -> argparse.ArgumentParser:
     add("--convert", metavar="FILE", action="append", help="after an upgrade, convert the old version's features "
         "with this map (edgecache-encoder fit) until the new ones are encoded; repeatable")  # fmt: skip
     add("--cloud", metavar="URL", help="cloud tier behind memory and disk: an object store, s3://BUCKET/PREFIX, "
-        "gs://, az:// or file:///DIR (needs edgecache[cloud]), or a cloud node, edgecache://HOST:PORT")  # fmt: skip
+        "gs://, az:// or file:///DIR (needs obstore), or a cloud node, edgecache://HOST:PORT")  # fmt: skip
     add("--role", metavar="edge|cloud", help="cloud: run outside the cluster as a storage node, which members reach "
         "at its peer port with --cloud edgecache://HOST:PORT (default: edge)")  # fmt: skip
     add("--cluster", metavar="NAME", help="cluster name; only nodes with the same name connect (default: default)")

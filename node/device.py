@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from ..common.discovery.address_book import AddressBook
 from ..common.discovery.interfaces import get_local_addresses
 from ..common.discovery.mdns import MdnsDiscovery
+from ..common.extras import install_command
 from ..common.network.cluster_key import ClusterKey
 from ..common.network.routes import has_route
 from ..common.network.tcp import TcpNetwork
@@ -215,7 +216,7 @@ def _choose_default_encoder() -> str | None:
     if missing:
         _log.warning(
             "no encoder: %s is not installed. To encode images, use --encoder dinov2-small, which needs only "
-            "pip install '.[pictures]'", missing[0],
+            "%s", missing[0], install_command("pictures"),
         )  # fmt: skip
         return None
     _log.info("using %s, a test model that sees 32 x 32 pixels. For photographs, use --encoder dinov2-small", TINY)

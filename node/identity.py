@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import fcntl
 import logging
 import os
 import secrets
@@ -28,6 +27,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ..common import system
 from ..common.discovery.interfaces import is_virtual
 from ..common.files import quarantine_file, read_small_file, replace_small_file
 from ..protocol.errors import InvalidValue
@@ -208,7 +208,7 @@ def _claim_slot(root: Path, marks: HardwareFingerprint) -> IdentityLock:
     # Inspecting a slot briefly locks it, so concurrent startups are serialized.
     root_lock = _open_lock(root)
     try:
-        fcntl.flock(root_lock, fcntl.LOCK_EX)
+        system.lock_file(root_lock)
         found = [_inspect_slot(root, slot, marks) for slot in range(1, SLOTS_MAX + 1)]
         free = sorted(slot for slot in found if slot is not None)
         if free and free[0].origin != _LOCAL and any(slot.origin == _FOREIGN for slot in free):
@@ -318,7 +318,7 @@ def _read_node_file(directory: Path) -> _NodeFile | None:
 
 def _open_lock(directory: Path) -> int:
     """Open or create the directory's lock file and return its descriptor, without locking it."""
-    return os.open(directory / _LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    return os.open(directory / _LOCK_FILE, os.O_RDWR | os.O_CREAT | system.O_NOFOLLOW, 0o600)
 
 
 def _lock(directory: Path) -> int | None:
@@ -326,7 +326,7 @@ def _lock(directory: Path) -> int | None:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     lock = _open_lock(directory)
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        system.lock_file(lock, wait=False)
     except OSError as error:
         os.close(lock)
         if isinstance(error, BlockingIOError):

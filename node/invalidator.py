@@ -7,6 +7,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from ..compat import aio
 from ..protocol import messages
 from ..protocol.errors import EncoderUnavailable
 from ..protocol.links import with_derived
@@ -83,7 +84,7 @@ class Invalidator:
         digests = [encoder.digest for encoder in encoders][: messages.KEYS_MAX]
         await asyncio.gather(self._sender.clear_legacy(digests), self._persistence.save_writes())
         with suppress(TimeoutError):  # The encoder keeps its dimension until its last entry has been deleted.
-            async with asyncio.timeout(SWEEP_WAIT_S):
+            async with aio.timeout(SWEEP_WAIT_S):
                 await self._store.sweeps.wait()
         return dropped
 

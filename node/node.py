@@ -19,6 +19,7 @@ from ..common.discovery.interfaces import LocalAddresses, is_loopback
 from ..common.network.base import Address, Server
 from ..common.network.partial_transfers import PartialTransfers
 from ..common.tasks import TaskSet
+from ..compat import aio
 from ..protocol import messages
 from . import status
 from .client_api import ClientApi, http_admits
@@ -457,7 +458,7 @@ class Node:
         """Wait after startup, up to a timeout, until the encoders of the members and of the disk are known."""
         if not (self.persistence.has_caught_up.is_set() and self.persistence.is_restored.is_set()):
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(WAIT_DEFAULT_S):
+                async with aio.timeout(WAIT_DEFAULT_S):
                     await self.persistence.has_caught_up.wait()
                     await self.persistence.is_restored.wait()
 

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from ..common.discovery.address_book import AddressBook, SavedPeer
+from ..compat import aio
 from .store.warm_start import warm_memory
 from .validity.legacy import LEGACY_TOMBSTONE_TTL_S
 
@@ -110,7 +111,7 @@ class PersistentState:
     async def _wait_for_peers(self, timeout_s: float) -> None:
         """Wait for the initial sync, returning normally if `timeout_s` passes first."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self.has_caught_up.wait(), timeout_s)
+            await aio.wait_for(self.has_caught_up.wait(), timeout_s)
 
     async def restore(self) -> None:
         """Register the encoders found on disk, validate and open the disk tier, and warm the memory tier from it."""

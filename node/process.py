@@ -23,6 +23,7 @@ from ..common.network.base import format_address
 from ..common.network.cluster_key import ClusterKey, read_keys
 from ..common.network.sockets import bind_sockets
 from ..common.resources import raise_descriptor_limit, trim_heap_periodically, tune_allocator
+from ..compat import aio
 from ..protocol.errors import EdgeCacheError, InvalidValue
 from .config import Config, default_memory_bytes
 from .device import build_machine
@@ -118,7 +119,7 @@ async def _serve(
         if node.shared_memory_server is not None:
             node.shared_memory_server.listen(local.listen_unix(identity.id, identity.boot + local.MEMORY_SUFFIX))
         with contextlib.suppress(TimeoutError):  # a large or slow disk continues in the background
-            await asyncio.wait_for(node.persistence.is_restored.wait(), RESTORE_TIMEOUT_S)
+            await aio.wait_for(node.persistence.is_restored.wait(), RESTORE_TIMEOUT_S)
         members = len(node.membership.in_ring()) + 1
         member_count = "1 member" if members == 1 else f"{members} members"
         _log.info(

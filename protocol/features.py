@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from ..compat import StrEnum
 from .codecs import Codec
 from .input_tensor import DecodedTensor, FloatType, InputTensor
 from .notes import EMPTY_NOTE, Note, note_to_dict

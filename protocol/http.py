@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from enum import StrEnum
-
+from ..compat import StrEnum
 from .keys import (
     DIGEST_BYTES,
     EncoderIdentity,

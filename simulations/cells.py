@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Iterable
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 
 import numpy as np
 from numpy.typing import NDArray
@@ -182,7 +182,7 @@ class TimeParser:
         if self._have_zones not in (None, has_zone):
             raise AmbiguousValue(f"time {text!r}: either all times or none must have a time zone")
         self._have_zones = has_zone
-        return (date if has_zone else date.replace(tzinfo=UTC)).timestamp()
+        return (date if has_zone else date.replace(tzinfo=timezone.utc)).timestamp()
 
 
 def _to_iso_8601(text: str) -> str:

@@ -7,6 +7,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+from ..common.extras import install_command
 from ..common.progress import ProgressBar
 from ..encoder.workbench.outputs import check_writable as check_writable
 from ..protocol.errors import InvalidValue
@@ -33,7 +34,7 @@ def require_matplotlib() -> None:
     try:
         importlib.import_module("matplotlib").use("Agg")
     except ImportError as error:
-        raise InvalidValue("--plot needs matplotlib: pip install 'edgecache[simulations]'") from error
+        raise InvalidValue(f"--plot needs matplotlib: {install_command('simulations')}") from error
 
 
 def write_json(result: dict[str, Any], path: Path) -> None:

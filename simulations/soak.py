@@ -23,6 +23,7 @@ from typing import Any
 import numpy as np
 
 from ..common.tasks import TaskSet
+from ..compat import aio
 from ..node.lookup.inconclusive import InconclusiveMiss
 from ..node.lookup.results import FoundFeatures
 from ..node.members.membership import MemberState
@@ -151,7 +152,7 @@ class SoakRunner:
         """Run `operation` on node `index` and record a violation if the node stays up but misses the deadline."""
         node, name = self._cluster.nodes[index], operation.__name__.strip("_")
         try:
-            async with asyncio.timeout(DEADLINE_S):
+            async with aio.timeout(DEADLINE_S):
                 await operation(index, b"image %d" % image_number)
             self._count_event(name)
         except TimeoutError:

@@ -13,6 +13,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, NoReturn, TextIO
 
+from ..common.extras import install_command
 from ..common.text_files import choose_error_handler, detect_encoding
 from ..protocol.errors import InvalidValue
 from . import log_lines
@@ -246,7 +247,7 @@ class TableReader:
             arrow: Any = importlib.import_module("pyarrow")
             parquet: Any = importlib.import_module("pyarrow.parquet")
         except ImportError as error:
-            raise InvalidValue(f"{self.path}: Parquet needs pyarrow: pip install 'edgecache[simulations]'") from error
+            raise InvalidValue(f"{self.path}: Parquet needs pyarrow: {install_command('simulations')}") from error
         try:
             file = parquet.ParquetFile(self.path)
             header = file.schema_arrow.names

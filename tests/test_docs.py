@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-import tomllib
 from pathlib import Path
 
 import pytest
 import yaml
+from edgecache.compat import parse_toml
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").glob("*.md"))]
@@ -26,7 +26,7 @@ def test_readme_lists_every_page() -> None:
 
 
 def test_architecture_lists_every_package() -> None:
-    packages = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
+    packages = parse_toml((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     rows = dict(re.findall(r"^\| `(\w+)/` \|(.*)", (ROOT / "docs/architecture.md").read_text(), re.M))
     for package in packages[1:]:
         _, top, *below = package.split(".")
@@ -36,6 +36,6 @@ def test_architecture_lists_every_package() -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_config_examples_parse(page: Path) -> None:
-    read = {"json": json.loads, "toml": tomllib.loads, "yaml": yaml.safe_load}
+    read = {"json": json.loads, "toml": parse_toml, "yaml": yaml.safe_load}
     for language, text in re.findall(r"^```(\w+)\n(.*?)^```", page.read_text(), re.M | re.S):
         read.get(language, str)(text)

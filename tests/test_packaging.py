@@ -5,11 +5,11 @@ from __future__ import annotations
 import configparser
 import re
 import shlex
-import tomllib
 from pathlib import Path
 
 import pytest
 import yaml
+from edgecache.compat import parse_toml
 from edgecache.node import config, setting_values
 from edgecache.node.http.openapi import document
 
@@ -47,7 +47,7 @@ def test_container_build_copies_all_sources() -> None:
     copied = {
         name for line in lines if line.startswith("COPY ") and "--from" not in line for name in line.split()[1:-1]
     }
-    packages = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
+    packages = parse_toml((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     folders = {package.split(".")[1] for package in packages if "." in package}
     assert copied == folders | {path.name for path in ROOT.glob("*.py")} | {
         "pyproject.toml",

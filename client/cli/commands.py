@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from ...common.logs import escape_unprintable
 from ...common.network.cluster_key import create_key_file, read_keys, retire, rotate
+from ...compat import aio
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import check_names
 from ..errors import NoNodeAnswers, Refused
@@ -138,7 +139,7 @@ async def _refresh_until_quit(
 async def _wait_for_key(pressed: asyncio.Queue[str], interval_s: float) -> str:
     """Wait up to `interval_s` seconds for a key press. Return the key, or "" on timeout."""
     try:
-        async with asyncio.timeout(interval_s):
+        async with aio.timeout(interval_s):
             return await pressed.get()
     except TimeoutError:
         return ""

@@ -22,6 +22,8 @@ from typing import NamedTuple
 import numpy as np
 
 from ...common.command_line import OneLineParser
+from ...common.extras import install_command
+from ...compat import aio
 from ...encoder.models.preset_download import fetch_preset, show_progress
 from ...encoder.presets import PRESETS
 from ...encoder.spec import TINY
@@ -78,7 +80,7 @@ def _choose_encoder() -> str:
     except EdgeCacheError as error:
         print(f"{DINOV2_SMALL} is unavailable: {error}")
         if find_spec("torch") is None:
-            raise SystemExit(f"The bundled {TINY} needs torch: pip install '.[encoder]'") from None
+            raise SystemExit(f"The bundled {TINY} needs torch: {install_command('encoder')}") from None
         print(f"Using the bundled {TINY} instead.")
         return TINY
     return DINOV2_SMALL
@@ -137,7 +139,7 @@ async def _spawn(*flags: str) -> asyncio.subprocess.Process:
 async def _read_ready_url(process: asyncio.subprocess.Process) -> str:
     """Wait for a node's `ready at` line and return its URL. Raises `SystemExit` if the node fails to start."""
     assert process.stdout is not None
-    line = (await asyncio.wait_for(process.stdout.readline(), READY_TIMEOUT_S)).decode()
+    line = (await aio.wait_for(process.stdout.readline(), READY_TIMEOUT_S)).decode()
     if " ready at " not in line:
         raise SystemExit(f"a node did not start: {line.strip() or 'it exited without output'}")
     return line.partition(" ready at ")[2].split()[0]

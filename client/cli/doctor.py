@@ -26,6 +26,7 @@ from ...common.discovery.interfaces import (
 )
 from ...common.discovery.mdns import browse_nodes
 from ...common.discovery.multicast import probe_multicast
+from ...compat import aio
 from ...protocol.api import ClusterInfo, NodeInfo, Readiness
 from ..transports.http import describe_connection_error
 from ..transports.socket import detect_transport
@@ -142,7 +143,7 @@ async def _get_json(url: str, path: str, schema: type[_ResponseT], headers: Mapp
                 if len(body) > CLUSTER_BYTES_MAX:
                     return f"a response of more than {CLUSTER_BYTES_MAX} bytes"
             return msgspec.json.decode(body, type=schema)
-    except TimeoutError:
+    except aio.TIMEOUT_ERRORS:
         return f"no response within {HTTP_TIMEOUT_S:g} s"
     except (aiohttp.ClientError, OSError, ValueError) as error:  # An invalid URL or body raises ValueError.
         return describe_connection_error(error)
@@ -153,9 +154,9 @@ async def dial(address: tuple[str, int]) -> float | str:
     loop = asyncio.get_running_loop()
     started = loop.time()
     try:
-        async with asyncio.timeout(DIAL_TIMEOUT_S):
+        async with aio.timeout(DIAL_TIMEOUT_S):
             _, writer = await asyncio.open_connection(*address)
-    except TimeoutError:
+    except aio.TIMEOUT_ERRORS:
         return f"no response within {DIAL_TIMEOUT_S:g} s"
     except OSError as error:
         return REFUSED if isinstance(error, ConnectionRefusedError) else str(error)

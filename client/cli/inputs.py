@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import TypeVar
 
+from ...common import system
 from ...common.text_files import decode_text
 from ...protocol.errors import InvalidValue
 from ...protocol.http import UPLOAD_IMAGE_BYTES_MAX
@@ -51,7 +52,7 @@ async def read_file(path: str, bytes_max: int = UPLOAD_IMAGE_BYTES_MAX) -> bytes
 
     def read() -> bytes | OversizedFile:
         # Without O_NONBLOCK, opening a pipe waits for its writer.
-        descriptor = 0 if path == STANDARD_INPUT else os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+        descriptor = 0 if path == STANDARD_INPUT else os.open(path, os.O_RDONLY | system.O_NONBLOCK)
         with open(descriptor, "rb", closefd=descriptor != 0) as file:
             if descriptor != 0:
                 _await_writer(path, descriptor)

@@ -15,7 +15,8 @@ from .formatting import fail
 
 if TYPE_CHECKING:
     from types import TracebackType
-    from typing import Self
+
+    from ...compat import Self
 
 # A node-wide error recurs for every image. After this many identical messages, further ones are only counted.
 _REPEATS_MAX = 10

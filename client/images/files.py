@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator
 
+from ...common import system
 from ...protocol.errors import EdgeCacheError
 
 STANDARD_INPUT = "-"
@@ -103,7 +104,7 @@ def _is_image(path: str) -> bool:
 def _has_image_magic(path: str) -> bool:
     """Return whether the file is readable and starts with the magic number of an image format."""
     try:
-        with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb", buffering=0) as file:
+        with open(os.open(path, os.O_RDONLY | system.O_NONBLOCK), "rb", buffering=0) as file:
             start = file.read(_MAGIC_BYTES) or b""  # The read returns None if no data is ready, as in /proc.
     except OSError:
         return False

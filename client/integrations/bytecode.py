@@ -11,6 +11,7 @@ from pathlib import Path
 from types import CodeType
 from typing import Final, NamedTuple
 
+from ...compat import code_name
 from .hashing import hash_value
 
 CACHE_ENTRIES_MAX: Final = 4096
@@ -57,10 +58,17 @@ def describe_code(code: CodeType, *, by_source: bool) -> object:
     Source is the same for every Python version, but only bytecode is reliable for files edited since their import.
     """
     if by_source and (source := _hash_file(code.co_filename)):
-        return source, code.co_qualname, code.co_firstlineno, sys.flags.optimize
+        return source, code_name(code), code.co_firstlineno, sys.flags.optimize
     constants = [describe_code(c, by_source=False) if isinstance(c, CodeType) else c for c in code.co_consts]
     signature = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_flags, code.co_varnames
-    return sys.implementation.cache_tag, code.co_code, code.co_exceptiontable, code.co_names, signature, constants
+    return (
+        sys.implementation.cache_tag,
+        code.co_code,
+        getattr(code, "co_exceptiontable", b""),
+        code.co_names,
+        signature,
+        constants,
+    )
 
 
 @functools.lru_cache(CACHE_ENTRIES_MAX)

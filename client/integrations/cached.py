@@ -5,8 +5,9 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, overload
 
+from ...compat import Unpack
 from ...protocol.errors import InvalidValue
 from ..client import Client
 from .model_cache import ModelCache

@@ -7,7 +7,6 @@ makes these calls through a module that it holds as an attribute. `MtmdProxy` re
 from __future__ import annotations
 
 import ctypes
-import hashlib
 import os
 import re
 import time
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
+from ...compat import file_sha256
 from ...protocol.errors import InvalidValue
 from ...protocol.input_tensor import InputTensor
 from .hashing import Unhashable, hash_value
@@ -85,7 +85,7 @@ class MtmdProxy:
             if name not in _EXECUTION_OPTIONS and not issubclass(kind, _POINTER_TYPES)
         }
         with open(os.fsdecode(file), "rb") as tower:
-            weights = hashlib.file_digest(tower, "sha256").digest()
+            weights = file_sha256(tower)
         try:
             self._version = hash_value([llama_cpp.__version__, self._width, chosen, weights]).hex()
         except Unhashable as reason:

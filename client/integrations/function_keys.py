@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 import stat
@@ -11,6 +10,7 @@ from collections import UserDict
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
+from ...compat import file_sha256
 from .containers import take_apart
 from .hashing import DEPTH_MAX, Unhashable, hash_value
 
@@ -100,7 +100,7 @@ class ArgumentKey:
             raise Unhashable("an argument names a directory, device or pipe")
         try:
             with open(path, "rb") as file:
-                contents = hashlib.file_digest(file, "sha256").digest()
+                contents = file_sha256(file)
         except OSError as error:
             raise Unhashable(f"an argument names an unreadable file: {error.strerror}") from None
         self._files[path] = status.st_ino, status.st_ctime_ns

@@ -20,6 +20,8 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
+from ...compat import object_state
+
 # Also ends the traversal of a value that contains itself.
 DEPTH_MAX: Final = 100
 
@@ -158,7 +160,7 @@ class _Hasher:
         if isinstance(value, tuple) and hasattr(value, "_fields"):
             return value._fields, tuple(value), attributes
         if dataclasses.is_dataclass(kind) and kind.__new__ is object.__new__:  # A built-in base would hide state.
-            return object.__getstate__(value)
+            return object_state(value)
         if (torch := self._torch) is not None:
             if kind in (torch.Size, torch.dtype, torch.device, torch.layout, torch.memory_format, torch.qscheme):
                 return str(value)

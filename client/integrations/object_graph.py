@@ -20,12 +20,13 @@ from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
 from pathlib import PurePath
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 import torch
 from torch import nn
 
+from ...compat import code_name
 from .bytecode import describe_code, find_references, is_library, package_of, package_version
 from .guards import MISSING, Guards
 from .hashing import Unhashable, hash_value
@@ -179,7 +180,7 @@ class ObjectGraph:
         if isinstance(value, set | frozenset):
             return self._refer(tuple(sorted(self._guards.read_members(value), key=repr)))
         if isinstance(value, torch.ScriptObject) and "PackedParams" in str(value._type()):
-            return self._refer(value.__getstate__())  # The immutable weights of a quantized layer.
+            return self._refer(cast(Any, value).__getstate__())  # The immutable weights of a quantized layer.
         if isinstance(value, Enum):
             return None
         if isinstance(value, str):
@@ -260,7 +261,7 @@ class ObjectGraph:
         cells = tuple(read(cell, "cell_contents") for cell in function.__closure__ or () if cell != types.CellType())
         state = self._refer((cells, read(function, "__defaults__"), read(function, "__kwdefaults__")))
         if is_installed and package_of(module) in sys.stdlib_module_names:
-            return module, code.co_qualname, state
+            return module, code_name(code), state
         identity = describe_code(code, by_source=is_installed)
         if is_installed and module not in self._model_files:
             return identity, package_version(module), state
@@ -306,7 +307,7 @@ class ObjectGraph:
 def _check_purity(code: types.CodeType, name: str, value: object) -> None:
     origin = value.__name__ if isinstance(value, types.ModuleType) else getattr(value, "__module__", None)
     if origin in _IMPURE_MODULES or (value is MISSING and name in _IMPURE_BUILTINS):
-        raise Unhashable(f"{code.co_qualname} uses {name}, so its result may not be repeatable")
+        raise Unhashable(f"{code_name(code)} uses {name}, so its result may not be repeatable")
 
 
 def _unused_attributes(root: nn.Module, method: str) -> frozenset[str]:

@@ -18,6 +18,7 @@ import aiohttp
 from yarl import URL
 
 from ...common.tasks import TaskSet
+from ...compat import aio
 from ...protocol.errors import CorruptPayload, EdgeCacheError, InvalidValue
 from ...protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
 from ..defaults import DEFAULT_URL as DEFAULT_URL
@@ -189,9 +190,9 @@ class HttpTransport:
         slots = self._quick_slots if is_quick else self._slow_slots
         request = _HttpRequest(method, path, query or {}, headers or {}, body, bytes_max, is_quick)
         try:
-            async with asyncio.timeout_at(deadline):
+            async with aio.timeout_at(deadline):
                 await slots.acquire()
-        except TimeoutError:
+        except aio.TIMEOUT_ERRORS:
             raise NoNodeAnswers(
                 f"timed out after {self._timeout_s:g} s queued behind this client's other calls"
             ) from None
@@ -237,7 +238,7 @@ class HttpTransport:
                 if response.status == 401 and refusal is not None:  # The earlier node's reason is more useful.
                     continue
                 result = parse(response)
-            except TimeoutError:
+            except aio.TIMEOUT_ERRORS:
                 failures.append(f"{url} did not respond within {loop.time() - sent_at:.1f} s")
                 continue
             except (aiohttp.ClientError, OSError, CorruptPayload) as error:
@@ -292,7 +293,7 @@ class HttpTransport:
         results = await asyncio.gather(*map(fetch, urls), return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException) and not isinstance(
-                result, TimeoutError | aiohttp.ClientError | OSError | EdgeCacheError
+                result, (*aio.TIMEOUT_ERRORS, aiohttp.ClientError, OSError, EdgeCacheError)
             ):
                 raise result
         return {url: result for url, result in zip(urls, results, strict=True) if not isinstance(result, BaseException)}
@@ -442,12 +443,12 @@ class HttpTransport:
         """
         started_at = asyncio.get_running_loop().time()
         try:
-            async with asyncio.timeout_at(deadline), self._discovery_lock:
+            async with aio.timeout_at(deadline), self._discovery_lock:
                 # Reuse the result of a search that finished while this call waited for the lock.
                 if self._needs_discovery and self._searched_at <= started_at:
                     await self._search_nodes(deadline)
                     self._searched_at = asyncio.get_running_loop().time()
-        except TimeoutError:
+        except aio.TIMEOUT_ERRORS:
             raise NoNodeAnswers(f"no node found within {self._timeout_s:g} s") from None
         if not self._urls:
             raise NoNodeAnswers(
@@ -477,7 +478,7 @@ class HttpTransport:
         try:
             response = await self._send("GET", URL(f"{url}/healthz"), {}, None, timeout_s, _HEALTH_BYTES_MAX)
             return bool(response.json()["status"] == "alive")
-        except TimeoutError:
+        except aio.TIMEOUT_ERRORS:
             if loop.time() > deadline + _STALLED_S and not is_retry:  # This process stalled, so the node may be fine.
                 return await self._check_health(url, timeout_s, is_retry=True)
             # A shorter timeout is weaker evidence, so the node is skipped for proportionally less time.

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from ...compat import aio
 from ...protocol import native
 from ...protocol import shared_memory as layout
 from ...protocol.atomics import WORD_BYTES, is_supported, make_word_reader
@@ -349,7 +350,7 @@ async def attach_memory(address: str, node: str) -> tuple[SharedMemoryTransport,
 
         loop.add_reader(connection, on_readable)
         try:
-            async with asyncio.timeout(ATTACH_TIMEOUT_S):
+            async with aio.timeout(ATTACH_TIMEOUT_S):
                 await readable
         finally:
             loop.remove_reader(connection)

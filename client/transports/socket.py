@@ -23,6 +23,7 @@ from ...common.discovery.interfaces import get_local_addresses
 from ...common.network.base import Address
 from ...common.network.link import Link, dial
 from ...common.network.local import HAS_ABSTRACT_SOCKETS, MEMORY_SUFFIX, ClientDialer, unix_address
+from ...compat import aio
 from ...protocol import messages
 from ...protocol.connection import Connection, ResponseReceived
 from ...protocol.errors import RemoteProtocolError
@@ -45,7 +46,6 @@ WAITING_REQUESTS_MAX = 32  # Further async lookups and puts queue in the client.
 OPEN_TIMEOUT_S = 2.0
 IDLE_TIMEOUT_S = 60.0  # The node may have closed a connection that was idle for longer.
 IDLE_CONNECTIONS_MAX = 8  # Each thread with a request in flight needs its own connection.
-SUPPORTS_TLS = hasattr(os, "memfd_create")  # TLS certificates must never be written to disk.
 _WRITE_BYTES = 2 * messages.PUT_BYTES_MAX  # This exceeds any request.
 _DIRECT_STREAM = 0xFFFF_FFFF
 _DIRECT_KINDS = messages.RESPONSES - {messages.Refused.kind}
@@ -84,7 +84,7 @@ class Endpoint(NamedTuple):
         addresses = []
         if HAS_ABSTRACT_SOCKETS and _is_local_host(http_url.host or ""):
             addresses.append(unix_address(node.id, node.boot))
-        is_authorized = not node.secured or (has_key and SUPPORTS_TLS)
+        is_authorized = not node.secured or has_key
         if is_authorized and http_url.scheme == "http" and http_url.host and port:
             addresses.append((http_url.host, port))
         identity = NodeIdentity(node.id, node.boot, node.name, node.cluster, node.secured)
@@ -274,7 +274,7 @@ class SocketTransport:
     async def open(self) -> bool:
         """Connect to the node and return whether the handshake succeeded."""
         try:
-            async with asyncio.timeout(OPEN_TIMEOUT_S):
+            async with aio.timeout(OPEN_TIMEOUT_S):
                 await self._ensure_connected()
         except (OSError, RemoteProtocolError):  # OSError includes TimeoutError.
             return False
@@ -358,7 +358,7 @@ class SocketTransport:
         """Do on the event loop what `BlockingConnection.send` does."""
         interval_s = check_interval_s(timeout_s)
         if self._link is None or self._link.lost.is_set():
-            async with asyncio.timeout(interval_s):
+            async with aio.timeout(interval_s):
                 await self._ensure_connected()
         link = self._link
         assert link is not None
@@ -382,7 +382,7 @@ class SocketTransport:
         event = None
         try:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None) as waiting:
+                async with aio.timeout(None) as waiting:
                     event = await link.request(request, math.inf, blob, sum(map(len, blob)))
         finally:
             timer.cancel()

@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from ...common.extras import install_command
 from ...protocol.errors import InvalidValue
 from ..images.files import Unreadable
 from .folder import poll_folder
@@ -77,7 +78,7 @@ def _import_av() -> Any:
     try:
         import av
     except ImportError:
-        raise InvalidValue("videos and cameras need PyAV: pip install 'edgecache[video]'") from None
+        raise InvalidValue(f"videos and cameras need PyAV: {install_command('video')}") from None
     return av
 
 

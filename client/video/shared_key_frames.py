@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 import numpy as np
 
 from ...common.tasks import TaskSet
+from ...compat import aio
 from ...protocol.keys import UNNAMED
 from .distance import Thumbnail, ThumbnailBatch
 
@@ -122,7 +123,7 @@ class SharedKeyFrames:
         """Publish any queued key frames, giving up after `_CLOSE_TIMEOUT_S` seconds."""
         await self._publish_tasks.close()
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._publish(), _CLOSE_TIMEOUT_S)
+            await aio.wait_for(self._publish(), _CLOSE_TIMEOUT_S)
 
     async def _publish(self) -> None:
         """Store the queued thumbnails and merge their entries into the cluster's record."""

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
-    from typing import Self
 
+    from ...compat import Self
     from ...protocol.features import Features
     from ..images.snapshot import ImageLike
     from . import regions

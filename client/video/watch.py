@@ -20,11 +20,10 @@ from .sources import VideoSource, parse_source
 from .threaded_iterator import ThreadedIterator
 
 if TYPE_CHECKING:
-    from typing import Self
-
     import numpy as np
     from numpy.typing import NDArray
 
+    from ...compat import Self
     from ...protocol.features import Features
     from .stream import Stream
 

@@ -6,10 +6,10 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from enum import StrEnum
 from ipaddress import IPv4Address, IPv4Network
 from typing import Protocol
 
+from ...compat import StrEnum
 from ...protocol.errors import InvalidValue
 from .interfaces import InterfaceAddress
 

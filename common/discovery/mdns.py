@@ -38,6 +38,7 @@ from zeroconf import (  # type: ignore[attr-defined]
 from zeroconf import Error as ZeroconfError
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
+from ...compat import aio
 from .candidates import (
     CANDIDATES_MAX,
     Announcement,
@@ -67,7 +68,7 @@ SETTLE_S = 0.25
 
 
 # The errors that the kernel, the network and zeroconf raise when mDNS is currently unavailable.
-_MDNS_ERRORS = (OSError, ZeroconfError, TimeoutError)
+_MDNS_ERRORS = (OSError, ZeroconfError, *aio.TIMEOUT_ERRORS)
 
 _log = logging.getLogger(__name__)
 
@@ -255,7 +256,7 @@ async def browse_nodes(
     endpoints = [_MdnsEndpoint(local, on_record) for local in addresses]
     try:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
+            async with aio.timeout(timeout_s):
                 for endpoint in endpoints:
                     with contextlib.suppress(*_MDNS_ERRORS):
                         await endpoint.open(None)

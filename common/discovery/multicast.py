@@ -8,6 +8,7 @@ import socket
 import struct
 from collections.abc import Sequence
 
+from ...compat import aio
 from .interfaces import InterfaceAddress
 
 MDNS_GROUP = ("224.0.0.251", 5353)
@@ -46,7 +47,7 @@ async def probe_multicast(local: InterfaceAddress) -> str | None:
             sender.bind((local.address, MDNS_GROUP[1]))
             sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(local.address))
             loop = asyncio.get_running_loop()
-            async with asyncio.timeout(ECHO_TIMEOUT_S):
+            async with aio.timeout(ECHO_TIMEOUT_S):
                 sender.sendto(query, MDNS_GROUP)  # Sending a datagram does not block, and uvloop has no sock_sendto().
                 while await loop.sock_recv(receiver, 9000) != query:
                     pass

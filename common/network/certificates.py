@@ -16,8 +16,10 @@ from typing import TYPE_CHECKING
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from .. import system
 
 if TYPE_CHECKING:
     from .cluster_key import ClusterKey
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
 _CA_NAME = "edgecache cluster"
 # A device without a clock battery boots in 1970. The end date means "never expires" (RFC 5280, section 4.1.2.5).
 _VALID_FROM, _VALID_TO = datetime(1950, 1, 1), datetime(9999, 12, 31, 23, 59, 59)
+# Private keys pass through a temporary file on systems without memfd. This password never leaves the process.
+_KEY_PASSWORD = os.urandom(32).hex().encode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +48,10 @@ def create_tls_contexts(keys: Sequence[ClusterKey], node: str) -> TlsContexts:
         ca_key, own_key = Ed25519PrivateKey.from_private_bytes(key.ca_seed), Ed25519PrivateKey.generate()
         ca = _issue_certificate(_CA_NAME, ca_key.public_key(), ca_key, is_ca=True).public_bytes(Encoding.DER)
         certificate = _issue_certificate(node, own_key.public_key(), ca_key, is_ca=False).public_bytes(Encoding.PEM)
-        chain = own_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()) + certificate
+        chain = (
+            own_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(_KEY_PASSWORD))
+            + certificate
+        )
         clients.append((key.name, _create_context(ssl.PROTOCOL_TLS_CLIENT, ca, chain)))
         servers[key.name] = _create_context(ssl.PROTOCOL_TLS_SERVER, ca, chain)
 
@@ -96,9 +103,6 @@ def _create_context(side: int, ca: bytes, chain: bytes) -> ssl.SSLContext:
     context.load_verify_locations(cadata=ca)
     if side == ssl.PROTOCOL_TLS_SERVER:
         context.num_tickets = 0  # Connections are long-lived, so session resumption is not needed.
-    # The ssl module loads certificates only from files. A memfd keeps the private key off the disk.
-    with os.fdopen(os.memfd_create("edgecache certificate", os.MFD_CLOEXEC), "wb") as file:
-        file.write(chain)
-        file.flush()
-        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    with system.temporary_path(chain) as path:  # The ssl module loads certificates only from files.
+        context.load_cert_chain(path, password=_KEY_PASSWORD)
     return context

@@ -8,7 +8,8 @@ call. Success closes the breaker, and failure doubles the cooldown.
 from __future__ import annotations
 
 import random
-from enum import StrEnum
+
+from ...compat import StrEnum
 
 # A single lost packet is normal. Three consecutive failures indicate an outage.
 FAILURES_MAX = 3

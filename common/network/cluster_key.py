@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...protocol.errors import EdgeCacheError, InvalidValue
+from .. import system
 
 FORMAT = 1
 SECRET_BYTES = 32
@@ -72,7 +73,7 @@ def create_key_file(path: Path) -> None:
         OSError: If the file cannot be written.
     """
     try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | system.O_NOFOLLOW, 0o600)
     except FileExistsError:
         raise KeyExists(
             f"{path}: the file already exists, and a key is never overwritten. Choose another path."
@@ -123,7 +124,7 @@ def _read_lines(path: Path) -> list[str]:
     if _LINE.search(str(path)):
         raise InvalidValue("cluster key: expected a file path but got the key itself. Save the key to a file.")
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # Opening a FIFO would block forever.
+        descriptor = os.open(path, os.O_RDONLY | system.O_NONBLOCK)  # Opening a FIFO would block forever.
         with os.fdopen(descriptor, "rb") as file:
             mode = os.fstat(file.fileno()).st_mode
             if not stat.S_ISREG(mode):

@@ -15,12 +15,13 @@ import ssl
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ...protocol.errors import InvalidValue
+from ..extras import install_command
 
 if TYPE_CHECKING:
     from obstore.store import S3Config, S3Credential
@@ -110,7 +111,7 @@ class _FileCredentialProvider:
             "access_key_id": profile["aws_access_key_id"],
             "secret_access_key": profile["aws_secret_access_key"],
             "token": profile.get("aws_session_token"),
-            "expires_at": datetime.now(UTC) + timedelta(seconds=CREDENTIALS_TTL_S),
+            "expires_at": datetime.now(timezone.utc) + timedelta(seconds=CREDENTIALS_TTL_S),
         }
 
 
@@ -146,7 +147,7 @@ def _create_provider(
     try:
         return _LazyBoto3Provider(name)
     except ModuleNotFoundError:
-        message = f"AWS profile {name!a} requires boto3, which is not installed: pip install 'edgecache[aws]'"
+        message = f"AWS profile {name!a} requires boto3, which is not installed: {install_command('aws')}"
         if explicit_name is not None:
             raise InvalidValue(message) from None
         _log.warning("%s; trying this machine's role instead", message)

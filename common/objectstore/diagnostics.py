@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from enum import StrEnum
+
+from ...compat import StrEnum
 
 MESSAGE_CHARS_MAX = 300
 

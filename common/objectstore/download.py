@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from ...compat import aio
 from .base import Buffer, ObjectChanged, ObjectStore, ObjectStoreError, RequestRejected
 
 # A connection that delivers nothing for this long counts as broken. Wi-Fi and LTE handovers take one or two seconds.
@@ -27,7 +28,7 @@ async def download(
     while expected is None or len(received) < expected:
         before = len(received)
         try:
-            async with asyncio.timeout(STALL_TIMEOUT_S):
+            async with aio.timeout(STALL_TIMEOUT_S):
                 stream = await objects.open(name, start + before, end, etag)
             if stream is None:
                 return None
@@ -37,7 +38,7 @@ async def download(
                 raise ObjectStoreError(f"download is {expected} bytes; the limit is {bytes_max}")
             chunks = aiter(stream.chunks)
             while True:
-                async with asyncio.timeout(STALL_TIMEOUT_S):
+                async with aio.timeout(STALL_TIMEOUT_S):
                     chunk = await anext(chunks, None)
                 if chunk is None:
                     break

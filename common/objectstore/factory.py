@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 
 from ...protocol.errors import InvalidValue
+from ..extras import install_command
 from .base import ObjectStore, file_url_to_path, parse_store_url
 
 _ENV_PREFIXES = ("AWS_", "GOOGLE_", "AZURE_")
@@ -31,7 +32,7 @@ def open_object_store(url: str, *, was_used: bool = False, create: bool = False)
     try:
         from . import obstore_adapter
     except ModuleNotFoundError:
-        raise InvalidValue("obstore is not installed: pip install 'edgecache[cloud]'") from None
+        raise InvalidValue(f"obstore is not installed: {install_command('cloud')}") from None
     if url_parts.scheme == "memory":
         return obstore_adapter.open_memory()
     if url_parts.scheme == "file":

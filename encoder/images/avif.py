@@ -59,15 +59,15 @@ def _read_items(data: bytes) -> tuple[dict[bytes, _Property], list[dict[bytes, _
         items: dict[int, dict[bytes, _Property]] = {}
         offset = table.start + _FULL_BOX_BYTES + 4  # Skip the entry count.
         while offset < table.stop:
-            item = items.setdefault(int.from_bytes(data[offset : offset + id_bytes]), {})
+            item = items.setdefault(int.from_bytes(data[offset : offset + id_bytes], "big"), {})
             first = offset + id_bytes + 1
             offset = first + index_bytes * data[first - 1]
             for start in range(first, offset, index_bytes):
                 slot = slice(start, start + index_bytes)
                 # Indexes start at 1, and the top bit marks essential properties.
-                if index := int.from_bytes(data[slot]) % (1 << 8 * index_bytes - 1):
+                if index := int.from_bytes(data[slot], "big") % (1 << 8 * index_bytes - 1):
                     kind, contents = properties[index - 1]
                     item[kind] = _Property(contents, slot)
-        return items[int.from_bytes(data[boxes[b"pitm"]][_FULL_BOX_BYTES:])], list(items.values())
+        return items[int.from_bytes(data[boxes[b"pitm"]][_FULL_BOX_BYTES:], "big")], list(items.values())
     except (StopIteration, LookupError):
         return {}, []

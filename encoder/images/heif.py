@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from PIL import features
 
+from ...common.extras import install_command
 from ...protocol.errors import UndecodableImage, UnsupportedImage
 from .avif import repair_alpha
 from .boxes import iter_boxes
@@ -67,7 +68,7 @@ def _open_heic(data: bytes) -> ImageFile:
 def _format_missing_decoder(name: str, package: str, data: bytes) -> str:
     """Return the error message for an image in format `name` whose decoder `package` is not installed."""
     return (
-        f"image of {len(data)} bytes is {name}, and this node lacks {package}: pip install 'edgecache[pictures]' "
+        f"image of {len(data)} bytes is {name}, and this node lacks {package}: {install_command('pictures')} "
         "in the node's environment, or send a JPEG"
     )
 

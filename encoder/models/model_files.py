@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import os
-from hashlib import file_digest
 from pathlib import Path
+
+from ...compat import file_sha256
 
 
 def hash_file(path: Path) -> bytes:
     """Return the file's SHA-256."""
     with path.open("rb") as file:
-        return file_digest(file, "sha256").digest()
+        return file_sha256(file)
 
 
 def get_cache_directory() -> Path:

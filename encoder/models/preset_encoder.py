@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
+from ...common.extras import install_command
 from ...protocol.errors import UnsupportedImage
 from ...protocol.pooling import SIGLIP_BASE
 from ..native.checkpoint import parse_shape, read_config
@@ -46,5 +47,5 @@ class SiglipEncoder(NativeEncoder):
 
     def encode_text(self, file: bytes) -> Array:
         if self._tokenizer is None:
-            raise UnsupportedImage("text needs the tokenizers package: pip install '.[text]' and restart the node")
+            raise UnsupportedImage(f"text needs the tokenizers package: {install_command('text')} and restart the node")
         return self._text_tower(self._tokenizer.encode_file(file))

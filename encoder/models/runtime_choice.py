@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import platform
 import subprocess
-import sys
 from contextlib import suppress
 from hashlib import sha256
 from importlib.metadata import PackageNotFoundError, version
@@ -19,6 +18,7 @@ from typing import Any
 import msgspec
 
 from ...common.files import read_small_file, replace_small_file
+from ...compat import python_command
 from ...protocol.errors import InvalidValue
 from ..images.preprocessing import Preprocessing
 from ..native import kernels, recipes
@@ -99,7 +99,7 @@ def _run_trial(directory: Path) -> Trial:
     Raises `InvalidValue` if that fails.
     """
     _log.info("comparing runtimes for this model, which is needed only once")
-    command = [sys.executable, "-P", "-m", f"{__package__}.runtime_trial", str(directory)]
+    command = [*python_command("-m", f"{__package__}.runtime_trial"), str(directory)]
     try:
         done = subprocess.run(command, input="", capture_output=True, text=True, timeout=TRIAL_TIMEOUT_S, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:

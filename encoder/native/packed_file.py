@@ -6,7 +6,6 @@ cache lines. The reader derives all sizes from the plan it expects and none from
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 import os
 from collections.abc import Callable, Iterator
@@ -19,6 +18,7 @@ import msgspec
 import numpy as np
 from xxhash import xxh3_128
 
+from ...common import system
 from .layers import CACHE_LINE_BYTES, Bytes, round_up
 from .plan import Plan
 
@@ -57,7 +57,7 @@ class PackedFile:
         """Wait until no other process is packing this file, and exclude them in turn."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
         with self.path.with_suffix(".lock").open("ab") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
+            system.lock_file(file.fileno())
             yield
 
     @contextmanager

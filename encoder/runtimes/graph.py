@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from enum import StrEnum
 from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
+from ...common.extras import install_command
+from ...compat import StrEnum
 from ...protocol.errors import InvalidValue
 
 Array = NDArray[np.float32]
@@ -35,4 +36,4 @@ def require_extra(extra: str) -> Iterator[None]:
     try:
         yield
     except ModuleNotFoundError as error:
-        raise InvalidValue(f"{error.name} is not installed: pip install 'edgecache[{extra}]'") from error
+        raise InvalidValue(f"{error.name} is not installed: {install_command(extra)}") from error

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from hashlib import file_digest, sha256
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
 import onnxruntime
 
+from ...compat import file_sha256
 from ...protocol.errors import InvalidValue
 from .graph import Array
 
@@ -61,7 +62,7 @@ class OnnxGraph:
         """
         with path.open("rb") as file:
             before = os.fstat(file.fileno())
-            digest = file_digest(file, "sha256").digest()
+            digest = file_sha256(file)
             # Opening by descriptor is safe against renames and prevents loading weights from adjacent files.
             link = f"/proc/self/fd/{file.fileno()}"
             if not os.path.exists(link):  # Not Linux.

@@ -14,12 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from copy import deepcopy
-from enum import StrEnum
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from ...compat import StrEnum
 from ..models.vit import Attention, AttentionOutput, Block, VisionTransformer
 
 THRESHOLD = 0.5

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field
-from enum import StrEnum
 
 import msgspec
 
+from ...compat import StrEnum
 from ...protocol.errors import InvalidValue
 from ..runtimes import Runtime
 from .shortcuts import Shortcuts, SlimOptions

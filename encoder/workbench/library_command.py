@@ -17,6 +17,8 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any
 
+from ...common import system
+from ...common.extras import install_command
 from ...common.objectstore.factory import open_object_store
 from ...common.progress import ProgressBar
 from ...protocol.errors import EdgeCacheError, InvalidValue
@@ -66,7 +68,7 @@ def show_progress(bar: ProgressBar, stats: BuildStats) -> None:
 @contextmanager
 def _open_process_pool(count: int | None) -> Iterator[WorkerPool]:
     """Yield a pool of `count` local worker processes, by default one per core."""
-    count = count or len(os.sched_getaffinity(0))
+    count = count or system.cpu_count()
     # Two single-threaded processes have higher throughput than one with two threads. Workers read this variable when
     # they load the encoder.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -87,7 +89,7 @@ def _open_dask_pool(address: str) -> Iterator[WorkerPool]:
     try:
         distributed: Any = importlib.import_module("distributed")
     except ModuleNotFoundError:
-        raise InvalidValue("--dask: distributed is not installed: pip install 'edgecache[dask]'") from None
+        raise InvalidValue(f"--dask: distributed is not installed: {install_command('dask')}") from None
     try:
         client = distributed.Client(address, timeout=DASK_TIMEOUT_S)
     except (OSError, ValueError, TimeoutError) as error:

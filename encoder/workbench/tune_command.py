@@ -11,6 +11,7 @@ import sys
 from dataclasses import asdict
 from pathlib import Path
 
+from ...common.extras import install_command
 from ...protocol.errors import InvalidValue
 from ..load import load
 from ..models.image_encoder import ImageEncoder
@@ -56,7 +57,7 @@ def tune(
     installed = candidates.find_installed_runtimes()
     for runtime in runtimes or []:
         if runtime not in installed:
-            raise InvalidValue(f"runtime {runtime} is not installed: pip install 'edgecache[{runtime}]'")
+            raise InvalidValue(f"runtime {runtime} is not installed: {install_command('tune,openvino')}")
     chosen = [runtime for runtime in installed if runtimes is None or runtime in runtimes]
     workload = Workload.prepare(spec, images, count=count, threads=threads, batch=1, log=log, minutes=minutes)
     trials = TrialRunner(workload, cosine_min, token_cosine_min=token_cosine_min, with_screening=True, minutes=minutes)

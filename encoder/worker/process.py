@@ -6,7 +6,6 @@ import asyncio
 import logging
 import os
 import signal
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import accumulate
@@ -14,6 +13,7 @@ from itertools import accumulate
 import numpy as np
 from numpy.typing import NDArray
 
+from ...compat import aio, python_command
 from ...protocol.errors import (
     EdgeCacheError,
     EncoderUnavailable,
@@ -85,8 +85,8 @@ class WorkerProcess:
             environment["CUDA_VISIBLE_DEVICES"] = ""
         try:
             process = await asyncio.create_subprocess_exec(
-                sys.executable,
-                *("-P", "-m", "edgecache.encoder.worker.worker_main", spec, str(threads), device),
+                *python_command("-m", "edgecache.encoder.worker.worker_main"),
+                *(spec, str(threads), device),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.PIPE,
@@ -166,7 +166,7 @@ class WorkerProcess:
     async def _receive(self, timeout_s: float) -> tuple[wire.Message, bytes]:
         """Read a frame and return its message and body. Raises `WorkerFailed` on a timeout, exit or error."""
         try:
-            async with asyncio.timeout(timeout_s):
+            async with aio.timeout(timeout_s):
                 head_bytes, body_bytes = wire.decode_lengths(await self._stdout.readexactly(wire.LENGTHS.size))
                 message = wire.decode_message(await self._stdout.readexactly(head_bytes))
                 body = await self._stdout.readexactly(body_bytes)

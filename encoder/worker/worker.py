@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import os
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -13,6 +12,8 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
+from ...common import system
+from ...compat import aio
 from ...protocol.errors import DeadlyImage, EncoderUnavailable, ImageTooLarge, InvalidValue
 from ...protocol.keys import digest_of
 from ..describe import describe_encoder
@@ -74,7 +75,7 @@ class EncoderWorker:
         self._idle_s = idle_s
         self._status = {"state": "loading", "runtime": "", "device": ""}
         self._progress_logged_at = -math.inf
-        self._threads = threads if threads is not None else max(1, min(THREADS_MAX, len(os.sched_getaffinity(0)) - 1))
+        self._threads = threads if threads is not None else max(1, min(THREADS_MAX, system.cpu_count() - 1))
         self._queue: Batcher[_Request] = Batcher(
             target_s=BATCH_TARGET_S, images_max=BATCH_IMAGES_MAX, bytes_max=BATCH_BYTES_MAX
         )
@@ -204,7 +205,7 @@ class EncoderWorker:
     async def _wait_for_work(self, process: WorkerProcess) -> bool:
         """Return True once a request is queued, or False if the idle timeout expires first."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(self._idle_s):
+            async with aio.timeout(self._idle_s):
                 while not (self._queue or self._isolated):
                     self._arrived.clear()
                     await process.wait_for(self._arrived)

@@ -14,6 +14,7 @@ from typing import TypeVar
 import msgspec
 from aiohttp import HttpVersion11, hdrs, web
 
+from ...compat import aio
 from ...protocol.http import BODY_BYTES_MAX
 from .problems import Problem
 from .request_memory import BUDGET_BYTES_MAX, SMALL_SHARE, MemoryBudget
@@ -184,7 +185,7 @@ async def _read_body(
     body = io.BytesIO()  # Unlike joining chunks, this never holds the body twice.
     size, timeout_s = 0, BODY_TIMEOUT_S
     try:
-        async with asyncio.timeout(timeout_s) as timeout:
+        async with aio.timeout(timeout_s) as timeout:
             started = asyncio.get_running_loop().time()
             async for chunk in request.content.iter_any():
                 size += len(chunk)

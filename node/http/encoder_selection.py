@@ -114,7 +114,7 @@ class EncoderSelector:
         except UnknownEncoder as error:
             if query.encoder is not None:
                 raise
-            hint = "use a node that runs one, as edgecache-node does after pip install 'edgecache[encoder]'"
+            hint = "use a node that runs one, as edgecache-node does once Pillow and huggingface-hub are installed"
             raise EncoderUnavailable(f"{error}: {hint}", retry_after_s=60) from None
 
     async def wait_for_own_encoder(self) -> EncoderIdentity | None:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 from aiohttp import hdrs, web
 
 from ...common.tasks import offload_if_large
+from ...compat import aio
 from ...protocol import api, links
 from ...protocol.errors import InvalidValue
 from ...protocol.http import BODY_BYTES_MAX, UPLOAD_IMAGE_BYTES_MAX, BatchMediaType, MediaType
@@ -260,7 +261,7 @@ class FeaturesApi:
         response.content_length = size
         await response.prepare(request)
         try:
-            async with asyncio.timeout(None) as timeout:
+            async with aio.timeout(None) as timeout:
                 for part in parts:
                     timeout.reschedule(asyncio.get_running_loop().time() + transfer_timeout_s(len(part)))
                     await response.write(part)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import re
 import time
@@ -13,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from ...compat import aio
 from ...protocol.errors import InvalidValue
 from ...protocol.http import NAMESPACE_HEADER
 from ...protocol.keys import (
@@ -202,7 +202,7 @@ def stream_name(request: web.Request, query: FeatureQuery) -> str:
 async def deadline(query: FeatureQuery) -> AsyncIterator[None]:
     """Enforce the query's timeout on the enclosed block. Raises `Problem` (504) when it expires."""
     try:
-        async with asyncio.timeout(query.timeout_s) as timeout:
+        async with aio.timeout(query.timeout_s) as timeout:
             yield
     except TimeoutError:
         if not timeout.expired():

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-import resource
 from typing import Any, NamedTuple
 
+from ...common import system
+from ...compat import aio
 from ...protocol.http import BODY_BYTES_MAX, UPLOAD_IMAGE_BYTES_MAX
 from ..store.memory.monitor import MemoryMonitor
 from .problems import Problem
@@ -32,8 +33,7 @@ class BodyLimits(NamedTuple):
 def usable_ram_bytes() -> int:
     """Return the lowest of the machine's RAM and this process's cgroup and resource limits."""
     ram_bytes = MemoryMonitor().limit_bytes or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    limits = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS)]
-    return min(limit for limit in (ram_bytes, *limits) if limit != resource.RLIM_INFINITY)
+    return min(ram_bytes, system.resource_limit("DATA"), system.resource_limit("AS"))
 
 
 def choose_limits(ram_bytes: int, memory_bytes: int, store_bytes: int) -> BodyLimits:
@@ -85,7 +85,7 @@ class MemoryBudget:
             raise self._busy_error(size)
         self._read_ahead_bytes += read_ahead
         try:
-            async with asyncio.timeout(RESERVE_TIMEOUT_S), self._turn:
+            async with aio.timeout(RESERVE_TIMEOUT_S), self._turn:
                 while not self._fits(size):
                     self._freed.clear()
                     await self._freed.wait()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from enum import StrEnum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -12,6 +11,7 @@ import msgspec
 import numpy as np
 from aiohttp import hdrs, web
 
+from ...compat import StrEnum
 from ...protocol.codecs import LOSSLESS_CODECS
 from ...protocol.http import BATCH_BYTES_MAX, NAMESPACE_HEADER, VERSION_2, BatchMediaType, MediaType
 from ...protocol.input_tensor import CHUNK_VALUES, FloatType, cast_floats, token_chunks
@@ -38,7 +38,7 @@ def negotiate_media_type(request: web.Request, offered: type[StrEnum]) -> str:
     """
     accept = ",".join(request.headers.getall(hdrs.ACCEPT, []))
     if not accept.strip(" ,"):
-        return next(iter(offered)).value
+        return str(next(iter(offered)))
     ranges = [_parse_media_range(text) for text in accept.split(",") if text.strip()]
     best, best_quality = None, 0.0
     for media_type in offered:

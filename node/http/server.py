@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import resource
 from typing import Any
 
 import aiohttp
@@ -12,6 +11,7 @@ from aiohttp import hdrs, web
 from aiohttp.http import RawRequestMessage
 from aiohttp.http_exceptions import HttpProcessingError
 
+from ...common import system
 from .fast_path import FAST_PATH, REQUEST_PREFIXES, HttpFastPath, RawResponse
 from .problems import Problem, add_common_headers
 
@@ -43,7 +43,7 @@ def http_runner(app: web.Application, connections_max: int | None = None) -> web
     `connections_max` defaults to `CONNECTIONS_MAX` or half of the file descriptor limit, whichever is lower.
     """
     if connections_max is None:
-        descriptors_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        descriptors_max = system.resource_limit("NOFILE")
         connections_max = min(CONNECTIONS_MAX, descriptors_max // 2)
     if not hasattr(web.AppRunner, "_make_server"):
         _warn_disabled("the HTTP fast path, the connection limit and the first-request timeout", ["_make_server"])

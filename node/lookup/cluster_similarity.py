@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from ...common.tasks import offload_if_large
+from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.pooling import Pooling, pool_payload
 from .similarity_index import SimilarityResult
@@ -40,7 +41,7 @@ async def search_cluster(
 
     async def query_member(node: NodeId) -> SimilarityResult | None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(member_s):
+            async with aio.timeout(member_s):
                 return _parse_response(await selector.peers.find_similar(node, key, query, count, member_s, pooling))
         return None
 

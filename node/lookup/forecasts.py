@@ -21,9 +21,10 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass, field
-from enum import StrEnum
 from itertools import islice
 from typing import Generic, NamedTuple, TypeVar
+
+from ...compat import StrEnum
 
 Key = TypeVar("Key", bound=Hashable)
 

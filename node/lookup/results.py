@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import Enum, StrEnum
+from enum import Enum
 from typing import TYPE_CHECKING
 
+from ...compat import StrEnum
 from ...protocol.features import Features
 
 if TYPE_CHECKING:

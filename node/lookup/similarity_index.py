@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
 import numpy as np
 
 from ...common.tasks import INLINE_BYTES_MAX, TaskSet, offload_if_large
+from ...compat import aio
 from ...protocol import payload as payloads
 from ...protocol.errors import CorruptPayload
 from ...protocol.keys import DIGEST_BYTES
@@ -199,7 +200,7 @@ class _SpaceIndex:
         self._failed.clear()
         is_current = False
         with suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
+            async with aio.timeout(wait_s):
                 if self._update_task is not None and not self._update_task.done():
                     await asyncio.wait({self._update_task})  # It may have begun before the latest changes.
                 if not self._is_closed:
@@ -269,7 +270,7 @@ class _SpaceIndex:
         failed: list[bytes] = []
         done = 0
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(deadline):
+            async with aio.timeout_at(deadline):
                 while done < len(digests):
                     batch = digests[done : done + min(BATCH_SIZE, max(1, INLINE_BYTES_MAX // self._entry_bytes))]
                     entries = await self._store.read_many([digest + self._space.encoder for digest in batch])

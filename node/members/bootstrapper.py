@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from ...common.discovery.candidates import PeerCandidate
 from ...common.network.base import format_address
 from ...common.network.sockets import sockaddr_host
+from ...compat import aio
 
 if TYPE_CHECKING:
     from ...common.network.base import Address
@@ -171,7 +172,7 @@ class PeerBootstrapper:
                 await asyncio.sleep(REDIAL_INITIAL_S)
                 target.wake.clear()
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(target.wake.wait(), redial_s * self._rng.uniform(0.8, 1.2))
+                    await aio.wait_for(target.wake.wait(), redial_s * self._rng.uniform(0.8, 1.2))
                 redial_s = min(2 * redial_s, REDIAL_MAX_S)
         finally:
             if self._targets.get(target.candidate.address) is target:

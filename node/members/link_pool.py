@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from ...common.network.link import dial
 from ...common.tasks import TaskSet, race_staggered
+from ...compat import aio
 from ...protocol import messages
 from ...protocol.compatibility import adapt_message
 from ...protocol.errors import RemoteProtocolError
@@ -93,7 +94,7 @@ class LinkPool:
         A duplicate link, or one to this node's own ID, is returned closed. Raises `OSError` if the connection fails or
         exceeds `DIAL_TIMEOUT_S`, and `ValueError` if the host name is invalid.
         """
-        async with asyncio.timeout(DIAL_TIMEOUT_S):
+        async with aio.timeout(DIAL_TIMEOUT_S):
             link = await dial(self._network, self._advertiser.hello(), address, self._receive_into)
         return link, self._register(link)
 
@@ -112,7 +113,7 @@ class LinkPool:
         if node in self._links or (member is not None and member.peer == address):
             return await self.connect(node, timeout_s)
         with contextlib.suppress(OSError, TimeoutError, ValueError):
-            async with asyncio.timeout(timeout_s):
+            async with aio.timeout(timeout_s):
                 await self.dial(address)
         return self._links.get(node)
 
@@ -202,7 +203,7 @@ class LinkPool:
                         # TCP backs off exponentially, so recovering from a one-minute outage would take another minute.
                         link.protocol.abort("no response")
                     with contextlib.suppress(TimeoutError):
-                        await asyncio.wait_for(link.lost.wait(), max(0.0, sent_at + PING_INTERVAL_S - loop.time()))
+                        await aio.wait_for(link.lost.wait(), max(0.0, sent_at + PING_INTERVAL_S - loop.time()))
         finally:
             link.protocol.close()
             if self._links.get(node) is link:
@@ -294,7 +295,7 @@ class LinkPool:
                 partial(self._ping, partial(self._dial_member, node, address), timeout_s) for address in alternates
             ]
         try:
-            async with asyncio.timeout(timeout_s):
+            async with aio.timeout(timeout_s):
                 return await race_staggered(attempts, DIAL_STAGGER_S)
         except ConnectionRefusedError:
             return False

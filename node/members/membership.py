@@ -27,13 +27,13 @@ import sys
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from enum import StrEnum
 from typing import TYPE_CHECKING
 
 import xxhash
 from msgspec.structs import replace
 
 from ...common.discovery.interfaces import is_host_local
+from ...compat import StrEnum
 from ...protocol import datagrams, messages
 from ...protocol.datagrams import Alive, Gone, Suspected
 from .advertiser import AdvertisedAddresses

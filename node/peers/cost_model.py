@@ -307,7 +307,7 @@ class CostModel:
         """Return the failure rate of `peer` after exponential decay up to `now`."""
         if not peer.failure_rate:
             return 0.0
-        return peer.failure_rate * math.exp2(-max(0.0, now - peer.failure_rate_at) / _FAILURE_HALF_LIFE_S)
+        return peer.failure_rate * math.pow(0.5, max(0.0, now - peer.failure_rate_at) / _FAILURE_HALF_LIFE_S)
 
     def _record_fetch(self, now: float, peer: _PeerStats, seconds: float) -> None:
         """Add a fetch time to the samples of `peer`, first discarding them if they have expired."""

@@ -15,9 +15,10 @@ import math
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
-from enum import StrEnum
 from typing import TYPE_CHECKING
 from zlib import crc32
+
+from ...compat import StrEnum
 
 if TYPE_CHECKING:
     from ...protocol.keys import FeatureKey

@@ -13,6 +13,7 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
+from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.payload import STAMP_MAX, Label, read_label
 from ..members.membership import MemberState
@@ -117,7 +118,7 @@ class CloudRepair:
     async def drain(self, timeout_s: float) -> None:
         """Finish as much of the outbox as possible before a shutdown."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
+            async with aio.timeout(timeout_s):
                 if len(self._order.outbox) and await self._cloud.flush():
                     self.resume()
                     await self.repair()

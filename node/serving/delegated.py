@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from ...common.tasks import offload_if_large
+from ...compat import aio
 from ...protocol import messages
 from ...protocol.encode_errors import error_to_message
 from ...protocol.errors import EdgeCacheError, EncoderUnavailable, RemoteProtocolError
@@ -89,10 +90,10 @@ class DelegationHandler:
             data = await offload_if_large(len(image), bytes, image)
             if await offload_if_large(len(image), digest_of, data) != request.digest:
                 raise RemoteProtocolError(f"the image ({len(image)} bytes) does not match the digest in the request")
-            async with asyncio.timeout_at(deadline):
+            async with aio.timeout_at(deadline):
                 await self._encoder_slots.acquire()
             try:
-                async with asyncio.timeout_at(deadline):
+                async with aio.timeout_at(deadline):
                     await self._lookup.wait_for_local_encodes()
                 storage_digest = request.key[:DIGEST_BYTES]
                 is_open = storage_digest == request.digest and not is_text(data)

@@ -14,6 +14,7 @@ import socket
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ...common import system
 from ...common.network.local import peer_credentials
 from ...protocol.shared_memory import ACCESS_COUNT_WORD, PAGE_BYTES, RING, RING_WORD
 
@@ -28,8 +29,6 @@ TICK_S, IDLE_TICK_S = 0.2, 1.0
 # The number of keys reported to the eviction policy per tick, across all clients. This takes about 1 ms.
 REPORTED_KEYS_MAX = 512
 _ACCESSES_MAX = 10_000_000  # A higher count in one tick is implausible.
-# F_SEAL_SHRINK, F_SEAL_GROW and F_SEAL_SEAL from fcntl(2). Some Python builds lack these names.
-_F_ADD_SEALS, _SEALS = 1033, 2 | 4 | 1
 _OVERFLOW_USER = Path("/proc/sys/fs/overflowuid")
 
 
@@ -37,12 +36,10 @@ class _AccessPage:
     """A shared page in which one client records its accesses in a ring buffer."""
 
     def __init__(self) -> None:
-        import fcntl  # Not available on every platform.
-
-        self._descriptor = os.memfd_create("edgecache-uses", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self._descriptor = system.create_memory_file("edgecache-uses", sealable=True)
         os.ftruncate(self._descriptor, PAGE_BYTES)
         # Seal the size. If a client truncated the page, reading it would kill the node.
-        fcntl.fcntl(self._descriptor, _F_ADD_SEALS, _SEALS)
+        system.seal_size(self._descriptor)
         self.words = memoryview(mmap.mmap(self._descriptor, PAGE_BYTES)).cast("Q")
         self._last_count = 0
 

@@ -20,6 +20,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ...compat import aio
 from ...protocol.errors import CorruptPayload
 from ...protocol.payload import parse
 from ..eviction.policy import NO_HINTS, EvictionHints
@@ -82,7 +83,7 @@ def _merge_tiers(in_memory: list[bytes], on_disk: Iterable[list[bytes]]) -> Iter
 async def _await_or_default(request: Awaitable[_T], default: _U) -> _T | _U:
     """Await a cloud request, returning `default` if it fails or times out."""
     try:
-        async with asyncio.timeout(CLOUD_TIMEOUT_S):
+        async with aio.timeout(CLOUD_TIMEOUT_S):
             return await request
     except (OSError, TimeoutError):
         return default
@@ -150,7 +151,7 @@ class TieredStore:
     async def wait_disk_readable(self, timeout_s: float | None) -> bool:
         """Wait until disk reads are enabled. Returns False on timeout."""
         try:
-            await asyncio.wait_for(self._disk_readable.wait(), timeout_s)
+            await aio.wait_for(self._disk_readable.wait(), timeout_s)
         except TimeoutError:
             return False
         return True
@@ -406,7 +407,7 @@ class TieredStore:
                 self.report_accesses()
             return
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
+            async with aio.timeout(timeout_s):
                 # Repeat, because each write may evict the disk copy of another entry in memory. The disk's policy
                 # favors entries that return soon after eviction.
                 for _ in range(DEMOTE_ROUNDS_MAX):

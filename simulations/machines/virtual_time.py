@@ -9,7 +9,9 @@ import heapq
 import itertools
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import Any, ParamSpec, TypeVar, TypeVarTuple, Unpack
+from typing import Any, ParamSpec, TypeVar
+
+from ...compat import TypeVarTuple, Unpack, aio
 
 # Timers are grouped into slots of 1/64 s, and only the current slot is sorted.
 _SLOTS_PER_S = 64
@@ -90,7 +92,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         self,
         when: float,
         callback: Callable[[Unpack[_Ts]], object],
-        *args: *_Ts,
+        *args: Unpack[_Ts],
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
         """Call `callback` at the time `when`, or now if that has passed."""
@@ -105,7 +107,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         self,
         delay: float,
         callback: Callable[[Unpack[_Ts]], object],
-        *args: *_Ts,
+        *args: Unpack[_Ts],
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
         """Call `callback` after `delay` seconds."""
@@ -117,7 +119,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
             self._add_to_slot(when, timer)
         return timer  # type: ignore[return-value]
 
-    def post_at(self, when: float, callback: Callable[[Unpack[_Ts]], object], *args: *_Ts) -> None:
+    def post_at(self, when: float, callback: Callable[[Unpack[_Ts]], object], *args: Unpack[_Ts]) -> None:
         """Schedule a callback that cannot be canceled, such as an arrival, at a third of the cost of `call_at`."""
         timer = [when, next(self._sequence), callback, args, None, None]
         if when < self._heap_until:
@@ -145,7 +147,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
     def call_soon(
         self,
         callback: Callable[[Unpack[_Ts]], object],
-        *args: *_Ts,
+        *args: Unpack[_Ts],
         context: contextvars.Context | None = None,
     ) -> asyncio.Handle:
         """Schedule `callback` to run after the callbacks that are already queued."""
@@ -156,7 +158,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
     def call_soon_threadsafe(
         self,
         callback: Callable[[Unpack[_Ts]], object],
-        *args: *_Ts,
+        *args: Unpack[_Ts],
         context: contextvars.Context | None = None,
     ) -> asyncio.Handle:
         """Delegate to `call_soon`. There are no threads, but signal handlers may call this method."""
@@ -168,7 +170,9 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def run_in_executor(self, executor: object, func: Callable[[Unpack[_Ts]], _T], *args: *_Ts) -> asyncio.Future[_T]:
+    def run_in_executor(
+        self, executor: object, func: Callable[[Unpack[_Ts]], _T], *args: Unpack[_Ts]
+    ) -> asyncio.Future[_T]:
         """Run `func` inline, taking no virtual time, and return a completed future."""
         future: asyncio.Future[_T] = self.create_future()
         try:
@@ -234,8 +238,9 @@ def hour_of_the_day() -> int:
 
 def run(main: Coroutine[Any, Any, _T]) -> _T:
     """Run a coroutine on a new `VirtualTimeLoop` and return its result, like `asyncio.run`."""
-    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
-        return runner.run(main)
+    with aio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        result: _T = runner.run(main)
+    return result
 
 
 def in_virtual_time(test: Callable[_P, Coroutine[Any, Any, None]]) -> Callable[_P, None]:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from ...common.extras import install_command
 from ...common.text_files import read_toml
 from ...protocol.errors import InvalidValue
 from .. import processes
@@ -127,7 +128,7 @@ def _run_on_dask(work: Sequence[Scenario], address: str) -> Iterator[tuple[int, 
     try:
         distributed = importlib.import_module("distributed")
     except ImportError as error:
-        raise InvalidValue("--dask needs distributed: pip install 'edgecache[dask]'") from error
+        raise InvalidValue(f"--dask needs distributed: {install_command('dask')}") from error
     try:
         client = distributed.Client(address, timeout=DASK_TIMEOUT_S)
     except ValueError as error:
@@ -231,7 +232,7 @@ def _import_pyarrow(out: Path) -> tuple[Any, Any]:
     try:
         return importlib.import_module("pyarrow"), importlib.import_module("pyarrow.parquet")
     except ImportError as error:
-        raise InvalidValue(f"{out}: Parquet needs pyarrow: pip install 'edgecache[simulations]'") from error
+        raise InvalidValue(f"{out}: Parquet needs pyarrow: {install_command('simulations')}") from error
 
 
 # -- means and the Pareto front -------------------------------------------------------------------------------------

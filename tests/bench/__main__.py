@@ -19,6 +19,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
+from edgecache.compat import aio
+
 from . import codec, images, latency, operations, programs, report, servers, transport
 from .report import Table
 from .rounds import ROUND_S, ROUNDS
@@ -66,7 +68,7 @@ def _run(main: Coroutine[Any, Any, list[str]]) -> list[str]:
         import uvloop
 
         new_loop = uvloop.new_event_loop
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with aio.Runner(loop_factory=new_loop) as runner:
         return runner.run(main)
 
 

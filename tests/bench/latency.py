@@ -12,6 +12,7 @@ from pathlib import Path
 
 from edgecache.client.client import Client
 from edgecache.common.network.tcp import TcpNetwork
+from edgecache.compat import aio
 from edgecache.encoder.spec import TINY
 from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.node.identity import Identity
@@ -87,7 +88,7 @@ async def _neighbour_of(at_peer: servers.Address) -> Node:
     identity = Identity(secrets.token_hex(16), secrets.token_hex(16), None, 0)
     node = Node(settings, identity, Machine(network=TcpNetwork(), seed="0"))
     await node.start()
-    async with asyncio.timeout(MEETING_S):
+    async with aio.timeout(MEETING_S):
         while not node.membership.in_ring():  # noqa: ASYNC110 - nothing tells of it
             await asyncio.sleep(0.01)
     return node

@@ -36,7 +36,7 @@ def _listen(seconds: float) -> tuple[int, int]:
         while (left_s := end - time.monotonic()) > 0:
             if select.select([tap], [], [], left_s)[0]:
                 packet = tap.recv(9000)  # Ethernet 14 bytes, IPv4 20, then UDP's ports
-                if packet[23] == UDP and int.from_bytes(packet[36:38]) == MDNS_PORT:
+                if packet[23] == UDP and int.from_bytes(packet[36:38], "big") == MDNS_PORT:
                     packets, total = packets + 1, total + len(packet)
     return packets, total
 

@@ -26,6 +26,7 @@ from edgecache.common.network.link import dial
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.common.network.tls import TlsNetwork
 from edgecache.common.stats import Stats
+from edgecache.compat import aio
 from edgecache.protocol import messages
 
 from .features import payloads
@@ -112,7 +113,7 @@ def main() -> None:
         import uvloop
 
         new_loop = uvloop.new_event_loop
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(measure(parser.parse_args().rounds))
 
 

@@ -71,7 +71,7 @@ def build_table(vectors: Vectors) -> VectorTable:
     table = VectorTable(vectors.shape[1], exact_bytes_max=0)
     for start in range(0, len(vectors), BATCH_SIZE):
         batch = vectors[start : start + BATCH_SIZE]
-        table.add([(start + row).to_bytes(32) for row in range(len(batch))], batch, 1 << 40)
+        table.add([(start + row).to_bytes(32, "big") for row in range(len(batch))], batch, 1 << 40)
     return table
 
 
@@ -82,9 +82,9 @@ def measure_recall(table: VectorTable, vectors: Vectors, queries: Vectors) -> tu
         size, exact = first_shortlist_size(K), {}
         while size:
             shortlist = finish(table.shortlist(query, size))
-            exact |= {digest: cosines[int.from_bytes(digest)] for digest in shortlist}
+            exact |= {digest: cosines[int.from_bytes(digest, "big")] for digest in shortlist}
             size = next_shortlist_size(size, shortlist, exact, K)
-        hits += sum(int(row).to_bytes(32) in exact for row in np.argpartition(-cosines, K)[:K])
+        hits += sum(int(row).to_bytes(32, "big") in exact for row in np.argpartition(-cosines, K)[:K])
         reranked += len(exact)
     return hits / K / len(queries), reranked / len(queries)
 

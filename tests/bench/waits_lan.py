@@ -151,7 +151,7 @@ def _asked(images: str, number: int, gets: int, reach: str) -> list[tuple[str, f
     for count in range(gets):
         which = count if reach == "local" else rng.randrange(gets)
         name = f"{images} {number if reach == 'local' else ''} {which}"
-        image = photo(int.from_bytes(sha256(name.encode()).digest()[:8]))
+        image = photo(int.from_bytes(sha256(name.encode()).digest()[:8], "big"))
         asked_at = time.perf_counter()
         connection.request(
             "POST", f"/v1/features?source={reach}", image, {"Accept": "application/vnd.edgecache.payload"}

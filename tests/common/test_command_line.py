@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import importlib
 import re
-import tomllib
 from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
@@ -13,6 +12,8 @@ from pathlib import Path
 import pytest
 from edgecache.client.cli import main as client
 from edgecache.common.command_line import OneLineParser, suggest_closest
+from edgecache.common.extras import install_command
+from edgecache.compat import parse_toml
 from edgecache.encoder.workbench import cli as encoder
 from edgecache.node import config as node
 from edgecache.simulations import cli as simulations
@@ -37,7 +38,7 @@ EVERY_PARSER = [parser for made in COMMANDS.values() for parser in parsers_of(ma
 
 
 def test_every_installed_command_is_covered() -> None:
-    scripts = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]["scripts"]
+    scripts = parse_toml((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]["scripts"]
     assert scripts.keys() == COMMANDS.keys()
     for script in scripts.values():
         module, _, function = script.partition(":")
@@ -157,4 +158,4 @@ def test_missing_package_error_gives_the_install_command(
     for run in ("_run_bench", "_run_tune", "_run_export", "_run_library_build"):
         monkeypatch.setattr(encoder, run, lacking)
     assert encoder.main(command.split()) == 1
-    assert capsys.readouterr().err == f"edgecache-encoder: torch is not installed: pip install 'edgecache[{extra}]'\n"
+    assert capsys.readouterr().err == f"edgecache-encoder: torch is not installed: {install_command(extra)}\n"

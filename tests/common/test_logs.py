@@ -17,6 +17,7 @@ from edgecache.common.logs import (
     escape_unprintable,
     should_log,
 )
+from edgecache.compat import aio
 
 
 def record(message: str, *, failed: bool = False) -> logging.LogRecord:
@@ -53,7 +54,7 @@ def test_a_write_to_a_broken_tls_connection_has_no_traceback() -> None:
             writer.transport.write(b"one more word")
 
     uvloop = pytest.importorskip("uvloop")
-    with pytest.raises(RuntimeError) as late, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with pytest.raises(RuntimeError) as late, aio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(write_too_late())
     other = record("Fatal error on SSL protocol", failed=True)
     assert should_log(other)

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from edgecache.common.extras import install_command
 from edgecache.encoder.load import load
 from edgecache.protocol.errors import InvalidValue
 
@@ -44,4 +45,4 @@ def test_invalid_factory_is_a_permanent_error(source: str, says: str) -> None:
 def test_missing_dependency_error_names_extra(spec: str, missing: str, extra: str) -> None:
     program = f"import sys; sys.modules[{missing!r}] = None; from edgecache.encoder.load import load; load({spec!r})"
     answer = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert f"InvalidValue: {missing} is not installed: pip install 'edgecache[{extra}]'" in answer.stderr
+    assert f"InvalidValue: {missing} is not installed: {install_command(extra)}" in answer.stderr

@@ -11,6 +11,7 @@ import onnx
 import onnxruntime
 import pytest
 import torch
+from edgecache.common.extras import install_command
 from edgecache.encoder.models import vit_file
 from edgecache.encoder.models.vit import VisionTransformer, VitShape
 from edgecache.encoder.runtimes import Array, Runtime, open_graph
@@ -112,7 +113,7 @@ def test_a_runtime_that_is_not_installed_is_named_with_its_extra(runtime: str, m
         f"open_graph(Runtime({runtime!r}), b'', 1)"
     )
     answer = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert f"InvalidValue: {missing} is not installed: pip install 'edgecache[{runtime}]'" in answer.stderr
+    assert f"InvalidValue: {missing} is not installed: {install_command(runtime)}" in answer.stderr
 
 
 @pytest.mark.parametrize("provider", ["CUDAExecutionProvider", "TensorrtExecutionProvider"])

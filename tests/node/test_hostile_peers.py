@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 import pytest
 import zstandard
 from edgecache.common.network import peer_protocol
+from edgecache.compat import aio
 from edgecache.node.node import Node
 from edgecache.node.serving import inbound
 from edgecache.protocol import connection as limits
@@ -78,7 +79,7 @@ async def _attack(node: Node, *said: bytes) -> bytes:
             await until(lambda: any(protocol.connection.peer for protocol in node.inbound.protocols))
         writer.write(part)
     try:
-        return await asyncio.wait_for(reader.read(), PATIENCE_S)
+        return await aio.wait_for(reader.read(), PATIENCE_S)
     except ConnectionResetError:
         return b""
     finally:

@@ -11,6 +11,7 @@ import numpy as np
 from edgecache.common.network.base import Address
 from edgecache.common.network.link import Link, dial
 from edgecache.common.network.tcp import TcpNetwork
+from edgecache.compat import aio
 from edgecache.node.identity import Identity
 from edgecache.node.machine import Machine
 from edgecache.node.node import Node
@@ -65,7 +66,7 @@ def hello(name: str = "stranger", **changes: Any) -> Hello:
 
 async def linked(node: Node, said: Hello | None = None) -> Link:
     """A connection that says what it should."""
-    return await asyncio.wait_for(dial(TcpNetwork(), said or hello(), node.peer_address), PATIENCE_S)
+    return await aio.wait_for(dial(TcpNetwork(), said or hello(), node.peer_address), PATIENCE_S)
 
 
 def frame(message: Message | int, stream: int = 1, blob: bytes = b"", head: bytes | None = None) -> bytes:
@@ -78,6 +79,6 @@ def frame(message: Message | int, stream: int = 1, blob: bytes = b"", head: byte
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with aio.timeout(PATIENCE_S):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.002)

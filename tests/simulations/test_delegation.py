@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from edgecache.compat import aio
 from edgecache.node.lookup.results import FoundFeatures, LookupScope
 from edgecache.node.peers.offer_table import DelegationPolicy
 from edgecache.node.serving.delegated import IMAGES_MAX
@@ -202,7 +203,7 @@ async def test_request_fails_fast_if_no_member_can_encode() -> None:
         key = cluster.key(PHOTO)
         await cluster.leave(0)
         with pytest.raises(EncoderUnavailable, match=r"does not run modelled@1; .*no reachable member runs"):
-            await asyncio.wait_for(cluster.nodes[1].lookup.get(key, PHOTO), 1.0)
+            await aio.wait_for(cluster.nodes[1].lookup.get(key, PHOTO), 1.0)
 
 
 @in_virtual_time

@@ -8,6 +8,7 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
+from edgecache.common.extras import install_command
 from edgecache.common.network.cluster_key import create_key_file
 
 from tests.common.objectstore.s3 import OBJECTS_ONLY, serving_s3
@@ -152,7 +153,7 @@ def test_bucket_works_without_list_permission(nodes: Nodes, tmp_path: Path) -> N
     [
         ("", "http://host/dir", "expected s3://"),
         ("", "s3://key:secret@bucket", "credentials come from the environment"),
-        ("import sys; sys.modules['obstore'] = None; ", "file:///tmp/x", "pip install 'edgecache[cloud]'"),
+        ("import sys; sys.modules['obstore'] = None; ", "file:///tmp/x", install_command("cloud")),
         ("", "file:///nowhere/at/all", "/nowhere/at/all does not exist. Create it or mount its volume"),
     ],
 )

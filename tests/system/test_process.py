@@ -9,11 +9,11 @@ import signal
 import socket
 import subprocess
 import sys
-import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from edgecache.compat import parse_toml
 from edgecache.simulations.machines.sleeping import MODEL_ENV_VAR
 
 from tests.system.nodes import CLIENT, MODELLED, NODE, Nodes, RunningNode, photo, until
@@ -169,7 +169,7 @@ def test_node_without_a_key_listens_on_loopback_only(nodes: Nodes, host: str, le
 
 @pytest.mark.parametrize("command", ["edgecache", "edgecache-sim", "edgecache-encoder"])
 def test_ctrl_c_while_a_command_starts_leaves_no_traceback(command: str) -> None:
-    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    project = parse_toml((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
     module, _, main = project["scripts"][command].partition(":")
     start = f"""
 import os, sys

@@ -7,7 +7,6 @@ the benches of encoders take minutes: of those only the arguments are checked.
 from __future__ import annotations
 
 import ast
-import asyncio
 import inspect
 import json
 import os
@@ -18,6 +17,8 @@ import sys
 import traceback
 from importlib.util import find_spec
 from pathlib import Path
+
+from edgecache.compat import aio
 
 PROGRAMS = ("edgecache", "edgecache-node", "edgecache-sim", "edgecache-encoder", "python", "python3", "run-blocks")
 URL_VARIABLE = "NODE_OF_THE_PAGES"  # the node that clients find on this device
@@ -105,7 +106,7 @@ def _run_blocks(page: dict[str, object]) -> int:
     """Run a page's Python in one namespace, with a mark after each block. `await` may stand anywhere."""
     space: dict[str, object] = {"__name__": "__main__"}
     exec(page["given"], space)  # noqa: S102
-    with asyncio.Runner() as runner:
+    with aio.Runner() as runner:
         for line, text in page["blocks"]:
             # As many empty lines before it as the page has, so that a traceback names the page's own.
             code = compile("\n" * line + text, page["name"], "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)

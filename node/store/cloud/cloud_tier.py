@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ....common.network.circuit_breaker import BreakerState, CircuitBreaker
 from ....common.objectstore.base import AccessDenied, ObjectStoreError, RequestRejected
+from ....compat import aio
 from ....protocol.keys import PACKED_KEY_BYTES, EncoderIdentity
 from ....protocol.payload import Label, read_label
 from .cost_model import CloudCostModel
@@ -263,7 +264,7 @@ class CloudTier:
             done, _ = await asyncio.wait({task}, timeout=SLOW_READ_S)
             if not done:
                 self._record_failure(TimeoutError(f"no response within {SLOW_READ_S:g} s"))
-            response = await asyncio.wait_for(task, READ_TIMEOUT_S - SLOW_READ_S)
+            response = await aio.wait_for(task, READ_TIMEOUT_S - SLOW_READ_S)
         except (OSError, TimeoutError) as error:
             self._cost_model.record_timeout(self._now(), self._now() - started)
             if done:
@@ -407,7 +408,7 @@ class CloudTier:
             if self.is_degraded:
                 return False
             try:
-                async with asyncio.timeout(RETRY_S):
+                async with aio.timeout(RETRY_S):
                     await self._is_idle.wait()
             except TimeoutError:
                 continue
@@ -419,7 +420,7 @@ class CloudTier:
             return
         self._is_closed = True
         try:
-            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+            async with aio.timeout(CLOSE_TIMEOUT_S):
                 await self.flush()
         except TimeoutError:
             pass
@@ -471,7 +472,7 @@ class CloudTier:
         """Execute a batch and report the outcome to the queue. Returns False if the writer should back off."""
         nbytes = sum(write.nbytes for write in writes)
         try:
-            async with asyncio.timeout(WRITE_TIMEOUT_S + nbytes / UPLINK_BYTES_PER_S):
+            async with aio.timeout(WRITE_TIMEOUT_S + nbytes / UPLINK_BYTES_PER_S):
                 deleted = await self._dispatch(writes)
         except asyncio.CancelledError:
             self.breaker.record_cancellation(self._now())

@@ -63,7 +63,7 @@ class _DecayingAverage:
 
     def value_at(self, now: float) -> float:
         """Return the decayed average at time `now`."""
-        return self._prior + (self._value - self._prior) * math.exp2(-max(0.0, now - self._updated_at) / HALF_LIFE_S)
+        return self._prior + (self._value - self._prior) * math.pow(0.5, max(0.0, now - self._updated_at) / HALF_LIFE_S)
 
     def add(self, now: float, value: float, weight: float) -> None:
         """Blend a sample into the average with the given weight."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from ....common.network.link import dial
 from ....common.objectstore.base import ObjectStoreError
+from ....compat import aio
 from ....protocol import messages
 from ....protocol.compatibility import adapt_payload
 from ....protocol.errors import CorruptPayload, InvalidValue
@@ -220,7 +221,7 @@ class NodeBackend:
     async def _dial(self) -> Link:
         """Connect to the cloud node. Raises `ObjectStoreError` on failure."""
         try:
-            async with asyncio.timeout(DIAL_TIMEOUT_S):
+            async with aio.timeout(DIAL_TIMEOUT_S):
                 self._link = await dial(self._network, self._hello, self._address)
         except (OSError, TimeoutError, ValueError) as error:  # An invalid host name raises ValueError.
             reason = getattr(error, "strerror", None) or str(error) or "no response"

@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass
-from enum import StrEnum
 
+from ....compat import StrEnum
 from ....protocol.keys import DIGEST_BYTES, PACKED_KEY_BYTES
 from ....protocol.payload import read_label
 

@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING
 import xxhash
 
 from ....common.tasks import INLINE_BYTES_MAX
+from ....compat import aio
 from ....protocol.errors import CorruptPayload
 from ....protocol.keys import DIGEST_BYTES
 from ....protocol.payload import Label, read_label
@@ -577,5 +578,5 @@ class DiskStore:
 async def _wait_for_event(event: asyncio.Event, timeout_s: float | None) -> None:
     """Wait until `event` is set or the timeout expires, without raising."""
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
+        async with aio.timeout(timeout_s):
             await event.wait()

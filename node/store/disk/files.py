@@ -7,12 +7,13 @@ flock to exclude other processes. Every call blocks and may raise `OSError`, so 
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import stat
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
+
+from ....common import system
 
 LOCK_FILE = "lock"
 _NOWAIT = getattr(os, "RWF_NOWAIT", 0)
@@ -98,7 +99,7 @@ class _RealFile:
                 written += os.pwrite(self._descriptor, whole[written:], offset + written)
 
     def sync(self) -> None:
-        os.fdatasync(self._descriptor)
+        system.sync_data(self._descriptor)
 
     def __del__(self) -> None:
         # Close only after the last thread has finished reading: another file could get the same descriptor.
@@ -110,11 +111,11 @@ class RealDirectory:
 
     def __init__(self, path: Path) -> None:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        self._descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | system.O_NOFOLLOW)
         try:
             self._lock = self._open(LOCK_FILE, os.O_RDWR | os.O_CREAT)
             try:
-                fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                system.lock_file(self._lock, wait=False)
             except OSError:
                 os.close(self._lock)
                 raise
@@ -133,7 +134,7 @@ class RealDirectory:
         """
         descriptor = self._open(name, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
-            os.posix_fallocate(descriptor, 0, nbytes)
+            system.preallocate(descriptor, nbytes)
             return _RealFile(descriptor)
         except BaseException:
             os.close(descriptor)
@@ -143,7 +144,7 @@ class RealDirectory:
     def open(self, name: str) -> File:
         """Open an existing file for reading and writing. Raises `OSError` unless it is a regular file."""
         # Without O_NONBLOCK, a FIFO placed here would block startup forever.
-        descriptor = self._open(name, os.O_RDWR | os.O_NONBLOCK)
+        descriptor = self._open(name, os.O_RDWR | system.O_NONBLOCK)
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             os.close(descriptor)
             raise OSError(errno.EINVAL, "not a regular file", name)
@@ -167,7 +168,7 @@ class RealDirectory:
 
     def _open(self, name: str, flags: int) -> int:
         """Open a file in this directory without following symlinks, and return its descriptor."""
-        return os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600, dir_fd=self._descriptor)
+        return os.open(name, flags | system.O_NOFOLLOW, 0o600, dir_fd=self._descriptor)
 
 
 def disk_usage_bytes(path: Path) -> int:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from ....common import system
 from ....protocol import atomics
 from ....protocol.atomics import WORD_BYTES
 from ....protocol.shared_memory import (
@@ -46,7 +47,7 @@ _BYTES_PER_CHAIN = 4096
 _ENTRIES_PER_CHAIN = 4
 _HEADS_WORD = CHAINS_AT // WORD_BYTES
 # A 32-bit process has too little address space.
-_IS_SUPPORTED = sys.platform == "linux" and hasattr(os, "memfd_create") and sys.maxsize > 2**32
+_IS_SUPPORTED = sys.platform == "linux" and sys.maxsize > 2**32
 
 
 class SharedMemory:
@@ -60,10 +61,10 @@ class SharedMemory:
         entries_at = _align_to_page(CHAINS_AT + WORD_BYTES * chains)
         self._entries_max = _ENTRIES_PER_CHAIN * chains
         self.arena_offset = _align_to_page(entries_at + ENTRY_BYTES * self._entries_max)
-        self._descriptor = os.memfd_create("edgecache", os.MFD_CLOEXEC)
+        self._descriptor = system.create_memory_file("edgecache")
         self.arena = map_shared(self._descriptor, self.arena_offset, capacity_bytes, page_bytes)
         os.fchmod(self._descriptor, 0o400)  # Prevent clients from reopening it for writing.
-        self.readable = os.open(f"/proc/self/fd/{self._descriptor}", os.O_RDONLY | os.O_CLOEXEC)
+        self.readable = os.open(f"/proc/self/fd/{self._descriptor}", os.O_RDONLY)
         """The read-only descriptor passed to clients."""
         self._map = mmap.mmap(self._descriptor, self.arena_offset)
         self._load, self._store = atomics.make_word_reader(self._map), atomics.make_word_writer(self._map)

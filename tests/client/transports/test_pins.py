@@ -15,6 +15,7 @@ import pytest
 from edgecache.client.models import RequestOptions
 from edgecache.client.transports.pins import PinTable
 from edgecache.client.transports.shared_memory import SharedMemoryTransport, attach_memory
+from edgecache.common import system
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.serving import shared_memory_server as module
 from edgecache.node.serving.shared_memory_server import SharedMemoryServer
@@ -46,7 +47,7 @@ def made(image: int) -> payload.Payload:
 
 
 def key(image: int) -> FeatureKey:
-    return FeatureKey(image.to_bytes(32), MINE)
+    return FeatureKey(image.to_bytes(32, "big"), MINE)
 
 
 PAYLOADS = [made(image) for image in range(IMAGES)]
@@ -325,7 +326,7 @@ async def test_views_stay_valid_under_concurrent_eviction(node: Node) -> None:
     """The two run at the same time, and look at each other's writes in shared memory."""
 
     def page() -> int:
-        descriptor = os.memfd_create("page")
+        descriptor = system.create_memory_file("page")
         os.ftruncate(descriptor, layout.PAGE_BYTES)
         return descriptor
 

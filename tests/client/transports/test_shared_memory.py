@@ -13,6 +13,7 @@ import pytest
 from edgecache.client.models import RequestOptions
 from edgecache.client.transports.buffer_pool import BufferPool
 from edgecache.client.transports.shared_memory import HEARTBEAT_TIMEOUT_NS, SharedMemoryTransport
+from edgecache.common import system
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.store.memory import shared as node_memory
 from edgecache.node.store.memory.arena import Arena
@@ -52,7 +53,7 @@ class Node:
     def __init__(self, capacity_bytes: int = 8 << 20) -> None:
         self.shared = node_memory.SharedMemory(capacity_bytes)
         self.store = MemoryStore(capacity_bytes, LRU(), Arena(capacity_bytes, shared=self.shared))
-        self.page = os.memfd_create("page")
+        self.page = system.create_memory_file("page")
         os.ftruncate(self.page, layout.PAGE_BYTES)
         self.program = SharedMemoryTransport(self.shared.readable, self.page, "n1")
         self.program.record_encoder(ASK, MINE, self.program.generation)
@@ -77,7 +78,7 @@ def node() -> Node:
 
 
 def digest(image: int) -> bytes:
-    return image.to_bytes(32)
+    return image.to_bytes(32, "big")
 
 
 def test_read_returns_the_stored_features(node: Node) -> None:

@@ -18,6 +18,7 @@ from aiohttp.test_utils import TestServer
 from edgecache import Client, NoNodeAnswers, SyncClient
 from edgecache.client.images.files import Unreadable
 from edgecache.client.video import decoding, folder, watch
+from edgecache.compat import aio
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import digest_of
 from PIL import Image
@@ -159,7 +160,7 @@ async def test_invalid_video_raises_a_clear_error(tmp_path: Path, monkeypatch: p
         with pytest.raises(InvalidValue, match="fps 0"):
             cache.watch(tmp_path, fps=0)
         monkeypatch.setitem(sys.modules, "av", None)
-        with pytest.raises(InvalidValue, match=r"pip install 'edgecache\[video\]'"):
+        with pytest.raises(InvalidValue, match=r"pip install .*'av"):
             await anext(cache.watch(tmp_path / "text.mp4"))
 
 
@@ -276,7 +277,7 @@ async def test_reconnects_after_a_camera_times_out(
         await anext(watched)
         camera.pause_s = 60
         while camera.calls == 1:
-            await asyncio.wait_for(anext(watched), 20)
+            await aio.wait_for(anext(watched), 20)
         watched.close()
     assert "no frame received for 0.5 s; trying again" in caplog.text
 

@@ -14,6 +14,7 @@ from edgecache.common.discovery import mdns as discovery
 from edgecache.common.discovery.candidates import Announcement, IgnoreReason, PeerCandidate
 from edgecache.common.discovery.interfaces import InterfaceAddress
 from edgecache.common.discovery.mdns import SERVICE_TYPE, MdnsDiscovery, browse_nodes, find_nodes
+from edgecache.compat import aio
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
@@ -47,14 +48,14 @@ class CandidateRecorder:
         await self.until(lambda seen: {sighting.id for sighting in seen} == ids)
 
     async def until(self, enough: Callable[[list[PeerCandidate]], bool]) -> None:
-        async with asyncio.timeout(DEADLINE_S):
+        async with aio.timeout(DEADLINE_S):
             while not enough(self.seen):
                 self._more.clear()
                 await self._more.wait()
 
 
 async def eventually(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
+    async with aio.timeout(DEADLINE_S):
         while not condition():  # noqa: ASYNC110  # There is no event to wait for.
             await asyncio.sleep(0.005)
 
@@ -191,12 +192,12 @@ async def test_a_client_finds_the_nodes_that_serve_it(monkeypatch: pytest.Monkey
     async with node(a) as (_, at_a), node(b):
         await at_a.until(lambda seen: len(seen) == 1)
         # Each call returns soon after the first response, which may come from another user's node on this machine.
-        async with asyncio.timeout(DEADLINE_S):
+        async with aio.timeout(DEADLINE_S):
             while (a.name, "http://127.0.0.1:7440") not in (found := await find_nodes(DEADLINE_S)):
                 pass
         assert b.name not in [name for name, _ in found]
         ids: set[str] = set()
-        async with asyncio.timeout(DEADLINE_S):
+        async with aio.timeout(DEADLINE_S):
             while not {a.id, b.id} <= ids:
                 ids |= {claim.id for claim in await browse_nodes(DEADLINE_S, settle_s=0.3, available=[LO])}
 

@@ -11,6 +11,7 @@ from edgecache.common.network.base import Address, Network
 from edgecache.common.network.link import Link, dial
 from edgecache.common.network.peer_protocol import WRITE_BUFFER_BYTES, PeerProtocol
 from edgecache.common.network.tcp import TcpNetwork
+from edgecache.compat import aio
 from edgecache.protocol.connection import Event, RequestReceived
 from edgecache.protocol.frames import CHUNK_BYTES
 from edgecache.protocol.messages import PROTOCOL_VERSION, Found, Get, Hello, Message, Put
@@ -207,12 +208,12 @@ def test_requests_time_out_at_their_deadline(new_loop: NewLoop) -> None:
         answering = StubServer(is_silent=True)
         link = await _dial(TcpNetwork(), await answering.start(TcpNetwork(), ("127.0.0.1", 0)))
         # uvloop's call_at() returns a different handle type for a time in the past.
-        async with asyncio.timeout(5):
+        async with aio.timeout(5):
             answers = await asyncio.gather(*(link.request(Get(bytes(64)), wait_s) for wait_s in (0.05, -1.0, 0.0)))
         assert answers == [None, None, None]
         link.protocol.abort("the test is over")
 
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(scenario())
 
 
@@ -230,7 +231,7 @@ def test_small_responses_interleave_with_large_transfers(new_loop: NewLoop) -> N
         link.protocol.close()
         await link.lost.wait()
 
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(scenario())
 
 
@@ -245,7 +246,7 @@ def test_a_peer_that_reads_nothing_costs_bounded_memory(new_loop: NewLoop, monke
         deaf, honest = await _dial(TcpNetwork(), address), await _dial(TcpNetwork(), address)
         deaf.protocol._transport.pause_reading()  # type: ignore[union-attr]
         asking = [asyncio.ensure_future(deaf.request(Get(b"key"), 60)) for _ in range(200)]
-        async with asyncio.timeout(10):
+        async with aio.timeout(10):
             while answering.pending_bytes_most <= 8 * MB:  # noqa: ASYNC110
                 await asyncio.sleep(0.002)
             assert await honest.request(Get(b"key"), 10) is not None
@@ -262,5 +263,5 @@ def test_a_peer_that_reads_nothing_costs_bounded_memory(new_loop: NewLoop, monke
         assert await asyncio.gather(*asking) == [None] * 200
         honest.protocol.abort("the test is over")
 
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(scenario())

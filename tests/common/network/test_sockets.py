@@ -11,6 +11,7 @@ from edgecache.common.network import sockets
 from edgecache.common.network.base import Address
 from edgecache.common.network.sockets import bind_sockets, sockaddr_host
 from edgecache.common.network.tcp import TcpNetwork, UdpSockets
+from edgecache.compat import aio
 
 from .test_peer_protocol import LOOPS, NewLoop
 
@@ -38,11 +39,11 @@ def test_wildcard_host_uses_one_port_for_ipv4_and_ipv6(new_loop: NewLoop) -> Non
         for host in ("127.0.0.1", "::1"):
             await network.connect(asyncio.Protocol, (host, port))
             ears.send(b"hello", (host, port))
-            assert await asyncio.wait_for(heard.get(), 5) == (b"hello", (host, port))
+            assert await aio.wait_for(heard.get(), 5) == (b"hello", (host, port))
         ears.close()
         server.close()
 
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(run())
 
 
@@ -54,10 +55,10 @@ def test_a_datagram_that_cannot_be_sent_raises_nothing(new_loop: NewLoop) -> Non
         port = ears._transports[4].get_extra_info("sockname")[1]
         for host in ("::1", "fe80::1%nowhere", "a.name", "127.0.0.1"):
             ears.send(host.encode(), (host, port))
-        assert await asyncio.wait_for(heard.get(), 5) == b"127.0.0.1"
+        assert await aio.wait_for(heard.get(), 5) == b"127.0.0.1"
         ears.close()
 
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(run())
 
 

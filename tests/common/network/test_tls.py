@@ -19,6 +19,7 @@ from edgecache.common.network.peer_protocol import WRITE_BUFFER_BYTES
 from edgecache.common.network.tcp import TcpNetwork
 from edgecache.common.network.tls import TlsNetwork
 from edgecache.common.stats import Stats
+from edgecache.compat import aio
 from edgecache.node.identity import Identity
 from edgecache.node.machine import Machine
 from edgecache.node.node import Node
@@ -78,7 +79,7 @@ def _run(new_loop: NewLoop, scenario: Scenario) -> None:
                 await honest.stop()
         await until(lambda: not node.inbound.protocols)
 
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(whole())
 
 
@@ -88,7 +89,7 @@ async def _send_raw(address: Address, data: bytes = b"", context: ssl.SSLContext
     try:
         reader, writer = await asyncio.open_connection(*address, ssl=context)
         writer.write(data)
-        return await asyncio.wait_for(reader.read(), PATIENCE_S)
+        return await aio.wait_for(reader.read(), PATIENCE_S)
     except OSError:
         return b""
     finally:
@@ -132,7 +133,7 @@ def test_large_bidirectional_transfers_arrive_intact(new_loop: NewLoop) -> None:
         link.protocol.close()
         await link.lost.wait()
 
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(scenario())
 
 
@@ -160,7 +161,7 @@ def test_a_peer_that_reads_nothing_costs_bounded_memory_over_tls(
         honest.protocol.abort("the test is over")
         assert await asyncio.gather(*asking) == [None] * 100
 
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(scenario())
 
 
@@ -183,7 +184,7 @@ def test_nodes_sharing_one_key_connect_during_rotation(
                 await _dial(_tls("a", *dialer, stats=stats), address)
             assert stats.refused_handshakes == 1
 
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(scenario())
 
 
@@ -285,7 +286,7 @@ def test_stalled_handshake_times_out_without_blocking_members(
 
     async def scenario(node: Node) -> None:
         silent = [asyncio.ensure_future(_send_raw(node.peer_address)) for _ in range(20)]
-        async with asyncio.timeout(PATIENCE_S / 2):
+        async with aio.timeout(PATIENCE_S / 2):
             assert await asyncio.gather(*silent) == 20 * [b""]
         assert node.stats.refused_handshakes == 20
 
@@ -313,7 +314,7 @@ def test_a_members_certificate_cannot_sign_others(new_loop: NewLoop) -> None:
         assert peer.not_valid_after_utc.year == 9999
         writer.close()
 
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(scenario())
 
 
@@ -351,7 +352,7 @@ def test_members_with_one_key_probe_each_other_by_datagrams(new_loop: NewLoop) -
         await other.stop()
         await node.stop()
 
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(whole())
 
 

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from edgecache.common.extras import install_command
 from edgecache.common.objectstore.aws import load_s3_options
 from edgecache.common.objectstore.base import ObjectStore, ObjectStoreError, RequestRejected
 from edgecache.common.objectstore.factory import open_object_store
@@ -109,9 +110,9 @@ def test_missing_boto3_is_reported(
     (tmp_path / "config").write_text("[default]\nsso_session = home\n[profile other]\nrole_arn = arn\n")
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "false")
     assert load_s3_options(os.environ) == ({}, None)  # the machine may have a role of its own
-    assert "pip install 'edgecache[aws]'" in caplog.text
+    assert install_command("aws") in caplog.text
     monkeypatch.setenv("AWS_PROFILE", "other")
-    with pytest.raises(InvalidValue, match=r"pip install 'edgecache\[aws\]'"):
+    with pytest.raises(InvalidValue, match=r"pip install .*boto3"):
         opened()
 
 

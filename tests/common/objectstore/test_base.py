@@ -13,6 +13,7 @@ import obstore
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from edgecache.common.extras import install_command
 from edgecache.common.objectstore import base as module
 from edgecache.common.objectstore.base import ObjectStore, ObjectStoreError, parse_store_url
 from edgecache.common.objectstore.download import download
@@ -179,4 +180,4 @@ def test_obstore_is_optional_and_error_suggests_installing_it() -> None:
         "except ValueError as error: print(error)"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "obstore is not installed: pip install 'edgecache[cloud]'"
+    assert done.stdout.strip() == f"obstore is not installed: {install_command('cloud')}"

@@ -96,7 +96,7 @@ def test_missing_decoder_error_names_package(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setitem(sys.modules, "pillow_heif", None)
     monkeypatch.setattr(features, "check", lambda _: False)
     for file, name in ((heic, "HEIC.* lacks pillow-heif"), (avif, "AVIF.* lacks Pillow 11.3")):
-        with pytest.raises(UnsupportedImage, match=name + ".*pip install 'edgecache\\[pictures\\]'"):
+        with pytest.raises(UnsupportedImage, match=name + ".*pip install .*pillow-heif"):
             decode_image(file)
 
 

@@ -49,7 +49,9 @@ def png_of_16_bits(row: list[list[int]]) -> bytes:
     """Return a PNG with one row of pixels of one to four channels. Pillow writes only grayscale at this depth."""
     header = struct.pack(">IIBB3x", len(row), 1, 16, (0, 4, 2, 6)[len(row[0]) - 1])
     chunks = b"IHDR" + header, b"IDAT" + zlib.compress(b"\0" + np.array(row, ">u2").tobytes()), b"IEND"
-    return b"\x89PNG\r\n\x1a\n" + b"".join((len(c) - 4).to_bytes(4) + c + zlib.crc32(c).to_bytes(4) for c in chunks)
+    return b"\x89PNG\r\n\x1a\n" + b"".join(
+        (len(c) - 4).to_bytes(4, "big") + c + zlib.crc32(c).to_bytes(4, "big") for c in chunks
+    )
 
 
 @pytest.mark.parametrize(("colors", "alpha"), [(1, []), (1, [65535]), (3, []), (3, [65535])])

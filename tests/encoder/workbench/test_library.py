@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from edgecache.common.extras import install_command
 from edgecache.common.objectstore import names, pack
 from edgecache.common.objectstore.base import ObjectStoreError
 from edgecache.common.objectstore.pack import FOOTER_BYTES, Footer
@@ -295,7 +296,7 @@ def test_missing_dask_error_names_extra(
     monkeypatch.setitem(sys.modules, "distributed", None)
     (tmp_path / "a.jpg").write_text("a")
     assert cli.main(["library", "build", str(tmp_path), "--to", "memory://", "--dask", "tcp://127.0.0.1:1"]) == 1
-    assert "pip install 'edgecache[dask]'" in capsys.readouterr().err
+    assert install_command("dask") in capsys.readouterr().err
 
 
 def test_a_dask_cluster_builds_a_library_too(

@@ -79,7 +79,7 @@ def test_rejections_persist_while_other_images_succeed() -> None:
 
 def test_suspect_table_is_bounded() -> None:
     known = Quarantine()
-    digests = [number.to_bytes(32) for number in range(quarantine.SUSPECTS_MAX + 5)]
+    digests = [number.to_bytes(32, "big") for number in range(quarantine.SUSPECTS_MAX + 5)]
     for digest in digests:
         known.record_crash(0, sized(digest))
     assert len(known) == quarantine.SUSPECTS_MAX

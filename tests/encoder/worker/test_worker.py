@@ -18,6 +18,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import pytest_asyncio
+from edgecache.compat import aio
 from edgecache.encoder.worker import process, restart_limiter, worker
 from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.protocol.errors import DeadlyImage, EncoderUnavailable, ImageTooLarge, InvalidValue, UndecodableImage
@@ -323,7 +324,7 @@ async def test_canceled_requests_leave_queue(obedient: EncoderWorker) -> None:
 async def test_cancellation_does_not_affect_other_requests(obedient: EncoderWorker) -> None:
     pid = await pid_of(obedient)
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.1):
+        async with aio.timeout(0.1):
             await obedient.encode(b"sleep 0.5")
     assert await pid_of(obedient) == pid
 
@@ -333,10 +334,10 @@ async def test_abandoned_batch_is_canceled_promptly(obedient: EncoderWorker) -> 
     await obedient.encode(b"sleep 0.5")
     for order in (b"sleep 60", b"sleep 50"):
         with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0.1):
+            async with aio.timeout(0.1):
                 await obedient.encode(order)
         assert not obedient.is_finishing
-        async with asyncio.timeout(5):
+        async with aio.timeout(5):
             await obedient.encode(b"sleep 0.5")
     assert await pid_of(obedient) == pid
 

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 import pytest
+from edgecache.compat import python_command
 from edgecache.encoder.worker import wire
 
 ENCODER = """
@@ -53,7 +54,7 @@ def test_worker_sends_ready_responds_and_exits_on_eof() -> None:
 def test_module_loads_from_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONPATH")
     monkeypatch.chdir(tmp_path)
-    command = [sys.executable, "-P", "-m", "edgecache.encoder.worker.worker_main", "module:plain:Encoder"]
+    command = [*python_command("-m", "edgecache.encoder.worker.worker_main"), "module:plain:Encoder"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         ready, _ = wire.read(process.stdout) or (None, b"")  # type: ignore[arg-type]

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from edgecache import NoNodeAnswers
 from edgecache.client.read_through import EAGER_UPLOAD_BYTES_MAX
+from edgecache.compat import aio
 from edgecache.node.lookup import inconclusive
 from edgecache.node.lookup.inconclusive import InconclusiveMiss
 from edgecache.protocol import payload as payloads
@@ -107,7 +108,7 @@ async def test_a_request_does_not_wait_for_a_cloud_that_is_down(serve: Serve, mo
     cloud.error = OSError("no route")
     cloud.is_degraded = True
     client = await serve(FakeNode(cloud=cloud))
-    async with asyncio.timeout(10.0):
+    async with aio.timeout(10.0):
         answer = await client.get(f"/v1/features/{DIGEST}")
     assert answer.status == 504
     assert "the cloud did not respond" in (await answer.json())["detail"]
@@ -148,7 +149,7 @@ async def test_client_with_an_image_does_not_wait_for_unresponsive_nodes(
     cache: Cache, monkeypatch: pytest.MonkeyPatch, node: FakeNode
 ) -> None:
     monkeypatch.setattr(inconclusive, "WAIT_DEFAULT_S", 30.0)
-    async with asyncio.timeout(10.0):
+    async with aio.timeout(10.0):
         made = await cache.encode(b"an image", encode=lambda image: np.ones((2, 4)), encoder="mine", version="1")
         assert made.node == ""
         assert len(node.store.memory) == 1, "and it is kept"

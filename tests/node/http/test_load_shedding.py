@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from edgecache.compat import aio
+
 from tests.fakes import FakeNode
 from tests.fixtures import Serve
 
@@ -15,7 +17,7 @@ async def test_excess_requests_get_503_with_retry_after(node: FakeNode, serve: S
     client: Any = await serve(node, in_flight_max=1)
     node.encoder.gate.clear()
     encoding = asyncio.ensure_future(client.post("/v1/features", data=PHOTO))
-    await asyncio.wait_for(node.encoder.called.wait(), 10)
+    await aio.wait_for(node.encoder.called.wait(), 10)
     shed = await client.get(URL)
     assert "1 requests are in flight; the limit is 1" in await problem(shed, 503)
     assert shed.headers["Retry-After"] == "1"

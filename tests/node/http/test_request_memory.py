@@ -6,6 +6,7 @@ import asyncio
 import json
 
 import pytest
+from edgecache.compat import aio
 from edgecache.node.http.bodies import BodyReader, parse_json
 from edgecache.node.http.problems import Problem
 from edgecache.node.http.request_memory import MIB, MemoryBudget, choose_limits
@@ -47,7 +48,7 @@ async def test_full_queue_rejects_immediately() -> None:
 async def test_work_that_outlives_its_request_blocks_only_large_requests() -> None:
     bodies, finished = BodyReader(MIB, MIB), asyncio.Event()
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(1), bodies.reserve(MIB):
+        async with aio.timeout(1), bodies.reserve(MIB):
             await bodies.shield(finished.wait(), MIB)
     with pytest.raises(Problem, match="Cannot buffer"):
         await bodies.reserve(MIB).__aenter__()

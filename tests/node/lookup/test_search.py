@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 
 import numpy as np
 import pytest
+from edgecache.compat import aio
 from edgecache.node.lookup.results import FoundFeatures, LookupScope
 from edgecache.node.lookup.search import RemoteSearch, SearchState
 from edgecache.protocol import payload as payloads
@@ -68,7 +68,7 @@ async def test_unacceptable_payload_is_ignored(node: FakeNode) -> None:
 
 async def test_a_node_with_an_encoder_encodes_if_no_node_has_the_features(node: FakeNode) -> None:
     others(node)
-    async with asyncio.timeout(10.0):
+    async with aio.timeout(10.0):
         found = await searching(node).find_or_compute(question(), make)
     assert found.source is Source.ENCODER
 

@@ -6,6 +6,7 @@ import asyncio
 import time
 
 import pytest
+from edgecache.compat import aio
 from edgecache.node.peers import lease_coordinator
 from edgecache.node.peers.lease_table import LeaseBusy, LeaseGrant
 from edgecache.protocol import messages, payload
@@ -46,7 +47,7 @@ async def test_a_waiting_node_gets_the_features_when_they_are_put(room: Room) ->
     waiting = asyncio.ensure_future(room.ask_later(Await(given.key.packed, 10_000)))
     await asyncio.sleep(0)
     assert room.ask(messages.Put(0), given.data).message == Done(1)
-    answer = await asyncio.wait_for(waiting, LONG_S)
+    answer = await aio.wait_for(waiting, LONG_S)
     assert isinstance(answer.message, Found)
     assert payload.parse(bytes(answer.blob[0]), given.key.packed).key == given.key
 
@@ -61,7 +62,7 @@ async def test_waiter_is_woken_when_lease_ends(room: Room, how: str) -> None:
         assert room.ask(Release(key)).message == Done(1)
     else:
         room.node.leases.revoke_all(PEER.id)
-    assert (await asyncio.wait_for(waiting, LONG_S)).message == Missing()
+    assert (await aio.wait_for(waiting, LONG_S)).message == Missing()
     assert isinstance(room.node.leases.claim(key, "another", 0.06), LeaseGrant)
 
 
@@ -81,7 +82,7 @@ async def test_waiter_gets_response_before_its_timeout(room: Room) -> None:
 
 
 async def test_wait_without_lease_returns_immediately(room: Room) -> None:
-    assert (await asyncio.wait_for(room.ask_later(Await(bytes(64), 10**6)), LONG_S)).message == Missing()
+    assert (await aio.wait_for(room.ask_later(Await(bytes(64), 10**6)), LONG_S)).message == Missing()
 
 
 async def test_waiters_are_bounded(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -90,6 +91,6 @@ async def test_waiters_are_bounded(room: Room, monkeypatch: pytest.MonkeyPatch) 
     claim(room, key)
     first = asyncio.ensure_future(room.ask_later(Await(key, 10_000)))
     await asyncio.sleep(0)
-    assert (await asyncio.wait_for(room.ask_later(Await(key, 10**6)), LONG_S)).message == Missing()
+    assert (await aio.wait_for(room.ask_later(Await(key, 10**6)), LONG_S)).message == Missing()
     room.node.leases.revoke_all(PEER.id)
     await first

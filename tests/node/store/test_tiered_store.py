@@ -24,7 +24,7 @@ MINE, OTHER = EncoderIdentity.declared("mine", "1"), EncoderIdentity.declared("o
 
 
 def payload(image: int, dim: int = 64, encoder: EncoderIdentity = MINE, seed: int = 0) -> Payload:
-    key = FeatureKey(image.to_bytes(32), encoder)
+    key = FeatureKey(image.to_bytes(32, "big"), encoder)
     return payloads.encode(np.random.default_rng([image, seed]).standard_normal((1, dim)), key)
 
 

@@ -26,5 +26,5 @@ def test_tombstones_are_bounded_in_time_and_number() -> None:
     tombstones = RecentDeletes()
     tombstones.add(b"old", now=0.0)
     for number in range(RECENT_DELETES_MAX + 10):
-        tombstones.add(number.to_bytes(4), now=RECENT_DELETE_TTL_S + 1)
+        tombstones.add(number.to_bytes(4, "big"), now=RECENT_DELETE_TTL_S + 1)
     assert len(tombstones) == RECENT_DELETES_MAX

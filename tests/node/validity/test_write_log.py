@@ -23,7 +23,7 @@ def opened(directory, legacy=None):
 
 
 def write(order, number):
-    order.apply(issued := order.issue([number.to_bytes(32)], 0))
+    order.apply(issued := order.issue([number.to_bytes(32, "big")], 0))
     order.add_to_outbox([(issued.names[0], issued.stamp)])
 
 

@@ -28,7 +28,9 @@ def test_table_behaves_like_a_dict(monkeypatch, buckets):
     monkeypatch.setattr(stamp_table, "SCAN_BYTES", 200)
     rng, table, model = random.Random(1), StampTable(), {}
     for _ in range(3000):
-        digest = (rng.randrange(4) << 8 * rng.randrange(8)).to_bytes(32)  # Mostly zeros, which match across rows.
+        digest = (rng.randrange(4) << 8 * rng.randrange(8)).to_bytes(
+            32, "big"
+        )  # Mostly zeros, which match across rows.
         name, stamp = digest + rng.choice([b"", bytes(32), b"e" * 32]), rng.randrange(1, 50)
         if rng.random() < 0.5:
             assert table.raise_to(name, stamp) == (stamp > model.get(name, 0))
@@ -45,7 +47,7 @@ def test_table_behaves_like_a_dict(monkeypatch, buckets):
 def test_rows_are_not_python_objects():
     table, before = StampTable(), sys.getallocatedblocks()
     for number in range(100_000):
-        table.raise_to(number.to_bytes(32), 2**40 + number)
+        table.raise_to(number.to_bytes(32, "big"), 2**40 + number)
     assert sys.getallocatedblocks() - before < 4 * stamp_table.BUCKETS
 
 

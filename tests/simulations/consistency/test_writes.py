@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from edgecache.compat import aio
 from edgecache.node.members import write_sync
 from edgecache.node.members.swim_driver import SwimDriver
 from edgecache.node.peers import write_sender
@@ -77,7 +78,7 @@ async def test_put_completes_after_its_caller_gives_up():
     async with Fleet(5).cluster as cluster:
         await put_everywhere(cluster, 1)
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(put(cluster.nodes[0], 1, 2), 0.00001)
+            await aio.wait_for(put(cluster.nodes[0], 1, 2), 0.00001)
         await asyncio.sleep(0.01)
         assert await values(cluster, 1) == {2}
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from edgecache.common.extras import install_command
 from edgecache.simulations import cli
 from edgecache.simulations.policies import policies, policies_report, traces
 from edgecache.simulations.policies.traces import Trace
@@ -164,7 +165,7 @@ def test_plot_is_saved_or_missing_matplotlib_is_reported(
     status = cli.main(["policies", "--trace", str(street), "--policy", "lru", "belady", "--plot", str(plot)])
     if importlib.util.find_spec("matplotlib") is None:
         assert status == 2
-        assert "--plot needs matplotlib: pip install 'edgecache[simulations]'" in capsys.readouterr().err
+        assert f"--plot needs matplotlib: {install_command('simulations')}" in capsys.readouterr().err
     else:
         assert status == 0
         assert plot.read_bytes().startswith(b"\x89PNG")

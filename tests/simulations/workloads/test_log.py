@@ -6,7 +6,7 @@ import gzip
 import importlib
 import importlib.util
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from hashlib import sha256
 from pathlib import Path
 
@@ -57,7 +57,7 @@ def test_requests_are_sorted_by_time(tmp_path: Path) -> None:
     assert requests.devices.tolist() == [1, 0, 0]
 
 
-START = datetime(2026, 12, 18, 9, tzinfo=UTC)
+START = datetime(2026, 12, 18, 9, tzinfo=timezone.utc)
 SECONDS = (0.0, 12.5, 30.25, 61.0, 120.5, 900.0)
 
 

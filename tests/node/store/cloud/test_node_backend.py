@@ -15,6 +15,7 @@ from edgecache.common.network.circuit_breaker import BreakerState
 from edgecache.common.network.link import dial
 from edgecache.common.network.partial_transfers import PartialTransfers
 from edgecache.common.objectstore.base import ObjectStoreError
+from edgecache.compat import aio
 from edgecache.node.identity import Identity
 from edgecache.node.machine import Machine
 from edgecache.node.node import Node
@@ -301,7 +302,7 @@ async def test_a_cloud_node_refuses_nodes_of_the_cluster() -> None:
 async def test_a_cloud_node_accepts_no_members() -> None:
     async with harness() as at:
         link = await dial(at.network.host("member"), hello(peer_port=7441), ADDRESS)
-        await asyncio.wait_for(link.lost.wait(), 5)
+        await aio.wait_for(link.lost.wait(), 5)
         await asyncio.sleep(10)
         assert not at.cloud.membership.in_ring_ids
         assert not at.network.host("cloud").datagrams_sent

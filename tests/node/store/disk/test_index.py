@@ -24,7 +24,7 @@ def test_evictions_match_the_reference_policy():
     rng, table, reference, sizes = random.Random(0), EntryTable(300), S3FIFO(300), {}
     queues = EvictionQueues(300, 300, sizes.__getitem__, table.key_at)
     for _ in range(10_000):
-        name = int(1000 * rng.random() ** 3).to_bytes(32) + rng.choice((MINE, OTHER)).digest
+        name = int(1000 * rng.random() ** 3).to_bytes(32, "big") + rng.choice((MINE, OTHER)).digest
         row = table.find(name)
         assert bool(row) == (name in reference)
         if row:
@@ -51,7 +51,7 @@ async def test_bulk_fill_with_backpressure_loses_nothing_and_keeps_no_objects(mo
     blocks = sys.getallocatedblocks()
     for number in range(6000):
         await store.wait_for_backlog()
-        assert store.put(number.to_bytes(32) + MINE.digest, memoryview(bytes(100)))
+        assert store.put(number.to_bytes(32, "big") + MINE.digest, memoryview(bytes(100)))
     await asyncio.sleep(5)
     store.touch(bytes(32) + MINE.digest)  # This starts a new window of the access history.
     assert len(store) == store.count_of(MINE.digest) == 6000

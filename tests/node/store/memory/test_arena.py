@@ -35,7 +35,7 @@ def kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Non
 
 def payload(image: int, tokens: int = 16) -> Payload:
     array = np.random.default_rng(image).standard_normal((tokens, 64), dtype=np.float32)
-    return payloads.encode(array, FeatureKey(image.to_bytes(32), MINE))
+    return payloads.encode(array, FeatureKey(image.to_bytes(32, "big"), MINE))
 
 
 def address_of(payload: Payload) -> int:

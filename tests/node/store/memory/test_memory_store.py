@@ -22,7 +22,7 @@ MINE, OTHER = EncoderIdentity.declared("mine", "1"), EncoderIdentity.declared("o
 
 
 def payload(image: int, dim: int = 64, encoder: EncoderIdentity = MINE) -> Payload:
-    key = FeatureKey(image.to_bytes(32), encoder)
+    key = FeatureKey(image.to_bytes(32, "big"), encoder)
     return payloads.encode(np.random.default_rng(image).standard_normal((1, dim)), key)
 
 
@@ -82,7 +82,7 @@ def test_a_policy_that_wants_sketches_gets_them() -> None:
     store = MemoryStore(20 * SIZE, Curious())
     tokens = np.random.default_rng(1).standard_normal((40, 64)).astype(np.float32)
     for image, features in enumerate((tokens, tokens + 0.1, -tokens)):
-        store.put(payloads.encode(features, FeatureKey(image.to_bytes(32), MINE)))
+        store.put(payloads.encode(features, FeatureKey(image.to_bytes(32, "big"), MINE)))
     one, near, far = (sketch for sketch in heard if sketch is not None)
     assert (one ^ near).bit_count() < BITS / 4
     assert (one ^ far).bit_count() > BITS / 2
@@ -144,7 +144,7 @@ def in_arena(capacity: int = 4 * MIB) -> MemoryStore:
 
 def shaped(image: int, tokens: int) -> Payload:
     """Return a payload with the size of INT8 features of shape (tokens, 64)."""
-    return payloads.encode(NOISE[:tokens], FeatureKey(image.to_bytes(32), MINE), codec=Codec.INT8)
+    return payloads.encode(NOISE[:tokens], FeatureKey(image.to_bytes(32, "big"), MINE), codec=Codec.INT8)
 
 
 NOISE = np.random.default_rng(0).standard_normal((9000, 64), dtype=np.float32)
@@ -172,7 +172,7 @@ def test_gaps_between_small_entries_are_used_again() -> None:
     lost = []
     for step in range(12_000):
         image = int(15_000 * rng.random() ** 2)  # LFU keeps what was used often, of whatever size
-        if store.get(image.to_bytes(32) + MINE.digest) is None:
+        if store.get(image.to_bytes(32, "big") + MINE.digest) is None:
             store.put(shaped(image, 10 + step // 2000 * 12))
         if step > 8000:
             lost.append(1 - store.utilization)

@@ -23,7 +23,7 @@ VALUES = np.random.default_rng(0).standard_normal((100, 200))
 
 
 def payload(image: int) -> Payload:
-    return payloads.encode(VALUES, FeatureKey(image.to_bytes(32), MINE))
+    return payloads.encode(VALUES, FeatureKey(image.to_bytes(32, "big"), MINE))
 
 
 class Device:

@@ -21,7 +21,7 @@ MINE = EncoderIdentity.declared("mine", "1")
 
 
 def payload(image: int | bytes, tokens: int = 16) -> payloads.Payload:
-    digest = image if isinstance(image, bytes) else image.to_bytes(32)
+    digest = image if isinstance(image, bytes) else image.to_bytes(32, "big")
     array = np.random.default_rng(digest[-1]).standard_normal((tokens, 64), dtype=np.float32)
     return payloads.encode(array, FeatureKey(digest, MINE))
 

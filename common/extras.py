@@ -1,0 +1,41 @@
+"""Tells users how to install an optional dependency."""
+
+from __future__ import annotations
+
+import sys
+from importlib.util import find_spec
+
+_PICTURES = "huggingface-hub>=0.34 Pillow>=11.3" + (" pillow-heif>=1.8.1" if sys.maxsize > 2**32 else "")
+_ENCODER = f"torch>=2.6 {_PICTURES}"
+REQUIREMENTS = {
+    "aws": "boto3>=1.34 obstore>=0.11",
+    "cloud": "obstore>=0.11",
+    "dask": "distributed>=2024.8",
+    "encoder": _ENCODER,
+    "hf": f"transformers>=5.0 {_ENCODER}",
+    "onnx": f"onnxruntime>=1.20 {_PICTURES}",
+    "openvino": f"openvino>=2025.0 {_PICTURES}",
+    "pictures": _PICTURES,
+    "simulations": "matplotlib>=3.9 pyarrow>=17",
+    "text": f"tokenizers>=0.22 {_PICTURES}",
+    "timm": f"timm>=1.0 transformers>=5.0 {_ENCODER}",
+    "tune": f"onnx>=1.17 onnxruntime>=1.20 matplotlib>=3.9 tomli-w>=1.0 {_ENCODER}",
+    "video": f"av>=17.1 {_PICTURES}",
+}
+"""The packages of each extra in `pyproject.toml`."""
+
+
+def install_command(extras: str) -> str:
+    """Return a shell command that installs the packages of `extras`, such as "onnx,cloud", into this environment.
+
+    The command names the packages rather than the extra. edgecache is not on PyPI, where anyone could claim its name,
+    and the checkout or wheel that it came from may be gone.
+    """
+    python = _quote(sys.executable) if " " in sys.executable else sys.executable
+    installer = f"{python} -m pip install" if find_spec("pip") else f"uv pip install --python {python}"
+    packages = dict.fromkeys(package for extra in extras.split(",") for package in REQUIREMENTS[extra].split())
+    return " ".join([installer, *map(_quote, packages)])
+
+
+def _quote(word: str) -> str:
+    return f'"{word}"' if sys.platform == "win32" else f"'{word}'"

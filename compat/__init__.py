@@ -1,0 +1,83 @@
+"""The parts of Python 3.11's standard library that edgecache needs, for Python 3.10.
+
+The asyncio counterparts are in `compat.aio`, so that importing this module stays cheap.
+"""
+
+from __future__ import annotations
+
+import sys
+from enum import Enum
+from types import CodeType
+from typing import Any, BinaryIO
+
+__all__ = [
+    "Self",
+    "StrEnum",
+    "TypeVarTuple",
+    "Unpack",
+    "code_name",
+    "file_sha256",
+    "object_state",
+    "parse_toml",
+    "python_command",
+]
+
+if sys.version_info >= (3, 11):
+    from enum import StrEnum
+    from typing import Self, TypeVarTuple, Unpack
+else:
+    from typing_extensions import Self, TypeVarTuple, Unpack
+
+    class StrEnum(str, Enum):
+        """An enumeration whose members are strings and are formatted as their values."""
+
+        def __str__(self) -> str:
+            return str.__str__(self)
+
+
+def parse_toml(text: str) -> dict[str, Any]:
+    """Parse a TOML document. Raises `ValueError` if it is invalid."""
+    if sys.version_info >= (3, 11):
+        from tomllib import loads
+    else:
+        from tomli import loads
+    document: dict[str, Any] = loads(text)
+    return document
+
+
+def file_sha256(file: BinaryIO) -> bytes:
+    """Return the SHA-256 digest of the rest of `file`."""
+    from hashlib import sha256
+
+    digest = sha256()
+    while chunk := file.read(128 * 1024):
+        digest.update(chunk)
+    return digest.digest()
+
+
+def code_name(code: CodeType) -> str:
+    """Return the qualified name of a code object, or its plain name on Python 3.10."""
+    return getattr(code, "co_qualname", code.co_name)
+
+
+def object_state(value: object) -> object:
+    """Return the attributes and slots of `value` like `object.__getstate__`, ignoring any override."""
+    if sys.version_info >= (3, 11):
+        return object.__getstate__(value)
+    from copyreg import _slotnames  # type: ignore[attr-defined]
+
+    attributes = getattr(value, "__dict__", None) or None
+    slots = {name: getattr(value, name) for name in _slotnames(type(value)) if hasattr(value, name)}
+    return (attributes, slots) if slots else attributes
+
+
+def python_command(option: str, target: str) -> list[str]:
+    """Return the command `python -P OPTION TARGET`, where `option` is `-c` or `-m`.
+
+    `-P` keeps the working directory off the import path, where a user's `torch.py` would shadow the real module.
+    """
+    if sys.version_info >= (3, 11):
+        return [sys.executable, "-P", option, target]
+    if option == "-m":
+        target = f"import runpy; runpy.run_module({target!r}, run_name='__main__', alter_sys=True)"
+    return [sys.executable, "-c", f"import sys; del sys.path[0]; {target}"]

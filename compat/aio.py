@@ -1,0 +1,75 @@
+"""Timeouts and `Runner` from Python 3.11's asyncio, for Python 3.10.
+
+On Python 3.10, `asyncio.TimeoutError` is unrelated to the built-in `TimeoutError` and is not an `OSError`. Everything
+here raises the built-in exception on every version.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Awaitable
+from typing import TypeVar
+
+__all__ = ["TIMEOUT_ERRORS", "Runner", "Timeout", "timeout", "timeout_at", "wait_for"]
+
+TIMEOUT_ERRORS = (TimeoutError, asyncio.TimeoutError)
+"""The exceptions to catch when a library such as aiohttp enforces the timeout."""
+
+_T = TypeVar("_T")
+
+if sys.version_info >= (3, 11):
+    from asyncio import Runner, Timeout, timeout, timeout_at, wait_for
+else:
+    from backports.asyncio.runner import Runner
+
+    class Timeout:
+        """Cancels the enclosed block at a deadline and raises `TimeoutError`."""
+
+        def __init__(self, when: float | None) -> None:
+            self._when = when
+            self._handle: asyncio.Handle | None = None
+            self._is_expired = False
+
+        def when(self) -> float | None:
+            return self._when
+
+        def expired(self) -> bool:
+            return self._is_expired
+
+        def reschedule(self, when: float | None) -> None:
+            self._when = when
+            if self._handle is not None:
+                self._handle.cancel()
+            if when is not None:
+                loop = self._task.get_loop()
+                self._handle = loop.call_soon(self._expire) if when <= loop.time() else loop.call_at(when, self._expire)
+
+        async def __aenter__(self) -> Timeout:
+            task = asyncio.current_task()
+            assert task is not None
+            self._task = task
+            self.reschedule(self._when)
+            return self
+
+        async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+            if self._handle is not None:
+                self._handle.cancel()
+            if self._is_expired and isinstance(error, asyncio.CancelledError):
+                raise TimeoutError from error
+
+        def _expire(self) -> None:
+            self._is_expired = True
+            self._task.cancel()
+
+    def timeout_at(when: float | None) -> Timeout:
+        return Timeout(when)
+
+    def timeout(delay: float | None) -> Timeout:
+        return Timeout(None if delay is None else asyncio.get_running_loop().time() + delay)
+
+    async def wait_for(awaitable: Awaitable[_T], timeout: float | None) -> _T:
+        try:
+            return await asyncio.wait_for(awaitable, timeout)
+        except asyncio.TimeoutError as error:
+            raise TimeoutError from error
