@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from ..video.reuse import PROMISE
+from ..defaults import PROMISE
 from ..video.sampling import FPS
 
 EXAMPLES = [
