@@ -1,6 +1,6 @@
 # Only make and Python are required. The first target that needs .venv creates it.
 
-PYTHON ?= $(or $(shell for python in python3.11 python3.12 python3.13; do \
+PYTHON ?= $(or $(shell for python in python3.11 python3.12 python3.13 python3.14; do \
   $$python -c pass 2>/dev/null && echo $$python && break; done),python3)
 VENV := .venv
 BIN := $(VENV)/bin
@@ -8,48 +8,69 @@ PREFIX ?= $(HOME)/.edgecache
 ARGS ?=
 SEEDS ?= 200
 MINUTES ?= 60
+EXTRAS ?= pictures
+CONDA ?= micromamba
+CONDA_ENVS ?= $(VENV)/conda
 
-# The CPU build of torch, pinned: on Linux the package index's own torch brings several GB of CUDA libraries that an edge
-# device has no use for, on Arm too. `+cpu` names the build that lacks them; where pip is not set up to find it, it comes from
-# PyTorch's own index.
+# Compiling every module of every dependency takes longer than installing them. Python caches the ones it imports.
+PIP := pip install --disable-pip-version-check
+INSTALL := $(PIP) --quiet --no-compile
+unexport PYTHONDONTWRITEBYTECODE
+BUILD_INPUTS := pyproject.toml setup.py $(wildcard protocol/*.[ch] encoder/native/c/*.[ch])
+
+# On Linux, PyPI's torch brings several GB of CUDA libraries, even on Arm. Unless pip is already configured to find the CPU
+# build, it comes from PyTorch's index. The argument is the install command.
 TORCH := torch==2.13.0
-TORCH_INDEX := https://download.pytorch.org/whl/cpu
-PIP := pip install --quiet --disable-pip-version-check
-INSTALL := $(BIN)/$(PIP)
+install_torch = $(1) '$(TORCH)+cpu' 2>/dev/null || $(1) '$(TORCH)' --index-url https://download.pytorch.org/whl/cpu
 
 # Fail before spending minutes installing torch.
-IS_RECENT = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-  { echo "$(PYTHON) is older than Python 3.11. See docs/install.md for ways to install a newer one."; exit 1; }
+IS_RECENT = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || \
+  { echo "$(PYTHON) is older than Python 3.10. See docs/install.md for ways to install a newer one."; exit 1; }
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo test test-vllm soak soak-memory agreement lint format bench bench-restart clean
+.PHONY: help install demo test test-pythons test-vllm soak soak-memory agreement lint format bench bench-restart clean
 
 help:  ## list the targets
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## */\1\t/' | expand -t 12
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## */\1\t/' | expand -t 16
 
-$(VENV)/encodes: pyproject.toml setup.py $(wildcard protocol/_*.[ch] encoder/native/*.[ch]) Makefile
+$(BIN)/pip:
 	$(IS_RECENT)
 	$(PYTHON) -m venv $(VENV)
-	$(INSTALL) '$(TORCH)+cpu' || $(INSTALL) '$(TORCH)' --index-url $(TORCH_INDEX)
-	$(INSTALL) --editable '.[encoder]'
+
+$(VENV)/encodes: $(BUILD_INPUTS) | $(BIN)/pip
+	$(BIN)/$(INSTALL) --editable '.[pictures]'
 	@touch $@
 
-$(VENV)/ready: $(VENV)/encodes
-	$(INSTALL) --editable '.[dev]'
-	@touch $@
+$(VENV)/ready: $(BUILD_INPUTS) | $(BIN)/pip
+	$(call install_torch,$(BIN)/$(INSTALL) --no-deps)
+	$(BIN)/$(INSTALL) --editable '.[dev]'
+	@touch $@ $(VENV)/encodes
 
-install:  ## install the commands in ~/.edgecache (or PREFIX=DIR)
+install:  ## install the commands in ~/.edgecache (PREFIX=DIR, EXTRAS=video,hf)
 	$(IS_RECENT)
 	$(PYTHON) -m venv $(PREFIX)
-	$(PREFIX)/bin/$(PIP) '$(TORCH)+cpu' 2>/dev/null || $(PREFIX)/bin/$(PIP) '$(TORCH)' --index-url $(TORCH_INDEX)
-	$(PREFIX)/bin/$(PIP) '.[encoder]'
+	@case '$(EXTRAS)' in *encoder*|*hf*|*timm*|*tune*|*all*|*dev*) $(call install_torch,$(PREFIX)/bin/$(PIP));; esac
+	$(PREFIX)/bin/$(PIP) '.[$(EXTRAS)]'
 	@echo 'Installed. Now, and in each new terminal: . $(PREFIX)/bin/activate'
 
 demo: $(VENV)/encodes  ## run three local nodes that share features of real photographs (ARGS=--exit stops afterward)
+	@# The bundled fallback model needs torch.
+	$(BIN)/edgecache-encoder download dinov2-small || $(call install_torch,$(BIN)/$(INSTALL))
 	$(BIN)/python -m edgecache.client.cli.demo $(ARGS)
 
 test: $(VENV)/ready  ## run the tests on all cores
 	$(BIN)/python -m pytest --numprocesses auto --dist loadgroup $(ARGS)
+
+test-pythons: test-python3.10 test-python3.14  ## run the tests on conda-forge's Python 3.10 and 3.14 (needs micromamba)
+
+.PRECIOUS: $(CONDA_ENVS)/%/bin/pip
+$(CONDA_ENVS)/%/bin/pip:
+	$(CONDA) create --quiet --yes --prefix $(abspath $(CONDA_ENVS)/$*) --override-channels --channel conda-forge \
+	  python=$* pip pytorch-cpu
+
+test-python%: $(CONDA_ENVS)/%/bin/pip
+	$(<D)/$(INSTALL) --editable '.[dev]'
+	$(<D)/python -m pytest --numprocesses auto --dist loadgroup $(ARGS)
 
 soak: $(VENV)/ready  ## run the slow fault-injection tests (SEEDS=N)
 	$(BIN)/edgecache-sim soak --seeds $(SEEDS)

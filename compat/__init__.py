@@ -5,7 +5,9 @@ The asyncio counterparts are in `compat.aio`, so that importing this module stay
 
 from __future__ import annotations
 
+import re
 import sys
+from datetime import datetime
 from enum import Enum
 from types import CodeType
 from typing import Any, BinaryIO
@@ -18,9 +20,15 @@ __all__ = [
     "code_name",
     "file_sha256",
     "object_state",
+    "parse_datetime",
     "parse_toml",
     "python_command",
 ]
+
+_ISO_8601 = (
+    r"(\d{4})-?(\d\d)-?(\d\d)\D(\d\d):?(\d\d)(?::?(\d\d)(?:[.,](\d+))?)?"
+    r"(?: ?(Z$|[+-]\d\d)(?::?(\d\d))?)?"
+)
 
 if sys.version_info >= (3, 11):
     from enum import StrEnum
@@ -45,6 +53,16 @@ def parse_toml(text: str) -> dict[str, Any]:
     return document
 
 
+def parse_datetime(text: str) -> datetime:
+    """Parse an ISO 8601 date and time. Raises `ValueError` if it is invalid."""
+    # Python 3.10 accepts only the output of `isoformat`: no Z, no omitted separators, and 3 or 6 fractional digits.
+    if sys.version_info < (3, 11) and (match := re.fullmatch(_ISO_8601, text)):
+        year, month, day, hour, minute, second, fraction, zone, zone_minute = match.groups("00")
+        offset = "" if match[8] is None else f"{zone.replace('Z', '+00')}:{zone_minute}"
+        text = f"{year}-{month}-{day}T{hour}:{minute}:{second}.{fraction:0<6.6}{offset}"
+    return datetime.fromisoformat(text)
+
+
 def file_sha256(file: BinaryIO) -> bytes:
     """Return the SHA-256 digest of the rest of `file`."""
     from hashlib import sha256
@@ -56,8 +74,8 @@ def file_sha256(file: BinaryIO) -> bytes:
 
 
 def code_name(code: CodeType) -> str:
-    """Return the qualified name of a code object, or its plain name on Python 3.10."""
-    return getattr(code, "co_qualname", code.co_name)
+    """Return the qualified name of a code object, or on Python 3.10, its name and line number."""
+    return getattr(code, "co_qualname", None) or f"{code.co_name}:{code.co_firstlineno}"
 
 
 def object_state(value: object) -> object:

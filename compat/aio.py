@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import weakref
 from collections.abc import Awaitable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 __all__ = ["TIMEOUT_ERRORS", "Runner", "Timeout", "timeout", "timeout_at", "wait_for"]
 
@@ -22,6 +23,21 @@ if sys.version_info >= (3, 11):
     from asyncio import Runner, Timeout, timeout, timeout_at, wait_for
 else:
     from backports.asyncio.runner import Runner
+
+    class _CancelCounter:
+        """Wraps one task's `cancel` to count requests, as `Task.cancelling` does in later versions.
+
+        Without the count, a cancellation that coincides with a timeout is lost, and a retry loop can never be stopped.
+        """
+
+        def __init__(self, task: asyncio.Task[Any]) -> None:
+            self.requests = 0
+            self._task = weakref.ref(task)
+
+        def __call__(self, msg: object = None) -> bool:
+            self.requests += 1
+            task = self._task()
+            return task is not None and type(task).cancel(task, msg)
 
     class Timeout:
         """Cancels the enclosed block at a deadline and raises `TimeoutError`."""
@@ -48,15 +64,19 @@ else:
         async def __aenter__(self) -> Timeout:
             task = asyncio.current_task()
             assert task is not None
-            self._task = task
+            if not isinstance(counter := getattr(task, "cancel", None), _CancelCounter):
+                task.cancel = counter = _CancelCounter(task)  # type: ignore[method-assign]
+            self._task, self._counter, self._earlier_requests = task, counter, counter.requests
             self.reschedule(self._when)
             return self
 
         async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
             if self._handle is not None:
                 self._handle.cancel()
-            if self._is_expired and isinstance(error, asyncio.CancelledError):
-                raise TimeoutError from error
+            if self._is_expired:
+                self._counter.requests -= 1
+                if self._counter.requests <= self._earlier_requests and isinstance(error, asyncio.CancelledError):
+                    raise TimeoutError from error
 
         def _expire(self) -> None:
             self._is_expired = True

@@ -9,6 +9,7 @@ import sys
 import tarfile
 import zipfile
 from collections.abc import Iterable
+from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
 import numpy as np
@@ -17,9 +18,10 @@ import pytest
 from tests.system.nodes import photo
 
 ROOT = Path(__file__).parent.parent
-PACKAGES = ("protocol", "common", "client", "node", "encoder", "simulations")
-SUFFIXES = (".py", ".pyi", ".html", ".safetensors", ".json", ".npz", ".typed")
-NATIVE = {"edgecache/protocol/_native.abi3.so", "edgecache/encoder/native/_vit.abi3.so"}  # These need a C compiler.
+PACKAGES = ("compat", "protocol", "common", "client", "node", "encoder", "simulations")
+SUFFIXES = (".py", ".pyi", ".html", ".css", ".js", ".svg", ".safetensors", ".json", ".npz", ".typed")
+SUFFIX, ABI = (".abi3.so", "cp311-abi3") if sys.version_info >= (3, 11) else (EXTENSION_SUFFIXES[0], "cp310-cp310")
+NATIVE = {f"edgecache/protocol/_native{SUFFIX}", f"edgecache/encoder/native/_vit{SUFFIX}"}  # These need a C compiler.
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 WITHOUT_INDEX = ("--no-index", "--no-deps", "--no-build-isolation")
 
@@ -83,7 +85,7 @@ def test_wheel_contains_every_module_and_data_file(wheel: Path) -> None:
 
 
 def test_wheel_tag_depends_on_the_c_extension(wheel: Path, tmp_path: Path) -> None:
-    tag = "-cp311-abi3-linux_" if files_in(wheel) >= NATIVE else "-py3-none-any"
+    tag = f"-{ABI}-linux_" if files_in(wheel) >= NATIVE else "-py3-none-any"
     assert tag in wheel.name
     without_compiler = built(tmp_path, CC=str(tmp_path / "cc"))
     assert not NATIVE & files_in(without_compiler)

@@ -8,7 +8,6 @@ import re
 from codecs import BOM_UTF8
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from itertools import islice
 from typing import TypeVar
 
 import msgspec
@@ -33,8 +32,9 @@ BODY_BYTES_PER_S = 32 * 1024 * 1024 / 60
 # These types are uninformative (curl --data-binary and urllib send the form type), so the content is sniffed.
 GENERIC_TYPES = frozenset({"", "application/octet-stream", "application/x-www-form-urlencoded"})
 
-_JSON_STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
-_NARROW_TEXT = re.compile(rb"(?:[^\\\x80-\xff]++|\\u00|\\[^u])*+")  # .NET escapes the + in base64.
+# The regular expression engine keeps state for each repetition of a group, so `_skip` applies these in bounded steps.
+_STRING_TEXT = re.compile(rb'(?:[^"\\]+|\\.){1,1024}', re.DOTALL)
+_NARROW_TEXT = re.compile(rb"(?:[^\\\x80-\xff]+|\\u00|\\[^u]){1,1024}")  # .NET escapes the + in base64.
 _JSON_TYPES = GENERIC_TYPES | {"application/json"}
 _T = TypeVar("_T")
 _Struct = TypeVar("_Struct", bound=msgspec.Struct)
@@ -130,10 +130,20 @@ def _check_expansion(body: bytes) -> None:
         raise Problem(413, f"The JSON body has {values} commas and brackets; the limit is {JSON_VALUES_MAX}.")
     if len(body) <= WIDE_STRING_BYTES_MAX or (body.isascii() and b"\\u" not in body):
         return
-    for string in islice(_JSON_STRING.finditer(body), 2 * JSON_VALUES_MAX + 2):
-        start, end = string.span()
-        if end - start > WIDE_STRING_BYTES_MAX and not _NARROW_TEXT.fullmatch(body, start, end):
+    end = 0
+    for _ in range(2 * JSON_VALUES_MAX + 2):
+        if (start := body.find(b'"', end)) < 0:
+            break
+        end = min(_skip(_STRING_TEXT, body, start + 1, len(body)) + 1, len(body))
+        if end - start > WIDE_STRING_BYTES_MAX and _skip(_NARROW_TEXT, body, start, end) < end:
             raise Problem(413, f"A non-ASCII string has {end - start} bytes; the limit is {WIDE_STRING_BYTES_MAX}.")
+
+
+def _skip(pattern: re.Pattern[bytes], body: bytes, start: int, end: int) -> int:
+    """Return the offset after all consecutive matches of `pattern` from `start`."""
+    while match := pattern.match(body, start, end):
+        start = match.end()
+    return start
 
 
 def check_json(request: web.Request) -> None:

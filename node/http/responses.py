@@ -45,7 +45,7 @@ def negotiate_media_type(request: web.Request, offered: type[StrEnum]) -> str:
         patterns = (media_type.value, f"{media_type.value.partition('/')[0]}/*", "*/*")
         qualities = [quality for pattern in patterns for media, quality in ranges if media == pattern]
         if qualities and qualities[0] > best_quality:
-            best, best_quality = media_type.value, qualities[0]
+            best, best_quality = str(media_type), qualities[0]
     if best is None:
         raise Problem(406, f"The Accept header matches no supported media type. Use one of {', '.join(offered)}.")
     return best

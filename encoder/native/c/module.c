@@ -1,7 +1,6 @@
 /* The Python binding, described in `../_vit.pyi`. It checks every size and buffer before a kernel sees it. */
 
 #define PY_SSIZE_T_CLEAN
-#define Py_LIMITED_API 0x030b0000
 #include <Python.h>
 #include <pthread.h>
 #include <stdlib.h>
