@@ -42,17 +42,17 @@ class Unreadable(EdgeCacheError):
         return cls(path, error.strerror or str(error))
 
 
-def find_images(paths: Iterable[str]) -> Iterator[str | Unreadable]:
+def find_images(paths: Iterable[str], extra_suffixes: tuple[str, ...] = ()) -> Iterator[str | Unreadable]:
     """Yield the path of every image in `paths`, in a deterministic order.
 
     Files that are listed explicitly are always included. A directory yields its images by name, and then those of its
     subdirectories. Symlinks are followed, but no directory is visited twice. A directory that cannot be listed is
-    yielded as an `Unreadable`.
+    yielded as an `Unreadable`. Files that end with one of the lowercase `extra_suffixes` count as images.
     """
     visited: set[str] = set()
     for name in dict.fromkeys(paths):
         if name != STANDARD_INPUT and os.path.isdir(name):
-            yield from _walk_folder(name, visited)
+            yield from _walk_folder(name, visited, extra_suffixes)
         else:
             yield name
 
@@ -71,13 +71,13 @@ def has_image_extension(name: str) -> bool:
     return name.lower().endswith(_SUFFIXES)
 
 
-def _walk_folder(folder: str, visited: set[str]) -> Iterator[str | Unreadable]:
+def _walk_folder(folder: str, visited: set[str], extra_suffixes: tuple[str, ...]) -> Iterator[str | Unreadable]:
     """Yield the images under `folder` depth first, skipping hidden entries and system or `visited` directories."""
     stack = [folder]
     while stack:
         path = stack.pop()
         if not os.path.isdir(path):
-            if _is_image(path):
+            if (path.lower().endswith(extra_suffixes) and os.path.isfile(path)) or _is_image(path):
                 yield path
             continue
         real_path = os.path.realpath(path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from functools import cached_property
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Protocol
@@ -15,6 +16,7 @@ from .thumbnails import SAMPLES, make_thumbnail, thumbnail_from_array
 if TYPE_CHECKING:
     from .center_crop import CenterCrop
     from .distance import Thumbnail
+    from .geometry import Geometry
 
 _DOWNSCALED_SIDE = SAMPLES * 9 // 8  # Leaves about SAMPLES pixels per side after a 7/8 center crop.
 
@@ -27,7 +29,15 @@ class RawFrame(Protocol):
 
     @property
     def file(self) -> str | None:
-        """The path of the image file, or None for a video frame."""
+        """The path of the image or recording if the source is a directory."""
+
+    @property
+    def offset_s(self) -> float | None:
+        """The frame's position in `file` if that is a recording."""
+
+    @property
+    def captured_at(self) -> float | None:
+        """The Unix time of the frame, if it is known."""
 
     async def thumbnail(self, crop: CenterCrop) -> Thumbnail | None:
         """Return a thumbnail of the given center crop, or None if the frame cannot be compared."""
@@ -41,20 +51,26 @@ class RawFrame(Protocol):
     def pixels(self) -> NDArray[np.uint8]:
         """Return the upright RGB pixels, with shape (height, width, 3)."""
 
+    def size(self) -> tuple[int, int] | None:
+        """Return the width and height without decoding any pixels, or None if they are unknown."""
+
 
 class VideoFrame:
     """A decoded video frame that is converted to RGB on first access."""
 
-    file = None
+    file: str | None = None
+    offset_s: float | None = None
+    captured_at: float | None = None
 
-    def __init__(self, time: float, frame: Any, small: NDArray[np.uint8]) -> None:
+    def __init__(self, time: float, frame: Any, small: NDArray[np.uint8], geometry: Geometry) -> None:
         """Wrap a PyAV `frame`. `small` is a downscaled RGB copy from which thumbnails are made."""
         self.time = time
         self._frame = frame
         self._small = small
+        self._geometry = geometry
 
     async def thumbnail(self, crop: CenterCrop) -> Thumbnail | None:
-        return thumbnail_from_array(self._small, crop, (self._frame.width, self._frame.height))
+        return thumbnail_from_array(self._small, crop, self.size())
 
     def encoder_input(self) -> NDArray[np.uint8]:
         return self.pixels()
@@ -65,29 +81,33 @@ class VideoFrame:
     def pixels(self) -> NDArray[np.uint8]:
         return self._pixels
 
+    def size(self) -> tuple[int, int]:
+        return self._geometry.upright_size
+
     @cached_property
     def _pixels(self) -> NDArray[np.uint8]:
-        """The frame in RGB, deinterlaced and rotated upright."""
-        rgb: NDArray[np.uint8] = self._frame.to_ndarray(format="rgb24")
+        """The frame in RGB, deinterlaced, with square pixels and upright."""
+        rgb: NDArray[np.uint8] = self._frame.to_ndarray(format="rgb24", width=self._geometry.width)
         if self._frame.interlaced_frame:  # The two fields were captured at different times, so keep only one.
             rgb = np.repeat(rgb[::2], 2, axis=0)[: len(rgb)]
-        return np.ascontiguousarray(np.rot90(rgb, round(self._frame.rotation / 90)))
+        return self._geometry.orient(rgb)
 
 
-def downscale_frame(reformatter: Any, frame: Any) -> NDArray[np.uint8]:
+def downscale_frame(reformatter: Any, frame: Any, geometry: Geometry) -> NDArray[np.uint8]:
     """Convert a PyAV frame directly from its native pixel format to an RGB array just large enough for thumbnails."""
-    scale = _DOWNSCALED_SIDE / min(frame.width, frame.height)
-    width, height = (max(1, round(side * scale)) for side in (frame.width, frame.height))
+    scale = _DOWNSCALED_SIDE / min(geometry.width, geometry.height)
+    width, height = (max(1, round(side * scale)) for side in (geometry.width, geometry.height))
     small = reformatter.reformat(frame, width, height, "rgb24", interpolation="AREA", threads=1)
-    array: NDArray[np.uint8] = small.to_ndarray()
-    return array
+    return geometry.orient(small.to_ndarray())
 
 
 class FileFrame:
     """The contents of a completely written image file."""
 
+    offset_s = None
+
     def __init__(self, time: float, file: str, data: bytes) -> None:
-        self.time = time
+        self.time = self.captured_at = time
         self.file = file
         self._data = data
 
@@ -101,9 +121,16 @@ class FileFrame:
         return sha256(self._data).digest()
 
     def pixels(self) -> NDArray[np.uint8]:
-        import io
-
         from PIL import Image, ImageOps
 
         with Image.open(io.BytesIO(self._data)) as image:
             return np.asarray(ImageOps.exif_transpose(image).convert("RGB"))
+
+    def size(self) -> tuple[int, int] | None:
+        try:
+            from PIL import Image
+
+            with Image.open(io.BytesIO(self._data)) as image:
+                return image.size
+        except Exception:  # Pillow is optional here, and the node reads more formats than it does.
+            return None

@@ -9,6 +9,13 @@ from ...protocol.errors import InvalidValue
 FPS = 5.0
 FPS_MAX = 1000.0
 
+# The most video that a live source is expected to deliver at once. Beyond this, its timestamps are not believed.
+_BURST_MAX_S = 30.0
+# The share by which a camera's clock may run slow without making its frames appear older and older.
+_DRIFT_MAX = 0.01
+# A burst is played faster than real time, so that a backlog always shrinks.
+_HOLD_SHARE = 0.75
+
 
 def check_fps(fps: float) -> None:
     """Raise `InvalidValue` unless `0 < fps <= FPS_MAX`."""
@@ -56,3 +63,40 @@ class Sampler:
         # Restart the grid after a gap instead of catching up with a burst.
         self._due = (self._due if time < self._due + self._step else time) + self._step
         return True
+
+
+class LiveSampler:
+    """Samples a live source by timestamp, so that frames that arrive together, as in HLS, are not taken for one."""
+
+    def __init__(self, fps: float, frame_s: float) -> None:
+        self._sampler = Sampler(fps, frame_s)
+        self._step_s = max(1 / fps, min(frame_s, 1))
+        self._previous: tuple[float, float] | None = None  # The position and arrival of the last selected frame.
+        self._age_s = 0.0
+        self._ahead_s = 0.0
+
+    @property
+    def hold_s(self) -> float:
+        """How long a selected frame may wait for a busy consumer before the next one replaces it."""
+        return _HOLD_SHARE * self._step_s if self._ahead_s < _BURST_MAX_S else 0.0
+
+    def sample(self, position_s: float | None, arrival_s: float) -> float | None:
+        """Return the estimated age in seconds of the next frame if it is selected, otherwise None.
+
+        The age is measured against the frame that arrived most promptly. Without a `position_s`, the frame is sampled
+        by its arrival.
+        """
+        if position_s is None:
+            self._ahead_s = _BURST_MAX_S  # Holding a frame would distort the arrival of the next.
+            return 0.0 if self._sampler.sample(arrival_s) else None
+        last_position_s, last_arrival_s = self._previous or (position_s, arrival_s)
+        elapsed_s = arrival_s - last_arrival_s
+        # The second condition keeps frames coming from a camera whose clock is stuck or far too slow.
+        if not self._sampler.sample(position_s) and elapsed_s < 2 * self._step_s:
+            return None
+        self._previous = position_s, arrival_s
+        self._ahead_s = min(max(0, self._ahead_s + self._step_s - elapsed_s), 2 * _BURST_MAX_S)
+        self._age_s += (1 - _DRIFT_MAX) * elapsed_s - (position_s - last_position_s)
+        if not 0 <= self._age_s <= _BURST_MAX_S or position_s == last_position_s:
+            self._age_s = 0.0
+        return self._age_s

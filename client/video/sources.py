@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import re
 import stat
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
+from urllib.parse import quote
 
 from ...protocol.errors import InvalidValue
 from ..images.files import Unreadable
@@ -15,7 +16,12 @@ _LIVE_SCHEMES = ("rtsp", "rtsps", "rtmp", "rtmps")
 _WEB_SCHEMES = ("http", "https")
 _EXPECTED = "a video file, a directory, /dev/video0, rtsp://, rtmp://, http:// or https://"
 # Matches only HOST:PORT, because camera URLs may carry passwords in the user info, the path or the query.
-_HOST_PORT = re.compile(r"([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d{1,5})?", re.ASCII)
+_HOST_PORT = re.compile(r"([\w.-]+|\[[0-9a-fA-F:.]+(%\w+)?\])(:\d{1,5})?", re.ASCII)
+_AFTER_HOST = re.compile(r"[/?#]")
+_RESERVED_IN_CREDENTIALS = re.compile(r"[/?#@\[\] ]")
+_PASSWORD_HINT = "; if the password contains @, / or ?, write them as %40, %2F and %3F"
+# A URL with a mistyped or missing scheme is taken for a path, which errors would otherwise quote.
+_MISTYPED_URL = re.compile(r"^(rt[sm]p|http)s?(:|;|//)|:.*@|(password|passwd|pwd|token)=", re.IGNORECASE)
 
 
 class SourceKind(Enum):
@@ -24,7 +30,7 @@ class SourceKind(Enum):
     FILM = auto()
     """A video file. Every sampled frame is delivered."""
     WEB = auto()
-    """An HTTP URL, which may serve either a video file or a live stream."""
+    """An HTTP URL, which may serve a video file, a live stream or a snapshot."""
     CAMERA = auto()
     """A live network stream. Frames are dropped if the consumer falls behind."""
     DEVICE = auto()
@@ -36,10 +42,17 @@ class VideoSource:
     """A source that has been parsed but not opened."""
 
     kind: SourceKind
-    address: str
+    address: str = field(repr=False)
     """The address to open. It may contain a password."""
     name: str
     """The name for logs and errors, without credentials."""
+    hint: str = ""
+    """Advice to append to the error if the source cannot be opened."""
+
+    @classmethod
+    def from_file(cls, path: str) -> VideoSource:
+        # The prefix stops FFmpeg from reading a colon in the name as a protocol.
+        return cls(SourceKind.FILM, f"file:{path}", path)
 
 
 def parse_source(text: str | os.PathLike[str]) -> VideoSource:
@@ -52,19 +65,12 @@ def parse_source(text: str | os.PathLike[str]) -> VideoSource:
     text = os.fspath(text)
     scheme, separator, rest = text.partition("://")
     if separator:
-        scheme = scheme.lower()
-        if (
-            scheme not in _LIVE_SCHEMES + _WEB_SCHEMES or rest[:1] in "/?#"
-        ):  # Without a host, FFmpeg would connect to localhost.
-            raise InvalidValue(f"source {scheme[:20]!a}://…: expected {_EXPECTED}")
-        return VideoSource(
-            SourceKind.CAMERA if scheme in _LIVE_SCHEMES else SourceKind.WEB,
-            f"{scheme}://{rest}",
-            f"{scheme}://{_extract_host(rest)}",
-        )
+        return _parse_url(scheme.lower(), rest)
     try:
         mode = os.stat(text).st_mode
     except OSError as error:
+        if _MISTYPED_URL.search(text):
+            raise InvalidValue(f"the source is neither a file nor a valid URL: expected {_EXPECTED}") from None
         raise Unreadable.from_os_error(text, error) from None
     except ValueError:  # The path contains a NUL.
         raise InvalidValue(f"source {text!a:.80}: expected {_EXPECTED}") from None
@@ -72,11 +78,39 @@ def parse_source(text: str | os.PathLike[str]) -> VideoSource:
         return VideoSource(SourceKind.FOLDER, text, text)
     if stat.S_ISCHR(mode):
         return VideoSource(SourceKind.DEVICE, text, text)
-    # The prefix stops FFmpeg from reading a colon in the name as a protocol.
-    return VideoSource(SourceKind.FILM, f"file:{text}", text)
+    return VideoSource.from_file(text)
 
 
-def _extract_host(rest: str) -> str:
-    """Return HOST:PORT from the part of a URL after `://`, or `…` if the result might contain a password."""
-    host = re.split(r"[/?#]", rest.rpartition("@")[2], maxsplit=1)[0]
-    return host if _HOST_PORT.fullmatch(host) else "…"
+def _parse_url(scheme: str, rest: str) -> VideoSource:
+    """Parse the URL `scheme://rest`, percent-encoding any delimiters in its credentials."""
+    credentials, location = _split_credentials(rest)
+    # Without a host, FFmpeg would connect to localhost.
+    if scheme not in _LIVE_SCHEMES + _WEB_SCHEMES or location[:1] in "/?#:":
+        raise InvalidValue(f"source {scheme.partition(':')[0][:20]!a}://…: expected {_EXPECTED}")
+    credentials = _RESERVED_IN_CREDENTIALS.sub(lambda match: quote(match[0], safe=""), credentials)
+    is_ambiguous = "@" in location  # What looks like the host could be a part of the password.
+    return VideoSource(
+        SourceKind.CAMERA if scheme in _LIVE_SCHEMES else SourceKind.WEB,
+        f"{scheme}://{credentials}@{location}" if credentials else f"{scheme}://{location}",
+        f"{scheme}://{'…' if is_ambiguous else _find_host(location) or '…'}",
+        _PASSWORD_HINT if is_ambiguous else "",
+    )
+
+
+def _split_credentials(rest: str) -> tuple[str, str]:
+    """Split the part of a URL after `://` into its credentials and the remainder, which starts at the first valid host.
+
+    A valid URL thus keeps its meaning, unless its fragment contains an `@`. Cameras have no use for fragments.
+    """
+    for at in (-1, *(match.start() for match in re.finditer("@", rest))):
+        location = rest[at + 1 :]
+        if _find_host(location) and "@" not in location.partition("#")[2]:
+            return rest[: max(at, 0)], location
+    credentials, _, location = rest.rpartition("@")
+    return credentials, location
+
+
+def _find_host(location: str) -> str | None:
+    """Return the HOST:PORT at the start of `location`, or None if it is invalid."""
+    host = _AFTER_HOST.split(location, maxsplit=1)[0]
+    return host if _HOST_PORT.fullmatch(host) else None

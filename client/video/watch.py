@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING
 
 from ...protocol.errors import EdgeCacheError, UndecodableImage
 from ..errors import NoNodeAnswers, Refused
-from .decoding import BACKOFF_MAX_S, read_frames
+from .camera import BACKOFF_MAX_S
+from .decoding import read_frames
 from .raw_frames import RawFrame
 from .reuse import ReuseStats
 from .sampling import check_fps
@@ -41,7 +42,7 @@ class Frame:
     """A frame from a video, camera or directory, with its features."""
 
     time: float
-    """Seconds since the start of a video file, or Unix time for a camera frame or an image file."""
+    """Seconds since the start of a video file, or Unix time for a frame from a camera or directory."""
     features: Features
     _raw: RawFrame
 
@@ -54,13 +55,23 @@ class Frame:
 
     @property
     def file(self) -> str | None:
-        """The path of the image file if the source is a directory, otherwise None."""
+        """The path of the image or recording if the source is a directory, otherwise None."""
         return self._raw.file
+
+    @property
+    def offset_s(self) -> float | None:
+        """The frame's position in `file` if that is a recording, otherwise None."""
+        return self._raw.offset_s
 
     @property
     def image(self) -> NDArray[np.uint8]:
         """The RGB pixels, with shape (height, width, 3)."""
         return self._raw.pixels()
+
+    @property
+    def size(self) -> tuple[int, int] | None:
+        """The width and height. For an image file they are as stored, or None if Pillow cannot read it."""
+        return self._raw.size()
 
     @property
     def digest(self) -> str:

@@ -14,6 +14,7 @@ import pytest
 from edgecache.client.cli.json_lines import JsonLinesWriter
 
 from tests.client.video.films import CORRIDOR, film
+from tests.client.video.web_camera import REFUSING
 
 if TYPE_CHECKING:
     from tests.fakes import FakeNode
@@ -45,7 +46,7 @@ async def test_video_produces_json_lines(run: Run, tmp_path: Path) -> None:
     [
         (["missing.mp4"], 2, "missing.mp4: No such file or directory"),
         ([__file__], 1, f"{__file__}: not a video or an image"),
-        (["rtsp://admin:hunter2@127.0.0.1:1/"], 1, "rtsp://127.0.0.1:1: Connection refused"),
+        pytest.param([f"rtsp://admin:hunter2@{REFUSING}/"], 1, f"rtsp://{REFUSING}: Connection refused", id="refused"),
         (["ftp://camera"], 2, "source 'ftp'://…: expected a video file, a directory, "),
         ([__file__, "--fps", "0"], 2, "fps 0.0: expected a frame rate above 0 and at most 1000"),
         ([__file__, "--promise", "99"], 2, "promise 99.0: expected a cosine above 0, at most 1"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 import pytest
-from edgecache.client.video.sampling import Sampler, Timeline, check_fps
+from edgecache.client.video.sampling import LiveSampler, Sampler, Timeline, check_fps
 from edgecache.protocol.errors import InvalidValue
 
 
@@ -47,3 +47,26 @@ def test_timeline_is_monotonic() -> None:
 def test_invalid_frame_rate_is_rejected(fps: float) -> None:
     with pytest.raises(InvalidValue, match="expected a frame rate"):
         check_fps(fps)
+
+
+def test_bursts_are_sampled_and_dated_by_timestamp() -> None:
+    sampler = LiveSampler(5, 0.1)
+    ages = [sampler.sample(number / 10, number // 20 * 2) for number in range(2000)]
+    assert [age is not None for age in ages] == [True, False] * 1000
+    assert ages[-20::2] == pytest.approx([1.8 - number / 5 for number in range(10)], abs=0.05)
+    assert 0 < sampler.hold_s < 0.2
+
+
+@pytest.mark.parametrize("speed", [0, 0.995, 1.005])
+def test_wrong_camera_clock_neither_stops_nor_backdates_frames(speed: float) -> None:
+    sampler = LiveSampler(5, 0.1)
+    ages = [age for number in range(10_000) if (age := sampler.sample(speed * number / 10, number / 10)) is not None]
+    assert len(ages) >= 2000
+    assert max(ages) < 0.01
+
+
+def test_source_that_outruns_real_time_is_not_held_back() -> None:
+    sampler = LiveSampler(5, 0.2)
+    for number in range(400):
+        sampler.sample(number / 5, number / 10)
+    assert sampler.hold_s == 0

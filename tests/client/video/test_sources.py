@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from urllib.parse import unquote, urlsplit
 
 import pytest
 from edgecache.client.images.files import Unreadable
@@ -30,7 +31,21 @@ from edgecache.protocol.errors import InvalidValue
 def test_name_contains_only_scheme_host_and_port(address: str, name: str) -> None:
     source = parse_source(address)
     assert source.name == name
-    assert source.address.partition("://")[2] == address.partition("://")[2]
+    assert unquote(source.address.partition("://")[2]) == address.partition("://")[2]
+    assert "ter2" not in repr(source)
+
+
+@pytest.mark.parametrize("password", ["Garden#7", "7#Garden", "a/b", "a?b", "p@ss", "p@ss#1", "[a] b:c", "#", "100%"])
+def test_delimiters_in_a_password_are_escaped(password: str) -> None:
+    url = urlsplit(parse_source(f"rtsp://admin:{password}@camera:554/live?a=1").address)
+    assert (unquote(url.password), url.hostname, url.port, url.path) == (password, "camera", 554, "/live")
+
+
+@pytest.mark.parametrize("rest", ["admin:123/x@camera/live", "admin:p@ss/1@camera", "a:%23@camera/?pwd=x@hunter2"])
+def test_ambiguous_url_keeps_its_standard_meaning_and_is_not_named(rest: str) -> None:
+    source = parse_source(f"http://{rest}")
+    assert (source.address, source.name) == (f"http://{rest}", "http://…")
+    assert "%2F" in source.hint
 
 
 def test_source_kind_is_detected(tmp_path: Path) -> None:
@@ -47,7 +62,16 @@ def test_source_kind_is_detected(tmp_path: Path) -> None:
 def test_invalid_source_is_rejected() -> None:
     with pytest.raises(Unreadable, match="No such file"):
         parse_source("missing.mp4")
-    for address in ("ftp://admin:hunter2@camera/", "concat://a|b", "rtsp://", "rtmp:///live", "a\0b"):
+    for address in (
+        "ftp://admin:hunter2@camera/",
+        "concat://a|b",
+        "rtsp://",
+        "rtmp:///live",
+        "a\0b",
+        "rtsp:/camera/hunter2",
+        "admin:hunter2@camera",
+        "rtsp://admin:hunter2@/live",
+    ):
         with pytest.raises(InvalidValue, match="expected a video file") as refusal:
             parse_source(address)
         assert "hunter2" not in str(refusal.value)

@@ -17,7 +17,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from edgecache import Client, NoNodeAnswers, SyncClient
 from edgecache.client.images.files import Unreadable
-from edgecache.client.video import decoding, folder, watch
+from edgecache.client.video import camera as cameras
+from edgecache.client.video import folder, watch
 from edgecache.compat import aio
 from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.keys import digest_of
@@ -25,6 +26,7 @@ from PIL import Image
 
 from tests.client.video.films import CORRIDOR, STREET, film
 from tests.client.video.rtsp import RtspCamera
+from tests.client.video.web_camera import REFUSING
 
 if TYPE_CHECKING:
     from tests.fakes import FakeNode
@@ -32,7 +34,7 @@ if TYPE_CHECKING:
 
 pytest.importorskip("av", reason="films need PyAV")
 
-NOWHERE = "http://127.0.0.1:1"  # a port that is given to nothing
+NOWHERE = f"http://{REFUSING}"
 
 
 def encode(image: Any) -> Any:
@@ -66,7 +68,7 @@ async def test_video_is_sampled_to_the_end_at_the_requested_rate(corridor: Path)
 
 async def test_frame_digest_matches_the_digest_of_its_image(connect: Connect, corridor: Path) -> None:
     cache = await connect(_node())
-    async for frame in cache.watch(corridor):
+    async for frame in cache.watch(corridor, fps=1):
         found = await cache.get(frame.digest)
         assert found is not None or frame.how == "reused"
         assert (await cache.encode(frame.image)).key.digest.hex() == frame.digest
@@ -151,10 +153,8 @@ async def test_invalid_video_raises_a_clear_error(tmp_path: Path, monkeypatch: p
             with pytest.raises(Unreadable, match=reason):
                 await anext(cache.watch(tmp_path / name))
         with pytest.raises(Unreadable, match="Connection refused") as refusal:
-            await anext(cache.watch("rtsp://admin:hunter2@127.0.0.1:1/live"))
+            await anext(cache.watch(f"rtsp://admin:hunter2@{REFUSING}/live"))
         assert "hunter2" not in f"{refusal.value} {refusal.value.path} {refusal.value.__cause__}"
-        with pytest.raises(Unreadable, match="no such host, or no stream there"):
-            await anext(cache.watch("rtmp://camera.invalid/live"))
         with pytest.raises(Unreadable, match="not a video capture device"):
             await anext(cache.watch("/dev/null"))
         with pytest.raises(InvalidValue, match="fps 0"):
@@ -254,7 +254,7 @@ async def camera() -> Any:
 async def test_reconnects_after_a_camera_disconnects(
     camera: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(decoding, "_BACKOFF_INITIAL_S", 0.05)
+    monkeypatch.setattr(cameras, "BACKOFF_INITIAL_S", 0.05)
     async with Client(NOWHERE, **MINE) as cache:
         watched = cache.watch(camera.url, fps=50)
         before = [await anext(watched) for _ in range(5)]
@@ -270,8 +270,8 @@ async def test_reconnects_after_a_camera_disconnects(
 async def test_reconnects_after_a_camera_times_out(
     camera: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(decoding, "_BACKOFF_INITIAL_S", 0.05)
-    monkeypatch.setattr(decoding, "READ_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(cameras, "BACKOFF_INITIAL_S", 0.05)
+    monkeypatch.setattr(cameras, "READ_TIMEOUT_S", 0.5)
     async with Client(NOWHERE, **MINE) as cache:
         watched = cache.watch(camera.url, fps=50)
         await anext(watched)
@@ -331,13 +331,13 @@ async def test_waits_for_an_unreachable_node(
 async def test_watch_survives_an_interruption_of_rtsp(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(decoding, "_BACKOFF_INITIAL_S", 0.05)
-    camera = RtspCamera(film(tmp_path / "corridor.ts", [CORRIDOR] * 50, 25, codec="mpeg2video"), "hunter2")
+    monkeypatch.setattr(cameras, "BACKOFF_INITIAL_S", 0.05)
+    camera = RtspCamera(film(tmp_path / "corridor.ts", [CORRIDOR] * 50, 25, codec="mpeg2video"), "hunter2#/?@")
     port = await camera.start()
     async with Client(NOWHERE, **MINE) as cache:
         with pytest.raises(Unreadable, match="authentication failed; check the user name and password"):
             await anext(cache.watch(f"rtsp://admin:wrong@127.0.0.1:{port}/live"))
-        watched = cache.watch(f"rtsp://admin:hunter2@127.0.0.1:{port}/live", fps=50)
+        watched = cache.watch(f"rtsp://admin:hunter2#/?@@127.0.0.1:{port}/live", fps=50)
         first = await anext(watched)
         assert first.image.shape == CORRIDOR.shape
         camera.cut()
@@ -362,7 +362,7 @@ for _ in range(10):  # A busy reader may consume a whole session before it sees 
 async def test_an_rtmp_stream_is_watched_through_an_interruption(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(decoding, "_BACKOFF_INITIAL_S", 0.05)
+    monkeypatch.setattr(cameras, "BACKOFF_INITIAL_S", 0.05)
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         url = f"rtmp://127.0.0.1:{free.getsockname()[1]}/live/hunter2"

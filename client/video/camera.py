@@ -1,0 +1,135 @@
+"""Reads a URL or capture device, reconnecting whenever its video stops."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from ..images.files import Unreadable
+from .containers import NOT_A_VIDEO, describe_error, has_timestamps, import_av, is_image_sequence, open_container
+from .sampling import LiveSampler
+from .sources import SourceKind, VideoSource
+from .track import VideoTrack
+
+if TYPE_CHECKING:
+    from .raw_frames import RawFrame
+    from .threaded_iterator import ThreadedIterator
+
+# A camera that delivers no intact frame for this long is considered disconnected.
+READ_TIMEOUT_S = 10.0
+# HLS segments are often 10 s long, and a connection's first key frame can take as long to arrive.
+_LONG_TIMEOUT_FACTOR = 3
+BACKOFF_INITIAL_S, BACKOFF_MAX_S = 1.0, 30.0
+_ENDED = "the stream ended"
+
+_log = logging.getLogger(__name__)
+
+
+class Camera:
+    """A live stream, a snapshot URL or a video file on a web server. Only the response reveals which."""
+
+    def __init__(self, source: VideoSource, fps: float, reader: ThreadedIterator[RawFrame]) -> None:
+        self._av = import_av()
+        self._source, self._fps, self._reader = source, fps, reader
+        self._has_started = False
+        self._is_hls = ".m3u8" in source.address
+        self._scans_for_jpegs = False
+        # These describe the current connection.
+        self._demuxer = ""
+        self._is_images = False
+        self._decoded = 0
+        self._last_frame_at = 0.0
+
+    def read(self) -> Iterator[RawFrame]:
+        """Yield sampled frames. After the first one, a live source is reconnected indefinitely with backoff.
+
+        Raises `Unreadable` if there is no first frame, or if a video file breaks off.
+        """
+        backoff_s, outage = BACKOFF_INITIAL_S, ""
+        while not self._reader.is_closed:
+            reason, connected_at = _ENDED, time.monotonic()
+            try:
+                for frame in self._read_connection():
+                    if outage:
+                        _log.warning("%s: receiving frames again", self._source.name)
+                    backoff_s, outage, self._has_started = BACKOFF_INITIAL_S, "", True
+                    yield frame
+            except self._av.FFmpegError as error:
+                reason = describe_error(error, self._source, has_started=self._has_started)
+            except Unreadable as error:
+                reason = error.detail
+            if self._is_images and self._decoded == 1 and self._demuxer != "mpjpeg":  # A snapshot URL.
+                self._reader.wait(connected_at + 1 / self._fps - time.monotonic())
+                continue
+            if self._may_be_malformed_mjpeg(reason):
+                self._scans_for_jpegs = True
+                continue
+            # Each protocol reports a timeout differently, so go by the elapsed time.
+            if time.monotonic() - self._last_frame_at >= 0.9 * self._timeout_s and not (
+                reason == _ENDED and not self._reader.latest_only
+            ):
+                reason = f"no frame received for {self._timeout_s:g} s"
+            if not (self._has_started and self._reader.latest_only):
+                self._raise_unless_complete(reason)
+                return
+            if reason != outage:
+                _log.warning("%s: %s; trying again", self._source.name, outage := reason)
+            self._scans_for_jpegs &= self._decoded > 0  # A camera that is starting may serve a web page for a while.
+            self._reader.wait(backoff_s)
+            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
+
+    @property
+    def _timeout_s(self) -> float:
+        return READ_TIMEOUT_S * (_LONG_TIMEOUT_FACTOR if self._is_hls else 1)
+
+    def _may_be_malformed_mjpeg(self, reason: str) -> bool:
+        """Return whether the last failure could be due to wrong multipart boundaries, headers or lengths."""
+        if self._source.kind is not SourceKind.WEB or self._scans_for_jpegs:
+            return False
+        if reason == NOT_A_VIDEO:
+            return self._is_images or not self._demuxer
+        return reason == _ENDED and self._is_images and self._decoded <= 1
+
+    def _raise_unless_complete(self, reason: str) -> None:
+        """Raise `Unreadable` unless the source was a video file that has been read to its end."""
+        if reason != _ENDED:
+            raise Unreadable(self._source.name, reason + self._source.hint)
+        if not self._has_started:
+            raise Unreadable(self._source.name, NOT_A_VIDEO if self._scans_for_jpegs else "contains no frames")
+
+    def _read_connection(self) -> Iterator[RawFrame]:
+        """Connect once and yield sampled frames until the stream ends or stalls."""
+        self._demuxer, self._is_images, self._decoded, self._last_frame_at = "", False, 0, time.monotonic()
+        with open_container(self._source, self._timeout_s, scan_for_jpegs=self._scans_for_jpegs) as container:
+            self._demuxer, self._is_images = container.format.name, is_image_sequence(container)
+            self._is_hls = self._demuxer == "hls"
+            track = VideoTrack(container, self._source.name, self._fps)
+            if self._source.kind is not SourceKind.WEB or self._is_images or container.duration is None:
+                self._reader.latest_only = True
+                yield from self._read_live(container, track)
+            elif not self._has_started:  # A live playlist that has been finalized must not be replayed.
+                for frame in track.read_to_end():
+                    yield frame
+                    self._last_frame_at = time.monotonic()
+
+    def _read_live(self, container: Any, track: VideoTrack) -> Iterator[RawFrame]:
+        """Yield sampled frames with their Unix times."""
+        sampler, is_timed = LiveSampler(self._fps, track.frame_s), has_timestamps(container)
+        limit_s, self._last_frame_at = self._timeout_s, time.monotonic()
+        # Demultiplex every stream: audio packets restart PyAV's own timeout, which would hide a video stall.
+        for packet in container.demux():
+            if packet.stream is track.stream:
+                for position_s, frame in track.decode(packet):
+                    self._decoded += 1
+                    age_s = sampler.sample(position_s if is_timed else None, time.monotonic())
+                    if age_s is not None:
+                        self._reader.hold_s = sampler.hold_s
+                        sampled = track.wrap(frame, time.time() - age_s)
+                        sampled.captured_at = sampled.time
+                        yield sampled
+                    self._last_frame_at = time.monotonic()
+                limit_s = self._timeout_s if self._decoded else READ_TIMEOUT_S * _LONG_TIMEOUT_FACTOR
+            if self._reader.is_closed or time.monotonic() - self._last_frame_at > limit_s:
+                return
