@@ -7,8 +7,8 @@ import functools
 import io
 import os
 import sys
-from collections.abc import Iterable, Iterator
-from typing import Any, NoReturn
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, NoReturn
 
 USAGE_ERROR = 2
 
@@ -20,8 +20,10 @@ class OneLineParser(argparse.ArgumentParser):
     the last value wins, so a script's defaults can be overridden by appending an option.
     """
 
-    def __init__(self, *, given: dict[str, object] | None = None, **kwargs: Any) -> None:
-        super().__init__(**kwargs)
+    def __init__(self, *, given: dict[str, object] | None = None, examples: Sequence[str] = (), **kwargs: Any) -> None:
+        super().__init__(**{"formatter_class": _HelpFormatter, **kwargs})
+        self.examples = examples
+        self.never_abbreviations: Sequence[str] = ()
         # Shared with subparsers, because an option may appear both before and after the subcommand.
         self.given = {} if given is None else given
         for action in (None, "store"):
@@ -37,13 +39,34 @@ class OneLineParser(argparse.ArgumentParser):
         args = sys.argv[1:] if args is None else args
         if self._subparsers is not None and args[:1] in (["help"], ["version"]):
             args = [*args[1:], f"--{args[0]}"]
-        return super().parse_known_args(args, namespace)
+        namespace, unknown = super().parse_known_args(args, namespace)
+        if unknown:  # Reported here, so that the hint comes from the options of this subcommand.
+            option = next((word.partition("=")[0] for word in unknown if word.startswith("-")), "")
+            self.error(f"unrecognized arguments: {' '.join(unknown)}{self._suggest_option(option)}")
+        return namespace, unknown
+
+    def _suggest_option(self, option: str) -> str:
+        if option in _iter_options(self):
+            return "" if option in self._option_string_actions else f"; put {option} after the command"
+        if not option.isprintable() or option in self.never_abbreviations:
+            return ""
+        return suggest_closest(option, self._option_string_actions)
+
+    def _get_option_tuples(self, option_string: str) -> Any:
+        """Return the options that `option_string` may abbreviate."""
+        is_excluded = option_string.partition("=")[0] in self.never_abbreviations
+        return [] if is_excluded else super()._get_option_tuples(option_string)
+
+    def format_help(self) -> str:
+        """Return the help, followed by the examples. They are not wrapped, so that they can be copied."""
+        examples = "".join(f"  {example}\n" for example in self.examples)
+        return super().format_help() + (f"\nExamples:\n{examples}" if examples else "")
 
     def add_subparsers(self, **kwargs: Any) -> Any:
         """Add subcommands and a top-level `--version`. After a subcommand, `--version` may refer to an encoder."""
         self.add_version()
         factory: Any = functools.partial(type(self), given=self.given)
-        return super().add_subparsers(parser_class=factory, **kwargs)
+        return super().add_subparsers(parser_class=factory, **{"title": "commands", **kwargs})
 
     def add_version(self) -> None:
         """Add a `--version` option that prints the package version and exits."""
@@ -61,12 +84,19 @@ class OneLineParser(argparse.ArgumentParser):
         if message.endswith("required: COMMAND"):
             self.print_help(sys.stderr)
             self.exit(USAGE_ERROR)
-        if message.startswith("unrecognized arguments: "):
-            words = (word.partition("=")[0] for word in message.split(" ") if word.startswith("-"))
-            unknown = next(words, "")
-            message += suggest_closest(unknown, _iter_options(self)) if unknown.isprintable() else ""
         sanitized = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in message)
         self.exit(USAGE_ERROR, f"{self.prog}: {sanitized} (see {self.prog} --help)\n")
+
+
+if TYPE_CHECKING:
+    Commands = argparse._SubParsersAction[OneLineParser]
+
+
+def add_command(commands: Commands, name: str, summary: str, *examples: str) -> OneLineParser:
+    """Add a subcommand. Each of the `examples` holds the arguments that follow its name."""
+    command = commands.add_parser(name, help=summary, description=f"{summary[0].upper()}{summary[1:]}.")
+    command.examples = [f"{command.prog} {arguments}".rstrip() for arguments in examples]
+    return command
 
 
 def suggest_closest(word: object, choices: Iterable[str]) -> str:
@@ -74,7 +104,8 @@ def suggest_closest(word: object, choices: Iterable[str]) -> str:
     import difflib  # Deferred because only error messages need it.
 
     # Compare without the dashes, which would make --port look like --convert.
-    by_name, word = {choice.lstrip("-"): choice for choice in choices}, str(word).lower().lstrip("-")
+    by_name = {choice.lstrip("-"): choice for choice in choices if choice != word}
+    word = str(word).lower().lstrip("-")
     matches = [name for name in by_name if word and name.startswith(word)]
     matches = matches or difflib.get_close_matches(word, by_name, n=1)
     return f"; did you mean {by_name[matches[0]]}?" if matches else ""
@@ -87,6 +118,14 @@ def _iter_options(parser: argparse.ArgumentParser) -> Iterator[str]:
         if isinstance(action, argparse._SubParsersAction):
             for command in action.choices.values():
                 yield from _iter_options(command)
+
+
+class _HelpFormatter(argparse.HelpFormatter):
+    """Wraps each paragraph separately and leaves those with indented lines as they are."""
+
+    def _fill_text(self, text: str, width: int, indent: str) -> str:
+        fill = super()._fill_text
+        return "\n\n".join(part if "\n  " in part else fill(part, width, indent) for part in text.split("\n\n"))
 
 
 class _StoreAction(argparse.Action):

@@ -7,10 +7,9 @@ import logging
 import sys
 import time
 
-# Node names and peer messages may contain line breaks, escape sequences and bidirectional marks.
-_UNPRINTABLE = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160))}
-for _codes in (range(0x200B, 0x2010), range(0x2028, 0x202F), range(0x2066, 0x206A)):
-    _UNPRINTABLE |= {code: f"\\u{code:04x}" for code in _codes}
+from .escaping import escape_controls
+
+escape_unprintable = escape_controls
 
 REFUSALS_PERIOD_S = 60.0
 REFUSALS_MAX = 10  # Per period, so that a network scan cannot flood the log.
@@ -46,11 +45,6 @@ class _JsonFormatter(logging.Formatter):
         if record.exc_info:
             event["traceback"] = self.formatException(record.exc_info)
         return json.dumps(event)
-
-
-def escape_unprintable(text: str) -> str:
-    """Replace control characters and invisible formatting characters with backslash escapes."""
-    return text.translate(_UNPRINTABLE)
 
 
 def create_formatter(log_format: str) -> logging.Formatter:

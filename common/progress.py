@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from ..compat import Self
+from .escaping import escape_controls
 
 _COUNT_FORMAT = "{l_bar}{bar}| {n:,}/{total:,} [{remaining} left, {rate_fmt}{postfix}]"
 _FRACTION_FORMAT = "{l_bar}{bar}| [{remaining} left{postfix}]"
@@ -38,7 +39,7 @@ class ProgressBar:
         leave: bool = False,
         log_interval_s: float | None = None,
     ) -> None:
-        self._label = label
+        self._label = label = escape_controls(label)
         self._total = total
         self._style = {"unit": f" {unit}", "bar_format": _COUNT_FORMAT if unit else _FRACTION_FORMAT}
         if not total:
@@ -57,7 +58,7 @@ class ProgressBar:
 
     def update(self, done: float = 0, status: str = "") -> None:
         """Set the work completed so far and the status text. The bar is redrawn at most ten times a second."""
-        done = min(done, self._total or 0)
+        done, status = min(done, self._total or 0), escape_controls(status)
         if self._bar is not None:
             set_status = self._bar.set_postfix_str if self._total else self._bar.set_description_str
             set_status(status, refresh=False)

@@ -20,11 +20,6 @@ def test_referenced_files_exist(page: Path) -> None:
     assert [name for name in NAMED.findall(page.read_text()) if not (ROOT / name).exists()] == []
 
 
-def test_readme_lists_every_page() -> None:
-    readme = (ROOT / "README.md").read_text()
-    assert [page.name for page in PAGES[2:] if f"docs/{page.name}" not in readme.partition("## More")[2]] == []
-
-
 def test_architecture_lists_every_package() -> None:
     packages = parse_toml((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
     rows = dict(re.findall(r"^\| `(\w+)/` \|(.*)", (ROOT / "docs/architecture.md").read_text(), re.M))

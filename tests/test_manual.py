@@ -8,7 +8,8 @@ import re
 from pathlib import Path
 
 import edgecache
-from edgecache.client.cli import main as cli
+from edgecache.client.cli import parser as cli
+from edgecache.common.command_line import OneLineParser
 from edgecache.encoder.workbench import cli as workbench
 from edgecache.node import config
 from edgecache.node.http.openapi import document
@@ -69,7 +70,8 @@ def test_node_settings_are_documented() -> None:
 
 def test_client_settings_are_documented() -> None:
     rows = _rows(settings.PAGE.read_text().partition(settings.END)[2])
-    flags = {name for action in cli._build_common_options()._actions for name in action.option_strings}
+    cli.add_common_options(common := OneLineParser(add_help=False))
+    flags = {name for action in common._actions for name in action.option_strings}
     variables = set(re.findall(r"\bEDGECACHE_\w+", inspect.getsource(cli)))
     arguments = {
         name for made in (edgecache.Client, edgecache.SyncClient) for name in inspect.signature(made).parameters
@@ -86,7 +88,7 @@ def test_example_config_file_loads(tmp_path: Path) -> None:
 def test_every_command_is_documented() -> None:
     text = (DOCS / "command-line.md").read_text().partition("exit status")[0]
     told = [re.match(r"[a-z-]+( [a-z][a-z-]*)*", name)[0] for name in _rows(text) if name.startswith("edgecache")]
-    parsers = (config.build_parser(), cli._build_parser(), workbench._build_parser(), simulations._build_parser())
+    parsers = (config.build_parser(), cli.build_parser(), workbench.build_parser(), simulations._build_parser())
     assert sorted(told) == sorted(name for parser in parsers for name in _commands(parser))
 
 

@@ -10,7 +10,6 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
-from ...common.logs import escape_unprintable
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import DIGEST_EXPECTED, parse_digest
 from ...protocol.names import EXPECTED, is_name
@@ -71,7 +70,7 @@ async def has(cache: Client, arguments: argparse.Namespace) -> int:
         nonlocal missing
         missing += location is None
         if location is not None:
-            where = escape_unprintable(f"{location.source} of {location.node} by {location.encoder}")
+            where = f"{location.source} of {location.node} by {location.encoder}"
             reporter.add_success({"asked": name, "found": True, **asdict(location)}, f"{name}  yes  {where}")
         elif targets[name]:
             reporter.add_success({"asked": name, "found": False}, f"{name}  no")

@@ -5,11 +5,15 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
+import sys
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING
 
+from ...common.escaping import echo
 from ...protocol.errors import InvalidValue
 from ...protocol.http import BODY_BYTES_MAX
 from ...protocol.keys import digest_of, format_digest, parse_digest
@@ -78,13 +82,18 @@ async def _encode_all(cache: Client, arguments: argparse.Namespace, files: Direc
         return image, result, (time.perf_counter() - started) * 1000
 
     paths: list[str] = arguments.images
-    reporter = Reporter(as_json=arguments.json)
+    has_directory = any(map(os.path.isdir, paths))
+    is_brief = has_directory and files is None and sys.stdout.isatty() and not arguments.verbose
+    reporter = Reporter(as_json=arguments.json, is_brief=is_brief)
+    sources: Counter[str] = Counter()
+    started = time.perf_counter()
     count_task = asyncio.ensure_future(_count_images(paths, reporter))
     with reporter:
         try:
             async with aclosing(map_concurrently(encode_one, find_images(paths))) as outcomes:
                 async for image, result, ms in outcomes:
-                    _report_result(reporter, image, result, ms, files)
+                    if source := _report_result(reporter, image, result, ms, files):
+                        sources[source] += 1
         except asyncio.CancelledError:  # Ctrl-C
             reporter.finish()
             return fail(INTERRUPTED, f"interrupted: {reporter.summarize('image')}")
@@ -94,9 +103,18 @@ async def _encode_all(cache: Client, arguments: argparse.Namespace, files: Direc
         if not reporter.done and not reporter.failed:
             return fail(NOT_FOUND, f"{', '.join(paths[:3])}{', …' if len(paths) > 3 else ''}: no images found")
         if not reporter.failed:
+            if has_directory and not arguments.json:
+                echo(_summarize(sources, time.perf_counter() - started), file=sys.stderr)
             return SUCCESS
         status = USAGE_ERROR if are_all_missing(paths) else NOT_FOUND
         return fail(status, reporter.summarize("image")) if reporter.done + reporter.failed > 1 else status
+
+
+def _summarize(sources: Counter[str], elapsed_s: float) -> str:
+    """Return a line such as `300 images in 41.2 s: 280 encoded, 20 already cached`."""
+    total, encoded = sources.total(), sources["encoder"]
+    noun = "image" if total == 1 else "images"
+    return f"{total:,} {noun} in {elapsed_s:.1f} s: {encoded:,} encoded, {total - encoded:,} already cached"
 
 
 @contextmanager
@@ -136,8 +154,11 @@ def _report_result(
     result: Features | Unreadable | Refused,
     ms: float,
     files: DirectoryWriter | FileWriter | None,
-) -> None:
-    """Report the result for `image` and write its features to `files`. Errors that affect every image are raised."""
+) -> str | None:
+    """Report the result for `image` and write its features to `files`. Return their source, or None on failure.
+
+    Errors that affect every image are raised.
+    """
     if isinstance(result, Refused) and result.status in _FATAL_STATUSES:
         raise result
     try:
@@ -156,6 +177,8 @@ def _report_result(
         status = error.status if isinstance(error, Refused) else None
         fields = {"image": image, "found": False, "status": status, "detail": error.detail}
         reporter.add_failure(fields, image, str(error), deduplicate=status is not None and status >= 500)
+        return None
+    return str(result.source)
 
 
 async def _count_images(paths: Iterable[str], reporter: Reporter) -> None:

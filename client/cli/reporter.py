@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from ...common.escaping import echo, escape_controls
 from ...common.progress import ProgressBar
 from .formatting import fail
 
@@ -29,15 +30,17 @@ class Reporter:
 
     Use it as a context manager. The JSON list is printed on exit, even after an exception. With `defer_output`, all
     output waits until then and is discarded after an exception. On a terminal, a progress bar stays below the output.
+    With `is_brief`, successes only advance the bar.
     """
 
-    def __init__(self, *, as_json: bool, defer_output: bool = False) -> None:
+    def __init__(self, *, as_json: bool, defer_output: bool = False, is_brief: bool = False) -> None:
         self.done = 0
         self.failed = 0
         self.is_terminal = sys.stderr.isatty()
         """Whether a progress bar would be visible."""
         self._progress = ProgressBar(quiet=True)
         self._as_json = as_json
+        self._prints_lines = not as_json and not is_brief
         self._defer_output = defer_output
         self._spool = tempfile.SpooledTemporaryFile(_SPOOL_BYTES, "w+", encoding="utf-8")  # noqa: SIM115
         self._error_counts: Counter[str] = Counter()
@@ -66,9 +69,9 @@ class Reporter:
         self._append_json(fields)
         self.done += 1
         self._update_progress()
-        if not self._as_json and line is not None:
+        if self._prints_lines and line is not None:
             with self._progress.suspend():
-                print(line, file=self._spool if self._defer_output else sys.stdout, flush=True)
+                echo(escape_controls(line), file=self._spool if self._defer_output else sys.stdout, flush=True)
 
     def add_failure(self, fields: Mapping[str, Any], name: str, reason: str, *, deduplicate: bool = False) -> None:
         """Report that `name` failed. With `deduplicate`, the same reason is printed at most `_REPEATS_MAX` times."""

@@ -19,10 +19,10 @@ from edgecache.node import config as node
 from edgecache.simulations import cli as simulations
 
 COMMANDS = {
-    "edgecache": client._build_parser,
+    "edgecache": client.build_parser,
     "edgecache-node": node.build_parser,
     "edgecache-sim": simulations._build_parser,
-    "edgecache-encoder": encoder._build_parser,
+    "edgecache-encoder": encoder.build_parser,
 }
 
 
@@ -67,13 +67,13 @@ def test_every_command_prints_the_same_version(command: str, capsys: pytest.Capt
 def test_help_and_version_are_commands_too(asked: list[str], usage: str, capsys: pytest.CaptureFixture[str]) -> None:
     for words, printed in ((asked, usage), (["version"], "edgecache ")):
         with pytest.raises(SystemExit) as ended:
-            client._build_parser().parse_args(words)
+            client.build_parser().parse_args(words)
         assert ended.value.code == 0
         assert capsys.readouterr().out.startswith(printed)
 
 
 def test_version_after_a_subcommand_refers_to_the_encoder() -> None:
-    assert client._build_parser().parse_args(["get", "--version", "2", "ab"]).version == "2"
+    assert client.build_parser().parse_args(["get", "--version", "2", "ab"]).version == "2"
 
 
 @pytest.mark.parametrize("parser", EVERY_PARSER, ids=lambda parser: parser.prog.replace(" ", "-"))
@@ -94,7 +94,7 @@ def test_last_value_of_a_single_option_wins() -> None:
     parser = node.build_parser()
     for _ in range(2):  # a node reads its flags again on SIGHUP
         assert parser.parse_args(["--memory", "1GiB", "--name", "a", "--memory", "2GiB"]).memory == "2GiB"
-    parsed = client._build_parser().parse_args(["--url", "http://127.0.0.1:1", "status", "--url", "http://127.0.0.1:2"])
+    parsed = client.build_parser().parse_args(["--url", "http://127.0.0.1:1", "status", "--url", "http://127.0.0.1:2"])
     assert parsed.url == "http://127.0.0.1:2"
 
 
@@ -155,7 +155,24 @@ def test_missing_package_error_gives_the_install_command(
         raise ModuleNotFoundError("No module named 'torch'", name="torch")
 
     monkeypatch.chdir(tmp_path)
-    for run in ("_run_bench", "_run_tune", "_run_export", "_run_library_build"):
-        monkeypatch.setattr(encoder, run, lacking)
+    for run in encoder._COMMANDS:
+        monkeypatch.setitem(encoder._COMMANDS, run, lacking)
     assert encoder.main(command.split()) == 1
     assert capsys.readouterr().err == f"edgecache-encoder: torch is not installed: {install_command(extra)}\n"
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        (
+            "put a.jpg --names photos",
+            "edgecache put: unrecognized arguments: --names photos (see edgecache put --help)",
+        ),
+        ("status --exact", "edgecache status: unrecognized arguments: --exact (see edgecache status --help)"),
+        ("--exact put a.jpg", "put --exact after the command"),
+    ],
+)
+def test_option_of_another_command_is_rejected_and_not_suggested(command, message, capsys):
+    with pytest.raises(SystemExit):
+        client.build_parser().parse_args(command.split())
+    assert message in capsys.readouterr().err

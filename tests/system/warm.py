@@ -90,7 +90,7 @@ def _run(name: str, *words: str) -> int | None:
     elif name == "edgecache-sim":
         simulations._build_parser().parse_args(words)
     elif name == "edgecache-encoder":
-        workbench._build_parser().parse_args(words)
+        workbench.build_parser().parse_args(words)
     elif name == "run-blocks":
         return _run_blocks(json.loads(Path(words[0]).read_text()))
     elif words[0] == "-m":

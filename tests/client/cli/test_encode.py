@@ -115,7 +115,7 @@ async def test_images_with_the_same_name_get_separate_files(run: Run, folder: Pa
     (folder / "photos" / "deep" / "1.png").write_bytes(photo("another"))
     status, output, errors = await run("encode", "photos/1.jpg", "photos/deep", "-o", "made")
     other = f"made/1-{digest_of(photo('another')).hex()[:16]}.npy"
-    assert (status, errors) == (0, "")
+    assert (status, errors.partition(" in ")[0]) == (0, "3 images")
     assert [line.endswith(f" ms, in {other}") for line in output.splitlines()] == [False, True, False]
     assert np.allclose(np.load(other), features_of(photo("another")), atol=0.05)
     assert np.allclose(np.load("made/1.npy"), features_of(photo("1.jpg")), atol=0.05)
@@ -126,12 +126,24 @@ async def test_file_names_are_escaped(run: Run, folder: Path) -> None:
     for name in (b"two words.jpg", b"two\nlines.jpg", b"caf\xe9.jpg", b"\x1b[31m.jpg"):
         (folder / "photos" / "deep" / os.fsdecode(name)).write_bytes(b"\xff\xd8\xff\0" + name)
     status, output, errors = await run("encode", "photos/deep", "-o", "made")
-    assert (status, errors) == (0, "")
+    assert (status, errors.partition(" in ")[0]) == (0, "5 images")
     assert [line.split("  ")[1] for line in output.splitlines()] == [
         f"photos/deep/{name}"
         for name in ("\\x1b[31m.jpg", "3.jpg", "caf\\xe9.jpg", "two\\x0alines.jpg", "two words.jpg")
     ]
     assert b"caf\xe9.npy" in os.listdir(b"made")
+    for command in ("has", "rm", "has"):
+        _, output, _ = await run(command, "photos/deep")
+        assert [line.isprintable() for line in output.splitlines()] == [True] * 5
+
+
+async def test_put_of_a_directory_prints_only_a_summary_on_a_terminal(run, folder, monkeypatch):
+    assert len((await run("put", "photos/deep"))[1].splitlines()) == 1
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    status, output, errors = await run("put", "photos/deep", "photos/1.jpg", "photos/2.jpg")
+    assert (status, output) == (0, "")
+    assert re.fullmatch(r"3 images in [\d.]+ s: 2 encoded, 1 already cached\n", errors)
+    assert len((await run("put", "-v", "photos/deep"))[1].splitlines()) == 1
 
 
 @pytest.mark.parametrize(

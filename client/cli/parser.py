@@ -1,0 +1,221 @@
+"""The arguments and help text of the `edgecache` command.
+
+Each subcommand sets `run` to the name of its function, as MODULE.FUNCTION, so that parsing imports none of them.
+"""
+
+from __future__ import annotations
+
+import argparse
+from typing import TYPE_CHECKING
+
+from ...common.command_line import OneLineParser, add_command
+from ...common.escaping import echo
+from .. import environment
+from ..defaults import DEFAULT_TIMEOUT_S, DEFAULT_URL, PROMISE
+from ..video.sampling import FPS
+from .completion import generate_script
+from .formatting import SUCCESS
+
+if TYPE_CHECKING:
+    from ...common.command_line import Commands
+
+_IMAGE_HELP = "an image file, a directory of images, or - for standard input"
+_DIGEST_HELP = "a SHA-256 digest, a file, a directory, name:NAME, or - to read a list from standard input"
+_NEW_HELP = "accept an unknown encoder name that resembles a known one"
+
+
+def build_parser() -> OneLineParser:
+    """Return the argument parser for `edgecache` and all its subcommands."""
+    parser = OneLineParser(
+        prog="edgecache",
+        description="Cache, look up and search image features, and manage a cluster. Start edgecache-node first.",
+        examples=["edgecache put photos/", "edgecache similar photo.jpg", "edgecache status"],
+    )
+    commands = parser.add_subparsers(required=True, metavar="COMMAND")
+    add_common_options(parser)
+    parser.set_defaults(
+        url=environment.get_variable(environment.URL) or DEFAULT_URL,
+        cluster_key=environment.get_variable(environment.CLUSTER_KEY),
+        namespace=environment.get_variable(environment.NAMESPACE),
+        json=False,
+        timeout=DEFAULT_TIMEOUT_S,
+        is_local=False,
+    )
+    for add in (_add_encoding, _add_lookups, _add_similar, _add_deletion, _add_watch, _add_monitoring, _add_keys):
+        add(commands)
+    for command in commands.choices.values():
+        add_common_options(command)
+
+    def print_completion(arguments: argparse.Namespace) -> int:
+        echo(generate_script(parser), end="")
+        return SUCCESS
+
+    summary = "print a completion script for bash and zsh"
+    completion = _add_command(commands, "completion", "", summary, "> edgecache.bash")
+    completion.set_defaults(run=print_completion, is_local=True)
+    return parser
+
+
+def add_common_options(parser: OneLineParser) -> None:
+    """Add the options that all subcommands accept.
+
+    The options have no defaults here, because those would overwrite values given before the subcommand.
+    """
+    parser.add_argument("--json", action="store_true", default=argparse.SUPPRESS, help="print JSON")
+    add = parser.add_argument_group("connection", argument_default=argparse.SUPPRESS).add_argument
+    add("--url", help=f"URL of the node (default: EDGECACHE_URL or {DEFAULT_URL})")
+    add("--cluster-key", metavar="FILE", help="key file for a remote node (default: EDGECACHE_CLUSTER_KEY)")
+    add(
+        "--namespace",
+        metavar="FILE",
+        help="file with a secret; only clients with the same secret find the features (default: EDGECACHE_NAMESPACE)",
+    )
+    add("--timeout", type=float, metavar="SECONDS", help=f"timeout per request (default: {DEFAULT_TIMEOUT_S:g})")
+    parser.never_abbreviations = ("--name", "--names")  # Options of other subcommands, not short for --namespace.
+
+
+def _add_command(commands: Commands, name: str, run: str, summary: str, *examples: str) -> OneLineParser:
+    command = add_command(commands, name, summary, *examples)
+    command.set_defaults(run=run)
+    return command
+
+
+def _add_encoder_options(command: OneLineParser, *, exact: bool = False, default: str = "the node's encoder") -> None:
+    add = command.add_argument_group("encoder").add_argument
+    add("--encoder", metavar="NAME", help=f"encoder name (default: {default})")
+    add("--version", metavar="V", help="encoder version (default: the current version)")
+    if exact:
+        add("--exact", action="store_true", help="use lossless features instead of 8-bit quantization")
+
+
+def _add_encoding(commands: Commands) -> None:
+    summary = "encode images and cache their features"
+    precomputed = "--features photo.npy --encoder my-model --version 1 photo.jpg"
+    put = _add_command(commands, "put", "encode.put", summary, "photos/", precomputed)
+    put.add_argument("images", nargs="+", metavar="IMAGE", help=_IMAGE_HELP)
+    put.add_argument(
+        "-v", dest="verbose", action="store_true", help="print a line for each image of a directory, even on a terminal"
+    )
+    add = put.add_argument_group("for a single image").add_argument
+    add("--features", metavar="FILE", help="store this npy or safetensors file as the features of a file or digest")
+    add("--name", metavar="NAME", help="also store the features under name:NAME")
+    _add_encoder_options(put, exact=True)
+
+    summary = "write the features of images to files, encoding them on a cache miss"
+    encode = _add_command(commands, "encode", "encode.encode", summary, "photos/ -o features/")
+    encode.add_argument("images", nargs="+", metavar="IMAGE", help=_IMAGE_HELP)
+    encode.add_argument(
+        "-o",
+        dest="output",
+        default=".",
+        metavar="DIR|FILE",
+        help="directory for NAME.npy (default: .); for one image also FILE.npy, FILE.safetensors, or - to print npy",
+    )
+    _add_encoder_options(encode, exact=True)
+
+
+def _add_lookups(commands: Commands) -> None:
+    get = _add_command(commands, "get", "digests.get", "look up features by digest", "photo.jpg -o photo.npy")
+    get.add_argument(
+        "-o",
+        dest="output",
+        metavar="FILE",
+        help="output file, or - for standard output: npy for one DIGEST, safetensors for several or for *.safetensors",
+    )
+    has = _add_command(commands, "has", "digests.has", "check whether features are cached", "photos/")
+    for command in (get, has):
+        command.add_argument("digests", nargs="+", metavar="DIGEST", help=_DIGEST_HELP)
+        _add_encoder_options(command)
+
+
+def _add_similar(commands: Commands) -> None:
+    summary = "find the cached images most similar to an image or text"
+    by_text = '--text "a cat" --camera door --since 1h'
+    similar = _add_command(commands, "similar", "similar.similar", summary, "photo.jpg -k 5", by_text)
+    add = similar.add_argument_group("query").add_argument
+    add("image", nargs="?", metavar="IMAGE", help="a file, a DIGEST or name:NAME, or - for standard input")
+    add("--text", nargs="+", metavar="TEXT", help="search by description instead of by IMAGE")
+    add(
+        "--pooling",
+        choices=("mean", "model"),
+        help="compare mean tokens or the model's pooled output (default: model for presets, otherwise mean)",
+    )
+    add = similar.add_argument_group("results").add_argument
+    add("-k", dest="count", type=int, default=10, metavar="N", help="number of results (default: 10)")
+    add("--names", action="append", default=[], metavar="DIR", help="print the names of matching files in DIR")
+    add("--camera", metavar="NAME", help="only frames from this camera")
+    add("--since", metavar="TIME", help="only frames seen since TIME: an age such as 1h, or an ISO 8601 time")
+    add("--until", metavar="TIME", help="only frames seen until TIME")
+    _add_encoder_options(similar)
+
+
+def _add_deletion(commands: Commands) -> None:
+    rm = _add_command(commands, "rm", "digests.rm", "delete features from every node", "photo.jpg")
+    rm.add_argument("digests", nargs="+", metavar="DIGEST", help=_DIGEST_HELP)
+    _add_encoder_options(rm, default="all encoders")
+
+    summary = "make an encoder version current and delete older features"
+    invalidate = _add_command(commands, "invalidate", "commands.invalidate", summary, "--encoder my-model --version 2")
+    add = invalidate.add_argument_group("encoder").add_argument
+    add("--encoder", required=True, metavar="NAME", help="encoder name")
+    add("--version", metavar="V", help="version to make current (default: the current version)")
+    add("--now", action="store_true", help="delete older features even if no node runs the new version yet")
+    add("--new", action="store_true", help=_NEW_HELP)
+
+    summary = "delete all features of an encoder from every device and the cloud"
+    clear = _add_command(commands, "clear", "commands.clear", summary, "--encoder my-model")
+    clear.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
+    add = clear.add_argument_group("encoder").add_argument
+    add("--encoder", required=True, metavar="NAME", help="encoder name; all versions are cleared")
+    add("--new", action="store_true", help=_NEW_HELP)
+
+
+def _add_watch(commands: Commands) -> None:
+    summary = "get features for the frames of a video, camera or directory"
+    watch = _add_command(commands, "watch", "watch.watch", summary, "/dev/video0 --name door")
+    add = watch.add_argument_group("stream").add_argument
+    add("source", metavar="SOURCE", help="a file, a directory, /dev/video0, rtsp://, rtmp://, http(s)://")
+    add("--fps", type=float, default=FPS, metavar="N", help=f"frames to sample per second (default: {FPS:g})")
+    add(
+        "--promise",
+        type=float,
+        default=PROMISE,
+        metavar="C",
+        help=f"target cosine similarity of reused features to a frame's own; 1 disables reuse (default: {PROMISE:g})",
+    )
+    add("--name", metavar="NAME", help="share key frames with devices that use the same stream name")
+    add("--out", metavar="FILE", help="append one JSON line per frame to FILE, or - for standard output")
+    add("--links", action="store_true", help="let clients that pass reuse= look up a reused frame by its own digest")
+    add("--plot", metavar="FILE.png", help="plot the reused, encoded and fetched frames on exit")
+    _add_encoder_options(watch)
+
+
+def _add_monitoring(commands: Commands) -> None:
+    remote = "--url camera-2.local --cluster-key cluster.key"
+    _add_command(commands, "status", "commands.status", "show the node's health and counters", "", remote)
+    _add_command(commands, "peers", "commands.peers", "list the cluster members", "--json")
+    summary = "show each member's activity, live on a terminal and otherwise once"
+    top = _add_command(commands, "top", "commands.top", summary, "--interval 5")
+    top.add_argument("--interval", type=float, default=1.0, metavar="SECONDS", help="refresh interval (default: 1)")
+    summary = "measure the latency of encoding, memory hits and peer hits"
+    bench = _add_command(commands, "bench", "commands.bench", summary, "--count 20")
+    bench.add_argument("--count", type=int, default=50, metavar="N", help="images to encode per tier (default: 50)")
+    _add_command(commands, "doctor", "commands.doctor", "diagnose node, discovery and connection problems", "", remote)
+
+
+def _add_keys(commands: Commands) -> None:
+    parent = _add_command(commands, "key", "", "create or rotate a cluster key, or print a token", "new cluster.key")
+    keys = parent.add_subparsers(required=True, metavar="COMMAND")
+    for name, summary in (
+        ("new", "write a new key to FILE, to be copied to every device in the cluster"),
+        ("rotate", "add a new key to FILE, keeping the previous key valid"),
+        ("retire", "remove the previous key from FILE once every device has the new one"),
+        ("token", "print the bearer token for HTTP requests from other machines"),
+    ):
+        key = _add_command(keys, name, f"commands.key_{name}", summary, "cluster.key")
+        key.add_argument("file", metavar="FILE", help="the cluster key file")
+        key.set_defaults(is_local=True)
+        add_common_options(key)
+    keys.choices["token"].add_argument(
+        "--read-only", action="store_true", help="allow reading features and metrics, but no encode, write or delete"
+    )
