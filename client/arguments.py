@@ -8,11 +8,11 @@ from operator import index
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, TypeVar
 
 from ..protocol.errors import InvalidValue
-from ..protocol.keys import DIGEST_BYTES, FINGERPRINT_DIGITS_MIN, UNNAMED, is_digest, parse_digest
+from ..protocol.keys import DIGEST_BYTES, FINGERPRINT_DIGITS_MIN, UNNAMED, EncoderIdentity, is_digest, parse_digest
 from ..protocol.names import is_name
 
 if TYPE_CHECKING:
-    from ..protocol.features import Features
+    pass
 
 BATCH_DIGESTS_MAX = 256
 
@@ -100,9 +100,8 @@ def batches(digests: list[bytes], size: int = BATCH_DIGESTS_MAX) -> list[list[by
     return [digests[start : start + size] for start in range(0, len(digests), size)]
 
 
-def get_encoder_arguments(features: Features) -> tuple[str | None, str | None]:
-    """Return the `encoder` and `version` arguments that select the encoder of `features`, or Nones if it is unnamed."""
-    encoder = features.key.encoder
+def get_encoder_arguments(encoder: EncoderIdentity) -> tuple[str | None, str | None]:
+    """Return the `encoder` and `version` arguments that select `encoder`, or Nones if it is unnamed."""
     if encoder.name == UNNAMED:
         return None, None
     return encoder.name, encoder.version if encoder.is_declared else encoder.version_with(FINGERPRINT_DIGITS_MIN)

@@ -12,14 +12,17 @@ import os
 from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from pathlib import Path
+from time import time as unix_time
 from typing import TYPE_CHECKING, Any
 
 from ..common.network.cluster_key import read_keys
 from ..protocol.errors import InvalidValue
 from ..protocol.features import Features, to_input_tensor
 from ..protocol.keys import (
+    FeatureKey,
     check_names,
 )
+from ..protocol.labels import ImageLabel, Time, create_label, parse_label_query
 from ..protocol.namespaces import Namespace
 from ..protocol.pooling import Pooling
 from ..protocol.texts import wrap_text
@@ -40,6 +43,7 @@ from .bulk import Progress
 from .defaults import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
 from .errors import Refused
 from .execution import ON_LOOP, Executor
+from .frame_labels import FrameLabeler
 from .images.snapshot import ImageLike, take_snapshot
 from .models import BatchResult, FeatureLocation, RequestOptions
 from .options import OptionResolver, WarningLog
@@ -47,7 +51,7 @@ from .pipeline import RequestPipeline
 from .puts import FILL_HEADERS, PutBatch, PutRequest
 from .read_through import ReadThroughEncoder
 from .requests import JSON_HEADERS, GetManyRequest, GetRequest, LocateRequest, features_path
-from .similarity import Similar, rank_candidates, warn_if_partial
+from .similarity import Similar, build_query, rank_candidates, warn_if_partial
 from .transports.http import HttpTransport
 from .transports.urls import list_members
 from .video.key_frames import KeyFrameStore
@@ -355,7 +359,7 @@ class Client:
         """Validate the arguments of `put` and return its request. Only a blocking call may skip the `copy`."""
         fidelity = 1.0
         if isinstance(array, Features):
-            encoder, version = get_encoder_arguments(array) if encoder is None else (encoder, version)
+            encoder, version = get_encoder_arguments(array.key.encoder) if encoder is None else (encoder, version)
             fidelity, note, array = array.fidelity, array.entries if note is None else note, to_input_tensor(array)
         tensor, entries, options = (
             tensors.convert_features(array, copy=copy),
@@ -410,6 +414,9 @@ class Client:
         k: int = 10,
         *,
         text: str | None = None,
+        camera: str | None = None,
+        since: Time | None = None,
+        until: Time | None = None,
         among: Iterable[DigestT] | None = None,
         pooling: Pooling | None = None,
         encoder: str | None = None,
@@ -419,6 +426,9 @@ class Client:
 
         `image` is a digest, a name, or anything that `encode` accepts, which is encoded first on a miss. Pass `text`
         instead to search by description, if the node's encoder embeds text (`?output=projected`).
+
+        `camera`, `since` and `until` select images by their labels. A time is an age (`"1h"` or a `timedelta`), an
+        ISO 8601 string, a `datetime` or Unix seconds.
 
         `among` restricts the search to those digests or names, which this process then compares itself. It is required
         in a namespace, because nodes cannot list a namespace's contents.
@@ -433,13 +443,16 @@ class Client:
         subject = image if text is None else wrap_text(text)
         if subject is None or (image is not None and text is not None):
             raise InvalidValue("similar: pass either an image or text=, but not both")
+        where = parse_label_query(camera, since, until, unix_time())
         if among is not None:
+            if where is not None:
+                raise InvalidValue("similar: camera, since and until are not available with among= or in a namespace")
             return await self._similar_among(subject, among, k, pooling, encoder, version)
         if not is_digest_or_name(subject):
             subject = (await self.encode(subject, encoder=encoder, version=version)).key.digest
         options = self._options.for_read(encoder, version)
         path = f"{features_path(digest_bytes(subject))}/similar"
-        query = options.query() | {"k": str(k)} | ({} if pooling is None else {"pooling": str(pooling)})
+        query = options.query() | build_query(k, pooling, where)
         matches = await self._http.request("GET", path, responses.parse_similar, query=query, headers=options.headers())
         return warn_if_partial(matches)
 
@@ -461,9 +474,50 @@ class Client:
             query = await self.encode(image, encoder=encoder, version=version)
         elif (query := await self.get(image, encoder=encoder, version=version)) is None:
             raise Refused(404, f"no node holds features for {image if isinstance(image, str) else image.hex()}")
-        encoder, version = get_encoder_arguments(query)
+        encoder, version = get_encoder_arguments(query.key.encoder)
         fetch = partial(self.get_many, encoder=encoder, version=version, copy=False)
         return await rank_candidates(query, dict(zip(digests, spellings, strict=True)), k, fetch, pooling)
+
+    async def label(
+        self,
+        image: Features | Digest,
+        *,
+        name: str = "",
+        camera: str = "",
+        time: Time | None = None,
+        encoder: str | None = None,
+        version: str | int | None = None,
+    ) -> None:
+        """Record a cached image's file `name`, or the `camera` that showed it at `time` (by default, now).
+
+        `similar` returns these labels. Named streams add them automatically.
+
+        Raises:
+            InvalidValue: If there is neither a name nor a camera, or a value is out of range.
+            Refused: If no node holds the features, or they are not searchable.
+        """
+        label = create_label(name, camera, time, unix_time())
+        await self._send_label(image.key if isinstance(image, Features) else image, label, encoder, version)
+
+    async def _send_label(
+        self,
+        image: FeatureKey | Digest,
+        label: ImageLabel,
+        encoder: str | None = None,
+        version: str | int | None = None,
+    ) -> None:
+        if isinstance(image, FeatureKey):
+            encoder, version = get_encoder_arguments(image.encoder) if encoder is None else (encoder, version)
+            image = image.digest
+        options = self._options.for_read(encoder, version)
+        await self._http.request(
+            "POST",
+            f"{features_path(digest_bytes(image))}/labels",
+            responses.parse_labeled,
+            query=options.query(),
+            headers=JSON_HEADERS | options.headers(),
+            body=json.dumps({"name": label.name, "camera": label.camera, "time": label.time}).encode(),
+        )
 
     async def forget(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:
         """Delete an image's features from every node, and return whether any node had them.
@@ -500,8 +554,13 @@ class Client:
         """Return the cached stream for `name` and `promise`, creating it and evicting the least recently used if
         needed.
         """
+        is_labeled = shared is not None and self._options.namespace is None
         stream = self._streams.pop((name, promise), None) or Stream(
-            self.encode, promise, probe_crop=self._encode is None, shared=shared
+            self.encode,
+            promise,
+            probe_crop=self._encode is None,
+            shared=shared,
+            labeler=FrameLabeler(name, self._send_label) if is_labeled else None,
         )
         self._streams[name, promise] = stream
         if len(self._streams) > STREAMS_MAX:

@@ -104,11 +104,23 @@ def parse_similar(response: HttpResponse) -> Similar:
     # Older releases treat "/similar" as part of the digest.
     if response.status == 400 and "/similar" in (error := response.to_error()).detail:
         raise Refused(400, "the node runs an older release without similarity search; upgrade it") from error
+    if response.status == 400 and "query 'since'" in (error := response.to_error()).detail:
+        raise Refused(400, "the node runs an older release that cannot filter by camera or time; upgrade it") from error
     body: api.Similar = _parse_json(response, partial(msgspec.convert, type=api.Similar))[1]
-    matches = Similar(SimilarMatch(match.digest.removeprefix("sha256:"), match.cosine) for match in body.similar)
+    matches = Similar(
+        SimilarMatch(match.digest.removeprefix("sha256:"), match.cosine, match.labels) for match in body.similar
+    )
     matches.compared, matches.unread = body.compared, body.unread
     matches.asked, matches.answered = body.asked, body.answered
     return matches
+
+
+def parse_labeled(response: HttpResponse) -> None:
+    """Raise unless the node stored a label."""
+    if response.status == 405:
+        raise Refused(405, "the node runs an older release without labels; upgrade it")
+    if response.status != 204:
+        raise response.to_error()
 
 
 def parse_stored(response: HttpResponse) -> api.Stored:

@@ -11,15 +11,16 @@ import numpy as np
 
 from ..protocol.coverage import describe_gaps
 from ..protocol.names import is_name
-from ..protocol.pooling import Pooling, pool_array, resolve_pooling
+from ..protocol.pooling import Pooling, normalize, pool_array, resolve_pooling
 from .arguments import batches
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Awaitable, Callable, Iterable, Mapping
 
     from numpy.typing import NDArray
 
     from ..protocol.features import Features
+    from ..protocol.labels import ImageLabel, LabelQuery
     from .arguments import Digest
     from .models import BatchResult
 
@@ -29,11 +30,24 @@ RANKING_BATCH_SIZE = 32
 log = logging.getLogger(__name__)
 
 
-class SimilarMatch(NamedTuple):
-    """A match: the image's SHA-256 in hexadecimal, and its cosine similarity to the query (1 if identical)."""
-
+class _Match(NamedTuple):
     digest: str
     cosine: float
+
+
+class SimilarMatch(_Match):
+    """A pair of the image's SHA-256 in hexadecimal and its cosine similarity to the query (1 if identical)."""
+
+    labels: tuple[ImageLabel, ...] = ()
+    """Where the image came from: its file names, and then its cameras with the latest time first."""
+
+    def __new__(cls, digest: str, cosine: float, labels: Iterable[ImageLabel] = ()) -> SimilarMatch:
+        match = super().__new__(cls, digest, cosine)
+        match.labels = tuple(labels)
+        return match
+
+    def __repr__(self) -> str:
+        return f"{super().__repr__()[:-1]}, labels={self.labels})" if self.labels else super().__repr__()
 
 
 class Similar(list[SimilarMatch]):
@@ -52,6 +66,15 @@ class Similar(list[SimilarMatch]):
     def warning(self) -> str:
         """Why the matches may be incomplete, or an empty string if every image was searched."""
         return describe_gaps(self.compared, self.unread, self.asked, self.answered)
+
+
+def build_query(k: int, pooling: Pooling | None, where: LabelQuery | None) -> dict[str, str]:
+    """Return the HTTP parameters of a search. Unused ones are omitted, because older nodes reject them."""
+    query = {"k": str(k)} | ({} if pooling is None else {"pooling": str(pooling)})
+    if where is not None:
+        query |= {"since": f"{where.since:.3f}", "until": f"{where.until:.3f}"}
+        query |= {"camera": where.camera} if where.camera else {}
+    return query
 
 
 def warn_if_partial(matches: Similar) -> Similar:
@@ -96,7 +119,5 @@ def compute_cosines(query: Features, others: Mapping[bytes, Features], pooling: 
     return {digest: float(np.clip(embedding @ _embed(other, pooling), -1, 1)) for digest, other in comparable.items()}
 
 
-def _embed(features: Features, pooling: Pooling) -> NDArray[np.float64]:
-    """Return the L2-normalized embedding, with shape (dim,)."""
-    pooled = pool_array(features.array, pooling).astype(np.float64)
-    return pooled / (np.linalg.norm(pooled) or 1.0)
+def _embed(features: Features, pooling: Pooling) -> NDArray[np.float32]:
+    return normalize(pool_array(features.array, pooling))

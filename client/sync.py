@@ -18,6 +18,7 @@ from concurrent.futures import CancelledError
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ..protocol.labels import Time
 from ..protocol.pooling import Pooling
 from .arguments import Digest, DigestT, Encode
 from .bulk import Progress
@@ -290,6 +291,9 @@ class SyncClient:
         k: int = 10,
         *,
         text: str | None = None,
+        camera: str | None = None,
+        since: Time | None = None,
+        until: Time | None = None,
         among: Iterable[DigestT] | None = None,
         pooling: Pooling | None = None,
         encoder: str | None = None,
@@ -298,8 +302,32 @@ class SyncClient:
         """Return the `k` cached images most similar to `image` or `text`. See `Client.similar`."""
         return self._run_on_loop(
             self._get_client().similar(
-                image, k, text=text, among=among, pooling=pooling, encoder=encoder, version=version
+                image,
+                k,
+                text=text,
+                camera=camera,
+                since=since,
+                until=until,
+                among=among,
+                pooling=pooling,
+                encoder=encoder,
+                version=version,
             )
+        )
+
+    def label(
+        self,
+        image: Features | Digest,
+        *,
+        name: str = "",
+        camera: str = "",
+        time: Time | None = None,
+        encoder: str | None = None,
+        version: str | int | None = None,
+    ) -> None:
+        """Record a cached image's file name, or its camera and time. See `Client.label`."""
+        self._run_on_loop(
+            self._get_client().label(image, name=name, camera=camera, time=time, encoder=encoder, version=version)
         )
 
     def forget(self, digest: Digest, *, encoder: str | None = None, version: str | int | None = None) -> bool:

@@ -89,6 +89,7 @@ class Settings:
         | messages.ACTIVITY
         | messages.SIMILARITY
         | messages.POOLING
+        | messages.LABELS
         | messages.ORDERED
     )
     """The capability flags that this node announces in its Hello."""

@@ -2,7 +2,6 @@
 
    It uses only the stable ABI, so one build serves every Python from 3.11 on. */
 
-#define Py_LIMITED_API 0x030b0000
 #include <Python.h>
 
 #include "_kernels.h"
@@ -262,6 +261,7 @@ static PyObject *pack_bmp(PyObject *self, PyObject *const *args, Py_ssize_t coun
 }
 
 #include "_received.h"
+#include "_search.h"
 #include "_shared.h"
 
 /* -- The module ------------------------------------------------------------------------------------------------------ */
@@ -277,6 +277,7 @@ static PyMethodDef functions[] = {
              "Decode the features of `keys` from shared memory and return the number of hits."),
     FUNCTION(read_payloads, "(payloads, digests, like, min_fidelity, out, /)",
              "Validate and decode payloads until one fails, and return the number decoded."),
+    FUNCTION(scan_codes, "(codes, tables, totals, /)", "Score one bit plane of the similarity index."),
     FUNCTION(decode, "(buffer, at, codec, tokens, dim, out, first=0, step=1, /)", "Decode a payload body into `out`."),
     FUNCTION(measure, "(values, type, tokens, dim, together, centre, deviation, weights, lengths, /)",
              "Compute channel statistics and return whether float32 was precise enough."),
@@ -293,5 +294,6 @@ static struct PyModuleDef module = {
 
 PyMODINIT_FUNC PyInit__native(void) {
     choose_fastest();
+    choose_fastest_scan();
     return PyModuleDef_Init(&module);
 }

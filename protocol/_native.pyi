@@ -77,6 +77,13 @@ def encode(
     For CHANNELS, `body` must already contain the centers and deviations.
     """
 
+def scan_codes(codes: Buffer, tables: Buffer, totals: Buffer, /) -> None:
+    """Double the float32 `totals` (groups, 32), and add the `tables` entries that each row's code selects.
+
+    `codes` is uint8 (groups, 96, 32). `tables` is uint8 (96, 2, 16), for the low and high half of each byte, with
+    entries below 128.
+    """
+
 def convert(values: Buffer, type: int, out: Buffer, out_type: int, /) -> None:
     """Convert `values` from one `FloatType` to another, rounding to nearest, and write the result to `out`."""
 

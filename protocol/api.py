@@ -20,6 +20,7 @@ from .keys import (
     FINGERPRINT_DIGITS_MIN,
     VERSION_TEXT_CHARS_MAX,
 )
+from .labels import TEXT_CHARS_MAX, ImageLabel
 from .names import NAME_CHARS_MAX, PREFIX
 
 DIGESTS_MAX = 1024
@@ -234,6 +235,17 @@ class SimilarImage(Struct):
 
     digest: Digest
     cosine: Annotated[float, documented(minimum=-1, maximum=1)]
+    labels: list[ImageLabel] = []
+
+
+class NewLabel(Struct, forbid_unknown_fields=True):
+    """The request body of POST /v1/features/DIGEST/labels, which needs a name or a camera."""
+
+    name: Annotated[str, documented(maxLength=TEXT_CHARS_MAX)] = ""
+    camera: Annotated[str, documented(maxLength=TEXT_CHARS_MAX)] = ""
+    time: Annotated[float | str | None, Meta(description="Unix seconds or ISO 8601; now by default for a camera")] = (
+        None
+    )
 
 
 class Similar(Struct, kw_only=True):

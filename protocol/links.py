@@ -6,6 +6,7 @@ delete it like any other entry, and only requests that ask for links ever see on
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -31,13 +32,21 @@ def thumbnail_identity(encoder: EncoderIdentity) -> EncoderIdentity:
     return EncoderIdentity.declared(f"{_PSEUDO_ENCODER_PREFIX}thumbnails/{encoder.digest.hex()}", "1")
 
 
+@lru_cache(256)
+def label_encoder(encoder_digest: bytes) -> EncoderIdentity:
+    """Return the pseudo-encoder under which the labels of an encoder's images are stored."""
+    return EncoderIdentity.declared(f"{_PSEUDO_ENCODER_PREFIX}labels/{encoder_digest.hex()}", "1")
+
+
 def with_derived(encoder: EncoderIdentity) -> tuple[EncoderIdentity, ...]:
     """Return `encoder` and the pseudo-encoders whose entries are deleted along with its features."""
-    return (encoder,) if is_pseudo_encoder(encoder) else (encoder, link_encoder(encoder), thumbnail_identity(encoder))
+    if is_pseudo_encoder(encoder):
+        return (encoder,)
+    return encoder, link_encoder(encoder), thumbnail_identity(encoder), label_encoder(encoder.digest)
 
 
 def is_pseudo_encoder(encoder: EncoderIdentity) -> bool:
-    """Return whether `encoder` is a pseudo-encoder for links or thumbnails."""
+    """Return whether `encoder` is a pseudo-encoder for links, thumbnails or labels."""
     return encoder.is_declared and encoder.name.startswith(_PSEUDO_ENCODER_PREFIX)
 
 

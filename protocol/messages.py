@@ -13,6 +13,7 @@ from msgspec import Meta
 
 from .compression import BANDWIDTH_MAX
 from .errors import RemoteProtocolError
+from .labels import LabelQuery
 
 PROTOCOL_VERSION: Final = 1
 
@@ -34,6 +35,7 @@ ORDERED: Final = 256  # Orders puts as well as deletes (Apply, GetTombstones, Pu
 CLIENT_CALLS: Final = 512  # Serves clients from all tiers and accepts their puts (ClientLookup, ClientPut).
 POOLING: Final = 4096  # Honors FindSimilar.pooling.
 DEFERRED_FILLS: Final = 8192  # Honors ClientPut.deferred.
+LABELS: Final = 65536  # Honors FindSimilar.where.
 
 # Names and addresses of nodes end up in tables, logs and calls to connect, so they are checked when they arrive.
 Id = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[!-~]*\Z")]
@@ -715,6 +717,7 @@ class FindSimilar(Message, frozen=True, array_like=True):
     count: Annotated[int, Meta(ge=1, le=SIMILAR_RESULTS_MAX)]
     left_ms: DurationMs
     pooling: Literal["mean", "model"] = "mean"
+    where: LabelQuery | None = None
 
 
 class SimilarResult(Message, frozen=True, array_like=True):

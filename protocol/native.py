@@ -18,6 +18,7 @@ __all__ = [
     "pack_bmp",
     "read_payloads",
     "read_shared",
+    "scan_codes",
     "store_release",
 ]
 
@@ -34,6 +35,7 @@ if os.environ.get("EDGECACHE_NATIVE") != "0":
             pack_bmp,
             read_payloads,
             read_shared,
+            scan_codes,
             store_release,
         )
 

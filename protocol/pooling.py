@@ -59,3 +59,11 @@ def pool_payload(payload: Payload, pooling: Pooling) -> NDArray[np.float32]:
 def pool_array(features: NDArray[np.floating], pooling: Pooling) -> NDArray[np.float32]:
     """Return the unnormalized embedding (dim,) of `features` (tokens, dim)."""
     return np.array(features.mean(axis=0, dtype=np.float64) if pooling == "mean" else features[0], np.float32)
+
+
+def normalize(vectors: NDArray[np.float32]) -> NDArray[np.float32]:
+    """Scale `vectors` (..., dim) to unit length. A zero vector stays zero, so its similarity to everything is 0."""
+    energies = np.einsum("...i,...i->...", vectors, vectors)
+    if not ((energies > 1e-30) & (energies < 1e30)).all():  # The squares may have left the range of float32.
+        energies = np.einsum("...i,...i->...", vectors, vectors, dtype=np.float64)
+    return np.asarray(vectors / np.sqrt(np.where(energies > 0, energies, 1))[..., None], np.float32)

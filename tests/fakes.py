@@ -99,7 +99,14 @@ class FakePeers:
         return messages.Applied(1, 0 if previous is None else payload.stamp)
 
     async def find_similar(
-        self, node: str, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float, pooling: str
+        self,
+        node: str,
+        key: bytes,
+        mean: NDArray[np.float32],
+        count: int,
+        timeout_s: float,
+        pooling: str,
+        where: object,
     ) -> messages.SimilarResult | None:
         return None
 
@@ -288,6 +295,9 @@ class FakeTier:
 
     def scan(self, encoders=None, select=None):
         yield list(self.entries)
+
+    async def read_many(self, keys):
+        return [None] * len(keys)
 
     def get_nowait(self, key):
         return None

@@ -9,18 +9,23 @@ import os
 import sys
 import time
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING
 
+import msgspec
+
+from ...common.escaping import echo, escape_controls
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import is_digest
+from ...protocol.labels import ImageLabel, parse_label_query
 from ...protocol.names import is_name
 from .. import similarity
 from ..arguments import digest_bytes
 from ..images.files import Unreadable, are_all_missing, find_images, is_file
 from .concurrency import RetryPolicy
 from .encode import attribute_errors_to
-from .formatting import NOT_FOUND, SUCCESS, fail, sanitize
+from .formatting import NOT_FOUND, SUCCESS, fail
 from .inputs import OversizedFile, hash_file, read_file
 
 if TYPE_CHECKING:
@@ -39,6 +44,8 @@ async def similar(cache: Client, arguments: argparse.Namespace) -> int:
     text = None if arguments.text is None else " ".join(arguments.text)  # Quotes are optional.
     if (image is None) == (text is None):
         raise InvalidValue("similar: pass exactly one of IMAGE and --text")
+    filters = {"camera": arguments.camera, "since": arguments.since, "until": arguments.until}
+    is_filtered = parse_label_query(**filters, now_s=time.time()) is not None
     for folder in arguments.names:
         if are_all_missing([folder]):
             raise Unreadable(folder, "No such file or directory")
@@ -46,43 +53,62 @@ async def similar(cache: Client, arguments: argparse.Namespace) -> int:
     folders = arguments.names
     # Nodes cannot list a namespace, so the client supplies the candidates.
     among = await _find_paths(folders) if folders and arguments.namespace is not None else None
-    search = partial(cache.similar, query, arguments.count, text=text, among=among, pooling=arguments.pooling)
+    search = partial(
+        cache.similar, query, arguments.count, text=text, among=among, pooling=arguments.pooling, **filters
+    )
     similarity.log.disabled = True  # The warning is printed below the results instead.
     try:
         results = await RetryPolicy(cache).run(search)
     finally:
         similarity.log.disabled = False
     own_digest = "" if query is None else digest_bytes(query).hex()
-    if not folders and image is not None and is_file(image) and sys.stdout.isatty():
+    is_labeled = all(result.labels for result in results)
+    if not folders and not is_labeled and image is not None and is_file(image) and sys.stdout.isatty():
         folders = [os.path.dirname(image) or "."]  # The results are probably in the same directory.
     if (names := among) is None:
         digests = {result.digest for result in results} | {own_digest}
         names = await _find_paths(folders, digests, math.inf if arguments.names else NAME_SEARCH_TIMEOUT_S)
     # Byte-identical files share the query's digest, which a node never returns.
-    if copies := _exclude_file(names.get(own_digest, []), image or ""):
+    if not is_filtered and (copies := _exclude_file(names.get(own_digest, []), image or "")):
         names[own_digest] = copies
         results[:] = [similarity.SimilarMatch(own_digest, 1.0), *results][: arguments.count]
-    if arguments.json:
-        rows = [
-            {"digest": f"sha256:{result.digest}", "cosine": result.cosine, "names": names.get(result.digest, [])}
-            for result in results
-        ]
-        counts = {name: getattr(results, name) for name in ("compared", "unread", "asked", "answered", "warning")}
-        print(json.dumps({"similar": rows, **counts}))
-    else:
-        for result in results:
-            print(
-                "  ".join(
-                    [f"{result.cosine:.2f}", f"sha256:{result.digest}", *map(sanitize, names.get(result.digest, []))]
-                )
-            )
-        if not arguments.names and sys.stdout.isatty() and any(result.digest not in names for result in results):
-            fail(SUCCESS, "nodes do not store file names; pass --names DIR to find these images in a directory")
+    (_print_json if arguments.json else _print_lines)(results, names)
+    has_unknown = any(not result.labels and result.digest not in names for result in results)
+    if has_unknown and not arguments.json and not arguments.names and sys.stdout.isatty():
+        fail(SUCCESS, "to see file names, store images with put --label, or pass --names DIR")
     if results.warning:
         fail(SUCCESS, results.warning)
     if not results:
-        return fail(NOT_FOUND, "found no other images for this encoder")
+        given = "".join(f" --{flag} {value}" for flag, value in filters.items() if value is not None)
+        return fail(NOT_FOUND, "found no other images for this encoder" + (given and f" with{given}"))
     return SUCCESS
+
+
+def _print_json(results: similarity.Similar, names: dict[str, list[str]]) -> None:
+    rows = [
+        {
+            "digest": f"sha256:{result.digest}",
+            "cosine": result.cosine,
+            "names": names.get(result.digest, []),
+            "labels": msgspec.to_builtins(result.labels),
+        }
+        for result in results
+    ]
+    counts = {name: getattr(results, name) for name in ("compared", "unread", "asked", "answered", "warning")}
+    echo(json.dumps({"similar": rows, **counts}))
+
+
+def _print_lines(results: similarity.Similar, names: dict[str, list[str]]) -> None:
+    for result in results:
+        origins = dict.fromkeys([*names.get(result.digest, []), *map(_format_label, result.labels)])
+        echo("  ".join([f"{result.cosine:.2f}", f"sha256:{result.digest}", *map(escape_controls, origins)]))
+
+
+def _format_label(label: ImageLabel) -> str:
+    """Return a label's text, with local times in a form that `--since` accepts."""
+    span = () if label.time is None else label.span
+    times = dict.fromkeys(datetime.fromtimestamp(time_s).astimezone().isoformat(timespec="seconds") for time_s in span)
+    return " ".join(filter(None, [label.name, label.camera, " to ".join(times)]))
 
 
 def _exclude_file(paths: Sequence[str], file: str) -> list[str]:

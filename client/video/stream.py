@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
+    from ..frame_labels import FrameLabeler
     from ..images.snapshot import ImageLike
     from .shared_key_frames import SharedKeyFrames
 
@@ -39,14 +40,16 @@ class Stream:
         *,
         probe_crop: bool = False,
         shared: SharedKeyFrames | None = None,
+        labeler: FrameLabeler | None = None,
     ) -> None:
         """Create a stream that calls `encode` for each frame that cannot reuse earlier features.
 
         With `probe_crop`, `encode` also receives a few test images to detect the encoder's center crop. `shared`
-        provides the key frames of other devices.
+        provides the key frames of other devices, and `labeler` records when each key frame was seen.
         """
         self._encode = encode
         self._shared = shared
+        self._labeler = labeler
         self._probe_crop = probe_crop
         self._policy: ReusePolicy[Features] = ReusePolicy(promise)
         self._regions: dict[str, Region] = {}
@@ -76,7 +79,7 @@ class Stream:
         A region is a separate stream for a moving part of the frame, such as a person tracked by a detector.
         """
         if (region := self._regions.pop(name, None)) is None:
-            stream = Stream(self._encode, self._policy.promise, probe_crop=self._probe_crop)
+            stream = Stream(self._encode, self._policy.promise, probe_crop=self._probe_crop, labeler=self._labeler)
             stream._crops = self._crops
             region = Region(stream)
         self._regions[name] = region
@@ -97,12 +100,25 @@ class Stream:
         thumbnail: Callable[[CenterCrop], Awaitable[Thumbnail | None]],
         image: Callable[[], ImageLike],
         is_unchanged: Callable[[], bool] = lambda: True,
+        *,
+        time: float | None = None,
     ) -> Features:
         """Return a frame's features like `encode`, but call `image` only if the frame must be encoded.
 
         `thumbnail` returns the frame's thumbnail for a given crop. The frame becomes a key frame only if `is_unchanged`
-        still returns True after encoding.
+        still returns True after encoding. `time` is the Unix time for the frame's label, by default now.
         """
+        features = await self._encode_or_reuse(thumbnail, image, is_unchanged)
+        if self._labeler is not None:
+            self._labeler.record(features, time)
+        return features
+
+    async def _encode_or_reuse(
+        self,
+        thumbnail: Callable[[CenterCrop], Awaitable[Thumbnail | None]],
+        image: Callable[[], ImageLike],
+        is_unchanged: Callable[[], bool],
+    ) -> Features:
         # The crop is unknown until the first frame is encoded, and the caller may overwrite the image by then, so make
         # a thumbnail for every possible crop now.
         crops = CROPS if self._encoder_key is None else (self._crop,)
@@ -120,7 +136,9 @@ class Stream:
         return features
 
     async def close(self) -> None:
-        """Publish the latest key frames for other devices."""
+        """Publish the latest key frames and their labels."""
+        if self._labeler is not None:
+            await self._labeler.close()
         if self._shared is not None:
             await self._shared.close()
 

@@ -73,6 +73,14 @@ def document() -> _Json:
                     (404, 409, 504),
                 ),
             },
+            "/v1/features/{digest}/labels": {
+                "parameters": [{"$ref": "#/components/parameters/digest"}],
+                "post": _operation(
+                    "addLabel", "Record an image's file name, or its camera and time, for similarity search",
+                    {"204": {"description": "Stored"}}, (404, 409, 413, 415, 429, 504, 507),
+                    body={"application/json": {"schema": _ref(api.NewLabel)}},
+                ),
+            },
             "/v1/features": {
                 "post": _operation(
                     "encodeImage", "Get an image's features, encoding it on a miss", _feature_responses(),
@@ -235,6 +243,14 @@ _PARAMETERS: _Json = {
         "description": "Compare mean tokens, or the model's pooled output (default: model for presets, otherwise mean)",
         "schema": {"type": "string", "enum": ["mean", "model"]},
     },
+    **{
+        name: {"name": name, "in": "query", "description": description, "schema": {"type": "string", "minLength": 1}}
+        for name, description in {
+            "camera": "Search only the frames of this camera",
+            "since": "Search only frames seen since this time: an age such as 1h, ISO 8601 or Unix seconds",
+            "until": "Search only frames seen until this time, written like since",
+        }.items()
+    },
     "k": {
         "name": "k",
         "in": "query",
@@ -252,7 +268,7 @@ _PARAMETERS: _Json = {
 _REF_TEMPLATE = "#/components/schemas/{name}"
 _BODIES = (
     api.ClusterInfo, api.Digests, api.Embeddings, api.Inputs, api.Invalidation, api.InvalidationResult,
-    api.OpenAiError, api.Problem, api.Readiness, api.Similar, api.Stats, api.Stored,
+    api.NewLabel, api.OpenAiError, api.Problem, api.Readiness, api.Similar, api.Stats, api.Stored,
 )  # fmt: skip
 
 _WRITES = ("putFeatures", "encodeImage", "deleteFeatures")
@@ -288,7 +304,7 @@ def _operation(
         "parameters": [
             {"$ref": f"#/components/parameters/{parameter}"}
             for parameter in (
-                *(("namespace",) if name != "findSimilar" else ()),
+                *(("namespace",) if name not in ("findSimilar", "addLabel") else ()),
                 *(("prefer",) if name in _READS else ()),
                 *(("fill",) if name == "putFeatures" else ()),
                 *_QUERIES.get(name, WRITE_PARAMETERS if name in _WRITES else PARAMETERS),

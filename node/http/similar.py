@@ -1,7 +1,8 @@
-"""The similarity search endpoint."""
+"""The similarity search and label endpoints."""
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING
 
 from aiohttp import web
@@ -9,10 +10,15 @@ from aiohttp import web
 from ...protocol import api
 from ...protocol.coverage import describe_gaps
 from ...protocol.errors import InvalidValue
-from ...protocol.keys import format_digest
+from ...protocol.keys import FeatureKey, format_digest
+from ...protocol.labels import create_label, parse_label_query
+from ...protocol.links import label_encoder
 from ...protocol.pooling import resolve_pooling
 from ..lookup.similarity_index import INDEXING_WAIT_S
-from .query import PARAMETERS, FeatureQuery, deadline, parse_path_digest, parse_positive_int
+from .bodies import defer_continue
+from .encoder_selection import find_first
+from .problems import Problem
+from .query import PARAMETERS, FeatureQuery, deadline, describe_image, parse_path_digest, parse_positive_int
 from .responses import json_response
 
 if TYPE_CHECKING:
@@ -20,24 +26,29 @@ if TYPE_CHECKING:
     from .node_api import NodeApi
 
 COUNT_DEFAULT, COUNT_MAX = 10, 1000
-SIMILAR_PARAMETERS = (*PARAMETERS, "k", "pooling")
+SIMILAR_PARAMETERS = (*PARAMETERS, "k", "pooling", "camera", "since", "until")
 
 
 class SimilarApi:
-    """Handles GET /v1/features/DIGEST/similar."""
+    """Handles GET /v1/features/DIGEST/similar and POST /v1/features/DIGEST/labels."""
 
     def __init__(self, node: NodeApi, features: FeaturesApi) -> None:
         self._node = node
         self._features = features
 
     def routes(self) -> list[web.RouteDef]:
-        """Return the route. Register it before /v1/features/DIGEST, whose pattern would also match it."""
-        return [web.get("/v1/features/{digest:[^/]*}/similar", self.similar, allow_head=False)]
+        """Return the routes. Register them before /v1/features/DIGEST, whose pattern would also match."""
+        return [
+            web.get("/v1/features/{digest:[^/]*}/similar", self.similar, allow_head=False),
+            web.post("/v1/features/{digest:[^/]*}/labels", self.add_label, expect_handler=defer_continue),
+        ]
 
     async def similar(self, request: web.Request) -> web.StreamResponse:
         """Respond with the `k` images that are most similar to the one in the path."""
         digest, query = parse_path_digest(request), FeatureQuery.from_request(request, SIMILAR_PARAMETERS)
         count = parse_positive_int("k", request.query.get("k", str(COUNT_DEFAULT)), COUNT_MAX)
+        camera, since, until = map(request.query.get, ("camera", "since", "until"))
+        where = parse_label_query(camera, since, until, time.time())
         if query.namespace is not None:
             raise InvalidValue(
                 "Similarity search is not available in a namespace, because nodes cannot list its images. "
@@ -48,7 +59,7 @@ class SimilarApi:
             pooling = resolve_pooling(found.payload.key.encoder, found.payload.tokens, request.query.get("pooling"))
             wait_s = min(INDEXING_WAIT_S, query.timeout_s / 2)
             similar = await self._node.lookup.find_similar(
-                found.payload, count, scope=query.scope, wait_s=wait_s, pooling=pooling
+                found.payload, count, scope=query.scope, wait_s=wait_s, pooling=pooling, where=where
             )
         encoder = found.payload.key.encoder
         body = api.Similar(
@@ -60,7 +71,29 @@ class SimilarApi:
             unread=similar.unread,
             asked=similar.queried,
             answered=similar.responded,
-            similar=[api.SimilarImage(format_digest(other), cosine) for other, cosine in similar.found],
+            similar=[
+                api.SimilarImage(format_digest(other), cosine, similar.labels.get(other, []))
+                for other, cosine in similar.found
+            ],
             warning=describe_gaps(similar.compared, similar.unread, similar.queried, similar.responded),
         )
         return json_response(body, headers=headers)
+
+    async def add_label(self, request: web.Request) -> web.StreamResponse:
+        """Add a label to the cached features of the image in the path."""
+        digest, query, lookup = parse_path_digest(request), FeatureQuery.from_request(request), self._node.lookup
+        if query.namespace is not None:
+            raise InvalidValue("Labels are not available in a namespace, because nodes never search its images.")
+        async with deadline(query):
+            body = await self._features.bodies.read_json(request, api.NewLabel)
+            label = create_label(body.name, body.camera, body.time, time.time())
+            candidates = await self._features.selector.find_candidates(query)
+            encoder, features = await find_first(
+                candidates.encoders, lambda encoder, _: lookup.fetch(FeatureKey(digest, encoder), query.scope), None
+            )
+            if features is None:
+                raise candidates.error or Problem(404, f"no node holds features of {describe_image(request, digest)}")
+            await self._node.announce_encoder(label_encoder(encoder.digest))
+            if not await lookup.labels.add(features, label):
+                raise Problem(507, "No node has room for the label.")
+        return web.Response(status=204)

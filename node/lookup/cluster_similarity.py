@@ -4,60 +4,89 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from ...common.tasks import offload_if_large
 from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.pooling import Pooling, pool_payload
+from ...protocol.probes import PROBE_DIGESTS
+from .results import LookupScope
 from .similarity_index import SimilarityResult
+from .vectors import select_best
 
 if TYPE_CHECKING:
+    from ...protocol.labels import LabelQuery
     from ...protocol.messages import SimilarResult
     from ...protocol.payload import Payload
     from ..members.ring import NodeId
     from ..peers.peer_selector import PeerSelector
+    from .label_store import LabelStore
     from .similarity_index import SimilarityIndex
 
 # The timeout per member, which bounds the delay from a hung one. Members respond with what they have indexed by then.
 MEMBER_TIMEOUT_S = 2.0
 # Each request may need a new connection.
 FANOUT_MAX = 64
+# The winners' labels may take this share of the caller's wait.
+LABEL_WAIT_SHARE = 0.15
 
 
-async def search_cluster(
-    similarity: SimilarityIndex, selector: PeerSelector, payload: Payload, count: int, wait_s: float, pooling: Pooling
-) -> SimilarityResult:
-    """Return up to `count` images that are most similar to `payload`, from this node and up to `FANOUT_MAX` members.
+class ClusterSimilarity:
+    """Merges the best matches of this node and up to `FANOUT_MAX` members, and looks up their labels."""
 
-    `wait_s` limits the wait for local indexing and, capped at `MEMBER_TIMEOUT_S`, for each member. Members that are
-    late, unhealthy or too old are skipped, so the result is partial if its `responded` is less than `queried`. Its
-    `compared` counts an image once per node that holds it.
-    """
-    key, query = payload.key.packed, await offload_if_large(payload.nbytes, pool_payload, payload, pooling)
-    members = list(selector.peers.peer_ids())
-    nodes = [node for node in members if selector.is_available(node)][:FANOUT_MAX]
-    member_s = min(MEMBER_TIMEOUT_S, wait_s)
+    def __init__(self, index: SimilarityIndex, selector: PeerSelector, labels: LabelStore) -> None:
+        self._index = index
+        self._selector = selector
+        self._labels = labels
 
-    async def query_member(node: NodeId) -> SimilarityResult | None:
-        with suppress(TimeoutError):
-            async with aio.timeout(member_s):
-                return _parse_response(await selector.peers.find_similar(node, key, query, count, member_s, pooling))
-        return None
+    async def search(
+        self,
+        payload: Payload,
+        count: int,
+        *,
+        scope: LookupScope,
+        wait_s: float,
+        pooling: Pooling = "mean",
+        where: LabelQuery | None = None,
+    ) -> SimilarityResult:
+        """Return up to `count` images that are most similar to `payload` and have a label that matches `where`.
 
-    responses = await asyncio.gather(similarity.search(key, query, count, wait_s, pooling), *map(query_member, nodes))
-    results = [result for result in responses if result is not None]
-    found: dict[bytes, float] = {}
+        `wait_s` limits the wait for local indexing and, capped at `MEMBER_TIMEOUT_S`, for each member. Members that
+        are late, unhealthy or too old are skipped, so the result is partial if its `responded` is less than `queried`.
+        """
+        key, query = payload.key.packed, await offload_if_large(payload.nbytes, pool_payload, payload, pooling)
+        peers, member_s = self._selector.peers, min(MEMBER_TIMEOUT_S, wait_s)
+        members = [] if scope is LookupScope.LOCAL else list(peers.peer_ids())
+        nodes = [node for node in members if self._selector.is_available(node)][:FANOUT_MAX]
+
+        async def query_member(node: NodeId) -> SimilarityResult | None:
+            with suppress(TimeoutError):
+                async with aio.timeout(member_s):
+                    return _parse_response(await peers.find_similar(node, key, query, count, member_s, pooling, where))
+            return None
+
+        local = self._index.search(key, query, count, wait_s, pooling, where)
+        responses = await asyncio.gather(local, *map(query_member, nodes))
+        result = _merge([response for response in responses if response is not None], count, len(members))
+        digests, scope = [digest for digest, _ in result.found], LookupScope.CLUSTER if nodes else LookupScope.LOCAL
+        labels = await self._labels.get_many(digests, payload.key.encoder, scope, LABEL_WAIT_SHARE * wait_s)
+        if where is not None:
+            labels = {digest: list(filter(where.matches, found)) for digest, found in labels.items()}
+        unread_labels = len(digests) - len(labels) if result.responded == result.queried else 0
+        return replace(result, labels=labels, unread=result.unread + unread_labels)
+
+
+def _merge(results: list[SimilarityResult], count: int, queried: int) -> SimilarityResult:
+    """Combine the results of this node and its peers. `compared` counts an image once per node that holds it."""
+    cosines: dict[bytes, float] = {}
     for result in results:
         for digest, cosine in result.found:
-            found[digest] = max(cosine, found.get(digest, cosine))
-    return SimilarityResult(
-        sorted(found.items(), key=lambda item: (-item[1], item[0]))[:count],
-        sum(result.compared for result in results),
-        sum(result.unread for result in results),
-        len(members),
-        len(results) - 1,
-    )
+            if digest not in PROBE_DIGESTS:  # Older members return them.
+                cosines[digest] = max(cosine, cosines.get(digest, cosine))
+    compared, unread = sum(result.compared for result in results), sum(result.unread for result in results)
+    return SimilarityResult(select_best(cosines, count), compared, unread, queried, len(results) - 1)
 
 
 def _parse_response(response: SimilarResult | None) -> SimilarityResult | None:

@@ -80,7 +80,13 @@ class WriteCoordinator:
         self._writes: TaskSet[Any] = TaskSet()
 
     async def put(
-        self, payload: Payload, *, stream: str | None = None, is_fill: bool = False, is_deferred: bool = False
+        self,
+        payload: Payload,
+        *,
+        stream: str | None = None,
+        is_fill: bool = False,
+        is_deferred: bool = False,
+        created_s: int = 0,
     ) -> PutResult:
         """Store `payload` here and on its replicas, superseding all older values.
 
@@ -89,6 +95,8 @@ class WriteCoordinator:
 
         `is_deferred` marks a fill whose call has already returned, so any write to the key may be newer. The fill is
         dropped if this node knows of one. Otherwise it gets the stamp 0, which loses to every write.
+
+        `created_s` backdates an entry that must expire together with another.
         """
         if is_deferred and self._writer.label_for_fill(payload.key).stamp:
             return PutResult(0, payload)
@@ -98,19 +106,20 @@ class WriteCoordinator:
             await self._persistence.wait_until_writable()
             # On a lone node, a small put never suspends, so it cannot be canceled halfway.
             is_atomic = payload.nbytes <= INLINE_BYTES_MAX and len(self._selector.rings.ring().virtual_nodes) == 1
-            write = self._put(payload, hints)
+            write = self._put(payload, hints, created_s)
             return await (write if is_atomic and not self._selector.peers.peer_ids() else self._run_shielded(write))
         started = self._now()
-        payload = await offload_if_large(payload.nbytes, payload.with_label, self._writer.label_for_fill(payload.key))
+        stamp, now_s = self._writer.label_for_fill(payload.key)
+        payload = await offload_if_large(payload.nbytes, payload.with_label, Label(stamp, created_s or now_s))
         is_stored = self._writer.store(payload, started, is_new=True, hints=hints)
         return self._build_result(payload, is_stored, (await self._replicator.replicate(payload, started)).values())
 
-    async def _put(self, payload: Payload, hints: EvictionHints) -> PutResult:
+    async def _put(self, payload: Payload, hints: EvictionHints, created_s: int) -> PutResult:
         """Stamp and replicate a put, retrying once if a member reports a higher write stamp."""
         key = payload.key.packed
         for _ in range(ATTEMPTS):
             write = self._order.issue([key], self._retention.wall())
-            label = Label(write.stamp, self._retention.creation_time())
+            label = Label(write.stamp, created_s or self._retention.creation_time())
             payload = await offload_if_large(payload.nbytes, payload.with_label, label)
             notified: list[NodeId] = []
             early_responses = None

@@ -26,26 +26,25 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
-from ...common.tasks import offload_if_large
 from ...protocol import payload as payloads
 from ...protocol.errors import EncoderUnavailable, ImageError
 from ...protocol.features import Source
-from ...protocol.pooling import Pooling, pool_payload
 from ...protocol.texts import is_text
 from ..eviction.policy import NO_HINTS, EvictionHints
 from ..peers.stream_history import StreamHistory
 from ..peers.stream_ids import StreamIds
 from .batch import BatchLookup
 from .batch_search import BatchSearch
-from .cluster_similarity import search_cluster
+from .cluster_similarity import ClusterSimilarity
 from .conversion_fallback import ConversionFallback
 from .coordinator import Persistence, WriteCoordinator
 from .inconclusive import LISTED_NODES_MAX, RETRY_S, ConcurrentWrite, InconclusiveMiss, retry_until_deadline
+from .label_store import LabelStore
 from .memory_reader import MemoryReader
 from .prefetch_feed import PrefetchFeed
 from .results import FoundFeatures, LookupScope, Requester
 from .search import RemoteSearch, SearchState
-from .similarity_index import SimilarityIndex, SimilarityResult
+from .similarity_index import SimilarityIndex
 from .tier_reader import TierReader
 
 if TYPE_CHECKING:
@@ -126,7 +125,7 @@ class Lookup:
         self._order = validity.order
         self.isolation_error = isolation_error
         self._reader = TierReader(store, name)
-        self.similarity = SimilarityIndex(store)
+        self.similarity = SimilarityIndex(store, validity.order.stamp_of_packed)
         self._encoder = encoder
         self._delegator = delegator
         self._fallback = ConversionFallback(validity.conversions, store, name)
@@ -164,6 +163,8 @@ class Lookup:
             now=now,
             stats=stats,
         )
+        self.labels = LabelStore(self.fetch, coordinator, validity)
+        self.find_similar = ClusterSimilarity(self.similarity, selector, self.labels).search
         self.get_many = batch.get
         self.put, self.delete = coordinator.put, coordinator.delete
         self.make_durable, self.flush = coordinator.make_durable, coordinator.flush
@@ -507,17 +508,10 @@ class Lookup:
             raise miss_error
         return None
 
-    async def find_similar(
-        self, payload: Payload, count: int, *, scope: LookupScope, wait_s: float, pooling: Pooling = "mean"
-    ) -> SimilarityResult:
-        """Return up to `count` images most similar to `payload`, on this node or in the cluster depending on `scope`.
-
-        The result is partial if indexing or a member takes longer than `wait_s`.
-        """
-        if scope is LookupScope.LOCAL:
-            query = await offload_if_large(payload.nbytes, pool_payload, payload, pooling)
-            return await self.similarity.search(payload.key.packed, query, count, wait_s, pooling)
-        return await search_cluster(self.similarity, self._selector, payload, count, wait_s, pooling)
+    async def fetch(self, key: FeatureKey, scope: LookupScope) -> Payload | None:
+        """Return an entry for the node's own use, without counting a request. Raises `InconclusiveMiss`."""
+        found = await self._get_coalesced(key, None, scope, -1.0, None, False, Requester.USER)
+        return None if found is None else found.payload
 
     async def current_stamp(self, key: FeatureKey) -> int:
         """Return the stamp of the current value of `key`, or the stamp that a fill would get.

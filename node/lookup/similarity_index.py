@@ -3,37 +3,41 @@
 The first query for an encoder builds its index, and each later one first indexes what has changed. A query shortlists
 candidates from the index (`vectors.py`) and reranks them by their stored features.
 
-Images in a namespace are never returned. A key does not reveal its namespace, so only payloads that are marked as
-searchable (`OpenKey`) are indexed.
+A query that filters by camera or time uses a separate index of the label records (`search_spaces.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, TypeAlias, TypeVar, cast
 
 import numpy as np
 
 from ...common.tasks import INLINE_BYTES_MAX, TaskSet, offload_if_large
 from ...compat import aio
-from ...protocol import payload as payloads
-from ...protocol.errors import CorruptPayload
 from ...protocol.keys import DIGEST_BYTES
-from ...protocol.pooling import Pooling, pool_payload
-from .vectors import VectorTable, dot_rows, first_shortlist_size, next_shortlist_size, normalize
+from ...protocol.pooling import Pooling, normalize
+from ...protocol.probes import PROBE_DIGESTS
+from .search_spaces import FeatureSpace, LabelSpace, select_sightings
+from .vectors import Embeddings, VectorTable, dot_rows
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Sequence
+    from collections.abc import Callable, Generator
 
     from numpy.typing import NDArray
 
+    from ...protocol.labels import ImageLabel, LabelQuery
     from ..store.tiered_store import TieredStore
+    from .vectors import RowFilter
 
-# Indexes count against `--memory`. Together they may take the first share, and each one's float32 vectors the second.
-MEMORY_SHARE, EXACT_SHARE = 7 / 8, 1 / 16
+# Indexes count against `--memory`, and together they may take this share of it.
+MEMORY_SHARE = 7 / 8
+# An index holds float32 vectors up to the first share, and codes of several bits per coordinate up to the second.
+EXACT_SHARE, FINE_SHARE = 1 / 16, 1 / 4
 # Above this many indexes, the least recently queried one is dropped.
 INDEXES_MAX = 4
 # An unused index is dropped. A large one takes longer to rebuild and is kept longer: a day for a million entries.
@@ -44,12 +48,14 @@ INDEXING_WAIT_S = 10.0
 DEADLINE_FACTOR = 1.8
 # Work yields to the event loop at this interval. A thread would delay requests twice as much, because it holds the GIL.
 SLICE_S = 0.002
-BATCH_SIZE = 64
+# A batch's float32 vectors stay below the size at which malloc maps fresh pages.
+BATCH_BYTES, BATCH_SIZE_MAX = 240 * 1024, 256
 # Changes are indexed in rounds, because each round takes a pass over the table. If indexing falls behind by
 # `PENDING_MAX` keys, the next query scans the store again.
 ROUND_SIZE, PENDING_MAX = 8192, 65_536
 
 _T = TypeVar("_T")
+_Space: TypeAlias = FeatureSpace | LabelSpace
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,20 +68,15 @@ class SimilarityResult:
     queried: int = 0
     """The number of other members that should have taken part."""
     responded: int = 0
-
-
-class _Space(NamedTuple):
-    """Identifies comparable embeddings. Unnamed features of one encoder digest may have several dimensions."""
-
-    encoder: bytes
-    pooling: Pooling
-    dim: int
+    labels: dict[bytes, list[ImageLabel]] = field(default_factory=dict)
 
 
 class SimilarityIndex:
     """Builds, queries and drops the nearest-neighbor indexes of this node's entries."""
 
-    def __init__(self, store: TieredStore) -> None:
+    def __init__(self, store: TieredStore, stamp_of: Callable[[bytes], int] = lambda key: 0) -> None:
+        """`stamp_of` returns the stamp of the last write to a packed key."""
+        self._stamp_of = stamp_of
         self._store = store
         self._indexes: dict[_Space, _SpaceIndex] = {}  # In LRU order.
         self._idle_timers: dict[_Space, asyncio.TimerHandle] = {}
@@ -94,22 +95,23 @@ class SimilarityIndex:
         count: int,
         wait_s: float = INDEXING_WAIT_S,
         pooling: Pooling = "mean",
+        where: LabelQuery | None = None,
     ) -> SimilarityResult:
         """Return the `count` local images most similar to `query`, the embedding of `key`, excluding `key` itself.
 
         Waits up to `wait_s` for indexing to finish.
         """
-        space = _Space(key[DIGEST_BYTES:], pooling, len(query))
+        features = FeatureSpace(key[DIGEST_BYTES:], pooling, len(query))
+        space = features if where is None else LabelSpace(features, self._stamp_of)
+        select = None if where is None else partial(select_sightings, where)
         if self._store.is_disk_readable and not self._store.count_of(space.encoder):
             return SimilarityResult([], 0, 0)
         started = asyncio.get_running_loop().time()
         index = self._get_index(space)
         unread = await index.catch_up(wait_s)
-        cosines, unranked = await index.rank(normalize(query), count + 1, started + DEADLINE_FACTOR * wait_s)
-        cosines.pop(key[:DIGEST_BYTES], None)
-        ranked = sorted(cosines.items(), key=lambda item: (-item[1], item[0]))
-        found = ((digest, min(1.0, max(-1.0, cosine))) for digest, cosine in ranked if index.is_stored(digest))
-        return SimilarityResult(list(islice(found, count)), len(index.table), unread + unranked)
+        ranked = await index.rank(normalize(query), count + 1, select, started + DEADLINE_FACTOR * wait_s)
+        found = [match for match in ranked.found if match[0] != key[:DIGEST_BYTES]]
+        return SimilarityResult(found[:count], ranked.compared, unread + ranked.unread)
 
     def _get_index(self, space: _Space) -> _SpaceIndex:
         """Return the index of `space`, creating it if necessary, and restart its idle timer."""
@@ -176,11 +178,10 @@ class _SpaceIndex:
         self._entry_bytes = INLINE_BYTES_MAX  # A decaying maximum, which sizes the batches to read.
 
     def _create_table(self) -> VectorTable:
-        exact_bytes = int(self._store.memory.capacity_bytes * EXACT_SHARE)
-        fits = 4 * self._space.dim * self._store.count_of(self._space.encoder) <= exact_bytes
-        return VectorTable(self._space.dim, exact_bytes if fits else 0)
+        capacity, count = self._store.memory.capacity_bytes, self._store.count_of(self._space.encoder)
+        return VectorTable(self._space.dim, int(capacity * EXACT_SHARE), int(capacity * FINE_SHARE), count)
 
-    def is_stored(self, digest: bytes) -> bool:
+    def _is_stored(self, digest: bytes) -> bool:
         return digest + self._space.encoder in self._store
 
     def record_change(self, digest: bytes) -> None:
@@ -234,71 +235,57 @@ class _SpaceIndex:
             self._in_round = len(changed)
             await _run_in_slices(self.table.discard(changed))
         remaining = iter(changed)
-        while batch := list(islice(remaining, BATCH_SIZE)):
-            digests, vectors, failed = await self._read(batch)
+        while batch := list(islice(remaining, self._batch_size)):
+            rows, failed = await self._read([digest for digest in batch if digest not in PROBE_DIGESTS])
             self._failed += failed[: PENDING_MAX - len(self._failed)]
             self._needs_scan |= len(self._failed) >= PENDING_MAX
             async with self._table_lock:
-                if rejected := len(digests) - self.table.add(digests, vectors, self._make_room()):
+                if rejected := len(rows.digests) - self.table.add(rows, self._make_room()):
                     self._overflow += rejected
                     self._rows_when_full = len(self.table)
                 self._in_round -= len(batch)
 
-    async def rank(self, query: NDArray[np.float32], count: int, deadline: float) -> tuple[dict[bytes, float], int]:
-        """Return exact cosines of the candidates for the best `count`, and the number of entries that were skipped."""
-        cosines: dict[bytes, float] = {}
-        size, skipped, unread = first_shortlist_size(count), 0, 0
-        while size and not unread:
-            async with self._table_lock:
-                is_exact, skipped = self.table.is_exact, self._in_round
-                shortlist = await _run_in_slices(self.table.shortlist(query, size))
-            if is_exact and not self._needs_scan:
-                cosines |= {digest: cosine for digest, cosine in shortlist.items() if digest not in self._pending}
-            remaining = (digest for digest in shortlist if digest not in cosines)
-            while batch := list(islice(remaining, BATCH_SIZE)):
-                digests, vectors, failed = await self._read(batch, deadline)
-                cosines.update(zip(digests, dot_rows(vectors, query).tolist(), strict=True))
-                unread += len(failed)
-            size = next_shortlist_size(size, shortlist, cosines, count)
-        return cosines, skipped + unread
-
-    async def _read(
-        self, digests: Sequence[bytes], deadline: float | None = None
-    ) -> tuple[list[bytes], NDArray[np.float32], list[bytes]]:
-        """Return the searchable `digests`, their unit embeddings, and those that could not be read by `deadline`."""
-        embeddings: dict[bytes, NDArray[np.float32]] = {}
-        failed: list[bytes] = []
-        done = 0
+    async def rank(
+        self, query: NDArray[np.float32], count: int, select: RowFilter | None, deadline: float
+    ) -> SimilarityResult:
+        """Return the best `count` of the rows that `select` accepts, judging candidates by what is stored now."""
+        async with self._table_lock:
+            unread = self._in_round
+            shortlist = await _run_in_slices(self.table.shortlist(query, count, select))
+        batch: list[bytes] = []
         with suppress(TimeoutError):
             async with aio.timeout_at(deadline):
-                while done < len(digests):
-                    batch = digests[done : done + min(BATCH_SIZE, max(1, INLINE_BYTES_MAX // self._entry_bytes))]
-                    entries = await self._store.read_many([digest + self._space.encoder for digest in batch])
-                    read = {digest: data for digest, data in zip(batch, entries, strict=True) if data is not None}
-                    if sizes := [len(data) for data in read.values()]:
-                        self._entry_bytes = max(self._entry_bytes // 2, *sizes)
-                    embeddings |= await offload_if_large(sum(sizes), _pool_entries, read, self._space)
-                    failed += [digest for digest in batch if digest not in read and self.is_stored(digest)]
-                    done += len(batch)
-                    await asyncio.sleep(0)
-        vectors = np.array(list(embeddings.values()), np.float32).reshape(-1, self._space.dim)
-        return list(embeddings), normalize(vectors), [*failed, *digests[done:]]
+                while batch := shortlist.take_batch(self._batch_size):
+                    rows, failed = await self._read(batch)
+                    cosines = dot_rows(rows.vectors, query).clip(-1, 1)
+                    if select is not None and rows.attributes is not None:
+                        cosines[~select(rows.attributes)] = -np.inf
+                    shortlist.record(rows.digests, cosines)
+                    unread += len(failed)
+        found = [match for match in shortlist.best.items() if self._is_stored(match[0])]
+        return SimilarityResult(found, shortlist.compared, unread + len(batch))
+
+    @property
+    def _batch_size(self) -> int:
+        return max(1, min(BATCH_SIZE_MAX, BATCH_BYTES // (4 * self._space.dim), INLINE_BYTES_MAX // self._entry_bytes))
+
+    async def _read(self, digests: list[bytes]) -> tuple[Embeddings, list[bytes]]:
+        """Return the rows for `digests`, and the digests that are stored but could not be read."""
+        await asyncio.sleep(0)
+        encoder, failed = self._space.encoder, []
+        results = await self._store.read_many([digest + encoder for digest in digests])
+        if len(entries := [data for data in results if data is not None]) < len(digests):
+            pairs = list(zip(digests, results, strict=True))
+            failed = [digest for digest, data in pairs if data is None and self._is_stored(digest)]
+            digests = [digest for digest, data in pairs if data is not None]
+        if sizes := list(map(len, entries)):
+            self._entry_bytes = max(self._entry_bytes // 2, *sizes)
+        return await offload_if_large(sum(sizes), self._space.extract, digests, entries), failed
 
     def close(self) -> None:
         self._is_closed = True
         if self._update_task is not None:
             self._update_task.cancel()
-
-
-def _pool_entries(entries: dict[bytes, memoryview], space: _Space) -> dict[bytes, NDArray[np.float32]]:
-    """Return the embeddings of the serialized payloads that are intact, searchable and in `space`."""
-    embeddings = {}
-    for digest, data in entries.items():
-        with suppress(CorruptPayload):
-            payload = payloads.parse(data, digest + space.encoder)
-            if payload.is_open and payload.dim == space.dim:
-                embeddings[digest] = payload.array()[0] if payload.tokens == 1 else pool_payload(payload, space.pooling)
-    return embeddings
 
 
 async def _run_in_slices(steps: Generator[None, None, _T]) -> _T:

@@ -6,31 +6,38 @@ yield after each block, so that the caller can let other work run. The table mus
 
 from __future__ import annotations
 
-from heapq import nlargest
-from itertools import islice
-from typing import TYPE_CHECKING
+from heapq import nsmallest
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ...protocol.keys import DIGEST_BYTES
-from .sign_codes import CODE_BYTES, Query, SignCodes
+from ...protocol.pooling import normalize
+from .sign_codes import BITS_MAX, Query, SignCodes, code_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Generator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Generator, Sequence
 
-    from numpy.typing import NDArray
+    RowFilter: TypeAlias = Callable[[NDArray[Any]], NDArray[np.bool_]]
 
 # Blocks double in size, so that a small table stays small. The largest takes less than 1 ms to scan.
 BLOCK_ROWS_MIN, BLOCK_ROWS_MAX = 256, 16_384
 EXACT_BLOCK_BYTES_MAX = 2 * 1024 * 1024
-# The first estimate selects this many times as many rows as the second.
-REFINE_FACTOR = 16
-# A search for `k` rows starts with SHORTLIST_MIN + WIDEN_FACTOR * k candidates.
-SHORTLIST_MIN, SHORTLIST_MAX, WIDEN_FACTOR = 192, 4096, 4
+# A search for `k` rows reranks at most SHORTLIST_MIN + SHORTLIST_PER_RESULT * k candidates.
+SHORTLIST_MIN, SHORTLIST_PER_RESULT = 6400, 16
 # A row's digest, tag and occupancy flag.
 _ROW_BYTES = DIGEST_BYTES + 4 + 1
-_REFINE_ROWS = 80  # Their unpacked codes stay below the size at which malloc maps fresh pages.
 _TAGS = 1 << 20
+_ROUNDING = 1e-6
+
+
+class Embeddings(NamedTuple):
+    """Unit `vectors` (count, dim), with a digest and optionally a record to filter by for each. Digests may repeat."""
+
+    digests: Sequence[bytes]
+    vectors: NDArray[np.float32]
+    attributes: NDArray[Any] | None = None
 
 
 class _ExactVectors:
@@ -42,69 +49,74 @@ class _ExactVectors:
     def write(self, rows: NDArray[np.intp], vectors: NDArray[np.float32]) -> None:
         self._vectors[rows] = vectors
 
-    def estimate(self, query: Query) -> NDArray[np.float32]:
+    def bound(self, query: Query) -> NDArray[np.float32]:
         return dot_rows(self._vectors, query.vector)
-
-    def refine(self, query: Query, rows: NDArray[np.intp]) -> NDArray[np.float32]:
-        return dot_rows(self._vectors[rows], query.vector)
 
 
 class _Block:
-    def __init__(self, rows: int, vectors: _ExactVectors | SignCodes) -> None:
+    def __init__(self, rows: int, vectors: _ExactVectors | SignCodes, attribute_type: np.dtype[Any]) -> None:
         self.vectors = vectors
         self.digests = np.zeros(rows, f"V{DIGEST_BYTES}")
+        self.attributes = np.zeros(rows, attribute_type)
         self.tags = np.zeros(rows, np.uint32)  # Short hashes of the digests, which `discard` scans.
         self.is_free = np.ones(rows, np.bool_)
         self.free_rows = rows
 
 
 class VectorTable:
-    """Stores vectors of dimension `dim` as float32 until they fill `exact_bytes_max`, and then as sign codes."""
+    """Stores vectors as precisely as its budgets allow.
 
-    def __init__(self, dim: int, exact_bytes_max: int) -> None:
+    They are float32 while the table fits in `exact_bytes_max`, have several bits per coordinate while it fits in
+    `fine_bytes_max`, and one bit after that. With `expected_rows`, it skips precisions that it would outgrow.
+    """
+
+    def __init__(self, dim: int, exact_bytes_max: int, fine_bytes_max: int = 0, expected_rows: int = 0) -> None:
         self.dim = dim
         self.nbytes = 0
-        self._exact_bytes_max = exact_bytes_max
+        self._exact_bytes_max = exact_bytes_max if 4 * dim * expected_rows <= exact_bytes_max else 0
+        self._fine_bytes_max = fine_bytes_max
+        self._expected_rows = expected_rows
         self._blocks: list[_Block] = []
         self._count = 0
 
     def __len__(self) -> int:
         return self._count
 
-    @property
-    def is_exact(self) -> bool:
-        """Whether `shortlist` returns the true nearest neighbors."""
-        return all(isinstance(block.vectors, _ExactVectors) for block in self._blocks)
-
-    def add(self, digests: Sequence[bytes], vectors: NDArray[np.float32], bytes_max: int) -> int:
-        """Add unit `vectors` (count, dim) for `digests` not in the table, and return how many fit in `bytes_max`."""
+    def add(self, new: Embeddings, bytes_max: int) -> int:
+        """Add rows, and return how many of them fit in `bytes_max`."""
         added = 0
-        while added < len(digests):
-            block = next((block for block in self._blocks if block.free_rows), None) or self._grow(vectors, bytes_max)
+        while added < len(new.digests):
+            block = next((block for block in self._blocks if block.free_rows), None) or self._grow(new, bytes_max)
             if block is None:
                 break
-            rows = np.flatnonzero(block.is_free)[: len(digests) - added]
+            rows = np.flatnonzero(block.is_free)[: len(new.digests) - added]
             batch = slice(added, added + len(rows))
-            block.vectors.write(rows, vectors[batch])
-            block.digests[rows] = np.frombuffer(b"".join(digests[batch]), block.digests.dtype)
-            block.tags[rows] = _tags_of(digests[batch])
+            block.vectors.write(rows, new.vectors[batch])
+            block.digests[rows] = np.frombuffer(b"".join(new.digests[batch]), block.digests.dtype)
+            if new.attributes is not None:
+                block.attributes[rows] = new.attributes[batch]
+            block.tags[rows] = _tags_of(new.digests[batch])
             block.is_free[rows] = False
             block.free_rows -= len(rows)
             added += len(rows)
         self._count += added
         return added
 
-    def _grow(self, sample: NDArray[np.float32], bytes_max: int) -> _Block | None:
-        """Append a block for vectors like those in `sample`, or return None if the table has reached `bytes_max`."""
+    def _grow(self, sample: Embeddings, bytes_max: int) -> _Block | None:
+        """Append a block for rows like those in `sample`, or return None if the table has reached `bytes_max`."""
+        attribute_type = np.dtype([]) if sample.attributes is None else sample.attributes.dtype
+        fixed_bytes = _ROW_BYTES + attribute_type.itemsize
+        rows = min(max(BLOCK_ROWS_MIN, self._count), BLOCK_ROWS_MAX)
         exact_bytes = min(min(self._exact_bytes_max, bytes_max) - self.nbytes, EXACT_BLOCK_BYTES_MAX)
-        is_exact = exact_bytes >= _ROW_BYTES + 4 * self.dim
-        row_bytes = _ROW_BYTES + (4 * self.dim if is_exact else CODE_BYTES)
-        rows = (exact_bytes if is_exact else bytes_max - self.nbytes) // row_bytes
-        rows = min(rows, max(BLOCK_ROWS_MIN, self._count), BLOCK_ROWS_MAX)
-        if rows <= 0:
+        is_exact = exact_bytes >= fixed_bytes + 4 * self.dim
+        spare_bytes = (min(self._fine_bytes_max, bytes_max) - self.nbytes) / max(rows, self._expected_rows - len(self))
+        bits = next((bits for bits in range(BITS_MAX, 1, -1) if fixed_bytes + code_bytes(bits) <= spare_bytes), 1)
+        row_bytes = fixed_bytes + (4 * self.dim if is_exact else code_bytes(bits))
+        if (rows := min(rows, (exact_bytes if is_exact else bytes_max - self.nbytes) // row_bytes)) <= 0:
             return None
-        vectors = _ExactVectors(rows, self.dim) if is_exact else SignCodes(rows, normalize(sample.mean(axis=0)))
-        self._blocks.append(_Block(rows, vectors))
+        axis = normalize(sample.vectors.mean(axis=0))
+        vectors = _ExactVectors(rows, self.dim) if is_exact else SignCodes(rows, axis, bits)
+        self._blocks.append(_Block(rows, vectors, attribute_type))
         self.nbytes += rows * row_bytes
         return self._blocks[-1]
 
@@ -120,79 +132,87 @@ class VectorTable:
             self._count -= len(rows)
             yield
 
-    def shortlist(self, query: NDArray[np.float32], count: int) -> Generator[None, None, dict[bytes, float]]:
-        """Return digests and estimated cosines of the `count` rows nearest to the unit vector `query`, best first."""
-        prepared, rough = Query(query), _TopRows(REFINE_FACTOR * count)
+    def shortlist(
+        self, query: NDArray[np.float32], count: int, select: RowFilter | None = None
+    ) -> Generator[None, None, Shortlist]:
+        """Return the candidates for the `count` rows nearest to a unit vector, among those that `select` accepts."""
+        prepared, top, compared = Query(query), _TopRows(SHORTLIST_MIN + SHORTLIST_PER_RESULT * count), 0
         for number, block in enumerate(self._blocks):
-            cosines = block.vectors.estimate(prepared)
-            rows = np.flatnonzero((cosines > rough.threshold) & ~block.is_free)
-            rough.add(number * BLOCK_ROWS_MAX + rows, cosines[rows])
+            is_eligible = ~block.is_free if select is None else ~block.is_free & select(block.attributes)
+            if eligible := int(np.count_nonzero(is_eligible)):
+                bounds = block.vectors.bound(prepared)
+                rows = np.flatnonzero((bounds > top.threshold) & is_eligible)
+                top.add(number * BLOCK_ROWS_MAX + rows, bounds[rows])
+                compared += eligible
             yield
-        rough.trim()
-        numbers, rows = np.divmod(rough.rows, BLOCK_ROWS_MAX)
+        top.trim()
+        order = np.argsort(-top.bounds)
+        numbers, rows = np.divmod(top.rows[order], BLOCK_ROWS_MAX)
+        digests = np.empty(len(rows), f"V{DIGEST_BYTES}")
         for number, block in enumerate(self._blocks):
             in_block = np.flatnonzero(numbers == number)
-            for start in range(0, len(in_block), _REFINE_ROWS):
-                selected = in_block[start : start + _REFINE_ROWS]
-                rough.cosines[selected] = block.vectors.refine(prepared, rows[selected])
-                yield
-        best = np.argsort(-rough.cosines)[:count]
-        return {self._blocks[numbers[at]].digests[rows[at]].tobytes(): float(rough.cosines[at]) for at in best}
+            digests[in_block] = block.digests.take(rows[in_block])
+        return Shortlist(digests, top.bounds[order], count, compared)
+
+
+class Shortlist:
+    """Hands out candidates for exact comparison, until the bounds rule out the rest."""
+
+    def __init__(self, digests: NDArray[np.void], bounds: NDArray[np.float32], count: int, compared: int) -> None:
+        """Seek the best `count` among `digests`, whose `bounds` descend."""
+        self.best: dict[bytes, float] = {}
+        """The highest exact cosines so far, in descending order."""
+        self.compared = compared
+        self.reranked = 0
+        self._digests, self._bounds, self._count = digests, bounds, count
+        self._threshold = -np.inf
+
+    def take_batch(self, size_max: int) -> list[bytes]:
+        """Return the next candidates, or an empty list at the end."""
+        batch = slice(self.reranked, self.reranked + min(max(self._count, self.reranked), size_max))
+        digests: list[bytes] = self._digests[batch][self._bounds[batch] > self._threshold + _ROUNDING].tolist()
+        self.reranked += len(digests)
+        return digests
+
+    def record(self, digests: Sequence[bytes], cosines: NDArray[np.float32]) -> None:
+        """Accept the exact cosines of some candidates."""
+        if better := {digests[at]: float(cosines[at]) for at in np.flatnonzero(cosines > self._threshold)}:
+            self.best = dict(select_best(self.best | better, self._count))
+            if len(self.best) == self._count:
+                self._threshold = min(self.best.values())
 
 
 class _TopRows:
-    """Collects the `count` rows with the highest cosines. Rows at or below `threshold` need not be offered."""
+    """Collects the `count` rows with the highest bounds. Rows at or below `threshold` need not be offered."""
 
     def __init__(self, count: int) -> None:
         self.rows: NDArray[np.intp] = np.empty(0, np.intp)
-        self.cosines: NDArray[np.float32] = np.empty(0, np.float32)
+        self.bounds: NDArray[np.float32] = np.empty(0, np.float32)
         self.threshold = -np.inf
         self._count = count
 
-    def add(self, rows: NDArray[np.intp], cosines: NDArray[np.float32]) -> None:
-        self.rows, self.cosines = np.concatenate((self.rows, rows)), np.concatenate((self.cosines, cosines))
+    def add(self, rows: NDArray[np.intp], bounds: NDArray[np.float32]) -> None:
+        self.rows, self.bounds = np.concatenate((self.rows, rows)), np.concatenate((self.bounds, bounds))
         if len(self.rows) > 2 * self._count:
             self.trim()
 
     def trim(self) -> None:
         if len(self.rows) > self._count:
-            best = np.argpartition(-self.cosines, self._count)[: self._count]
-            self.rows, self.cosines = self.rows[best], self.cosines[best]
-            self.threshold = float(self.cosines.min())
+            best = np.argpartition(-self.bounds, self._count)[: self._count]
+            self.rows, self.bounds = self.rows[best], self.bounds[best]
+            self.threshold = float(self.bounds.min())
 
 
-def first_shortlist_size(count: int) -> int:
-    """Return how many candidates to rerank in order to find the best `count`."""
-    return SHORTLIST_MIN + WIDEN_FACTOR * count
+def select_best(cosines: dict[bytes, float], count: int) -> list[tuple[bytes, float]]:
+    """Return the `count` items with the highest cosines. Ties are ordered by digest."""
+    return nsmallest(count, cosines.items(), key=lambda item: (-item[1], item[0]))
 
 
-def next_shortlist_size(size: int, shortlist: Collection[bytes], exact: Mapping[bytes, float], count: int) -> int:
-    """Return the size of a longer shortlist to rerank, or 0 if the best `count` by `exact` cosines can be trusted.
-
-    If some of them were far down the `shortlist`, others probably missed it. This is typical of text queries, whose
-    cosines differ by little more than the error of the estimates.
-    """
-    if len(shortlist) < size or size >= SHORTLIST_MAX:
-        return 0
-    best = set(nlargest(count, exact, key=exact.__getitem__))
-    if len(best) == count and best <= set(islice(shortlist, size // 3)):
-        return 0
-    return min(WIDEN_FACTOR * size, SHORTLIST_MAX)
-
-
-def _tags_of(digests: Collection[bytes]) -> list[int]:
-    return [hash(digest) % _TAGS for digest in digests]
+def _tags_of(digests: Collection[bytes]) -> NDArray[np.int64]:
+    return np.fromiter(map(hash, digests), np.int64, len(digests)) & (_TAGS - 1)
 
 
 def dot_rows(vectors: NDArray[np.float32], query: NDArray[np.float32]) -> NDArray[np.float32]:
     """Return `vectors @ query` without BLAS, whose threads would spin on the encoder's cores."""
     products: NDArray[np.float32] = np.einsum("ij,j->i", vectors, query)
     return products
-
-
-def normalize(vectors: NDArray[np.float32]) -> NDArray[np.float32]:
-    """Scale `vectors` (..., dim) to unit length. A zero vector stays zero, so its similarity to everything is 0."""
-    lengths = np.sqrt(np.einsum("...i,...i->...", vectors, vectors, dtype=np.float64))[..., None]
-    scaled = np.empty(vectors.shape, np.float32)
-    np.divide(vectors, np.where(lengths > 0, lengths, 1), out=scaled)
-    return scaled

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from ...common.stats import Stats
     from ...protocol.errors import EncoderUnavailable, ImageError
     from ...protocol.frames import Buffer
+    from ...protocol.labels import LabelQuery
     from ...protocol.messages import Message
     from ...protocol.payload import Payload
     from ...protocol.pooling import Pooling
@@ -397,17 +398,25 @@ class PeerClient:
         return response.response if response is not None and isinstance(response.response, messages.Activity) else None
 
     async def find_similar(
-        self, node: NodeId, key: bytes, query: NDArray[np.float32], count: int, timeout_s: float, pooling: Pooling
+        self,
+        node: NodeId,
+        key: bytes,
+        query: NDArray[np.float32],
+        count: int,
+        timeout_s: float,
+        pooling: Pooling,
+        where: LabelQuery | None,
     ) -> messages.SimilarResult | None:
         """Return up to `count` images on `node` that are most similar to `key`, whose embedding is `query`.
 
         Returns None if the request fails or the peer does not support it. The caller must enforce `timeout_s`.
         """
         link = await self._trusted_link(node, timeout_s)
-        if link is None or not link.hello.abilities & (messages.SIMILARITY if pooling == "mean" else messages.POOLING):
+        ability = messages.SIMILARITY if pooling == "mean" else messages.POOLING
+        if link is None or not link.hello.abilities & (ability if where is None else messages.LABELS):
             return None
         data = query.astype("<f4", copy=False).tobytes()
-        request = messages.FindSimilar(key, count, _to_ms(timeout_s), pooling)
+        request = messages.FindSimilar(key, count, _to_ms(timeout_s), pooling, where)
         # The caller cancels after `timeout_s`. Doubling it here keeps a slow search from marking the whole link as
         # slow.
         response = await link.request(request, 2 * timeout_s, (data,), len(data))

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
     from ...protocol import messages
     from ...protocol.errors import EncoderUnavailable, ImageError
+    from ...protocol.labels import LabelQuery
     from ...protocol.payload import Payload
     from ...protocol.pooling import Pooling
     from ..members.ring import NodeId
@@ -107,7 +108,14 @@ class Peers(Protocol):
         """Request an estimate of how soon `node` could encode an image with the encoder whose digest is `encoder`."""
 
     async def find_similar(
-        self, node: NodeId, key: bytes, query: NDArray[np.float32], count: int, timeout_s: float, pooling: Pooling
+        self,
+        node: NodeId,
+        key: bytes,
+        query: NDArray[np.float32],
+        count: int,
+        timeout_s: float,
+        pooling: Pooling,
+        where: LabelQuery | None,
     ) -> messages.SimilarResult | None:
         """Return up to `count` images on `node` that are most similar to `key`, whose embedding is `query`."""
 

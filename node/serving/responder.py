@@ -326,7 +326,7 @@ class Responder:
             raise RemoteProtocolError(f"the similarity query ({len(blob)} bytes) is not a valid float32 vector")
         # Half of the time is reserved for the comparison and the response.
         found = await self._similarity.search(
-            request.key, mean.astype(np.float32), request.count, request.left_ms / 2000, request.pooling
+            request.key, mean.astype(np.float32), request.count, request.left_ms / 2000, request.pooling, request.where
         )
         digests, cosines = [digest for digest, _ in found.found], [cosine for _, cosine in found.found]
         return PeerResponse(messages.SimilarResult(b"".join(digests), cosines, found.compared, found.unread))

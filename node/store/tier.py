@@ -207,6 +207,9 @@ class DiskTier(Tier, Protocol):
     ) -> Iterator[list[bytes]]:
         """Yield batches that include every matching key that stays stored. Other keys and repeats may occur too."""
 
+    async def read_many(self, keys: Sequence[bytes]) -> list[memoryview | None]:
+        """Return unverified data for each key, or None where `get` must decide."""
+
     def get_nowait(self, key: bytes) -> Bytes | None:
         """Return the data for `key` if that needs no waiting. Otherwise return None, and leave any error to `get`."""
 

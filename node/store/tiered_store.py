@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...compat import aio
 from ...protocol.errors import CorruptPayload
+from ...protocol.links import label_encoder
 from ...protocol.payload import parse
 from ..eviction.policy import NO_HINTS, EvictionHints
 from .lower_tier import LowerTier
@@ -511,6 +512,8 @@ class TieredStore:
         """
         identities = (*known, *self.memory.identities.values())
         outdated = frozenset(identity.digest for identity in identities if not is_current(identity))
+        if labels := frozenset(filter(self.count_of, (label_encoder(encoder).digest for encoder in outdated))):
+            self.sweep(Sweep(encoders=labels, reason="version"))
         return self.sweep(Sweep(encoders=outdated, reason="version"))
 
     async def remove_encoder(self, *encoders: bytes) -> int:
@@ -599,15 +602,14 @@ class TieredStore:
         return payload
 
     async def read_many(self, keys: Sequence[bytes]) -> list[memoryview | None]:
-        """Return the serialized payload or None for each key, without parsing, promoting or recording accesses."""
-        found: list[memoryview | None] = []
-        for key in keys:
-            if (cached := self.memory.peek(key)) is not None:
-                found.append(cached.data)
-            else:
-                found.append(
-                    await self._read_record(key) if self.is_disk_readable and not self.is_hidden(key) else None
-                )
+        """Return the serialized payload or None for each key, without verifying, promoting or recording accesses."""
+        found = [None if cached is None else cached.data for cached in self.memory.peek_many(keys)]
+        missing = [at for at, data in enumerate(found) if data is None]
+        if self.sweeps.active:
+            missing = [at for at in missing if not self.is_hidden(keys[at])]
+        if missing and self.disk is not None and self.is_disk_readable:
+            for at, data in zip(missing, await self.disk.tier.read_many([keys[at] for at in missing]), strict=True):
+                found[at] = data or await self._read_record(keys[at])
         return found
 
     async def _read_record(self, key: bytes) -> memoryview | None:

@@ -191,6 +191,10 @@ class ModeledDisk:
         """Return all keys in batches. The filters are only hints."""
         return in_batches(list(self._payloads))
 
+    async def read_many(self, keys: Collection[bytes]) -> list[memoryview | None]:
+        """Leave every key to `get`, which models the latency."""
+        return [None] * len(keys)
+
     def get_nowait(self, key: bytes) -> None:
         """Return None, because the page cache is not modeled."""
 

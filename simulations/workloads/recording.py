@@ -91,6 +91,8 @@ class _RecordingStream(Stream):
         thumbnail: Callable[[CenterCrop], Awaitable[Thumbnail | None]],
         image: Callable[[], ImageLike],
         is_unchanged: Callable[[], bool] = lambda: True,
+        *,
+        time: float | None = None,
     ) -> Features:
         """Save the frame's thumbnail, then encode the frame and return its features."""
         self.thumbnail = await thumbnail(self._recorded_region)

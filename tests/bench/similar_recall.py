@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import TypeVar
 
 import numpy as np
-from edgecache.node.lookup.similarity_index import BATCH_SIZE
-from edgecache.node.lookup.vectors import VectorTable, first_shortlist_size, next_shortlist_size, normalize
+from edgecache.node.lookup.vectors import Embeddings, VectorTable
+from edgecache.protocol.pooling import normalize
 from numpy.typing import NDArray
 from PIL import Image
 
-K = 10
+K, BATCH_SIZE = 10, 80
 DINOV2, SIGLIP = "facebook/dinov2-small", "google/siglip-base-patch16-224"
 SUBJECTS = ("plane", "car", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
 TEXTS = [f"{prefix} {subject}" for prefix in ("a photo of a", "a white") for subject in SUBJECTS]
@@ -66,26 +66,30 @@ def finish(steps: Generator[None, None, _T]) -> _T:
         return end.value
 
 
-def build_table(vectors: Vectors) -> VectorTable:
-    """Return a table of sign codes whose digests are row numbers."""
-    table = VectorTable(vectors.shape[1], exact_bytes_max=0)
+def build_table(vectors: Vectors, fine_bytes_max: int = 0) -> VectorTable:
+    """Return a table of codes, by default of one bit per coordinate, whose digests are row numbers."""
+    table = VectorTable(vectors.shape[1], 0, fine_bytes_max, len(vectors))
     for start in range(0, len(vectors), BATCH_SIZE):
         batch = vectors[start : start + BATCH_SIZE]
-        table.add([(start + row).to_bytes(32, "big") for row in range(len(batch))], batch, 1 << 40)
+        table.add(Embeddings([(start + row).to_bytes(32, "big") for row in range(len(batch))], batch), 1 << 40)
     return table
+
+
+def search(table: VectorTable, query: Vectors, cosines: Vectors) -> tuple[list[int], int]:
+    """Return the best K rows of a table from `build_table`, and the number of exact `cosines` that this took."""
+    shortlist = finish(table.shortlist(query, K))
+    while batch := shortlist.take_batch(BATCH_SIZE):
+        shortlist.record(batch, cosines[[int.from_bytes(digest, "big") for digest in batch]])
+    return [int.from_bytes(digest, "big") for digest in shortlist.best], shortlist.reranked
 
 
 def measure_recall(table: VectorTable, vectors: Vectors, queries: Vectors) -> tuple[float, float]:
     """Return the mean recall@K against an exact scan, and the mean number of candidates reranked."""
     hits = reranked = 0
     for query, cosines in zip(queries, queries @ vectors.T, strict=True):
-        size, exact = first_shortlist_size(K), {}
-        while size:
-            shortlist = finish(table.shortlist(query, size))
-            exact |= {digest: cosines[int.from_bytes(digest, "big")] for digest in shortlist}
-            size = next_shortlist_size(size, shortlist, exact, K)
-        hits += sum(int(row).to_bytes(32, "big") in exact for row in np.argpartition(-cosines, K)[:K])
-        reranked += len(exact)
+        found, candidates = search(table, query, cosines)
+        hits += len(np.intersect1d(found, np.argpartition(-cosines, K)[:K]))
+        reranked += candidates
     return hits / K / len(queries), reranked / len(queries)
 
 

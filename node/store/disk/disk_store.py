@@ -26,7 +26,7 @@ import errno
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING
 
@@ -285,6 +285,25 @@ class DiskStore:
             self.stats.read_bytes += len(data)
             return data
         return None
+
+    async def read_many(self, keys: Sequence[bytes]) -> list[memoryview | None]:
+        """Return unverified data for each key, or None where `get` must decide, with at most one thread switch."""
+        found: list[memoryview | None] = [None] * len(keys)
+        if (files := self._files) is None:
+            return found
+        extents = self._index.entries.extents_at(self._index.entries.find_many(keys))
+        if sum([size for _, _, size, _ in extents]) <= INLINE_BYTES_MAX:
+            found = files.read_many(extents, may_block=False)
+        if uncached := {at: extents[at] for at, data in enumerate(found) if data is None and any(extents[at])}:
+            with contextlib.suppress(OSError):
+                async with self._read_limit:
+                    read = await self._threads.read(files.read_many, uncached.values(), may_block=True)
+                for at, data in zip(uncached, read, strict=True):
+                    found[at] = data
+        self.stats.read_bytes += sum(map(len, filter(None, found)))
+        if self._queue:
+            return [None if key in self._queue else data for key, data in zip(keys, found, strict=True)]
+        return found
 
     # Writes
 

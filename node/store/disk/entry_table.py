@@ -7,9 +7,9 @@ image digest and an interned encoder digest, so lookups and scans are exact and 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator
-from itertools import count
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Collection, Iterator, Sequence
+from itertools import count, repeat
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 
 ROW_BYTES = 74  # The columns and half a bucket.
 WINDOW_ROWS = 16_384  # A bulk operation on this many rows holds the GIL for a few milliseconds at most.
+
+Extent: TypeAlias = tuple[int, int, int, int]
+"""A record's segment, slot, data size and sequence number. All are 0 for row 0."""
 
 
 class Entry(NamedTuple):
@@ -126,6 +129,26 @@ class EntryTable:
             del self.counts[encoder], self._ids[encoder], self._encoders[encoder_id]
 
     # Many entries
+
+    def find_many(self, keys: Sequence[bytes]) -> Rows:
+        """Return the row of each key, or 0. The hash chains are walked in parallel, so their cache misses overlap."""
+        halves = np.frombuffer(b"".join(keys), f"S{DIGEST_BYTES}").reshape(-1, 2)
+        digests, encoders = halves.view(f"V{DIGEST_BYTES}").T.tolist()
+        ids = np.fromiter(map(self._ids.get, encoders, repeat(-1)), np.int64)
+        rows: Rows = np.asarray(self._buckets)[(np.fromiter(map(hash, digests), np.int64) ^ ids) % len(self._buckets)]
+        stored = np.frombuffer(self._digests, halves.dtype)
+        stored_ids, links = np.asarray(self._encoder_ids), np.asarray(self._next)
+        while len(
+            wrong := np.logical_and(
+                rows, (stored.take(rows) != halves[:, 0]) | (stored_ids.take(rows) != ids)
+            ).nonzero()[0]
+        ):
+            rows[wrong] = links.take(rows.take(wrong))
+        return rows
+
+    def extents_at(self, rows: Rows) -> list[Extent]:
+        columns = self.segments, self._slots, self._data_bytes, self.sequences
+        return list(zip(*(np.asarray(column).take(rows).tolist() for column in columns), strict=True))
 
     def rows(self, mask: NDArray[np.bool_] | None = None) -> Rows:
         """Return the occupied rows, or those selected by `mask`, which has `end` items."""

@@ -18,10 +18,10 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-from .entry_table import WINDOW_ROWS, Entry
+from .entry_table import WINDOW_ROWS, Entry, Extent
 from .files import Directory, File
 from .history import ACCESS_BYTES_MAX, ACCESSES_MAX, unpack_history
-from .records import ERASED_HEADER, HEADER_BYTES, PREFIX_BYTES, pack_header, read_data, read_prefixes
+from .records import ERASED_HEADER, HEADER_BYTES, PREFIX_BYTES, SEQUENCE, pack_header, read_data, read_prefixes
 from .slots import SEGMENT_HEADER_BYTES, SLOT_BYTES_MIN, Segment, SlotLocation
 
 _HEADER = struct.Struct("<8sIIQ")
@@ -250,6 +250,20 @@ class SegmentFiles:
         extent = HEADER_BYTES + entry.data_bytes, segment.offset(entry.location.slot)
         record = file.read(*extent) if may_block else file.read_nowait(*extent)
         return None if record is None else read_data(record, key, entry.sequence)
+
+    def read_many(self, extents: Iterable[Extent], *, may_block: bool) -> list[memoryview | None]:
+        """Like `read` for each record, but verify only its sequence number. Raises `OSError` on failure."""
+        found: list[memoryview | None] = []
+        for number, slot, data_bytes, sequence in extents:
+            data = None
+            if sequence and (handle := self._handles.get(number)) is not None:
+                segment, file = handle
+                nbytes, offset = HEADER_BYTES + data_bytes, segment.offset(slot)
+                record = memoryview(file.read(nbytes, offset)) if may_block else file.read_nowait(nbytes, offset)
+                if record is not None and len(record) == nbytes and SEQUENCE.unpack_from(record)[0] == sequence:
+                    data = record[HEADER_BYTES:]
+            found.append(data)
+        return found
 
     def sync(self, numbers: Iterable[int]) -> None:
         """Make all writes to these segments durable. Raises `OSError` on failure."""

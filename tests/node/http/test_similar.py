@@ -51,6 +51,12 @@ def payload(name: str, kind: type[FeatureKey] = OpenKey) -> payloads.Payload:
     return payloads.encode(features(name), kind(digest(name), OWN), exact=True)
 
 
+@pytest.fixture
+def is_each_alone() -> bool:
+    """Search has no fast path, so one kind of connection is enough."""
+    return False
+
+
 @pytest.fixture(autouse=True)
 def photos(node: FakeNode) -> None:
     for name in NAMES:
@@ -126,7 +132,7 @@ async def ask_all(client: Client) -> set[str]:
 
 async def test_response_counts_participating_members(run: Run, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     async def alike(
-        node: str, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float, pooling: str
+        node: str, key: bytes, mean: NDArray[np.float32], count: int, timeout_s: float, pooling: str, where: None
     ) -> SimilarResult | None:
         assert np.allclose(mean, features("cat").mean(axis=0))
         return SimilarResult(b"9" * 32 + digest("kitten"), [0.999, 0.95], 7, 1) if node == "b" else None

@@ -9,12 +9,16 @@ import numpy as np
 import pytest
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.lookup import similarity_index as module
+from edgecache.node.lookup.search_spaces import FeatureSpace
 from edgecache.node.lookup.similarity_index import SimilarityIndex, SimilarityResult
-from edgecache.node.lookup.vectors import normalize
+from edgecache.node.store.disk.disk_store import DiskStore
+from edgecache.node.store.disk.executors import InlineExecutor
 from edgecache.node.store.memory.memory_store import MemoryStore
 from edgecache.node.store.tiered_store import TieredStore
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.keys import EncoderIdentity, OpenKey
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, OpenKey
+from edgecache.protocol.pooling import normalize
+from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.fakes import FakeTier
@@ -111,3 +115,31 @@ async def test_index_is_charged_to_the_memory_tier_until_it_is_idle() -> None:
     assert library.store.memory.overhead_bytes >= library.index.nbytes > 0
     await asyncio.sleep(module.IDLE_S + 1)
     assert library.index.nbytes == 0
+
+
+def test_batch_decoding_skips_private_corrupt_and_misplaced_entries() -> None:
+    keys = [FeatureKey(key(2).digest, ENCODER) if number == 2 else key(number) for number in range(10)]
+    entries = [bytearray(payloads.encode(VECTORS[None, at], keys[at], exact=at != 8).data) for at in range(10)]
+    entries[4][-1] ^= 1
+    entries[6] = entries[7]
+    rows = FeatureSpace(ENCODER.digest, "mean", 256).extract([k.digest for k in keys], list(map(memoryview, entries)))
+    numbers = [digest[-1] for digest in rows.digests]
+    assert sorted(numbers) == [0, 1, 3, 5, 7, 8, 9]
+    assert np.allclose(rows.vectors, VECTORS[numbers], atol=0.01)
+
+
+@pytest.mark.parametrize("size", [10, 30_000])  # Large batches are read on a thread.
+@in_virtual_time
+async def test_batch_read_matches_single_reads(size: int) -> None:
+    disk = DiskStore(MemoryDirectory, 8 << 20, threads=InlineExecutor(), entries_max=64)
+    disk.start()
+    await disk.ready()
+    keys = [bytes([image]).ljust(32, b"\0") + bytes([encoder]) * 32 for encoder in range(3) for image in range(30)]
+    for number in range(50):
+        disk.put(keys[number], memoryview(bytes([number]) * size))
+    await disk.flush()
+    assert await disk.read_many(keys) == [await disk.get(packed) for packed in keys]
+    disk.put(keys[0], memoryview(b"newer"))
+    disk.remove(keys[1])
+    assert await TieredStore(MemoryStore(1 << 20, LRU()), disk=disk).read_many(keys[:2]) == [b"newer", None]
+    await disk.close()

@@ -1,0 +1,89 @@
+"""Labels the key frames of a named stream with its name and the time, without delaying any frame."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from ..common.tasks import TaskSet
+from ..protocol.errors import EdgeCacheError
+from ..protocol.labels import REPORT_INTERVAL_S, create_label
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from ..protocol.features import Features
+    from ..protocol.keys import FeatureKey
+    from ..protocol.labels import ImageLabel
+
+QUEUED_MAX = 256  # Beyond this, the oldest unsent label is dropped.
+CLOSE_TIMEOUT_S = 2.0
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Sighting:
+    reported_s: float
+    last_s: float
+
+
+class FrameLabeler:
+    """Reports a key frame when it appears, and its latest use every `REPORT_INTERVAL_S` while it is reused."""
+
+    def __init__(self, camera: str, send: Callable[[FeatureKey, ImageLabel], Awaitable[None]]) -> None:
+        self._camera = camera
+        self._send = send
+        self._sightings: dict[FeatureKey, _Sighting] = {}  # In the order of their reports.
+        self._queue: deque[tuple[FeatureKey, float]] = deque(maxlen=QUEUED_MAX)
+        self._tasks: TaskSet[None] = TaskSet()
+        self._has_warned = False
+
+    def record(self, features: Features, time_s: float | None = None) -> None:
+        """Note that the camera showed the image of `features` at a Unix time, by default now."""
+        key, time_s = features.key, time.time() if time_s is None else time_s
+        while self._sightings:
+            oldest, sighting = next(iter(self._sightings.items()))
+            if abs(time_s - sighting.reported_s) < REPORT_INTERVAL_S and len(self._sightings) < QUEUED_MAX:
+                break
+            if oldest == key and abs(time_s - sighting.last_s) < REPORT_INTERVAL_S:
+                del self._sightings[key]  # The report below continues it.
+            else:
+                self._end_sighting(oldest)
+        if key in self._sightings:
+            self._sightings[key].last_s = time_s
+        elif features.converted_from is None:  # Converted features are not stored.
+            self._sightings[key] = _Sighting(time_s, time_s)
+            self._report(key, time_s)
+
+    async def close(self) -> None:
+        """Send the remaining labels, giving up after `CLOSE_TIMEOUT_S`."""
+        for key in tuple(self._sightings):
+            self._end_sighting(key)
+        if self._tasks:
+            await asyncio.wait(set(self._tasks), timeout=CLOSE_TIMEOUT_S)
+        await self._tasks.close()
+
+    def _end_sighting(self, key: FeatureKey) -> None:
+        sighting = self._sightings.pop(key)
+        if sighting.last_s != sighting.reported_s:
+            self._report(key, sighting.last_s)
+
+    def _report(self, key: FeatureKey, time_s: float) -> None:
+        self._queue.append((key, time_s))
+        if all(task.done() for task in self._tasks):
+            self._tasks.start(self._send_queued())
+
+    async def _send_queued(self) -> None:
+        while self._queue:
+            key, time_s = self._queue.popleft()
+            try:
+                await self._send(key, create_label("", self._camera, time_s, time_s))
+            except EdgeCacheError as error:
+                if not self._has_warned:
+                    _log.warning("Search results may lack the camera and time for %.80r: %s", self._camera, error)
+                self._has_warned = True

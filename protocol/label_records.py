@@ -1,0 +1,69 @@
+"""The stored form of an image's labels.
+
+Like a link (`links.py`), a record is an entry of a pseudo-encoder, so nodes of any release store and replicate it, and
+labeling never rewrites features. The ring may place it on other nodes than the features. A record with a time therefore
+includes the image's embeddings, which lets its holder filter and rank without the network.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+import numpy as np
+
+from . import payload as payloads
+from .keys import FeatureKey
+from .labels import LABELS_MAX, ImageLabel
+from .links import label_encoder
+from .notes import NoteArray
+from .pooling import Pooling, normalize, pool_payload
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    from .payload import Payload
+
+_NOTE_NAME = "labels"
+
+
+class LabelRecord(msgspec.Struct, frozen=True, array_like=True):
+    """An image's labels, with the write stamp and the float16 unit embeddings of the features that they describe."""
+
+    labels: Annotated[list[ImageLabel], msgspec.Meta(max_length=LABELS_MAX)]
+    features_stamp: int
+    mean: bytes = b""
+    first_token: bytes = b""
+
+    def get_embedding(self, pooling: Pooling, dim: int) -> NDArray[np.float16] | None:
+        """Return the embedding (dim,), or None if the record has no valid one of that dimension."""
+        data = self.mean if pooling == "mean" else self.first_token or self.mean
+        return values if len(data) == 2 * dim and np.isfinite(values := np.frombuffer(data, "<f2")).all() else None
+
+
+_decoder = msgspec.msgpack.Decoder(LabelRecord)
+
+
+def record_key(features: FeatureKey) -> FeatureKey:
+    return FeatureKey(features.digest, label_encoder(features.encoder.digest))
+
+
+def pack_record(features: Payload, labels: list[ImageLabel]) -> Payload:
+    """Return the entry that stores `labels` for `features`."""
+    poolings: tuple[Pooling, ...] = ()
+    if any(label.time is not None for label in labels):
+        poolings = ("mean",) if features.tokens == 1 else ("mean", "model")
+    embeddings = (normalize(pool_payload(features, pooling)).astype("<f2").tobytes() for pooling in poolings)
+    data = msgspec.msgpack.encode(LabelRecord(labels, features.stamp, *embeddings))
+    note = {_NOTE_NAME: NoteArray("U8", [len(data)], data)}
+    return payloads.encode(np.zeros((1, 1), np.float32), record_key(features.key), exact=True, note=note)
+
+
+def unpack_record(entry: Payload, stamp_min: int) -> LabelRecord | None:
+    """Return the record in `entry`, or None if it is malformed or describes features older than `stamp_min`."""
+    array = entry.note().get(_NOTE_NAME)
+    try:
+        record = _decoder.decode(array.data if isinstance(array, NoteArray) else b"")
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+    return record if record.features_stamp >= stamp_min else None

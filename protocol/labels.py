@@ -1,0 +1,135 @@
+"""Labels, which record where an image came from, and the filters that select images by them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import datetime, timedelta
+from numbers import Real
+from typing import Annotated, TypeAlias
+
+from msgspec import Meta, Struct
+
+from .errors import InvalidValue
+
+LABELS_MAX = 16  # Per image. The oldest are dropped.
+TEXT_CHARS_MAX = 1024
+TIME_S_MAX = 2**32
+# A stream reports a reused key frame again after the first interval. Reports within the second form one label.
+REPORT_INTERVAL_S, MERGE_GAP_S = 10.0, 30.0
+
+Time: TypeAlias = str | float | datetime | timedelta
+"""A Unix time, a date and time, or an age. Strings look like `1798200000`, `2026-12-25T12:00` or `1h`."""
+
+_Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
+_Seconds = Annotated[float, Meta(ge=0, le=TIME_S_MAX)]
+
+_UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
+_AGE = re.compile(r"(\d{1,10}(?:\.\d+)?) ?([smhdw])", re.ASCII)
+_UNIX_TIME = re.compile(r"\d{9,}|\d+\.\d+|0", re.ASCII)  # A shorter integer is a year, or an age without its unit.
+
+
+class ImageLabel(Struct, frozen=True):
+    """A file name, or a camera with the first and last Unix time at which it showed the image."""
+
+    name: _Text = ""
+    camera: _Text = ""
+    time: _Seconds | None = None
+    last_time: _Seconds | None = None
+
+    @property
+    def span(self) -> tuple[float, float]:
+        """The first and last time, or zeros if the label has no time."""
+        return self.time or 0.0, self.last_time or self.time or 0.0
+
+
+class LabelQuery(Struct, frozen=True, array_like=True):
+    """Selects the labels that overlap a period, for one camera or for all."""
+
+    camera: _Text = ""
+    since: _Seconds = 0
+    until: _Seconds = TIME_S_MAX
+
+    def matches(self, label: ImageLabel) -> bool:
+        first, last = label.span
+        is_in_period = label.time is not None and last >= self.since and first <= self.until
+        return is_in_period and self.camera in ("", label.camera)
+
+
+def create_label(name: str, camera: str, time: Time | None, now_s: float) -> ImageLabel:
+    """Return a validated label. A camera's time defaults to `now_s`. Raises `InvalidValue`."""
+    name, camera = _parse_text("name", name), _parse_text("camera", camera)
+    if not name and not camera:
+        raise InvalidValue("A label needs a name or a camera.")
+    if time is None and not camera:
+        return ImageLabel(name)
+    time_s = parse_time("time", now_s if time is None else time, now_s)
+    return ImageLabel(name, camera, time_s, time_s)
+
+
+def parse_label_query(camera: str | None, since: Time | None, until: Time | None, now_s: float) -> LabelQuery | None:
+    """Return the filter for these arguments, or None if all of them are None. Raises `InvalidValue`."""
+    if camera is None and since is None and until is None:
+        return None
+    if camera == "":
+        raise InvalidValue("camera '': expected the name of a camera")
+    query = LabelQuery(
+        "" if camera is None else _parse_text("camera", camera),
+        0 if since is None else parse_time("since", since, now_s),
+        TIME_S_MAX if until is None else parse_time("until", until, now_s),
+    )
+    if query.since > query.until:
+        raise InvalidValue(f"since {since!a:.80} is later than until {until!a:.80}")
+    return query
+
+
+def merge_labels(labels: Iterable[ImageLabel], new: ImageLabel) -> list[ImageLabel]:
+    """Add `new` to `labels`, extending any label that it continues. Names come first, and then the latest times."""
+    if new in (labels := list(labels)):
+        return labels
+    others = []
+    for label in labels:
+        (first, last), (new_first, new_last) = label.span, new.span
+        is_adjacent = first - MERGE_GAP_S <= new_last and new_first <= last + MERGE_GAP_S
+        if is_adjacent and (label.name, label.camera) == (new.name, new.camera):
+            new = ImageLabel(new.name, new.camera, min(first, new_first), max(last, new_last))
+        else:
+            others.append(label)
+    return sorted([new, *others[: LABELS_MAX - 1]], key=lambda label: (label.time is not None, -label.span[1]))
+
+
+def parse_time(argument: str, value: Time, now_s: float) -> float:
+    """Convert `value` to a Unix time in whole milliseconds. A time without an offset is local.
+
+    Raises `InvalidValue`, citing `argument`.
+    """
+    with suppress(ValueError, OverflowError, OSError):
+        if 0 <= (time_s := _to_unix_time(value, now_s)) <= TIME_S_MAX:
+            return round(time_s, 3)
+    raise InvalidValue(
+        f"{argument} {value!a:.80}: expected an age such as 30m, 1h or 7d, a time such as 2026-12-25T14:30, "
+        "or Unix seconds, between 1970 and 2106"
+    )
+
+
+def _to_unix_time(value: object, now_s: float) -> float:
+    if isinstance(value, str):
+        text = value.strip()
+        if age := _AGE.fullmatch(text):
+            return max(0.0, now_s - float(age[1]) * _UNIT_S[age[2]])
+        value = float(text) if _UNIX_TIME.fullmatch(text) else datetime.fromisoformat(text.replace("Z", "+00:00"))
+    if isinstance(value, timedelta):
+        return max(0.0, now_s - value.total_seconds())
+    if isinstance(value, datetime):
+        return value.timestamp()
+    if isinstance(value, Real) and not isinstance(value, bool):
+        return float(value)
+    raise ValueError(value)
+
+
+def _parse_text(argument: str, value: object) -> str:
+    """Return `value` as valid Unicode. File names that are not UTF-8 contain lone surrogates, which are escaped."""
+    if isinstance(value, str) and len(text := value.encode(errors="backslashreplace").decode()) <= TEXT_CHARS_MAX:
+        return text
+    raise InvalidValue(f"{argument} {value!a:.80}: expected a string of at most {TEXT_CHARS_MAX} characters")

@@ -1,0 +1,98 @@
+"""Labels follow their features through replication, restarts, deletes and expiry."""
+
+import asyncio
+
+import pytest
+from edgecache.node.lookup.results import LookupScope
+from edgecache.protocol import messages
+from edgecache.protocol.label_records import record_key
+from edgecache.protocol.labels import ImageLabel, LabelQuery
+from edgecache.protocol.links import label_encoder, with_derived
+from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from tests.simulations.test_similar import MINE, payload
+
+LABEL = ImageLabel("", "the front door", 1000, 1000)
+
+
+def create_fleet(size, **options):
+    fleet = Fleet(size, **options)
+    fleet.cluster._abilities |= messages.SIMILARITY | messages.LABELS
+    return fleet
+
+
+async def put(node, number):
+    for encoder in (MINE, label_encoder(MINE.digest)):
+        await node.announce_encoder(encoder)
+    return (await node.lookup.put(payload(number))).payload
+
+
+async def find(node, where=None):
+    result = await node.lookup.find_similar(payload(0), 10, scope=LookupScope.ANY, wait_s=10, where=where)
+    return {digest[0]: result.labels.get(digest) for digest, _ in result.found}
+
+
+@in_virtual_time
+async def test_labels_survive_a_full_restart_and_the_loss_of_their_writer():
+    async with create_fleet(4).cluster as cluster:
+        await put(cluster.nodes[0], 1)
+        await cluster.nodes[3].lookup.labels.add(await put(cluster.nodes[0], 2), LABEL)
+        await asyncio.sleep(5)
+        for index in range(4):
+            await cluster.crash(index)
+        for index in range(3):
+            await cluster.restart(index)
+        await asyncio.sleep(30)
+        for node in cluster.nodes[:3]:
+            assert await find(node, LabelQuery(LABEL.camera)) == {2: [LABEL]}
+            assert await find(node) == {1: [], 2: [LABEL]}
+
+
+@pytest.mark.parametrize("how", ["image", "key", "clear", "invalidate", "expire", "race"])
+@in_virtual_time
+async def test_labels_are_erased_with_their_features(how):
+    fleet = create_fleet(2, max_age_s=100.0)
+    async with fleet.cluster as cluster:
+        writer, other = cluster.nodes
+        features = await put(writer, 1)
+        await asyncio.sleep(80)
+        await writer.lookup.labels.add(features, LABEL)
+        await asyncio.sleep(5)
+        assert await find(other, LabelQuery()) == {1: [LABEL]}
+        if how == "clear":
+            await other.clear(MINE.name)
+        elif how == "invalidate":
+            await other.invalidate(MINE.name, "2", immediately=True)
+        elif how == "expire":
+            await asyncio.sleep(15)
+        else:
+            keys = [features.key.digest + encoder.digest for encoder in with_derived(MINE)]
+            await other.lookup.delete(keys if how == "key" else [features.key.digest])
+        if how == "race":
+            await writer.lookup.labels.add(features, LABEL)
+        assert not any(record_key(features.key).packed in node.store for node in cluster.nodes)
+        assert await find(other, LabelQuery()) == {}
+        await asyncio.sleep(5)
+        assert not any(LABEL.camera.encode() in content for _, content in fleet.files())
+
+
+@in_virtual_time
+async def test_overwritten_features_lose_their_labels():
+    async with create_fleet(2).cluster as cluster:
+        node = cluster.nodes[0]
+        await node.lookup.labels.add(await put(node, 1), LABEL)
+        assert await find(node, LabelQuery()) == {1: [LABEL]}
+        await put(cluster.nodes[1], 1)
+        assert (await find(node, LabelQuery()), await find(node)) == ({}, {1: []})
+
+
+@in_virtual_time
+async def test_member_that_cannot_filter_is_reported_instead_of_asked():
+    async with create_fleet(1).cluster as cluster:
+        cluster._abilities &= ~messages.LABELS
+        await cluster.join()
+        await cluster.wait_until(cluster.membership_converged)
+        search = cluster.nodes[0].lookup.find_similar
+        result = await search(payload(0), 1, scope=LookupScope.ANY, wait_s=10, where=LabelQuery())
+        assert (result.queried, result.responded) == (1, 0)
