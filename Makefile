@@ -28,7 +28,7 @@ IS_RECENT = @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10))' || 
   { echo "$(PYTHON) is older than Python 3.10. See docs/install.md for ways to install a newer one."; exit 1; }
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo test test-pythons test-vllm soak soak-memory agreement lint format bench bench-restart clean
+.PHONY: help install demo test test-pythons test-vllm soak soak-memory agreement lint lint-platforms format bench bench-restart clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## */\1\t/' | expand -t 16
@@ -61,7 +61,11 @@ demo: $(VENV)/encodes  ## run three local nodes that share features of real phot
 test: $(VENV)/ready  ## run the tests on all cores
 	$(BIN)/python -m pytest --numprocesses auto --dist loadgroup $(ARGS)
 
-test-pythons: test-python3.10 test-python3.14  ## run the tests on conda-forge's Python 3.10 and 3.14 (needs micromamba)
+lint-platforms: $(VENV)/ready  ## type-check everything for macOS and the client for Windows
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 $(addprefix typings/edgecache/,client common compat protocol)
+
+test-pythons: lint-platforms test-python3.10 test-python3.14  ## run the tests on conda-forge's Python 3.10 and 3.14 (needs micromamba)
 
 .PRECIOUS: $(CONDA_ENVS)/%/bin/pip
 $(CONDA_ENVS)/%/bin/pip:

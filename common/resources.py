@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import logging
-import resource
+
+from . import system
 
 DESCRIPTORS = 8192
 # A full disk tier keeps a file open per segment, plus some for entries of unusual sizes. A small cluster, mDNS and the
@@ -23,15 +24,11 @@ def raise_descriptor_limit() -> None:
 
     Each connection needs a descriptor. The default of 1,024 exists only for programs that use select().
     """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft < DESCRIPTORS:
-        limit = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
-        if limit < DESCRIPTORS_MIN:
-            _log.warning(
-                "this process is limited to %d open files (ulimit -n), but a full disk tier and peers may need %d; "
-                "raise the limit, or clients may be unable to connect", limit, DESCRIPTORS_MIN,
-            )  # fmt: skip
+    if (limit := system.raise_open_file_limit(DESCRIPTORS)) < DESCRIPTORS_MIN:
+        _log.warning(
+            "this process is limited to %d open files (ulimit -n), but a full disk tier and peers may need %d; "
+            "raise the limit, or clients may be unable to connect", limit, DESCRIPTORS_MIN,
+        )  # fmt: skip
 
 
 def tune_allocator() -> None:

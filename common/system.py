@@ -8,14 +8,21 @@ and omits calls that the running kernel supports.
 from __future__ import annotations
 
 import errno
+import mmap
 import os
+import socket
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Literal
 
 O_NONBLOCK: int = getattr(os, "O_NONBLOCK", 0)
 O_NOFOLLOW: int = getattr(os, "O_NOFOLLOW", 0)
+# Python names this flag only from 3.13 on, and its Linux value has another meaning on macOS.
+MAP_NORESERVE: int = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
+# The advice that discards private pages. On macOS, MADV_DONTNEED would keep their contents.
+MADV_DISCARD: int = getattr(mmap, "MADV_FREE" if sys.platform == "darwin" else "MADV_DONTNEED", 0)
 
 _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2  # memfd_create(2)
 _F_ADD_SEALS, _SEAL_SHRINK_GROW_AND_SEAL = 1033, 7  # fcntl(2)
@@ -121,3 +128,68 @@ def resource_limit(name: Literal["AS", "DATA", "NOFILE"]) -> int:
 
     limit, _ = resource.getrlimit(getattr(resource, f"RLIMIT_{name}"))
     return sys.maxsize if limit == resource.RLIM_INFINITY else limit
+
+
+def raise_open_file_limit(wanted: int) -> int:
+    """Raise the soft limit on open files toward `wanted`, as far as the hard limit allows, and return the new limit."""
+    if sys.platform != "win32" and resource_limit("NOFILE") < wanted:
+        import resource
+
+        _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        soft = wanted if hard == resource.RLIM_INFINITY else min(hard, wanted)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    return resource_limit("NOFILE")
+
+
+def total_suspend_s() -> float:
+    """Return the time that the machine has spent in suspend, or 0 if the system does not report it."""
+    if sys.platform == "linux" and hasattr(time, "CLOCK_BOOTTIME"):
+        return time.clock_gettime(time.CLOCK_BOOTTIME) - time.clock_gettime(time.CLOCK_MONOTONIC)
+    return 0.0
+
+
+def set_blocking(descriptor: int) -> None:
+    """Undo `O_NONBLOCK`."""
+    if sys.platform != "win32":
+        os.set_blocking(descriptor, True)
+
+
+def unix_socket() -> socket.socket:
+    """Return a new Unix stream socket. Raises `OSError` if the system has none."""
+    if not hasattr(socket, "AF_UNIX"):
+        raise OSError(errno.EAFNOSUPPORT, "this system has no Unix sockets")
+    return socket.socket(socket.AF_UNIX)
+
+
+def receive_descriptors(connection: socket.socket, count: int) -> list[int]:
+    """Receive one byte and up to `count` file descriptors from a Unix socket."""
+    if sys.platform == "win32":
+        return []
+    return socket.recv_fds(connection, 1, count)[1]
+
+
+@contextmanager
+def cbreak_mode(terminal: int) -> Iterator[bool]:
+    """Make `terminal` deliver keys without waiting for Enter, and yield whether that was possible.
+
+    It is not possible on Windows or in a background job, which would be suspended if it changed the mode.
+    """
+    if sys.platform == "win32":
+        yield False
+        return
+    import termios
+    import tty
+
+    try:
+        is_in_background = os.tcgetpgrp(terminal) != os.getpgrp()
+    except OSError:  # Not a controlling terminal.
+        is_in_background = False
+    if is_in_background:
+        yield False
+        return
+    saved_mode = termios.tcgetattr(terminal)
+    tty.setcbreak(terminal)
+    try:
+        yield True
+    finally:
+        termios.tcsetattr(terminal, termios.TCSADRAIN, saved_mode)

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from ...common import system
 from ...compat import aio
 from ...protocol import native
 from ...protocol import shared_memory as layout
@@ -111,7 +112,7 @@ class SharedMemoryTransport:
         """
         if not is_supported():
             raise ValueError("ordered memory loads on this processor require the C extension")
-        self._map = mmap.mmap(memory_fd, 0, prot=mmap.PROT_READ)
+        self._map = mmap.mmap(memory_fd, 0, access=mmap.ACCESS_READ)
         self._load = load = make_word_reader(self._map)
         if load(layout.LAYOUT_WORD) != layout.LAYOUT:
             raise ValueError("the node's shared memory has an incompatible layout")
@@ -337,7 +338,7 @@ async def attach_memory(address: str, node: str) -> tuple[SharedMemoryTransport,
     Returns the transport and the socket, or None if the memory is unavailable. The node maintains the memory while the
     socket is open, and closes the socket when it exits.
     """
-    loop, connection = asyncio.get_running_loop(), socket.socket(socket.AF_UNIX)
+    loop, connection = asyncio.get_running_loop(), system.unix_socket()
     descriptors: list[int] = []
     try:
         connection.setblocking(False)
@@ -354,7 +355,7 @@ async def attach_memory(address: str, node: str) -> tuple[SharedMemoryTransport,
                 await readable
         finally:
             loop.remove_reader(connection)
-        _, descriptors, _, _ = socket.recv_fds(connection, 1, 2)
+        descriptors = system.receive_descriptors(connection, 2)
         memory, page = descriptors
 
         return SharedMemoryTransport(memory, page, node, create_scheduler(), connection), connection

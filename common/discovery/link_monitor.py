@@ -5,8 +5,9 @@ This can happen when a cable is plugged in, Wi-Fi reconnects or the device resum
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
+
+from .. import system
 
 _INTERFACES = Path("/sys/class/net")
 SUSPEND_MIN_S = 5.0  # Shorter suspends are ignored.
@@ -18,7 +19,7 @@ class LinkMonitor:
     def __init__(self, interfaces: Path = _INTERFACES) -> None:
         self._interfaces = interfaces
         self._carrier_changes: dict[str, int] = {}
-        self._suspend_s = _total_suspend_s()
+        self._suspend_s = system.total_suspend_s()
 
     def poll_reconnected(self, interface: str) -> bool:
         """Return whether `interface` has regained its carrier since the last call.
@@ -37,12 +38,5 @@ class LinkMonitor:
 
     def poll_resumed(self) -> bool:
         """Return whether the device has resumed from suspend since the last call."""
-        before, self._suspend_s = self._suspend_s, _total_suspend_s()
+        before, self._suspend_s = self._suspend_s, system.total_suspend_s()
         return self._suspend_s > before + SUSPEND_MIN_S
-
-
-def _total_suspend_s() -> float:
-    """Return the total time spent in suspend, which CLOCK_BOOTTIME includes and CLOCK_MONOTONIC does not."""
-    if not hasattr(time, "CLOCK_BOOTTIME"):
-        return 0.0
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - time.clock_gettime(time.CLOCK_MONOTONIC)

@@ -6,6 +6,7 @@ import asyncio
 import secrets
 import socket
 import struct
+import sys
 from collections.abc import Sequence
 
 from ...compat import aio
@@ -24,7 +25,7 @@ def bind_to_interface(interface: str, mdns_socket: socket.socket) -> None:
     group that any process has joined on any interface, and zeroconf responds by unicast. Without this restriction, a
     loopback-only node would send packets on the LAN.
     """
-    if not hasattr(socket, "SO_BINDTODEVICE"):
+    if sys.platform != "linux":
         return  # Kernels other than Linux deliver only the groups that the socket itself joined.
     try:
         mdns_socket.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())

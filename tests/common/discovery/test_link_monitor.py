@@ -28,7 +28,7 @@ def test_reconnect_is_reported_once(tmp_path: Path) -> None:
 
 def test_resume_from_suspend_is_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
     slept_s = 100.0
-    monkeypatch.setattr(link_monitor, "_total_suspend_s", lambda: slept_s)
+    monkeypatch.setattr(link_monitor.system, "total_suspend_s", lambda: slept_s)
     links = LinkMonitor()
     assert not links.poll_resumed()
     slept_s = 4000.0
