@@ -8,6 +8,7 @@ float32 export has the original model's fingerprint. Any other file's fingerprin
 from __future__ import annotations
 
 import re
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from .onnx_seal import SEAL_KEY, read_seal
 
 METADATA_KEY = "edgecache"
 _CONFIG = "preprocessor_config.json"
+_PROCESSOR_CONFIG = "processor_config.json"  # Newer releases of transformers nest the settings in this file.
 _FEATURE_OUTPUTS = ("features", "last_hidden_state", "image_embeds")
 
 
@@ -74,14 +76,15 @@ def _parse_metadata(properties: dict[str, str]) -> FileMetadata | None:
 
 
 def _read_adjacent_config(path: Path) -> Preprocessing:
-    """Read the `preprocessor_config.json` next to `path` or one directory up. Raises `InvalidValue` on failure."""
-    for directory in (path.parent, path.parent.parent):
-        if (directory / _CONFIG).is_file():
+    """Read the image processor's settings next to `path` or one directory up. Raises `InvalidValue` on failure."""
+    for name, directory in product((_CONFIG, _PROCESSOR_CONFIG), (path.parent, path.parent.parent)):
+        if (file := directory / name).is_file():
             try:
-                config = msgspec.json.decode((directory / _CONFIG).read_bytes(), type=dict[str, Any])
-                return parse_preprocessing(config)
+                config = msgspec.json.decode(file.read_bytes(), type=dict[str, Any])
+                if isinstance(settings := config if name == _CONFIG else config.get("image_processor"), dict):
+                    return parse_preprocessing(settings)
             except (OSError, msgspec.MsgspecError, TypeError, ValueError, LookupError) as error:
-                raise InvalidValue(f"{directory / _CONFIG}: {error}") from error
+                raise InvalidValue(f"{file}: {error}") from error
     raise InvalidValue(
         f"{path.name} does not specify its preprocessing: export it with edgecache-encoder, "
         f"or put the model's {_CONFIG} beside it"

@@ -13,7 +13,7 @@ from .graph import Array
 class OpenVinoGraph:
     """An ONNX model compiled by OpenVINO for the CPU."""
 
-    def __init__(self, model: bytes, threads: int, *, is_bfloat16: bool) -> None:
+    def __init__(self, model: bytes, threads: int, *, is_bfloat16: bool, is_float16: bool = False) -> None:
         """Compile a serialized ONNX model. Raises `InvalidValue` if it is invalid or uses external weight files."""
         try:
             self._compiled: Any = openvino.Core().compile_model(
@@ -22,7 +22,7 @@ class OpenVinoGraph:
                 {
                     "INFERENCE_NUM_THREADS": threads,
                     "NUM_STREAMS": 1,
-                    "INFERENCE_PRECISION_HINT": "bf16" if is_bfloat16 else "f32",
+                    "INFERENCE_PRECISION_HINT": "bf16" if is_bfloat16 else "f16" if is_float16 else "f32",
                     # A pinned thread cannot migrate away from a core that another process keeps busy.
                     "ENABLE_CPU_PINNING": False,
                 },

@@ -96,7 +96,13 @@ def build(
     examples = images if images is not None else make_synthetic_images(side, side)
     files = _export_modules(options, modules, examples, batch)
     graphs = {
-        name: open_graph(options.runtime, file, threads, is_bfloat16=options.precision.is_bfloat16)
+        name: open_graph(
+            options.runtime,
+            file,
+            threads,
+            is_bfloat16=options.precision.is_bfloat16,
+            is_float16=options.precision.is_float16,
+        )
         for name, file in files.items()
     }
     if options.precision is Precision.FLOAT32:

@@ -17,6 +17,7 @@ class Precision(StrEnum):
 
     FLOAT32 = "float32"
     BFLOAT16 = "bfloat16"
+    FLOAT16 = "float16"
     INT8 = "int8"
     """INT8 weight matmuls, with activation ranges computed during inference (dynamic quantization)."""
     INT8_STATIC = "int8-static"
@@ -30,6 +31,10 @@ class Precision(StrEnum):
         return self in (Precision.INT8_STATIC, Precision.INT8_BFLOAT16)
 
     @property
+    def is_float16(self) -> bool:
+        return self is Precision.FLOAT16
+
+    @property
     def is_bfloat16(self) -> bool:
         """Whether unquantized operations run in bfloat16."""
         return self in (Precision.BFLOAT16, Precision.INT8_BFLOAT16)
@@ -39,7 +44,13 @@ class Precision(StrEnum):
 PRECISIONS = {
     Runtime.TORCH: (Precision.FLOAT32, Precision.BFLOAT16),
     Runtime.ONNX: (Precision.FLOAT32, Precision.INT8, Precision.INT8_STATIC),
-    Runtime.OPENVINO: (Precision.FLOAT32, Precision.BFLOAT16, Precision.INT8_STATIC, Precision.INT8_BFLOAT16),
+    Runtime.OPENVINO: (
+        Precision.FLOAT32,
+        Precision.BFLOAT16,
+        Precision.FLOAT16,
+        Precision.INT8_STATIC,
+        Precision.INT8_BFLOAT16,
+    ),
 }
 
 

@@ -39,7 +39,9 @@ def _load_exported_tower(profile: Profile, path: Path, threads: int) -> Tower:
         graphs = _open_onnx_graphs(profile, path, threads)
     else:
         graphs = {
-            name: open_graph(runtime, file, threads, is_bfloat16=is_bfloat16)
+            name: open_graph(
+                runtime, file, threads, is_bfloat16=is_bfloat16, is_float16=profile.options.precision.is_float16
+            )
             for name, file in profiles.read_graphs(profile, path).items()
         }
     try:

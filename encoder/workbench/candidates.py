@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import platform
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import product
@@ -28,6 +29,10 @@ def get_baseline() -> Options:
 def list_runtime_options(installed: Sequence[Runtime]) -> list[Options]:
     """Return every runtime and precision pair without shortcuts, starting with those that are usually fastest."""
     result = [Options(runtime, precision) for runtime in installed for precision in PRECISIONS[runtime]]
+    if platform.machine().lower() in ("aarch64", "arm64"):  # OpenVINO uses float16 on Arm and bfloat16 on x86.
+        result = [each for each in result if each.runtime is not Runtime.OPENVINO or not each.precision.is_bfloat16]
+    else:
+        result = [each for each in result if not each.precision.is_float16]
     return sorted(
         result, key=lambda options: (options.runtime is Runtime.TORCH, options.precision is not Precision.INT8)
     )

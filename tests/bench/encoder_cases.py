@@ -75,6 +75,7 @@ def alone(installed: Sequence[Runtime]) -> list[Case]:
         Case(names.get(precision, "INT8"), says[precision], Options(runtime, precision))
         for runtime in installed
         for precision in PRECISIONS[runtime]
+        if precision in says
     ]
 
 

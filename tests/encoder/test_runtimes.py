@@ -20,6 +20,7 @@ from edgecache.encoder.runtimes.torch_graph import TorchGraph
 from edgecache.encoder.shortcuts import quantization
 from edgecache.encoder.shortcuts.export import OPSET, export_onnx, measure_export_error, verify_export
 from edgecache.encoder.spec import TINY_WEIGHTS
+from edgecache.encoder.workbench.candidates import list_runtime_options
 from edgecache.protocol.errors import InvalidValue
 
 
@@ -80,7 +81,11 @@ def test_int8_file_uses_only_standard_operators(onnx_file: bytes) -> None:
 
 
 def test_bfloat16_approximates_float32(model: VisionTransformer, onnx_file: bytes) -> None:
-    for graph in (open_graph(Runtime.OPENVINO, onnx_file, 1, is_bfloat16=True), TorchGraph(model, is_bfloat16=True)):
+    for graph in (
+        open_graph(Runtime.OPENVINO, onnx_file, 1, is_bfloat16=True),
+        open_graph(Runtime.OPENVINO, onnx_file, 1, is_float16=True),
+        TorchGraph(model, is_bfloat16=True),
+    ):
         (made,), (expected,) = graph.run(*pictures(1)[0]), TorchGraph(model).run(*pictures(1)[0])
         assert made.dtype == np.float32
         assert cosine(made, expected) > 0.999
@@ -133,3 +138,12 @@ def test_telemetry_is_disabled_before_a_runtime_is_imported(module: str) -> None
     )
     environment = {name: value for name, value in os.environ.items() if "TELEMETRY" not in name}
     subprocess.run([sys.executable, "-c", program], env=environment, check=True)
+
+
+@pytest.mark.parametrize(("machine", "expected"), [("aarch64", "float16"), ("x86_64", "bfloat16")])
+def test_tuning_tries_the_16_bit_format_of_the_cpu(
+    machine: str, expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("platform.machine", lambda: machine)
+    tried = {options.precision.value for options in list_runtime_options([Runtime.OPENVINO])}
+    assert tried & {"float16", "bfloat16"} == {expected}

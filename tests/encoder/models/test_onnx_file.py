@@ -103,6 +103,9 @@ def test_file_without_metadata_uses_adjacent_config(tmp_path: Path) -> None:
     assert encoder.shape == (1, 3)
     assert str(encoder.identity) == "onnx:their-model@local"
     assert encoder.preprocessing.height == 16
+    (tmp_path / "preprocessor_config.json").unlink()
+    (tmp_path / "processor_config.json").write_text(json.dumps({"image_processor": CONFIG}))
+    assert onnx_file.load(str(path), 1).identity == encoder.identity
 
 
 def test_convolutional_feature_map_becomes_tokens(tmp_path: Path) -> None:
