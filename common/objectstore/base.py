@@ -14,14 +14,17 @@ from ...protocol.errors import EdgeCacheError, InvalidValue
 SCHEMES = ("s3", "gs", "az", "file", "memory")
 URL_CHARS_MAX = 1024
 
-# Larger objects use a concurrent multipart upload, so that only failed parts are retried.
+# Larger objects use a multipart upload, so that only failed parts are retried.
 PART_BYTES = 8 * 1024 * 1024
+# Concurrent parts would share a slow uplink and all time out together. One part needs 0.23 Mbit/s to arrive in time.
+CONCURRENT_PARTS = 1
 # Once connected, `download` and other callers detect stalled transfers themselves.
 CONNECT_TIMEOUT_S = 5
 REQUEST_TIMEOUT_S = 300
-# The number and total duration of obstore's internal retries. Callers may retry on top of these.
+# obstore's internal retries. Their window opens when the first attempt starts, so it must outlast a slow part. It must
+# also close before the request's signature expires, after 15 minutes. Callers may retry on top of these.
 RETRIES_MAX = 2
-RETRY_TIMEOUT_S = 10
+RETRY_TIMEOUT_S = 2 * REQUEST_TIMEOUT_S
 # Concurrency limits. A directory call occupies one or more obstore threads, which persist and use 10 to 40 KB each. A
 # cloud call occupies a connection.
 DIRECTORY_CALLS_MAX, CALLS_MAX = 4, 64

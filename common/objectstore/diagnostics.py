@@ -95,6 +95,7 @@ _CONNECTION_FAILURE = re.compile(rf"\b({'|'.join(_CONNECTION_FAILURES)})\b")
 _NO_STORE = re.compile(r"Header missing from response|Got invalid \w+ response|hyper::Error\(\s*Parse\(")
 # The paths of each provider's instance metadata service, which is unreachable outside that cloud.
 _INSTANCE_METADATA = re.compile(r"latest/(?:api/token|meta-data)|computeMetadata/|metadata/identity/")
+_GOOGLE_ACCOUNT_TYPE = re.compile(r"unknown variant `(\w{1,60})`, expected .*`service_account`")
 _PROVIDER = re.compile(r"credential provider: (?:\w+: )?([^\n]+)")
 
 
@@ -104,6 +105,9 @@ def diagnose(text: str) -> Diagnosis:
     if _INSTANCE_METADATA.search(summary):
         no_credentials = "no credentials: none are set in the environment, and this machine has no instance role"
         return Diagnosis(FailureKind.CREDENTIALS, no_credentials)
+    if (account_type := _first_group(_GOOGLE_ACCOUNT_TYPE, summary)) is not None:
+        unsupported = f"Google credentials of type {account_type} are not supported; use a service account key"
+        return Diagnosis(FailureKind.CREDENTIALS, unsupported)
     if (reason := _first_group(_PROVIDER, summary)) is not None:
         return Diagnosis(FailureKind.CREDENTIALS, _sanitize(f"no credentials: {reason}"))
     code = "PermanentRedirect" if "redirect without LOCATION" in summary else _first_group(_CODE, summary)

@@ -1,7 +1,6 @@
 """Opens an object store from its URL, importing obstore on first use.
 
-Credentials come from the same places that the providers' own tools use. They are never taken from the URL, because URLs
-appear in process lists and logs.
+Credentials come from the environment and never from the URL, because URLs appear in process lists and logs.
 """
 
 from __future__ import annotations

@@ -12,13 +12,15 @@ from urllib.parse import SplitResult
 
 import obstore
 from obstore import exceptions
-from obstore.store import LocalStore, MemoryStore, S3Store, from_url
+from obstore.store import AzureStore, LocalStore, MemoryStore, S3Store, from_url
 
 from ...protocol.errors import InvalidValue
 from .aws import discover_region, load_s3_options
+from .azure import load_azure_options
 from .base import (
     CALLS_MAX,
     CHUNK_BYTES,
+    CONCURRENT_PARTS,
     CONNECT_TIMEOUT_S,
     DIRECTORY_CALLS_MAX,
     PART_BYTES,
@@ -63,6 +65,10 @@ def open_cloud(url: str, url_parts: SplitResult, environment: Mapping[str, str])
     try:
         if url_parts.scheme == "s3":
             return _open_s3(url, url_parts.netloc, environment)
+        if url_parts.scheme == "az":
+            config = load_azure_options(environment)
+            store = AzureStore.from_url(url, config=config, client_options=_client_options(), retry_config=_RETRIES)
+            return ObstoreAdapter(store, CALLS_MAX)
         return ObstoreAdapter(from_url(url, client_options=_client_options(), retry_config=_RETRIES), CALLS_MAX)
     except InvalidValue:
         raise
@@ -127,6 +133,7 @@ class ObstoreAdapter:
         self._semaphore = asyncio.Semaphore(calls_max)
         self._reopen_in_region = reopen_in_region
         self._region_lock = asyncio.Lock()
+        self._checks_versioning = isinstance(store, S3Store | AzureStore)  # Google reports a version for every object.
 
     async def open(
         self, name: str, start: int = 0, end: int | None = None, etag: str | None = None
@@ -156,11 +163,24 @@ class ObstoreAdapter:
         """Write an object, using a multipart upload if it is larger than `PART_BYTES`."""
         is_large = len(data) > PART_BYTES
         try:
-            await self._call(
-                lambda: obstore.put_async(self._store, name, data, use_multipart=is_large, chunk_size=PART_BYTES)
+            result = await self._call(
+                lambda: obstore.put_async(
+                    self._store,
+                    name,
+                    data,
+                    use_multipart=is_large,
+                    chunk_size=PART_BYTES,
+                    max_concurrency=CONCURRENT_PARTS,
+                )
             )
         except FileNotFoundError as error:
             raise ObjectStoreError(diagnose(str(error)).message) from None
+        if self._checks_versioning and result["version"] not in (None, "", "null"):
+            self._checks_versioning = False
+            _log.warning(
+                "The bucket reports object versions. If versioning is enabled, deleted features stay recoverable until "
+                "a lifecycle rule expires noncurrent versions; see docs/cloud.md."
+            )
 
     async def delete(self, names: Sequence[str]) -> None:
         """Delete objects, ignoring any that do not exist."""

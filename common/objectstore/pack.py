@@ -28,6 +28,7 @@ from ...protocol.payload import PAYLOAD_BYTES_MAX
 
 FORMAT_VERSION = 1
 ENTRIES_MAX = 65_536
+LIBRARY_FEATURES_MAX = 350_000  # A node keeps the indexes of all packs in memory, which then take 16 MiB.
 # Bounds the work that an interrupted writer loses. It fits 440 entries of 151 KB and downloads in 5 s at 100 Mbit/s.
 PACK_BYTES_TARGET = 64 * 1024 * 1024
 PACK_BYTES_MAX = PACK_BYTES_TARGET + PAYLOAD_BYTES_MAX + (1 << 20)

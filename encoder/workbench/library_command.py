@@ -20,6 +20,7 @@ from typing import Any
 from ...common import system
 from ...common.extras import install_command
 from ...common.objectstore.factory import open_object_store
+from ...common.objectstore.pack import LIBRARY_FEATURES_MAX
 from ...common.progress import ProgressBar
 from ...protocol.errors import EdgeCacheError, InvalidValue
 from ..spec import Spec
@@ -48,6 +49,12 @@ def run(options: argparse.Namespace) -> None:
     print(json.dumps(asdict(stats)) if options.json else format_summary(stats))
     for failure in stats.failures:
         print(failure, file=sys.stderr)
+    if (total := stats.encoded + stats.there) > LIBRARY_FEATURES_MAX:
+        print(
+            f"The library has {total:,} features, but a node loads only {LIBRARY_FEATURES_MAX:,}. "
+            "Split it by site, with a --to prefix for each.",
+            file=sys.stderr,
+        )
     if stats.failed:
         raise EdgeCacheError(f"{stats.failed} of {stats.images} images could not be encoded")
 

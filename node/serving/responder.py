@@ -48,6 +48,7 @@ CONCURRENT_READS = 16
 
 _MISSING = PeerResponse(messages.Missing())
 # The peer treats this as inconclusive. `Missing` could make it report a false miss to its client.
+_DROP_WAIT_MS = 25_000  # The sender retries a refused delete, and gives up on an unanswered one after 30 s.
 _NOT_OPEN = PeerResponse(messages.Refused("the disk has not opened yet"))
 _FOUND = messages.Found()
 _DIFFERENCE = messages.Difference()
@@ -125,6 +126,8 @@ class Responder:
             case messages.Put():
                 return self._handle_put(peer, request, blob)
             case messages.Drop():
+                if self._is_cloud and not self._store.is_disk_readable:  # No tombstone would catch what loads later.
+                    return self._after_disk_opens(_DROP_WAIT_MS, lambda: self._handle_unstamped_delete(request))
                 return self._handle_unstamped_delete(request)
             case messages.Remove():
                 names = _validate_keys(request.names, {PACKED_KEY_BYTES, DIGEST_BYTES})

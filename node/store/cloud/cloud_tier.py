@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 SLOW_READ_S = 5.0
 READ_TIMEOUT_S = 30.0
 WRITE_TIMEOUT_S = 30.0  # The transfer time on a slow uplink is added to this.
+BULK_DELETE_TIMEOUT_S = 600.0  # An encoder may have millions of entries. A retry continues with those that remain.
 UPLINK_BYTES_PER_S = 50_000
 WRITERS = 4
 # The delay between a writer's attempts while the circuit breaker is closed.
@@ -114,6 +115,8 @@ class CloudTier:
         self.on_uploads_canceled: Callable[[bytes], None] = lambda name: None
         self.last_error = ""
         """The error from the last request, or an empty string if it succeeded."""
+        self.upload_error = ""
+        """Why the last upload was refused or abandoned. Only a successful upload clears it."""
         self._logged_error = ""
         self._next_log_at = 0.0
         self._fallback_encoders: Callable[[], Iterable[EncoderIdentity]] = tuple
@@ -173,6 +176,7 @@ class CloudTier:
             "state": str(self.breaker.state),
             "degraded": int(self.is_degraded),
             "trouble": self.last_error,
+            "upload_error": self.upload_error,
             "breaker_opened": self.breaker.times_opened,
             "queued": len(self._queue),
             "uploads": self.uploads,
@@ -471,8 +475,9 @@ class CloudTier:
     async def _write(self, writes: list[Write]) -> bool:
         """Execute a batch and report the outcome to the queue. Returns False if the writer should back off."""
         nbytes = sum(write.nbytes for write in writes)
+        timeout_s = BULK_DELETE_TIMEOUT_S if writes[0].kind is WriteKind.REMOVE_ENCODER else WRITE_TIMEOUT_S
         try:
-            async with aio.timeout(WRITE_TIMEOUT_S + nbytes / UPLINK_BYTES_PER_S):
+            async with aio.timeout(timeout_s + nbytes / UPLINK_BYTES_PER_S):
                 deleted = await self._dispatch(writes)
         except asyncio.CancelledError:
             self.breaker.record_cancellation(self._now())
@@ -517,12 +522,7 @@ class CloudTier:
         first = writes[0]
         match first.kind:
             case WriteKind.PUT:
-                assert first.data is not None
-                age_s = self._now() - first.received_at
-                if await self._backend.put(first.name, first.data, age_s, must_replace=first.must_replace):
-                    self.uploads += 1
-                else:
-                    self.uploads_skipped += 1
+                await self._upload(first)
                 return 0
             case WriteKind.REMOVE:
                 deleted = await self._backend.remove([write.name for write in writes])
@@ -532,6 +532,22 @@ class CloudTier:
                 deleted = await self._backend.remove_encoder(first.name)
         self.removals += deleted
         return deleted
+
+    async def _upload(self, write: Write) -> None:
+        """Send an upload to the backend and record its outcome. The circuit breaker reports transient failures."""
+        assert write.data is not None
+        age_s = self._now() - write.received_at
+        try:
+            is_new = await self._backend.put(write.name, write.data, age_s, must_replace=write.must_replace)
+        except Exception as error:
+            if isinstance(error, RequestRejected) or not isinstance(error, OSError):
+                self.upload_error = str(error) or type(error).__name__
+            raise
+        if is_new:
+            self.uploads += 1
+            self.upload_error = ""
+        else:
+            self.uploads_skipped += 1
 
     async def _remove_image(self, digest: bytes) -> int:
         """Delete an image's entries from the backend and return their number."""

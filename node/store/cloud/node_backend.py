@@ -19,7 +19,7 @@ from ....protocol.compatibility import adapt_payload
 from ....protocol.errors import CorruptPayload, InvalidValue
 from ....protocol.keys import EncoderIdentity
 from ....protocol.payload import Label, is_version_1, parse
-from .cloud_tier import READ_TIMEOUT_S, UPLINK_BYTES_PER_S, WRITE_TIMEOUT_S
+from .cloud_tier import BULK_DELETE_TIMEOUT_S, READ_TIMEOUT_S, UPLINK_BYTES_PER_S, WRITE_TIMEOUT_S
 
 if TYPE_CHECKING:
     from ....common.network.base import Address, Network
@@ -163,7 +163,12 @@ class NodeBackend:
 
     async def _send_delete(self, request: messages.Drop) -> int:
         """Send a delete request and return the number of entries deleted."""
-        return self._parse_count(await self._request(request, WRITE_TIMEOUT_S))
+        timeout_s = BULK_DELETE_TIMEOUT_S if request.encoders else WRITE_TIMEOUT_S
+        pings = asyncio.ensure_future(_keep_alive(await self._ensure_connected()))
+        try:
+            return self._parse_count(await self._request(request, timeout_s))
+        finally:
+            pings.cancel()
 
     def _parse_count(self, response: ResponseReceived) -> int:
         """Return the count in a `Done` response. Raises `ObjectStoreError` for any other response."""
@@ -244,3 +249,10 @@ class NodeBackend:
     @property
     def _host_port(self) -> str:
         return "{}:{}".format(*self._address)
+
+
+async def _keep_alive(link: Link) -> None:
+    """Ping until canceled, so that a cloud node that is busy deleting does not look unresponsive."""
+    while True:
+        await asyncio.sleep(IDLE_TIMEOUT_S / 3)
+        await link.request(messages.Ping(bytes(16), 0), IDLE_TIMEOUT_S)

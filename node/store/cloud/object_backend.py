@@ -88,13 +88,15 @@ class ObjectBackend:
             await self._objects.put(name, data)
         if must_replace:
             await self.remove_shadowed(key, data)
-            if await self.packs.lookup(key) is not None:
+            if await self.packs.lookup(key) is not None or self.packs.is_partial(key):
                 await self._hide_in_packs([key])
         return is_new
 
     async def remove_shadowed(self, key: bytes, current: memoryview) -> None:
         """Delete the object that holds `key` in a different payload format from `current`, the payload to keep."""
-        await self._erase([names.feature_name_v2(key) if is_version_1(current) else names.feature_name(key)])
+        name = names.feature_name_v2(key) if is_version_1(current) else names.feature_name(key)
+        if await self._objects.size(name) is not None:  # A versioned bucket stores a marker for every delete.
+            await self._erase([name])
 
     async def _erase(self, objects: Sequence[str]) -> None:
         """Delete the named objects, or overwrite them with `ERASED` if the store fails or refuses to delete."""
@@ -179,7 +181,8 @@ class ObjectBackend:
             if batch:
                 await self._objects.delete(batch)
                 deleted += len(batch)
-        await self._objects.delete([names.descriptor_name(encoder)])
+        if await self._objects.size(descriptor := names.descriptor_name(encoder)) is not None:
+            await self._objects.delete([descriptor])
         return deleted
 
     async def purge(self, encoder: bytes, is_obsolete: Callable[[Label], bool]) -> int:

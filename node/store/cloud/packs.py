@@ -10,12 +10,13 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from ....common.objectstore import names
 from ....common.objectstore.base import AccessDenied
 from ....common.objectstore.download import download
-from ....common.objectstore.pack import PackIndex
+from ....common.objectstore.pack import LIBRARY_FEATURES_MAX, PackIndex
 from ....common.objectstore.pack_reader import read_index
 from ....protocol.errors import CorruptPayload
 from ....protocol.keys import DIGEST_BYTES
@@ -28,8 +29,7 @@ if TYPE_CHECKING:
 REFRESH_S = 300.0
 # The delay before retrying a failed refresh.
 RETRY_S = 60.0
-INDEX_BYTES_MAX = 16 * 1024 * 1024
-REMOVED_MAX = 65_536
+REMOVED_MAX = 65_536  # With more tombstones, an encoder's packs are ignored, because any entry may have been deleted.
 _CONCURRENT_READS_MAX = 8
 
 _log = logging.getLogger(__name__)
@@ -53,6 +53,8 @@ class _EncoderPacks:
     removed: set[bytes] = field(default_factory=set)
     are_listed: bool = True
     """False if listing was denied, in which case there may be packs that only other nodes can see."""
+    is_partial: bool = False
+    """Whether some packs were not loaded. Other nodes may have loaded them."""
 
 
 class PackCatalog:
@@ -78,7 +80,7 @@ class PackCatalog:
     def find(self, key: bytes) -> PackLocation | None:
         """Return the location of `key` without any I/O, or None if it is deleted or in no cached index."""
         digest, packs = key[:DIGEST_BYTES], self._by_encoder.get(key[DIGEST_BYTES:])
-        if packs is None or digest in packs.removed:
+        if packs is None or digest in packs.removed or len(packs.removed) > REMOVED_MAX:
             return None
         for name, index in packs.indexes.items():
             if (location := index.find(digest)) is not None:
@@ -88,7 +90,11 @@ class PackCatalog:
     def may_have(self, key: bytes) -> bool:
         """Return whether any node might still find `key` in a pack."""
         packs = self._by_encoder.get(key[DIGEST_BYTES:])
-        return packs is None or not packs.are_listed or self.find(key) is not None
+        return packs is None or not packs.are_listed or packs.is_partial or self.find(key) is not None
+
+    def is_partial(self, key: bytes) -> bool:
+        """Return whether the encoder of `key` has packs that this node has not loaded."""
+        return (packs := self._by_encoder.get(key[DIGEST_BYTES:])) is not None and packs.is_partial
 
     async def lookup(self, key: bytes) -> PackLocation | None:
         """Return the location of `key`, or None, loading the indexes on first use.
@@ -118,9 +124,10 @@ class PackCatalog:
         await asyncio.shield(self._start_refresh(encoder))
 
     def mark_deleted(self, key: bytes) -> None:
-        """Hide `key` on this node, unless its encoder's packs are not loaded or have `REMOVED_MAX` tombstones."""
-        if (packs := self._by_encoder.get(key[DIGEST_BYTES:])) is not None and len(packs.removed) < REMOVED_MAX:
+        """Hide `key` on this node, unless its encoder's packs are not loaded."""
+        if (packs := self._by_encoder.get(key[DIGEST_BYTES:])) is not None and len(packs.removed) <= REMOVED_MAX:
             packs.removed.add(key[:DIGEST_BYTES])
+            packs.is_partial |= len(packs.removed) > REMOVED_MAX
 
     def drop_encoder(self, encoder: bytes) -> None:
         """Discard the cached indexes for `encoder`."""
@@ -161,7 +168,7 @@ class PackCatalog:
         new: list[tuple[str, int]] = []
         try:
             async for name, _ in self._objects.list(names.encoder_prefix(names.REMOVED, encoder)):
-                if (digest := names.parse_trailing_digest(name)) is not None and len(packs.removed) < REMOVED_MAX:
+                if (digest := names.parse_trailing_digest(name)) is not None and len(packs.removed) <= REMOVED_MAX:
                     packs.removed.add(digest)
             async for name, size in self._objects.list(names.encoder_prefix(names.PACKS, encoder)):
                 if names.parse_trailing_digest(name) is None or (old is not None and name in old.unusable):
@@ -174,24 +181,30 @@ class PackCatalog:
             self._by_encoder[encoder] = _EncoderPacks(self._now(), are_listed=False)
             return
         if old is not None:
-            packs.removed |= old.removed
+            if len(old.removed) <= REMOVED_MAX or packs.indexes:  # Replacing the packs ends an overflow.
+                packs.removed.update(islice(old.removed - packs.removed, REMOVED_MAX + 1 - len(packs.removed)))
             packs.unusable = old.unusable
         self._by_encoder[encoder] = packs
+        packs.is_partial = bool(new or packs.indexes)
+        if packs.is_partial and len(packs.removed) > REMOVED_MAX:
+            _log.warning("Ignoring a feature library with more than %d deleted entries. Rebuild it.", REMOVED_MAX)
+            return
         for at in range(0, len(new), _CONCURRENT_READS_MAX):
+            if self.features >= LIBRARY_FEATURES_MAX:
+                _log.warning(
+                    "Skipping %d packs: a node loads up to %d library features.", len(new) - at, LIBRARY_FEATURES_MAX
+                )
+                return
             batch = new[at : at + _CONCURRENT_READS_MAX]
             indexes = await asyncio.gather(*(self._fetch_index(name, size, encoder, packs) for name, size in batch))
             packs.indexes.update((name, index) for (name, _), index in zip(batch, indexes, strict=True) if index)
+        packs.is_partial = False
 
     async def _fetch_index(self, name: str, size: int, encoder: bytes, packs: _EncoderPacks) -> PackIndex | None:
         """Download the index of pack `name`, which has `size` bytes.
 
-        Returns None if the index cache is full or the pack is corrupt. A corrupt pack is added to `packs.unusable`.
+        Returns None if the pack is corrupt, and adds it to `packs.unusable`.
         """
-        if self.nbytes > INDEX_BYTES_MAX:
-            _log.warning(
-                "Skipping pack %s…: pack indexes exceed the limit of %d bytes.", name[-64:][:8], INDEX_BYTES_MAX
-            )
-            return None
         try:
             return await read_index(self._objects, name, size, encoder)
         except CorruptPayload as error:

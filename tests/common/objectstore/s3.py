@@ -48,6 +48,10 @@ class S3:
         """Method and object of each signed request."""
         self.tokens: set[str | None] = set()
         """The session token of each request, or None."""
+        self.version = "null"
+        self.parts: list[tuple[int, bytes]] = []
+        self.failing_parts: set[int] = set()
+        """The numbers of the parts that fail once."""
 
     def names(self, prefix: str = "") -> list[str]:
         """The bucket's objects below `prefix`."""
@@ -74,6 +78,7 @@ class S3:
 
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
     server: _Server
 
     def log_message(self, format: str, *args: object) -> None:
@@ -117,6 +122,8 @@ class _Handler(BaseHTTPRequestHandler):
             return self._refuse(301, "PermanentRedirect", "Use another endpoint.", x_amz_bucket_region=s3.region)
         if "list-type" in query:
             return self._list(query["prefix"][0])
+        if "uploads" in query or "uploadId" in query:
+            return self._multipart(name, query, body)
         if self.command == "PUT":
             return self._put(name, body)
         if self.command == "POST":
@@ -144,7 +151,18 @@ class _Handler(BaseHTTPRequestHandler):
         if "PutObject" not in self.server.s3.rights:
             return self._deny()
         self.server.s3.held[name] = body
-        return self._answer(200)
+        return self._answer(200, x_amz_version_id=self.server.s3.version)
+
+    def _multipart(self, name: str, query: dict[str, list[str]], body: bytes) -> None:
+        s3 = self.server.s3
+        if "partNumber" in query:
+            s3.parts.append((number := int(query["partNumber"][0]), body))
+            if number in s3.failing_parts:
+                s3.failing_parts.remove(number)
+                return self._refuse(500, "InternalError", "Try again.")
+        elif "uploadId" in query:
+            s3.held[name] = b"".join(part for _, part in sorted(dict(s3.parts).items()))
+        return self._answer(200, b"<Result><UploadId>1</UploadId><ETag>1</ETag></Result>")
 
     def _delete(self, names: list[str]) -> None:
         """The request as a whole succeeds: each object has its own answer."""

@@ -146,7 +146,7 @@ async def test_a_directory_that_cannot_be_written_is_an_error_on_one_line(tmp_pa
     ("url", "why"),
     [
         ("", "expected s3://"),
-        ("http://169.254.169.254/latest", "expected s3://"),
+        ("http://127.0.0.1/bucket", "expected s3://"),
         ("ftp://host/dir", "expected s3://"),
         ("/a/directory", "expected s3://"),
         ("file://relative/dir", "absolute path"),

@@ -327,3 +327,36 @@ async def test_the_cloud_tier_survives_an_outage_of_its_cloud_node() -> None:
         assert (tier.uploads, tier.is_degraded) == (1, False)
         assert at.cloud.store.keys() == [made.key.packed]
         await tier.close()
+
+
+@in_virtual_time
+async def test_long_delete_outlasts_the_idle_timeout_unless_the_node_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with harness() as at:
+        monkeypatch.setattr(at.cloud.store, "remove_encoder", lambda encoder: asyncio.sleep(200, 7))
+        now = asyncio.get_running_loop().time
+        tier = CloudTier(at.remote, now=now, rng=random.Random(0), queue=WriteQueue())
+        tier.remove_encoder(ENCODER.digest)
+        assert await tier.flush()
+        assert (tier.removals, tier.write_failures) == (7, 0)
+        at.network.freeze("cloud")
+        frozen_at = now()
+        with pytest.raises(ObjectStoreError):
+            await at.remote.remove_encoder(ENCODER.digest)
+        assert now() - frozen_at < IDLE_TIMEOUT_S + 1
+        at.network.thaw("cloud")
+        await tier.close()
+
+
+@pytest.mark.parametrize("method", ["remove", "remove_image", "remove_encoder"])
+@in_virtual_time
+async def test_delete_waits_for_the_disk_index(method: str) -> None:
+    key = payload(1).key
+    name = {"remove": [key.packed], "remove_image": key.digest, "remove_encoder": ENCODER.digest}[method]
+    async with harness() as at:
+        at.cloud.store.disable_disk_reads()
+        delete = asyncio.ensure_future(getattr(at.remote, method)(name))
+        await asyncio.sleep(4 * IDLE_TIMEOUT_S)
+        at.cloud.store.put(payload(1))  # The entry appears only once the index has loaded.
+        at.cloud.store.enable_disk_reads()
+        assert await delete == 1
+        assert await at.remote.get(key.packed) is None

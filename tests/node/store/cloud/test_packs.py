@@ -8,6 +8,7 @@ import random
 import pytest
 from edgecache.common.objectstore import names
 from edgecache.common.objectstore.pack import PackWriter
+from edgecache.node.store.cloud import packs
 from edgecache.node.store.cloud.cloud_tier import CloudTier
 from edgecache.node.store.cloud.object_backend import ObjectBackend
 from edgecache.node.store.cloud.packs import REFRESH_S, RETRY_S
@@ -131,3 +132,30 @@ async def test_failed_pack_listing_is_retried_once_per_minute(caplog: pytest.Log
         await asyncio.sleep(RETRY_S)
         assert await tier.get(payload(200).key.packed) is None  # this one has the packs listed
         assert await tier.get(payload(500).key.packed) == payload(500).data
+
+
+@in_virtual_time
+async def test_entries_beyond_the_library_limit_miss_but_can_be_deleted(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(packs, "LIBRARY_FEATURES_MAX", 8)
+    async with cloud() as (tier, objects):
+        keys = [payload(image).key.packed for image in range(11)]
+        for image in range(11):
+            await packed(objects, payload(image))
+        skipped = [key for key in keys if await tier.get(key) is None]
+        assert (len(skipped), caplog.text.count("Skipping 3 packs")) == (3, 1)
+        await tier.remove_and_wait(skipped, 5.0)
+        assert all(names.tombstone_name(key) in objects.held for key in skipped)
+
+
+@in_virtual_time
+async def test_deleted_entries_stay_hidden_beyond_the_tombstone_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(packs, "REMOVED_MAX", 2)
+    async with cloud() as (_, objects):
+        keys = [payload(image).key.packed for image in range(5)]
+        await packed(objects, *map(payload, range(5)))
+        deleter, other = (ObjectBackend(objects, asyncio.get_running_loop().time) for _ in range(2))
+        await deleter.remove(keys)
+        assert all(names.tombstone_name(key) in objects.held for key in keys)
+        assert [await node.get(key) for node in (deleter, other) for key in keys] == [None] * 10
