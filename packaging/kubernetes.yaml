@@ -105,4 +105,4 @@ spec:
         - name: key
           secret:
             secretName: edgecache
-            defaultMode: 0440
+            defaultMode: 0440  # The file belongs to root, so the node reads it through fsGroup.
