@@ -15,7 +15,6 @@ from pathlib import Path
 from time import time as unix_time
 from typing import TYPE_CHECKING, Any
 
-from ..common.network.cluster_key import read_keys
 from ..protocol.errors import InvalidValue
 from ..protocol.features import Features, to_input_tensor
 from ..protocol.keys import (
@@ -64,7 +63,6 @@ from .video.watch import Watch
 if TYPE_CHECKING:
     from types import TracebackType
 
-    from ..common.network.cluster_key import ClusterKey
     from ..compat import Self
     from .tensors import FeaturesLike
 
@@ -75,8 +73,8 @@ STREAMS_MAX = 64
 class Client:
     """An asynchronous client for an edgecache cluster. Use it with `async with`, or call `close` when done.
 
-    Omitted arguments default to the environment, as in the `edgecache` command: EDGECACHE_URL, and the files named by
-    EDGECACHE_CLUSTER_KEY and EDGECACHE_NAMESPACE.
+    Omitted arguments default to the environment, as in the `edgecache` command: EDGECACHE_URL, EDGECACHE_TOKEN, and
+    the files named by EDGECACHE_CLUSTER_KEY and EDGECACHE_NAMESPACE.
 
     Args:
         url: The node to contact first. The default is the node on this machine, or else one found by mDNS. If that node
@@ -87,11 +85,11 @@ class Client:
         version: The version of that encoder.
         timeout_s: The timeout for each request; `encode` may make two. It includes time queued in this client, which
             allows up to 32 encodes and 32 other requests in flight.
-        cluster_key: The path of the cluster key file, from which the token is derived. It also allows hits in a remote
-            node's memory to be fetched over TLS.
-        token: The bearer token that nodes with a cluster key require from other machines. With a key or a token, the
-            client contacts only the local node or `url` and the members that it lists, because anyone can respond to
-            mDNS. HTTP is not encrypted, so an eavesdropper on the network can read the token.
+        cluster_key: The path of the cluster key file, which authenticates and encrypts all requests. The client logs a
+            warning before it uses clear text with an older node; an https:// `url` forbids that.
+        token: The output of `edgecache key token`, for a client without the key. Only an https:// `url` encrypts it.
+            With a key or a token, the client contacts only the local node or `url` and the members that it lists,
+            because anyone can respond to mDNS.
         namespace: A secret of 16 to 128 characters. Features stored with it can be found only with it. Like the token,
             it is sent to every node that the client contacts.
     """
@@ -111,22 +109,16 @@ class Client:
         version = normalize_version(version)
         check_names(encoder, version)
         check_callable(encode)
-        if cluster_key is not None and token is not None:
-            raise InvalidValue("Pass either cluster_key or token, not both.")
-        keys: tuple[ClusterKey, ...] = ()
-        if cluster_key is not None:
-            keys = read_keys(Path(cluster_key))
-        elif token is None:
-            keys = environment.load_cluster_keys()
         url = environment.get_variable(environment.URL) if url is None else url
         namespace = environment.load_namespace() if namespace is None else namespace
-        self._http = HttpTransport(url, timeout_s, [key.token for key in keys] if token is None else [token], keys)
+        self._http = HttpTransport(url, timeout_s, *environment.load_credentials(cluster_key, token))
         self._pipeline = RequestPipeline(self._http, fail_open=encode is not None)
         self._encode = encode
         self._warnings = WarningLog()
         scope = None if namespace is None else Namespace(namespace)
         self._options = OptionResolver(encoder, version, scope, self._warnings, has_local_encoder=encode is not None)
         self._read_through = ReadThroughEncoder(self._pipeline, self._warnings)
+        self._read_through.uploads_eagerly = not self._http.is_read_only
         self._streams: dict[tuple[str, float], Stream] = {}
 
     async def __aenter__(self) -> Self:

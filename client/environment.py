@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from ..common.network.cluster_key import ClusterKey
 
 URL, CLUSTER_KEY, NAMESPACE = "EDGECACHE_URL", "EDGECACHE_CLUSTER_KEY", "EDGECACHE_NAMESPACE"
+TOKEN = "EDGECACHE_TOKEN"
 
 _log = logging.getLogger(__name__)
 
@@ -27,6 +28,24 @@ def get_variable(variable: str) -> str | None:
 def read_secret(file: str) -> str:
     """Read a namespace secret from `file`. Raises `OSError` if the file cannot be read."""
     return decode_text(Path(file).read_bytes()).strip()
+
+
+def load_credentials(
+    cluster_key: str | Path | None = None, token: str | None = None
+) -> tuple[list[str], tuple[ClusterKey, ...]]:
+    """Return the bearer tokens and cluster keys from the arguments, or else from the environment.
+
+    Raises:
+        InvalidValue: If both arguments are given or the `cluster_key` file is unusable.
+    """
+    if cluster_key is not None and token is not None:
+        raise InvalidValue("Pass either cluster_key or token, not both.")
+    if token is not None:
+        return [token], ()
+    keys = load_cluster_keys() if cluster_key is None else read_keys(Path(cluster_key))
+    if not keys and (token := get_variable(TOKEN)) is not None:
+        return [token.strip()], ()  # Secrets that are created from files end with a newline.
+    return [key.token for key in keys], keys
 
 
 def load_cluster_keys() -> tuple[ClusterKey, ...]:

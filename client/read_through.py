@@ -49,6 +49,8 @@ class ReadThroughEncoder:
         self._pipeline = pipeline
         self._warnings = warnings
         self._nodes_read_tiff = True
+        self.uploads_eagerly = True
+        """Whether small images are uploaded without a lookup. A read-only token can only look up."""
         self.write_behind: WriteBehind | None = None
         """The queue for the output of fast models. Only the sync client has one."""
         # The dimensions that each `encode` function has produced. A different model may use the same encoder name.
@@ -64,7 +66,7 @@ class ReadThroughEncoder:
         if not self._nodes_read_tiff:
             image = await image.to_legacy_format(executor) or image
         hit = None
-        if image.file.nbytes > EAGER_UPLOAD_BYTES_MAX:
+        if image.file.nbytes > EAGER_UPLOAD_BYTES_MAX or not self.uploads_eagerly:
             with suppress(InconclusiveMiss):
                 hit = await self._pipeline.run_with(executor, GetRequest(image.digest, options, no_wait=True))
         else:

@@ -10,11 +10,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..common.command_line import OneLineParser, suggest_closest
+from ..common.command_line import suggest_closest
 from ..common.discovery.interfaces import is_loopback
 from ..common.text_files import read_toml
 from ..protocol.errors import InvalidValue
-from .eviction.policies import DEFAULT_POLICY, POLICIES
+from .eviction.policies import DEFAULT_POLICY
+from .flags import build_parser as build_parser
 from .peers.cost_model import LATENCY_ONLY, EnergyPrices
 from .peers.offer_table import DelegationPolicy
 from .setting_values import DISK_BYTES_MIN, HTTP_PORT, MEMORY_BYTES_MIN, PARSERS, Address, cloud_node_address
@@ -112,6 +113,10 @@ class Config:
     """The number of inference threads. Defaults to all cores but one, up to 4."""
     encoder_idle_s: float | None = None
     """How long the model stays loaded without a request, or None for no limit."""
+    tls_cert: Path | None = None
+    """The operator's HTTPS certificate chain. With it, plain HTTP is limited to loopback."""
+    tls_key: Path | None = None
+    """The certificate's private key. Defaults to the certificate's file."""
 
     def peer_candidates(self, http_port: int) -> list[Address]:
         """Return the addresses on which to try listening for peers, in order of preference."""
@@ -161,6 +166,8 @@ def load(argv: Sequence[str], environment: Mapping[str, str], parser: argparse.A
         **{_RENAMED.get(key, key): value for key, value in values.items()},
         config_file=Path(config_file) if config_file is not None else None,
     )
+    if config.tls_key is not None and config.tls_cert is None:
+        raise InvalidValue("--tls-key needs --tls-cert FILE")
     _check_cloud(config)
     return config
 
@@ -187,93 +194,6 @@ def _check_cloud(config: Config) -> None:
         raise InvalidValue(
             f"--cloud {config.cloud}: a cloud node on another machine needs --cluster-key FILE with its key"
         )
-
-
-def build_parser() -> argparse.ArgumentParser:
-    """Build the `edgecache-node` parser. Values stay strings, so that all three sources share their validation."""
-    parser = OneLineParser(
-        prog="edgecache-node",
-        description="Run a node in a cluster of devices that share image features.",
-        epilog="Every flag is also a TOML key and an environment variable: --peer-listen, peer_listen, "
-        "EDGECACHE_PEER_LISTEN. Flags override variables, and variables override the file.",
-        allow_abbrev=False,
-    )
-    add = parser.add_argument
-    add("--name", help="display name of the node (default: the hostname)")
-    add("--listen", metavar="HOST:PORT", help="HTTP address; port 0 selects a free port (default: 127.0.0.1:7440)")
-    add("--peer-listen", metavar="HOST:PORT", help="peer address (default: the --listen port plus one, 7441)")
-    add(
-        "--advertise",
-        metavar="HOST:PORT",
-        help="address at which peers reach this node through a published or forwarded port",
-    )
-    add("--host-name", metavar="NAME", action="append", help="accept requests for this host name too, such as one "
-        "from a router, a proxy or Kubernetes; repeatable (default: this machine's names, every address)")  # fmt: skip
-    add(
-        "--data-dir",
-        metavar="DIR",
-        help="directory for the node's ID, known peers and disk tier (default: under the XDG data directory)",
-    )
-    add("--memory", metavar="SIZE", help="memory for features, such as 512MiB (default: 25%% of the available memory)")
-    add("--disk", metavar="SIZE", help="disk space for features, such as 8GiB; 0 disables it (default: 10%% of the "
-        "free space in --data-dir, at most 4GiB)")  # fmt: skip
-    add("--disk-admit", metavar="always|second-use", help="second-use: write only features requested twice, to spare "
-        "an SD card (default: always)")  # fmt: skip
-    add("--max-age", metavar="DURATION", help="delete features at this age, such as 12h or 7d. Features stored without "
-        "this flag have no age and are deleted at startup, so set it on every node (default: off)")  # fmt: skip
-    add("--strict-width", action="store_true", default=None, help="refuse a put whose width differs from that of its "
-        "encoder's other features (default: accept it with a warning)")  # fmt: skip
-    add("--eviction", metavar="POLICY", help="eviction policy of the memory tier: one of "
-        f"{', '.join(POLICIES)} (default: {DEFAULT_POLICY})")  # fmt: skip
-    add("--encoder", metavar="SPEC", help="model to run on a miss: dinov2-small (recommended), siglip-base, "
-        "edgecache/tiny, hf:ID-or-directory, vit:FILE, onnx:FILE, PROFILE.toml or module:python.path:factory "
-        "(default: edgecache/tiny if torch is installed)")  # fmt: skip
-    add("--device", metavar="auto|cpu|cuda|mps", help="where hf:, vit: and onnx: encoders run; auto uses a "
-        "GPU if there is one (default: auto)")  # fmt: skip
-    add("--encoder-threads", metavar="N", help="inference threads (default: all cores but one, at most 4)")
-    add("--encoder-idle", metavar="DURATION", help="unload the model after this long without a miss, such as 10m; the "
-        "next miss reloads it (default: off)")  # fmt: skip
-    add("--no-encoder", action="store_true", default=None, help="run no encoder: only store, serve and share features")
-    add("--delegate", metavar="auto|never|always", help="when to delegate encoding to another member. auto: if this "
-        "node cannot encode or, with a cluster key, if another would finish sooner; always: like auto, but no key is "
-        "required; never: do not delegate")  # fmt: skip
-    add("--convert", metavar="FILE", action="append", help="after an upgrade, convert the old version's features "
-        "with this map (edgecache-encoder fit) until the new ones are encoded; repeatable")  # fmt: skip
-    add("--cloud", metavar="URL", help="cloud tier behind memory and disk: an object store, s3://BUCKET/PREFIX, "
-        "gs://, az:// or file:///DIR (needs obstore), or a cloud node, edgecache://HOST:PORT")  # fmt: skip
-    add("--role", metavar="edge|cloud", help="cloud: run outside the cluster as a storage node, which members reach "
-        "at its peer port with --cloud edgecache://HOST:PORT (default: edge)")  # fmt: skip
-    add("--cluster", metavar="NAME", help="cluster name; only nodes with the same name connect (default: default)")
-    add(
-        "--cluster-key",
-        metavar="FILE",
-        help="admit only nodes and clients that have this key; create one with edgecache key new FILE",
-    )
-    add("--insecure", action="store_true", default=None, help="listen beyond loopback without a key")
-    add("--seed", metavar="HOST:PORT", action="append", help="peer to contact in addition to mDNS results; repeatable")
-    add(
-        "--no-mdns",
-        action="store_true",
-        default=None,
-        help="disable mDNS announcements and discovery, and use only seeds and known peers",
-    )
-    add("--replicas", metavar="N", help="number of nodes that store each entry (default: 2)")
-    add("--energy", metavar="S,J,J", help="energy costs on battery power: seconds per joule, joules per received byte "
-        "and joules per encoded image, such as 0.1,1e-6,2.4 (default: optimize for latency only)")  # fmt: skip
-    add("--share-with", metavar="GROUP", help="let local clients in this group read the node's memory, all "
-        "namespaces included (default: only the node's own user)")  # fmt: skip
-    add("--no-shared-memory", action="store_true", default=None, help="disable shared memory; local clients use a "
-        "socket instead, which is slower")  # fmt: skip
-    add(
-        "--config",
-        metavar="FILE.toml",
-        help="read settings from a TOML file; SIGHUP reloads the memory setting",
-    )
-    add("--access-log", metavar="FILE.csv", help="log each request's time, device and digest for "
-        "edgecache-sim to replay; uses up to 128 MiB")  # fmt: skip
-    add("--log-format", metavar="text|json", help="format of the log on standard error (default: text)")
-    parser.add_version()
-    return parser
 
 
 def default_memory_bytes() -> int:

@@ -28,6 +28,8 @@ from ..protocol.errors import EdgeCacheError, InvalidValue
 from .config import Config, default_memory_bytes
 from .device import build_machine
 from .http.app import http_app
+from .http.certificates import HttpsCertificates
+from .http.https import HttpsSite
 from .http.request_memory import choose_limits, usable_ram_bytes
 from .http.server import http_runner
 from .identity import Identity, IdentityLock, claim
@@ -88,6 +90,7 @@ async def _serve(
     Returns "stopped" when `stop` is set, or "duplicate" if an older node turns out to have the same ID.
     """
     identity = identity_lock.identity
+    certificates = _load_certificates(config, keys)
     sockets = await _bind(config.listen)
     http_host, http_port = sockets[0].getsockname()[:2]
     node: Node | None = None
@@ -98,7 +101,7 @@ async def _serve(
         node = await _start_node(config, keys, identity_lock, http_port, access_log)
         names = [config.listen[0], *config.host_names]
         limits = choose_limits(usable_ram_bytes(), node.store.memory.capacity_bytes, node.store.capacity_bytes)
-        tokens = [key.token for key in keys]
+        tokens = [token for key in keys for token in (key.token, key.read_only_token)]
         app = http_app(
             node,
             body_bytes_max=limits.body_bytes,
@@ -109,8 +112,11 @@ async def _serve(
         )
         runner = http_runner(app)
         await runner.setup()
-        for sock in sockets:
-            await web.SockSite(runner, sock, backlog=HTTP_BACKLOG).start()
+        if certificates is not None:
+            await HttpsSite(runner, sockets, certificates).start()
+        else:
+            for sock in sockets:
+                await web.SockSite(runner, sock, backlog=HTTP_BACKLOG).start()
         if local.HAS_ABSTRACT_SOCKETS:
             unix_socket = local.listen_unix(identity.id, identity.boot)
             unix_server = await asyncio.get_running_loop().create_unix_server(
@@ -125,9 +131,8 @@ async def _serve(
         _log.info(
             "node %s, peers at %s, data in %s", identity.id[:8], format_address(node.peer_address), identity.data_dir
         )
-        announce(
-            node.name, f"http://{format_address((http_host, http_port))}", f"cluster {config.cluster}, {member_count}"
-        )
+        url = f"{'http' if config.tls_cert is None else 'https'}://{format_address((http_host, http_port))}"
+        announce(node.name, url, f"cluster {config.cluster}, {member_count}")
         background = [asyncio.ensure_future(reload(node)), asyncio.ensure_future(trim_heap_periodically())]
         stop_waiters = [asyncio.ensure_future(event.wait()) for event in (stop, node.id_conflict)]
         await asyncio.wait(stop_waiters, return_when=asyncio.FIRST_COMPLETED)
@@ -149,6 +154,16 @@ async def _serve(
             sock.close()
         if access_log is not None:
             await asyncio.to_thread(access_log.close)
+
+
+def _load_certificates(config: Config, keys: Sequence[ClusterKey]) -> HttpsCertificates | None:
+    """Return the HTTPS certificates, or None if there are none. Raises `InvalidValue` if a file is unusable."""
+    if not keys and config.tls_cert is None:
+        return None
+    from ..common.network.certificates import create_https_server_context  # This import takes 0.1 s.
+
+    by_key_name = {key.name: create_https_server_context(key) for key in keys}
+    return HttpsCertificates(by_key_name, config.tls_cert, config.tls_key)
 
 
 def _start_access_log(config: Config, identity: Identity) -> AccessLog | None:

@@ -329,6 +329,8 @@ PARSERS: dict[str, Callable[[object], Any]] = {
     "role": partial(_parse_choice, ROLES),
     "cluster": _parse_name,
     "cluster_key": _parse_path,
+    "tls_cert": _parse_path,
+    "tls_key": _parse_path,
     "insecure": _parse_bool,
     "seed": _parse_seeds,
     "no_mdns": _parse_bool,

@@ -18,6 +18,7 @@ from ...common.network.cluster_key import create_key_file, read_keys, retire, ro
 from ...compat import aio
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import check_names
+from ..environment import load_credentials
 from ..errors import NoNodeAnswers, Refused
 from ..transports.urls import normalize_url
 from . import top as client_top
@@ -167,14 +168,13 @@ async def doctor(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache doctor`: diagnose node and network problems."""
     from .doctor import fetch_cluster, run_checks  # Deferred because no other command needs zeroconf.
 
-    key_file = arguments.cluster_key
-    tokens = [key.token for key in read_keys(Path(key_file))] if key_file is not None else []
+    tokens, keys = load_credentials(arguments.cluster_key)
     url = normalize_url(arguments.url)
-    checks = await run_checks(url, tokens)
+    checks = await run_checks(url, tokens, keys)
     print("\n".join(format_checks(checks, as_json=arguments.json)))
     if all(check.ok is not False for check in checks):
         return SUCCESS
-    return NO_NODE if isinstance(await fetch_cluster(url, tokens), str) else NOT_FOUND
+    return NO_NODE if isinstance(await fetch_cluster(url, tokens, keys), str) else NOT_FOUND
 
 
 # -- keys -------------------------------------------------------------------------------------------------------
@@ -215,6 +215,7 @@ def key_retire(arguments: argparse.Namespace) -> int:
 
 def key_token(arguments: argparse.Namespace) -> int:
     """Run `edgecache key token`: print the bearer token derived from a cluster key."""
-    token = read_keys(Path(arguments.file))[0].token
+    key = read_keys(Path(arguments.file))[0]
+    token = key.read_only_token if arguments.read_only else key.token
     print(json.dumps({"token": token}) if arguments.json else token)
     return SUCCESS

@@ -10,7 +10,7 @@ Throughout this module, `cluster` is either the node's response or a string that
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -26,9 +26,11 @@ from ...common.discovery.interfaces import (
 )
 from ...common.discovery.mdns import browse_nodes
 from ...common.discovery.multicast import probe_multicast
+from ...common.network.cluster_key import ClusterKey
 from ...compat import aio
 from ...protocol.api import ClusterInfo, NodeInfo, Readiness
-from ..transports.http import describe_connection_error
+from ...protocol.errors import EdgeCacheError
+from ..transports.http import HttpTransport, describe_connection_error
 from ..transports.socket import detect_transport
 
 HTTP_TIMEOUT_S = 3.0
@@ -75,7 +77,7 @@ def _is_local_only(node: NodeInfo) -> bool:
     return not _listen_host(node) or is_loopback(_listen_host(node))
 
 
-async def run_checks(url: str, tokens: Sequence[str] = ()) -> list[Check]:
+async def run_checks(url: str, tokens: Sequence[str] = (), keys: Sequence[ClusterKey] = ()) -> list[Check]:
     """Check the node at `url` and the local network, taking at most 5 s. Faults are returned, never raised.
 
     A node on another machine requires the token of its cluster key to be among `tokens`.
@@ -83,7 +85,7 @@ async def run_checks(url: str, tokens: Sequence[str] = ()) -> list[Check]:
     The network is probed from this machine, so run this on the node's device. Probes use only the interfaces that the
     node listens on, or every interface if there is no node.
     """
-    cluster = await fetch_cluster(url, tokens)
+    cluster = await fetch_cluster(url, tokens, keys)
     is_local_only = cluster.startswith(NEEDS_TOKEN) if isinstance(cluster, str) else _is_local_only(cluster.node)
     interfaces = addresses_to_announce("127.0.0.1" if is_local_only else "0.0.0.0", list_interface_addresses())
     echoes, announcements = await asyncio.gather(
@@ -91,7 +93,7 @@ async def run_checks(url: str, tokens: Sequence[str] = ()) -> list[Check]:
         browse_nodes(LISTEN_S, available=interfaces),
     )
     transport = "" if isinstance(cluster, str) else await detect_transport(url, msgspec.to_builtins(cluster))
-    readiness = await _get_json(url, "/readyz", Readiness, {})
+    readiness = await _get_json(url, "/readyz", Readiness, tokens, keys)
     own_id = cluster.node.id if isinstance(cluster, ClusterInfo) else ""
     others = [announcement for announcement in announcements if announcement.id != own_id]
     dials = await asyncio.gather(*(dial(announcement.address) for announcement in others))
@@ -114,38 +116,31 @@ async def run_checks(url: str, tokens: Sequence[str] = ()) -> list[Check]:
     ]
 
 
-async def fetch_cluster(url: str, tokens: Sequence[str] = ()) -> ClusterInfo | str:
+async def fetch_cluster(url: str, tokens: Sequence[str] = (), keys: Sequence[ClusterKey] = ()) -> ClusterInfo | str:
     """Return the node's response to `GET /v1/cluster`, or an error message. Tokens are tried until one is accepted."""
-    result: ClusterInfo | str = ""
-    for headers in [{"Authorization": f"Bearer {token}"} for token in tokens] or [{}]:
-        result = await _get_json(url, "/v1/cluster", ClusterInfo, headers)
-        if not isinstance(result, str) or not result.startswith(NEEDS_TOKEN):
-            break
-    return result
+    return await _get_json(url, "/v1/cluster", ClusterInfo, tokens, keys)
 
 
-async def _get_json(url: str, path: str, schema: type[_ResponseT], headers: Mapping[str, str]) -> _ResponseT | str:
+async def _get_json(
+    url: str, path: str, schema: type[_ResponseT], tokens: Sequence[str], keys: Sequence[ClusterKey]
+) -> _ResponseT | str:
     """GET `path` from the node and return the JSON body decoded as `schema`, or an error message."""
-    timeout = aiohttp.ClientTimeout(total=HTTP_TIMEOUT_S)
-    endpoint = f"{url.rstrip('/')}{path}"
     try:
-        async with (
-            aiohttp.ClientSession(timeout=timeout) as http,
-            http.get(endpoint, headers=headers, allow_redirects=False) as response,
-        ):
-            if response.status == 401:
-                return f"{NEEDS_TOKEN} (HTTP status 401)"
-            if response.status != 200:
-                return f"HTTP status {response.status}"
-            body = bytearray()
-            async for chunk in response.content.iter_any():
-                body += chunk
-                if len(body) > CLUSTER_BYTES_MAX:
-                    return f"a response of more than {CLUSTER_BYTES_MAX} bytes"
-            return msgspec.json.decode(body, type=schema)
+        http = HttpTransport(url, HTTP_TIMEOUT_S, tokens, keys)
+        try:
+            response = await http.get_once(http.urls[0], path)
+        finally:
+            await http.close()
+        if response.status == 401:
+            return f"{NEEDS_TOKEN} (HTTP status 401)"
+        if response.status == 403:
+            return f"HTTP status 403: {_sanitize(response.to_error().detail)}"
+        if response.status != 200:
+            return f"HTTP status {response.status}"
+        return msgspec.json.decode(response.body, type=schema)
     except aio.TIMEOUT_ERRORS:
         return f"no response within {HTTP_TIMEOUT_S:g} s"
-    except (aiohttp.ClientError, OSError, ValueError) as error:  # An invalid URL or body raises ValueError.
+    except (aiohttp.ClientError, OSError, ValueError, EdgeCacheError) as error:
         return describe_connection_error(error)
 
 

@@ -17,12 +17,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import aiohttp
 from yarl import URL
 
+from ...common.network.cluster_key import READ_ONLY_PREFIX
 from ...common.tasks import TaskSet
 from ...compat import aio
 from ...protocol.errors import CorruptPayload, EdgeCacheError, InvalidValue
 from ...protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
 from ..defaults import DEFAULT_URL as DEFAULT_URL
 from ..errors import NO_DETAILS, NoNodeAnswers, Refused
+from .channels import Channel, ChannelSelector, WrongClusterKey
 from .socket import Endpoint, SocketTransport
 from .urls import HTTP_PORT, list_member_urls, normalize_url
 
@@ -98,6 +100,14 @@ class HttpResponse:
         )
 
 
+# Callers see a wrong key as a 401, whether the TLS handshake or the node detects it.
+_WRONG_KEY = HttpResponse(
+    401,
+    {"Content-Type": PROBLEM_TYPE},
+    b'{"detail": "the node does not have this cluster key, so no token was sent; use the key it was started with"}',
+)
+
+
 @dataclass(frozen=True, slots=True)
 class _HttpRequest:
     """An HTTP request that can be retried on any node."""
@@ -122,7 +132,7 @@ class HttpTransport:
     ) -> None:
         """Create a transport that starts at `url`, or discovers a node if `url` is None.
 
-        The bearer `tokens` are tried in turn. The cluster `keys` authenticate the socket transport.
+        The bearer `tokens` are tried in turn. The cluster `keys` verify nodes and encrypt both transports.
         """
         self._keys = keys
         if url is None and tokens:
@@ -130,6 +140,8 @@ class HttpTransport:
         self._configured_url = None if url is None else normalize_url(url)
         # There are several tokens during key rotation. The most recently accepted one is sent first.
         self._authorizations = [_build_authorization(token) for token in tokens] or [{}]
+        self._channels = ChannelSelector(keys, has_token=bool(tokens))
+        self.is_read_only = any(token.startswith(READ_ONLY_PREFIX) for token in tokens)
         try:
             self._timeout_s = float(timeout_s)
         except (TypeError, ValueError):
@@ -280,6 +292,10 @@ class HttpTransport:
         finally:
             task.cancel()
 
+    async def get_once(self, url: str, path: str) -> HttpResponse:
+        """GET `path` from the node at `url` without failover. Connection errors and timeouts propagate unchanged."""
+        return await self._send("GET", URL(f"{url}{path}"), {}, None, self._timeout_s, CLUSTER_BYTES_MAX)
+
     async def get_from_each(
         self, urls: Collection[str], path: str, parse: Callable[[HttpResponse], _T]
     ) -> dict[str, _T]:
@@ -327,10 +343,15 @@ class HttpTransport:
             )
         session, deadline = self._session, loop.time() + timeout_s
 
-        async def send(authorization: Mapping[str, str]) -> HttpResponse:
+        async def send_over(all_headers: Mapping[str, str], channel: Channel) -> HttpResponse:
             remaining_s = max(deadline - loop.time(), _TIMEOUT_MIN_S)
-            all_headers = {**headers, **authorization}
-            return await self._send_once(session, method, url, all_headers, body, remaining_s, bytes_max)
+            return await self._send_once(session, channel, method, url, all_headers, body, remaining_s, bytes_max)
+
+        async def send(authorization: Mapping[str, str]) -> HttpResponse:
+            try:
+                return await self._channels.send(url, loop.time(), partial(send_over, {**headers, **authorization}))
+            except WrongClusterKey:
+                return _WRONG_KEY
 
         for authorization in tuple(self._authorizations):
             try:
@@ -351,6 +372,7 @@ class HttpTransport:
     async def _send_once(
         self,
         session: aiohttp.ClientSession,
+        channel: Channel,
         method: str,
         url: URL,
         headers: Mapping[str, str],
@@ -362,7 +384,14 @@ class HttpTransport:
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(CONNECT_TIMEOUT_S, timeout_s))
         data = io.BytesIO(body) if body is not None and len(body) > _UNCHUNKED_BYTES_MAX else body
         async with session.request(
-            method, url, headers=headers, data=data, timeout=timeout, allow_redirects=False
+            method,
+            channel.rewrite(url),
+            headers=headers,
+            data=data,
+            timeout=timeout,
+            allow_redirects=False,
+            ssl=channel.context,
+            server_hostname=channel.server_name,
         ) as response:
             received = bytearray()
             async for chunk in response.content.iter_any():
@@ -413,7 +442,7 @@ class HttpTransport:
             return
         if self.socket is None or self.socket.endpoint != endpoint:
             self._close_socket()
-            if endpoint is not None:
+            if endpoint is not None and not self.is_read_only:  # The Unix socket would ignore the token's scope.
                 transport = SocketTransport(endpoint, self._keys, self._timeout_s, partial(self._mark_hung, url))
                 self._open_task = asyncio.ensure_future(self._open_socket(transport))
         configured = [] if self._configured_url is None else [self._configured_url]
@@ -494,6 +523,9 @@ def describe_connection_error(error: Exception) -> str:
         return f"not an HTTP server; {_PORT_HINT}"
     if isinstance(error, aiohttp.ServerDisconnectedError):
         return f"the server closed the connection; {_PORT_HINT}"
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        cause = getattr(error.certificate_error, "verify_message", "invalid")
+        return f"its certificate is not trusted ({cause}); set SSL_CERT_FILE to its CA, or use the node's cluster key"
     if isinstance(error, aiohttp.ClientConnectorSSLError):
         return "the server does not support TLS"
     if isinstance(error, aiohttp.ClientConnectorError):

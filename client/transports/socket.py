@@ -84,8 +84,8 @@ class Endpoint(NamedTuple):
         addresses = []
         if HAS_ABSTRACT_SOCKETS and _is_local_host(http_url.host or ""):
             addresses.append(unix_address(node.id, node.boot))
-        is_authorized = not node.secured or has_key
-        if is_authorized and http_url.scheme == "http" and http_url.host and port:
+        is_usable = has_key if node.secured else http_url.scheme == "http"  # Never downgrade from HTTPS.
+        if is_usable and http_url.host and port:
             addresses.append((http_url.host, port))
         identity = NodeIdentity(node.id, node.boot, node.name, node.cluster, node.secured)
         return cls(identity, tuple(addresses)) if addresses else None

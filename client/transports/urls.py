@@ -32,14 +32,15 @@ def list_members(cluster: Any, source_url: str) -> list[tuple[str, str]]:
     """Return the ID and URL of each live member in `cluster`, the /v1/cluster body fetched from `source_url`.
 
     Another machine's loopback addresses are omitted. So are http URLs if `source_url` uses https, because a downgrade
-    would expose requests to eavesdroppers.
+    would expose requests to eavesdroppers. If the node itself serves HTTPS, and not a proxy, they are upgraded instead.
     """
     try:
-        members = parse_membership(cluster).members
+        membership = parse_membership(cluster)
     except msgspec.ValidationError:
         return []
     urls = []
-    for member in members:
+    is_direct = membership.node.http.endswith(f":{URL(source_url).port}")
+    for member in membership.members:
         if member.state not in ("alive", "suspect"):
             continue
         try:
@@ -47,8 +48,10 @@ def list_members(cluster: Any, source_url: str) -> list[tuple[str, str]]:
         except InvalidValue:
             continue
         if URL(source_url).scheme == "https" and URL(url).scheme == "http":
-            continue
-        if _is_loopback(source_url) or not _is_loopback(url):
+            if not is_direct:
+                continue
+            url = str(URL(url).with_scheme("https").with_port(URL(url).port))
+        if is_loopback_url(source_url) or not is_loopback_url(url):
             urls.append((member.id, url))
     return urls
 
@@ -74,7 +77,7 @@ def normalize_url(url: str) -> str:
     return str(parsed.origin())
 
 
-def _is_loopback(url: str) -> bool:
+def is_loopback_url(url: str) -> bool:
     host = URL(url).host or ""
     try:
         return host == "localhost" or ip_address(host).is_loopback

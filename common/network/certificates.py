@@ -45,13 +45,7 @@ def create_tls_contexts(keys: Sequence[ClusterKey], node: str) -> TlsContexts:
     """Create TLS contexts that authenticate as `node` and accept only peers that have one of `keys`."""
     clients, servers = [], {}
     for key in keys:
-        ca_key, own_key = Ed25519PrivateKey.from_private_bytes(key.ca_seed), Ed25519PrivateKey.generate()
-        ca = _issue_certificate(_CA_NAME, ca_key.public_key(), ca_key, is_ca=True).public_bytes(Encoding.DER)
-        certificate = _issue_certificate(node, own_key.public_key(), ca_key, is_ca=False).public_bytes(Encoding.PEM)
-        chain = (
-            own_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(_KEY_PASSWORD))
-            + certificate
-        )
+        ca, chain = _derive_ca(key), _issue_chain(key, node)
         clients.append((key.name, _create_context(ssl.PROTOCOL_TLS_CLIENT, ca, chain)))
         servers[key.name] = _create_context(ssl.PROTOCOL_TLS_SERVER, ca, chain)
 
@@ -63,6 +57,31 @@ def create_tls_contexts(keys: Sequence[ClusterKey], node: str) -> TlsContexts:
     server = servers[keys[0].name]
     server.sni_callback = select_context
     return TlsContexts(clients, server)
+
+
+def create_https_server_context(key: ClusterKey) -> ssl.SSLContext:
+    """Create a context that proves possession of `key`. HTTPS clients authenticate with a token, not a certificate."""
+    context = _create_context(ssl.PROTOCOL_TLS_SERVER, _derive_ca(key), _issue_chain(key, "edgecache node"))
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def create_https_client_context(key: ClusterKey) -> ssl.SSLContext:
+    """Create a context that accepts only servers that have `key`."""
+    return _create_context(ssl.PROTOCOL_TLS_CLIENT, _derive_ca(key), None)
+
+
+def _derive_ca(key: ClusterKey) -> bytes:
+    """Return the certificate of the cluster's CA as DER."""
+    ca_key = Ed25519PrivateKey.from_private_bytes(key.ca_seed)
+    return _issue_certificate(_CA_NAME, ca_key.public_key(), ca_key, is_ca=True).public_bytes(Encoding.DER)
+
+
+def _issue_chain(key: ClusterKey, name: str) -> bytes:
+    """Return a new private key and its certificate for `name` as PEM."""
+    ca_key, own_key = Ed25519PrivateKey.from_private_bytes(key.ca_seed), Ed25519PrivateKey.generate()
+    private = own_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(_KEY_PASSWORD))
+    return private + _issue_certificate(name, own_key.public_key(), ca_key, is_ca=False).public_bytes(Encoding.PEM)
 
 
 def _issue_certificate(
@@ -94,8 +113,8 @@ def _x509_name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
-def _create_context(side: int, ca: bytes, chain: bytes) -> ssl.SSLContext:
-    """Create a mutual TLS context that trusts `ca` (DER) and uses the private key and certificate in `chain` (PEM)."""
+def _create_context(side: int, ca: bytes, chain: bytes | None) -> ssl.SSLContext:
+    """Create a TLS context that trusts `ca` (DER) and uses any private key and certificate in `chain` (PEM)."""
     context = ssl.SSLContext(side)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -103,6 +122,7 @@ def _create_context(side: int, ca: bytes, chain: bytes) -> ssl.SSLContext:
     context.load_verify_locations(cadata=ca)
     if side == ssl.PROTOCOL_TLS_SERVER:
         context.num_tickets = 0  # Connections are long-lived, so session resumption is not needed.
-    with system.temporary_path(chain) as path:  # The ssl module loads certificates only from files.
-        context.load_cert_chain(path, password=_KEY_PASSWORD)
+    if chain is not None:
+        with system.temporary_path(chain) as path:  # The ssl module loads certificates only from files.
+            context.load_cert_chain(path, password=_KEY_PASSWORD)
     return context

@@ -15,6 +15,7 @@ import os
 import re
 import secrets
 import stat
+import sys
 import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,10 +27,12 @@ FORMAT = 1
 SECRET_BYTES = 32
 KEYS_MAX = 2  # During a rotation, the file holds the new key and the previous key.
 FILE_BYTES_MAX = 4096
+READ_ONLY_PREFIX = "ro."  # A full token never contains a dot.
 
 _LINE = re.compile(rf"edgecache-key-([0-9]{{1,4}}):([0-9a-f]{{{2 * SECRET_BYTES}}})", re.ASCII)
 _CA_INFO = b"edgecache 1 certificate authority"
 _TOKEN_INFO = b"edgecache 1 http bearer token"
+_READ_ONLY_TOKEN_INFO = b"edgecache 1 http read-only bearer token"
 _NAME_INFO = b"edgecache 1 key name"
 _DATAGRAMS_INFO = b"edgecache 1 datagrams"
 
@@ -52,16 +55,18 @@ class ClusterKey:
     """32 hexadecimal digits that identify the key without revealing it. They are sent unencrypted as the SNI."""
     datagrams: bytes = field(repr=False)
     """The 32-byte key that encrypts datagrams between nodes (`encryption.py`)."""
+    read_only_token: str = field(repr=False)
+    """A token that permits only reads. It is an independent secret, so nodes that predate it reject it."""
 
     @classmethod
     def from_secret(cls, secret: bytes) -> ClusterKey:
         """Derive the per-purpose secrets from the master secret of a key file."""
-        token = base64.urlsafe_b64encode(_hkdf(secret, _TOKEN_INFO)).rstrip(b"=")
         return cls(
             _hkdf(secret, _CA_INFO),
-            token.decode(),
+            _derive_token(secret, _TOKEN_INFO),
             _hkdf(secret, _NAME_INFO)[:16].hex(),
             _hkdf(secret, _DATAGRAMS_INFO),
+            READ_ONLY_PREFIX + _derive_token(secret, _READ_ONLY_TOKEN_INFO),
         )
 
 
@@ -126,8 +131,8 @@ def _read_lines(path: Path) -> list[str]:
     try:
         descriptor = os.open(path, os.O_RDONLY | system.O_NONBLOCK)  # Opening a FIFO would block forever.
         with os.fdopen(descriptor, "rb") as file:
-            mode = os.fstat(file.fileno()).st_mode
-            if not stat.S_ISREG(mode):
+            status = os.fstat(file.fileno())
+            if not stat.S_ISREG(status.st_mode):
                 raise InvalidValue(f"cluster key {path}: not a regular file")
             content = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
@@ -149,9 +154,20 @@ def _read_lines(path: Path) -> list[str]:
             raise InvalidValue(
                 f"cluster key {path}: the key has format {int(match[1])}; this release supports format {FORMAT}"
             )
-    if mode & (stat.S_IRWXG | stat.S_IRWXO):
+    if _is_exposed(status):
         _log.warning("cluster key %s is readable by other users; restrict it with chmod 600", path)
     return lines
+
+
+def _is_exposed(status: os.stat_result) -> bool:
+    """Return whether a key file grants more access than this process needs.
+
+    Kubernetes secrets belong to root, and an unprivileged process can read them only through their group.
+    """
+    if sys.platform == "win32":  # The mode does not reflect the file's ACL.
+        return False
+    needed = stat.S_IRGRP if status.st_uid == 0 and os.geteuid() != 0 else 0
+    return bool(status.st_mode & (stat.S_IRWXG | stat.S_IRWXO) & ~needed)
 
 
 def _generate_key_line() -> str:
@@ -176,6 +192,10 @@ def _write(descriptor: int, lines: list[str]) -> None:
         file.writelines(f"{line}\n" for line in lines)
         file.flush()
         os.fsync(file.fileno())
+
+
+def _derive_token(secret: bytes, info: bytes) -> str:
+    return base64.urlsafe_b64encode(_hkdf(secret, info)).rstrip(b"=").decode()
 
 
 def _hkdf(secret: bytes, info: bytes) -> bytes:

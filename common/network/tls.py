@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import logging
 import socket
@@ -12,11 +11,11 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from ..logs import RefusalLogLimiter
-from ..tasks import TaskSet
+from .acceptor import Acceptor
 from .auth_failure_filter import GRACE_PERIOD_S, AuthFailureFilter
 from .base import Address
 from .encryption import EncryptedDatagramSocket, Keyring
-from .sockets import bind_sockets, sockaddr_host
+from .sockets import bind_sockets
 from .tcp import BACKLOG, UdpSockets, connect_tcp
 
 if TYPE_CHECKING:
@@ -27,9 +26,7 @@ _P = TypeVar("_P", bound=asyncio.BaseProtocol)
 
 # A handshake takes 3 ms on two idle cores, and a dialing node times out after 2 s (`link_pool.DIAL_TIMEOUT_S`).
 HANDSHAKE_TIMEOUT_S = 3.0
-# Anyone can start a handshake. At this limit the oldest is aborted, since legitimate handshakes finish quickly.
 HANDSHAKES_MAX = 64
-ACCEPT_RETRY_S = 1.0  # The delay after the process runs out of file descriptors.
 
 _UNAUTHENTICATED_DATAGRAM = "it sends datagrams that were not sealed with this cluster key"
 _TIMED_OUT = "the TLS handshake timed out"
@@ -99,16 +96,17 @@ class TlsNetwork:
                     break
         raise ConnectionRefusedError(_describe_failure(refusal))
 
-    async def listen(self, protocol_factory: Callable[[], asyncio.BaseProtocol], address: Address) -> _Listener:
+    async def listen(self, protocol_factory: Callable[[], asyncio.BaseProtocol], address: Address) -> Acceptor:
         """Listen on `address`. Port 0 selects a free port. Raises `OSError` if binding fails."""
+
+        async def handshake(accepted: socket.socket, host: str) -> None:
+            await asyncio.get_running_loop().connect_accepted_socket(
+                protocol_factory, accepted, ssl=self._contexts.server, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
+            )
+            self._failure_filter.record_handshake_success(host)
+
         listening = await bind_sockets(address, socket.SOCK_STREAM, BACKLOG)
-        return _Listener(
-            listening,
-            protocol_factory,
-            self._contexts.server,
-            self._failure_filter.record_handshake_success,
-            self._record_handshake_failure,
-        )
+        return Acceptor(listening, handshake, HANDSHAKES_MAX, self._record_handshake_failure)
 
     async def bind_datagrams(
         self, receive: Callable[[bytes, Address], None], address: Address
@@ -155,80 +153,6 @@ class TlsNetwork:
             self._log_refusal(host, reason)
         if self._failure_filter.has_pending:
             self._schedule_failure_log()
-
-
-class _Listener:
-    """Accepts connections and runs a bounded number of concurrent TLS handshakes.
-
-    asyncio's `create_server` neither reports failed handshakes nor limits how many are in progress.
-    """
-
-    def __init__(
-        self,
-        listening: Sequence[socket.socket],
-        protocol_factory: Callable[[], asyncio.BaseProtocol],
-        context: ssl.SSLContext,
-        on_authenticated: Callable[[str], None],
-        on_refused: Callable[[str, OSError], None],
-    ) -> None:
-        self.address: Address = listening[0].getsockname()[:2]
-        self._protocol_factory = protocol_factory
-        self._context = context
-        self._on_authenticated = on_authenticated
-        self._on_refused = on_refused
-        self._handshakes: dict[socket.socket, str] = {}  # The remote host of each socket, oldest first.
-        self._tasks: TaskSet[None] = TaskSet()
-        self._accepting = [self._start_accepting(sock) for sock in listening]
-
-    def close(self) -> None:
-        """Stop accepting connections and abort the handshakes in progress."""
-        for accepting in self._accepting:
-            accepting.cancel()
-        while self._handshakes:
-            self._abort_oldest()
-
-    def _start_accepting(self, listening: socket.socket) -> asyncio.Task[None]:
-        """Start and return a task that accepts connections on `listening` and closes the socket when it ends."""
-        accepting = asyncio.ensure_future(self._accept(listening))
-        accepting.add_done_callback(lambda _: listening.close())
-        return accepting
-
-    async def _accept(self, listening: socket.socket) -> None:
-        """Accept connections and start a TLS handshake for each, until canceled."""
-        loop = asyncio.get_running_loop()
-        while True:
-            try:
-                accepted, peername = await loop.sock_accept(listening)
-            except OSError as error:
-                self._on_refused("anybody", error)
-                await asyncio.sleep(ACCEPT_RETRY_S)
-                continue
-            if len(self._handshakes) >= HANDSHAKES_MAX:
-                self._on_refused(self._abort_oldest(), ConnectionAbortedError("too many concurrent handshakes"))
-            self._handshakes[accepted] = sockaddr_host(peername)
-            self._tasks.start(self._handshake(accepted, sockaddr_host(peername)))
-            await asyncio.sleep(0)  # Yield, because sock_accept() does not while connections are pending.
-
-    def _abort_oldest(self) -> str:
-        """Abort the oldest handshake and return its remote host."""
-        accepted = next(iter(self._handshakes))
-        with contextlib.suppress(OSError):
-            # asyncio and uvloop both treat this as EOF. Canceling the task instead could leave the socket open.
-            accepted.shutdown(socket.SHUT_RDWR)
-        return self._handshakes.pop(accepted)
-
-    async def _handshake(self, accepted: socket.socket, host: str) -> None:
-        """Run the server side of the TLS handshake and report the outcome to `on_authenticated` or `on_refused`."""
-        try:
-            await asyncio.get_running_loop().connect_accepted_socket(
-                self._protocol_factory, accepted, ssl=self._context, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
-            )
-            self._on_authenticated(host)
-        except OSError as error:
-            if accepted in self._handshakes:  # Otherwise this listener aborted the handshake.
-                self._on_refused(host, error)
-        finally:
-            self._handshakes.pop(accepted, None)
 
 
 def _describe_failure(error: OSError) -> str:

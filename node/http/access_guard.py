@@ -21,7 +21,7 @@ _UNAUTHENTICATED = web.RequestKey("stranger", bool)
 
 
 class AccessGuard:
-    """Rejects requests with a foreign Host or Origin, and remote requests without a required token."""
+    """Rejects a foreign Host or Origin, remote requests without a required token, and writes by readers."""
 
     def __init__(self, names: Iterable[str], tokens: Sequence[str] = ()) -> None:
         """Accept the machine's host names and `names`, each with an optional `.local` suffix.
@@ -36,7 +36,9 @@ class AccessGuard:
         if len(hosts) != 1 and (hosts or request.version != HttpVersion10):  # HTTP/1.0 has no Host header
             raise Problem(400, f"{len(hosts)} Host headers: expected one")
         try:
-            if not self._tokens.has_valid_token(request):
+            if self._tokens.has_valid_token(request):
+                self._tokens.check_scope(request)
+            else:
                 check_host(request, hosts, self._allowed_hosts)
                 self._tokens.check_anonymous(request)
         except Problem as problem:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from http import HTTPStatus
 from typing import Any
 
 import aiohttp
@@ -38,17 +39,19 @@ _log = logging.getLogger(__name__)
 
 
 def http_runner(app: web.Application, connections_max: int | None = None) -> web.AppRunner:
-    """Create a runner for `app`. aiohttp's access log is disabled, because paths contain full digests.
-
-    `connections_max` defaults to `CONNECTIONS_MAX` or half of the file descriptor limit, whichever is lower.
-    """
+    """Create a runner for `app`. aiohttp's access log is disabled, because paths contain full digests."""
     if connections_max is None:
-        descriptors_max = system.resource_limit("NOFILE")
-        connections_max = min(CONNECTIONS_MAX, descriptors_max // 2)
+        connections_max = default_connections_max()
     if not hasattr(web.AppRunner, "_make_server"):
         _warn_disabled("the HTTP fast path, the connection limit and the first-request timeout", ["_make_server"])
         return web.AppRunner(app, shutdown_timeout=SHUTDOWN_TIMEOUT_S, **_handler_options())
     return _Runner(app, connections_max)
+
+
+def default_connections_max() -> int:
+    """Return `CONNECTIONS_MAX` or half of the file descriptor limit, whichever is lower."""
+    descriptors_max = system.resource_limit("NOFILE")
+    return min(CONNECTIONS_MAX, descriptors_max // 2)
 
 
 def _handler_options() -> dict[str, Any]:
@@ -109,7 +112,7 @@ class _Server(web.Server):
         super().connection_made(handler, transport)
         loop = asyncio.get_running_loop()
         if len(self.connections) > self._connections_max:
-            transport.write(_connection_limit_response(self._connections_max))
+            transport.write(serialize_refusal(503, f"more than {self._connections_max} connections"))
             # Defer the close. aiohttp's handler starts next and would log a closed connection as an internal error.
             loop.call_soon(transport.close)
             return
@@ -130,14 +133,15 @@ class _Server(web.Server):
             timer.cancel()
 
 
-def _connection_limit_response(connections_max: int) -> bytes:
-    """Return the raw 503 response that a connection over the limit receives before it sends a request."""
-    body = Problem(503, f"more than {connections_max} connections").to_response().body
+def serialize_refusal(status: int, detail: str) -> bytes:
+    """Return the raw response to a connection that is refused before its request is read."""
+    body = Problem(status, detail).to_response().body
     assert isinstance(body, bytes)
+    retry = "Retry-After: 1\r\n" if status == 503 else ""
     return (
-        b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/problem+json\r\nRetry-After: 1\r\n"
-        b"Connection: close\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
-    )
+        f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: application/problem+json\r\n{retry}"
+        f"Connection: close\r\nContent-Length: {len(body)}\r\n\r\n"
+    ).encode() + body
 
 
 class _Connection(web.RequestHandler):

@@ -8,6 +8,7 @@ from ipaddress import IPv6Address, ip_address
 
 from aiohttp import hdrs, web
 
+from ...common.network.cluster_key import READ_ONLY_PREFIX
 from .problems import Problem
 
 # A local proxy connects from loopback on behalf of remote clients, so requests with these headers need the token.
@@ -15,19 +16,35 @@ _PROXY_HEADERS = (hdrs.FORWARDED, hdrs.X_FORWARDED_FOR, hdrs.VIA, "X-Real-IP")
 
 
 class TokenVerifier:
-    """Verifies bearer tokens. There are two during key rotation, and none without a cluster key."""
+    """Verifies bearer tokens. Each cluster key has a full and a read-only token."""
 
     def __init__(self, tokens: Sequence[str]) -> None:
         self._expected = [token.encode() for token in tokens]
+        self._read_only = [token.encode() for token in tokens if token.startswith(READ_ONLY_PREFIX)]
 
     def has_valid_token(self, request: web.Request) -> bool:
         """Return whether `request` carries a valid bearer token."""
         return _has_token(request, self._expected)
 
+    def check_scope(self, request: web.Request) -> None:
+        """Raise `Problem` (403) if `request` carries a read-only token and is not known to be a read."""
+        if not _is_read(request) and _has_token(request, self._read_only):
+            raise Problem(
+                403,
+                "This token is read-only, so it cannot encode, store or delete. Use the cluster key or its full token.",
+                headers={hdrs.WWW_AUTHENTICATE: 'Bearer realm="edgecache", error="insufficient_scope"'},
+            )
+
     def check_anonymous(self, request: web.Request) -> None:
         """Raise `Problem` (401) if a request without a valid token needs one, because it comes from another machine."""
         if self._expected and not _is_local(request):
             raise _unauthorized_error(has_invalid_token=hdrs.AUTHORIZATION in request.headers)
+
+
+def _is_read(request: web.Request) -> bool:
+    """Return whether `request` only reads. Encoding is a write, because it stores features and evicts others."""
+    is_batch = request.method == hdrs.METH_POST and request.path == "/v1/features:batchGet"
+    return is_batch or request.method in (hdrs.METH_GET, hdrs.METH_HEAD)
 
 
 def _unauthorized_error(has_invalid_token: bool) -> Problem:

@@ -158,4 +158,4 @@ def test_lan_devices_need_the_key_to_join(lan: Lan, tmp_path: Path, keys: tuple[
             other = ask(3, path, read_keys(Path(other_key))[0].token)
             assert other == '401 Bearer realm="edgecache", error="invalid_token"'
         refused = peers(3, "--cluster-key", other_key)
-        assert (refused.returncode, "edgecache key token FILE" in refused.stderr) == (1, True)
+        assert (refused.returncode, "does not have this cluster key" in refused.stderr) == (1, True)

@@ -7,7 +7,9 @@ import errno
 import hmac
 import logging
 import os
+import stat
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from edgecache.common.network.cluster_key import (
@@ -159,3 +161,17 @@ def test_the_repr_of_a_key_hides_its_secrets() -> None:
     key = ClusterKey.from_secret(SECRET)
     for shown in (repr(key), str(key)):
         assert shown == "ClusterKey()"
+
+
+@pytest.mark.parametrize(
+    ("owner", "mode", "warned"), [(0, 0o440, False), (0, 0o460, True), (0, 0o444, True), (10001, 0o440, True)]
+)
+def test_kubernetes_secret_may_be_read_through_its_group(
+    owner: int, mode: int, warned: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "key").write_text(LINE)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("os.geteuid", lambda: 10001)
+        patch.setattr("os.fstat", lambda _: SimpleNamespace(st_uid=owner, st_mode=stat.S_IFREG | mode))
+        read_keys(tmp_path / "key")
+    assert ("chmod 600" in caplog.text) is warned

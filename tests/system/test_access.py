@@ -1,0 +1,178 @@
+"""Every route and transport of a real node, against every kind of credential."""
+
+from __future__ import annotations
+
+import os
+import ssl
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import aiohttp
+import numpy as np
+import pytest
+from edgecache import Client, SyncClient
+from edgecache.client.cli.main import main
+from edgecache.client.errors import Refused
+from edgecache.client.transports.socket import BlockingConnection, Endpoint
+from edgecache.common.network.certificates import create_https_client_context
+from edgecache.common.network.cluster_key import ClusterKey, create_key_file, read_keys, rotate
+from edgecache.common.network.local import ClientDialer
+from edgecache.node.http.app import http_app
+from edgecache.protocol import messages
+from edgecache.protocol.errors import RemoteProtocolError
+
+from tests.certificates import write_certificate
+from tests.fakes import FakeNode
+from tests.system.nodes import CLIENT, NODE, Nodes, RunningNode
+
+PUBLIC, READ, WRITE = range(3)
+ROUTES = {
+    "GET,HEAD /healthz": PUBLIC,
+    "GET,HEAD /readyz": PUBLIC,
+    "GET,HEAD /": READ,
+    "GET,HEAD /metrics": READ,
+    "GET,HEAD /openapi.json": READ,
+    "GET,HEAD /v1/cluster": READ,
+    "GET,HEAD /v1/fleet": READ,
+    "GET,HEAD /v1/members": READ,
+    "GET,HEAD /v1/stats": READ,
+    "GET,HEAD /v1/models": READ,
+    "GET,HEAD /v1/models/{model}": READ,
+    "GET,HEAD /v1/features/{digest}": READ,
+    "GET /v1/features/{digest}/similar": READ,
+    "POST /v1/features:batchGet": READ,
+    "POST /v1/features": WRITE,
+    "POST /v1/features/{digest}/labels": WRITE,
+    "POST /v1/embeddings": WRITE,
+    "POST /v1/invalidations": WRITE,
+    "PUT,DELETE /v1/features/{digest}": WRITE,
+}
+REQUIRED = {
+    (method, route.split()[1]): level for route, level in ROUTES.items() for method in route.split()[0].split(",")
+}
+DIGEST, FEATURES = "ab" * 32, np.ones((2, 8), np.float32)
+FOREIGN = ClusterKey.from_secret(bytes(32))
+# A client looks remote if its User-Agent says so. Unlike a proxy header, that leaves it eligible for the fast path.
+REMOTE_CLIENTS = (
+    "from edgecache.node.http import tokens; is_local = tokens._is_local;"
+    "tokens._is_local = lambda request: request.headers.get('User-Agent') != 'remote' and is_local(request);"
+)
+
+
+class Secured(NamedTuple):
+    """A node with an operator's certificate, in the middle of a key rotation."""
+
+    node: RunningNode
+    keys: tuple[ClusterKey, ...]
+    trust: ssl.SSLContext
+    directory: Path
+
+    @property
+    def plain_url(self) -> str:
+        return self.node.url.replace("https", "http")
+
+    def put(self) -> None:
+        with SyncClient(self.plain_url) as cache:
+            cache.put(DIGEST, FEATURES, encoder="mine", version="1")
+
+
+@pytest.fixture(scope="module")
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+    directory = tmp_path_factory.mktemp("access")
+    create_key_file(key := directory / "cluster.key")
+    rotate(key)
+    trust, nodes = write_certificate(directory), Nodes(directory)
+    flags = f"--cluster-key={key}", f"--tls-cert={directory}/cert.pem", f"--tls-key={directory}/key.pem"
+    try:
+        node = nodes.start(*flags, "--no-mdns", "--no-encoder", program=REMOTE_CLIENTS + NODE)
+        yield Secured(node, read_keys(key), trust, directory)
+        assert node.terminate() == 0
+        assert "Traceback" not in node.log.read_text()
+    finally:
+        nodes.kill_all()
+
+
+async def test_every_route_is_classified() -> None:
+    routes = {(route.method, route.resource.canonical) for route in http_app(FakeNode()).router.routes()}
+    assert routes <= REQUIRED.keys()
+
+
+@pytest.mark.parametrize("origin", ["local", "remote", "proxied"])
+@pytest.mark.parametrize("transport", ["http", "https", "cluster-tls"])
+async def test_each_credential_opens_exactly_its_routes(secured: Secured, transport: str, origin: str) -> None:
+    new, old = secured.keys
+    invalid = [None, FOREIGN.token, FOREIGN.read_only_token, new.read_only_token[3:], f"ro.{new.token}", new.name]
+    # Valid tokens come first, so that the fast path has cached their requests when the others arrive.
+    granted = {new.token: WRITE, old.token: WRITE, new.read_only_token: READ, old.read_only_token: READ}
+    granted |= dict.fromkeys(invalid, WRITE if origin == "local" else PUBLIC)
+    url, options = {
+        "http": (secured.plain_url, {}),
+        "https": (secured.node.url, {"ssl": secured.trust}),
+        "cluster-tls": (secured.node.url, {"ssl": create_https_client_context(old), "server_hostname": old.name}),
+    }[transport]
+    secured.put()
+    headers = {"User-Agent": origin} | ({"Via": "1.1 proxy"} if origin == "proxied" else {})
+    async with aiohttp.ClientSession(url, headers=headers) as http:
+        for (method, route), required in REQUIRED.items():
+            path = route.format(digest=DIGEST, model="mine") + ("?encoder=mine" if "features" in route else "")
+            body = {"digests": [DIGEST]} if route.endswith("batchGet") else None
+            for number, (token, level) in enumerate(granted.items()):
+                authorization = {"Authorization": f"Bearer {token}"} if token else {}
+                async with http.request(method, path, json=body, headers=authorization, **options) as response:
+                    await response.read()
+                if level < required:
+                    assert response.status == (403 if level == READ else 401), (method, route, number)
+                elif required == READ and "features" in route:
+                    assert response.status == 200, (method, route, number)
+                else:
+                    assert response.status not in (401, 403, 500), (method, route, number)
+
+
+def test_peer_port_needs_the_key_and_unix_socket_serves_only_clients(secured: Secured) -> None:
+    secured.put()
+    endpoint = Endpoint.from_cluster(secured.node.url, secured.node.get("/v1/cluster").json(), has_key=True)
+    unix_socket, peer_port = endpoint.addresses
+    get, drop = messages.ClientGet(bytes.fromhex(DIGEST), "mine", "1"), messages.Drop([bytes(32)])
+
+    def is_served(address: tuple[str, int], keys: list[ClusterKey], request: messages.Message) -> bool:
+        try:
+            with closing(BlockingConnection(endpoint, address, ClientDialer(keys))) as connection:
+                return isinstance(connection.send(request)[0], messages.Found | messages.Done)
+        except (OSError, RemoteProtocolError):
+            return False
+
+    for keys, is_member in (([], False), ([FOREIGN], False), *(([key], True) for key in secured.keys)):
+        assert [is_served(peer_port, keys, request) for request in (get, drop)] == [is_member, is_member]
+        assert [is_served(unix_socket, keys, request) for request in (get, drop)] == [True, False]
+
+
+async def test_read_only_client_changes_nothing_even_on_the_same_device(secured: Secured) -> None:
+    secured.put()
+    async with Client(secured.plain_url, token=secured.keys[0].read_only_token, encoder="mine") as cache:
+        encoders = (await cache.cluster())["encoders"]
+        for name in ("mine", "unknown"):
+            with suppress(Refused):
+                await cache.get(DIGEST, encoder=name, version="2")
+        assert cache._http._open_task is None  # It has neither a socket nor shared memory.
+        for write in (
+            cache.put(DIGEST, -FEATURES),
+            cache.forget(DIGEST),
+            cache.invalidate("mine", 2),
+            cache.clear("mine"),
+        ):
+            with pytest.raises(Refused, match="read-only"):
+                await write
+        assert np.allclose((await cache.get(DIGEST)).array, FEATURES)
+        assert (await cache.cluster())["encoders"] == encoders
+
+
+def test_command_uses_a_read_only_token_over_https(secured: Secured, capfd: pytest.CaptureFixture[str]) -> None:
+    assert main(["key", "token", "--read-only", str(secured.directory / "cluster.key")]) == 0
+    variables = {"EDGECACHE_TOKEN": capfd.readouterr().out, "SSL_CERT_FILE": str(secured.directory / "cert.pem")}
+    command = [sys.executable, "-c", CLIENT, "rm", DIGEST, "--url", secured.node.url]
+    result = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, check=False)
+    assert "This token is read-only" in result.stderr
